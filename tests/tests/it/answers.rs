@@ -1,8 +1,6 @@
 //! Answers that say what is wrong, where "try again" would send callers in circles.
 
-use crate::elastic::address;
-use crate::lost_store::await_that;
-use crate::processes::{GUARD, temp_dir};
+use crate::fixture::{GUARD, address, await_that, temp_dir};
 use crate::remote::cluster;
 use floe::remote::ask_notice;
 use floe::{Engine, MemberChange, NodeId, Seat, ShardId, TransferError, WriteBatch, WriteError};

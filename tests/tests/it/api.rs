@@ -7,37 +7,11 @@ mod many;
 mod opening;
 mod rows;
 
-use crate::processes::GUARD;
 use floe::testing::Cluster;
 use floe::{Bytes, Client, WriteBatch};
-use std::future::Future;
-use std::pin::pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, Wake};
-use std::thread::{self, Thread};
-use std::time::Instant;
 
 pub fn clients(cluster: &Cluster) -> [Client; 2] {
     [cluster.client(1), cluster.connect().unwrap()]
-}
-
-/// A minimal executor. It fails if a future is never woken, and takes only futures that others could spawn.
-pub fn block_on<T>(future: impl Future<Output = T> + Send) -> T {
-    struct Unpark(Thread);
-    impl Wake for Unpark {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-    let (waker, mut future) = (Arc::new(Unpark(thread::current())).into(), pin!(future));
-    loop {
-        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            return output;
-        }
-        let parked = Instant::now();
-        thread::park_timeout(GUARD);
-        assert!(parked.elapsed() < GUARD, "the future wasn't woken");
-    }
 }
 
 /// Writes each key with itself as its value.

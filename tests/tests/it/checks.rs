@@ -1,8 +1,6 @@
 //! Replicas whose rows differ are found, by `floe check` and by the scrub.
 
-use crate::elastic_commands::said;
-use crate::processes::{floe, start_cluster};
-use crate::tls::{eventually, holds};
+use crate::fixture::{eventually, floe, holds, said, start_cluster};
 use floe::state_machine::{BadPayload, CommandResult, Dump, QueryResult, StateMachine, View};
 use floe::testing::Cluster;
 use floe::{Bytes, CheckOptions, Consistency, FindingKind, KeyRange, Mark, Query};

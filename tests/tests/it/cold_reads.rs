@@ -1,13 +1,10 @@
 //! A future never waits for the disk on the thread that polls it. The kernel counts what each thread reads.
 
-use crate::processes::GUARD;
+use crate::fixture::{GUARD, block_on, temp_dir};
 use floe::{Client, Engine, ScanOptions, WriteBatch};
 use std::fs::{self, File};
 use std::path::Path;
-use std::pin::pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+use std::thread::{self};
 use std::time::Duration;
 
 const ROWS: u32 = 20_000;
@@ -18,22 +15,6 @@ fn key(row: u32) -> String {
 
 fn value(row: u32) -> String {
     key(row).repeat(30)
-}
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    struct Unpark(Thread);
-    impl Wake for Unpark {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-    let (mut future, waker) = (pin!(future), Waker::from(Arc::new(Unpark(thread::current()))));
-    loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(output) => return output,
-            Poll::Pending => thread::park(),
-        }
-    }
 }
 
 /// Drops all files below a directory from the page cache.
@@ -66,7 +47,7 @@ fn load(client: &Client) {
 #[test]
 fn no_future_reads_the_disk_on_the_thread_that_polls_it() {
     // The directory for temporary files may have no disk.
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temp_dir();
     // No merge reads or writes tables meanwhile.
     let open = || {
         let builder = Engine::builder(dir.path()).set("cores", 1).set("store.compact_after_tables", 16);

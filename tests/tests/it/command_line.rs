@@ -1,7 +1,7 @@
 //! What programs and terminals rely on: exit statuses, and keys and values of any bytes.
 
-use crate::commands::{node, run, says};
-use crate::processes::{floe, temp_dir};
+use crate::commands::node;
+use crate::fixture::{floe, run, says, temp_dir};
 use serde_json::Value;
 use std::fs;
 use std::io::{BufRead, BufReader};

@@ -1,40 +1,20 @@
 //! The commands that talk to a cluster, as their users type them.
 
 use crate::documents::named_in_table;
-use crate::processes::{Process, all_metrics, floe, http, temp_dir};
+use crate::fixture::{Process, address, all_metrics, fails, floe, http, says, temp_dir};
 use floe_tests::ports::free_ports;
 use serde_json::Value;
 use std::path::Path;
-use std::process::Output;
 
 /// A node of its own, which serves on the address that comes with it.
 pub fn node(dir: &Path) -> (Process, String) {
-    let address = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let address = address();
     let file = dir.join("node.toml");
     let text =
         format!("dir = {:?}\nshards = 4\n[[members]]\nnode = 1\naddress = \"{address}\"\n", dir.join("data"));
     std::fs::write(&file, text).unwrap();
-    let mut node = Process::start(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
-    node.await_line("serves on");
+    let node = Process::serving(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
     (node, address)
-}
-
-pub fn run(address: &str, command: &[&str]) -> Output {
-    floe().args(command).args(["--endpoints", address]).output().unwrap()
-}
-
-/// What it prints; it must succeed.
-pub fn says(address: &str, command: &[&str]) -> String {
-    let output = run(address, command);
-    assert!(output.status.success(), "{command:?}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
-/// What it complains of; it must fail.
-pub fn fails(address: &str, command: &[&str]) -> String {
-    let output = run(address, command);
-    assert!(matches!(output.status.code(), Some(1 | 2)), "{command:?}: {output:?}");
-    String::from_utf8(output.stderr).unwrap()
 }
 
 #[test]
@@ -75,7 +55,7 @@ fn status_shows_nodes_and_leaders() {
 
 #[test]
 fn who_makes_a_mistake_is_told_what_to_do() {
-    let nobody = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let nobody = address();
     let at_nobody = ["--endpoints", &nobody];
     for (command, names) in [
         (&["get", "key"][..], &["give the address of one of its nodes as --endpoints HOST:PORT"][..]),
@@ -119,9 +99,7 @@ fn metrics_and_health_are_served_where_asked_for() {
     let text =
         format!("dir = {:?}\n[[members]]\nnode = 1\naddress = \"{address}\"\n", dir.path().join("data"));
     std::fs::write(&file, text).unwrap();
-    let mut node =
-        Process::start(floe().arg("node").arg("--config").arg(&file).args(["--metrics", &metrics]));
-    node.await_line("serves on");
+    let node = Process::serving(floe().arg("node").arg("--config").arg(&file).args(["--metrics", &metrics]));
     (0..5).for_each(|row| drop(says(&address, &["put", &format!("key {row}"), "value"])));
     let said = all_metrics(&metrics);
     for line in [

@@ -1,14 +1,11 @@
 //! Writes whose conditions are on rows that lie in tables.
 
-use crate::processes::{Process, floe, http, temp_dir};
+use crate::fixture::{GUARD, Processes, temp_dir};
 use floe::{Call, Client, Config, Engine, Member, NodeId, WriteBatch, WriteError, WriteOutcome};
-use floe_tests::ports::free_ports;
 use std::collections::VecDeque;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
-
-const GUARD: Duration = Duration::from_secs(60);
 
 /// Flushes every few hundred rows.
 fn flushing(mut config: Config) -> Config {
@@ -66,9 +63,8 @@ fn damage_tables(dir: &Path) {
 #[test]
 fn a_replica_that_can_apply_nothing_any_more_shows_in_status_health_and_metrics() {
     let dir = temp_dir();
-    let ports = free_ports(2);
-    let (address, watched) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
-    let (data, file) = (dir.path().join("data"), dir.path().join("node.toml"));
+    let mut cluster = Processes::prepare(dir.path(), 1, "");
+    let (address, data) = (cluster[1].address.clone(), cluster[1].data.clone());
     let members = vec![Member { node: NodeId(1), address: address.clone() }];
     let engine = Engine::open(flushing(Config::member(&data, NodeId(1), members))).unwrap();
     let client = engine.client();
@@ -77,15 +73,10 @@ fn a_replica_that_can_apply_nothing_any_more_shows_in_status_health_and_metrics(
     }
     engine.shutdown();
     damage_tables(&data);
-    let text = format!("dir = {data:?}\n[[members]]\nnode = 1\naddress = \"{address}\"\n");
-    fs::write(&file, text).unwrap();
-    let mut command = floe();
-    command.env("RUST_LOG", "error").arg("node").arg("--config").arg(&file).args(["--metrics", &watched]);
-    let mut node = Process::start(&mut command);
-    node.await_line("serves on");
-    let status = || floe().args(["status", "--endpoints", &address]).output().unwrap();
+    cluster[1].with_metrics().start();
+    let status = || cluster.run(&["status"]);
     assert!(status().status.success(), "{:?}", status());
-    assert!(http(&watched, "/health").starts_with("HTTP/1.1 200"));
+    assert!(cluster[1].page("/health").starts_with("HTTP/1.1 200"));
     let client = Client::connect(&[&address]).unwrap().with_timeout(Duration::from_secs(2));
     let mut batch = WriteBatch::new();
     batch.if_equals(row(0), "other").put("a", "b");
@@ -95,10 +86,10 @@ fn a_replica_that_can_apply_nothing_any_more_shows_in_status_health_and_metrics(
     let why = String::from_utf8_lossy(&said.stderr);
     assert_eq!(said.status.code(), Some(1), "{said:?}");
     assert!(why.contains("node 1, replicas of shards 1: "), "{why}");
-    let health = http(&watched, "/health");
+    let health = cluster[1].page("/health");
     assert!(health.starts_with("HTTP/1.1 503") && health.contains("shard 1 stands still here: "), "{health}");
-    assert!(http(&watched, "/metrics").contains("\nfloe_replicas_standing 1\n"));
-    let metrics = http(&watched, "/metrics");
+    assert!(cluster[1].page("/metrics").contains("\nfloe_replicas_standing 1\n"));
+    let metrics = cluster[1].page("/metrics");
     assert!(
         metrics.contains("\nfloe_replicas_damaged 1\n")
             && metrics.contains("\nfloe_damage_found{shard=\"1\"")

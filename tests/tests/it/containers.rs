@@ -1,9 +1,9 @@
 //! What the StatefulSet in `docs/` rests on. Its command runs as process 1 of a namespace, with an address of the
 //! loopback interface and a file of hosts that the test keeps as the cluster's DNS would.
 
-use crate::elastic::{await_cluster, await_rest, next_round};
-use crate::lost_store::await_that;
-use crate::processes::{GUARD, Process, floe, http, temp_dir};
+use crate::fixture::{
+    GUARD, Process, await_cluster, await_rest, await_that, floe, http, next_round, signal, temp_dir,
+};
 use floe::Client;
 use floe_tests::ports::free_ports;
 use std::fs;
@@ -47,7 +47,7 @@ struct Pod {
 
 impl Pod {
     fn terminate(self) {
-        crate::processes::signal(self.pid, "TERM");
+        signal(self.pid, "TERM");
         let mut process = self.process;
         process.await_line("stopped");
         assert!(process.rest().1.success());
@@ -149,7 +149,7 @@ fn pods_that_know_one_name_found_a_cluster_and_find_it_again_at_new_addresses() 
     // All are killed, so none knows an address that is still good.
     set.founder = "";
     pods.drain(..).for_each(|pod| {
-        crate::processes::signal(pod.pid, "KILL");
+        signal(pod.pid, "KILL");
         pod.process.rest();
     });
     pods.push(set.start(0).unwrap());

@@ -1,7 +1,6 @@
 //! Counters, and what a routed request makes of the answers to an exactly-once write.
 
-use crate::elastic::small;
-use crate::processes::temp_dir;
+use crate::fixture::{small, temp_dir};
 use floe::{ADDITIONS_MAX, Bytes, Config, Engine, NodeId, ShardId, WriteBatch, WriteError, WriteOutcome};
 use floe_core::op::{Op, Reply};
 use floe_core::routing::once::Handle;

@@ -2,12 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "what fails in a helper is a failed test")]
 
+use crate::fixture::ask_until;
 use floe::testing::Cluster;
 use floe::{Client, Engine, KeyRange, NodeId, ReadError, ScanOptions, WriteBatch};
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const ROWS: usize = 150;
 /// A place in a table that only a scan's second page reads.
@@ -15,11 +16,7 @@ const IN_SECOND_PAGE: usize = 1_150_000;
 const VALUE: [u8; 10_000] = [7; 10_000];
 
 fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < Duration::from_secs(40), "never: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    ask_until(Duration::from_secs(40), Duration::from_millis(20), || is_so().then_some(()).ok_or(what));
 }
 
 fn key(row: usize) -> String {

@@ -1,14 +1,11 @@
 //! The small files beside the boot record hold nothing that a node can't do without, or learn again.
 
+use crate::fixture::{GUARD, address, await_rest, await_that, join, small, temp_dir};
 use std::fs;
 use std::path::Path;
 
 use floe::remote::Connector;
 use floe::{Config, Engine, NodeId, RecoveryOptions};
-
-use crate::elastic::{address, await_rest, join, small};
-use crate::lost_nodes::await_that;
-use crate::processes::temp_dir;
 
 fn found(dir: &Path) -> Engine {
     Engine::open(small(Config { listen: Some(address()), shards: 1, ..Config::embedded(dir.join("1")) }))
@@ -43,8 +40,7 @@ fn a_node_serves_on_whatever_has_become_of_its_notes() {
         let first = join(dir, "1", &peer);
         await_that("it knows both peers again", || {
             assert_eq!(first.notice(), None, "{harm}");
-            let absent =
-                Connector::default().ask_absent_nodes(first.address().unwrap(), crate::processes::GUARD);
+            let absent = Connector::default().ask_absent_nodes(first.address().unwrap(), GUARD);
             first.cluster().is_some() && absent.is_ok_and(|absent| absent.is_empty())
         });
         first.client().exactly_once().put_blocking("k", harm).expect(harm);

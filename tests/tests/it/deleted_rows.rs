@@ -1,8 +1,7 @@
 //! A work queue: rows come at its end and are deleted at its front. It costs what is in it, not what was.
 
-use crate::processes::{GUARD, temp_dir};
+use crate::fixture::{GUARD, address, temp_dir};
 use floe::{Client, Config, Consistency, Engine, Member, NodeId, ScanOptions, WriteBatch};
-use floe_tests::ports::free_ports;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -51,7 +50,7 @@ fn write(client: &Client, change: impl Fn(&mut WriteBatch, u32), rows: std::ops:
 #[test]
 fn a_queue_costs_what_is_in_it_though_nobody_writes_to_it_any_more() {
     let dir = temp_dir();
-    let address = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let address = address();
     let members = vec![Member { node: NodeId(1), address: address.clone() }];
     let mut config = Config::member(dir.path().join("node"), NodeId(1), members);
     (config.cores, config.flush_log_bytes) = (1, 1 << 20);

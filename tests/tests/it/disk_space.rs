@@ -1,7 +1,6 @@
 //! A node gives back the disk space of a shard that has moved away.
 
-use crate::elastic::{address, await_cluster, join, small};
-use crate::processes::{GUARD, temp_dir};
+use crate::fixture::{GUARD, address, await_cluster, join, small, temp_dir};
 use floe::{Config, Engine, NodeState};
 use std::fs::read_dir;
 use std::path::{Path, PathBuf};

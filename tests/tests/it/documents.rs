@@ -1,6 +1,6 @@
 //! What is written for readers: settings exist, and examples run and are shown as they are.
 
-use crate::processes::{floe, temp_dir};
+use crate::fixture::{floe, temp_dir};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 

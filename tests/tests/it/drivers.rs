@@ -1,15 +1,13 @@
 //! Which driver a node gets, with and without io_uring.
 
-use crate::elastic_commands::said;
-use crate::processes::{Process, floe, temp_dir};
-use floe_tests::ports::free_ports;
+use crate::fixture::{Process, address, floe, said, temp_dir};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 /// `floe node` under a filter that forbids io_uring, and its address.
 fn node_without_io_uring(dir: &Path, setting: &str) -> (Command, String) {
-    let (file, address) = (dir.join("node.toml"), format!("127.0.0.1:{}", free_ports(1)[0]));
+    let (file, address) = (dir.join("node.toml"), address());
     let data = dir.join("data");
     fs::write(
         &file,
@@ -27,8 +25,7 @@ fn without_io_uring_a_node_runs_on_epoll_and_says_so_once() {
         let dir = temp_dir();
         let (mut command, address) = node_without_io_uring(dir.path(), setting);
         let log = dir.path().join("log");
-        let mut node = Process::start(command.stderr(fs::File::create(&log).unwrap()));
-        node.await_line("serves on");
+        let _node = Process::serving(command.stderr(fs::File::create(&log).unwrap()));
         said(&address, "put key value");
         assert_eq!(said(&address, "get key").trim(), "value");
         assert!(said(&address, "status").lines().nth(1).unwrap().ends_with(" epoll"));

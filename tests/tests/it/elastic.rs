@@ -1,67 +1,14 @@
 //! A cluster of real nodes grows and shrinks, through the library.
 
-use crate::processes::{GUARD, temp_dir};
-use floe::{Balance, Client, ClusterError, ClusterStatus, Config, Engine, NodeId, NodeState, ShardId, Store};
-use floe_tests::ports::free_ports;
+use crate::fixture::{
+    address, await_cluster, await_rest, client_at, drain, join, joining, next_round, small, temp_dir,
+};
+use floe::{Balance, ClusterError, Config, Engine, NodeId, NodeState, ShardId, Store};
 use std::path::Path;
-use std::time::{Duration, Instant};
-
-pub fn address() -> String {
-    format!("127.0.0.1:{}", free_ports(1)[0])
-}
-
-pub fn small(mut config: Config) -> Config {
-    (config.wal.segment_bytes_min, config.wal.segment_bytes_max, config.timeout) =
-        (256 << 10, 256 << 10, GUARD);
-    config
-}
+use std::time::Duration;
 
 fn founder(dir: &Path) -> Config {
     small(Config { listen: Some(address()), shards: 4, cluster: 7, ..Config::embedded(dir.join("1")) })
-}
-
-fn joining(dir: &Path, name: &str, at: &str) -> Config {
-    small(Config { cores: 2, ..Config::joining(dir.join(name), address(), &[at]) })
-}
-
-/// Opens the node in `dir/name`, each time at another address.
-pub fn join(dir: &Path, name: &str, member: &Engine) -> Engine {
-    join_at(dir, name, member.address().unwrap())
-}
-
-pub fn join_at(dir: &Path, name: &str, at: &str) -> Engine {
-    Engine::open(joining(dir, name, at)).unwrap()
-}
-
-pub fn await_cluster(client: &Client, is_so: impl Fn(&ClusterStatus) -> bool) -> ClusterStatus {
-    let until = Instant::now() + GUARD;
-    loop {
-        match client.cluster().wait() {
-            Ok(cluster) if is_so(&cluster) => return cluster,
-            other => assert!(Instant::now() < until, "{other:?}"),
-        }
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
-/// Waits until so many nodes are up, and nothing is left to move.
-pub fn await_rest(client: &Client, up: usize) -> ClusterStatus {
-    await_cluster(client, |it| {
-        it.is_settled && it.nodes.iter().filter(|node| node.state == NodeState::Up).count() == up
-    })
-}
-
-pub fn drain(client: &Client, node: Engine) {
-    client.drain(node.node()).wait().unwrap();
-    await_cluster(client, |cluster| cluster.node(node.node().0).unwrap().state == NodeState::Gone);
-}
-
-/// Checks that every shard has the rows of the round before, and writes those of this one.
-pub fn next_round(client: &Client, round: u8) {
-    for key in (0..=u8::MAX).step_by(16) {
-        assert_eq!(client.get_blocking([key]).unwrap().map(|value| value[0]), round.checked_sub(1));
-        client.put_blocking([key], [round]).unwrap();
-    }
 }
 
 fn refusal(config: Config) -> String {
@@ -73,7 +20,7 @@ fn a_cluster_grows_from_one_node_outlives_it_and_comes_back_at_other_addresses()
     let temp = temp_dir();
     let dir = temp.path();
     let first = Engine::open(founder(dir)).unwrap();
-    let remote = Client::connect(&[first.address().unwrap()]).unwrap().with_timeout(GUARD);
+    let remote = client_at(first.address().unwrap());
     next_round(&remote, 0);
     let others = ["2", "3", "4"].map(|name| join(dir, name, &first));
     next_round(&others[2].client(), 1);

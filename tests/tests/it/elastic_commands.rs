@@ -1,28 +1,21 @@
 //! A cluster of processes grows and shrinks, by the commands of the guide.
 
-use crate::elastic::{address, await_cluster, await_rest, next_round};
-use crate::processes::{GUARD, Process, consecutive_ports, floe, http, temp_dir};
-use floe::{Client, NodeId, ShardId};
-
-/// What a command prints. It must succeed.
-pub fn said(endpoint: &str, line: &str) -> String {
-    let output = floe().args(line.split(' ')).env("FLOE_ENDPOINTS", endpoint).output().unwrap();
-    assert!(output.status.success(), "{line}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
+use crate::fixture::{
+    Process, address, await_cluster, await_rest, client_at, consecutive_ports, floe, http, join, next_round,
+    said, small, temp_dir,
+};
+use floe::{NodeId, ShardId};
 
 #[test]
 fn commands_move_replicas_and_say_where_they_are() {
     let (dir, first, metrics) = (temp_dir(), address(), address());
     let start = |line: String| {
         let line = line + " --set cores=2";
-        let mut node = Process::start(floe().current_dir(dir.path()).args(line.split(' ')));
-        node.await_line("serves on");
-        node
+        Process::serving(floe().current_dir(dir.path()).args(line.split(' ')))
     };
     let mut founder =
         start(format!("node --new --dir 1 --listen {first} --set shards=4 --set replication=1"));
-    let client = Client::connect(&[&first]).unwrap().with_timeout(GUARD);
+    let client = client_at(&first);
     let says = |line: &str, part: &str| {
         let text = said(&first, line);
         assert!(text.contains(part), "{line}: {text}");
@@ -75,8 +68,8 @@ fn a_local_cluster_starts_the_nodes_that_were_added_and_not_those_that_were_drai
 fn status_fails_while_a_drain_is_stuck_and_names_the_way_out() {
     let (dir, at) = (temp_dir(), address());
     let config = floe::Config { listen: Some(at.clone()), ..floe::Config::embedded(dir.path().join("1")) };
-    let first = floe::Engine::open(crate::elastic::small(config)).unwrap();
-    let second = crate::elastic::join(dir.path(), "2", &first);
+    let first = floe::Engine::open(small(config)).unwrap();
+    let second = join(dir.path(), "2", &first);
     await_rest(&first.client(), 2);
     first.client().drain(second.node()).wait().unwrap();
     let stuck = || Vec::from_iter(first.client().stuck_orders().wait().unwrap().iter().map(|it| it.order));
@@ -92,12 +85,11 @@ fn status_fails_while_a_drain_is_stuck_and_names_the_way_out() {
 fn a_move_and_a_split_are_cancelled_while_the_shards_only_node_is_away() {
     let (dir, at) = (temp_dir(), address());
     let config = floe::Config { listen: Some(at.clone()), ..floe::Config::embedded(dir.path().join("1")) };
-    let first =
-        floe::Engine::open(crate::elastic::small(floe::Config { shards: 2, replication: 1, ..config }));
+    let first = floe::Engine::open(small(floe::Config { shards: 2, replication: 1, ..config }));
     let first = first.unwrap();
     let client = first.client();
     said(&at, "balance --mode off");
-    let [second, _third] = ["2", "3"].map(|name| crate::elastic::join(dir.path(), name, &first));
+    let [second, _third] = ["2", "3"].map(|name| join(dir.path(), name, &first));
     await_rest(&client, 3);
     next_round(&client, 0);
     said(&at, "move 1 --from 1 --to 2");
@@ -110,12 +102,12 @@ fn a_move_and_a_split_are_cancelled_while_the_shards_only_node_is_away() {
     client.move_replica_blocking(ShardId(2), NodeId(2), NodeId(3)).unwrap();
     said(&at, "cancel 1");
     said(&at, "cancel 2");
-    let _second = crate::elastic::join(dir.path(), "2", &first);
+    let _second = join(dir.path(), "2", &first);
     let cluster = await_rest(&client, 3);
     assert_eq!(Vec::from_iter(cluster.nodes.iter().map(|node| node.replicas)), [0, 2, 0]);
     next_round(&client, 1);
     assert!(said(&at, "split Q").starts_with(&format!("shard {}:", ordered.next_shard)));
     next_round(&client, 2);
     said(&at, "drain 2");
-    next_round(&Client::connect(&[&at]).unwrap().with_timeout(GUARD), 3);
+    next_round(&client_at(&at), 3);
 }

@@ -2,8 +2,7 @@
 //! fast the machine is; waiting is bounded by deadlines of the engine's own.
 
 use crate::disk_space::has_tables;
-use crate::elastic::address;
-use crate::processes::{start_cluster, temp_dir};
+use crate::fixture::{address, start_cluster, temp_dir};
 use floe::testing::Cluster;
 use floe::transport::{HelloIdentity, HelloReply, REPLY_LEN};
 use floe::{

@@ -1,11 +1,11 @@
 //! Imports of damaged and malformed files, and exports that meet trouble: no row is lost or changed in silence.
 
-use crate::commands::{fails, node, run, says};
+use crate::commands::node;
 use crate::files::{imported, shell};
-use crate::lost_store::{Cluster, await_that};
-use crate::processes::{GUARD, Process, floe, signal, temp_dir};
-use floe::{Client, ScanOptions};
-use floe_tests::ports::free_ports;
+use crate::fixture::{
+    Process, Processes, address, await_that, client_at, fails, floe, run, says, signal, temp_dir,
+};
+use floe::ScanOptions;
 use floe_tests::proxy::Proxy;
 use std::fs::{self, File};
 use std::path::Path;
@@ -22,7 +22,7 @@ fn noisy_rows(count: u64) -> String {
 }
 
 fn clear(address: &str) {
-    let client = Client::connect(&[address]).unwrap().with_timeout(GUARD);
+    let client = client_at(address);
     for row in client.scan_blocking(ScanOptions::default()).unwrap() {
         client.delete_blocking(row.key).unwrap();
     }
@@ -147,14 +147,13 @@ fn an_export_is_imported_whatever_its_first_row_looks_like() {
 
 /// A node that clients reach through a proxy.
 fn node_behind_proxy(dir: &Path) -> (Process, Proxy, String) {
-    let [listen, address] = [0, 1].map(|_| format!("127.0.0.1:{}", free_ports(1)[0]));
+    let [listen, address] = [0, 1].map(|_| address());
     let proxy = Proxy::start(&address, &listen).unwrap();
     let (file, data) = (dir.join("node.toml"), dir.join("data"));
     let text =
         format!("dir = {data:?}\nlisten = \"{listen}\"\n[[members]]\nnode = 1\naddress = \"{address}\"\n");
     fs::write(&file, text).unwrap();
-    let mut node = Process::start(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
-    node.await_line("serves on");
+    let node = Process::serving(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
     (node, proxy, address)
 }
 
@@ -191,7 +190,7 @@ fn an_export_that_is_interrupted_goes_on_as_it_says() {
 #[test]
 fn an_export_names_the_shard_without_a_majority_and_stale_reads_the_survivor() {
     let dir = temp_dir();
-    let mut cluster = Cluster::start(dir.path(), 3, 4);
+    let mut cluster = Processes::start(dir.path(), 3, "shards = 4");
     let client = cluster.client().exactly_once();
     let keys = [0x10, 0x50, 0x90, 0xd0];
     for key in keys {
@@ -203,12 +202,12 @@ fn an_export_names_the_shard_without_a_majority_and_stale_reads_the_survivor() {
     let shard = client.shard_of([keys[2]]).0;
     // A client reads from the leader, so only the survivor's own figures show that it has caught up.
     let applied = |node: usize| {
-        let status = floe::remote::ask_status(&cluster.addresses[node], GUARD).unwrap();
+        let status = cluster[node].status();
         status.shards.iter().map(|replica| (replica.shard, replica.applied)).collect::<Vec<_>>()
     };
-    await_that("all have applied the rows", || applied(0) == applied(1) && applied(0) == applied(2));
-    cluster.kill(2);
-    cluster.kill(3);
+    await_that("all have applied the rows", || applied(1) == applied(2) && applied(1) == applied(3));
+    cluster[2].kill();
+    cluster[3].kill();
     let hasty = client.with_timeout(std::time::Duration::from_millis(200));
     await_that("the lease is over", || hasty.get_blocking([keys[2]]).is_err());
     let said = cluster.fails(&["export", "--start", &start[2], "--timeout", "1", "--patience", "0"]);
@@ -222,21 +221,16 @@ fn an_export_names_the_shard_without_a_majority_and_stale_reads_the_survivor() {
 #[test]
 fn a_stale_export_says_how_to_leave_out_shards_that_have_no_replica() {
     let dir = temp_dir();
-    let mut cluster = Cluster::prepare(dir.path(), 2, 4);
-    for node in [1, 2] {
-        let file = dir.path().join(format!("{node}.toml"));
-        fs::write(&file, format!("replication = 1\n{}", fs::read_to_string(&file).unwrap())).unwrap();
-        cluster.restart(node);
-    }
+    let mut cluster = Processes::start(dir.path(), 2, "shards = 4\nreplication = 1");
     let (client, keys) = (cluster.client().exactly_once(), [0x10, 0x50, 0x90, 0xd0]);
     for key in keys {
         client.put_blocking([key], "value").unwrap();
     }
-    let held = floe::remote::ask_status(&cluster.addresses[0], GUARD).unwrap().shards;
+    let held = cluster[1].status().shards;
     let survives = |key: &u8| held.iter().any(|replica| replica.shard == client.shard_of([*key]).0);
     let left: Vec<_> = keys.into_iter().filter(survives).collect();
     assert_eq!(left.len(), 2, "each node has two shards");
-    cluster.kill(2);
+    cluster[2].kill();
     let file = dir.path().join("rows.tsv");
     let export =
         ["export", "--stale", "--timeout", "3", "--patience", "0", "--output", file.to_str().unwrap()];

@@ -1,8 +1,7 @@
 //! Files that are imported and exported, as people have them.
 
-use crate::commands::{fails, node, run, says};
-use crate::lost_store::await_that;
-use crate::processes::{Process, floe, temp_dir};
+use crate::commands::node;
+use crate::fixture::{Process, await_that, fails, floe, run, says, temp_dir};
 use floe_tests::ports::free_ports;
 use floe_tests::proxy::Proxy;
 use serde_json::Value;
@@ -93,8 +92,7 @@ fn an_import_that_was_cut_goes_on_where_it_was() {
 
     // What counts as done isn't sent again, and all else is.
     std::fs::write(rows, rows_of(0, lines + 1000)).unwrap();
-    let mut node = Process::start(floe().arg("node").arg("--config").arg(dir.path().join("node.toml")));
-    node.await_line("serves on");
+    let _node = Process::serving(floe().arg("node").arg("--config").arg(dir.path().join("node.toml")));
     let with_other_settings = ["import", "--key", "2", rows];
     assert!(fails(&address, &with_other_settings).contains("--restart"));
     says(&address, &["delete", "00000000"]);
@@ -347,8 +345,7 @@ fn an_export_that_was_cut_leaves_the_last_one_and_goes_on_as_it_says() {
     let text =
         format!("dir = {data:?}\nlisten = \"{listen}\"\n[[members]]\nnode = 1\naddress = \"{address}\"\n");
     std::fs::write(&file, text).unwrap();
-    let mut node = Process::start(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
-    node.await_line("serves on");
+    let _node = Process::serving(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
     let row =
         |row: u32| format!("{{\"key\":\"it's\\t\\\\\\u0000{row:05}\",\"value\":\"{}\"}}\n", "v".repeat(2000));
     let rows: String = (0..8000).map(row).collect();

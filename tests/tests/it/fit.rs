@@ -1,8 +1,7 @@
 //! A node fits the processors and the memory that its process was given.
 
 use crate::containers::{OWN_PID, contained};
-use crate::elastic::address;
-use crate::processes::{GUARD, Process, floe, temp_dir};
+use crate::fixture::{GUARD, Process, address, floe, temp_dir};
 use floe::remote::ask_status;
 use std::fs::{self, File};
 use std::path::Path;
@@ -59,8 +58,7 @@ fn cores_are_pinned_within_the_given_processors() {
         let mut command = Command::new("taskset");
         command.arg("-c").arg(Vec::from_iter(given.iter().map(usize::to_string)).join(","));
         command.arg(inner.get_program()).args(inner.get_args()).current_dir(dir.path());
-        let mut process = Process::start(command.env("RUST_LOG", "error"));
-        process.await_line("serves on");
+        let process = Process::serving(command.env("RUST_LOG", "error"));
         for core in 0..3 {
             let name = format!("floe-n1-c{core}\n");
             let threads = fs::read_dir(format!("/proc/{}/task", process.id())).unwrap().flatten();

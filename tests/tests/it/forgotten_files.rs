@@ -1,7 +1,6 @@
 //! A node that is opened without its former `with_files`.
 
-use crate::lost_store::await_that;
-use crate::processes::temp_dir;
+use crate::fixture::{await_that, temp_dir};
 use floe::machine::{Files, Machine, Machines, Result, Snapshot, Task};
 use floe::{Bytes, Engine, OpenError};
 use std::fs;

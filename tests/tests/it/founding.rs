@@ -1,18 +1,20 @@
 //! How a cluster comes to be, in real processes: once, by all its nodes, and never again by some that have lost their
 //! directories.
 
-use crate::lost_store::{Cluster, await_that};
-use crate::processes::{GUARD, temp_dir};
-use floe::remote::ask_status;
-use floe::{Client, MemberChange, NodeId, ScanOptions, Seat, ShardId};
+use crate::fixture::{Processes, await_that, client_at, temp_dir};
+use floe::{MemberChange, NodeId, ScanOptions, Seat, ShardId};
+use floe_core::boot_record::BootRecord;
+use std::fs;
 
-/// Asks one node and no other: what is remote to it is its business.
-fn client_of(cluster: &Cluster, node: usize) -> Client {
-    Client::connect(&cluster.addresses[node - 1..node]).unwrap().with_timeout(GUARD)
+/// Whether a node has noted the directory that another one has now.
+fn knows_directory(cluster: &Processes, node: usize, other: usize) -> bool {
+    let read = |node: usize, file| fs::read(cluster[node].data.join(file)).unwrap();
+    let store = BootRecord::decode(&read(other, "node.floe")).unwrap().store_uuid.to_le_bytes();
+    read(node, "peers.floe").windows(store.len()).any(|part| part == store)
 }
 
 /// One shard, whose replicas have moved from nodes 1 to 3 to 4 to 6.
-fn moved(cluster: &Cluster) {
+fn moved(cluster: &Processes) {
     cluster.client().put_blocking("greeting", "hello").unwrap();
     for (from, to) in [("1", "4"), ("2", "5"), ("3", "6")] {
         cluster.says(&["evict", from]);
@@ -23,34 +25,34 @@ fn moved(cluster: &Cluster) {
 #[test]
 fn founders_that_have_left_and_lost_their_directories_found_nothing_beside_their_shard() {
     let dir = temp_dir();
-    let mut cluster = Cluster::start(dir.path(), 6, 1);
+    let mut cluster = Processes::start(dir.path(), 6, "shards = 1");
     moved(&cluster);
     // The others know node 1 again with the directory that it loses; that of node 2 they have forgotten.
-    cluster.restart(1);
-    await_that("its peers know its directory", || (4..=6).all(|peer| cluster.knows_directory(peer, 1)));
-    (1..=3).for_each(|node| cluster.kill(node));
+    cluster[1].start();
+    await_that("its peers know its directory", || (4..=6).all(|peer| knows_directory(&cluster, peer, 1)));
+    (1..=3).for_each(|node| cluster[node].kill());
     for node in [1, 2] {
-        cluster.wipe(node);
-        cluster.restart(node);
+        cluster[node].wipe();
+        cluster[node].start();
     }
     for node in [1, 2] {
         let advice = format!("`floe evict {node}`, then `floe admit {node}`");
-        cluster.nodes[node - 1].as_mut().unwrap().await_line(&advice);
-        assert!(cluster.log(node).contains(&advice), "node {node}: {}", cluster.log(node));
+        cluster[node].await_line(&advice);
+        assert!(cluster[node].log().contains(&advice), "node {node}: {}", cluster[node].log());
         let status = cluster.run(&["status"]);
         assert!(format!("{status:?}").contains(&advice), "{status:?}");
-        let status = ask_status(&cluster.addresses[node - 1], GUARD).unwrap();
+        let status = cluster[node].status();
         assert!(status.shards.is_empty(), "node {node} has founded its shard again: {status:?}");
-        let read = client_of(&cluster, node).get_blocking("greeting").unwrap();
+        let read = client_at(&cluster[node].address).get_blocking("greeting").unwrap();
         assert_eq!(read.as_deref(), Some(&b"hello"[..]), "asked through node {node}");
     }
     // That brings it back, though it was taken out before, and the others know its former directory.
-    cluster.restart(3);
+    cluster[3].start();
     cluster.says(&["evict", "1"]);
-    cluster.nodes[0].as_mut().unwrap().await_line("founds nothing");
+    cluster[1].await_line("founds nothing");
     cluster.says(&["evict", "4"]);
     cluster.says(&["admit", "1"]);
-    let status = ask_status(&cluster.addresses[0], GUARD).unwrap();
+    let status = cluster[1].status();
     let mut voters = status.shards[0].voters.clone();
     voters.sort_unstable();
     assert_eq!(voters, [1, 5, 6]);
@@ -59,11 +61,11 @@ fn founders_that_have_left_and_lost_their_directories_found_nothing_beside_their
 #[test]
 fn a_shard_that_all_its_founders_have_left_is_found_through_any_node() {
     let dir = temp_dir();
-    let mut cluster = Cluster::start(dir.path(), 6, 1);
+    let mut cluster = Processes::start(dir.path(), 6, "shards = 1");
     moved(&cluster);
     // Nothing is left of what it learned while it was a member.
-    cluster.restart(2);
-    let client = client_of(&cluster, 2);
+    cluster[2].start();
+    let client = client_at(&cluster[2].address);
     client.put_blocking("answer", "moin").unwrap();
     assert_eq!(client.get_blocking("greeting").unwrap().as_deref(), Some(&b"hello"[..]));
     assert_eq!(client.scan_blocking(ScanOptions::default()).unwrap().len(), 2);
@@ -74,15 +76,15 @@ fn a_shard_that_all_its_founders_have_left_is_found_through_any_node() {
 #[test]
 fn a_new_cluster_waits_for_all_its_nodes_and_says_for_whom() {
     let dir = temp_dir();
-    let mut cluster = Cluster::prepare(dir.path(), 3, 4);
-    cluster.restart(1);
-    cluster.restart(3);
-    let waits = cluster.nodes[0].as_mut().unwrap().await_line("has founded nothing yet");
+    let mut cluster = Processes::prepare(dir.path(), 3, "shards = 4");
+    cluster[1].start();
+    cluster[3].start();
+    let waits = cluster[1].await_line("has founded nothing yet");
     assert!(waits.contains("waits for node 2."), "{waits}");
     // Node 1 knows its former directory; nothing depends on that.
-    cluster.wipe(3);
-    cluster.restart(3);
-    cluster.restart(2);
+    cluster[3].wipe();
+    cluster[3].start();
+    cluster[2].start();
     await_that("it is let back in", || cluster.run(&["evict", "--patience", "1", "3"]).status.success());
     cluster.client().put_blocking("greeting", "hello").unwrap();
     await_that("all take part", || cluster.run(&["status"]).status.success());

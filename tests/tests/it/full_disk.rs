@@ -1,8 +1,8 @@
 //! Disks that are full, or can't be written: small file systems that are filled on purpose.
 
 use crate::engine::small;
-use crate::processes::{GUARD, Process, drivers, floe, http, on_driver, temp_dir};
-use floe::{BusyReason, Client, Config, Engine, Member, NodeId, WriteBatch, WriteError};
+use crate::fixture::{GUARD, Process, await_rest, client_at, drivers, floe, http, on_driver, temp_dir};
+use floe::{BusyReason, Config, Engine, Member, NodeId, WriteBatch, WriteError};
 use floe_checker::random::Random;
 use floe_tests::ports::free_ports;
 use std::path::{Path, PathBuf};
@@ -180,9 +180,8 @@ fn a_full_disk_is_named_by_status_health_and_metrics_until_there_is_room() {
     fs::write(&file, format!("dir = {data:?}\n[[members]]\nnode = 1\naddress = \"{address}\"\n")).unwrap();
     let mut command = floe();
     command.env("RUST_LOG", "off").arg("node").arg("--config").arg(&file).args(["--metrics", &watched]);
-    let mut node = Process::start(&mut command);
-    node.await_line("serves on");
-    let client = Client::connect(&[&address]).unwrap().with_timeout(GUARD);
+    let _node = Process::serving(&mut command);
+    let client = client_at(&address);
     let until = Instant::now() + GUARD;
     // On so small a disk the log may have to look twice for room for its first segments.
     while let Err(error) = client.put_blocking("k", "v") {
@@ -228,7 +227,7 @@ fn overwrite_without_room(driver: &str) {
     let client = engine.client().with_timeout(GUARD);
     client.put_blocking("first", "value").unwrap();
     // Until nothing is written by itself: the meta shard is founded, and the log's end is sealed.
-    crate::elastic::await_rest(&client, 1);
+    await_rest(&client, 1);
     thread::sleep(Duration::from_millis(200));
     for segment in fs::read_dir(Path::new(mount.path()).join("data/wal/00000001")).unwrap() {
         let segment = segment.unwrap().path();

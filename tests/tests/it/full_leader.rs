@@ -1,9 +1,7 @@
 //! One full disk of three stops neither writes nor backups.
 
-use crate::commands::says;
-use crate::elastic::{address, await_cluster, join, next_round, small};
+use crate::fixture::{address, await_cluster, join, next_round, says, small, temp_dir};
 use crate::full_disk::Mount;
-use crate::processes::temp_dir;
 use floe::{Config, Engine};
 use std::fs::File;
 use std::io::Write;

@@ -1,9 +1,7 @@
 //! A standard output or error that takes nothing: its disk is full, or nobody reads it.
 
-use crate::commands::{node, says};
-use crate::elastic::address;
-use crate::lost_store::await_that;
-use crate::processes::{GUARD, floe, signal, temp_dir};
+use crate::commands::node;
+use crate::fixture::{address, await_that, client_at, floe, says, signal, temp_dir};
 use floe::Client;
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -32,7 +30,7 @@ fn serves_and_stops(output: OwnedFd) {
     let node = KilledOnDrop(command.spawn().unwrap().into());
     let end = || node.0.borrow_mut().try_wait().unwrap();
     await_that("it serves", || end().is_some() || Client::connect(&[&address]).is_ok());
-    Client::connect(&[&address]).unwrap().with_timeout(GUARD).put_blocking("k", "v").unwrap();
+    client_at(&address).put_blocking("k", "v").unwrap();
     signal(node.0.borrow().id(), "TERM");
     await_that("it ends", || end().is_some());
     assert_eq!(end().unwrap().code(), Some(0));

@@ -10,8 +10,8 @@ mod caller;
 mod files;
 
 use self::files::Harm;
+use crate::fixture::{GUARD, ask_until, floe, temp_dir};
 use crate::full_disk::Mount;
-use crate::processes::{GUARD, floe, temp_dir};
 use floe::testing::Cluster;
 use floe::{Admin, CheckOptions, FindingKind, NodeId};
 use floe_checker::random::Random;
@@ -21,21 +21,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::{Mutex, mpsc};
 use std::thread::{self, sleep};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const NODES: u64 = 4;
 
 /// Asks until the answer is `Ok`.
 #[track_caller]
 fn within_guard<T, E: Debug>(what: &str, mut ask: impl FnMut() -> Result<T, E>) -> T {
-    let until = Instant::now() + GUARD;
-    loop {
-        match ask() {
-            Ok(answer) => return answer,
-            Err(error) => assert!(Instant::now() < until, "{what}: {error:?}"),
-        }
-        sleep(Duration::from_millis(100));
-    }
+    ask_until(GUARD, Duration::from_millis(100), || ask().map_err(|error| (what, error)))
 }
 
 struct Operator {

@@ -1,8 +1,8 @@
 //! Imports whose keys repeat, and keys of several columns.
 
-use crate::commands::{fails, node, says};
+use crate::commands::node;
 use crate::files::imported;
-use crate::processes::temp_dir;
+use crate::fixture::{fails, says, temp_dir};
 
 const RAIN: &str = "station,year,rain\nnorth,1971,7\nsouth,1971,8\nnorth,1972,9\n";
 

@@ -1,8 +1,8 @@
 //! Many large answers at once: they take bounded memory, and none is lost on its way.
 
 use crate::commands::node;
+use crate::fixture::{GUARD, client_at, start_cluster, temp_dir};
 use crate::many_clients::next_answers;
-use crate::processes::{GUARD, start_cluster, temp_dir};
 use floe::machine::{Files, Machine, Machines, Result, Snapshot, Task};
 use floe::testing::Cluster;
 use floe::{BusyReason, Bytes, Client, ReadError, ScanOptions, TransactError};
@@ -52,7 +52,7 @@ fn put_rows(client: &Client) {
 fn reads_in_transactions_take_bounded_memory() {
     let dir = temp_dir();
     let (node, address) = node(dir.path());
-    let client = Client::connect(&[address]).unwrap().with_timeout(GUARD);
+    let client = client_at(&address);
     put_rows(&client);
     // The rows go into a table, so that each page has its own copy of them.
     client.split_blocking("m").unwrap();

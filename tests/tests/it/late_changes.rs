@@ -1,8 +1,6 @@
 //! A change of the registry that arrives again later, as it does from the socket of a node that was frozen.
 
-use crate::elastic::{address, await_cluster, await_rest, join, small};
-use crate::processes::{GUARD, temp_dir};
-
+use crate::fixture::{GUARD, address, await_cluster, await_rest, client_at, join, small, temp_dir};
 use floe::transport::{HELLO_LEN, REPLY_LEN};
 use floe::{Balance, Client, Config, Engine, NodeState, RangePin, ShardId};
 use floe_core::protocol::codec;
@@ -29,7 +27,7 @@ fn record(node: &Engine, calls: impl FnOnce(&Client)) -> Vec<u8> {
         to.shutdown(Shutdown::Both).unwrap();
         sent
     });
-    calls(&Client::connect(&[at.to_string()]).unwrap().with_timeout(GUARD));
+    calls(&client_at(&at.to_string()));
     recorder.join().unwrap()
 }
 

@@ -1,5 +1,6 @@
 //! The log on disk is bounded, also while nothing can be flushed.
 
+use crate::fixture::{GUARD, temp_dir};
 use floe::{BusyReason, Config, Engine, Store, WriteError};
 use std::fs;
 use std::path::Path;
@@ -7,8 +8,6 @@ use std::time::{Duration, Instant};
 
 const SEGMENT_BYTES: u64 = 1 << 20;
 const LOG_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
-const GUARD: Duration = Duration::from_secs(60);
-
 #[test]
 fn a_log_that_can_not_be_cut_refuses_writes_and_takes_them_again_once_it_can() {
     let base = Path::new(env!("CARGO_TARGET_TMPDIR"));
@@ -43,7 +42,7 @@ fn a_log_that_can_not_be_cut_refuses_writes_and_takes_them_again_once_it_can() {
 #[test]
 fn many_shards_with_few_rows_let_the_log_go_without_a_table_and_come_back() {
     const SHARDS: u8 = 64;
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temp_dir();
     let mut config = Config::embedded(dir.path());
     (config.wal.segment_bytes_min, config.wal.segment_bytes_max) = (SEGMENT_BYTES, SEGMENT_BYTES);
     (config.wal.bytes_max, config.shards) = (LOG_BYTES_MAX, u32::from(SHARDS));

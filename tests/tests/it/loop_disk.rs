@@ -12,7 +12,7 @@
 //! Mounts live in a name space of the thread that makes them, which its child processes inherit: whatever ends
 //! the test, even `kill -9`, takes them along with the loop devices.
 
-use crate::processes::GUARD;
+use crate::fixture::{GUARD, temp_dir};
 use std::fs::File;
 use std::io::Read;
 use std::os::fd::AsRawFd;
@@ -111,7 +111,7 @@ impl LoopDisk {
 /// Runs a test on a thread that may mount, in a directory of its own. Where nobody may it is skipped, with the reason
 /// printed, but not under `CI=true` on a machine that has loop devices.
 pub fn with_mounts(test: impl FnOnce(&Path) + Send + 'static) {
-    let mut dir = crate::processes::temp_dir();
+    let mut dir = temp_dir();
     dir.disable_cleanup(std::env::var("FLOE_KEEP").is_ok());
     let path = dir.path().to_path_buf();
     let body = move || {

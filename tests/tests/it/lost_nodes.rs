@@ -1,24 +1,15 @@
 //! Nodes that a recovery has given up come back. A node that starts at a new address is out of reach for all that
 //! aren't told that address.
 
-use std::time::{Duration, Instant};
+use crate::fixture::{
+    GUARD, address, await_cluster, await_rest, await_that, floe, join, join_at, small, temp_dir,
+};
+use std::time::Duration;
 
 use floe::remote::Connector;
 use floe::{Client, Config, Engine, RecoveryOptions};
 
-use crate::elastic::{address, await_cluster, await_rest, join, join_at, small};
-use crate::processes::{GUARD, floe, temp_dir};
-
 const BRIEFLY: Duration = Duration::from_millis(500);
-
-#[track_caller]
-pub fn await_that(what: &str, mut is_so: impl FnMut() -> bool) {
-    let until = Instant::now() + GUARD;
-    while !is_so() {
-        assert!(Instant::now() < until, "waited in vain until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
 
 fn at(node: &Engine) -> &str {
     node.address().unwrap()

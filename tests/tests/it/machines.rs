@@ -1,136 +1,18 @@
 //! A program's own state machine on real nodes: `floe::machine`, `Client::execute` and `Client::query`.
 
-use crate::elastic::{address, await_rest, small};
-use crate::processes::{GUARD, temp_dir};
-use floe::machine::{Files, Machine, Machines, Result, Snapshot, Split, Task};
+use crate::fixture::{GUARD, Tally, address, await_rest, await_that, client_of, small, temp_dir};
+use floe::machine::{Files, Machines};
 use floe::transport::{Hello, REPLY_LEN};
 use floe::{
-    Answer, Bytes, Client, Consistency, Engine, EngineBuilder, KeyRange, NodeId, ReadError, ScanOptions,
-    ShardId, VALUE_BYTES_MAX, WriteError,
+    Answer, Bytes, Client, Consistency, Engine, EngineBuilder, NodeId, ReadError, ScanOptions, ShardId,
+    VALUE_BYTES_MAX, WriteError,
 };
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_shard::{CommandHead, PeerBatch, PeerMessage, Request, Stamp};
-use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-
-/// Counters. The command `NAME [OPTION]` adds 1 and replies with the sum. A query returns the counter of its key.
-#[derive(Default)]
-pub struct Tally {
-    counts: BTreeMap<String, u64>,
-    /// The directory that was flushed or opened last.
-    dir: Option<PathBuf>,
-    is_fetched: Arc<AtomicBool>,
-}
-
-impl Tally {
-    fn text(&self) -> String {
-        self.counts.iter().map(|(name, count)| format!("{name} {count}\n")).collect()
-    }
-}
-
-impl Machine for Tally {
-    const NAME: &'static str = "tally";
-
-    fn apply(&mut self, _version: u64, command: &[u8]) -> Result<Bytes> {
-        let command = str::from_utf8(command)?;
-        let (name, option) = command.split_once(' ').unwrap_or((command, ""));
-        match option {
-            "bad" => return Err("a bad command".into()),
-            "cold" if !self.is_fetched.swap(false, Ordering::SeqCst) => return Err("not fetched".into()),
-            // An exactly-once client sends its second copy after a second.
-            "slow" => std::thread::sleep(Duration::from_millis(1500)),
-            _ => {}
-        }
-        let count = self.counts.entry(name.into()).or_default();
-        *count += 1;
-        Ok(option.parse().map_or(count.to_string().into(), |len| vec![0; len].into()))
-    }
-
-    fn read(&self, key: &[u8], query: &[u8]) -> Result<Bytes> {
-        match str::from_utf8(query)? {
-            "" => Ok(self.counts.get(str::from_utf8(key)?).unwrap_or(&0).to_string().into()),
-            "all" => Ok(self.text().into()),
-            len => Ok(vec![0; len.parse()?].into()),
-        }
-    }
-
-    fn snapshot(&self) -> Box<dyn Snapshot> {
-        Box::new(Bytes::from(self.text()))
-    }
-
-    fn restore(&mut self, snapshot: &[u8]) -> Result<()> {
-        assert!(self.counts.is_empty());
-        for line in str::from_utf8(snapshot)?.lines() {
-            let (name, count) = line.split_once(' ').ok_or("no counter")?;
-            self.counts.insert(name.into(), count.parse()?);
-        }
-        Ok(())
-    }
-}
-
-impl Split for Tally {
-    fn split(&self, _shard: ShardId, range: &KeyRange) -> Self {
-        let mut part = Self { counts: self.counts.clone(), ..Self::default() };
-        part.shrink(range);
-        part
-    }
-
-    fn shrink(&mut self, range: &KeyRange) {
-        self.counts.retain(|name, _| range.contains(name.as_bytes()));
-    }
-
-    fn keys<'a>(&self, command: &'a [u8]) -> Vec<&'a [u8]> {
-        command.split(|byte| *byte == b' ').take(1).collect()
-    }
-}
-
-impl floe::machine::Merge for Tally {
-    fn merge(&mut self, _range: &KeyRange, right: Self) {
-        self.counts.extend(right.counts);
-    }
-}
-
-impl Files for Tally {
-    fn flush(&mut self, dir: &Path) -> Task<()> {
-        let (file, text) = (dir.join("counts"), self.text());
-        let node = dir.ancestors().nth(4).unwrap().to_owned();
-        Box::new(move || {
-            // Once a test has made `hidden`, the snapshot that names this flush can't be saved.
-            _ = std::fs::rename(node.join("dump"), node.join("hidden/dump"));
-            Ok(std::fs::write(file, text)?)
-        })
-    }
-
-    fn open(&mut self, dir: &Path) -> Result<()> {
-        self.flushed(dir);
-        self.restore(&std::fs::read(dir.join("counts"))?)
-    }
-
-    fn flushed(&mut self, dir: &Path) {
-        self.dir = Some(dir.into());
-    }
-
-    fn fetch(&mut self, command: &[u8]) -> Option<Task<()>> {
-        let is_fetched = self.is_fetched.clone();
-        let lacks = command.ends_with(b" cold") && !is_fetched.load(Ordering::SeqCst);
-        let task = move || {
-            is_fetched.store(true, Ordering::SeqCst);
-            Ok(())
-        };
-        lacks.then(|| Box::new(task) as Task<()>)
-    }
-
-    fn read_from_disk(&self, _key: &[u8], query: &[u8]) -> Option<Task<Bytes>> {
-        let dir = self.dir.clone();
-        let task = || Ok(std::fs::read(dir.ok_or("nothing is flushed")?.join("counts"))?.into());
-        (query == b"flushed").then(|| Box::new(task) as Task<Bytes>)
-    }
-}
+use std::time::Duration;
 
 /// A node in `dir` whose shards are saved after 64 KiB of commands.
 fn node(dir: &Path, has_files: bool) -> EngineBuilder {
@@ -148,10 +30,6 @@ fn founder(dir: &Path, addresses: &[String; 3], at: usize, has_files: bool) -> E
     node(&dir.join(at.to_string()), has_files).founders(at as u64 + 1, (1..).zip(addresses)).open().unwrap()
 }
 
-fn connect(engine: &Engine) -> Client {
-    Client::connect(&[engine.address().unwrap()]).unwrap().with_timeout(GUARD)
-}
-
 fn add(client: &Client, name: &str) -> Bytes {
     client.exactly_once().execute_blocking(name, name).unwrap().reply
 }
@@ -160,14 +38,6 @@ fn add(client: &Client, name: &str) -> Bytes {
 fn fill_log(client: &Client, name: &str, commands: u32) {
     let (client, command) = (client.exactly_once(), format!("{name} {}", "x".repeat(16 << 10)));
     (0..commands).for_each(|_| _ = client.execute_blocking(name, &command).unwrap());
-}
-
-fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let until = Instant::now() + GUARD;
-    while !holds() {
-        assert!(Instant::now() < until, "{what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 fn entries(dir: &Path) -> Vec<PathBuf> {
@@ -179,7 +49,7 @@ fn commands_and_queries_work_through_every_node_and_follow_a_split() {
     let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
     let nodes = [0, 1, 2].map(|at| founder(dir.path(), &addresses, at, false));
     await_rest(&nodes[0].client(), 3);
-    let clients = Vec::from_iter(nodes.iter().flat_map(|node| [node.client(), connect(node)]));
+    let clients = Vec::from_iter(nodes.iter().flat_map(|node| [node.client(), client_of(node)]));
     let mut versions = Vec::new();
     for (count, client) in (1..).zip(&clients) {
         let executed = client.execute_blocking("z", "z").unwrap();
@@ -208,7 +78,7 @@ fn commands_and_queries_work_through_every_node_and_follow_a_split() {
     assert_eq!(local.query_blocking("z", "").unwrap(), "7");
     drop(others);
     let hasty = alone.client().with_timeout(Duration::from_millis(200));
-    eventually("without a majority, linearizable queries end", || hasty.query_blocking("z", "").is_err());
+    await_that("without a majority, linearizable queries end", || hasty.query_blocking("z", "").is_err());
     assert_eq!(alone.client().with_consistency(Consistency::ANY_AGE).query_blocking("z", "").unwrap(), "7");
 }
 
@@ -216,7 +86,7 @@ fn commands_and_queries_work_through_every_node_and_follow_a_split() {
 fn what_a_machine_refuses_or_makes_too_long_is_an_error_and_the_node_goes_on() {
     let dir = temp_dir();
     let engine = node(dir.path(), false).listen(address()).open().unwrap();
-    for client in [engine.client(), connect(&engine), connect(&engine).exactly_once()] {
+    for client in [engine.client(), client_of(&engine), client_of(&engine).exactly_once()] {
         let is_refused =
             |read: ReadError, why: &str| matches!(read, ReadError::Refused(it) if it.contains(why));
         assert_eq!(client.execute_blocking("a", "a bad"), Err(WriteError::Refused("a bad command".into())));
@@ -246,7 +116,7 @@ fn the_built_in_store_refuses_queries() {
     let engine = Engine::builder(dir.path()).listen(address()).configure(|it| *it = small(it.clone()));
     let engine = engine.open().unwrap();
     engine.client().put_blocking("a", "1").unwrap();
-    for client in [engine.client(), connect(&engine)] {
+    for client in [engine.client(), client_of(&engine)] {
         // The get leaves a view, from which other threads than the core serve reads.
         client.get_blocking("a").unwrap();
         let refusal = ReadError::Refused("the state machine answers no queries".into());
@@ -280,13 +150,13 @@ fn a_repeated_command_returns_its_first_reply_also_after_a_snapshot_and_a_restar
         let dir = temp_dir();
         let open = || node(dir.path(), has_files).listen(address()).open().unwrap();
         let engine = open();
-        assert_eq!(connect(&engine).exactly_once().execute_blocking("a", "a slow").unwrap().reply, "1");
+        assert_eq!(client_of(&engine).exactly_once().execute_blocking("a", "a slow").unwrap().reply, "1");
         let first = send_copy(&engine);
         assert!(matches!(&first, Answer::Value(Some(reply)) if reply.value == "1"), "{first:?}");
         assert_eq!(add(&engine.client(), "once"), "2");
         assert_eq!(send_copy(&engine), first);
         fill_log(&engine.client(), "b", 20);
-        eventually("the shard is saved", || engine.status().shards[0].flushed > 10);
+        await_that("the shard is saved", || engine.status().shards[0].flushed > 10);
         drop(engine);
         let engine = open();
         assert_eq!(engine.client().query_blocking("a", "all").unwrap(), "a 1\nb 20\nonce 2\n");
@@ -309,14 +179,14 @@ fn a_follower_catches_up_by_a_snapshot_and_keeps_it_through_a_split_and_a_restar
                 .unwrap()
         };
         fill_log(&first.client(), "a", 10);
-        eventually("the follower has a state of its own", || third.status().shards[0].flushed > 3);
+        await_that("the follower has a state of its own", || third.status().shards[0].flushed > 3);
         drop(third);
         fill_log(&first.client(), "z", 60);
         let third = open(2);
         assert_eq!(read(&third, "a"), "a 10\nz 60\n");
-        eventually("a snapshot is installed", || third.metrics().dumps_installed > 0);
+        await_that("a snapshot is installed", || third.metrics().dumps_installed > 0);
         if has_files {
-            eventually("the replaced files are deleted", || {
+            await_that("the replaced files are deleted", || {
                 entries(&dir.path().join("2/tally/1")).len() == 1
             });
         }
@@ -343,10 +213,10 @@ fn a_machine_with_files_reads_them_in_the_background_and_old_flushes_are_deleted
     );
     assert_eq!([(); 2].map(|()| client.execute_blocking("a", "a cold").unwrap().reply), ["1", "2"]);
     fill_log(&client, "b", 30);
-    eventually("a flush is read", || {
+    await_that("a flush is read", || {
         client.query_blocking("a", "flushed").is_ok_and(|it| it.starts_with(b"a 2"))
     });
-    eventually(
+    await_that(
         "one flush and `CURRENT` are left",
         || matches!(&entries(&shard_dir)[..], [history] if *history != leftover && entries(history).len() == 2),
     );
@@ -365,13 +235,13 @@ fn files_that_are_ahead_of_the_log_get_no_command_twice() {
     let open = || node(dir.path(), true).listen(address()).open().unwrap();
     let engine = open();
     fill_log(&engine.client(), "a", 5);
-    eventually("the shard is saved", || engine.status().shards[0].flushed > 3);
+    await_that("the shard is saved", || engine.status().shards[0].flushed > 3);
     let (saved, hidden) = (engine.status().shards[0].flushed, dir.path().join("hidden"));
     std::fs::create_dir(&hidden).unwrap();
     let first = send_copy(&engine);
     fill_log(&engine.client(), "a", 10);
     let flushed = || engine.client().query_blocking("a", "flushed");
-    eventually("the files have the command", || flushed().is_ok_and(|it| it.ends_with(b"once 1\n")));
+    await_that("the files have the command", || flushed().is_ok_and(|it| it.ends_with(b"once 1\n")));
     assert_eq!(engine.status().shards[0].flushed, saved);
     drop(engine);
     std::fs::rename(hidden.join("dump"), dir.path().join("dump")).unwrap();

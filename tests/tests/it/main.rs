@@ -23,6 +23,7 @@ mod engine;
 mod file_faults;
 mod files;
 mod fit;
+mod fixture;
 mod forgotten_files;
 mod founding;
 mod full_disk;

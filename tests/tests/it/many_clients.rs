@@ -1,9 +1,8 @@
 //! What remote clients cost a node, and that none of them holds up another one.
 
-use crate::elastic::address;
-use crate::processes::{GUARD, Process, drivers, floe, temp_dir};
+use crate::fixture::{GUARD, Process, address, client_at, drivers, floe, temp_dir};
 use crate::remote::{cluster_with, greeted};
-use floe::{BusyReason, Client, Consistency, NodeId, Query, ShardId};
+use floe::{BusyReason, Consistency, NodeId, Query, ShardId};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_shard::peer::{PeerBatch, PeerMessage};
@@ -20,12 +19,10 @@ fn hundreds_of_clients_take_no_threads_of_a_node() {
     let settings =
         format!("dir = {data:?}\nclients_max = {CLIENTS}\n[[members]]\nnode = 1\naddress = {address:?}\n");
     fs::write(&file, settings).unwrap();
-    let mut node = Process::start(floe().arg("node").arg("--config").arg(&file));
-    node.await_line("serves on");
+    let node = Process::serving(floe().arg("node").arg("--config").arg(&file));
     let threads = || fs::read_dir(format!("/proc/{}/task", node.id())).unwrap().count();
     let before = threads();
-    let clients: Vec<_> =
-        (0..CLIENTS).map(|_| Client::connect(&[address]).unwrap().with_timeout(GUARD)).collect();
+    let clients: Vec<_> = (0..CLIENTS).map(|_| client_at(address)).collect();
     let all = || clients.iter().zip((0..).map(|at| format!("{at}")));
     let puts: Vec<_> = all().map(|(client, key)| client.put(&key, &key)).collect();
     assert!(puts.into_iter().all(|put| put.wait().is_ok()));

@@ -1,69 +1,40 @@
 //! May a node stop now? `floe may-stop`, `/may-stop` and `/ready` say so.
 
-use crate::commands::{run, says};
-use crate::elastic::{address, await_cluster, next_round};
-use crate::lost_store::await_that;
-use crate::processes::{GUARD, Process, floe, http, temp_dir};
-use floe::Client;
-use std::path::Path;
-
-struct Node {
-    _process: Process,
-    address: String,
-    metrics: String,
-}
-
-impl Node {
-    fn start(dir: &Path, options: &str) -> Self {
-        let (address, metrics) = (address(), address());
-        let line = format!("node {options} --listen {address} --metrics {metrics} --set cores=1");
-        let mut process =
-            Process::start(floe().current_dir(dir).env("RUST_LOG", "error").args(line.split(' ')));
-        process.await_line("serves on");
-        Self { _process: process, address, metrics }
-    }
-
-    fn await_page(&self, path: &str, status: &str, part: &str) {
-        await_that(&format!("{path} answers {status} and {part:?}"), || {
-            let page = http(&self.metrics, path);
-            page[9..].starts_with(status) && page.contains(part)
-        });
-    }
-}
+use crate::fixture::{Processes, await_cluster, client_at, next_round, run, says, temp_dir};
 
 #[test]
 fn no_other_node_may_stop_until_one_that_has_lost_its_volume_is_replaced() {
     let dir = temp_dir();
-    let first = Node::start(dir.path(), "--new --dir 1 --set shards=4");
-    let join = |name| Node::start(dir.path(), &format!("--join {} --dir {name}", first.address));
-    let (second, third) = (join("2"), join("3"));
-    let client = Client::connect(&[&first.address]).unwrap().with_timeout(GUARD);
+    let mut cluster = Processes::new(dir.path());
+    cluster.add("--new --set cores=1 --set shards=4").with_metrics().start();
+    (2..=3).for_each(|_| cluster.add_joining("--set cores=1").with_metrics().start());
+    let first = cluster[1].address.clone();
+    let client = client_at(&first);
     await_cluster(&client, |it| it.is_settled && it.under_replicated == 0 && it.meta_voters.len() == 3);
-    says(&first.address, &["balance", "--mode", "repair-only"]);
+    says(&first, &["balance", "--mode", "repair-only"]);
     next_round(&client, 0);
-    let status = |line: &[&str]| run(&first.address, line).status.code();
-    assert_eq!(says(&second.address, &["may-stop", "--wait", "60"]), "node 2 may stop now\n");
+    let status = |line: &[&str]| run(&first, line).status.code();
+    assert_eq!(says(&cluster[2].address, &["may-stop", "--wait", "60"]), "node 2 may stop now\n");
     assert_eq!([status(&["may-stop", "2", "3"]), status(&["may-stop", "9"])], [Some(1), Some(2)]);
-    second.await_page("/ready", "200", "");
+    cluster[2].await_page("/ready", "200", "");
 
-    drop(third);
+    cluster[3].kill();
     assert_eq!(status(&["may-stop", "2"]), Some(1), "at once, before the meta shard misses a report");
-    let empty = join("4");
+    cluster.add_joining("--set cores=1").with_metrics().start();
     for path in ["/health", "/ready"] {
-        assert!(http(&empty.metrics, path)[9..].starts_with("503"));
-        empty.await_page(path, "503", "floe drain 3");
+        assert!(cluster[4].page(path)[9..].starts_with("503"));
+        cluster[4].await_page(path, "503", "floe drain 3");
     }
-    second.await_page("/may-stop", "503", "node 3 doesn't answer");
-    second.await_page("/ready", "200", "");
-    says(&first.address, &["may-stop", "4", "--wait", "60"]);
-    drop(second);
-    let second = join("2");
-    second.await_page("/health", "200", "");
-    second.await_page("/ready", "503", "node 3 doesn't answer");
+    cluster[2].await_page("/may-stop", "503", "node 3 doesn't answer");
+    cluster[2].await_page("/ready", "200", "");
+    says(&first, &["may-stop", "4", "--wait", "60"]);
+    cluster[2].start();
+    cluster[2].await_page("/health", "200", "");
+    cluster[2].await_page("/ready", "503", "node 3 doesn't answer");
 
-    says(&first.address, &["drain", "3"]);
-    empty.await_page("/ready", "200", "");
-    second.await_page("/may-stop", "200", "node 2 may stop now");
-    drop(second);
+    says(&first, &["drain", "3"]);
+    cluster[4].await_page("/ready", "200", "");
+    cluster[2].await_page("/may-stop", "200", "node 2 may stop now");
+    cluster[2].kill();
     next_round(&client.exactly_once(), 1);
 }

@@ -1,15 +1,11 @@
 //! Shards of real nodes merge.
 
+use crate::fixture::{GUARD, Tally, await_cluster, said, temp_dir};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use floe::machine::Machines;
 use floe::testing::Cluster;
 use floe::{Client, Engine, RangePin, ScanOptions, WriteBatch};
-
-use crate::elastic::await_cluster;
-use crate::elastic_commands::said;
-use crate::machines::Tally;
-use crate::processes::{GUARD, temp_dir};
 
 fn start(nodes: u64) -> (Cluster, Client) {
     let cluster = Cluster::start_with(nodes, |_, node| node.set("shards", "1").set("cores", "2")).unwrap();

@@ -1,9 +1,7 @@
 //! A name that stands for several addresses, of which the first ones hang. Each command has its own file of hosts.
 
-use crate::commands::says;
 use crate::containers::contained;
-use crate::elastic::address;
-use crate::processes::{Process, temp_dir};
+use crate::fixture::{Process, address, says, temp_dir};
 use floe::transport::{HELLO_LEN, REPLY_LEN};
 use floe_tests::ports::free_ports;
 use std::fs;
@@ -45,9 +43,7 @@ impl Name {
     }
 
     fn node(&self, words: &str) -> Process {
-        let mut node = Process::start(&mut self.floe(&format!("node --set cores=1 {words}")));
-        node.await_line("serves on");
-        node
+        Process::serving(&mut self.floe(&format!("node --set cores=1 {words}")))
     }
 
     #[track_caller]

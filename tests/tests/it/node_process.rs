@@ -1,58 +1,25 @@
 //! `floe node` as a service manager and a monitoring system see it: when it ends, what it says, and whom it answers.
 
-use crate::processes::{GUARD, Process, floe, temp_dir};
-use floe::Client;
-use floe_tests::ports::free_ports;
+use crate::fixture::{GUARD, Node, Processes, client_at, floe, temp_dir};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// A single node with short segments, so that its log soon needs the next one.
-struct Node {
-    dir: tempfile::TempDir,
-    address: String,
-    metrics: String,
-}
+/// Short segments, so that a log soon needs the next one.
+const SHORT_LOG: &str =
+    "[wal]\nsegment_bytes_min = \"64 KiB\"\nsegment_bytes_max = \"64 KiB\"\nbytes_max = \"1 MiB\"";
 
-impl Node {
-    fn new() -> Self {
-        let (dir, ports) = (temp_dir(), free_ports(2));
-        let [address, metrics] = [0, 1].map(|at| format!("127.0.0.1:{}", ports[at]));
-        let text = format!(
-            "dir = {:?}\n[wal]\nsegment_bytes_min = \"64 KiB\"\nsegment_bytes_max = \"64 KiB\"\n\
-             bytes_max = \"1 MiB\"\n[[members]]\nnode = 1\naddress = \"{address}\"\n",
-            dir.path().join("data")
-        );
-        fs::write(dir.path().join("node.toml"), text).unwrap();
-        Self { dir, address, metrics }
-    }
-
-    fn config(&self) -> PathBuf {
-        self.dir.path().join("node.toml")
-    }
-
-    fn command(&self) -> Command {
-        let mut command = floe();
-        command.arg("node").arg("--config").arg(self.config()).args(["--metrics", &self.metrics]);
-        command
-    }
-
-    fn client(&self) -> Client {
-        Client::connect(std::slice::from_ref(&self.address)).unwrap().with_timeout(GUARD)
-    }
-
-    /// What is said to a request's first line.
-    fn ask(&self, line: &str) -> String {
-        let mut socket = TcpStream::connect(&self.metrics).unwrap();
-        socket.set_read_timeout(Some(GUARD)).unwrap();
-        socket.write_all(format!("{line} HTTP/1.1\r\nHost: floe\r\n\r\n").as_bytes()).unwrap();
-        let mut said = String::new();
-        socket.read_to_string(&mut said).unwrap();
-        said
-    }
+/// What is said to a request's first line.
+fn ask(node: &Node, line: &str) -> String {
+    let mut socket = TcpStream::connect(node.metrics.as_ref().unwrap()).unwrap();
+    socket.set_read_timeout(Some(GUARD)).unwrap();
+    socket.write_all(format!("{line} HTTP/1.1\r\nHost: floe\r\n\r\n").as_bytes()).unwrap();
+    let mut said = String::new();
+    socket.read_to_string(&mut said).unwrap();
+    said
 }
 
 /// Where the next segments would be, there are directories: making one fails, as on a disk that is broken.
@@ -68,19 +35,20 @@ fn block_segments(data: &Path) {
 
 #[test]
 fn a_node_whose_core_has_ended_ends_and_says_why() {
-    let node = Node::new();
-    let errors = fs::File::create(node.dir.path().join("errors")).unwrap();
-    let mut process = Process::start(node.command().stderr(errors));
-    process.await_line("serves on");
-    let client = node.client();
+    let dir = temp_dir();
+    let mut cluster = Processes::prepare(dir.path(), 1, SHORT_LOG);
+    let node = cluster[1].with_metrics();
+    node.log_filter = "info";
+    node.start();
+    let client = client_at(&node.address);
     client.put_blocking("key", "value").unwrap();
-    block_segments(&node.dir.path().join("data"));
+    block_segments(&node.data);
     // A put that comes after the end looks for another node until its deadline.
     let client = client.with_timeout(Duration::from_secs(10));
     let failed = (0..1000).find(|_| client.put_blocking("key", vec![1; 10_000]).is_err());
     assert!(failed.is_some(), "10 MB find no room where there are no segments");
-    let (_, status) = process.rest();
-    let errors = fs::read_to_string(node.dir.path().join("errors")).unwrap();
+    let (_, status) = node.await_end();
+    let errors = node.log();
     let last = errors.lines().last().unwrap_or_default();
     assert!(last.starts_with("floe: the node can't go on: core 0 has ended: "), "{errors}");
     assert!(last.contains(".seg"), "it names the file: {last}");
@@ -89,78 +57,79 @@ fn a_node_whose_core_has_ended_ends_and_says_why() {
 
 #[test]
 fn an_address_for_metrics_that_cannot_be_had_is_refused_before_the_node_serves() {
-    let mut node = Node::new();
-    let taken = std::net::TcpListener::bind(&node.metrics).unwrap();
-    for bad in [node.metrics.clone(), "nonsense".into()] {
+    let dir = temp_dir();
+    let mut cluster = Processes::prepare(dir.path(), 1, SHORT_LOG);
+    let node = cluster[1].with_metrics();
+    let taken = std::net::TcpListener::bind(node.metrics.as_ref().unwrap()).unwrap();
+    for bad in [node.metrics.clone(), Some("nonsense".into())] {
         node.metrics = bad;
-        let output = node.command().stdin(Stdio::null()).output().unwrap();
+        let output = node.command(floe()).stdin(Stdio::null()).output().unwrap();
         let said = String::from_utf8(output.stdout).unwrap();
-        assert_eq!((output.status.code(), &said[..]), (Some(2), ""), "{}", node.metrics);
+        assert_eq!((output.status.code(), &said[..]), (Some(2), ""), "{:?}", node.metrics);
         assert!(String::from_utf8_lossy(&output.stderr).contains("check --metrics"));
     }
     drop(taken);
-    assert!(!node.dir.path().join("data").exists(), "nothing was begun");
+    assert!(!node.data.exists(), "nothing was begun");
 }
 
 #[test]
 fn whoever_asks_for_health_waits_for_nobody_who_says_nothing() {
-    let node = Node::new();
-    let mut process = Process::start(&mut node.command());
-    process.await_line("serves on");
+    let dir = temp_dir();
+    let mut cluster = Processes::prepare(dir.path(), 1, SHORT_LOG);
+    let node = cluster[1].with_metrics();
+    node.start();
+    let metrics = node.metrics.clone().unwrap();
     let begun = Instant::now();
     // Each may take seconds: one after the other, or a few at a time, they would hold it up for minutes.
-    let silent: Vec<_> = (0..300).map(|_| TcpStream::connect(&node.metrics).unwrap()).collect();
+    let silent: Vec<_> = (0..300).map(|_| TcpStream::connect(&metrics).unwrap()).collect();
     // A head that never ends, each byte of it soon after the one before.
-    let mut endless = TcpStream::connect(&node.metrics).unwrap();
+    let mut endless = TcpStream::connect(&metrics).unwrap();
     let endless = std::thread::spawn(move || {
         while endless.write_all(b"x").is_ok() {
             std::thread::sleep(Duration::from_millis(20));
         }
     });
-    assert!(node.ask("GET /health?from=probe").starts_with("HTTP/1.1 200"));
-    let (head, body) = (node.ask("HEAD /metrics"), node.ask("GET /metrics?name=floe"));
+    assert!(ask(node, "GET /health?from=probe").starts_with("HTTP/1.1 200"));
+    let (head, body) = (ask(node, "HEAD /metrics"), ask(node, "GET /metrics?name=floe"));
     assert!(head.starts_with("HTTP/1.1 200") && head.ends_with("\r\n\r\n"), "{head}");
     assert!(body.contains("floe_requests "), "{body}");
     assert!(begun.elapsed() < GUARD, "{:?}", begun.elapsed());
     endless.join().expect("it is cut off while the node lives");
-    process.signal("TERM");
-    assert!(process.rest().1.success(), "it doesn't wait for them either");
+    node.signal("TERM");
+    assert!(node.await_end().1.success(), "it doesn't wait for them either");
     drop(silent);
 }
 
 #[test]
 fn a_node_that_waits_for_other_members_is_not_healthy_and_names_them() {
-    let node = Node::new();
-    let [other] = free_ports(1)[..] else { panic!("one port") };
-    let mut config = fs::read_to_string(node.config()).unwrap();
-    config += &format!("[[members]]\nnode = 2\naddress = \"127.0.0.1:{other}\"\n");
-    fs::write(node.config(), config).unwrap();
-    let mut process = Process::start(&mut node.command());
-    process.await_line("founded nothing yet");
-    let health = node.ask("GET /health");
+    let dir = temp_dir();
+    let mut cluster = Processes::prepare(dir.path(), 2, SHORT_LOG);
+    let node = cluster[1].with_metrics();
+    node.begin().await_line("founded nothing yet");
+    let health = ask(node, "GET /health");
     assert!(health.starts_with("HTTP/1.1 503") && health.contains("it waits for node 2"), "{health}");
 }
 
 /// So few files may be open that connections which say nothing take all that are left, until they are closed.
 #[test]
 fn a_node_without_file_descriptors_waits_for_them_and_goes_on() {
-    let node = Node::new();
+    let dir = temp_dir();
+    let mut cluster = Processes::prepare(dir.path(), 1, SHORT_LOG);
+    let node = cluster[1].with_metrics();
     let limited = "ulimit -n 48 && exec \"$0\" \"$@\"";
-    let command = node.command();
     let mut shell = Command::new("bash");
-    shell.args(["-c", limited]).arg(command.get_program()).args(command.get_args());
-    let mut process = Process::start(&mut shell);
-    process.await_line("serves on");
-    let client = node.client();
+    shell.args(["-c", limited]).arg(floe().get_program());
+    node.start_with(shell);
+    let client = client_at(&node.address);
     client.put_blocking("key", "value").unwrap();
     let silent: Vec<_> = (0..100).map(|_| TcpStream::connect(&node.address).unwrap()).collect();
     for row in 0..200_u32 {
         client.put_blocking(row.to_be_bytes(), vec![1; 10_000]).unwrap();
     }
     drop(silent);
-    let lacked = node.ask("GET /metrics");
+    let lacked = ask(node, "GET /metrics");
     let lacked = lacked.lines().find_map(|line| line.strip_prefix("floe_descriptors_lacked ")).unwrap();
     assert!(lacked.parse::<u64>().unwrap() > 0, "there were enough");
-    process.signal("TERM");
-    assert!(process.rest().1.success());
+    node.signal("TERM");
+    assert!(node.await_end().1.success());
 }

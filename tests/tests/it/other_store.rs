@@ -1,15 +1,11 @@
 //! A start with another store, or another state machine, than the one that wrote the directory: it names what is wrong,
 //! and damages nothing.
 
+use crate::fixture::temp_dir;
 use floe::state_machine::{BadPayload, CommandResult, Dump, QueryResult, StateMachine};
 use floe::{Config, Engine, KeyRange, LsmSettings, Mark, Query, Store};
 use std::path::Path;
 use std::sync::Arc;
-use tempfile::TempDir;
-
-fn temp_dir() -> TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
-}
 
 fn config(dir: &Path, store: &Store) -> Config {
     let mut config = Config::embedded(dir);

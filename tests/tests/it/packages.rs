@@ -1,6 +1,6 @@
 //! The crates as they would be published: packed, and used by a program that has nothing else of this workspace.
 
-use crate::processes::temp_dir;
+use crate::fixture::temp_dir;
 use std::fs;
 use std::path::Path;
 use std::process::Command;

@@ -1,10 +1,7 @@
 //! Three node processes that are stopped and started in turn, as for an upgrade, while clients write.
 
-use crate::processes::{GUARD, Process, floe, temp_dir};
+use crate::fixture::{GUARD, Processes, temp_dir};
 use floe::Client;
-use floe::remote::ask_status;
-use floe_tests::ports::free_ports;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,54 +11,12 @@ const CLIENTS: u64 = 8;
 /// Writes that each has under way.
 const AT_A_TIME: usize = 64;
 
-struct Cluster {
-    files: Vec<PathBuf>,
-    addresses: Vec<String>,
-    nodes: Vec<Option<Process>>,
-}
-
-impl Cluster {
-    fn start(dir: &Path) -> Self {
-        let addresses: Vec<_> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let member = |(node, address): (usize, &String)| {
-            format!("[[members]]\nnode = {node}\naddress = \"{address}\"\n")
-        };
-        let members: String = (1..).zip(&addresses).map(member).collect();
-        let file = |node: usize| {
-            let file = dir.join(format!("{node}.toml"));
-            let data = dir.join(format!("node-{node}"));
-            std::fs::write(&file, format!("node = {node}\nshards = {SHARDS}\ndir = {data:?}\n{members}"))
-                .unwrap();
-            file
-        };
-        let mut cluster = Self { files: (1..=3).map(file).collect(), addresses, nodes: Vec::new() };
-        cluster.nodes = (0..3).map(|node| Some(cluster.run(node))).collect();
-        cluster
-    }
-
-    fn run(&self, node: usize) -> Process {
-        let mut process = Process::start(
-            floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&self.files[node]),
-        );
-        process.await_line("serves on");
-        process
-    }
-
-    /// As a service manager does it: the next process starts when the one before has ended.
-    fn restart(&mut self, node: usize) {
-        let process = self.nodes[node].take().unwrap();
-        process.signal("TERM");
-        let (said, status) = process.rest();
-        assert!(status.success() && said.contains("stopped"), "{status}: {said}");
-        self.nodes[node] = Some(self.run(node));
-    }
-
-    /// How many shards each node leads.
-    fn led(&self) -> Vec<usize> {
-        let status = |address: &String| ask_status(address, GUARD).unwrap();
-        let led = |address| status(address).shards.iter().filter(|shard| shard.is_leader).count();
-        self.addresses.iter().map(led).collect()
-    }
+/// How many shards each node leads.
+fn led(cluster: &Processes) -> Vec<usize> {
+    cluster
+        .running()
+        .map(|node| node.status().shards.iter().filter(|shard| shard.is_leader).count())
+        .collect()
 }
 
 /// What clients lived through.
@@ -103,8 +58,8 @@ impl Felt {
 /// Restarts nodes in turn under load; then each node leads its part within a minute.
 fn check(rounds: usize) {
     let dir = temp_dir();
-    let mut cluster = Cluster::start(dir.path());
-    let client = Client::connect(&cluster.addresses).unwrap();
+    let mut cluster = Processes::start(dir.path(), 3, &format!("shards = {SHARDS}"));
+    let client = Client::connect(&cluster.addresses()).unwrap();
     client.put_blocking("first", "there are leaders").unwrap();
     let (felt, done) = (Felt::default(), AtomicBool::new(false));
     thread::scope(|scope| {
@@ -114,7 +69,9 @@ fn check(rounds: usize) {
         }
         for round in 0..rounds {
             thread::sleep(Duration::from_millis(500));
-            cluster.restart(round % 3);
+            let node = &mut cluster[round % 3 + 1];
+            node.stop();
+            node.start();
         }
         thread::sleep(Duration::from_millis(500));
         done.store(true, Ordering::Relaxed);
@@ -122,11 +79,11 @@ fn check(rounds: usize) {
     println!("{rounds} planned stops: {felt:?}");
     assert_eq!(felt.unknown.load(Ordering::Relaxed), 0, "{felt:?}");
     let begun = Instant::now();
-    while cluster.led().iter().any(|led| led.abs_diff(SHARDS / 3) > 1) {
-        assert!(begun.elapsed() < GUARD, "leaders don't spread: {:?}", cluster.led());
+    while led(&cluster).iter().any(|led| led.abs_diff(SHARDS / 3) > 1) {
+        assert!(begun.elapsed() < GUARD, "leaders don't spread: {:?}", led(&cluster));
         thread::sleep(Duration::from_millis(200));
     }
-    println!("leaders are spread after {:?}: {:?}", begun.elapsed(), cluster.led());
+    println!("leaders are spread after {:?}: {:?}", begun.elapsed(), led(&cluster));
 }
 
 #[test]

@@ -1,12 +1,11 @@
 //! Three node processes whose disks lose their power under load, one by one and all at once, or become full.
 
+use crate::fixture::{GUARD, Processes, client_at};
 use crate::loop_disk::{LoopDisk, with_mounts};
 use crate::process_faults::{TABLES, await_agreement};
-use crate::processes::{GUARD, Process, floe};
 
 use floe::{BusyReason, Client, Consistency, ScanOptions, WriteError};
 use floe_checker::random::Random;
-use floe_tests::ports::free_ports;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
@@ -25,80 +24,40 @@ const SNAPSHOTS: &str = "flush_log_bytes = \"16 KiB\"\n";
 const SMALL_LOG: &str =
     "[wal]\nsegment_bytes_min = \"256 KiB\"\nsegment_bytes_max = \"1 MiB\"\nbytes_max = \"8 MiB\"\n";
 
-struct Node {
-    disk: LoopDisk,
-    file: PathBuf,
-    address: String,
-    process: Option<Process>,
+/// Starts each node on a disk of its own.
+fn start_on_disks(dir: &Path, disk_mib: u64, settings: &str) -> ([LoopDisk; NODES], Processes) {
+    let disks = [1, 2, 3].map(|node| LoopDisk::create(&dir.join(format!("disk-{node}")), disk_mib).unwrap());
+    let mut cluster = Processes::prepare(dir, NODES, "");
+    for (node, disk) in (1..).zip(&disks) {
+        (cluster[node].data, cluster[node].log_filter) = (disk.path().join("node"), "info");
+        cluster.configure(node, &format!("shards = 4\n{settings}{SMALL_LOG}"));
+        cluster[node].start();
+    }
+    (disks, cluster)
 }
 
-struct Cluster(Vec<Node>);
-
-impl Cluster {
-    /// `settings` of every node come before its sections.
-    fn start(dir: &Path, disk_mib: u64, settings: &str) -> Self {
-        let addresses: Vec<_> = free_ports(NODES).iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let member = |(node, address): (u64, &String)| {
-            format!("[[members]]\nnode = {node}\naddress = \"{address}\"\n")
-        };
-        let members: String = (1..).zip(&addresses).map(member).collect();
-        let node = |(number, address): (u64, &String)| {
-            let disk = LoopDisk::create(&dir.join(format!("disk-{number}")), disk_mib).unwrap();
-            let data = disk.path().join("node");
-            let text = format!("node = {number}\nshards = 4\ndir = {data:?}\n{settings}{SMALL_LOG}{members}");
-            let file = dir.join(format!("{number}.toml"));
-            std::fs::write(&file, text).unwrap();
-            Node { disk, file, address: address.clone(), process: None }
-        };
-        let mut cluster = Self((1..).zip(&addresses).map(node).collect());
-        cluster.0.iter_mut().for_each(Node::start);
-        cluster
+/// The power of these nodes goes, all of it before anybody reacts, and comes back.
+fn black_out(cluster: &mut Processes, disks: &[LoopDisk], victims: &[usize], dark: Duration) {
+    victims.iter().for_each(|&node| disks[node - 1].cut());
+    thread::sleep(dark);
+    for &node in victims {
+        // A node that still runs has seen its disk fail, and acknowledges nothing more.
+        cluster[node].kill();
+        disks[node - 1].restore();
     }
-
-    fn addresses(&self) -> Vec<String> {
-        self.0.iter().map(|node| node.address.clone()).collect()
-    }
-
-    fn client(&self) -> Client {
-        Client::connect(&self.addresses()).unwrap().with_timeout(DEADLINE)
-    }
-
-    /// The power of these nodes goes, all of it before anybody reacts, and comes back.
-    fn cut(&mut self, victims: &[usize], dark: Duration) {
-        victims.iter().for_each(|&at| self.0[at].disk.cut());
-        thread::sleep(dark);
-        for &at in victims {
-            // A node that still runs has seen its disk fail, and acknowledges nothing more.
-            self.0[at].process = None;
-            self.0[at].disk.restore();
-        }
-        victims.iter().for_each(|&at| self.0[at].start());
-    }
-
-    /// What each node holds by itself: once all replicas agree, the others are stopped and it is asked alone.
-    fn check(&self, book: &Book) {
-        await_agreement(&self.addresses());
-        for at in 0..NODES {
-            let others =
-                || (0..NODES).filter(|other| *other != at).filter_map(|other| self.0[other].process.as_ref());
-            others().for_each(|other| other.signal("STOP"));
-            let client = Client::connect(&[&self.0[at].address]).unwrap();
-            let client = client.with_timeout(GUARD).with_consistency(Consistency::ANY_AGE);
-            let rows = client.scan_blocking(ScanOptions::default()).unwrap();
-            book.check(at, rows.iter().map(|row| (&row.key[..], &row.value.value[..])));
-            others().for_each(|other| other.signal("CONT"));
-        }
-    }
+    victims.iter().for_each(|&node| cluster[node].start());
 }
 
-impl Node {
-    fn start(&mut self) {
-        let mut command = floe();
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(self.file.with_extension("log"));
-        command.env("RUST_LOG", "info").stderr(log.unwrap()).arg("node").arg("--config").arg(&self.file);
-        let mut process = Process::start(&mut command);
-        process.await_line("serves on");
-        self.process = Some(process);
+/// What each node holds by itself: once all replicas agree, the others are stopped and it is asked alone.
+fn check_each(cluster: &Processes, book: &Book) {
+    await_agreement(&cluster.addresses());
+    for node in 1..=NODES {
+        let others = || (1..=NODES).filter(|other| *other != node);
+        others().for_each(|other| cluster[other].signal("STOP"));
+        let client = client_at(&cluster[node].address).with_consistency(Consistency::ANY_AGE);
+        let rows = client.scan_blocking(ScanOptions::default()).unwrap();
+        book.check(node, rows.iter().map(|row| (&row.key[..], &row.value.value[..])));
+        others().for_each(|other| cluster[other].signal("CONT"));
     }
 }
 
@@ -182,23 +141,23 @@ fn under_load(client: &Client, book: &Book, faults: impl FnOnce()) {
 
 /// Every other cut is of all nodes at once.
 fn cut_power(dir: &Path, settings: &str, cuts: u64) {
-    let mut cluster = Cluster::start(dir, 256, settings);
+    let (disks, mut cluster) = start_on_disks(dir, 256, settings);
     let seed = std::env::var("FLOE_SEED")
         .map_or_else(|_| u64::from(std::process::id()), |seed| seed.parse().unwrap());
     println!("FLOE_SEED={seed}");
     let mut random = Random::new(seed);
-    let (client, book) = (cluster.client(), Book::default());
+    let (client, book) = (cluster.client().with_timeout(DEADLINE), Book::default());
     for cut in 0..cuts {
-        let one = [random.below(NODES as u64) as usize];
-        let victims: &[usize] = if cut % 2 == 0 { &one } else { &[0, 1, 2] };
+        let one = [1 + random.below(NODES as u64) as usize];
+        let victims: &[usize] = if cut % 2 == 0 { &one } else { &[1, 2, 3] };
         let before = book.acknowledged();
         under_load(&client, &book, || {
             thread::sleep(Duration::from_millis(random.between(150, 500)));
-            cluster.cut(victims, Duration::from_millis(random.below(40)));
+            black_out(&mut cluster, &disks, victims, Duration::from_millis(random.below(40)));
             thread::sleep(Duration::from_millis(200));
         });
         assert!(book.acknowledged() > before, "cut {cut} met no load");
-        cluster.check(&book);
+        check_each(&cluster, &book);
     }
     let (kept, unknown) = (book.acknowledged(), book.unknown.into_inner());
     println!("{cuts} power cuts: {kept} acknowledged writes on every node, {unknown} unknown");
@@ -234,19 +193,19 @@ fn fill(disk: &LoopDisk) -> PathBuf {
 #[test]
 fn full_disks_refuse_writes_by_name_lose_nothing_and_recover() {
     with_mounts(|dir| {
-        let mut cluster = Cluster::start(dir, 64, TABLES);
-        let (client, book) = (cluster.client(), Book::default());
+        let (disks, mut cluster) = start_on_disks(dir, 64, TABLES);
+        let (client, book) = (cluster.client().with_timeout(DEADLINE), Book::default());
         book.write_some(&client);
-        let ballast: Vec<_> = cluster.0.iter().map(|node| fill(&node.disk)).collect();
+        let ballast: Vec<_> = disks.iter().map(fill).collect();
         write_until(&client, &book, "no disk was said to be full", || book.busy.load(Ordering::Relaxed) > 0);
         let kept = *book.acknowledged.lock().unwrap().first().unwrap();
         assert_eq!(client.get_blocking(key_of(kept)).unwrap().as_deref(), Some(&value_of(kept)[..]));
         ballast.iter().for_each(|file| std::fs::remove_file(file).unwrap());
         let before = book.acknowledged();
         write_until(&client, &book, "it doesn't recover", || book.acknowledged() > before + 500);
-        cluster.check(&book);
-        cluster.cut(&[0, 1, 2], Duration::ZERO);
-        cluster.check(&book);
+        check_each(&cluster, &book);
+        black_out(&mut cluster, &disks, &[1, 2, 3], Duration::ZERO);
+        check_each(&cluster, &book);
     });
 }
 

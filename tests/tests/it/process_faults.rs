@@ -1,15 +1,14 @@
 //! Three node processes under faults, clients over sockets, and the linearizability checker as the judge: with the
 //! state in memory under all faults, and in tables on disk under `kill -9`.
 
-use crate::processes::{GUARD, Process, floe, temp_dir};
+use crate::fixture::{GUARD, Processes, address, temp_dir};
 use floe::remote::ask_status;
 use floe::{Client, ReadError, WriteBatch, WriteError, WriteOutcome};
 use floe_checker::linearizability::{Action, BUDGET, Operation, Verdict, check_keys};
 use floe_checker::random::Random;
-use floe_tests::ports::free_ports;
 use floe_tests::proxy::{Proxy, Spoil};
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -30,106 +29,72 @@ const KILL_ALL: u64 = KINDS;
 pub const TABLES: &str =
     "flush_log_bytes = \"4 KiB\"\nstore.kind = \"lsm\"\nstore.write_buffer_bytes = \"1 MiB\"\n";
 
-/// The processes, and a proxy on each way between two of them and from clients to each.
-struct Cluster {
-    files: Vec<PathBuf>,
-    nodes: Vec<Option<Process>>,
+/// A proxy on each way between two nodes, and from clients to each node.
+struct Network {
     links: Vec<Proxy>,
-    poller_handles: Vec<Proxy>,
-    /// Where the nodes listen in fact.
-    addresses: Vec<String>,
+    entrances: Vec<Proxy>,
 }
 
-impl Cluster {
-    /// `settings` of every node come before its sections.
-    fn start(dir: &Path, settings: &str) -> Self {
-        let addresses: Vec<_> = free_ports(NODES).iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let proxy =
-            |target: &String| Proxy::start(&format!("127.0.0.1:{}", free_ports(1)[0]), target).unwrap();
-        let poller_handles = addresses.iter().map(proxy).collect();
+impl Network {
+    /// Puts the proxies into the nodes' files.
+    fn between(cluster: &Processes) -> Self {
+        let proxy = |node: usize| Proxy::start(&address(), &cluster[node].address).unwrap();
         let mut links = Vec::new();
-        let mut files = Vec::new();
-        for (node, own) in (1..).zip(&addresses) {
-            let mut text = format!("node = {node}\nshards = 4\nlisten = \"{own}\"\n{settings}");
-            text +=
-                &format!("dir = {:?}\n[wal]\nsegment_bytes_min = \"256 KiB\"\n", dir.join(format!("{node}")));
-            for (other, address) in (1..).zip(&addresses) {
-                // The lower id connects; each way has a proxy of its own.
-                let seen = if other > node {
-                    links.push(proxy(address));
-                    links.last().unwrap().address()
-                } else {
-                    address.clone()
-                };
-                text += &format!("[[members]]\nnode = {other}\naddress = \"{seen}\"\n");
+        for node in 1..=NODES {
+            let mut text = std::fs::read_to_string(cluster[node].file()).unwrap();
+            // The lower id connects.
+            for other in node + 1..=NODES {
+                let link = proxy(other);
+                assert!(text.contains(&cluster[other].address), "{text}");
+                text = text.replace(&cluster[other].address, &link.address());
+                links.push(link);
             }
-            let file = dir.join(format!("{node}.toml"));
-            std::fs::write(&file, text).unwrap();
-            files.push(file);
+            std::fs::write(cluster[node].file(), text).unwrap();
         }
-        let mut cluster = Self { files, nodes: Vec::new(), links, poller_handles, addresses };
-        for node in 0..NODES {
-            cluster.nodes.push(None);
-            cluster.restart(node);
-        }
-        cluster
+        Self { links, entrances: (1..=NODES).map(proxy).collect() }
     }
 
-    fn restart(&mut self, node: usize) {
-        // The process before it is gone before another one takes its directory.
-        self.nodes[node] = None;
-        let mut process = Process::start(
-            floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&self.files[node]),
-        );
-        process.await_line("serves on");
-        self.nodes[node] = Some(process);
-    }
-
-    fn signal(&self, node: usize, name: &str) {
-        self.nodes[node].as_ref().unwrap().signal(name);
-    }
-
-    /// One fault from beginning to end.
-    fn fault(&mut self, kind: u64, node: usize, random: &mut Random) {
+    /// One fault from beginning to end. `at` picks a node or a proxy, from 0.
+    fn fault(&self, cluster: &mut Processes, kind: u64, at: usize, random: &mut Random) {
         let length = Duration::from_millis(200 + random.below(800));
         match kind {
             KILL => {
-                self.signal(node, "KILL");
+                cluster[at + 1].signal("KILL");
                 thread::sleep(length / 2);
-                self.restart(node);
+                cluster[at + 1].start();
             }
             1 => {
-                self.signal(node, "STOP");
+                cluster[at + 1].signal("STOP");
                 thread::sleep(length);
-                self.signal(node, "CONT");
+                cluster[at + 1].signal("CONT");
             }
             2 => {
                 let (there, back) = [(true, false), (false, true), (true, true)][random.below(3) as usize];
-                self.links[node].cut(there, back);
+                self.links[at].cut(there, back);
                 thread::sleep(length);
-                self.links[node].heal();
+                self.links[at].heal();
             }
             3 => {
-                self.poller_handles[node].cut(random.below(2) == 0, true);
+                self.entrances[at].cut(random.below(2) == 0, true);
                 thread::sleep(length);
-                self.poller_handles[node].heal();
+                self.entrances[at].heal();
             }
             4 => {
-                self.links[node].delay(Duration::from_millis(30));
+                self.links[at].delay(Duration::from_millis(30));
                 thread::sleep(length);
-                self.links[node].heal();
+                self.links[at].heal();
             }
             KILL_ALL => {
-                (0..NODES).for_each(|node| self.signal(node, "KILL"));
-                (0..NODES).for_each(|node| self.restart(node));
+                cluster.kill(&[1, 2, 3]);
+                (1..=NODES).for_each(|node| cluster[node].start());
             }
             5 => {
-                self.links[node].reset();
-                self.poller_handles[(node + 1) % NODES].reset();
+                self.links[at].reset();
+                self.entrances[(at + 1) % NODES].reset();
             }
             _ => {
                 let how = [Spoil::Lost, Spoil::Repeated, Spoil::Damaged][random.below(3) as usize];
-                self.links.iter().chain(&self.poller_handles).for_each(|proxy| proxy.spoil_next(how));
+                self.links.iter().chain(&self.entrances).for_each(|proxy| proxy.spoil_next(how));
             }
         }
     }
@@ -235,8 +200,11 @@ fn killed_processes_with_tables_on_disk_lose_nothing() {
 
 /// Clients read and write under these faults, in an order of the seed's, and what they saw is judged.
 fn judge_under(dir: &Path, settings: &str, mut kinds: Vec<u64>) {
-    let mut cluster = Cluster::start(dir, settings);
-    let poller_handles: Vec<_> = cluster.poller_handles.iter().map(Proxy::address).collect();
+    let settings = format!("shards = 4\n{settings}[wal]\nsegment_bytes_min = \"256 KiB\"");
+    let mut cluster = Processes::prepare(dir, NODES, &settings);
+    let network = Network::between(&cluster);
+    (1..=NODES).for_each(|node| cluster[node].start());
+    let entrances: Vec<_> = network.entrances.iter().map(Proxy::address).collect();
     let (history, done, origin) = (History::default(), AtomicBool::new(false), Instant::now());
     let seed = std::env::var("FLOE_SEED")
         .map_or_else(|_| u64::from(std::process::id()), |seed| seed.parse().unwrap());
@@ -245,7 +213,7 @@ fn judge_under(dir: &Path, settings: &str, mut kinds: Vec<u64>) {
     thread::scope(|scope| {
         for number in 0..CLIENTS {
             // Before the first fault, which may be that nobody is there.
-            let client = Client::connect(&poller_handles).unwrap().with_timeout(DEADLINE);
+            let client = Client::connect(&entrances).unwrap().with_timeout(DEADLINE);
             let (history, done) = (&history, &done);
             scope.spawn(move || {
                 let mut random = Random::new(seed.wrapping_add(u64::from(number) + 1));
@@ -259,7 +227,7 @@ fn judge_under(dir: &Path, settings: &str, mut kinds: Vec<u64>) {
             kinds.swap(at, random.below(at as u64 + 1) as usize);
         }
         for kind in kinds {
-            cluster.fault(kind, random.below(NODES as u64) as usize, &mut random);
+            network.fault(&mut cluster, kind, random.below(NODES as u64) as usize, &mut random);
             thread::sleep(Duration::from_millis(300));
         }
         done.store(true, Ordering::Release);
@@ -269,7 +237,7 @@ fn judge_under(dir: &Path, settings: &str, mut kinds: Vec<u64>) {
     println!("{answered} operations answered, {unknown} unknown");
     assert!(answered > 200, "only {answered} operations were answered");
     assert_eq!(check_keys(&operations, BUDGET), Verdict::Linearizable);
-    await_agreement(&cluster.addresses);
+    await_agreement(&cluster.addresses());
 }
 
 /// Healed, every replica comes to hold all that is committed.

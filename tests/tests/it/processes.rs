@@ -1,98 +1,10 @@
 //! `floe` as it is used: processes that are started, asked over sockets, and killed.
 
-use floe::EngineBuilder;
-use floe::testing::Cluster;
+use crate::fixture::{GUARD, Process, await_that, consecutive_ports, floe, signal, temp_dir};
 use floe_tests::ports::free_ports;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
-use tempfile::TempDir;
-
-/// How long anything may take on the slowest machine; nothing waits so long if it works.
-pub const GUARD: Duration = Duration::from_secs(60);
-
-/// The command, built by the same `cargo test --workspace` that built this test.
-pub fn floe() -> Command {
-    let test = std::env::current_exe().unwrap();
-    let built = test.parent().and_then(Path::parent).unwrap().join("floe");
-    assert!(built.exists(), "{} isn't there: cargo build -p floe --bin floe", built.display());
-    Command::new(built)
-}
-
-pub fn temp_dir() -> TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
-}
-
-/// Nodes in this process. Their files lie beside the build's, because the system's temporary directory may not be on a
-/// real disk.
-pub fn start_cluster(nodes: u64, configure: impl Fn(EngineBuilder) -> EngineBuilder) -> Cluster {
-    Cluster::start_in(env!("CARGO_TARGET_TMPDIR"), nodes, |_, builder| configure(builder)).unwrap()
-}
-
-/// So many consecutive ports on which nobody listens, and that no other test gets; the first.
-pub fn consecutive_ports(count: usize) -> u16 {
-    let tries = std::iter::repeat_with(|| free_ports(count)).take(1000);
-    tries.into_iter().find(|ports| ports.windows(2).all(|pair| pair[1] == pair[0] + 1)).unwrap()[0]
-}
-
-/// A child that is killed when the test ends, whichever way.
-pub struct Process {
-    child: Child,
-    /// Its lines.
-    said: Receiver<String>,
-}
-
-impl Process {
-    pub fn start(command: &mut Command) -> Self {
-        let mut child = command.stdout(Stdio::piped()).stdin(Stdio::null()).spawn().unwrap();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let (say, said) = channel();
-        // Ends with the process, or when nobody listens.
-        std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| say.send(line)));
-        Self { child, said }
-    }
-
-    /// The next line that it says with this in it.
-    pub fn await_line(&mut self, part: &str) -> String {
-        let mut heard = String::new();
-        loop {
-            match self.said.recv_timeout(GUARD) {
-                Ok(line) if line.contains(part) => return line,
-                Ok(line) => heard += &format!("{line}\n"),
-                Err(error) => panic!("it doesn't say {part:?} ({error}), but: {heard}"),
-            }
-        }
-    }
-
-    /// Everything that it still says, and how it ends.
-    pub fn rest(mut self) -> (String, ExitStatus) {
-        let rest: String = self.said.iter().map(|line| line + "\n").collect();
-        (rest, self.child.wait().unwrap())
-    }
-
-    pub fn id(&self) -> u32 {
-        self.child.id()
-    }
-
-    pub fn signal(&self, name: &str) {
-        signal(self.child.id(), name);
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-pub fn signal(process: u32, name: &str) {
-    let status = Command::new("kill").args(["-s", name, &process.to_string()]).status().unwrap();
-    assert!(status.success(), "signal {name} for {process}");
-}
 
 /// What a command says that must come to its end by itself, and says little.
 fn output_of(command: &mut Command) -> Output {
@@ -116,11 +28,7 @@ fn is_running(process: u32) -> bool {
 }
 
 fn await_gone(process: u32) {
-    let until = Instant::now() + GUARD;
-    while is_running(process) {
-        assert!(Instant::now() < until, "process {process} is still there");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    await_that(&format!("process {process} is gone"), || !is_running(process));
 }
 
 /// The number after "process" in a line.
@@ -139,28 +47,6 @@ fn single(dir: &Path) -> PathBuf {
     let (data, member) =
         (dir.join("data"), format!("[[members]]\nnode = 1\naddress = \"127.0.0.1:{port}\"\n"));
     config_file(dir, &format!("dir = {data:?}\n{member}"))
-}
-
-/// What an HTTP server says to a GET, its head included.
-pub fn http(address: &str, path: &str) -> String {
-    let mut socket = TcpStream::connect(address).unwrap();
-    socket.write_all(format!("GET {path} HTTP/1.1\r\nHost: floe\r\n\r\n").as_bytes()).unwrap();
-    let mut said = String::new();
-    socket.read_to_string(&mut said).unwrap();
-    said
-}
-
-/// A node's `/metrics`, once that has the figures of the cluster, too.
-pub fn all_metrics(address: &str) -> String {
-    let until = Instant::now() + GUARD;
-    loop {
-        let said = http(address, "/metrics");
-        if said.contains("\nfloe_meta_shard_heard 1") {
-            return said;
-        }
-        assert!(Instant::now() < until, "{said}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 #[test]
@@ -238,27 +124,4 @@ fn a_local_cluster_restarts_nothing_and_ends_as_a_whole() {
     let nodes: Vec<_> = (0..3).map(|_| process_of(&local.await_line("serves on"))).collect();
     local.signal("KILL");
     nodes.into_iter().for_each(await_gone);
-}
-
-/// The names of the drivers that can run here.
-pub fn drivers() -> &'static [&'static str] {
-    if lacks_io_uring() { &["epoll"] } else { &["epoll", "ring", "glommio"] }
-}
-
-/// Settings that ask for a driver by name.
-pub fn on_driver(config: floe::Config, driver: &str) -> floe::Settings {
-    let mut settings = floe::Settings::from(config);
-    settings.set("driver", driver).unwrap();
-    settings
-}
-
-/// Whether a test has to skip what needs io_uring. If so, the reason is printed.
-pub fn lacks_io_uring() -> bool {
-    let Err(refusal) = floe::probe::check(floe::probe::FOR_RING) else { return false };
-    // `eprintln!` of a test that passes would be hidden.
-    let _ = std::io::Write::write_fmt(
-        &mut std::io::stderr(),
-        format_args!("skipped what needs io_uring: {refusal}\n"),
-    );
-    true
 }

@@ -1,80 +1,43 @@
 //! Processes lose their majority under load, and are recovered by the commands of recovery.md.
 
+use crate::fixture::{Processes, await_cluster, await_rest, client_at, run_line, said, temp_dir};
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::process::Output;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use floe::{Client, Descriptor, NodeState, ShardId};
 
-use crate::elastic::{address, await_cluster, await_rest};
-use crate::elastic_commands::said;
-use crate::processes::{GUARD, Process, floe, temp_dir};
-
 const PAGE: &str = include_str!("../../../docs/src/recovery.md");
 
-/// Nodes by the order in which they have come, from 1.
-struct Nodes {
-    running: BTreeMap<usize, Process>,
-    addresses: Vec<String>,
-    founding: String,
-    dir: tempfile::TempDir,
+const CORES: &str = "--set cores=2";
+
+/// A cluster of eight shards that has grown from node 1, and a client of that node.
+fn grown(dir: &Path, count: usize, replication: usize) -> (Processes, Client) {
+    let mut nodes = Processes::new(dir);
+    nodes.add(&format!("--new --set shards=8 --set replication={replication} {CORES}")).start();
+    nodes[1].options = format!("--join {} {CORES}", nodes[1].address);
+    (1..count).for_each(|_| nodes.add_joining(CORES).start());
+    let client = client_at(&nodes[1].address);
+    await_rest(&client, count);
+    (nodes, client)
 }
 
-impl Nodes {
-    fn grown(count: usize, replication: usize) -> (Self, Client) {
-        let founding = format!("--new --set shards=8 --set replication={replication}");
-        let mut nodes = Self { running: BTreeMap::new(), addresses: Vec::new(), founding, dir: temp_dir() };
-        (0..count).for_each(|_| nodes.add());
-        let client = nodes.client();
-        await_rest(&client, count);
-        (nodes, client)
-    }
+/// The status of a command that asks node 1, and all that it prints.
+fn outcome(nodes: &Processes, line: &str) -> (Option<i32>, String) {
+    let Output { status, stdout, stderr } = run_line(&nodes[1].address, line);
+    (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
+}
 
-    fn add(&mut self) {
-        self.addresses.push(address());
-        self.start(self.addresses.len());
+/// Waits until the running nodes have applied all that was acknowledged.
+fn await_applied(nodes: &Processes) {
+    let replicas = || nodes.running().flat_map(|node| node.status().shards);
+    let mut committed = BTreeMap::new();
+    for it in replicas() {
+        committed.insert(it.shard, it.commit.max(*committed.get(&it.shard).unwrap_or(&0)));
     }
-
-    fn start(&mut self, node: usize) {
-        let how = if self.addresses.len() == 1 {
-            self.founding.clone()
-        } else {
-            format!("--join {}", self.addresses[0])
-        };
-        let line = format!("node {how} --dir {node} --listen {} --set cores=2", self.addresses[node - 1]);
-        let mut process = Process::start(floe().current_dir(self.dir.path()).args(line.split(' ')));
-        process.await_line("serves on");
-        self.running.insert(node, process);
-    }
-
-    fn kill(&mut self, nodes: &[usize]) {
-        nodes.iter().for_each(|node| self.running[node].signal("KILL"));
-        nodes.iter().for_each(|node| drop(self.running.remove(node).unwrap().rest()));
-    }
-
-    fn client(&self) -> Client {
-        Client::connect(&self.addresses[..1]).unwrap().with_timeout(GUARD)
-    }
-
-    fn run(&self, line: &str) -> (Option<i32>, String) {
-        let Output { status, stdout, stderr } =
-            floe().args(line.split(' ')).env("FLOE_ENDPOINTS", &self.addresses[0]).output().unwrap();
-        (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
-    }
-
-    /// Waits until the running nodes have applied all that was acknowledged.
-    fn await_applied(&self) {
-        let status =
-            |node: &usize| floe::remote::ask_status(&self.addresses[node - 1], GUARD).unwrap().shards;
-        let mut committed = BTreeMap::new();
-        self.running.keys().flat_map(status).for_each(|it| {
-            _ = committed.insert(it.shard, it.commit.max(*committed.get(&it.shard).unwrap_or(&0)))
-        });
-        await_cluster(&self.client(), |_| {
-            self.running.keys().flat_map(status).all(|it| it.commit >= committed[&it.shard])
-        });
-    }
+    await_cluster(&client_at(&nodes[1].address), |_| replicas().all(|it| it.commit >= committed[&it.shard]));
 }
 
 /// Keys in all eight shards.
@@ -82,15 +45,16 @@ fn rows() -> impl Iterator<Item = [u8; 2]> {
     (0..=255).step_by(8).map(|first| [first, 1])
 }
 
-fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&Nodes)) {
-    let ((mut nodes, client), goes_on) = (Nodes::grown(count, 3), AtomicBool::new(true));
+fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&Processes)) {
+    let dir = temp_dir();
+    let ((mut nodes, client), goes_on) = (grown(dir.path(), count, 3), AtomicBool::new(true));
     let is_kept = |it: &Descriptor| {
         client.explain(it.shard).wait().unwrap().voters.iter().any(|&it| !lost.contains(&(it as usize)))
     };
     let (kept, missing): (Vec<_>, Vec<_>) =
         floe_shard::pre_split(&[floe::NodeId(1)], 8, 1).into_iter().partition(is_kept);
     rows().for_each(|key| _ = client.put_blocking(key, "before").unwrap());
-    nodes.await_applied();
+    await_applied(&nodes);
     let versions = std::thread::scope(|scope| {
         let (hasty, goes_on) = (client.with_timeout(Duration::from_secs(1)), &goes_on);
         let keys =
@@ -117,8 +81,8 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
     let lines =
         Vec::from_iter(PAGE.lines().filter_map(|line| line.strip_prefix("$ floe recover --lost 2,3")));
     let [plan, done] = <[_; 2]>::try_from(lines).unwrap().map(|rest| {
-        assert!(!nodes.dir.path().join("1/recovery.floe").exists());
-        said(&nodes.addresses[0], &format!("recover --lost {names}{rest}{empty}"))
+        assert!(!nodes[1].data.join("recovery.floe").exists());
+        said(&nodes[1].address, &format!("recover --lost {names}{rest}{empty}"))
     });
     assert!(
         plan.contains("the meta shard goes on from node") && plan.contains("Nothing was changed"),
@@ -133,9 +97,9 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
 
     // The bar outlasts a crash, and a lost node that comes back harms nothing.
     nodes.kill(&[1]);
-    [1, lost[0]].into_iter().for_each(|node| nodes.start(node));
-    (count - lost.len()..3).for_each(|_| nodes.add());
-    let client = nodes.client();
+    [1, lost[0]].into_iter().for_each(|node| nodes[node].start());
+    (count - lost.len()..3).for_each(|_| nodes.add_joining(CORES).start());
+    let client = client_at(&nodes[1].address);
     await_cluster(&client, |it| {
         it.is_settled
             && it.under_replicated == 0
@@ -157,13 +121,15 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
 fn two_of_three_nodes_are_lost_and_status_points_the_way() {
     lose_and_recover(3, &[2, 3], |nodes| {
         assert!(
-            nodes.run("recover --lost 2").1.contains("node 3 doesn't answer: start it, or name it as lost")
+            outcome(nodes, "recover --lost 2")
+                .1
+                .contains("node 3 doesn't answer: start it, or name it as lost")
         );
-        assert!(nodes.run("recover --lost 1,2,3").1.contains("node 1 answers"));
-        assert!(nodes.run("recover --lost 2,3,9").1.contains("there is no node 9"));
+        assert!(outcome(nodes, "recover --lost 1,2,3").1.contains("node 1 answers"));
+        assert!(outcome(nodes, "recover --lost 2,3,9").1.contains("there is no node 9"));
         let points = |_| {
             std::thread::sleep(Duration::from_secs(1));
-            nodes.run("status").1.contains("`floe recover --lost 2,3`")
+            outcome(nodes, "status").1.contains("`floe recover --lost 2,3`")
         };
         assert!((0..90).any(points));
     });
@@ -181,19 +147,20 @@ fn one_of_two_nodes_is_lost() {
 
 #[test]
 fn a_range_that_nobody_has_is_founded_only_when_it_is_named() {
-    let (mut nodes, client) = Nodes::grown(1, 1);
-    said(&nodes.addresses[0], "balance --mode off");
-    (0..2).for_each(|_| nodes.add());
+    let dir = temp_dir();
+    let (mut nodes, client) = grown(dir.path(), 1, 1);
+    said(&nodes[1].address, "balance --mode off");
+    (0..2).for_each(|_| nodes.add_joining(CORES).start());
     await_rest(&client, 3);
-    said(&nodes.addresses[0], "move 1 --from 1 --to 2");
+    said(&nodes[1].address, "move 1 --from 1 --to 2");
     let version = client.put_blocking("\x01", "lost").unwrap();
     nodes.kill(&[3]);
-    assert!(nodes.run("recover --lost 3 --accept-loss").1.contains("no majority is lost"));
-    nodes.start(3);
+    assert!(outcome(&nodes, "recover --lost 3 --accept-loss").1.contains("no majority is lost"));
+    nodes[3].start();
     nodes.kill(&[2]);
-    let (status, text) = nodes.run("recover --lost 2 --accept-loss");
+    let (status, text) = outcome(&nodes, "recover --lost 2 --accept-loss");
     assert!(status == Some(1) && text.contains("unless you add --found-empty \"\""), "{text}");
-    said(&nodes.addresses[0], "recover --lost 2 --accept-loss --found-empty=");
+    said(&nodes[1].address, "recover --lost 2 --accept-loss --found-empty=");
     assert_eq!(client.get_blocking("\x01").unwrap(), None);
     assert!(client.put_blocking("\x01", "anew").unwrap() > version);
     await_cluster(&client, |it| {
@@ -203,17 +170,17 @@ fn a_range_that_nobody_has_is_founded_only_when_it_is_named() {
 
 #[test]
 fn a_meta_shard_that_nobody_has_begins_anew_from_a_copy_of_the_registry() {
-    let (mut nodes, client) = Nodes::grown(4, 4);
+    let dir = temp_dir();
+    let (mut nodes, client) = grown(dir.path(), 4, 4);
     rows().for_each(|key| _ = client.put_blocking(key, "before").unwrap());
-    nodes.await_applied();
+    await_applied(&nodes);
     let voters = client.explain(ShardId(0)).wait().unwrap().voters;
     nodes.kill(&Vec::from_iter(voters.iter().map(|&node| node as usize)));
-    let survivor = *nodes.running.keys().next().expect("the meta shard has three voters");
-    nodes.addresses[0] = nodes.addresses[survivor - 1].clone();
+    let survivor = nodes.running().next().expect("the meta shard has three voters").address.clone();
     let names = Vec::from_iter(voters.iter().map(u64::to_string)).join(",");
-    said(&nodes.addresses[0], &format!("recover --lost {names} --accept-loss"));
-    nodes.add();
-    let client = nodes.client();
+    said(&survivor, &format!("recover --lost {names} --accept-loss"));
+    nodes.add(&format!("--join {survivor} {CORES}")).start();
+    let client = client_at(&survivor);
     client.split_blocking("m").unwrap();
     await_cluster(&client, |it| {
         it.shards == 9 && it.nodes.last().is_some_and(|it| it.node > 1000 && it.replicas == 9)
@@ -223,8 +190,9 @@ fn a_meta_shard_that_nobody_has_begins_anew_from_a_copy_of_the_registry() {
 
 #[test]
 fn the_rows_of_a_lost_child_come_from_a_survivor_that_has_missed_its_split() {
-    let ((mut nodes, client), shard) = (Nodes::grown(6, 5), ShardId(1));
-    let endpoint = nodes.addresses[0].clone();
+    let dir = temp_dir();
+    let ((mut nodes, client), shard) = (grown(dir.path(), 6, 5), ShardId(1));
+    let endpoint = nodes[1].address.clone();
     let voters = || client.explain(shard).wait().unwrap().voters;
     let shift = |from: u64, to: u64| said(&endpoint, &format!("move 1 --from {from} --to {to}"));
     said(&endpoint, "balance --mode off");
@@ -233,19 +201,19 @@ fn the_rows_of_a_lost_child_come_from_a_survivor_that_has_missed_its_split() {
     }
 
     let version = client.put_blocking([16], "before").unwrap();
-    nodes.await_applied();
+    await_applied(&nodes);
     nodes.kill(&[2]);
     client.split_blocking([8]).unwrap();
     client.exactly_once().put_blocking([4], "after").unwrap();
     shift(3, 1);
     // As a leader, node 1 would send the laggard a snapshot.
     nodes.kill(&[1, 3, 4, 5, 6]);
-    nodes.start(1);
-    nodes.start(2);
-    let (_, text) = nodes.run("recover --lost 3,4,5,6 --accept-loss");
+    nodes[1].start();
+    nodes[2].start();
+    let (_, text) = outcome(&nodes, "recover --lost 3,4,5,6 --accept-loss");
     assert!(text.contains(r#"shard 1 ("\x08".." \x00") goes on from node 2"#), "{text}");
     nodes.kill(&[2]);
-    nodes.start(2);
+    nodes[2].start();
     assert_eq!([4, 16].map(|key| client.get_blocking([key]).unwrap().unwrap()), ["after", "before"]);
     assert!(client.exactly_once().put_blocking([16], "later").unwrap() > version);
 }

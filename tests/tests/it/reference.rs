@@ -1,6 +1,6 @@
 //! Makes the manual's reference page from `Settings::list`, the help of `floe`, and a running node's `/metrics`.
 
-use crate::processes::{Process, all_metrics, floe, temp_dir};
+use crate::fixture::{Process, all_metrics, floe, temp_dir};
 use floe::Settings;
 use floe_tests::ports::free_ports;
 use std::collections::BTreeSet;
@@ -153,8 +153,7 @@ fn metrics() -> String {
     let [listen, scrape] = [0, 1].map(|at| format!("127.0.0.1:{}", ports[at]));
     let tls = "--ca certs/ca.crt --cert certs/node-1.crt --key certs/node-1.key";
     let line = format!("node --new --set cores=1 --listen {listen} --metrics {scrape} {tls}");
-    let mut node = Process::start(&mut command(&line));
-    node.await_line("serves on");
+    let _node = Process::serving(&mut command(&line));
     let said = all_metrics(&scrape);
     let after = |prefix: &'static str| {
         said.lines().filter_map(move |line| line.strip_prefix(prefix)?.split_once(' '))

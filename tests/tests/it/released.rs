@@ -11,7 +11,10 @@
 //! `b15f867.tar.gz` is of the third release. `cluster` has the same rows, a merge and a pin, and its nodes were killed.
 //! `backup` is of that cluster. `embedded` is a node without an address, after a transaction.
 
-use crate::processes::{Process, floe, temp_dir};
+use crate::fixture::{
+    GUARD, Process, address, await_cluster, await_rest, drain, floe, join, join_at, lacks_io_uring,
+    start_cluster, temp_dir,
+};
 use floe::{Client, ClusterVersion, Config, Engine, Member, NodeId, ScanOptions, Store};
 use floe_tests::ports::free_ports;
 use std::collections::BTreeMap;
@@ -68,9 +71,9 @@ pub fn unpacked(name: &str) -> tempfile::TempDir {
 fn a_cluster_of_the_first_release_is_taken_over_and_outlives_a_founder() {
     let dir = unpacked("directories.tar.gz");
     let mut engines = open_cluster(&dir.path().join("cluster"));
-    let newcomer = crate::elastic::join(dir.path(), "newcomer", &engines[0]);
+    let newcomer = join(dir.path(), "newcomer", &engines[0]);
     let client = newcomer.client();
-    let cluster = crate::elastic::await_rest(&client, 4);
+    let cluster = await_rest(&client, 4);
     assert_eq!(
         (cluster.policy.balance, cluster.nodes[3].replicas),
         (floe::Balance::Off, 0),
@@ -78,7 +81,7 @@ fn a_cluster_of_the_first_release_is_taken_over_and_outlives_a_founder() {
     );
     assert_eq!(cluster.policy.split_bytes, 0, "nothing splits unasked");
     client.split_blocking([0x50]).unwrap();
-    crate::elastic::drain(&client, engines.remove(0));
+    drain(&client, engines.remove(0));
     assert_eq!(newcomer.status().shards.len(), 5);
     engines.remove(0).shutdown();
     let expected = std::fs::read_to_string(dir.path().join("cluster/rows.tsv")).unwrap();
@@ -90,7 +93,7 @@ fn a_registry_from_before_splits_keeps_its_settings() {
     let dir = unpacked("floemet1.tar.gz");
     for shards in [5, 6] {
         let engine = Engine::open(config(Config::embedded(dir.path().join("node-1")))).unwrap();
-        let client = engine.client().with_timeout(crate::processes::GUARD);
+        let client = engine.client().with_timeout(GUARD);
         client.split_blocking([b'a', shards]).unwrap();
         let floe::ClusterStatus { policy, shards: listed, .. } = client.cluster().wait().unwrap();
         assert_eq!(
@@ -105,10 +108,10 @@ fn a_registry_from_before_splits_keeps_its_settings() {
 fn a_cluster_of_the_second_release_opens_whole_at_other_addresses() {
     let temp = unpacked("64bff7d.tar.gz");
     let dir = temp.path().join("cluster");
-    let first = crate::elastic::join_at(&dir, "1", &crate::elastic::address());
-    let others = ["2", "3"].map(|name| crate::elastic::join(&dir, name, &first));
-    let client = others[1].client().with_timeout(crate::processes::GUARD);
-    let cluster = crate::elastic::await_rest(&client, 3);
+    let first = join_at(&dir, "1", &address());
+    let others = ["2", "3"].map(|name| join(&dir, name, &first));
+    let client = others[1].client().with_timeout(GUARD);
+    let cluster = await_rest(&client, 3);
     assert_eq!((cluster.shards, cluster.policy.dead_after.as_secs()), (7, 77));
     assert_has_rows_and_pin(&client);
 }
@@ -127,10 +130,10 @@ fn assert_has_rows_and_pin(client: &Client) {
 fn a_cluster_of_the_third_release_opens_whole_and_keeps_its_version_until_it_is_told() {
     let temp = unpacked("b15f867.tar.gz");
     let dir = temp.path().join("cluster");
-    let first = crate::elastic::join_at(&dir, "1", &crate::elastic::address());
-    let others = ["2", "3"].map(|name| crate::elastic::join(&dir, name, &first));
+    let first = join_at(&dir, "1", &address());
+    let others = ["2", "3"].map(|name| join(&dir, name, &first));
     let client = others[1].client();
-    let cluster = crate::elastic::await_rest(&client, 3);
+    let cluster = await_rest(&client, 3);
     assert_eq!((cluster.shards, cluster.version), (6, ClusterVersion::V0_3));
     client.admin().finish_upgrade().wait().unwrap();
     assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
@@ -139,8 +142,8 @@ fn a_cluster_of_the_third_release_opens_whole_and_keeps_its_version_until_it_is_
 
 #[test]
 fn a_backup_of_the_third_release_is_restored_into_a_new_cluster_which_has_the_newest_version() {
-    let (temp, cluster) = (unpacked("b15f867.tar.gz"), crate::processes::start_cluster(3, |node| node));
-    let client = cluster.client(2).with_timeout(crate::processes::GUARD);
+    let (temp, cluster) = (unpacked("b15f867.tar.gz"), start_cluster(3, |node| node));
+    let client = cluster.client(2).with_timeout(GUARD);
     assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
     floe::backup::restore(&client, temp.path().join("backup"), &Default::default(), |_| {}).unwrap();
     assert_has_rows_and_pin(&client);
@@ -155,7 +158,7 @@ fn an_embedded_node_finishes_its_upgrade_unless_a_setting_says_no() {
             .set("finish_upgrade_alone", finishes)
             .open()
             .unwrap();
-        let client = engine.client().with_timeout(crate::processes::GUARD);
+        let client = engine.client().with_timeout(GUARD);
         // A split takes several reports, each of which could raise the version.
         client.split_blocking([version.to_string().as_bytes(), &[finishes.into()]].concat()).unwrap();
         assert_eq!(client.cluster().wait().unwrap().version, version);
@@ -166,10 +169,10 @@ fn an_embedded_node_finishes_its_upgrade_unless_a_setting_says_no() {
 #[test]
 fn splits_that_the_second_release_was_stuck_in_end_after_the_upgrade() {
     let temp = unpacked("64bff7d.tar.gz");
-    let (listen, dir) = (Some(crate::elastic::address()), temp.path().join("stuck/1"));
+    let (listen, dir) = (Some(address()), temp.path().join("stuck/1"));
     let engine = Engine::open(config(Config { listen, ..Config::embedded(dir) })).unwrap();
-    let client = engine.client().with_timeout(crate::processes::GUARD);
-    crate::elastic::await_cluster(&client, |cluster| (cluster.shards, cluster.splits_pending) == (6, 0));
+    let client = engine.client().with_timeout(GUARD);
+    await_cluster(&client, |cluster| (cluster.shards, cluster.splits_pending) == (6, 0));
     assert_eq!(client.get_blocking("ice").unwrap().unwrap(), "floe");
 }
 
@@ -227,15 +230,14 @@ fn a_file_of_settings_of_the_first_release_starts_a_node_with_its_metrics() {
     let ports = free_ports(2);
     let (address, metrics) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
     let mut text = std::fs::read_to_string(released("node.toml")).unwrap();
-    if crate::processes::lacks_io_uring() {
+    if lacks_io_uring() {
         text = text.replace("driver = \"ring\"", "driver = \"auto\"");
     }
     let file = dir.path().join("node.toml");
     std::fs::write(&file, text.replace("127.0.0.1:7401", &address)).unwrap();
     let mut command = floe();
     command.current_dir(dir.path()).args(["node", "--metrics", &metrics, "--config"]).arg(&file);
-    let mut node = Process::start(command.env("RUST_LOG", "error"));
-    node.await_line("serves on");
+    let _node = Process::serving(command.env("RUST_LOG", "error"));
     let mut served = String::new();
     let mut socket = TcpStream::connect(&metrics).unwrap();
     socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();

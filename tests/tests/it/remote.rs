@@ -1,6 +1,6 @@
 //! Clients in other processes, or so it seems to the nodes: over real sockets, with what can go wrong there.
 
-use crate::processes::{GUARD, floe, start_cluster};
+use crate::fixture::{GUARD, floe, start_cluster};
 use floe::remote::{ask_status, connect_to_administer};
 use floe::testing::Cluster;
 use floe::transport::{Hello, HelloReply};

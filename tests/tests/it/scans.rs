@@ -1,6 +1,6 @@
 //! Scans of the real engine whose rows take more than one page.
 
-use crate::processes::{GUARD, start_cluster, temp_dir};
+use crate::fixture::{GUARD, start_cluster, temp_dir};
 use floe::testing::Cluster;
 use floe::{Client, Consistency, Engine, NodeId, ReadError, ScanOptions, ShardId, WriteBatch};
 use std::future::Future;

@@ -1,6 +1,6 @@
 //! Values that a network needs longer for than an election takes are committed: heartbeats don't wait behind them.
 
-use crate::processes::{drivers, on_driver, temp_dir};
+use crate::fixture::{drivers, on_driver, temp_dir};
 use floe::{Config, Engine, Member, NodeId};
 use floe_tests::ports::free_ports;
 use floe_tests::proxy::Proxy;

@@ -1,13 +1,8 @@
 //! Shards of real nodes split: by hand, by size and by load.
 
-use crate::elastic::{address, await_cluster, await_rest, join, small};
-use crate::elastic_commands::said;
-use crate::processes::{GUARD, temp_dir};
-use floe::state_machine::{BadPayload, CommandResult, Dump, QueryResult, StateMachine};
-use floe::{
-    Bytes, Client, Config, Engine, KeyRange, Mark, Query, RangePin, ScanOptions, Settings, Store, WriteBatch,
-    WriteError,
-};
+use crate::fixture::{Plain, address, await_cluster, await_rest, client_of, join, said, small, temp_dir};
+use floe::state_machine::StateMachine;
+use floe::{Bytes, Client, Config, Engine, RangePin, ScanOptions, Settings, Store, WriteBatch, WriteError};
 use floe_shard::MemoryStore;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,10 +11,6 @@ use std::time::Duration;
 
 fn founder(dir: &Path) -> Config {
     small(Config { listen: Some(address()), cores: 2, ..Config::embedded(dir.join("1")) })
-}
-
-fn remote(engine: &Engine) -> Client {
-    Client::connect(&[engine.address().unwrap()]).unwrap().with_timeout(GUARD)
 }
 
 fn key(number: usize) -> String {
@@ -81,7 +72,7 @@ fn the_longest_key_is_a_boundary_also_for_the_next_leader_of_the_meta_shard() {
     let (config, longest) = (founder(dir.path()), "m".repeat(floe_shard::KEY_BYTES_MAX));
     for next in ["x", "y"] {
         let engine = Engine::open(config.clone()).unwrap();
-        let client = remote(&engine);
+        let client = client_of(&engine);
         fill(&client, 3);
         client.split_all_blocking(&[&longest[..], &longest[1..], next]).unwrap();
         client.put_blocking(&longest, "first").unwrap();
@@ -95,7 +86,7 @@ fn remote_clients_with_old_maps_are_rerouted_or_told_the_boundary() {
     let dir = temp_dir();
     let engine = Engine::open(founder(dir.path())).unwrap();
     fill(&engine.client(), 30);
-    let stale = [(); 5].map(|()| remote(&engine));
+    let stale = [(); 5].map(|()| client_of(&engine));
     engine.client().split_all_blocking(&[key(10), key(20)]).unwrap();
     stale[0].put_blocking(key(25), "moved").unwrap();
     assert_eq!(stale[1].get_blocking(key(25)).unwrap().unwrap(), "moved");
@@ -119,7 +110,7 @@ fn one_shard_that_is_loaded_spreads_over_nodes_and_cores() {
     let first = Engine::open(founder(dir.path())).unwrap();
     said(first.address().unwrap(), "balance --replication 1 --split-size 1 --timeout 60");
     let second = join(dir.path(), "2", &first);
-    fill(&remote(&second), 1500);
+    fill(&client_of(&second), 1500);
     let replicas = || [&first, &second].into_iter().flat_map(|node| node.status().shards);
     // Halving all rows makes 8 shards. If the first key is chosen when two thirds are written, 6 are enough.
     await_cluster(&first.client(), |it| {
@@ -207,33 +198,6 @@ fn a_cluster_begins_with_its_boundaries_and_commands_split_and_pin() {
         first.client().split_blocking("").is_err()
             && first.client().pin(RangePin::range("b", "a")).wait().is_err()
     );
-}
-
-/// A machine that has only what the first release asked for.
-pub struct Plain(pub MemoryStore);
-
-impl StateMachine for Plain {
-    fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
-        self.0.check(payload, range)
-    }
-    fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
-        self.0.apply(at, payload, range)
-    }
-    fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
-        self.0.read(query, range)
-    }
-    fn dump(&self) -> Box<dyn Dump> {
-        self.0.dump()
-    }
-    fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
-        self.0.restore(snapshot)
-    }
-    fn size_bytes(&self) -> u64 {
-        self.0.size_bytes()
-    }
-    fn state_hash(&self) -> u64 {
-        self.0.state_hash()
-    }
 }
 
 #[test]

@@ -1,17 +1,13 @@
 //! A core goes on turning while the journal of its file system waits for a disk that stalls.
 
+use crate::fixture::{GUARD, ask_until};
 use crate::loop_disk::{LoopDisk, with_mounts};
-use crate::processes::GUARD;
 use floe::{Config, Engine};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 fn await_that(what: &str, mut is_so: impl FnMut() -> bool) {
-    let until = Instant::now() + GUARD;
-    while !is_so() {
-        assert!(Instant::now() < until, "never: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    ask_until(GUARD, Duration::from_millis(5), || is_so().then_some(()).ok_or(what));
 }
 
 #[test]

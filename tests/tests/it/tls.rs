@@ -8,14 +8,15 @@ mod rollout;
 mod secrets;
 mod wrong_ways;
 
-use crate::elastic::{address, await_rest, drain, next_round, small};
-use crate::processes::{GUARD, temp_dir};
+use crate::fixture::{
+    GUARD, address, await_rest, drain, drivers, eventually, holds, next_round, small, temp_dir,
+};
 use floe::cli::authority::{Authority, DAY_S};
 use floe::remote::Connector;
 use floe::tls::{Certificate, Holder};
 use floe::{Client, Config, Consistency, Engine, Member, NodeId, ScanOptions, Settings, Tls};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
 
 const YEAR_S: i64 = 365 * DAY_S;
@@ -75,28 +76,12 @@ fn connect(engine: &Engine, files: &Tls) -> Client {
     Client::connect_with(&[engine.address().unwrap()], files).unwrap().with_timeout(GUARD)
 }
 
-/// Asks until there is an answer.
-pub fn eventually<T, E: std::fmt::Debug>(mut ask: impl FnMut() -> Result<T, E>) -> T {
-    let until = Instant::now() + GUARD;
-    loop {
-        match ask() {
-            Ok(answer) => return answer,
-            Err(error) => assert!(Instant::now() < until, "{error:?}"),
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-pub fn holds<T: std::fmt::Debug>(seen: T, is_so: impl FnOnce(&T) -> bool) -> Result<T, String> {
-    if is_so(&seen) { Ok(seen) } else { Err(format!("{seen:?}")) }
-}
-
 #[test]
 fn values_of_any_size_pass_between_all_drivers_and_to_clients() {
     let ca = Ca::new();
     let mut all = ca.settings(3);
     all[0].config.cores = 2;
-    for (settings, driver) in all.iter_mut().zip(crate::processes::drivers()) {
+    for (settings, driver) in all.iter_mut().zip(drivers()) {
         settings.set("driver", driver).unwrap();
     }
     let engines = Vec::from_iter(all.into_iter().map(|settings| Engine::open_tuned(settings).unwrap()));

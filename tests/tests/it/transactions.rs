@@ -6,8 +6,8 @@ mod kills;
 mod restores;
 mod unattended_backups;
 
-use crate::api::{block_on, clients};
-use crate::processes::{GUARD, start_cluster, temp_dir};
+use crate::api::clients;
+use crate::fixture::{GUARD, Plain, block_on, start_cluster, temp_dir};
 use floe::testing::Cluster;
 use floe::{
     Bytes, Client, CommandError, CommitOutcome, Engine, KeyRange, ReadError, Row, ScanOptions, TransactError,
@@ -238,7 +238,7 @@ fn a_snapshot_keeps_its_state_through_writes_and_splits_and_refuses_other_keys()
 fn a_state_machine_of_ones_own_takes_no_transactions() {
     let dir = temp_dir();
     let engine = Engine::builder(dir.path())
-        .machine_factory(std::sync::Arc::new(|_| Box::new(crate::splits::Plain(Default::default()))))
+        .machine_factory(std::sync::Arc::new(|_| Box::new(Plain(Default::default()))))
         .open()
         .unwrap();
     let refused = engine.client().write_across_blocking(WriteBatch::new().put("a", ""));

@@ -1,6 +1,6 @@
 //! Settings change while real nodes run: by `Engine::tune`, and by `floe tune`.
 
-use crate::processes::{GUARD, Process, floe, temp_dir};
+use crate::fixture::{GUARD, Process, floe, temp_dir};
 use floe::{Config, Engine, Member, NodeId, Settings, config_file};
 use floe_tests::ports::free_ports;
 use serde_json::{Value, json};
@@ -53,9 +53,7 @@ fn start(dir: &Path, members: &[Member], node: u64) -> Process {
     settings.set("raft.append_entries_max", "100").unwrap();
     let file = dir.join(format!("{node}.toml"));
     std::fs::write(&file, config_file::explain_settings(&settings)).unwrap();
-    let mut process = Process::start(floe().args(["node", "--config"]).arg(file).env("RUST_LOG", "error"));
-    process.await_line("serves on");
-    process
+    Process::serving(floe().args(["node", "--config"]).arg(file).env("RUST_LOG", "error"))
 }
 
 #[test]

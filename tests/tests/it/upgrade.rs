@@ -4,43 +4,47 @@
 
 mod rollback;
 
-use crate::elastic::{address, await_rest, join_at, next_round};
-use crate::elastic_commands::said;
-use crate::processes::{GUARD, Process, floe, temp_dir};
-use crate::tls::{Ca, eventually, holds};
+use crate::fixture::{
+    GUARD, Processes, await_rest, earlier_floe, eventually, floe, holds, join_at, next_round, said, temp_dir,
+};
+use crate::tls::Ca;
 use floe::testing::Cluster;
 use floe::{Client, Consistency, ReadError, Tls, WriteBatch, WriteError};
 use std::io::Read;
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
+
+/// Three nodes of a release, which have grown from node 1. Only that one's first start gets `founding`.
+fn grown(dir: &Path, release: fn() -> Command, founding: &str, options: &str) -> Processes {
+    let mut cluster = Processes::new(dir);
+    cluster.add(&format!("--new {founding} {options}")).start_with(release());
+    (2..=3).for_each(|_| cluster.add_joining(options).start_with(release()));
+    cluster[1].options = format!("--join {} {options}", cluster[2].address);
+    cluster
+}
 
 #[test]
 #[ignore = "needs an earlier build: FLOE_0_1=PATH cargo test --workspace upgrade -- --ignored"]
 fn a_cluster_is_upgraded_node_by_node_and_then_grows() {
-    let before = || Command::new(std::env::var_os("FLOE_0_1").expect("FLOE_0_1 names an earlier `floe`"));
-    let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
-    let member = |(node, address)| format!("[[members]]\nnode = {node}\naddress = \"{address}\"\n");
-    let members: String = (1..).zip(&addresses).map(member).collect();
-    let start = |mut command: Command, node: usize, tls: &str| {
-        let (file, data) = (dir.path().join(format!("{node}.toml")), dir.path().join(node.to_string()));
-        std::fs::write(&file, format!("node = {node}\nshards = 4\ndir = {data:?}\n{members}{tls}")).unwrap();
-        let mut process = Process::start(command.args(["node", "--config"]).arg(file));
-        process.await_line("serves on");
-        process
-    };
-    let old = [1, 2, 3].map(|node| start(before(), node, ""));
+    let (dir, before) = (temp_dir(), || earlier_floe("FLOE_0_1"));
+    let mut cluster = Processes::prepare(dir.path(), 3, "shards = 4");
+    (1..=3).for_each(|node| cluster[node].start_with(before()));
+    let addresses = cluster.addresses();
     let connect = || Client::connect(&addresses).unwrap().with_timeout(GUARD);
     next_round(&connect(), 0);
-    let (authority, mut upgraded) = (Ca::new(), Vec::new());
-    for (node, process) in (1..).zip(old) {
-        process.signal("TERM");
-        assert!(process.rest().1.success());
+    let authority = Ca::new();
+    for node in 1..=3_u8 {
+        cluster[node.into()].stop();
         // While the second node is away, a majority takes one node of each build.
         next_round(&connect(), 2 * node - 1);
         // So node 1 begins handshakes with an earlier build, with this build without TLS, and with its like.
         let Tls { ca, cert, key, .. } = authority.node(node.into());
         let tls = format!("[tls]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\nrequired = false\n");
-        upgraded.push(start(floe(), node.into(), if node == 2 { "" } else { &tls }));
+        if node != 2 {
+            cluster.configure(node.into(), &format!("shards = 4\n{tls}"));
+        }
+        cluster[node.into()].start();
         next_round(&connect(), 2 * node);
         // An earlier build would take an addition for a command by a wrong route, and skip it.
         let added =
@@ -63,21 +67,9 @@ fn a_cluster_is_upgraded_node_by_node_and_then_grows() {
 #[test]
 #[ignore = "needs release 0.2.0: FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
 fn a_grown_cluster_of_the_second_release_is_upgraded_node_by_node_and_obeys_both_commands() {
-    let last =
-        || Command::new(std::env::var_os("FLOE_0_2").expect("FLOE_0_2 names the `floe` of release 0.2.0"));
-    let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
-    let start = |mut command: Command, at: usize| {
-        let entry = match at {
-            0 if !dir.path().join("0").exists() => "--new --set shards=4".into(),
-            _ => format!("--join {}", addresses[usize::from(at == 0)]),
-        };
-        let line = format!("node --dir {at} --listen {} {entry}", addresses[at]);
-        let mut process = Process::start(command.current_dir(dir.path()).args(line.split(' ')));
-        process.await_line("serves on");
-        process
-    };
-    let mut nodes = Vec::from([0, 1, 2].map(|at| start(last(), at)));
-    let client = Client::connect(&addresses).unwrap().with_timeout(GUARD);
+    let (dir, last) = (temp_dir(), || earlier_floe("FLOE_0_2"));
+    let mut cluster = grown(dir.path(), last, "--set shards=4", "");
+    let (addresses, client) = (cluster.addresses(), cluster.client());
     // Each command goes through each node, whichever build leads the meta shard.
     let administer = |round: u8| {
         await_rest(&client, 3);
@@ -102,14 +94,12 @@ fn a_grown_cluster_of_the_second_release_is_upgraded_node_by_node_and_obeys_both
     };
     administer(0);
     let across = |client: &Client| client.write_across_blocking(WriteBatch::new().add("1", 1).add("z", 1));
-    for at in 0..3 {
+    for node in 1..=3_u8 {
         assert!(matches!(across(&client.with_timeout(GUARD / 60)), Err(WriteError::Unavailable(_))));
         assert!(client.with_timeout(GUARD / 20).enable_transactions().wait().is_err());
-        let old = nodes.remove(0);
-        old.signal("TERM");
-        assert!(old.rest().1.success());
-        nodes.push(start(floe(), at.into()));
-        administer(at + 1);
+        cluster[node.into()].stop();
+        cluster[node.into()].start();
+        administer(node);
     }
     said(&addresses[2], "split P");
     next_round(&client, 4);
@@ -120,11 +110,10 @@ fn a_grown_cluster_of_the_second_release_is_upgraded_node_by_node_and_obeys_both
     assert_eq!(read.stdout.trim_ascii(), b"1", "a client of the second release: {read:?}");
     eventually(|| {
         holds("an old copy", |_| {
-            std::fs::read(dir.path().join("0/cluster.floe")).unwrap().starts_with(b"floemet3")
+            std::fs::read(cluster[1].data.join("cluster.floe")).unwrap().starts_with(b"floemet3")
         })
     });
-    let line = format!("node --dir 3 --listen {} --join {}", address(), addresses[0]);
-    let joined = last().current_dir(dir.path()).args(line.split(' ')).output().unwrap();
+    let joined = cluster.add_joining("").command(last()).output().unwrap();
     assert!(String::from_utf8_lossy(&joined.stderr).contains("has enabled transactions"), "{joined:?}");
 }
 
@@ -133,14 +122,10 @@ fn a_grown_cluster_of_the_second_release_is_upgraded_node_by_node_and_obeys_both
 fn an_older_node_is_sent_no_request_that_it_does_not_know() {
     let is_named = |why: &str| why.starts_with("node 1 runs an older release");
     for release in ["FLOE_0_1", "FLOE_0_2"] {
-        let (dir, at) = (temp_dir(), address());
-        let members = format!("[[members]]\nnode = 1\naddress = \"{at}\"\n");
-        std::fs::write(dir.path().join("1.toml"), format!("node = 1\nshards = 1\ndir = \"1\"\n{members}"))
-            .unwrap();
-        let mut command = Command::new(std::env::var_os(release).expect(release));
-        let mut old = Process::start(command.current_dir(dir.path()).args(["node", "--config", "1.toml"]));
-        old.await_line("serves on");
-        let remote = Client::connect(&[&at]).unwrap().with_timeout(GUARD);
+        let dir = temp_dir();
+        let mut cluster = Processes::prepare(dir.path(), 1, "shards = 1");
+        cluster[1].start_with(earlier_floe(release));
+        let remote = cluster.client();
         remote.put_blocking("a", "1").unwrap();
         let hasty = remote.with_timeout(Duration::from_secs(1));
         let read = hasty.query_blocking("a", "b");
@@ -149,7 +134,7 @@ fn an_older_node_is_sent_no_request_that_it_does_not_know() {
             let written = hasty.execute_blocking("a", "b");
             assert!(matches!(&written, Err(WriteError::Unavailable(why)) if is_named(why)), "{written:?}");
         } else {
-            let forwarded = join_at(dir.path(), "2", &at).client().query_blocking("a", "b");
+            let forwarded = join_at(dir.path(), "2", &cluster[1].address).client().query_blocking("a", "b");
             assert!(matches!(&forwarded, Err(ReadError::Unavailable(why)) if is_named(why)), "{forwarded:?}");
         }
     }
@@ -166,7 +151,7 @@ fn an_older_client_that_scans_across_a_merge_gets_all_rows_or_is_told_what_it_ne
         let keys = Vec::from_iter((10..50).map(|row| format!("a{row}")).chain(["n".into(), "x".into()]));
         keys.iter().for_each(|key| _ = client.put_blocking(key, vec![b'v'; 200 << 10]).unwrap());
         let scan = || {
-            let mut command = Command::new(std::env::var_os(release).expect(release));
+            let mut command = earlier_floe(release);
             command
                 .args(["scan", "--endpoints", cluster.address(1)])
                 .stdout(Stdio::piped())

@@ -1,7 +1,8 @@
 //! What watches a node: the names under which it serves its numbers, and the files in `docs/` that use them.
 
-use crate::elastic::address;
-use crate::processes::{GUARD, Process, all_metrics, floe, http, temp_dir};
+use crate::fixture::{
+    Process, Processes, address, all_metrics, client_at, eventually, floe, holds, says, temp_dir,
+};
 use crate::tls::Ca;
 use floe::{Client, Tls};
 use floe_tests::ports::free_ports;
@@ -10,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 fn docs_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name)
@@ -38,8 +38,7 @@ fn served() -> String {
         "127.0.0.1:9101" => metrics.clone(),
         _ => word.to_owned(),
     };
-    let mut node = Process::start(floe().env("RUST_LOG", "error").args(started.split(' ').map(own)));
-    node.await_line("serves on");
+    let _node = Process::serving(floe().env("RUST_LOG", "error").args(started.split(' ').map(own)));
     let client = Client::connect_with(&[&address], &authority.client("app", None)).unwrap();
     for row in 0..5_u8 {
         client.put_blocking([row], "value").unwrap();
@@ -205,92 +204,71 @@ fn alerts_fire_when_they_should_and_only_then() {
     promtool(&["test", "rules", cases.to_str().unwrap()], "");
 }
 
-/// A node in a process of its own, with its log in a file.
-struct Watched {
-    process: Process,
-    address: String,
-    metrics: String,
-    dir: tempfile::TempDir,
-}
-
-impl Watched {
-    fn start(log: &str, options: &[&str]) -> Self {
-        let (dir, address, metrics) = (temp_dir(), address(), address());
-        let mut command = floe();
-        command.args(["node", "--listen", &address, "--metrics", &metrics, "--set", "cores=1"]).args(options);
-        let file = std::fs::File::create(dir.path().join("log")).unwrap();
-        let mut process = Process::start(command.current_dir(&dir).env("RUST_LOG", log).stderr(file));
-        process.await_line("serves on");
-        Self { process, address, metrics, dir }
-    }
-
-    fn run(&self, command: &[&str]) -> String {
-        let output = floe().args(command).env("FLOE_ENDPOINTS", &self.address).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).unwrap()
-    }
-
-    fn await_health(&self, status: &str, text: &str) {
-        await_text(|| http(&self.metrics, "/health"), &[&format!("HTTP/1.1 {status}"), text]);
-    }
-}
-
-fn await_text(read: impl Fn() -> String, parts: &[&str]) {
-    let until = Instant::now() + GUARD;
-    while let Some(text) = Some(read()).filter(|text| !parts.iter().all(|part| text.contains(part))) {
-        assert!(Instant::now() < until, "{parts:?} isn't in: {text}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+/// A new cluster of one node, which serves metrics.
+fn watched(dir: &Path, options: &str) -> Processes {
+    let mut cluster = Processes::new(dir);
+    cluster.add(&format!("--new --set cores=1 {options}")).with_metrics().start();
+    cluster
 }
 
 #[test]
 fn a_drained_node_is_not_healthy() {
-    let first = Watched::start("error", &["--new", "--set", "replication=1"]);
-    let second = Watched::start("error", &["--join", &first.address]);
-    second.await_health("200", "ok");
-    first.run(&["drain", "2"]);
-    second.await_health("503", "node 2 was drained");
-    first.await_health("200", "ok");
+    let dir = temp_dir();
+    let mut cluster = watched(dir.path(), "--set replication=1");
+    cluster.add_joining("--set cores=1").with_metrics().start();
+    cluster[2].await_page("/health", "200", "ok");
+    says(&cluster[1].address, &["drain", "2"]);
+    cluster[2].await_page("/health", "503", "node 2 was drained");
+    cluster[1].await_page("/health", "200", "ok");
 }
 
 #[test]
 fn a_node_that_nobody_reaches_is_not_healthy() {
-    let (first, wrong) = (Watched::start("error", &["--new"]), address());
-    let second = Watched::start("error", &["--join", &first.address, "--set", &format!("advertise={wrong}")]);
-    second.await_health(
+    let (dir, wrong) = (temp_dir(), address());
+    let mut cluster = watched(dir.path(), "");
+    cluster.add_joining(&format!("--set cores=1 --set advertise={wrong}")).with_metrics().start();
+    cluster[2].await_page(
+        "/health",
         "503",
         &format!("connected to no other node: do they run, and do they reach it at {wrong}"),
     );
-    first.await_health("200", "ok");
+    cluster[1].await_page("/health", "200", "ok");
 }
 
 #[test]
 fn a_hangup_leaves_a_node_running_and_the_unit_restarts_it_after_any_end() {
-    let node = Watched::start("error", &["--new"]);
-    node.process.signal("HUP");
-    node.process.signal("TERM");
-    let (said, status) = node.process.rest();
-    assert!(status.success() && said.contains("stopping (SIGTERM)"), "{status}: {said}");
+    let dir = temp_dir();
+    let mut cluster = watched(dir.path(), "");
+    cluster[1].signal("HUP");
+    let said = cluster[1].stop();
+    assert!(said.contains("stopping (SIGTERM)"), "{said}");
     // With `on-failure`, an end by SIGHUP, SIGINT, SIGTERM or SIGPIPE counts as wanted.
     assert!(docs("floe.service").contains("\nRestart=always\n"));
 }
 
 #[test]
 fn the_messages_of_lsm_tree_are_in_the_log() {
-    let node = Watched::start("lsm_tree=debug", &["--new", "--set", "flush_log_bytes=64 KiB"]);
-    let client = Client::connect(&[&node.address]).unwrap().with_timeout(GUARD);
+    let dir = temp_dir();
+    let mut cluster = Processes::new(dir.path());
+    let node = cluster.add("--new --set cores=1 --set flush_log_bytes=64KiB");
+    node.log_filter = "lsm_tree=debug";
+    node.start();
+    let client = client_at(&node.address);
     (0..8_u8).for_each(|row| _ = client.put_blocking([row], vec![row; 64 << 10]).unwrap());
-    let log = || std::fs::read_to_string(node.dir.path().join("log")).unwrap();
-    await_text(log, &["DEBUG lsm_tree: "]);
+    eventually(|| holds(node.log(), |log| log.contains("DEBUG lsm_tree: ")));
 }
 
 #[test]
 fn a_pin_takes_labels_as_the_setting_spells_them() {
-    let node = Watched::start("error", &["--new", "--set", "labels=zone=a, disk=ssd"]);
-    let said = node.run(&["pin", "p/", "--label", "zone=a, disk=ssd", "--json", "--timeout", "60"]);
+    let dir = temp_dir();
+    let mut cluster = Processes::new(dir.path());
+    let node = cluster.add("--new --set cores=1");
+    node.spawn(node.command(floe()).args(["--set", "labels=zone=a, disk=ssd"])).await_line("serves on");
+    let said =
+        says(&node.address, &["pin", "p/", "--label", "zone=a, disk=ssd", "--json", "--timeout", "60"]);
     let pins: Value = serde_json::from_str(&said).unwrap();
     assert_eq!(pins["pins"][0]["labels"], serde_json::json!(["zone=a", "disk=ssd"]));
-    let client = Client::connect(&[&node.address]).unwrap().with_timeout(GUARD);
+    let client = client_at(&node.address);
     let refused = client.pin(floe::RangePin::prefix("q/").label("zone=a,disk=ssd")).wait().unwrap_err();
     assert!(refused.to_string().contains("a label has no comma"), "{refused}");
 }

@@ -1,8 +1,7 @@
 //! `Client::admin`.
 
-use super::{block_on, clients};
-use crate::elastic::await_cluster;
-use crate::processes::start_cluster;
+use super::clients;
+use crate::fixture::{await_cluster, block_on, start_cluster};
 use floe::{ClusterError, NodeId, NodeState, RangePin, SettingSource, ShardId};
 
 #[test]

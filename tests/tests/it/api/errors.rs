@@ -1,7 +1,7 @@
 //! `floe::Error`, `written`, and the retry loop of the manual.
 
 use super::clients;
-use crate::processes::start_cluster;
+use crate::fixture::start_cluster;
 use floe::{
     BusyReason, Client, ClusterError, Error, NodeId, ReadError, ShardId, TransferError, UnknownReason,
     WriteBatch, WriteError,

@@ -1,7 +1,7 @@
 //! `get_many`, range deletes across shards, and the size of a batch.
 
-use super::{all_keys, block_on, clients, fill, fill_numbered, numbered};
-use crate::processes::start_cluster;
+use super::{all_keys, clients, fill, fill_numbered, numbered};
+use crate::fixture::{block_on, start_cluster};
 use crate::tls::Ca;
 use floe::{
     BATCH_BYTES_MAX, Client, ClusterError, CommandError, KEY_BYTES_MAX, NodeId, ReadError, WriteBatch,

@@ -1,8 +1,7 @@
 //! `Engine::builder`, and `floe::testing::Cluster`.
 
 use super::{all_keys, fill};
-use crate::processes::{start_cluster, temp_dir};
-use crate::splits::Plain;
+use crate::fixture::{Plain, start_cluster, temp_dir};
 use floe::testing::Cluster;
 use floe::{Config, Engine, EngineBuilder, NodeId, OpenError};
 use floe_shard::MemoryStore;

@@ -1,7 +1,7 @@
 //! Scans by Rust's ranges.
 
-use super::{block_on, clients, fill, fill_numbered, numbered};
-use crate::processes::start_cluster;
+use super::{clients, fill, fill_numbered, numbered};
+use crate::fixture::{block_on, start_cluster};
 use floe::{Bytes, KEY_BYTES_MAX, KeyRange, ReadError, Row, Scan, ScanOptions};
 use std::collections::BTreeSet;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};

@@ -1,7 +1,7 @@
 //! The only writer of a cluster. So a map is the model of its rows, and each read must give exactly what that has.
 
 use super::within_guard;
-use crate::processes::{GUARD, temp_dir};
+use crate::fixture::{GUARD, temp_dir};
 use floe::{
     Bytes, Client, Consistency, Engine, KeyRange, ReadError, Row, ScanOptions, Snapshot, WriteBatch, backup,
 };

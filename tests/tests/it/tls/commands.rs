@@ -1,9 +1,7 @@
 //! The commands with TLS, as a shell runs them.
 
 use super::wrong_ways::dial;
-use super::{eventually, holds};
-use crate::elastic::address;
-use crate::processes::{Process, consecutive_ports, floe, temp_dir};
+use crate::fixture::{Process, address, consecutive_ports, eventually, floe, holds, temp_dir};
 use floe::Tls;
 use floe::tls::Certificate;
 use serde_json::Value;
@@ -37,7 +35,7 @@ impl Shell {
         self.dir.path()
     }
 
-    fn command(&self, script: &str) -> Command {
+    pub fn command(&self, script: &str) -> Command {
         let mut command = Command::new("sh");
         command
             .current_dir(self.dir())

@@ -1,7 +1,7 @@
 //! A role with a prefix can do all that a client does by itself for calls within that prefix.
 
 use super::{Ca, connect};
-use crate::machines::Tally;
+use crate::fixture::Tally;
 use floe::machine::Machines;
 use floe::{Engine, KeyRange, ScanOptions, WriteError};
 use floe_core::views::held_views::VIEWS_MAX;

@@ -1,8 +1,8 @@
 //! A revocation either takes effect or is refused by name, also with CAs that `openssl` has made.
 
 use super::commands::Shell;
-use super::{Ca, connect, eventually, holds};
-use crate::elastic::address;
+use super::{Ca, connect};
+use crate::fixture::{address, eventually, holds};
 use floe::{Client, Tls};
 use std::fs;
 use std::time::Duration;

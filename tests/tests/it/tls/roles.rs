@@ -1,11 +1,8 @@
 //! What a client's certificate lets it do.
 
 use super::wrong_ways::dial;
-use super::{Ca, connect, eventually, holds};
-use crate::elastic::{address, await_rest, drain, small};
-use crate::machines::Tally;
-use crate::processes::GUARD;
-use crate::splits::Plain;
+use super::{Ca, connect};
+use crate::fixture::{GUARD, Plain, Tally, address, await_rest, drain, eventually, holds, small};
 use floe::machine::Machines;
 use floe::remote::Connector;
 use floe::transport::{Hello, REPLY_LEN};

@@ -4,45 +4,21 @@
 //! exported a client's files, the load changes to a client with these.
 
 use super::commands::{Shell, blocks_of};
-use super::eventually;
-use crate::elastic::address;
-use crate::processes::{GUARD, Process};
+use crate::fixture::{GUARD, Processes, eventually, holds};
 use floe::Client;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 const WRITERS: u8 = 4;
+/// Other tests keep the machine busy, which must cost no leader here.
+const SETTINGS: &str = "shards = 6\nelection_timeout_min = \"2s\"\nelection_timeout_max = \"3s\"\n";
 
-struct Cluster {
-    nodes: [Option<Process>; 3],
-    addresses: [String; 3],
-    shell: Shell,
-}
-
-impl Cluster {
-    /// Stops a node if it runs, and starts it with this section in its settings.
-    fn restart(&mut self, node: usize, section: &str) {
-        if let Some(process) = self.nodes[node - 1].take() {
-            process.signal("TERM");
-            assert!(process.rest().1.success());
-        }
-        // Other tests keep the machine busy, which must cost no leader here.
-        let mut text = format!("node = {node}\ndir = \"{node}\"\nshards = 6\n");
-        text += "election_timeout_min = \"2s\"\nelection_timeout_max = \"3s\"\n";
-        for (node, address) in (1..).zip(&self.addresses) {
-            text += &format!("[[members]]\nnode = {node}\naddress = \"{address}\"\n");
-        }
-        text += &section.replace("node-1", &format!("node-{node}"));
-        std::fs::write(self.shell.dir().join(format!("{node}.toml")), text).unwrap();
-        let mut process = self.shell.start(&format!("floe node --config {node}.toml"));
-        process.await_line("serves on");
-        self.nodes[node - 1] = Some(process);
-    }
-
-    fn await_well(&mut self) {
-        eventually(|| self.shell.try_run("floe status"));
-    }
+/// Starts a node with this section in its settings, and with what the shell has exported.
+fn start(cluster: &mut Processes, shell: &Shell, node: usize, section: &str) {
+    cluster.configure(node, &format!("{SETTINGS}{}", section.replace("node-1", &format!("node-{node}"))));
+    let mut command = shell.command(&format!("exec floe node --config {node}.toml"));
+    cluster[node].spawn(&mut command).await_line("serves on");
 }
 
 /// Callers that write and read, and never try a request again.
@@ -89,12 +65,12 @@ impl Drop for End<'_> {
 
 #[test]
 fn a_running_cluster_changes_to_tls_without_a_failed_request() {
-    let addresses = [address(), address(), address()];
-    let mut cluster =
-        Cluster { shell: Shell::new(), addresses: addresses.clone(), nodes: Default::default() };
-    cluster.shell.run(&format!("export FLOE_ENDPOINTS={}", addresses.join(",")));
-    (1..=3).for_each(|node| cluster.restart(node, ""));
-    cluster.await_well();
+    let mut shell = Shell::new();
+    let mut cluster = Processes::prepare(shell.dir(), 3, SETTINGS);
+    let addresses = cluster.addresses();
+    shell.run(&format!("export FLOE_ENDPOINTS={}", addresses.join(",")));
+    (1..=3).for_each(|node| start(&mut cluster, &shell, node, ""));
+    eventually(|| shell.try_run("floe status"));
     let client = Mutex::new(Client::connect(&addresses).unwrap());
     let load = Load { client, rounds: 0.into(), failures: Mutex::default(), is_over: false.into() };
     thread::scope(|scope| {
@@ -103,18 +79,19 @@ fn a_running_cluster_changes_to_tls_without_a_failed_request() {
         for (language, block) in blocks_of("changing-to-tls.md") {
             match &*language {
                 "toml" => (1..=3).for_each(|node| {
-                    cluster.restart(node, &block);
-                    cluster.await_well();
+                    cluster[node].stop();
+                    start(&mut cluster, &shell, node, &block);
+                    eventually(|| shell.try_run("floe status"));
                     load.await_progress();
                 }),
                 "sh" => {
-                    cluster.shell.run(&block);
-                    let Some(files) = cluster.shell.client_files() else { continue };
+                    shell.run(&block);
+                    let Some(files) = shell.client_files() else { continue };
                     *load.client.lock().unwrap() = Client::connect_with(&addresses, &files).unwrap();
                 }
                 // What `floe status` comes to show, up to the dates.
                 _ => block.lines().map(|line| line.split(" until ").next().unwrap()).for_each(|line| {
-                    eventually(|| super::holds(cluster.shell.run("floe status"), |said| said.contains(line)));
+                    eventually(|| holds(shell.run("floe status"), |said| said.contains(line)));
                 }),
             }
         }

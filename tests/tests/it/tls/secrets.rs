@@ -1,8 +1,7 @@
 //! A node's private key is in nothing that the node says, and not in what a core dump would hold.
 
 use super::commands::{Shell, https};
-use super::{eventually, holds};
-use crate::elastic::address;
+use crate::fixture::{address, eventually, holds};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::fs::{self, File};

@@ -1,8 +1,7 @@
 //! Wrong ways into a cluster. Each is refused with its reason, and those who belong are served as before.
 
-use super::{Ca, connect, eventually, holds};
-use crate::elastic::{address, next_round, small};
-use crate::processes::{GUARD, temp_dir};
+use super::{Ca, connect};
+use crate::fixture::{GUARD, address, eventually, holds, next_round, small, temp_dir};
 use floe::cli::authority::DAY_S;
 use floe::tls::Holder;
 use floe::transport::{HELLO_LEN, Hello, HelloIdentity, HelloReply, REPLY_LEN, RefusalCode};

@@ -1,9 +1,7 @@
 //! Backups and restores, by the library and by the command.
 
 use super::{all_rows, cluster, number};
-use crate::elastic_commands::said;
-use crate::processes::{GUARD, floe, start_cluster, temp_dir};
-use crate::tls::{eventually, holds};
+use crate::fixture::{GUARD, eventually, floe, holds, said, start_cluster, temp_dir};
 use floe::backup::{self, BackupError, Options, Progress};
 use floe::{Client, NodeId, RangePin, WriteBatch};
 use std::fs;

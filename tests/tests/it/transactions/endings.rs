@@ -1,6 +1,6 @@
 //! However a transaction is ended, "surely not done" is said only of one that has written nothing.
 
-use crate::processes::start_cluster;
+use crate::fixture::start_cluster;
 use floe::TransactError;
 
 #[test]

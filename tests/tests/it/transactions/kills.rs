@@ -1,27 +1,14 @@
 //! Transactions on real processes that are killed or stopped.
 
-use crate::elastic::address;
-use crate::processes::{GUARD, Process, floe, http, temp_dir};
-use crate::tls::{eventually, holds};
+use crate::fixture::{Processes, client_at, eventually, holds, run, temp_dir};
 use floe::{Bytes, Client, Consistency, ReadError, TransactError, WriteBatch, WriteError};
 use floe_checker::random::Random;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 const LISTS: u8 = 16;
-
-fn start(dir: &Path, addresses: &[String], node: usize, settings: &str, flags: &[&str]) -> Process {
-    let member = |(node, address)| format!("[[members]]\nnode = {node}\naddress = \"{address}\"\n");
-    let (file, members) = (format!("{node}.toml"), String::from_iter((1..).zip(addresses).map(member)));
-    std::fs::write(dir.join(&file), format!("node = {node}\ndir = \"{node}\"\n{settings}\n{members}"))
-        .unwrap();
-    let mut process = Process::start(floe().current_dir(dir).args(["node", "--config", &file]).args(flags));
-    process.await_line("serves on");
-    process
-}
 
 /// A transaction that has committed. It is named by the tick at which it began.
 #[derive(Debug)]
@@ -97,12 +84,9 @@ fn the_judge_of_lists_finds_write_skew_and_a_stale_read() {
 
 #[test]
 fn lists_that_transactions_append_to_show_no_cycle_under_kills() {
-    let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
-    let start = |node| {
-        Some(start(dir.path(), &addresses, node, "shards = 5\ncores = 2\nflush_log_bytes = \"64KiB\"", &[]))
-    };
-    let mut nodes = [1, 2, 3].map(start);
-    let client = &Client::connect(&addresses).unwrap().with_timeout(GUARD).exactly_once();
+    let dir = temp_dir();
+    let mut cluster = Processes::start(dir.path(), 3, "shards = 5\ncores = 2\nflush_log_bytes = \"64KiB\"");
+    let client = &cluster.client().exactly_once();
     let (ticks, is_over, history) = (&AtomicUsize::new(0), &AtomicBool::new(false), &Mutex::new(Vec::new()));
     let await_commits = || {
         let before = history.lock().unwrap().len();
@@ -117,13 +101,13 @@ fn lists_that_transactions_append_to_show_no_cycle_under_kills() {
                 }
             });
         }
-        for killed in [0..1, 1..2, 2..3, 0..3] {
+        for killed in [1..2, 2..3, 3..4, 1..4] {
             await_commits();
-            killed.clone().for_each(|at| nodes[at] = None);
+            killed.clone().for_each(|node| cluster[node].kill());
             if killed.len() == 1 {
                 await_commits();
             }
-            killed.for_each(|at| nodes[at] = start(at + 1));
+            killed.for_each(|node| cluster[node].start());
         }
         await_commits();
         is_over.store(true, SeqCst);
@@ -134,13 +118,14 @@ fn lists_that_transactions_append_to_show_no_cycle_under_kills() {
 
 #[test]
 fn a_key_that_stays_locked_shows_in_the_status_and_the_metrics() {
-    let (dir, addresses, metrics) = (temp_dir(), [address(), address()], address());
+    let dir = temp_dir();
     // With these timeouts the connection to a stopped node lasts, so a commit that is sent there is in doubt.
     let settings =
         "shards = 2\nreplication = 1\nelection_timeout_min = \"1s\"\nelection_timeout_max = \"2s\"";
-    let _first = start(dir.path(), &addresses, 1, settings, &["--metrics", &metrics]);
-    let primary = start(dir.path(), &addresses, 2, settings, &[]);
-    let connect = || Client::connect(&addresses[..1]).unwrap().with_timeout(GUARD);
+    let mut cluster = Processes::prepare(dir.path(), 2, settings);
+    cluster[1].with_metrics().start();
+    cluster[2].start();
+    let (primary, connect) = (&cluster[2], || client_at(&cluster[1].address));
     let mut batch = WriteBatch::new();
     connect().write_across_blocking(batch.add(&[0xF0], 1).add("a", 1)).unwrap().committed().unwrap();
     assert_eq!(connect().get_blocking("a"), Ok(Some("1".into())));
@@ -150,10 +135,10 @@ fn a_key_that_stays_locked_shows_in_the_status_and_the_metrics() {
     assert!(hasty.put_blocking("a", "lost").is_err());
     assert_eq!(hasty.get_blocking("a"), Err(ReadError::TimedOut));
     assert_eq!(connect().with_consistency(Consistency::ANY_AGE).get_blocking("a"), Ok(Some("1".into())));
-    let status = floe().args(["status", "--endpoints", &addresses[0]]).output().unwrap();
+    let status = run(&cluster[1].address, &["status"]);
     let said = String::from_utf8_lossy(&status.stderr);
     assert!(said.contains("key \"a\" in shard 1: locked") && said.contains("waits for shard 2"), "{said}");
-    let page = http(&metrics, "/metrics");
+    let page = cluster[1].page("/metrics");
     let gauge = |name| {
         page.lines()
             .find(|line| line.starts_with(name))

@@ -2,9 +2,7 @@
 
 use super::backups::cut_off;
 use super::{all_rows, cluster};
-use crate::elastic_commands::said;
-use crate::processes::{floe, start_cluster, temp_dir};
-use crate::tls::{eventually, holds};
+use crate::fixture::{GUARD, eventually, floe, holds, said, start_cluster, temp_dir};
 use floe::backup::{self, Options, Progress};
 use floe::testing::Cluster;
 use floe::{Bytes, Client, RangePin, WriteBatch};
@@ -176,7 +174,7 @@ fn until_an_upgrade_is_finished_backups_and_restores_write_what_the_former_relea
     let (theirs, ours) = (temp.path().join("backup"), temp.path().join("ours"));
     let builder = floe::Engine::builder(temp.path().join("embedded"));
     let engine = builder.set("finish_upgrade_alone", false).open().unwrap();
-    let client = engine.client().with_timeout(crate::processes::GUARD);
+    let client = engine.client().with_timeout(GUARD);
     client.delete_range_blocking(..).unwrap();
     let done = backup::restore(&client, &theirs, &options, |_| {}).unwrap();
     assert!(done.taken_at.is_none() && done.warnings.concat().contains("floe upgrade finish"), "{done:?}");

@@ -3,9 +3,7 @@
 use super::backups::{checkpoints_in, cut_off};
 use super::restores::{noise, outcome, restored};
 use super::{all_rows, cluster};
-use crate::elastic_commands::said;
-use crate::processes::{GUARD, start_cluster, temp_dir};
-use crate::tls::{eventually, holds};
+use crate::fixture::{GUARD, eventually, holds, said, start_cluster, temp_dir};
 use floe::backup::{self, Options};
 use floe::testing::Cluster;
 use floe::{KeyRange, NodeId, NodeState};

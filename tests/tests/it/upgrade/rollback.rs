@@ -1,16 +1,14 @@
 //! Until an upgrade is finished, nodes can go back to release 0.3.0.
 
-use crate::elastic::{address, await_rest};
-use crate::elastic_commands::said;
-use crate::processes::{GUARD, Process, floe, temp_dir};
-use crate::tls::{eventually, holds};
+use super::grown;
+use crate::fixture::{GUARD, await_rest, earlier_floe, eventually, floe, holds, said, temp_dir};
 use floe::{Client, ClusterVersion, WriteBatch};
 use std::process::Command;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
 fn former() -> Command {
-    Command::new(std::env::var_os("FLOE_0_3").expect("FLOE_0_3 names the `floe` of release 0.3.0"))
+    earlier_floe("FLOE_0_3")
 }
 
 fn value(row: i64) -> String {
@@ -33,34 +31,19 @@ fn load(client: &Client, stop: &Receiver<()>) -> i64 {
 #[test]
 #[ignore = "needs release 0.3.0: FLOE_0_3=$(.ci/release b15f867) cargo test --workspace rollback -- --ignored"]
 fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
-    let (dir, addresses) = (temp_dir(), [address(), address(), address(), address()]);
-    let node = |mut command: Command, at: usize| {
-        let entry = match at {
-            0 if !dir.path().join("0").exists() => "--new --set boundaries=b,m".into(),
-            _ => format!("--join {}", addresses[usize::from(at == 0)]),
-        };
-        let line = format!("node --dir {at} --listen {} {entry} --set flush_log_bytes=32KiB", addresses[at]);
-        command.current_dir(dir.path()).args(line.split(' '));
-        command
-    };
-    let start = |command, at| {
-        let mut process = Process::start(&mut node(command, at));
-        process.await_line("serves on");
-        process
-    };
-    let mut nodes = Vec::from([0, 1, 2].map(|at| start(former(), at)));
-    let client = Client::connect(&addresses[..3]).unwrap().with_timeout(GUARD).exactly_once();
+    let (dir, options) = (temp_dir(), "--set flush_log_bytes=32KiB");
+    let mut cluster = grown(dir.path(), former, "--set boundaries=b,m", options);
+    let (addresses, client) = (cluster.addresses(), cluster.client().exactly_once());
     await_rest(&client, 3);
     let ((running, stop), writer) = (channel(), client.clone());
     let writer = std::thread::spawn(move || load(&writer, &stop));
     for (round, release) in [floe as fn() -> Command, former, floe].into_iter().enumerate() {
-        for at in 0..3 {
-            let old = nodes.remove(0);
-            old.signal(if at == round { "KILL" } else { "TERM" });
-            old.rest();
-            nodes.push(start(release(), at));
+        for node in 1..=3 {
+            cluster[node].signal(if node == round + 1 { "KILL" } else { "TERM" });
+            cluster[node].await_end();
+            cluster[node].start_with(release());
             assert!(await_rest(&client, 3).version < ClusterVersion::V0_4);
-            if at == 1 {
+            if node == 2 {
                 let refused = client.with_timeout(GUARD / 6).admin().finish_upgrade().wait().unwrap_err();
                 assert!(refused.to_string().contains(" release"), "{refused}");
             }
@@ -78,9 +61,9 @@ fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
     says("nodes on release 0.4: 1, 2, 3\nall nodes run release 0.4: `floe upgrade finish`");
     assert_eq!(said(&addresses[1], "upgrade finish"), "the cluster's version is 0.4\n");
     eventually(|| {
-        holds(std::fs::read(dir.path().join("0/cluster.floe")).unwrap(), |it| it.starts_with(b"floemet4"))
+        holds(std::fs::read(cluster[1].data.join("cluster.floe")).unwrap(), |it| it.starts_with(b"floemet4"))
     });
-    let joined = node(former(), 3).output().unwrap();
+    let joined = cluster.add_joining(options).command(former()).output().unwrap();
     assert!(String::from_utf8_lossy(&joined.stderr).contains("runs release 0.3: upgrade it"), "{joined:?}");
     drop(running);
     let rows = writer.join().unwrap();

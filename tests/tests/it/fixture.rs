@@ -1,0 +1,57 @@
+//! What the tests share. There are two fixtures of real nodes:
+//!
+//! - [`start_cluster`] opens nodes in this process. [`join`] opens one more.
+//! - [`Processes`] runs each node as a `floe node`, for tests that send signals, read logs or mix releases.
+
+mod command;
+mod engines;
+mod machines;
+mod processes;
+mod waiting;
+
+pub use self::{command::*, engines::*, machines::*, processes::*, waiting::*};
+
+use floe::Client;
+use floe_tests::ports::free_ports;
+use std::fs;
+use std::path::Path;
+use tempfile::TempDir;
+
+pub fn temp_dir() -> TempDir {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
+}
+
+pub fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        match from.is_dir() {
+            true => copy_dir(&from, &to),
+            false => assert!(fs::copy(&from, &to).is_ok()),
+        }
+    }
+}
+
+/// An address on which nobody listens, and that no other test gets.
+pub fn address() -> String {
+    format!("127.0.0.1:{}", free_ports(1)[0])
+}
+
+/// So many consecutive ports on which nobody listens, and that no other test gets; the first.
+pub fn consecutive_ports(count: usize) -> u16 {
+    let tries = std::iter::repeat_with(|| free_ports(count)).take(1000);
+    tries.into_iter().find(|ports| ports.windows(2).all(|pair| pair[1] == pair[0] + 1)).unwrap()[0]
+}
+
+/// A remote client that begins with this node.
+pub fn client_at(address: &str) -> Client {
+    Client::connect(&[address]).unwrap().with_timeout(GUARD)
+}
+
+/// Checks that every shard has the rows of the round before, and writes those of this one.
+pub fn next_round(client: &Client, round: u8) {
+    for key in (0..=u8::MAX).step_by(16) {
+        assert_eq!(client.get_blocking([key]).unwrap().map(|value| value[0]), round.checked_sub(1));
+        client.put_blocking([key], [round]).unwrap();
+    }
+}
