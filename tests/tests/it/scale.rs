@@ -9,10 +9,8 @@
 mod nodes;
 
 use self::nodes::{Nodes, under_load};
-use crate::elastic::await_cluster;
-use crate::elastic_commands::said;
+use crate::fixture::{GUARD, await_cluster, said, temp_dir};
 use crate::loop_disk::{LoopDisk, with_mounts};
-use crate::processes::{GUARD, temp_dir};
 use floe::Client;
 use std::io::Write;
 use std::path::Path;

@@ -1,7 +1,6 @@
 //! Three processes of `floe node` with one core each, and callers that keep them busy.
 
-use crate::elastic::address;
-use crate::processes::{GUARD, Process, floe};
+use crate::fixture::{GUARD, Process, address, floe};
 use floe::{Client, NodeStatus};
 use std::path::{Path, PathBuf};
 use std::process::Command;
