@@ -1,7 +1,7 @@
 //! A program's own state machine on real nodes: `floe::machine`, `Client::execute` and `Client::query`.
 
 use crate::fixture::{GUARD, Tally, address, await_rest, await_that, client_of, small, temp_dir};
-use floe::machine::{Files, Machines};
+use floe::machine::Machines;
 use floe::transport::{Hello, REPLY_LEN};
 use floe::{
     Answer, Bytes, Client, Consistency, Engine, EngineBuilder, NodeId, ReadError, ScanOptions, ShardId,

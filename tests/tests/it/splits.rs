@@ -1,7 +1,6 @@
 //! Shards of real nodes split: by hand, by size and by load.
 
 use crate::fixture::{Plain, address, await_cluster, await_rest, client_of, join, said, small, temp_dir};
-use floe::state_machine::StateMachine;
 use floe::{Bytes, Client, Config, Engine, RangePin, ScanOptions, Settings, Store, WriteBatch, WriteError};
 use floe_shard::MemoryStore;
 use std::collections::BTreeSet;
