@@ -257,8 +257,7 @@ impl Process {
             // Only the limits of sessions differ from what a core starts with.
             let tuning = CoreTuning { shard, wal, sessions, frame_gap_ns: 0, ..CoreTuning::default() };
             let mut effects = Effects::default();
-            let seed = node.random.next_u64();
-            let worker = Worker::new(config, seed, node.clock.local(now), &mut effects);
+            let worker = Worker::new(config, node.random.next_u64(), node.clock.local(now), &mut effects);
             Core {
                 worker,
                 inbox: Vec::from_iter(plan.splits.then(|| Input::Tune(Arc::new(tuning)))),
