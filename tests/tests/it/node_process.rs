@@ -1,6 +1,6 @@
 //! `floe node` as a service manager and a monitoring system see it: when it ends, what it says, and whom it answers.
 
-use crate::fixture::{GUARD, Node, Processes, client_at, floe, temp_dir};
+use crate::fixture::{GUARD, Node, Processes, await_that, client_at, floe, temp_dir};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -44,9 +44,15 @@ fn a_node_whose_core_has_ended_ends_and_says_why() {
     client.put_blocking("key", "value").unwrap();
     block_segments(&node.data);
     // A put that comes after the end looks for another node until its deadline.
-    let client = client.with_timeout(Duration::from_secs(10));
-    let failed = (0..1000).find(|_| client.put_blocking("key", vec![1; 10_000]).is_err());
-    assert!(failed.is_some(), "10 MB find no room where there are no segments");
+    let (client, mut puts) = (client.with_timeout(Duration::from_secs(1)), 0);
+    // On a busy machine a put may also miss that deadline before the end.
+    await_that("the node gives up", || {
+        while client.put_blocking("key", vec![1; 10_000]).is_ok() {
+            puts += 1;
+            assert!(puts < 1000, "10 MB find no room where there are no segments");
+        }
+        node.log().contains("the node can't go on")
+    });
     let (_, status) = node.await_end();
     let errors = node.log();
     let last = errors.lines().last().unwrap_or_default();

@@ -1,7 +1,7 @@
 //! A start with another store, or another state machine, than the one that wrote the directory: it names what is wrong,
 //! and damages nothing.
 
-use crate::fixture::temp_dir;
+use crate::fixture::{side_by_side, temp_dir};
 use floe::state_machine::{BadPayload, CommandResult, Dump, QueryResult, StateMachine};
 use floe::{Config, Engine, KeyRange, LsmSettings, Mark, Query, Store};
 use std::path::Path;
@@ -39,7 +39,7 @@ fn fill(engine: &Engine, rows: u32) {
 
 #[test]
 fn another_kind_of_store_is_named_and_nothing_is_lost() {
-    for (rows, has_note) in [(1, true), (2000, true), (2000, false)] {
+    side_by_side([(1, true), (2000, true), (2000, false)], |(rows, has_note)| {
         for ((store, name), (other, other_name)) in stores().into_iter().zip(stores().into_iter().rev()) {
             let dir = temp_dir();
             let engine = Engine::open(config(dir.path(), &store)).unwrap();
@@ -59,7 +59,7 @@ fn another_kind_of_store_is_named_and_nothing_is_lost() {
                 assert!(dir.path().join("machine.floe").exists(), "noted once it is sure");
             }
         }
-    }
+    });
 }
 
 /// Counts commands.

@@ -1,6 +1,6 @@
 //! Values that a network needs longer for than an election takes are committed: heartbeats don't wait behind them.
 
-use crate::fixture::{drivers, on_driver, temp_dir};
+use crate::fixture::{drivers, on_driver, side_by_side, temp_dir};
 use floe::{Config, Engine, Member, NodeId};
 use floe_tests::ports::free_ports;
 use floe_tests::proxy::Proxy;
@@ -57,5 +57,5 @@ fn large_values_cost_no_leadership(driver: &str) {
 
 #[test]
 fn large_values_cost_no_leadership_on_a_slow_network() {
-    drivers().iter().for_each(|driver| large_values_cost_no_leadership(driver));
+    side_by_side(drivers(), |driver| large_values_cost_no_leadership(driver));
 }

@@ -3,7 +3,7 @@
 use super::backups::{checkpoints_in, cut_off};
 use super::restores::{noise, outcome, restored};
 use super::{all_rows, cluster};
-use crate::fixture::{GUARD, eventually, holds, said, start_cluster, temp_dir};
+use crate::fixture::{GUARD, eventually, holds, said, side_by_side, start_cluster, temp_dir};
 use floe::backup::{self, Options};
 use floe::testing::Cluster;
 use floe::{KeyRange, NodeId, NodeState};
@@ -63,11 +63,11 @@ fn a_backup_that_cannot_go_on_begins_anew_and_keeps_nothing_of_the_old_state() {
             fs::write(&path, fs::read_to_string(&path).unwrap().replace("file", "f\0\0e")).unwrap();
         },
     ];
-    for harm in harms {
+    side_by_side(0..harms.len(), |at| {
         let mut cluster = cluster(1, "lsm");
         let dir = broken_backup(&cluster);
         cluster.stop(1);
-        harm(&cluster.dir(1), dir.path());
+        harms[at](&cluster.dir(1), dir.path());
         cluster.restart(1).unwrap();
         ["t", "n", "g"].iter().for_each(|key| cluster.client(1).admin().merge_blocking(key).unwrap());
         let (status, text) = outcome(&cluster, &format!("backup {}", dir.path().display()));
@@ -75,12 +75,12 @@ fn a_backup_that_cannot_go_on_begins_anew_and_keeps_nothing_of_the_old_state() {
         assert_eq!(values_in(&dir), ["new", "new"]);
         assert_eq!(files_in(dir.path()).len(), 2);
         eventually(|| holds(checkpoints_in(&cluster.dir(1)), |count| *count == 0));
-    }
+    });
 }
 
 #[test]
 fn a_backup_does_without_a_node_that_is_drained_or_dead() {
-    for (is_drained, patience) in [(false, Duration::from_secs(10)), (true, GUARD)] {
+    side_by_side([(false, Duration::from_secs(10)), (true, GUARD)], |(is_drained, patience)| {
         let mut cluster = cluster(4, "lsm");
         let (dir, client) = (broken_backup(&cluster), cluster.connect().unwrap());
         let notes = fs::read_to_string(dir.path().join("unfinished")).unwrap();
@@ -100,7 +100,7 @@ fn a_backup_does_without_a_node_that_is_drained_or_dead() {
         };
         assert!(is_drained || waits.iter().any(names), "{waits:?}");
         assert_eq!(values_in(&dir), ["new", "new"]);
-    }
+    });
 }
 
 #[test]
@@ -117,7 +117,8 @@ fn a_backup_names_the_shard_without_a_leader_and_waits_for_it() {
     let named = format!("shard {shard} has no leader");
     let error = backup::create(&client, &dir, &with_patience(Duration::from_secs(2)), |_| {}).unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains(&named), "{error}");
-    let mut stopped = Some(node);
+    // Each attempt waits out several deadlines. This backup has the patience to repeat a call that misses one.
+    let (client, mut stopped) = (client.with_timeout(Duration::from_secs(2)), Some(node));
     let done = backup::create(&client, &dir, &with_patience(GUARD), |progress| {
         if let Some(node) = stopped.take_if(|_| progress.to_string().contains(&named)) {
             cluster.restart(node).unwrap();
