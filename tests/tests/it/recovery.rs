@@ -46,8 +46,8 @@ fn rows() -> impl Iterator<Item = [u8; 2]> {
 }
 
 fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&Processes)) {
-    let dir = temp_dir();
-    let ((mut nodes, client), goes_on) = (grown(dir.path(), count, 3), AtomicBool::new(true));
+    let (dir, goes_on) = (temp_dir(), AtomicBool::new(true));
+    let (mut nodes, client) = grown(dir.path(), count, 3);
     let is_kept = |it: &Descriptor| {
         client.explain(it.shard).wait().unwrap().voters.iter().any(|&it| !lost.contains(&(it as usize)))
     };
@@ -109,11 +109,8 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
     assert!(cluster.nodes.last().unwrap().node > 1000 && cluster.next_shard >= 50_000, "{cluster:?}");
     assert_eq!(cluster.node(lost[0] as u64).unwrap().state, NodeState::Gone);
     for key in rows() {
-        assert_eq!(
-            client.get_blocking(key).unwrap().is_some(),
-            kept.iter().any(|it| it.range.contains(&key)),
-            "{key:?}"
-        );
+        let has_survived = kept.iter().any(|it| it.range.contains(&key));
+        assert_eq!(client.get_blocking(key).unwrap().is_some(), has_survived, "{key:?}");
     }
 }
 
