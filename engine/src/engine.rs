@@ -40,7 +40,7 @@ use floe_os::space::Needs;
 use floe_os::{clock, space};
 use floe_raft::ConfigError;
 use floe_shard::{MemoryStore, NodeId, ShardId};
-use floe_store::{Janitor, LsmStore, Stores};
+use floe_store::{Figures, Janitor, LsmStore, Stores};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
@@ -162,7 +162,7 @@ impl Engine {
         let tuner =
             Arc::new(Tuner::new(&settings, parts.mailboxes.clone(), janitor.as_ref().map(Janitor::stores)));
         let needs: Box<dyn Fn() -> Needs + Send> = match &janitor {
-            Some(janitor) => Box::new(janitor.needs()),
+            Some(janitor) => Box::new(parts.look_after(janitor)),
             None => Box::new(Needs::default),
         };
         let disk_watch = space::Watch::start(&config.dir, &parts.disk, needs).map_err(OpenError::Spawn)?;
@@ -312,6 +312,16 @@ impl Engine {
         if let Some(janitor) = &*self.janitor.lock() {
             janitor.apply_latency().add_to(&mut sum.apply_latency);
             sum.write_buffer_bytes = janitor.write_buffer_bytes();
+            Figures {
+                flushed_bytes: sum.store_flushed_bytes,
+                merged_bytes: sum.store_merged_bytes,
+                backlog_bytes: sum.store_backlog_bytes,
+                disk_bytes: sum.store_disk_bytes,
+                runs_max: sum.store_runs_max,
+                cache_bytes: sum.store_cache_bytes,
+                cache_hits: sum.store_cache_hits,
+                cache_misses: sum.store_cache_misses,
+            } = janitor.figures();
         }
         sum.descriptors_lacked = floe_os::open_files::lacked();
         sum

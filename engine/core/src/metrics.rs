@@ -241,6 +241,22 @@ numbers! {
         gauge lock_table_bytes,
         /// Requests that wait for a lock, or for a snapshot's pause.
         gauge requests_blocked,
+        /// Bytes of the tables that flushes have written.
+        counter store_flushed_bytes,
+        /// Bytes of the tables that compaction has written.
+        counter store_merged_bytes,
+        /// Bytes of rows whose compaction is due or under way.
+        gauge store_backlog_bytes,
+        /// Bytes of the rows in all tables, after compression.
+        gauge store_disk_bytes,
+        /// Runs of tables in the shard that has the most. At 30 its flushes wait.
+        highest store_runs_max,
+        /// Bytes of rows, filters and indexes in the block cache.
+        gauge store_cache_bytes,
+        /// Blocks that were found in the block cache. Filters and indexes that stay with their tables don't count.
+        counter store_cache_hits,
+        /// Blocks that weren't found in the block cache.
+        counter store_cache_misses,
     }
 }
 

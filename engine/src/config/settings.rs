@@ -359,7 +359,8 @@ mod tests {
     fn other_value(setting: &Setting) -> String {
         let number = (setting.field)(&mut Settings::default()).number().unwrap_or(1);
         let numbers = [number + 1, number * 2, number / 2].map(|number| setting.unit.print(number));
-        let texts = ["true", "false", "glommio", "memory", "h:1", "1s", "a=b", "read"].map(String::from);
+        let texts =
+            ["true", "false", "glommio", "memory", "h:1", "1s", "a=b", "read", "none"].map(String::from);
         let is_valid = |value: &String| {
             let mut settings = Settings::default();
             *value != setting.default_value()

@@ -215,20 +215,25 @@ table! {
     /// Memory for memtables. At half of it, the shards with the largest ones are flushed. When it is used up, writes
     /// are refused as busy. Give it 256 KiB for each shard that is written, or flushes make tiny tables.
     "store.write_buffer_bytes": [lsm().write_buffer_bytes], Bytes, MIB..=ANY, AtStart;
-    /// Memory for the block cache. With more, fewer reads need the disk.
+    /// Memory for the block cache. Filters and indexes take up to three quarters of it. With more, fewer reads need the
+    /// disk.
     "store.cache_bytes": [lsm().cache_bytes], Bytes, MIB..=ANY, AtStart;
     /// Table files that are kept open. With more, fewer reads have to open one.
     "store.open_files_max": [lsm().open_files_max], Count, 16..=ANY, AtStart;
-    /// Bytes that flushes and compaction together may write per second. Flushes go beyond it while memory is short.
-    /// More keep up with more writes, but compete with the log for the disk.
+    /// Bytes that flushes and compaction together may write per second. Flushes go beyond it while memory is short,
+    /// and so do merges that writers are about to wait for. More keep up with more writes, but compete with the log for
+    /// the disk.
     "store.background_bytes_per_second": [lsm().background_bytes_per_second], Bytes, MIB..=ANY, Live;
     /// Bytes that a flush or a compaction hands to the disk at a time. More write tables faster, but the log's writes
     /// wait behind them.
     "store.step_bytes": [compaction.step_bytes], Bytes, 64 * KIB..=16 * MIB, Live;
-    /// A shard is compacted when this many flushed tables wait. With more, rows are rewritten less often, but reads
-    /// look into more tables. Of tables that are tiny for their shard, up to twice as many may gather.
+    /// So many runs of tables of like size are merged into one. With more, rows are rewritten less often, but reads
+    /// look into more tables.
     "store.compact_after_tables": [compaction.after_tables], Count, 2..=16, Live;
-    /// Size of the tables that compaction writes. Larger ones make fewer files, but longer compactions.
+    /// How new tables are compressed: `lz4` or `none`. A table whose first values don't shrink isn't compressed. An
+    /// upgraded cluster compresses nothing until `floe upgrade finish`.
+    "store.compression": [compaction.compression], Text, 0..=ANY, Live;
+    /// Size of a table before compression. Larger ones make fewer files, but compaction needs more free space.
     "store.table_bytes": [compaction.table_bytes], Bytes, MIB..=64 * MIB, Live;
     /// Shards that are compacted at once, each by a thread. More keep up with more writes, but take more processors.
     "store.compactors": [compaction.threads], Count, 1..=64, AtStart;

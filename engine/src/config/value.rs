@@ -4,6 +4,7 @@ use super::Store;
 use crate::tls::Role;
 use floe_core::boot_record::cluster_text;
 use floe_shard::NodeId;
+use floe_store::Compression;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -181,6 +182,21 @@ impl Value for Role {
 
     fn text(&self, _: Unit) -> String {
         self.to_string()
+    }
+}
+
+impl Value for Compression {
+    fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
+        *self = match text {
+            "lz4" => Self::Lz4,
+            "none" => Self::None,
+            _ => return Err(format!("`{text}` is no compression: choose `lz4` or `none`")),
+        };
+        Ok(())
+    }
+
+    fn text(&self, _: Unit) -> String {
+        if *self == Self::Lz4 { "lz4" } else { "none" }.into()
     }
 }
 

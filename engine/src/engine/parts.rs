@@ -12,6 +12,7 @@ use crate::node_handle::{Cores, NodeHandle};
 use crate::transport::{HelloIdentity, PeerStores};
 use floe_core::merge;
 use floe_core::metrics::CoreMetrics;
+use floe_core::placement::ClusterVersion;
 use floe_core::routing::task::spawn;
 use floe_core::seam::{BackgroundTask, Event, StartReport};
 use floe_core::transaction::Service;
@@ -19,6 +20,7 @@ use floe_core::tuning::CoreTuning;
 use floe_core::views::read_cell::ReadCells;
 use floe_core::worker::{MachineFactory, Worker, WorkerConfig};
 use floe_os::space::DiskSpace;
+use floe_os::space::Needs;
 use floe_shard::{CoreAddr, Descriptor};
 use floe_store::Janitor;
 use std::sync::atomic::Ordering;
@@ -103,6 +105,18 @@ impl Parts {
             cores.iter().all(|core| core.replicas_damaged.load(Ordering::Relaxed) == 0)
         });
         janitor.keep_staged(|shard| self.metrics.iter().any(|core| core.leaders.lock().contains_key(&shard)));
+    }
+
+    /// The store's part of the regular look at the disk.
+    pub fn look_after(&self, janitor: &Janitor) -> impl Fn() -> Needs + Send + use<> {
+        let (needs, stores, cluster_state) =
+            (janitor.needs(), janitor.stores(), self.entry.cluster_state.clone());
+        move || {
+            if cluster_state.cluster_version() >= ClusterVersion::V0_4 {
+                stores.upgrade().into_iter().for_each(|stores| stores.allow_compression());
+            }
+            needs()
+        }
     }
 
     fn worker(&self, config: &Config, me: CoreAddr) -> WorkerConfig {

@@ -1,5 +1,5 @@
 //! A checkpoint saves a small memtable in the shard's snapshot and leaves it in memory. It lets the log go as a flush
-//! does, but makes no table. That takes two syncs instead of nine, and leaves nothing to compact. It needs no new kind
+//! does, but makes no table. That takes two syncs instead of eight, and leaves nothing to compact. It needs no new kind
 //! of log record either. A shard takes one when it would be flushed only because it pins the log.
 //!
 //! Each checkpoint writes the whole memtable again. So a larger memtable gets one only if it is mostly overwritten.

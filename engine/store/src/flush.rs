@@ -6,17 +6,17 @@
 //! Once its tables are published, a flush marks its oldest memtable as flushed first. So a split between two marks
 //! brings no old row back.
 //!
-//! lsm-tree has no tombstones for ranges. So a deleted range becomes a tombstone for each key that the tables hold in
-//! it. These keys are found one at a time while writing, so a range may cover any number of them; it only takes longer.
+//! Tables have no tombstones for ranges. Those that lie within a deleted range are dropped. In the others, which are at
+//! most two per run, each key in the range gets a tombstone.
 
 use super::memtable::{Memtable, Range, Sealed};
 use super::snapshot_format;
 use super::stores::{Home, Stores};
-use super::tree::{Rows, Tables};
+use super::tree::{Cursor, Reach, Rows, Tables, Tree};
 use bytes::Bytes;
 use floe_shard::{Dump, DumpHead, KeyRange, StoredKey, encode_dump_with};
+use std::cmp::Ordering;
 use std::io::{self, Write};
-use std::iter::Peekable;
 use std::sync::Arc;
 
 /// A flush, and the snapshot that comes of it.
@@ -39,12 +39,13 @@ pub(super) struct TreeFlush {
 impl TreeFlush {
     fn ingest(&self) -> Result<(), String> {
         let tree = self.home.tree_or_copy(&self.stores, self.origin.as_deref())?;
-        tree.widen_to(&self.head.descriptor)?;
-        let tables = tree.tables();
+        tree.widen_to(&self.head.descriptor);
         let memtable = Sealed::merged(&self.sealed);
         let (descriptor, meta) =
             (&self.head.descriptor, encode_dump_with(&self.head, &self.results, &self.body));
-        tree.ingest(|rows| write(&memtable, &descriptor.range, &tables, rows), Some(&meta))?;
+        Overlay::flush(tree, &memtable.ranges().to_vec(), &meta, |overlay| {
+            write(&memtable, &descriptor.range, overlay)
+        })?;
         tree.keep_to(descriptor);
         Ok(())
     }
@@ -68,8 +69,7 @@ pub(super) fn body(hash: u64, home: &Home) -> Bytes {
 }
 
 /// Writes a memtable's rows within `range`.
-fn write(memtable: &Memtable, range: &KeyRange, tables: &Tables, rows: &mut Rows<'_>) -> Result<(), String> {
-    let mut overlay = Overlay::new(memtable.ranges().to_vec(), tables, rows);
+fn write(memtable: &Memtable, range: &KeyRange, overlay: &mut Overlay) -> Result<(), String> {
     let (mut result, mut bytes) = (Ok(()), Vec::new());
     memtable.visit(range, &mut |key, entry| {
         bytes.clear();
@@ -77,44 +77,59 @@ fn write(memtable: &Memtable, range: &KeyRange, tables: &Tables, rows: &mut Rows
         result = overlay.set(&bytes, entry.as_ref().map(|row| (row.version, &row.value[..])));
         result.is_ok()
     });
-    result.and_then(|()| overlay.finish())
+    result
 }
 
 /// Writes rows in ascending order, and between them tombstones for what deleted ranges cover in the tables.
 pub(super) struct Overlay<'a, 'tree> {
-    covered: Peekable<Box<dyn Iterator<Item = Result<Bytes, String>> + 'a>>,
-    has_tables: bool,
+    tables: &'a Tables,
+    /// The ranges that are left, and the rows that are left of the one before them.
+    deleted: std::slice::Iter<'a, Range>,
+    covered: Option<Cursor<'a>>,
     rows: &'a mut Rows<'tree>,
 }
 
-impl<'a, 'tree> Overlay<'a, 'tree> {
-    pub(super) fn new(deleted: Vec<Range>, tables: &'a Tables, rows: &'a mut Rows<'tree>) -> Self {
-        let covered: Box<dyn Iterator<Item = _>> = Box::new(deleted.into_iter().flat_map(|(low, high)| {
-            let (low, high) = (low.to_bytes(), high.as_ref().map(StoredKey::to_bytes));
-            tables.rows(&low, high.as_deref(), false).filter_map(|row| match row {
-                Ok((key, value)) => value.map(|_| Ok(key.to_bytes())),
-                Err(error) => Some(Err(error)),
-            })
-        }));
-        Self { covered: covered.peekable(), has_tables: !tables.is_empty(), rows }
+impl Overlay<'_, '_> {
+    /// Deletes some ranges of a tree, and adds what `write` sets.
+    pub(super) fn flush(
+        tree: &Tree,
+        deleted: &[Range],
+        meta: &[u8],
+        write: impl FnOnce(&mut Overlay) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let write = |tables: &Tables, rows: &mut Rows| {
+            let mut overlay = Overlay { tables, deleted: deleted.iter(), covered: None, rows };
+            write(&mut overlay).and_then(|()| overlay.delete_below(None))
+        };
+        tree.flush(deleted, write, meta)
     }
 
     /// Sets a key to a version and a value; `None` deletes it.
     pub(super) fn set(&mut self, key: &[u8], row: Option<(u64, &[u8])>) -> Result<(), String> {
-        let is_later = |next: &Result<Bytes, _>| next.as_ref().is_ok_and(|next| next > key);
-        while let Some(next) = self.covered.next_if(|next| !is_later(next)).transpose()? {
-            if next != key {
-                self.rows.delete(&next)?;
-            }
-        }
+        self.delete_below(Some(key))?;
         match row {
             Some((version, value)) => self.rows.put(key, version, value),
-            None if self.has_tables => self.rows.delete(key),
+            None if self.tables.runs() > 0 => self.rows.delete(key),
             None => Ok(()),
         }
     }
 
-    pub(super) fn finish(mut self) -> Result<(), String> {
-        self.covered.try_for_each(|key| self.rows.delete(&key?))
+    /// Deletes the covered rows below a key (`None` = all), and passes the key itself.
+    fn delete_below(&mut self, key: Option<&[u8]>) -> Result<(), String> {
+        loop {
+            while let Some(covered) = &mut self.covered
+                && let Some(next) = covered.key()
+            {
+                match key.map_or(Ordering::Less, |key| next[..].cmp(key)) {
+                    Ordering::Greater => return Ok(()),
+                    Ordering::Less if covered.value().is_some() => self.rows.delete(&next)?,
+                    _ => {}
+                }
+                covered.step()?;
+            }
+            let Some((low, high)) = self.deleted.next() else { return Ok(()) };
+            let high = high.as_ref().map(StoredKey::to_bytes);
+            self.covered = Some(self.tables.rows(&low.to_bytes(), high.as_deref(), false, Reach::Disk)?);
+        }
     }
 }

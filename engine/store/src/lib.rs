@@ -8,8 +8,8 @@
 //!   snapshots look like;
 //! - `manifest`, `export`, `unflushed`, `download`: how tables and memtables travel to a follower as they are;
 //! - `checkpoint`: how a small memtable is saved without a table;
-//! - `tree`, `changes`, `limiter`: the tables, and the users of lsm-tree;
-//! - `stores`: what the shards of a node share, and the threads that compact.
+//! - `tree`, `limiter`: the tables, and the pace at which they are written;
+//! - `stores`, `compactors`: what the shards of a node share, and the threads that compact.
 //!
 //! A command changes only the memtable. A flush writes the memtable into the shard's tables together with the
 //! snapshot's head, so that mark, members, state hash and rows become durable at once.
@@ -20,13 +20,13 @@
 //! - A tree is live only if a snapshot named in the log refers to it. A tree that is behind its snapshot is damaged.
 //!   If it is ahead, the log is replayed from the tree's own mark.
 //!
-//! Trees stay open. One with a small table takes 6 KB of memory, and a shared cache bounds the open files.
+//! Trees stay open. A shared cache bounds the open files.
 
 #![deny(unsafe_code)]
 #![allow(missing_docs, reason = "most of what is public here is so only for the other parts of floe")]
 
-mod changes;
 mod checkpoint;
+mod compactors;
 mod download;
 mod export;
 mod flush;
@@ -50,6 +50,6 @@ mod view;
 mod tests;
 
 pub use lsm_store::LsmStore;
-pub use settings::{Compaction, LsmSettings};
-pub use stores::{Janitor, Stores};
+pub use settings::{Compaction, Compression, LsmSettings};
+pub use stores::{Figures, Janitor, Stores};
 pub use tree::tables_of_tree;

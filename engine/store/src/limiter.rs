@@ -5,33 +5,26 @@
 //! waits behind them. So a writer of tables stops after each step. It has the kernel begin to write that step, waits
 //! for the step before, and then waits until the rate allows more. (A sync per step would wait for the disk's cache and
 //! the file's metadata each time: it held compaction to 32 MB/s.) When memory is short, flushes don't wait for the
-//! rate: callers' writes would be refused meanwhile.
-//!
-//! lsm-tree writes a table, or merges some, in one call that has no such steps. But its files lie in one directory and
-//! have ascending numbers, so they can be synced from outside. And a merge shows every row that it keeps to a filter,
-//! which may wait. lsm-tree itself syncs each table when it is complete.
+//! rate: callers' writes would be refused meanwhile. Neither does a merge in a tree whose runs pile up.
 //!
 //! A merge needs free space for what it writes before it frees what it reads. It checks the disk at each step, and
 //! gives up rather than take the space that flushes and the log need.
 
-use super::changes::Changes;
 use super::memtable::Budget;
-use super::tree::{Kept, TABLES};
-use crate::Compaction;
+use crate::{Compaction, Compression};
 use floe_os::space::{Measured, Needs};
 use floe_os::sys;
 use floe_shard::Pressure;
-use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::fd::AsFd;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-/// What the largest merge takes, roughly: a table of 64 MiB with those of the next level that it overlaps.
-const MERGE_BYTES_MAX: u64 = 1 << 30;
+/// What the largest slice of a merge writes, roughly.
+pub(super) const MERGE_BYTES_MAX: u64 = 1 << 30;
 
 /// A budget of bytes per second; nothing is saved up while it isn't used.
 pub(super) struct Limiter {
@@ -44,6 +37,13 @@ pub(super) struct Limiter {
     memory: Arc<Budget>,
     /// Bytes that merges under way have written.
     merged: AtomicU64,
+    /// Bytes of all tables that flushes have made, and merges.
+    written: [AtomicU64; 2],
+    wants_compression: AtomicBool,
+    /// No node of the cluster runs a release that can't read compressed tables.
+    pub(super) may_compress: AtomicBool,
+    /// Merges are to give up.
+    pub(super) stops: AtomicBool,
 }
 
 impl Limiter {
@@ -58,6 +58,10 @@ impl Limiter {
             paid_until,
             memory,
             merged,
+            written: Default::default(),
+            wants_compression: true.into(),
+            may_compress: false.into(),
+            stops: false.into(),
         }
     }
 
@@ -66,6 +70,16 @@ impl Limiter {
         self.step_bytes.store(compaction.step_bytes, Ordering::Relaxed);
         self.compact_after_tables.store(compaction.after_tables, Ordering::Relaxed);
         self.table_bytes.store(compaction.table_bytes, Ordering::Relaxed);
+        self.wants_compression.store(compaction.compression == Compression::Lz4, Ordering::Relaxed);
+    }
+
+    pub(super) fn compresses(&self) -> bool {
+        self.wants_compression.load(Ordering::Relaxed) && self.may_compress.load(Ordering::Relaxed)
+    }
+
+    /// Bytes of all tables that flushes have made, and merges.
+    pub(super) fn written(&self) -> [u64; 2] {
+        self.written.each_ref().map(|bytes| bytes.load(Ordering::Relaxed))
     }
 
     /// Bytes after which a writer of tables waits for the disk.
@@ -82,12 +96,17 @@ impl Limiter {
             .min(self.step_bytes())
     }
 
-    /// Size at which a merge ends a table and begins another one.
+    /// Bytes of rows after which a table ends.
     pub(super) fn table_bytes(&self) -> u64 {
         self.table_bytes.load(Ordering::Relaxed)
     }
 
-    /// How many tables of level 0 make a merge due.
+    /// A merge writes a smaller table anew even if that overlaps no other one.
+    pub(super) fn moved_bytes_min(&self) -> u64 {
+        self.table_bytes() / 8
+    }
+
+    /// How many runs of like size make a merge due.
     pub(super) fn compact_after_tables(&self) -> u8 {
         self.compact_after_tables.load(Ordering::Relaxed)
     }
@@ -99,9 +118,19 @@ impl Limiter {
     }
 
     /// Whether a merge may write `bytes` more and leave flushes and the log what they need.
-    pub(super) fn has_room(&self, dir: &Path, bytes: u64) -> io::Result<bool> {
-        let disk = Measured::of(dir)?;
+    pub(super) fn has_room(&self, path: &Path, bytes: u64) -> io::Result<bool> {
+        let disk = Measured::of(path)?;
         Ok(disk.free > disk.kept() / 2 + self.memory.used() + bytes)
+    }
+
+    pub(super) fn check_room(&self, path: &Path) -> io::Result<()> {
+        if self.has_room(path, 0)? {
+            return Ok(());
+        }
+        Err(io::Error::new(
+            io::ErrorKind::StorageFull,
+            "too little of the disk is free for a merge of tables",
+        ))
     }
 
     /// Takes `bytes` out of the budget, and sleeps until the rate allows them.
@@ -122,145 +151,59 @@ impl Limiter {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
     Flush,
-    Compaction,
+    Merge { is_urgent: bool },
 }
 
-/// One flush, or one merge.
-pub(super) struct Writing {
-    limiter: Arc<Limiter>,
+/// One flush, or one slice of a merge.
+pub(super) struct Writing<'a> {
+    limiter: &'a Limiter,
     reason: Reason,
-    tables: PathBuf,
-    /// No table that it writes has a lower number.
-    lowest: u64,
     /// Bytes written since the last step.
     bytes: u64,
-    /// Bytes written up to the last step.
-    bytes_before: u64,
+    /// What it has added to [`Limiter::merged`].
+    merged: u64,
 }
 
-impl Drop for Writing {
+impl Drop for Writing<'_> {
     fn drop(&mut self) {
-        if self.reason == Reason::Compaction {
-            self.limiter.merged.fetch_sub(self.bytes_before, Ordering::Relaxed);
-        }
+        self.limiter.merged.fetch_sub(self.merged, Ordering::Relaxed);
     }
 }
 
-impl Writing {
-    /// Begins to write tables of the tree in `dir`. Called before or right after the first of them is made.
-    pub(super) fn begin(limiter: &Arc<Limiter>, reason: Reason, dir: &Path) -> io::Result<Self> {
-        let tables = dir.join(TABLES);
-        let lowest = numbers(&tables)?.into_iter().max().unwrap_or(0);
-        Ok(Self { limiter: limiter.clone(), reason, tables, lowest, bytes: 0, bytes_before: 0 })
+impl<'a> Writing<'a> {
+    pub(super) fn new(limiter: &'a Limiter, reason: Reason) -> Self {
+        Self { limiter, reason, bytes: 0, merged: 0 }
     }
 
-    /// Counts `bytes` more as written. Once per step this waits for the disk and for the rate.
-    pub(super) fn wrote(&mut self, bytes: u64) -> io::Result<()> {
+    /// Counts `bytes` more as written into a table. Once per step this waits for the disk and for the rate.
+    pub(super) fn wrote(&mut self, bytes: u64, table: &Path) -> io::Result<()> {
         self.bytes += bytes;
         if self.bytes < self.limiter.step_bytes() {
             return Ok(());
         }
-        self.write_back()?;
+        sys::write_back(File::open(table)?.as_fd(), 0)?;
         let step = std::mem::take(&mut self.bytes);
-        if self.reason == Reason::Compaction {
-            self.bytes_before += step;
-            self.limiter.merged.fetch_add(step, Ordering::Relaxed);
-            self.check_room()?;
-        }
-        if self.reason == Reason::Compaction || self.limiter.memory.pressure() == Pressure::None {
+        let is_urgent = match self.reason {
+            Reason::Flush => self.limiter.memory.pressure() != Pressure::None,
+            _ if self.limiter.stops.load(Ordering::Relaxed) => {
+                return Err(io::Error::other("the node stops"));
+            }
+            Reason::Merge { is_urgent } => {
+                self.merged += step;
+                self.limiter.merged.fetch_add(step, Ordering::Relaxed);
+                self.limiter.check_room(table)?;
+                is_urgent
+            }
+        };
+        if !is_urgent {
             self.limiter.take(step);
         }
         Ok(())
     }
 
-    fn check_room(&self) -> io::Result<()> {
-        if self.limiter.has_room(&self.tables, 0)? {
-            return Ok(());
-        }
-        Err(io::Error::new(
-            io::ErrorKind::StorageFull,
-            "too little of the disk is free for a merge of tables",
-        ))
-    }
-
-    /// Has the kernel write all tables that this writer may have made. Other writers' tables can be among them, which
-    /// does no harm.
-    fn write_back(&self) -> io::Result<()> {
-        let own = numbers(&self.tables)?.into_iter().filter(|&number| number >= self.lowest);
-        for number in own {
-            match File::open(self.tables.join(number.to_string()))
-                .and_then(|file| sys::write_back(file.as_fd(), 0))
-            {
-                // This is another writer's table, which a merge has replaced meanwhile.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                begun => begun?,
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Numbers of the tables in a directory.
-fn numbers(tables: &Path) -> io::Result<Vec<u64>> {
-    let mut numbers = Vec::new();
-    for entry in fs::read_dir(tables)? {
-        numbers.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
-    }
-    Ok(numbers)
-}
-
-/// Makes the filters of a tree.
-pub(super) struct Throttle {
-    limiter: Arc<Limiter>,
-    changes: Arc<Changes>,
-    dir: PathBuf,
-}
-
-impl Throttle {
-    pub(super) fn new(limiter: Arc<Limiter>, changes: Arc<Changes>, dir: &Path) -> Self {
-        Self { limiter, changes, dir: dir.into() }
-    }
-}
-
-impl Factory for Throttle {
-    fn name(&self) -> &str {
-        "floe-throttle"
-    }
-
-    /// Called when a merge begins.
-    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        self.changes.give_turn_back();
-        let writing = Writing::begin(&self.limiter, Reason::Compaction, &self.dir)
-            .and_then(|writing| writing.check_room().map(|()| writing));
-        Box::new(Brake { writing, kept: self.changes.kept.lock().clone(), changes: self.changes.clone() })
-    }
-}
-
-/// One merge.
-struct Brake {
-    /// If this is an error, the merge gets it with its first row.
-    writing: io::Result<Writing>,
-    kept: Option<Kept>,
-    changes: Arc<Changes>,
-}
-
-impl CompactionFilter for Brake {
-    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        if self.kept.as_ref().is_some_and(|kept| kept.spares(item.key(), item.key())) {
-            // An older value of the key may come to light, but nobody reads outside of the range.
-            return Ok(Verdict::Destroy);
-        }
-        let bytes = (item.key().len() + item.value()?.len()) as u64;
-        match &mut self.writing {
-            Ok(writing) => writing.wrote(bytes)?,
-            Err(error) => return Err(io::Error::new(error.kind(), error.to_string()).into()),
-        }
-        Ok(Verdict::Keep)
-    }
-
-    /// All rows are written; the list of tables is next.
-    fn finish(self: Box<Self>) {
-        self.changes.await_turn();
+    /// A table of so many bytes is whole.
+    pub(super) fn on_table(&self, bytes: u64) {
+        self.limiter.written[usize::from(self.reason != Reason::Flush)].fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
@@ -292,52 +235,36 @@ mod tests {
 
     #[test]
     fn a_flush_waits_for_the_rate_only_while_there_is_memory() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join(TABLES)).unwrap();
+        let table = tempfile::NamedTempFile::new().unwrap();
         let memory = Budget::new(1000);
         let limiter = limiter(1 << 40, &memory);
         let keeps_to_the_rate = |reason| {
             let before = *limiter.paid_until.lock().unwrap();
-            let mut writing = Writing::begin(&limiter, reason, dir.path()).unwrap();
-            (0..2).for_each(|_| writing.wrote(STEP_BYTES / 2).unwrap());
+            let mut writing = Writing::new(&limiter, reason);
+            (0..2).for_each(|_| writing.wrote(STEP_BYTES / 2, table.path()).unwrap());
             *limiter.paid_until.lock().unwrap() > before
         };
         assert!(keeps_to_the_rate(Reason::Flush));
         let mut charge = Charge::new(&memory);
         charge.set(600);
         assert!(!keeps_to_the_rate(Reason::Flush));
-        assert!(keeps_to_the_rate(Reason::Compaction));
+        assert_eq!(
+            [false, true].map(|is_urgent| keeps_to_the_rate(Reason::Merge { is_urgent })),
+            [true, false]
+        );
     }
 
     #[test]
     fn a_merge_gives_up_once_flushes_need_the_room_and_a_flush_goes_on() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join(TABLES)).unwrap();
+        let table = tempfile::NamedTempFile::new().unwrap();
         let memory = Budget::new(1000);
         let limiter = limiter(1 << 40, &memory);
-        let begin = |reason| Writing::begin(&limiter, reason, dir.path()).unwrap();
-        let (mut merge, mut flush) = (begin(Reason::Compaction), begin(Reason::Flush));
-        merge.wrote(STEP_BYTES).unwrap();
+        let begin = |reason| Writing::new(&limiter, reason);
+        let (mut merge, mut flush) = (begin(Reason::Merge { is_urgent: true }), begin(Reason::Flush));
+        merge.wrote(STEP_BYTES, table.path()).unwrap();
         let mut charge = Charge::new(&memory);
         charge.set(1 << 60);
-        assert_eq!(merge.wrote(STEP_BYTES).unwrap_err().kind(), io::ErrorKind::StorageFull);
-        flush.wrote(STEP_BYTES).unwrap();
-    }
-
-    #[test]
-    fn tables_that_a_merge_has_removed_meanwhile_are_no_error_and_others_are() {
-        let dir = tempfile::tempdir().unwrap();
-        let tables = dir.path().join(TABLES);
-        fs::create_dir(&tables).unwrap();
-        fs::write(tables.join("7"), b"table").unwrap();
-        let limiter = limiter(1 << 40, &Budget::new(1));
-        let mut writing = Writing::begin(&limiter, Reason::Flush, dir.path()).unwrap();
-        assert_eq!(writing.lowest, 7);
-        // As one that is listed, and gone when it is opened.
-        std::os::unix::fs::symlink("gone", tables.join("8")).unwrap();
-        writing.wrote(STEP_BYTES).unwrap();
-        fs::remove_dir_all(&tables).unwrap();
-        writing.wrote(STEP_BYTES - 1).unwrap();
-        assert_eq!(writing.wrote(1).unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(merge.wrote(STEP_BYTES, table.path()).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        flush.wrote(STEP_BYTES, table.path()).unwrap();
     }
 }

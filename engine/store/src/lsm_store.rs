@@ -242,6 +242,8 @@ impl LsmStore {
         home.tree_or_new(&self.stores)?.keep_to(&head.descriptor);
         if !self.is_frozen && (tables.are_mostly_deleted() || head.descriptor.epoch.range > 1) {
             self.stores.compact(&home);
+        } else if !self.is_frozen {
+            self.stores.compactors.watch(&home);
         }
         (self.home, self.hash, self.range) = (home, hash, head.descriptor.range.clone());
         self.found = Some(Box::new((head, Mutex::new(results.encode()))));
@@ -448,7 +450,7 @@ impl StateMachine for LsmStore {
         let active = self.active.lock();
         let (rows, ranges) = active.deletions();
         let freed = tables.bytes_freed_by(rows, ranges);
-        freed >= FREED_MIN && freed >= tables.bytes() / 2
+        freed >= FREED_MIN && freed >= tables.size.bytes / 2
     }
 
     fn pressure(&self) -> Pressure {

@@ -31,7 +31,7 @@ pub struct Manifest {
 /// One version of a tree.
 #[derive(Archive, Serialize, Deserialize, Debug, PartialEq, Eq)]
 pub struct TreeVersion {
-    /// The number and the content of lsm-tree's list of tables.
+    /// The number and the content of its list of tables (`tree/list.rs`).
     pub list: (u64, Vec<u8>),
     /// The oldest come first, since they are the likeliest to outlast a break.
     pub tables: Vec<TableFile>,

@@ -26,6 +26,13 @@ impl Default for LsmSettings {
     }
 }
 
+/// How the rows of new tables are compressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compression {
+    None,
+    Lz4,
+}
+
 /// How tables are written and merged. The rows `store.*` of the table explain the fields.
 #[derive(Clone, Copy, Debug)]
 pub struct Compaction {
@@ -33,11 +40,18 @@ pub struct Compaction {
     pub after_tables: u8,
     pub table_bytes: u64,
     pub threads: usize,
+    pub compression: Compression,
 }
 
 impl Default for Compaction {
     fn default() -> Self {
         // Two threads are enough to reach the default rate.
-        Self { step_bytes: 512 << 10, after_tables: 4, table_bytes: 64 << 20, threads: 2 }
+        Self {
+            step_bytes: 512 << 10,
+            after_tables: 4,
+            table_bytes: 64 << 20,
+            threads: 2,
+            compression: Compression::Lz4,
+        }
     }
 }

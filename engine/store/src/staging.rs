@@ -57,8 +57,7 @@ impl StagedTree {
     /// Makes the tree of a download that lacks nothing. Returns the bytes that name it.
     fn assemble(&self, download: &Download, head: &DumpHead) -> Result<Bytes, String> {
         let tree = self.home.assemble(&self.stores, download)?;
-        let tables = tree.tables();
-        let flush = tables.meta()?.and_then(|meta| open_dump(&meta).ok());
+        let flush = tree.tables().meta()?.and_then(|meta| open_dump(&meta).ok());
         if flush
             .is_none_or(|(flushed, _)| flushed.shard != head.shard || flushed.mark.index > head.mark.index)
         {
@@ -67,7 +66,7 @@ impl StagedTree {
         let path = download.path_of(download.manifest.unflushed);
         let unflushed = UnflushedFile::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
         let body = body(unflushed.hash, &self.home);
-        tree.ingest(|rows| unflushed.flush(&tables, rows), Some(&encode_dump(head, &body)))?;
+        unflushed.flush(tree, &encode_dump(head, &body))?;
         if_planted!(Bug::ForeignRowsReceived => return Ok(body));
         tree.keep_to(&head.descriptor);
         self.range.get_or_init(|| head.descriptor.range.clone());

@@ -3,44 +3,35 @@
 //! count against the budget until they are freed, which must not wait for a compaction of seconds. No thread starts
 //! before it has work, and only compactors stay when they are idle.
 //!
-//! Each step of compaction goes to the tree in which most tables wait for it. A tree in which they pile up takes no
-//! flushes, and so holds up the log of all shards of its core. (When trees took turns, one waited 50 s behind the
-//! others.)
-//!
 //! Each shard has a tree of its own, so destroying a shard removes a directory, and installing a leader's snapshot
 //! swaps one tree for another. Trees lie in `store/t<number>`. New numbers begin above all that lie there at start, and
 //! none is used twice while the process lives. A tree is live only if a snapshot named in the log refers to it; a start
 //! removes all others.
 
+use super::compactors::Compactors;
 use super::download::{Download, Folders, UNUSED_MAX};
 use super::gaps::Lookout;
 use super::manifest::Manifest;
 use super::memtable::Budget;
 use super::removal;
-use super::tree::{LEVEL0_RUNS_MAX, Scrub, Step, Tables, Tree, TreeResources};
+use super::tree::{RUNS_CROWDED, Scrub, Step, Tables, Tree, TreeResources};
 use crate::{Compaction, LsmSettings};
 use floe_os::latency::Latency;
 use floe_os::pool::{Pool, Priority};
 use floe_os::space::Needs;
 use floe_raft::Bug;
 use floe_shard::ShardId;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use std::any::Any;
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, io};
 
 /// Directory of the trees, below the node's directory.
 const DIR: &str = "store";
-/// Pause before a blocked compaction is tried again, and the shortest pause after a failed one.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The pause after a failed compaction is this many times as long as the attempt, so that failures don't keep the disk
-/// busy.
-const RETRY_PART: u32 = 10;
 
 /// So many trees can be opened at a time, at most.
 const CLAIM_LOCKS: usize = 251;
@@ -73,40 +64,20 @@ pub struct Stores {
     cleanup: Arc<Pool>,
     /// Removes trees, each of which takes seconds.
     tree_remover: Arc<Pool>,
-    compactors: Arc<Pool>,
-    /// How many more compactors may be started. One that is started stays until the node stops.
-    compactors_left: Mutex<usize>,
-    due: Arc<Due>,
+    pub(super) compactors: Arc<Compactors>,
 }
 
-/// Trees that are to be compacted.
+/// What a node's tables hold and have cost. The metrics `store_*` explain the fields.
 #[derive(Default)]
-struct Due {
-    trees: Mutex<Waiting>,
-    changed: Condvar,
-}
-
-/// A waiting tree's place: more runs in level 0 come first, and of equals the tree that has waited longest. Only a
-/// flush adds a run, and it ranks its tree anew.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
-    runs: Reverse<usize>,
-    joined: u64,
-    tree: u64,
-}
-
-#[derive(Default)]
-struct Waiting {
-    /// The tree that is next comes first.
-    homes: BTreeMap<Rank, Weak<Home>>,
-    /// The keys of `homes`, by the numbers of the trees.
-    ranks: BTreeMap<u64, Rank>,
-    /// How many trees have joined `homes` so far.
-    joined: u64,
-    /// Trees that join `homes` at the given time, the earliest first.
-    later: VecDeque<(Instant, Weak<Home>)>,
-    /// The threads are to end.
-    stops: bool,
+pub struct Figures {
+    pub flushed_bytes: u64,
+    pub merged_bytes: u64,
+    pub backlog_bytes: u64,
+    pub disk_bytes: u64,
+    pub runs_max: u64,
+    pub cache_bytes: u64,
+    pub cache_hits: u64,
+    pub cache_misses: u64,
 }
 
 /// Ends the threads behind the stores of a node when it is dropped.
@@ -155,9 +126,7 @@ impl Stores {
             strays: Mutex::new(strays),
             cleanup: Pool::new("floe-store", 1, Priority::Low),
             tree_remover: Pool::new("floe-trees", 1, Priority::Normal),
-            compactors: Pool::new("floe-compact", compactors, Priority::Low),
-            compactors_left: Mutex::new(compactors),
-            due: Arc::default(),
+            compactors: Compactors::new(compactors),
         });
         Ok((stores.clone(), Janitor { stores }))
     }
@@ -167,7 +136,12 @@ impl Stores {
         self.shared.limiter.tune(settings.background_bytes_per_second, compaction);
     }
 
-    /// How many new tables make a compaction due.
+    /// From now on tables may be compressed: no release before 0.4.0 is going to read them.
+    pub fn allow_compression(&self) {
+        self.shared.limiter.may_compress.store(true, Ordering::Relaxed);
+    }
+
+    /// How many runs of like size make a compaction due.
     pub fn compact_after_tables(&self) -> u8 {
         self.shared.limiter.compact_after_tables()
     }
@@ -186,7 +160,7 @@ impl Stores {
         &self.apply_latency
     }
 
-    /// A place for a new tree. The first flush makes the tree, because that takes seven syncs.
+    /// A place for a new tree. The first flush makes the tree, because that takes syncs.
     pub(super) fn new_home(&self) -> Arc<Home> {
         Arc::new(Home::new(self.next.fetch_add(1, Ordering::Relaxed)))
     }
@@ -247,24 +221,16 @@ impl Stores {
     }
 
     fn remove_directory(&self, tree: u64) {
-        let (dir, due) = (self.path(tree), self.due.clone());
+        let (dir, compactors) = (self.path(tree), self.compactors.clone());
         // Without a thread it waits for the next start.
         let _ = self.tree_remover.run(move || {
-            removal::remove_tree(&dir, || removal::can_space_wait(&dir) && !due.trees.lock().stops);
+            removal::remove_tree(&dir, || removal::can_space_wait(&dir) && !compactors.have_stopped());
         });
     }
 
     /// Compacts a tree if that is due.
     pub(super) fn compact(&self, home: &Arc<Home>) {
-        self.due.add(home);
-        let mut left = self.compactors_left.lock();
-        if *left > 0 {
-            let due = self.due.clone();
-            match self.compactors.run(move || compact_all(&due)) {
-                Ok(()) => *left -= 1,
-                Err(reason) => tracing::warn!(reason, "a compactor is missing; the next flush tries again"),
-            }
-        }
+        self.compactors.compact(home);
     }
 
     /// Drops something big on the thread that cleans up.
@@ -294,13 +260,34 @@ impl Janitor {
     }
 
     /// For the regular look at the disk: drops tables that nobody needs, scrubs, and tells what the trees need next.
-    pub fn needs(&self) -> impl Fn() -> Needs + Send + 'static {
+    pub fn needs(&self) -> impl Fn() -> Needs + Send + use<> {
         let stores = self.stores.clone();
         move || {
             stores.remove_staged(|_, unused| unused > UNUSED_MAX);
             stores.maybe_remove_strays();
             stores.scrub.maybe_step();
+            stores.compactors.look_at_scans();
             stores.shared.needs()
+        }
+    }
+
+    /// O(tables).
+    pub fn figures(&self) -> Figures {
+        let (trees, cache) = (self.stores.shared.files.trees(), &self.stores.shared.files.cache);
+        let ([flushed_bytes, merged_bytes], (cache_hits, cache_misses)) =
+            (self.stores.shared.limiter.written(), cache.lookups());
+        Figures {
+            flushed_bytes,
+            merged_bytes,
+            backlog_bytes: trees
+                .iter()
+                .map(|tree| tree.backlog_bytes(self.stores.compact_after_tables()))
+                .sum(),
+            disk_bytes: trees.iter().map(|tree| tree.size.disk_bytes).sum(),
+            runs_max: trees.iter().map(|tree| tree.runs() as u64).max().unwrap_or(0),
+            cache_bytes: cache.bytes(),
+            cache_hits,
+            cache_misses,
         }
     }
 
@@ -328,6 +315,8 @@ impl Janitor {
     /// Ends the threads. No view that outlives this call opens or removes a file.
     pub fn close(self) {
         let files = self.stores.shared.files.clone();
+        self.stores.compactors.stop();
+        self.stores.shared.limiter.stops.store(true, Ordering::Relaxed);
         drop(self);
         files.close();
     }
@@ -335,7 +324,7 @@ impl Janitor {
 
 impl Drop for Janitor {
     fn drop(&mut self) {
-        self.stores.due.stop();
+        self.stores.compactors.stop();
         self.stores.scrub.stop();
         self.stores.compactors.finish();
         self.stores.cleanup.finish();
@@ -351,92 +340,6 @@ fn clean_up(task: Task) {
         Task::Look(lookout) => {
             if let Err(error) = lookout.look() {
                 tracing::error!(%error, "deleted rows can't be read");
-            }
-        }
-    }
-}
-
-impl Due {
-    fn add(&self, home: &Arc<Home>) {
-        self.trees.lock().add(home);
-        self.changed.notify_one();
-    }
-
-    fn add_later(&self, home: &Arc<Home>, pause: Duration) {
-        let mut waiting = self.trees.lock();
-        let due = Instant::now() + pause;
-        let at = waiting.later.partition_point(|(at, _)| *at <= due);
-        waiting.later.insert(at, (due, Arc::downgrade(home)));
-    }
-
-    fn stop(&self) {
-        self.trees.lock().stops = true;
-        self.changed.notify_all();
-    }
-
-    /// Waits for trees to compact, and takes the one in which most tables wait. `None` = the thread is to end.
-    fn next(&self) -> Option<Arc<Home>> {
-        let mut waiting = self.trees.lock();
-        loop {
-            if waiting.stops {
-                return None;
-            }
-            waiting.ripen(Instant::now());
-            if let Some(home) = waiting.take() {
-                return Some(home);
-            }
-            match waiting.later.front() {
-                Some(&(at, _)) => drop(self.changed.wait_until(&mut waiting, at)),
-                None => self.changed.wait(&mut waiting),
-            }
-        }
-    }
-}
-
-impl Waiting {
-    /// Takes a tree in, or ranks it anew. O(log trees).
-    fn add(&mut self, home: &Arc<Home>) {
-        self.joined += 1;
-        let mut rank = Rank { runs: Reverse(home.level0_runs()), joined: self.joined, tree: home.number };
-        if let Some(former) = self.ranks.get(&home.number) {
-            self.homes.remove(former);
-            rank.joined = former.joined;
-        }
-        self.ranks.insert(home.number, rank);
-        self.homes.insert(rank, Arc::downgrade(home));
-    }
-
-    /// Takes in what was put off until now.
-    fn ripen(&mut self, now: Instant) {
-        while let Some((_, home)) = self.later.pop_front_if(|(at, _)| *at <= now) {
-            if let Some(home) = home.upgrade() {
-                self.add(&home);
-            }
-        }
-    }
-
-    fn take(&mut self) -> Option<Arc<Home>> {
-        loop {
-            let (rank, home) = self.homes.pop_first()?;
-            self.ranks.remove(&rank.tree);
-            if let Some(home) = home.upgrade() {
-                return Some(home);
-            }
-        }
-    }
-}
-
-/// Compacts, one step after another.
-fn compact_all(due: &Due) {
-    while let Some(home) = due.next() {
-        let begun = Instant::now();
-        match home.compact() {
-            Ok(Step::Done) => due.add(&home),
-            Ok(Step::Idle) => {}
-            Ok(Step::Blocked) => due.add_later(&home, RETRY_AFTER),
-            Err(error) => {
-                tracing::error!(%error, "a tree could not be compacted; it will be tried again");
-                due.add_later(&home, RETRY_AFTER.max(RETRY_PART * begun.elapsed()));
             }
         }
     }
@@ -477,7 +380,7 @@ impl Home {
     /// One step of compaction. It waits for exports while flushes can go on: they hold the tables that it replaces, so
     /// it would take room and free none.
     pub(super) fn compact(&self) -> Result<Step, String> {
-        if self.exports.load(Ordering::Relaxed) > 0 && self.level0_runs() < LEVEL0_RUNS_MAX / 2 {
+        if self.exports.load(Ordering::Relaxed) > 0 && self.runs() < RUNS_CROWDED {
             return Ok(Step::Blocked);
         }
         self.tree().map_or(Ok(Step::Idle), Tree::compact)
@@ -488,9 +391,8 @@ impl Home {
         self.tables()?.damage().cloned()
     }
 
-    /// Runs of level 0, which wait for compaction.
-    fn level0_runs(&self) -> usize {
-        self.tables().map_or(0, |tables| tables.level0_runs())
+    pub(super) fn runs(&self) -> usize {
+        self.tables().map_or(0, |tables| tables.runs())
     }
 
     /// The tree, if it was made.
@@ -539,6 +441,3 @@ impl Home {
         Ok(self.tree.get().expect("made above"))
     }
 }
-
-#[cfg(test)]
-mod tests;

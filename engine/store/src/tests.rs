@@ -25,12 +25,13 @@ mod hashed;
 mod large_batches;
 mod merges;
 mod partitions;
+mod runs;
 mod splits;
 mod staging;
 mod transfers;
 
 fn stores(dir: &Path) -> (Arc<Stores>, Janitor) {
-    Stores::open(dir, &LsmSettings::default()).unwrap()
+    Stores::open(dir, &LsmSettings::default()).inspect(|(stores, _)| stores.allow_compression()).unwrap()
 }
 
 fn shard() -> ShardId {
@@ -459,7 +460,7 @@ fn a_flush_that_waits_for_compaction_seals_nothing_and_loses_nothing() {
     // Nobody compacts.
     drop(janitor);
     let mut store = LsmStore::new(shard(), &stores);
-    let most = super::tree::LEVEL0_RUNS_MAX as u64;
+    let most = super::tree::RUNS_MAX as u64;
     for index in 1..=most {
         put(&mut store, index, "k", &format!("v{index}"));
         saved(store.flush(&head(index)).unwrap());

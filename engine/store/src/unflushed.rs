@@ -21,7 +21,7 @@ use super::flush::Overlay;
 use super::manifest::Content;
 use super::memtable::{Memtable, Range};
 use super::snapshot_format::{read_row, write_row};
-use super::tree::{Rows, Tables};
+use super::tree::Tree;
 
 /// A chunk is encoded from the last bookmark before it. These lie about so many bytes apart.
 const BOOKMARK_BYTES: usize = if cfg!(test) { 700 } else { 64 << 10 };
@@ -109,9 +109,13 @@ impl UnflushedFile {
     }
 
     /// Writes what the leader's flush would.
-    pub(super) fn flush(mut self, tables: &Tables, rows: &mut Rows<'_>) -> Result<(), String> {
+    pub(super) fn flush(mut self, tree: &Tree, meta: &[u8]) -> Result<(), String> {
+        Overlay::flush(tree, &std::mem::take(&mut self.deleted), meta, |overlay| self.write(overlay))
+    }
+
+    fn write(mut self, overlay: &mut Overlay) -> Result<(), String> {
         let fail = |error| format!("reading the leader's unflushed rows: {error}");
-        let (mut overlay, mut buffer) = (Overlay::new(self.deleted, tables, rows), Vec::new());
+        let mut buffer = Vec::new();
         let mut last_key: Option<Vec<u8>> = None;
         while !self.rest.fill_buf().map_err(fail)?.is_empty() {
             let (key, version, value) = read_row(&mut self.rest, &mut buffer).map_err(fail)?;
@@ -121,6 +125,6 @@ impl UnflushedFile {
             key.clone_into(last_key.get_or_insert_default());
             overlay.set(key, (version != DELETED).then_some((version, value)))?;
         }
-        overlay.finish()
+        Ok(())
     }
 }

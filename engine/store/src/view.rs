@@ -9,16 +9,15 @@ use super::gaps::{Gaps, Search};
 use super::memtable::{Entry, HashedRows, Memtable, Range, Sealed, covering, successor};
 use super::ranges::Ranges;
 use super::stores::Home;
-use super::tree::{Reach, TableRow, TableValue, Tables};
-use bytes::Bytes;
+use super::tree::{Cursor, Reach, Tables};
+use bytes::{Bytes, BytesMut};
 use floe_raft::Index;
 use floe_shard::{KeyRange, Query, QueryResult, Row, RowTree, StoredKey, Versioned, View};
 use std::collections::VecDeque;
-use std::iter::Peekable;
 use std::sync::{Arc, Weak};
 
-/// Rows that a scan takes out of a memtable at a time.
-const STEP_ROWS: usize = 64;
+/// Rows that a scan takes out of a memtable at first, and at most. Most scans need only a few.
+const STEP_ROWS: [usize; 2] = [4, 64];
 /// Deleted rows after which a page of a scan ends: some milliseconds.
 const DELETED_MAX: u64 = 1 << 13;
 /// When a thread looks for the gap around a deleted row, it walks at most this many pages in each direction: some
@@ -28,6 +27,10 @@ const PAGES_PER_LOOK: usize = 16;
 const GAP_MIN: u32 = if cfg!(test) { 3 } else { 64 };
 /// Rows below a deleted range that are walked through before the rest is jumped over.
 const STEPS_BEFORE_JUMP: u64 = 8;
+
+/// The rows of a page share buffers, which grow from the first size to the second. A caller who keeps one row keeps
+/// its buffer.
+const SHARED_BYTES: [usize; 2] = [2 << 10, 16 << 10];
 
 /// A shard's state at one moment.
 #[derive(Clone, Default)]
@@ -103,20 +106,21 @@ impl LsmView {
     ) -> Result<Walk, String> {
         let bounds = (StoredKey::new(low), high.map(StoredKey::new));
         let known = self.gaps.of(self.at, &bounds);
-        let mut layers = self.layers(&known, &bounds, reverse, reach);
+        let mut layers = self.layers(&known, &bounds, reverse, reach)?;
+        let (mut key, mut buffer) = (Vec::new(), Buffer::default());
         let (mut walk, mut deleted) = (Walk::default(), Deleted::new(self, bounds, reverse));
-        while let Some(key) = next_key(&mut layers, reverse)? {
-            let found = take(&mut layers, &key, &mut walk.looked_at)?;
-            match found {
+        while let Some(next) = next_key(&layers, reverse) {
+            next.clone_into(&mut key);
+            match take(&mut layers, &key, &mut buffer, &mut walk.looked_at)? {
                 Some(value) => {
                     deleted.end(Some((&key, true)));
-                    if !see(key.to_bytes(), self.versioned(value)?) {
+                    if !see(buffer.copy(&key), value) {
                         return Ok(walk);
                     }
                 }
                 None if deleted.add() == deleted_max => {
                     deleted.end(Some((&key, false)));
-                    walk.stopped_at = Some(key);
+                    walk.stopped_at = Some(StoredKey::new(&key));
                     return Ok(walk);
                 }
                 None => {}
@@ -134,7 +138,7 @@ impl LsmView {
         bounds: &Range,
         reverse: bool,
         reach: Reach,
-    ) -> Vec<Layer<'a>> {
+    ) -> Result<Vec<Layer<'a>>, String> {
         let of_memtable = |memtable: &'a Memtable| {
             let tree = (Empty::Deleted(memtable.ranges()), Source::Memtable(memtable.rows()));
             let hashed = memtable.hashed().map(|hashed| (Empty::Gaps(&[]), Source::Hashed(hashed)));
@@ -142,16 +146,9 @@ impl LsmView {
         };
         let memtables = self.memtables().filter(|memtable| !memtable.is_empty()).flat_map(of_memtable);
         let tables = self.tables.as_deref().map(|tables| (Empty::Gaps(&[]), Source::Tables(tables, reach)));
-        let all = std::iter::once((Empty::Gaps(known), Source::Nothing)).chain(memtables).chain(tables);
+        let gaps = (!known.is_empty()).then_some((Empty::Gaps(known), Source::Nothing));
+        let all = gaps.into_iter().chain(memtables).chain(tables);
         all.map(|(ranges, source)| Layer::new(ranges, source, bounds.clone(), reverse)).collect()
-    }
-
-    fn versioned(&self, value: Value) -> Result<Versioned, String> {
-        match (value, &self.tables) {
-            (Value::InMemory(versioned), _) => Ok(versioned),
-            (Value::InTable(bytes), Some(tables)) => tables.versioned(&bytes),
-            (Value::InTable(_), None) => unreachable!("it came out of the tables"),
-        }
     }
 
     /// A page of a scan. A get finds nothing here.
@@ -263,7 +260,7 @@ struct Deleted<'a> {
     bounds: Range,
     reverse: bool,
     /// The row before the run, if there was one.
-    before: Option<StoredKey>,
+    before: Option<Vec<u8>>,
     /// Deleted rows of the run.
     count: u32,
     /// Deleted rows of the whole walk.
@@ -287,30 +284,50 @@ impl<'a> Deleted<'a> {
     }
 
     /// The run ends at a row (`true`), or because the walk does: at a deleted row (`false`) or at its bound (`None`).
-    fn end(&mut self, at: Option<(&StoredKey, bool)>) {
+    fn end(&mut self, at: Option<(&[u8], bool)>) {
         if let Some(search) = self.search.take() {
-            let (low, high) = self.bounds.clone();
-            let behind =
-                |(key, is_row): (&StoredKey, bool)| if is_row { successor(key) } else { key.clone() };
-            let ahead = |(key, is_row): (&StoredKey, bool)| if is_row { key.clone() } else { successor(key) };
+            let ((low, high), before) = (self.bounds.clone(), self.before.as_deref().map(StoredKey::new));
+            let at = at.map(|(key, is_row)| match is_row == self.reverse {
+                true => successor(&StoredKey::new(key)),
+                false => StoredKey::new(key),
+            });
             search.found(match self.reverse {
-                true => (at.map_or(low, behind), self.before.clone().or(high)),
-                false => (self.before.as_ref().map_or(low, successor), at.map(ahead).or(high)),
+                true => (at.unwrap_or(low), before.or(high)),
+                false => (before.as_ref().map_or(low, successor), at.or(high)),
             });
         }
         self.count = 0;
-        self.before = at.map(|(key, _)| key.clone());
+        at.into_iter().for_each(|(key, _)| key.clone_into(self.before.get_or_insert_default()));
     }
 }
 
-/// A value, as far as it was read.
-enum Value {
-    InMemory(Versioned),
-    InTable(TableValue),
+/// Where the keys and values of a walk are copied to.
+#[derive(Default)]
+struct Buffer {
+    room: BytesMut,
+    copied: usize,
 }
 
-/// Keys of one layer in the order of a scan, with their values; `None` = deleted.
-type Entries<'a> = Box<dyn Iterator<Item = Result<(StoredKey, Option<Value>), String>> + 'a>;
+impl Buffer {
+    fn copy(&mut self, bytes: &[u8]) -> Bytes {
+        if bytes.len() >= SHARED_BYTES[0] {
+            return Bytes::copy_from_slice(bytes);
+        } else if self.room.capacity() < bytes.len() {
+            self.room = BytesMut::with_capacity(self.copied.clamp(SHARED_BYTES[0], SHARED_BYTES[1]));
+        }
+        self.copied += bytes.len();
+        self.room.extend_from_slice(bytes);
+        self.room.split().freeze()
+    }
+}
+
+/// The rows of one layer that a scan has yet to pass.
+enum Rows<'a> {
+    None,
+    /// The entry of the next row, and the rows behind it.
+    InMemory(Entry, Box<dyn Iterator<Item = (StoredKey, Entry)> + 'a>),
+    InTables(&'a Tables, Cursor<'a>),
+}
 
 /// Where the rows of a layer are.
 #[derive(Clone, Copy)]
@@ -328,10 +345,11 @@ enum Empty<'a> {
 }
 
 impl Empty<'_> {
-    fn covering(&self, key: &StoredKey) -> Option<Range> {
+    fn covering(&self, key: &[u8]) -> Option<Range> {
         match self {
-            Self::Gaps(gaps) => covering(gaps, key).cloned(),
-            Self::Deleted(ranges) => ranges.covering(key),
+            Self::Gaps(gaps) if !gaps.is_empty() => covering(gaps, &StoredKey::new(key)).cloned(),
+            Self::Deleted(ranges) if !ranges.is_empty() => ranges.covering(&StoredKey::new(key)),
+            _ => None,
         }
     }
 }
@@ -342,100 +360,137 @@ struct Layer<'a> {
     source: Source<'a>,
     bounds: Range,
     reverse: bool,
-    rows: Peekable<Entries<'a>>,
+    rows: Rows<'a>,
+    /// That of the next row.
+    key: Vec<u8>,
 }
 
 impl<'a> Layer<'a> {
-    fn new(ranges: Empty<'a>, source: Source<'a>, bounds: Range, reverse: bool) -> Self {
-        let rows = source.entries(&bounds, reverse).peekable();
-        Self { ranges, source, bounds, reverse, rows }
+    fn new(ranges: Empty<'a>, source: Source<'a>, bounds: Range, reverse: bool) -> Result<Self, String> {
+        let rows = source.rows(&bounds, reverse)?;
+        let mut layer = Self { ranges, source, bounds, reverse, rows, key: Vec::new() };
+        layer.fetch();
+        Ok(layer)
     }
 
-    fn peek(&mut self) -> Result<Option<&StoredKey>, String> {
-        match self.rows.peek() {
-            Some(Ok((key, _))) => Ok(Some(key)),
-            Some(Err(error)) => Err(error.clone()),
-            None => Ok(None),
-        }
+    fn peek(&self) -> Option<&[u8]> {
+        (!matches!(self.rows, Rows::None)).then_some(&self.key)
     }
 
-    /// The layer's entry for this key, if that is its next key.
-    fn take(&mut self, key: &StoredKey) -> Result<Option<Option<Value>>, String> {
-        if self.peek()? != Some(key) {
-            return Ok(None);
+    /// The entry of the next row.
+    fn take_entry(&mut self, buffer: &mut Buffer) -> Result<Entry, String> {
+        Ok(match &mut self.rows {
+            Rows::None => None,
+            Rows::InMemory(entry, _) => entry.take(),
+            Rows::InTables(tables, cursor) => {
+                let row = cursor.value().map(|value| tables.split_version(value)).transpose()?;
+                row.map(|(version, value)| Versioned { version, value: buffer.copy(value) })
+            }
+        })
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        if let Rows::InTables(_, cursor) = &mut self.rows {
+            cursor.step()?;
         }
-        self.rows.next().map(|row| row.map(|(_, value)| value)).transpose()
+        self.fetch();
+        Ok(())
+    }
+
+    fn fetch(&mut self) {
+        self.key.clear();
+        let fetched = match &mut self.rows {
+            Rows::None => None,
+            Rows::InMemory(entry, rest) => rest.next().map(|(key, next)| {
+                key.write_to(|part| self.key.extend_from_slice(part));
+                *entry = next;
+            }),
+            Rows::InTables(_, cursor) => cursor.key().map(|key| self.key.extend_from_slice(&key)),
+        };
+        if fetched.is_none() {
+            self.rows = Rows::None;
+        }
     }
 
     /// Moves the layer past a range that a newer layer has deleted. Returns how many rows were looked at for that.
     fn pass(&mut self, range: &Range) -> Result<u64, String> {
         for steps in 0..STEPS_BEFORE_JUMP {
-            if self.peek()?.is_none_or(|key| covering(std::slice::from_ref(range), key).is_none()) {
+            if self
+                .peek()
+                .is_none_or(|key| covering(std::slice::from_ref(range), &StoredKey::new(key)).is_none())
+            {
                 return Ok(steps);
             }
-            self.rows.next();
+            self.step()?;
         }
         match (self.reverse, range) {
             (true, (low, _)) => self.bounds.1 = Some(low.clone()),
             (false, (_, Some(high))) => self.bounds.0 = high.clone(),
             (false, (_, None)) => self.source = Source::Nothing,
         }
-        self.rows = self.source.entries(&self.bounds, self.reverse).peekable();
+        self.rows = self.source.rows(&self.bounds, self.reverse)?;
+        self.fetch();
         Ok(STEPS_BEFORE_JUMP)
     }
 }
 
 impl<'a> Source<'a> {
-    fn entries(self, (low, high): &Range, reverse: bool) -> Entries<'a> {
-        if high.as_ref().is_some_and(|high| high <= low) {
-            return Box::new(std::iter::empty());
-        }
-        match self {
-            Self::Nothing => Box::new(std::iter::empty()),
-            Self::Hashed(rows) => {
-                let rows = rows.scan(&(low.clone(), high.clone()));
-                let rows = rows.map(|(key, entry)| Ok((key, entry.map(Value::InMemory))));
-                if reverse { Box::new(rows.rev()) } else { Box::new(rows) }
-            }
+    fn rows(self, bounds @ (low, high): &Range, reverse: bool) -> Result<Rows<'a>, String> {
+        Ok(match self {
+            _ if high.as_ref().is_some_and(|high| high <= low) => Rows::None,
+            Self::Nothing => Rows::None,
+            Self::Hashed(rows) if reverse => Rows::InMemory(None, Box::new(rows.scan(bounds).rev())),
+            Self::Hashed(rows) => Rows::InMemory(None, Box::new(rows.scan(bounds))),
             Self::Memtable(rows) => {
-                let (low, high) = (low.clone(), high.clone());
-                let steps = Steps { rows, low, high, reverse, ready: VecDeque::new(), done: false };
-                Box::new(steps.map(|(key, entry)| Ok((key, entry.map(Value::InMemory)))))
+                let (low, high) = bounds.clone();
+                Rows::InMemory(
+                    None,
+                    Box::new(Steps {
+                        rows,
+                        low,
+                        high,
+                        reverse,
+                        ready: VecDeque::new(),
+                        step_rows: STEP_ROWS[0],
+                        done: false,
+                    }),
+                )
             }
             Self::Tables(tables, reach) => {
                 let high = high.as_ref().map(StoredKey::to_bytes);
-                let entry = |row: TableRow| row.map(|(key, value)| (key, value.map(Value::InTable)));
-                Box::new(tables.rows_within(&low.to_bytes(), high.as_deref(), reverse, reach).map(entry))
+                Rows::InTables(tables, tables.rows(&low.to_bytes(), high.as_deref(), reverse, reach)?)
             }
-        }
+        })
     }
 }
 
 /// The next key of any layer.
-fn next_key(layers: &mut [Layer<'_>], reverse: bool) -> Result<Option<StoredKey>, String> {
-    let mut best: Option<StoredKey> = None;
-    for layer in layers {
-        if let Some(key) = layer.peek()?
-            && best.as_ref().is_none_or(|best| if reverse { key > best } else { key < best })
-        {
-            best = Some(key.clone());
-        }
-    }
-    Ok(best)
+fn next_key<'a>(layers: &'a [Layer<'_>], reverse: bool) -> Option<&'a [u8]> {
+    let keys = layers.iter().filter_map(Layer::peek);
+    if reverse { keys.max() } else { keys.min() }
 }
 
-/// The value of a key in the newest layer that knows it. All layers move past the key; if a layer has deleted a range
+/// The entry of a key in the newest layer that knows it. All layers move past the key; if a layer has deleted a range
 /// around it, those below move past the whole range.
-fn take(layers: &mut [Layer<'_>], key: &StoredKey, looked_at: &mut u64) -> Result<Option<Value>, String> {
+fn take(
+    layers: &mut [Layer<'_>],
+    key: &[u8],
+    buffer: &mut Buffer,
+    looked_at: &mut u64,
+) -> Result<Entry, String> {
     *looked_at += 1;
     let (mut newest, mut range) = (None, None);
     for layer in layers {
-        let own = layer.take(key)?;
+        if layer.peek() == Some(key) {
+            if newest.is_none() && range.is_none() {
+                newest = Some(layer.take_entry(buffer)?);
+            }
+            layer.step()?;
+        }
         if let Some(range) = &range {
             *looked_at += layer.pass(range)?;
         } else if newest.is_none() {
-            newest = own;
-            range = if newest.is_none() { layer.ranges.covering(key) } else { None };
+            range = layer.ranges.covering(key);
         }
     }
     Ok(newest.flatten())
@@ -449,6 +504,7 @@ struct Steps<'a> {
     high: Option<StoredKey>,
     reverse: bool,
     ready: VecDeque<(StoredKey, Entry)>,
+    step_rows: usize,
     done: bool,
 }
 
@@ -456,9 +512,10 @@ impl Steps<'_> {
     fn step(&mut self) {
         self.rows.visit(&self.low, self.high.as_ref(), self.reverse, &mut |key, entry| {
             self.ready.push_back((key.clone(), entry.clone()));
-            self.ready.len() < STEP_ROWS
+            self.ready.len() < self.step_rows
         });
-        self.done = self.ready.len() < STEP_ROWS;
+        self.done = self.ready.len() < self.step_rows;
+        self.step_rows = STEP_ROWS[1].min(2 * self.step_rows);
         match self.ready.back() {
             Some((last, _)) if self.reverse => self.high = Some(last.clone()),
             Some((last, _)) => self.low = successor(last),

@@ -8,11 +8,11 @@ pub fn start() {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into());
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| &crate::output::STDERR).init();
     if log::set_logger(&LsmTree).is_ok() {
-        log::set_max_level(LevelFilter::Info);
+        log::set_max_level(LevelFilter::Debug);
     }
 }
 
-/// Passes lsm-tree's messages on. Its `info` comes with every flush of every shard, so that is `debug` here.
+/// Passes lsm-tree's messages on. All below a warning is `debug` here.
 struct LsmTree;
 
 impl Log for LsmTree {

@@ -1,6 +1,7 @@
 //! What was deleted must not cost for ever: neither the scans that come by, nor the disk. Counted in rows, not in time.
 
 use super::*;
+use crate::tree::Reach;
 use crate::view::LsmView;
 use floe_shard::StoredKey;
 
@@ -165,9 +166,9 @@ fn tables_that_are_mostly_deleted_are_written_anew_down_to_nothing() {
     store.flush_ended();
     while store.compact_now() {}
     let tables = store.current_view().tables.unwrap();
-    let left = tables.rows(b"", None, false).count();
+    let left = partitions::keys_of(tables.rows(b"", None, false, Reach::Disk).ok()).len();
     assert_eq!(left, 0, "deletions are gone with what they deleted");
-    assert!(tables.bytes() < 4096, "{} bytes for nothing", tables.bytes());
+    assert!(tables.size.bytes < 4096, "{} bytes for nothing", tables.size.bytes);
     assert!(tables.meta().unwrap().is_some(), "where the state stands is still there");
 }
 
@@ -222,7 +223,11 @@ fn two_threads_that_compact_one_tree_do_not_wait_for_each_other() {
     for _ in 0..2 {
         ends.recv_timeout(Duration::from_secs(60)).expect("they wait for each other");
     }
-    assert_eq!(store.current_view().tables.unwrap().rows(b"", None, false).count(), 80);
+    assert_eq!(
+        partitions::keys_of(store.current_view().tables.unwrap().rows(b"", None, false, Reach::Disk).ok())
+            .len(),
+        80
+    );
 }
 
 #[test]

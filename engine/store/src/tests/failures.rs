@@ -168,6 +168,31 @@ fn a_compaction_that_failed_anywhere_leaves_nothing_behind_and_a_kill_in_the_nex
 }
 
 #[test]
+fn a_merge_in_slices_loses_nothing_by_a_kill_at_any_step() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = dir.path().join("node");
+    let mut flushed = Flushed::new(&node);
+    flushed.stores.tune(&LsmSettings::default(), Compaction { table_bytes: 1, ..Compaction::default() });
+    assert!(flushed.store.compact_now() && flushed.store.table_numbers().len() > 5);
+    for index in FLUSHES + 1..FLUSHES + 4 {
+        flushed.write(index);
+        flushed.flush(index).unwrap();
+    }
+    let before = current(&node);
+    flushed.survive_kills(&node, |flushed| flushed.store.try_compact().map(drop), "in slices");
+    assert_eq!((current(&node), flushed.store.table_runs()), (before + 2, 1));
+}
+
+#[test]
+fn a_flush_that_drops_tables_may_fail_or_be_killed_anywhere() {
+    let prepare = |flushed: &mut Flushed| {
+        apply(&mut flushed.store, FLUSHES + 1, &payload(WriteBatch::new().delete_range("k3", "")));
+        flushed.rows.insert(FLUSHES + 1, all_rows(&*flushed.store.view().unwrap()));
+    };
+    fail_and_kill(prepare, |flushed| flushed.flush(FLUSHES + 1).map_err(|error| error.to_string()));
+}
+
+#[test]
 fn a_rewrite_that_failed_anywhere_leaves_nothing_behind_and_a_kill_in_the_next_one_loses_nothing() {
     fail_and_kill(delete_most, |flushed| {
         // After a failed step something smaller is next, if any is due.
@@ -178,7 +203,7 @@ fn a_rewrite_that_failed_anywhere_leaves_nothing_behind_and_a_kill_in_the_next_o
 
 /// Flushes with an error right after `current` got its new name, and at each later call that `fails` picks. Then
 /// flushes again.
-fn fail_once_named(fails: fn(&Call) -> bool, can_be_put_right: bool) {
+fn fail_once_named(fails: fn(&Call) -> bool) {
     let dir = tempfile::tempdir().unwrap();
     let node = dir.path().join("node");
     fs::create_dir(&node).unwrap();
@@ -192,7 +217,8 @@ fn fail_once_named(fails: fn(&Call) -> bool, can_be_put_right: bool) {
     let step: Work = |flushed| flushed.flush(FLUSHES + 1).map_err(|error| error.to_string());
     let Some(outcome) = watch(|| step(&mut flushed), fail) else { return };
     assert!(outcome.is_err(), "{since_named:?}");
-    assert_eq!(current(&node) == list, can_be_put_right);
+    assert_ne!(current(&node), list);
+    assert!(node.join(format!("store/t1/v{list}")).exists(), "a power cut may undo the rename");
     flushed.survive_kills(&node, step, "after an error once the new list was named");
     assert_eq!(files(&node), flushed.store.table_numbers());
 }
@@ -205,12 +231,12 @@ fn current(node: &Path) -> u64 {
 
 #[test]
 fn a_list_that_is_named_is_not_written_over_though_all_failed_since() {
-    fail_once_named(|_| true, false);
+    fail_once_named(|_| true);
 }
 
 #[test]
-fn the_last_good_list_is_named_again_without_room_for_a_new_file() {
-    fail_once_named(|call| call.creates, true);
+fn a_list_in_doubt_loses_nothing_without_room_for_a_new_file() {
+    fail_once_named(|call| call.creates);
 }
 
 #[test]
@@ -248,7 +274,7 @@ fn after_a_rewrite_that_failed_something_smaller_is_next() {
     let mut flushed = Flushed::new(dir.path());
     while flushed.store.compact_now() {}
     delete_most(&mut flushed);
-    let fail = |call: &Call| (call.number > 30).then_some(libc::EIO);
+    let fail = |call: &Call| (call.number > 10).then_some(libc::EIO);
     let Some(outcome) = watch(|| flushed.store.try_compact(), fail) else { return };
     assert!(outcome.is_err(), "{outcome:?}");
     assert_eq!(flushed.store.try_compact(), Ok(Step::Blocked), "nothing smaller is due");

@@ -1,7 +1,7 @@
 //! Filters and indexes in partitions: what a get reads, and that every reader finds its way through them.
 
 use super::super::memtable::Budget;
-use super::super::tree::{Reach, Step, Tables, Tree, TreeResources};
+use super::super::tree::{Cursor, Reach, Step, Tables, Tree, TreeResources};
 use super::*;
 use lsm_tree::AnyTree;
 use std::ops::Range;
@@ -43,6 +43,16 @@ fn counted(counter: &str, work: impl FnOnce()) -> u64 {
     count().unwrap() - before
 }
 
+/// The keys up to the first error.
+pub(super) fn keys_of(mut cursor: Option<Cursor>) -> Vec<Vec<u8>> {
+    let next = || {
+        let key = cursor.as_ref()?.key()?.into_owned();
+        cursor.take_if(|cursor| cursor.step().is_err());
+        Some(key)
+    };
+    std::iter::from_fn(next).collect()
+}
+
 /// Over keys below `end`, of which every second one is there.
 fn bytes_read_per_get(tables: &Tables, end: u64) -> u64 {
     let mut random = Random::new(end);
@@ -64,7 +74,7 @@ fn a_get_reads_a_few_blocks_of_a_table_whose_filter_and_index_outgrow_the_cache(
     let ingested = bytes_read_per_get(&tree.tables(), END);
     (1..4).for_each(|_| ingest(&tree, 0..END, 100));
     while tree.compact().unwrap() == Step::Done {}
-    assert_eq!((tree.tables().level0_runs(), tree.tables().runs()), (0, 1));
+    assert_eq!(tree.tables().runs(), 1);
     let merged = bytes_read_per_get(&tree.tables(), END);
     drop(tree);
     let reopened = bytes_read_per_get(&Tree::open(&path, &shared).unwrap().tables(), END);
@@ -83,7 +93,7 @@ fn a_released_table_is_read_beside_new_ones_and_partitioned_by_its_next_merge() 
     let tree = Tree::open(dir.path(), &shared).unwrap();
     ingest(&tree, 0..100, 100);
     let before = bytes_read_per_get(&tree.tables(), END);
-    (1..8).for_each(|_| ingest(&tree, 0..100, 100));
+    (0..2).for_each(|_| ingest(&tree, 0..END / 3, 100));
     while tree.compact().unwrap() == Step::Done {}
     let after = bytes_read_per_get(&tree.tables(), END);
     assert!(before > 60_000 && after < 12_000, "{before} bytes per get, then {after}");
@@ -120,8 +130,8 @@ fn scans_and_samples_see_every_block_of_a_partitioned_index() {
     for (low, len) in (0..END).flat_map(|low| [0, 1, 2, 3, 150].map(|len| (low, len))) {
         let mut expected = Vec::from_iter((low..END.min(low + len)).filter(|it| it % 2 == 0).map(key));
         for reverse in [false, true] {
-            let rows = tables.rows(&key(low), Some(&key(low + len)), reverse);
-            assert_eq!(Vec::from_iter(rows.map(|row| row.unwrap().0.to_bytes())), expected);
+            let rows = tables.rows(&key(low), Some(&key(low + len)), reverse, Reach::Disk);
+            assert_eq!(keys_of(rows.ok()), expected);
             expected.reverse();
         }
     }
@@ -131,14 +141,30 @@ fn scans_and_samples_see_every_block_of_a_partitioned_index() {
 }
 
 #[test]
-fn opening_a_tiny_table_reads_nothing_for_its_outline() {
+fn opening_a_table_reads_neither_its_index_nor_its_filter() {
     let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
-    let paths = ["released", "new"].map(|name| dir.path().join(name));
-    create_as_released(&paths[0], 0..20, 10);
-    ingest(&Tree::create(&paths[1], &shared).unwrap(), 0..20, 10);
-    let [released, new] = paths.map(|path| counted("syscr", || drop(Tree::open(&path, &shared).unwrap())));
-    // The file's table of contents has two more entries, and lsm-tree reads each in four calls.
-    assert!(new <= released + 8, "{new} reads instead of {released}");
+    let path = dir.path().join("tree");
+    ingest(&Tree::create(&path, &shared).unwrap(), 0..4000, 5000);
+    let bytes = counted("rchar", || drop(Tree::open(&path, &shared).unwrap()));
+    assert!(bytes < 2500, "{bytes} bytes");
+}
+
+#[test]
+fn rows_push_no_filter_or_index_out_of_memory_and_a_table_gives_back_what_it_has_held() {
+    const END: u64 = 100_000;
+    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(256 << 10));
+    for name in ["first", "second"] {
+        let tree = Tree::create(&dir.path().join(name), &shared).unwrap();
+        ingest(&tree, 0..END, 100);
+        let get_all =
+            || (0..END).step_by(100).for_each(|it| assert!(tree.tables().get(&key(it)).unwrap().is_some()));
+        get_all();
+        let lookups = || <[u64; 2]>::from(shared.files.cache.lookups()).iter().sum::<u64>();
+        let before = lookups();
+        assert!(counted("syscr", get_all) <= 1 + END / 100);
+        assert_eq!(lookups() - before, END / 100, "only rows pass through the cache");
+        assert!(shared.files.cache.bytes() <= 256 << 10);
+    }
 }
 
 #[test]
@@ -153,7 +179,7 @@ fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
     let tree = Tree::create(&dir.path().join("tree"), &resources(32 << 10)).unwrap();
     ingest(&tree, 0..END, 100);
     let tables = tree.tables();
-    let scan = |reverse| tables.rows_within(b"", None, reverse, Reach::Memory).map_while(Result::ok).count();
+    let scan = |reverse| keys_of(tables.rows(b"", None, reverse, Reach::Memory).ok()).len();
     // The kernel may move or drop a page at any time, and a read then misses.
     let is_missed = |number: &u64| {
         let (at_once, found) = (tables.get_now(&key(*number)), tables.get(&key(*number)).unwrap());
@@ -161,8 +187,10 @@ fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
     };
     let missed = (0..END).filter(is_missed).count();
     assert!(missed < 20, "{missed} gets have missed; there are 300 blocks");
-    let are_whole =
-        |_| tables.rows(b"", None, false).count() == scan(false) && scan(true) == END as usize / 2;
+    let are_whole = |_| {
+        keys_of(tables.rows(b"", None, false, Reach::Disk).ok()).len() == scan(false)
+            && scan(true) == END as usize / 2
+    };
     assert!((0..5).any(are_whole));
 
     for table in std::fs::read_dir(dir.path().join("tree/tables")).unwrap() {

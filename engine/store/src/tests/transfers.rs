@@ -37,9 +37,14 @@ impl Node {
 
     /// Has a table of 100 rows, and 100 more rows in memory.
     fn leader() -> Self {
-        let mut leader = Self::empty();
+        let (mut leader, mut random) = (Self::empty(), Random::new(1));
         for index in 1..=200 {
-            put(&mut leader.store, index, &format!("k{index:03}"), &index.to_string().repeat(300));
+            put(
+                &mut leader.store,
+                index,
+                &format!("k{index:03}"),
+                &format!("{:?}", [0; 16].map(|_| random.below(u64::MAX))).repeat(3),
+            );
             if index == 100 {
                 saved(leader.store.flush(&head(index)).unwrap());
             }
@@ -108,7 +113,7 @@ fn flip_a_bit(path: &Path) {
 fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
     let (mut leader, mut follower) = (Node::leader(), Node::empty());
     saved(leader.store.flush(&head(200)).unwrap());
-    let (first, cuts) = (leader.offer(head(200)), [1, 30_001, 50_000, 7]);
+    let (first, cuts) = (leader.offer(head(200)), [1, 20_001, 30_000, 7]);
     for mut budget in cuts {
         assert_eq!(follower.pull(&first, &mut budget), Ok(None));
         follower.store.unstage();
@@ -214,7 +219,7 @@ fn compaction_waits_for_an_export_until_tables_pile_up() {
         saved(leader.store.flush(&head(index)).unwrap());
         home.compact().unwrap() != Step::Blocked
     });
-    assert!((10..15).contains(&flushes.unwrap()));
+    assert!((15..20).contains(&flushes.unwrap()));
     assert_eq!(home.compact(), Ok(Step::Blocked));
     Node::empty().install(&offer).unwrap();
     drop(offer);

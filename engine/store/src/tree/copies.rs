@@ -6,40 +6,41 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{CURRENT, TABLES, Tables, Tree, TreeResources, current_for, opening};
+use super::{CURRENT, TABLES, Tables, Tree, TreeResources, failure, list};
 use crate::manifest::{Content, TableFile, TreeVersion};
 
-impl Tables {
-    pub(crate) fn path_of(&self, table: u64) -> PathBuf {
-        self.dir().join(format!("{TABLES}/{table}"))
-    }
-}
-
 impl Tree {
+    /// Makes an empty tree in a directory that doesn't exist. Only its first flush makes it durable.
+    pub(crate) fn create(dir: &Path, shared: &TreeResources) -> Result<Self, String> {
+        let empty = TreeVersion { list: (0, list::encode(&[])), tables: Vec::new() };
+        let made = fs::create_dir(dir).and_then(|()| lay_out(dir, &empty, |_| PathBuf::new()));
+        made.map_err(|error| failure(dir, &error.into()))?;
+        Self::load_checked(dir, shared)
+    }
+
     /// Lists the newest tables. Their files stay for as long as they are held.
     pub(crate) fn version(&self) -> io::Result<(TreeVersion, Arc<Tables>)> {
-        self.changes.take_turn().map_err(io::Error::other)?;
         let held = self.tables();
-        let list = held.read_list();
-        self.changes.give_turn_back();
-        let list = held.check_names().and(list).map_err(io::Error::other)?;
+        held.check_names().map_err(io::Error::other)?;
         let tables = held.runs.iter().rev().flatten().map(|table| {
-            let len = fs::metadata(held.path_of(table.id()))?.len();
-            Ok(TableFile {
-                number: table.id(),
-                content: Content { len, checksum: table.checksum().into_u128() },
-            })
+            let len = fs::metadata(table.path())?.len();
+            Ok(TableFile { number: table.number, content: Content { len, checksum: table.checksum } })
         });
-        Ok((TreeVersion { list, tables: tables.collect::<io::Result<_>>()? }, held))
+        Ok((
+            TreeVersion { list: (0, list::encode(&held.runs)), tables: tables.collect::<io::Result<_>>()? },
+            held,
+        ))
     }
 
     /// Makes a tree with the same tables, in a directory that doesn't exist. Only its next flush makes it durable.
     pub(crate) fn copy(&self, dir: &Path, shared: &TreeResources) -> Result<Self, String> {
         self.version()
             .and_then(|(version, held)| lay_out(dir, &version, |table| held.path_of(table.number)))
-            .map_err(|error| format!("copying {} to {}: {error}", self.dir.display(), dir.display()))?;
+            .map_err(|error| {
+                format!("copying {} to {}: {error}", self.folder.path.display(), dir.display())
+            })?;
         let copy = Self::load_checked(dir, shared).inspect_err(|_| _ = self.tables().check_contents())?;
-        self.tables().damage().into_iter().for_each(|damage| copy.tables().note_damage(damage.clone()));
+        self.tables().damage().into_iter().for_each(|damage| copy.folder.note_damage(damage.clone()));
         Ok(copy)
     }
 
@@ -51,15 +52,14 @@ impl Tree {
         shared: &TreeResources,
     ) -> Result<Self, String> {
         lay_out(dir, version, source)
-            .and_then(|()| sync(dir, &[&format!("v{}", version.list.0), CURRENT, "."]))
+            .and_then(|()| sync(dir, &[&list::name_of(version.list.0), CURRENT, "."]))
             .map_err(|error| format!("{}: {error}", dir.display()))?;
         Self::load_checked(dir, shared)
     }
 
     /// Opens a tree whose tables were just checked under other names, so that none is read whole.
     fn load_checked(dir: &Path, shared: &TreeResources) -> Result<Self, String> {
-        opening::check(dir, &0.into())?;
-        Self::load(dir, shared)
+        Self::load(dir, shared, &0.into())
     }
 }
 
@@ -75,8 +75,8 @@ fn lay_out(dir: &Path, version: &TreeVersion, source: impl Fn(&TableFile) -> Pat
         fs::hard_link(&from, &to).or_else(copy)?;
     }
     let (number, list) = &version.list;
-    fs::write(dir.join(format!("v{number}")), list)?;
-    fs::write(dir.join(CURRENT), current_for(*number, list))?;
+    fs::write(dir.join(list::name_of(*number)), list)?;
+    fs::write(dir.join(CURRENT), list::current_for(*number, list))?;
     sync(dir, &[TABLES, ".."])
 }
 

@@ -1,200 +1,249 @@
-//! A scan of the tables: a [`Cursor`] goes through the blocks of one table, and lsm-tree merges the cursors' rows.
-//!
-//! As with a get (`lookup.rs`), Floe finds the blocks itself, so that a scan can stop where it would have to wait.
+//! [`Cursor`]: goes through the rows of several runs, for scans and merges. It lends each row, and allocates for none.
 
-use super::files::{Reach, read_ahead};
-use super::{META_KEY, TableRow, Tables, failure, stored, users};
-use lsm_tree::merge::{BoxedIterator, Merger};
-use lsm_tree::mvcc_stream::MvccStream;
+use super::cache::{Decoded, Use};
+use super::files::{Place, QUICK_BYTES_MAX, Reach, read_ahead};
+use super::table::Table;
+use super::tables::{Run, overlapping};
+use super::verify::Flaw;
+use super::{META_KEY, Tables, stored, users};
 use lsm_tree::table::block::BlockType;
 use lsm_tree::table::block::decoder::ParsedItem;
-use lsm_tree::table::data_block::DataBlockParsedItem;
-use lsm_tree::table::{BlockHandle, DataBlock, IndexBlock};
-use lsm_tree::{InternalValue, SeqNo, Slice, Table};
-use std::collections::VecDeque;
-use std::fs::File;
+use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
-/// A scan that has gone through fewer bytes of a table reads only the block that it needs.
+/// A scan that has gone through fewer bytes of a run reads only the block that it needs. Beyond that it reads as much
+/// at a time as it has gone through, and has the disk fetch twice as much again.
 const READ_AHEAD_FROM: u64 = 8 << 10;
-/// Beyond that it reads twice as much ahead as it has gone through, up to this many bytes.
-const READ_AHEAD_MAX: u64 = 512 << 10;
-/// Entries of an index that are decoded at first.
-const LISTED_MIN: usize = 4;
+/// Larger reads would push each other out of the processor's cache.
+const READ_BYTES_MAX: u64 = 64 << 10;
+const READ_AHEAD_MAX: u64 = 2 * QUICK_BYTES_MAX;
 
 impl Tables {
     /// The keys from `low`, inclusive, to `high`, exclusive (`None` = all), in order or in reverse; deleted ones, too.
-    /// May wait for the disk.
     pub(crate) fn rows(
         &self,
         low: &[u8],
         high: Option<&[u8]>,
         reverse: bool,
-    ) -> Box<dyn Iterator<Item = TableRow> + '_> {
-        self.rows_within(low, high, reverse, Reach::Disk)
-    }
-
-    /// [`Tables::rows`], with an error in place of a row that is out of reach.
-    pub(crate) fn rows_within(
-        &self,
-        low: &[u8],
-        high: Option<&[u8]>,
-        reverse: bool,
         reach: Reach,
-    ) -> Box<dyn Iterator<Item = TableRow> + '_> {
-        let high = high.map_or(Slice::from(&META_KEY), |high| Slice::from(&*stored(high)));
-        let keys = Slice::from(&*stored(low))..high;
-        let runs = self.runs.iter().map(|run| {
-            let from = run.partition_point(|table| *table.metadata.key_range.max() < keys.start);
-            let to = run.partition_point(|table| *table.metadata.key_range.min() < keys.end);
-            let keys = keys.clone();
-            let cursor = move |table| Cursor::new(self, table, keys.clone(), reach);
-            Box::new(run[from..to.max(from)].iter().flat_map(cursor)) as BoxedIterator<'_>
-        });
-        let mut newest = MvccStream::new(Merger::new(runs.collect()));
-        let next = std::iter::from_fn(move || if reverse { newest.next_back() } else { newest.next() });
-        Box::new(next.map(|item| self.row(item)))
-    }
-
-    fn row(&self, item: lsm_tree::Result<InternalValue>) -> TableRow {
-        let item = item.map_err(|error| failure(self.dir(), &error))?;
-        let value = (!item.is_tombstone()).then_some(item.value);
-        Ok((users(&item.key.user_key), value))
+    ) -> Result<Cursor<'_>, Flaw> {
+        let keys = stored(low).into()..high.map_or(META_KEY.into(), |high| stored(high).into());
+        let cursor = Cursor::new(&self.runs, Course { keys, reverse, reach, used: Use::Sometimes })?;
+        if cursor.order.len() > 1 {
+            self.folder.scans.fetch_add(1, Relaxed);
+        }
+        Ok(cursor)
     }
 }
 
-/// The rows of one table within a range of stored keys. It is read from either end, but never from both.
-struct Cursor<'a> {
-    tables: &'a Tables,
-    table: &'a Table,
-    keys: Range<Slice>,
-    reach: Reach,
-    /// The index's top level, and below it the partition that is being read.
-    levels: Vec<Listing>,
-    has_begun: bool,
-    /// The block that is being read, and its rows that are left, ascending.
-    block: Option<(DataBlock, VecDeque<DataBlockParsedItem>)>,
-    /// Bytes of the blocks of rows so far.
-    bytes_passed: u64,
-    /// The part of the file that was last read ahead.
-    ahead: Range<u64>,
+/// Which stored keys are read, and how.
+pub(super) struct Course {
+    pub(super) keys: Range<Vec<u8>>,
+    pub(super) reverse: bool,
+    pub(super) reach: Reach,
+    pub(super) used: Use,
+}
+
+impl Course {
+    fn next<I: DoubleEndedIterator>(&self, left: &mut I) -> Option<I::Item> {
+        if self.reverse { left.next_back() } else { left.next() }
+    }
+}
+
+/// Stands at the newest row of a key. It is of no use after an error.
+pub(crate) struct Cursor<'a> {
+    course: Course,
+    /// From new to old.
+    runs: Vec<RunCursor<'a>>,
+    /// The runs that stand at a row, by its key and then by their age.
+    order: Vec<usize>,
 }
 
 impl<'a> Cursor<'a> {
-    fn new(tables: &'a Tables, table: &'a Table, keys: Range<Slice>, reach: Reach) -> Self {
-        let levels = Vec::new();
-        Self {
-            tables,
-            table,
-            keys,
-            reach,
-            levels,
-            has_begun: false,
-            block: None,
-            bytes_passed: 0,
-            ahead: 0..0,
-        }
+    pub(super) fn new(runs: &'a [Run], course: Course) -> Result<Self, Flaw> {
+        let runs = Vec::from_iter(runs.iter().map(|run| RunCursor {
+            tables: overlapping(run, &course.keys.start, |first| first < &course.keys.end[..]).iter(),
+            ..RunCursor::default()
+        }));
+        let mut cursor = Self { course, order: (0..runs.len()).collect(), runs };
+        (0..cursor.order.len()).rev().try_for_each(|at| cursor.step_at(at))?;
+        Ok(cursor)
     }
 
-    fn step(&mut self, reverse: bool) -> lsm_tree::Result<Option<InternalValue>> {
-        loop {
-            if let Some((block, rows)) = &mut self.block
-                && let Some(row) = if reverse { rows.pop_back() } else { rows.pop_front() }
+    /// The user's key; `None` = no row is left.
+    pub(crate) fn key(&self) -> Option<Cow<'_, [u8]>> {
+        self.stored_key().map(users)
+    }
+
+    pub(super) fn stored_key(&self) -> Option<&[u8]> {
+        self.order.first().map(|&run| &self.runs[run].key[..])
+    }
+
+    /// The value as it is stored; `None` = the key is deleted.
+    pub(crate) fn value(&self) -> Option<&[u8]> {
+        let run = &self.runs[*self.order.first()?];
+        Some(&run.block.as_ref()?.rows().as_slice()[run.value.clone()?])
+    }
+
+    /// Goes on to the next key.
+    pub(crate) fn step(&mut self) -> Result<(), Flaw> {
+        while let [first, second, ..] = self.order[..]
+            && self.runs[first].key == self.runs[second].key
+        {
+            self.step_at(1)?;
+        }
+        self.step_at(0)
+    }
+
+    /// Moves the run at this place of the order on, and back to where it belongs.
+    fn step_at(&mut self, mut at: usize) -> Result<(), Flaw> {
+        let Some(&run) = self.order.get(at) else { return Ok(()) };
+        if !self.runs[run].step(&self.course)? {
+            self.order.remove(at);
+            return Ok(());
+        }
+        while let Some(&next) = self.order.get(at + 1) {
+            let by_key = self.runs[next].key.cmp(&self.runs[run].key);
+            if if self.course.reverse { by_key.reverse() } else { by_key }.then(next.cmp(&run))
+                != Ordering::Less
             {
-                let mut row = row.materialize(block.as_slice());
-                row.key.seqno += self.table.global_seqno();
-                return Ok(Some(row));
+                break;
             }
-            let Some(place) = self.next_place(reverse)? else { return Ok(None) };
-            self.enter(place, reverse)?;
+            self.order.swap(at, at + 1);
+            at += 1;
         }
-    }
-
-    /// The place of the next block of rows.
-    fn next_place(&mut self, reverse: bool) -> lsm_tree::Result<Option<BlockHandle>> {
-        if !std::mem::replace(&mut self.has_begun, true) {
-            self.levels.push(Listing::new(self.tables.top_index(self.table, self.reach)?.into_owned()));
-        }
-        let depth = 1 + usize::from(self.table.regions.index.is_some());
-        while let Some(level) = self.levels.last_mut() {
-            match level.next(&self.keys, reverse) {
-                None => drop(self.levels.pop()),
-                Some(place) if self.levels.len() == depth => return Ok(Some(place)),
-                Some(place) => {
-                    let partition =
-                        self.tables.block(self.table, place, BlockType::Index, self.reach, |_| {})?;
-                    self.levels.push(Listing::new(IndexBlock::new(partition)));
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    /// Makes a block of rows the one that is being read.
-    fn enter(&mut self, place: BlockHandle, reverse: bool) -> lsm_tree::Result<()> {
-        let (start, len) = (*place.offset(), u64::from(place.size()));
-        let is_long = self.reach == Reach::Disk && self.bytes_passed >= READ_AHEAD_FROM;
-        let more = READ_AHEAD_MAX.min(2 * self.bytes_passed);
-        let ahead = &mut self.ahead;
-        let before_read = |file: &File| {
-            if is_long && (start < ahead.start || ahead.end < start + len) {
-                *ahead =
-                    if reverse { start.saturating_sub(more)..start + len } else { start..start + len + more };
-                read_ahead(file, ahead);
-            }
-        };
-        let block =
-            DataBlock::new(self.tables.block(self.table, place, BlockType::Data, self.reach, before_read)?);
-        self.bytes_passed += len;
-        let mut rows = self.block.take().map(|(_, rows)| rows).unwrap_or_default();
-        let mut all = block.iter();
-        // It says whether it has found that very key. Either way it stands at the first row that isn't below it.
-        all.seek(&self.keys.start);
-        rows.extend(all);
-        while rows.pop_back_if(|row| row.compare_key(&self.keys.end, block.as_slice()).is_ge()).is_some() {}
-        self.block = Some((block, rows));
         Ok(())
     }
 }
 
-impl Iterator for Cursor<'_> {
-    type Item = lsm_tree::Result<InternalValue>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.step(false).transpose()
-    }
+/// Where a row lies in its block. Its key has two parts.
+struct RowPlace {
+    key: [Range<usize>; 2],
+    value: Option<Range<usize>>,
 }
 
-impl DoubleEndedIterator for Cursor<'_> {
-    fn next_back(&mut self) -> Option<Self::Item> {
-        self.step(true).transpose()
-    }
+/// Goes through one run: through its tables, their partitions, their blocks, and their rows. Of each it has those that
+/// are left, and the one that is being read.
+#[derive(Default)]
+struct RunCursor<'a> {
+    tables: std::slice::Iter<'a, Arc<Table>>,
+    table: Option<&'a Table>,
+    partitions: Range<usize>,
+    partition: Option<Cow<'a, Arc<Decoded>>>,
+    blocks: Range<usize>,
+    block: Option<Arc<Decoded>>,
+    rows: Range<usize>,
+    row_places: Vec<RowPlace>,
+    key: Vec<u8>,
+    value: Option<Range<usize>>,
+    reader: Reader,
 }
 
-/// The places that one block of an index lists for a range of keys. The library's iterator borrows the block, so it
-/// can't be kept beside it. It is made anew for twice as many places each time, because most scans need only a few.
-struct Listing {
-    index: IndexBlock,
-    decoded: usize,
-    ready: VecDeque<BlockHandle>,
-}
-
-impl Listing {
-    fn new(index: IndexBlock) -> Self {
-        Self { index, decoded: 0, ready: VecDeque::new() }
-    }
-
-    fn next(&mut self, keys: &Range<Slice>, reverse: bool) -> Option<BlockHandle> {
-        if self.ready.is_empty() {
-            let mut listed = self.index.iter();
-            if !listed.seek(&keys.start, SeqNo::MAX) || !listed.seek_upper(&keys.end, SeqNo::MAX) {
-                return None;
+impl RunCursor<'_> {
+    /// Returns whether it stands at a row.
+    fn step(&mut self, course: &Course) -> Result<bool, Flaw> {
+        loop {
+            if let Some((block, row)) = self.block.as_ref().zip(course.next(&mut self.rows)) {
+                let (bytes, RowPlace { key, value }): (&[u8], _) =
+                    (block.rows().as_slice(), &self.row_places[row]);
+                self.key.clear();
+                key.iter().for_each(|part| self.key.extend_from_slice(&bytes[part.clone()]));
+                self.value.clone_from(value);
+                return Ok(true);
             }
-            let next = std::iter::from_fn(|| if reverse { listed.next_back() } else { listed.next() });
-            let next = next.skip(self.decoded).take(self.decoded.max(LISTED_MIN));
-            self.ready.extend(next.map(|block| BlockHandle::new(block.offset, block.size)));
-            self.decoded += self.ready.len();
+            let Some(block) = self.next_block(course)? else { return Ok(false) };
+            self.enter(block, course);
         }
-        self.ready.pop_front()
+    }
+
+    fn next_block(&mut self, course: &Course) -> Result<Option<Arc<Decoded>>, Flaw> {
+        loop {
+            if let (Some(table), Some(partition), Some(at)) =
+                (self.table, &self.partition, course.next(&mut self.blocks))
+            {
+                let place = partition.listing().place(at);
+                self.reader.bytes_passed += place.len;
+                let mut load = || self.reader.load(table, place, course);
+                return match course.used {
+                    Use::Once => load().map(Some),
+                    _ => table.cache().get_or_load((table.id, place.offset), load).map(Some),
+                };
+            } else if let Some((table, at)) = self.table.zip(course.next(&mut self.partitions)) {
+                let partition = table.index.get(table, at, course.reach, course.used)?;
+                (self.blocks, self.partition) = (partition.listing().span(&course.keys), Some(partition));
+            } else {
+                let Some(table) = course.next(&mut self.tables) else { return Ok(None) };
+                self.partitions = table.index.listing(table, course.reach)?.span(&course.keys);
+                self.table = Some(table);
+                self.reader = Reader { bytes_passed: self.reader.bytes_passed, ..Reader::default() };
+            }
+        }
+    }
+
+    fn enter(&mut self, block: Arc<Decoded>, Course { keys, reverse, .. }: &Course) {
+        // Only the outermost blocks can have keys beyond the bounds.
+        let ends = [self.block.is_none(), self.blocks.is_empty()];
+        let (is_lowest, is_highest) = (ends[usize::from(*reverse)], ends[usize::from(!reverse)]);
+        let (mut all, bytes) = (block.rows().iter(), block.rows().as_slice());
+        if is_lowest {
+            // It says whether it has found that very key. Either way it stands at the first row that isn't below it.
+            all.seek(&keys.start);
+        }
+        self.row_places.clear();
+        self.row_places.reserve(block.rows().len());
+        let within = all.take_while(|row| !is_highest || row.compare_key(&keys.end, bytes).is_lt());
+        self.row_places.extend(within.map(|row| RowPlace {
+            key: [row.prefix.map_or(0..0, |it| it.0..it.1), row.key.0..row.key.1],
+            value: row.value.map(|it| it.0..it.1),
+        }));
+        (self.rows, self.block) = (0..self.row_places.len(), Some(block));
+    }
+}
+
+/// Reads the blocks of one table, several at a time in a long scan.
+#[derive(Default)]
+struct Reader {
+    bytes_passed: u64,
+    /// The last read, and its offset.
+    bytes: Vec<u8>,
+    offset: u64,
+    /// What the disk was last asked to fetch.
+    ahead: Place,
+}
+
+impl Reader {
+    fn load(&mut self, table: &Table, place: Place, course: &Course) -> Result<Arc<Decoded>, Flaw> {
+        let passed = self.bytes_passed - place.len;
+        if passed < READ_AHEAD_FROM {
+            return table.load(place, BlockType::Data, course.reach);
+        } else if !(Place { offset: self.offset, len: self.bytes.len() as u64 }).covers(place) {
+            let widened = |more: u64| match course.reverse {
+                true => Place {
+                    offset: place.offset.saturating_sub(more),
+                    len: place.len + more.min(place.offset),
+                },
+                false => Place {
+                    len: place.len + more.min(table.size.disk_bytes.saturating_sub(place.end())),
+                    ..place
+                },
+            };
+            let wanted = widened(if place.len < READ_BYTES_MAX { passed.min(READ_BYTES_MAX) } else { 0 });
+            self.bytes = table.read(wanted, course.reach, |file| {
+                if course.reach == Reach::Disk && !self.ahead.covers(wanted) {
+                    self.ahead = widened(READ_AHEAD_MAX.min(2 * passed));
+                    read_ahead(file, self.ahead);
+                }
+            })?;
+            self.offset = wanted.offset;
+        }
+        table.decode(
+            &self.bytes[(place.offset - self.offset) as usize..],
+            place,
+            BlockType::Data,
+            course.reach,
+        )
     }
 }

@@ -9,12 +9,12 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering::{Relaxed, Release};
 
-use lsm_tree::{CompressionType, Table};
 use rustix::fs::Stat;
 
-use super::opening::identity_of;
+use super::folder::Folder;
+use super::table::Table;
 use super::verify::{self, Flaw};
-use super::{Reach, Tables};
+use super::{Reach, Tables, list};
 
 pub(super) fn stamp_of(file: &Stat) -> u64 {
     let parts: [i128; 4] =
@@ -22,12 +22,7 @@ pub(super) fn stamp_of(file: &Stat) -> u64 {
     parts.into_iter().fold(0, |stamp: u64, part| (stamp ^ part as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15))
 }
 
-impl Tables {
-    /// The first damage that was found in the tree.
-    pub(crate) fn damage(&self) -> Option<&String> {
-        self.owners.folder.damage.get()
-    }
-
+impl Folder {
     pub(super) fn note(&self, flaw: &Flaw) {
         if flaw.is_damage {
             self.note_damage(flaw.to_string());
@@ -35,85 +30,75 @@ impl Tables {
     }
 
     pub(super) fn note_damage(&self, text: String) {
-        if self.owners.folder.damage.set(text).is_ok() {
-            self.files().damage_count.fetch_add(1, Release);
+        if self.damage.set(text).is_ok() {
+            self.files.damage_count.fetch_add(1, Release);
         }
     }
 
-    /// Notes a table's flaw, also in the trees that a split or a backup has linked it into.
-    pub(super) fn note_in(&self, table: &Table, flaw: &Flaw) {
-        let inode = |table: &Table| fs::metadata(&*table.path).ok().map(|it| it.ino());
-        if flaw.is_damage && self.damage().is_none() {
-            let is_linked =
-                |other: &Table| other.checksum() == table.checksum() && inode(other) == inode(table);
-            let trees = self.files().trees();
-            trees
-                .iter()
-                .filter(|tree| tree.runs.iter().flatten().any(is_linked))
-                .for_each(|tree| tree.note(flaw));
-            self.note(flaw);
+    /// Notes damage of the tree's newest list.
+    pub(super) fn examine_list(&self) {
+        let _naming = self.naming.lock();
+        _ = list::read(&self.path).inspect_err(|flaw| self.note(flaw));
+    }
+}
+
+impl Table {
+    /// Notes a flaw, also in the trees that a split or a backup has linked the table into.
+    pub(super) fn note(&self, flaw: &Flaw) {
+        let inode = |table: &Self| fs::metadata(table.path()).ok().map(|it| it.ino());
+        if flaw.is_damage && self.folder.damage.get().is_none() {
+            let trees = self.folder.files.trees();
+            let copies = trees.iter().flat_map(|tree| tree.all()).filter(|it| it.checksum == self.checksum);
+            copies.filter(|copy| inode(copy) == inode(self)).for_each(|link| link.folder.note(flaw));
+            self.folder.note(flaw);
         }
     }
 
     /// Whether `file` is still this table's.
-    pub(super) fn is_same(&self, table: &Table, file: &File, reach: Reach) -> lsm_tree::Result<bool> {
-        let known = &self.owners.tables[&table.id()].stamp;
+    pub(super) fn is_same(&self, file: &File, reach: Reach) -> lsm_tree::Result<bool> {
         let stamp = stamp_of(&rustix::fs::fstat(file).map_err(std::io::Error::from)?);
-        if stamp != known.load(Relaxed) {
-            match self
-                .files()
-                .read(file, table.regions.metadata, CompressionType::None, reach)
-                .map(verify::identity_in)
-            {
-                Ok(identity) if identity == Some(identity_of(table)) => known.store(stamp, Relaxed),
+        if stamp != self.stamp.load(Relaxed) {
+            let bytes = self.folder.files.read(file, self.metadata, reach).map_err(Into::into);
+            match bytes.and_then(|bytes| verify::metadata_in(&bytes)) {
+                Ok(it) if verify::identity_in(&it) == Some(self.identity) => self.stamp.store(stamp, Relaxed),
                 Err(error) if !verify::is_damage(&error) => return Err(error),
                 _ => return Ok(false),
             }
         }
         Ok(true)
     }
+}
+
+impl Tables {
+    /// The first damage that was found in the tree.
+    pub(crate) fn damage(&self) -> Option<&String> {
+        self.folder.damage.get()
+    }
 
     /// Checks that each table is there under its name. Reads only files whose stamps have changed.
     pub(super) fn check_names(&self) -> Result<(), Flaw> {
         self.check_each(|table| {
-            let (path, known) = (&**table.path, self.owners.tables[&table.id()].stamp.load(Relaxed));
-            let is_same = rustix::fs::stat(path).is_ok_and(|it| stamp_of(&it) == known)
-                || verify::identity(&verify::open(path)?, path)? == identity_of(table);
-            is_same.then_some(()).ok_or_else(|| Flaw::foreign(path))
+            let path = table.path();
+            let is_same = rustix::fs::stat(&path).is_ok_and(|it| stamp_of(&it) == table.stamp.load(Relaxed))
+                || verify::identity(&path)? == table.identity;
+            is_same.then_some(()).ok_or_else(|| Flaw::foreign(&path))
         })
     }
 
-    /// Reads all tables, to find the one that lsm-tree has failed at.
+    /// Reads all tables.
     pub(super) fn check_contents(&self) -> Result<(), Flaw> {
-        self.runs.iter().flatten().try_for_each(|table| self.check_table(table.id()))
+        self.check_each(|table| verify::check_whole(&table.path(), table.checksum))
     }
 
     /// Reads one table, if the tree still has it.
     pub(crate) fn check_table(&self, number: u64) -> Result<(), Flaw> {
-        self.check_each(|table| match table.id() == number {
-            true => verify::check_whole(&table.path, table.checksum().into_u128()),
+        self.check_each(|table| match table.number == number {
+            true => verify::check_whole(&table.path(), table.checksum),
             false => Ok(()),
         })
     }
 
     fn check_each(&self, check: impl Fn(&Table) -> Result<(), Flaw>) -> Result<(), Flaw> {
-        self.runs
-            .iter()
-            .flatten()
-            .try_for_each(|table| check(table).inspect_err(|flaw| self.note_in(table, flaw)))
-    }
-
-    /// Reads the tree's newest list. The caller has the turn to change it.
-    pub(super) fn read_list(&self) -> Result<(u64, Vec<u8>), Flaw> {
-        verify::read_list(self.dir()).inspect_err(|flaw| self.note(flaw))
-    }
-
-    /// Notes damage of the tree's newest list.
-    pub(super) fn examine_list(&self) {
-        let changes = &self.owners.folder.changes;
-        if changes.take_turn().is_ok() {
-            _ = self.read_list();
-            changes.give_turn_back();
-        }
+        self.all().try_for_each(|table| check(table).inspect_err(|flaw| table.note(flaw)))
     }
 }

@@ -6,28 +6,54 @@
 //! The kernel is told not to read ahead, because a get needs one block. A scan asks for more by itself.
 
 use super::Tables;
+use super::cache::Cache;
 use super::page_cache::PageCache;
+use super::table::Table;
+use crate::LsmSettings;
 use arc_swap::ArcSwap;
 use floe_os::clock;
 use floe_os::pool::{Pool, Priority};
-use lsm_tree::table::{Block, BlockHandle};
-use lsm_tree::{CompressionType, DescriptorTable, GlobalTableId};
+use lsm_tree::DescriptorTable;
 use parking_lot::{Mutex, RwLock};
 use rustix::fs::{Advice, CWD, Mode, OFlags, ResolveFlags, fadvise, openat2};
 use std::fs::File;
 use std::io;
 use std::num::NonZeroU64;
-use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 
 /// A longer block takes longer to copy and check than to hand to a reader.
-const QUICK_BYTES_MAX: u32 = 256 << 10;
+pub(super) const QUICK_BYTES_MAX: u64 = 256 << 10;
+
+/// Some bytes of a file.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Place {
+    pub(super) offset: u64,
+    pub(super) len: u64,
+}
+
+impl Place {
+    pub(super) fn end(self) -> u64 {
+        self.offset + self.len
+    }
+
+    pub(super) fn covers(self, other: Self) -> bool {
+        self.offset <= other.offset && other.end() <= self.end()
+    }
+
+    pub(super) fn read(self, file: &File) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; self.len as usize];
+        file.read_exact_at(&mut bytes, self.offset).map(|()| bytes)
+    }
+}
 
 /// How far a read may go for a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reach {
+    /// To the block cache, without a system call.
+    Cache,
     /// To the block cache and the page cache. The read fails where it would have to wait.
     Memory,
     /// To the disk.
@@ -36,7 +62,10 @@ pub(crate) enum Reach {
 
 /// What the trees of a node share of their tables' files.
 pub(crate) struct Files {
-    pub(super) open: Arc<DescriptorTable>,
+    pub(crate) cache: Cache,
+    open: DescriptorTable,
+    /// The id of the next table that is opened.
+    pub(super) next_id: AtomicU64,
     /// Removes tables that a merge has replaced. A long file takes tens of milliseconds.
     pub(crate) remover: Arc<Pool>,
     page_cache: PageCache,
@@ -49,9 +78,11 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    pub(super) fn new(open_max: usize) -> Arc<Self> {
+    pub(super) fn new(settings: &LsmSettings) -> Arc<Self> {
         Arc::new(Self {
-            open: Arc::new(DescriptorTable::new(open_max)),
+            cache: Cache::new(settings.cache_bytes),
+            open: DescriptorTable::new(settings.open_files_max),
+            next_id: AtomicU64::new(0),
             remover: Pool::new("floe-remove", 1, Priority::Normal),
             page_cache: PageCache::default(),
             trees: Mutex::default(),
@@ -72,7 +103,7 @@ impl Files {
     }
 
     /// The newest tables of each open tree.
-    pub(super) fn trees(&self) -> Vec<Arc<Tables>> {
+    pub(crate) fn trees(&self) -> Vec<Arc<Tables>> {
         self.published().iter().filter_map(Weak::upgrade).map(|tree| tree.load_full()).collect()
     }
 
@@ -81,20 +112,26 @@ impl Files {
         *self.is_closed.write() = true;
     }
 
-    /// Removes a table that a merge has replaced. The clean-up after a failed change may have come first.
-    pub(super) fn remove(&self, path: &Path) {
+    /// Removes a file, if it is there and the node still runs.
+    pub(super) fn remove(&self, path: &Path) -> io::Result<()> {
         let is_closed = self.is_closed.read();
-        if !*is_closed
-            && let Err(error) = std::fs::remove_file(path)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            tracing::warn!(path = %path.display(), %error, "a replaced table stays until the next start");
+        match (!*is_closed).then(|| std::fs::remove_file(path)) {
+            Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
         }
     }
 
+    /// Closes a table's file.
+    pub(super) fn forget(&self, table: &Table) {
+        self.open.remove_for_table(&(0, table.id).into());
+    }
+
     /// A table's file, which stays open for the next read.
-    pub(super) fn get(&self, table: GlobalTableId, path: &Path, reach: Reach) -> io::Result<Arc<File>> {
-        if let Some(file) = self.open.access_for_table(&table) {
+    pub(super) fn get(&self, table: &Table, reach: Reach) -> io::Result<Arc<File>> {
+        let id = (0, table.id).into();
+        if reach == Reach::Cache {
+            return Err(io::ErrorKind::WouldBlock.into());
+        } else if let Some(file) = self.open.access_for_table(&id) {
             return Ok(file);
         }
         let is_closed = self.is_closed.read();
@@ -102,46 +139,43 @@ impl Files {
             return Err(io::Error::other("the node has shut down"));
         }
         let file = Arc::new(match reach {
-            Reach::Disk => File::open(path)?,
-            Reach::Memory => {
-                openat2(CWD, path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::CACHED)?
-                    .into()
-            }
+            Reach::Disk => File::open(table.path())?,
+            _ => openat2(
+                CWD,
+                table.path(),
+                OFlags::RDONLY | OFlags::CLOEXEC,
+                Mode::empty(),
+                ResolveFlags::CACHED,
+            )?
+            .into(),
         });
         // Both only save work. A new access time would have to wait for the file system's journal.
         let _ = fadvise(&file, 0, None, Advice::Random);
         let _ = rustix::fs::fcntl_setfl(&file, OFlags::NOATIME);
-        self.open.insert_for_table(table, file.clone());
+        self.open.insert_for_table(id, file.clone());
         Ok(file)
     }
 
-    /// Reads a block, and checks its checksum.
-    pub(super) fn read(
-        &self,
-        file: &File,
-        place: BlockHandle,
-        compression: CompressionType,
-        reach: Reach,
-    ) -> lsm_tree::Result<Block> {
-        let (cache, offset, len) = (&self.page_cache, *place.offset(), place.size() as usize);
+    pub(super) fn read(&self, file: &File, place: Place, reach: Reach) -> io::Result<Vec<u8>> {
+        let (cache, offset, len) = (&self.page_cache, place.offset, place.len as usize);
         let cached = match reach {
-            _ if place.size() > QUICK_BYTES_MAX => None,
+            _ if place.len > QUICK_BYTES_MAX => None,
             Reach::Memory => cache.read(clock::now(), file, offset, len),
             Reach::Disk if cache.wants_tries() => cache.try_read(clock::now(), file, offset, len),
-            Reach::Disk => None,
+            _ => None,
         };
         match (cached, reach) {
-            (Some(bytes), _) => Block::from_reader(&mut &bytes[..], compression),
-            (None, Reach::Memory) => Err(io::Error::from(io::ErrorKind::WouldBlock).into()),
-            (None, Reach::Disk) => Block::from_file(file, place, compression),
+            (Some(bytes), _) => Ok(bytes),
+            (None, Reach::Disk) => place.read(file),
+            (None, _) => Err(io::ErrorKind::WouldBlock.into()),
         }
     }
 }
 
 /// Has the kernel begin to read these bytes of a file.
-pub(super) fn read_ahead(file: &File, bytes: &Range<u64>) {
-    if let Some(len) = NonZeroU64::new(bytes.end - bytes.start) {
+pub(super) fn read_ahead(file: &File, place: Place) {
+    if let Some(len) = NonZeroU64::new(place.len) {
         // Without it the scan is only slower.
-        let _ = fadvise(file, bytes.start, Some(len), Advice::WillNeed);
+        let _ = fadvise(file, place.offset, Some(len), Advice::WillNeed);
     }
 }

@@ -5,18 +5,18 @@
 //! them. It then drops the tables that lie wholly outside of its range. Merges leave out the other shard's rows, and a
 //! tree of which they are a third is rewritten.
 
-use super::{META_KEY, NEWEST, Step, Tables, Tree, stored};
+use super::table::Table;
+use super::verify::Flaw;
+use super::{META_KEY, Tables, Tree, stored};
 use floe_shard::Descriptor;
-use lsm_tree::AbstractTree;
-
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 
 /// No tree is written anew to get rid of less.
 const FOREIGN_BYTES_MIN: u64 = 256 << 10;
 
 /// A shard's range, in keys as they are stored.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Kept(pub(super) Vec<u8>, pub(super) Vec<u8>);
+pub(super) struct Kept(pub(super) Vec<u8>, pub(super) Vec<u8>);
 
 impl Kept {
     /// `None` = the shard has never split, so everything is kept.
@@ -26,13 +26,26 @@ impl Kept {
     }
 
     /// Whether the range has no key from `first` to `last`, both included.
-    pub(super) fn excludes(&self, first: &[u8], last: &[u8]) -> bool {
+    fn excludes(&self, first: &[u8], last: &[u8]) -> bool {
         last < &self.0[..] || first >= &self.1[..]
     }
 
     /// Whether all rows from `first` to `last` may go.
-    pub(crate) fn spares(&self, first: &[u8], last: &[u8]) -> bool {
+    pub(super) fn spares(&self, first: &[u8], last: &[u8]) -> bool {
         self.excludes(first, last) && last != META_KEY
+    }
+
+    /// Whether the table surely has no foreign row.
+    pub(super) fn has_all(&self, table: &Table) -> bool {
+        *table.first == META_KEY || *self.0 <= *table.first && *table.last < *self.1
+    }
+
+    /// Bytes of a table's rows that lie outside, roughly. May wait for the disk.
+    pub(super) fn foreign_bytes(&self, table: &Table) -> Result<u64, Flaw> {
+        let ends = if self.has_all(table) { Vec::new() } else { table.block_ends()? };
+        let starts = [&*table.first].into_iter().chain(ends.iter().map(|end| &end[..]));
+        let foreign = starts.zip(&ends).filter(|(from, to)| self.excludes(from, to)).count();
+        Ok(table.size.bytes * foreign as u64 / ends.len().max(1) as u64)
     }
 }
 
@@ -43,16 +56,16 @@ impl Tables {
     }
 
     fn foreign_bytes(&self) -> u64 {
-        self.outlines.values().map(|outline| outline.foreign_bytes).sum()
+        self.foreign_bytes.values().sum()
     }
 
-    /// Bytes on disk of the rows within the shard's range.
+    /// Bytes of the rows within the shard's range, before compression.
     pub(crate) fn own_bytes(&self) -> u64 {
-        self.bytes - self.foreign_bytes()
+        self.size.bytes - self.foreign_bytes()
     }
 
     pub(super) fn are_largely_foreign(&self) -> bool {
-        self.foreign_bytes() > FOREIGN_BYTES_MIN.max(self.bytes / 3)
+        self.foreign_bytes() > FOREIGN_BYTES_MIN.max(self.size.bytes / 3)
     }
 }
 
@@ -60,37 +73,16 @@ impl Tree {
     /// The tree's newest flush has this descriptor, so no restart needs rows outside of its range.
     pub(crate) fn keep_to(&self, descriptor: &Descriptor) {
         let kept = Kept::of(descriptor);
-        if std::mem::replace(&mut *self.changes.kept.lock(), kept.clone()) != kept {
-            self.is_trimmed.store(false, Ordering::Relaxed);
-            self.publish();
+        if self.tables().kept != kept {
+            let (_list, tables) = (self.list.lock(), self.tables());
+            self.tables.store(Arc::new(tables.next(tables.runs.clone(), kept)));
         }
     }
 
     /// The next flush has this descriptor. If a merge has widened the range, no compaction may drop its rows.
-    pub(crate) fn widen_to(&self, descriptor: &Descriptor) -> Result<(), String> {
+    pub(crate) fn widen_to(&self, descriptor: &Descriptor) {
         if self.tables().kept.as_ref().zip(Kept::of(descriptor)).is_some_and(|(now, next)| now.1 < next.1) {
-            self.changes.take_turn()?;
             self.keep_to(descriptor);
-            self.changes.give_turn_back();
         }
-        Ok(())
-    }
-
-    /// Drops tables that lie wholly outside of the range; `None` if there are none.
-    pub(super) fn maybe_drop_foreign(&self) -> Option<Result<Step, String>> {
-        let tables = self.tables();
-        let (kept, mut ranges) =
-            (tables.kept.as_ref()?, tables.runs.iter().flatten().map(|table| &table.metadata.key_range));
-        let spare = ranges.find(|keys| kept.spares(keys.min(), keys.max()))?;
-        let side = if **spare.max() < *kept.0 { &[][..]..&kept.0[..] } else { &kept.1[..]..&META_KEY[..] };
-        let Some(_alone) = self.merging.try_write() else { return Some(Ok(Step::Blocked)) };
-        Some(self.merge(|| {
-            if self.tables().kept != tables.kept {
-                return Ok(());
-            }
-            self.tree.drop_range(side)?;
-            // The library would keep the former list, and so the files, until its next merge.
-            self.tree.get_version_history_lock().maintenance(&self.dir, NEWEST)
-        }))
     }
 }

@@ -90,7 +90,7 @@ impl Scrub {
     }
 
     fn step(&self, from: u64, span: u64, period: Duration) {
-        let bytes: u64 = self.files.trees().iter().map(|tree| tree.bytes()).sum();
+        let bytes: u64 = self.files.trees().iter().map(|tree| tree.size.disk_bytes).sum();
         let rate = RATE_MIN.max(2.0 * bytes as f64 / period.as_secs_f64());
         for tree in self.files.published() {
             // Tables aren't held while one is read: they would keep the space that a merge frees.
@@ -136,7 +136,7 @@ impl Scrub {
 impl Tables {
     /// The numbers and checksums of the tables that the cursor passes.
     fn due(&self, from: u64, span: u64) -> Vec<(u64, u128)> {
-        let all = self.runs.iter().flatten().map(|table| (table.id(), table.checksum().into_u128()));
+        let all = self.all().map(|table| (table.number, table.checksum));
         all.filter(|&(_, checksum)| (checksum as u64).wrapping_sub(from) <= span).collect()
     }
 
@@ -148,6 +148,6 @@ impl Tables {
                 tracing::error!("the scrub can't read a table: {flaw}");
             }
         }
-        self.examine_list();
+        self.folder.examine_list();
     }
 }

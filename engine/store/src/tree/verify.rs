@@ -2,27 +2,28 @@
 //! and allocate as much as a damaged count says.
 //!
 //! ```text
-//! current     number u64 | XXH3-128 of the file v<number> | 0 u8
-//! v<number>,  sections | "TOC!" | count u32 | count x { offset u64, length u64, name's length u16, name }
+//! a list,     sections | "TOC!" | count u32 | count x { offset u64, length u64, name's length u16, name }
 //! a table     | "SFA!" 1 0 | XXH3-128 from "TOC!" on | offset of "TOC!" u64 | its length u64
-//! "tables"    levels u8 x { runs u8 x { tables u32 x { number u64, 0 u8, XXH3-128 of the file, u64 } } }
 //! ```
 
 use std::fmt::{self, Display};
-use std::fs::{self, File};
-use std::io::{self, BufReader, Seek, SeekFrom, Write};
+use std::fs::File;
+use std::io::{self, BufReader, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use bytes::Buf;
+use bytes::{Buf, BufMut};
 use lsm_tree::CompressionType;
 use lsm_tree::checksum::ChecksummedWriter;
-use lsm_tree::table::block::BlockType;
+use lsm_tree::coding::Decode;
+use lsm_tree::table::block::{BlockType, Header};
 use lsm_tree::table::{Block, DataBlock};
 
-use super::{CURRENT, NEWEST, failure};
+use super::files::Place;
+use super::{NEWEST, failure};
 use crate::manifest::SummedFile;
 
+const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
 const TRAILER_BYTES: u64 = 38;
 /// Far more than the sections of any file take to list.
 const CONTENTS_BYTES_MAX: u64 = 4096;
@@ -36,6 +37,14 @@ pub(crate) struct Flaw {
 }
 
 impl Flaw {
+    /// A read that may not wait has failed. It is made again, so nobody sees this.
+    pub(super) const OUT_OF_REACH: Self = Self { text: String::new(), is_damage: false };
+
+    /// The file that has led to this one may be to blame instead.
+    pub(super) fn or_in(self, path: &Path) -> Self {
+        Self { text: format!("{self}, or else {} is damaged", path.display()), ..self }
+    }
+
     pub(super) fn at(path: &Path, offset: u64, what: impl Display) -> Self {
         Self { text: format!("{} is damaged at offset {offset}: {what}", path.display()), is_damage: true }
     }
@@ -87,59 +96,10 @@ pub(super) fn is_damage(error: &lsm_tree::Error) -> bool {
         || matches!(error.raw_os_error(), Some(libc::EIO | libc::EBADMSG | libc::EUCLEAN))
 }
 
-fn checksum_of(bytes: &[u8]) -> u128 {
+pub(super) fn checksum_of(bytes: &[u8]) -> u128 {
     let mut sum = ChecksummedWriter::new(io::sink());
     sum.write_all(bytes).expect("a sink takes everything");
     sum.checksum().into_u128()
-}
-
-/// What `current` holds while this list is the newest.
-pub(crate) fn current_for(number: u64, list: &[u8]) -> Vec<u8> {
-    [&number.to_le_bytes()[..], &checksum_of(list).to_le_bytes(), &[0]].concat()
-}
-
-/// The number and the bytes of the list that `current` names.
-pub(super) fn read_list(dir: &Path) -> Result<(u64, Vec<u8>), Flaw> {
-    let path = dir.join(CURRENT);
-    let current = fs::read(&path).map_err(Flaw::reading(&path, 0))?;
-    let number =
-        (&current[..]).try_get_u64_le().map_err(|_| Flaw::at(&path, 0, "the file ends too early"))?;
-    let or_current =
-        |flaw: Flaw| Flaw { text: format!("{flaw}, or else {} is damaged", path.display()), ..flaw };
-    let named = dir.join(format!("v{number}"));
-    let list = fs::read(&named).map_err(Flaw::reading(&named, 0)).map_err(or_current)?;
-    if current_for(number, &list) != current {
-        return Err(or_current(Flaw::at(&named, 0, "it has the wrong checksum")));
-    }
-    Ok((number, list))
-}
-
-/// The number and the checksum of each table of a tree.
-pub(super) fn listed_tables(dir: &Path) -> Result<Vec<(u64, u128)>, Flaw> {
-    let (number, list) = read_list(dir)?;
-    let path = dir.join(format!("v{number}"));
-    let offset = section(&open(&path)?, &path, b"tables")?;
-    list.get(offset as usize..)
-        .and_then(parse_tables)
-        .ok_or_else(|| Flaw::at(&path, offset, "it lists no tables"))
-}
-
-/// The numbers of the tables that the tree in `dir` lists. `None` = its list can't be read.
-pub fn tables_of_tree(dir: &Path) -> Option<Vec<u64>> {
-    Some(listed_tables(dir).ok()?.into_iter().map(|(number, _)| number).collect())
-}
-
-fn parse_tables(mut bytes: &[u8]) -> Option<Vec<(u64, u128)>> {
-    let mut tables = Vec::new();
-    for _level in 0..bytes.try_get_u8().ok()? {
-        for _run in 0..bytes.try_get_u8().ok()? {
-            for _ in 0..bytes.try_get_u32_le().ok()? {
-                let table = bytes.split_off(..33)?;
-                tables.push(((&table[..8]).get_u64_le(), (&table[9..]).get_u128_le()));
-            }
-        }
-    }
-    Some(tables)
 }
 
 /// An I/O error at this point says nothing about the file: the whole disk may be away for a moment.
@@ -150,40 +110,88 @@ pub(super) fn open(path: &Path) -> Result<File, Flaw> {
     })
 }
 
-/// Where a section begins.
-fn section(file: &File, path: &Path, name: &[u8]) -> Result<u64, Flaw> {
-    let end = file.metadata().map_err(Flaw::reading(path, 0))?.len().saturating_sub(TRAILER_BYTES);
-    let mut trailer = [0; TRAILER_BYTES as usize];
-    file.read_exact_at(&mut trailer, end).map_err(Flaw::reading(path, end))?;
-    let (checksum, start) = ((&trailer[6..]).get_u128_le(), (&trailer[22..]).get_u64_le());
-    let len =
-        end.checked_sub(start).filter(|&len| len <= CONTENTS_BYTES_MAX && trailer.starts_with(b"SFA!\x01\0"));
-    let len = len.ok_or_else(|| Flaw::at(path, end, "its trailer isn't there, so it may be cut short"))?;
-    let mut contents = vec![0; len as usize];
-    file.read_exact_at(&mut contents, start).map_err(Flaw::reading(path, start))?;
-    let find = |mut entries: &[u8]| loop {
-        let (offset, _) = (entries.try_get_u64_le().ok()?, entries.try_get_u64_le().ok()?);
-        let name_len = usize::from(entries.try_get_u16_le().ok()?);
-        if entries.split_off(..name_len)? == name {
-            return Some(offset);
+/// The sections of a file.
+pub(super) struct Sections<'a> {
+    path: &'a Path,
+    /// From "TOC!" on, and where that lies.
+    contents: Vec<u8>,
+    offset: u64,
+}
+
+impl<'a> Sections<'a> {
+    /// A file with these sections.
+    pub(super) fn encode(sections: &[(&str, &[u8])]) -> Vec<u8> {
+        let (mut file, mut contents) = (Vec::new(), b"TOC!".to_vec());
+        contents.put_u32_le(sections.len() as u32);
+        for (name, bytes) in sections {
+            contents.put_u64_le(file.len() as u64);
+            contents.put_u64_le(bytes.len() as u64);
+            contents.put_u16_le(name.len() as u16);
+            contents.put_slice(name.as_bytes());
+            file.put_slice(bytes);
         }
-    };
-    let found = contents.get(8..).filter(|_| checksum_of(&contents) == checksum).and_then(find);
-    found.ok_or_else(|| Flaw::at(path, start, "its list of sections isn't what was written"))
+        let place = [file.len(), contents.len()].map(|it| (it as u64).to_le_bytes());
+        [&file, &contents, TRAILER_MAGIC, &checksum_of(&contents).to_le_bytes(), place.as_flattened()]
+            .concat()
+    }
+
+    pub(super) fn read(file: &File, path: &'a Path) -> Result<Self, Flaw> {
+        let end = file.metadata().map_err(Flaw::reading(path, 0))?.len().saturating_sub(TRAILER_BYTES);
+        let mut trailer = [0; TRAILER_BYTES as usize];
+        file.read_exact_at(&mut trailer, end).map_err(Flaw::reading(path, end))?;
+        let (checksum, offset) = ((&trailer[6..]).get_u128_le(), (&trailer[22..]).get_u64_le());
+        let len = end
+            .checked_sub(offset)
+            .filter(|&len| len <= CONTENTS_BYTES_MAX && trailer.starts_with(TRAILER_MAGIC));
+        let len =
+            len.ok_or_else(|| Flaw::at(path, end, "its trailer isn't there, so it may be cut short"))?;
+        let contents = Place { offset, len }.read(file).map_err(Flaw::reading(path, offset))?;
+        let sections = Self { path, contents, offset };
+        if checksum_of(&sections.contents) == checksum { Ok(sections) } else { Err(sections.flaw()) }
+    }
+
+    fn flaw(&self) -> Flaw {
+        Flaw::at(self.path, self.offset, "its list of sections isn't what was written")
+    }
+
+    pub(super) fn find(&self, name: &str) -> Option<Place> {
+        let mut entries = self.contents.get(8..)?;
+        loop {
+            let (offset, len) = (entries.try_get_u64_le().ok()?, entries.try_get_u64_le().ok()?);
+            let name_len = usize::from(entries.try_get_u16_le().ok()?);
+            if entries.split_off(..name_len)? == name.as_bytes() {
+                return (offset.checked_add(len)? <= self.offset).then_some(Place { offset, len });
+            }
+        }
+    }
+
+    pub(super) fn need(&self, name: &str) -> Result<Place, Flaw> {
+        self.find(name).ok_or_else(|| self.flaw())
+    }
+
+    /// A table's block of metadata.
+    pub(super) fn metadata(&self, file: &File) -> Result<DataBlock, Flaw> {
+        let place = self.need("meta")?;
+        let block = place.read(file).map_err(Into::into).and_then(|bytes| metadata_in(&bytes));
+        block.map_err(|error| Flaw::of(self.path, place.offset, &error))
+    }
 }
 
-/// A table's *identity*: the nanosecond at which it was written. It moves the file's cursor.
-pub(super) fn identity(mut file: &File, path: &Path) -> Result<u64, Flaw> {
-    let offset = section(file, path, b"meta")?;
-    file.seek(SeekFrom::Start(offset)).map_err(Flaw::reading(path, offset))?;
-    let block = Block::from_reader(&mut BufReader::new(file), CompressionType::None);
-    identity_in(block.map_err(|error| Flaw::of(path, offset, &error))?).ok_or_else(|| Flaw::foreign(path))
+pub(super) fn metadata_in(mut bytes: &[u8]) -> lsm_tree::Result<DataBlock> {
+    match Header::decode_from(&mut { bytes })?.block_type {
+        BlockType::Meta => Block::from_reader(&mut bytes, CompressionType::None).map(DataBlock::new),
+        _ => Err(lsm_tree::Error::InvalidHeader("metadata")),
+    }
 }
 
-/// The identity in a table's block of metadata.
-pub(super) fn identity_in(block: Block) -> Option<u64> {
-    let block = (block.header.block_type == BlockType::Meta).then(|| DataBlock::new(block))?;
-    (&block.point_read(b"created_at", NEWEST)?.value[..]).try_get_u64_le().ok()
+/// A table's *identity*: the nanosecond at which it was written.
+pub(super) fn identity_in(metadata: &DataBlock) -> Option<u64> {
+    (&metadata.point_read(b"created_at", NEWEST)?.value[..]).try_get_u64_le().ok()
+}
+
+pub(super) fn identity(path: &Path) -> Result<u64, Flaw> {
+    let file = open(path)?;
+    identity_in(&Sections::read(&file, path)?.metadata(&file)?).ok_or_else(|| Flaw::foreign(path))
 }
 
 /// Reads a whole table, and compares it with the checksum in its tree's list.
@@ -201,12 +209,19 @@ pub(crate) fn check_whole(path: &Path, checksum: u128) -> Result<(), Flaw> {
 /// Finds a table's first bad block. The blocks follow each other, up to the section with the format's version.
 pub(super) fn check_blocks(path: &Path) -> Result<(), Flaw> {
     let file = open(path)?;
-    let (end, mut blocks) = (section(&file, path, b"table_version")?, BufReader::new(&file));
+    let (end, mut blocks) =
+        (Sections::read(&file, path)?.need("table_version")?.offset, BufReader::new(&file));
     while let offset = blocks.stream_position().map_err(Flaw::reading(path, 0))?
         && offset < end
     {
-        Block::from_reader(&mut blocks, CompressionType::None)
-            .map_err(|error| Flaw::of(path, offset, &error))?;
+        check_block(&mut blocks).map_err(|error| Flaw::of(path, offset, &error))?;
     }
-    identity(&file, path).map(drop)
+    identity(path).map(drop)
+}
+
+fn check_block(blocks: &mut impl Read) -> lsm_tree::Result<()> {
+    let (header, mut sum) = (Header::decode_from(blocks)?, ChecksummedWriter::new(io::sink()));
+    io::copy(&mut blocks.take(header.data_length.into()), &mut sum)?;
+    let (got, expected) = (sum.checksum(), header.checksum);
+    if got == expected { Ok(()) } else { Err(lsm_tree::Error::ChecksumMismatch { got, expected }) }
 }

@@ -1,13 +1,15 @@
 //! When trees are compacted, and in which order.
 
 use super::*;
-use crate::tree::LEVEL0_RUNS_MAX;
+use crate::tree::RUNS_MAX;
+use crate::{Compaction, LsmSettings, Stores};
 
 #[test]
 fn a_tree_is_compacted_after_as_many_tables_as_the_node_is_tuned_to() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
-    let tree = Tree::create(&stores.path(1), &stores.shared).unwrap();
+    let home = stores.new_home();
+    let tree = home.tree_or_new(&stores).unwrap();
     for _ in 0..5 {
         tree.ingest(|rows| rows.put(b"a", 1, b"").and(rows.put(b"x", 1, b"")), None).unwrap();
     }
@@ -18,28 +20,33 @@ fn a_tree_is_compacted_after_as_many_tables_as_the_node_is_tuned_to() {
 }
 
 #[test]
-fn tiny_tables_make_a_compaction_due_only_when_they_are_twice_as_many() {
+fn a_tiny_run_makes_no_large_ones_due() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
-    let tree = Tree::create(&stores.path(1), &stores.shared).unwrap();
+    let home = stores.new_home();
+    let tree = home.tree_or_new(&stores).unwrap();
     let is_compacted_after = |bytes: usize| {
         tree.ingest(|rows| rows.put(b"a", 1, &vec![7; bytes]).and(rows.put(b"x", 1, b"")), None).unwrap();
         tree.compact() == Ok(Step::Done)
     };
-    tree.ingest(|rows| rows.put(b"m", 1, &vec![7; 2 << 20]), None).unwrap();
-    assert_eq!(tree.compact(), Ok(Step::Done));
-    assert_eq!([10, 200_000].map(|bytes| (1..20).find(|_| is_compacted_after(bytes))), [Some(8), Some(4)]);
+    assert_eq!([4 << 20, 200_000, 200_000, 200_000, 10].map(is_compacted_after), [false; 5]);
+    assert!(is_compacted_after(200_000));
+    assert_eq!(home.runs(), 2);
 }
 
 #[test]
-fn a_small_first_table_is_not_moved_to_another_level() {
+fn a_tree_whose_runs_pile_up_is_merged_though_no_compactor_gets_to_run() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
-    for (number, bytes, step) in [(1, 100, Step::Idle), (2, 2 << 20, Step::Done)] {
-        let tree = Tree::create(&stores.path(number), &stores.shared).unwrap();
-        tree.ingest(|rows| rows.put(b"a", 1, &vec![7; bytes]), None).unwrap();
-        assert_eq!(tree.compact(), Ok(step));
+    *stores.compactors.threads_left.lock() = 0;
+    let home = stores.new_home();
+    for runs in 0..RUNS_URGENT {
+        assert_eq!(home.runs(), runs);
+        home.tree_or_new(&stores).unwrap().ingest(|rows| rows.put(b"a", 1, b""), None).unwrap();
+        stores.compact(&home);
     }
+    stores.compactors.urgent_threads.finish();
+    assert_eq!(home.runs(), 1);
 }
 
 #[test]
@@ -56,7 +63,7 @@ fn the_tree_in_which_most_waits_is_compacted_first_and_one_that_is_gone_is_not()
         (0..runs).for_each(|_| put(b"a").unwrap());
         home
     };
-    let homes = [2, 3, LEVEL0_RUNS_MAX, 3].map(home_with);
+    let homes = [2, 3, RUNS_MAX, 3].map(home_with);
     let due = Due::default();
     homes.iter().for_each(|home| due.add(home));
     homes.iter().for_each(|home| due.add(home));

@@ -1,0 +1,198 @@
+//! A tree of many tables against a model, and against lsm-tree, which reads it in releases up to 0.3.0.
+
+use super::file_calls::{Call, watch};
+use super::*;
+use crate::flush::Overlay;
+use crate::memtable::Budget;
+use crate::tree::{Reach, Step, Tables, Tree, TreeResources};
+use floe_shard::StoredKey;
+use lsm_tree::{AbstractTree, Guard, SequenceNumberCounter};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// The stored value of each key.
+type Model = BTreeMap<Vec<u8>, Vec<u8>>;
+
+const KEYS: u64 = 2000;
+
+fn key(number: u64) -> Vec<u8> {
+    format!("k{number:07}").into()
+}
+
+fn resources(table_bytes: u64) -> TreeResources {
+    let shared =
+        TreeResources::new(&LsmSettings { cache_bytes: 64 << 10, ..<_>::default() }, &Budget::new(1 << 30));
+    shared.limiter.tune(u64::MAX, Compaction { table_bytes, ..Compaction::default() });
+    shared
+}
+
+fn fill(tree: &Tree, mut keys: Range<u64>, mut value: impl FnMut() -> Vec<u8>) {
+    tree.ingest(|rows| keys.try_for_each(|it| rows.put(&key(it), 1, &value())), Some(b"meta")).unwrap();
+}
+
+fn range(keys: Range<u64>) -> (StoredKey, Option<StoredKey>) {
+    (StoredKey::new(&key(keys.start)), Some(StoredKey::new(&key(keys.end))))
+}
+
+/// Flushes puts and deletions within some range of keys, and now and then a deleted range.
+fn flush_any(tree: &Tree, model: &mut Model, random: &mut Random, version: u64) {
+    let [deleted, written] = [(); 2].map(|()| {
+        let low = random.below(KEYS);
+        low..KEYS.min(low + 1 + random.skewed(KEYS))
+    });
+    let deleted = random.percent(15).then_some(deleted);
+    model.retain(|it, _| deleted.as_ref().is_none_or(|keys| !(key(keys.start)..key(keys.end)).contains(it)));
+    let write = |overlay: &mut Overlay| {
+        written.step_by(1 + random.index(3)).try_for_each(|number| {
+            let value = random.percent(85).then(|| vec![version as u8; random.index(200)]);
+            match &value {
+                Some(value) => model.insert(key(number), [&version.to_le_bytes()[..], value].concat()),
+                None => model.remove(&key(number)),
+            };
+            overlay.set(&key(number), value.as_deref().map(|value| (version, value)))
+        })
+    };
+    Overlay::flush(tree, deleted.map(range).as_slice(), &version.to_le_bytes(), write).unwrap();
+}
+
+fn scan(tables: &Tables, keys: Range<u64>, reverse: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let (mut cursor, mut rows) =
+        (tables.rows(&key(keys.start), Some(&key(keys.end)), reverse, Reach::Disk).unwrap(), Vec::new());
+    while let Some(key) = cursor.key() {
+        rows.extend(cursor.value().map(|value| (key.into_owned(), value.to_vec())));
+        cursor.step().unwrap();
+    }
+    rows
+}
+
+fn compare(tables: &Tables, model: &Model, random: &mut Random) {
+    let low = random.below(KEYS);
+    for keys in [0..KEYS, low..low + random.skewed(KEYS)] {
+        let expected =
+            || model.range(key(keys.start)..key(keys.end)).map(|(key, value)| (key.clone(), value.clone()));
+        assert!(expected().eq(scan(tables, keys.clone(), false)), "{keys:?}");
+        assert!(expected().rev().eq(scan(tables, keys.clone(), true)), "{keys:?} in reverse");
+    }
+    for key in (low..low + 20).map(key) {
+        assert_eq!(
+            tables.get(&key).unwrap().map(|it| it.value.to_vec()),
+            model.get(&key).map(|it| it[8..].to_vec())
+        );
+    }
+}
+
+/// Reads and compacts the tree as release 0.3.0 does.
+fn visit_by_lsm_tree(dir: &Path, model: &Model) {
+    let (next, newest) = (SequenceNumberCounter::default(), u64::MAX >> 1);
+    let tree = lsm_tree::Config::new(dir, next.clone(), Default::default()).open().unwrap();
+    next.fetch_max(tree.get_highest_persisted_seqno().unwrap() + 1);
+    let rows = tree.range(..key(KEYS), newest, None).map(|row| row.into_inner().unwrap());
+    assert!(rows.map(|(key, value)| (key.to_vec(), value.to_vec())).eq(model.clone()));
+    let leveled =
+        lsm_tree::compaction::Leveled::default().with_l0_threshold(2).with_table_target_size(8 << 10);
+    (0..3).for_each(|_| tree.compact(Arc::new(leveled.clone()), newest).unwrap());
+}
+
+#[test]
+fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
+    for seed in 0..std::env::var("TREE_SEEDS").map_or(4, |it| it.parse().unwrap()) {
+        let (dir, shared) =
+            (tempfile::tempdir().unwrap(), resources([4, 12, 24, 100][seed as usize % 4] << 10));
+        let (path, mut model, mut random) = (dir.path().join("tree"), Model::new(), Random::new(seed));
+        let mut tree = Tree::create(&path, &shared).unwrap();
+        for round in 0..24 {
+            shared.limiter.may_compress.store(random.percent(50), Relaxed);
+            std::thread::scope(|scope| {
+                let mergers =
+                    [(); 2].map(|()| scope.spawn(|| while tree.compact().unwrap() == Step::Done {}));
+                for version in 4 * round..4 * round + 4 {
+                    flush_any(&tree, &mut model, &mut random, version);
+                    compare(&tree.tables(), &model, &mut Random::new(version));
+                }
+                while !mergers.iter().all(|it| it.is_finished()) {
+                    compare(&tree.tables(), &model, &mut Random::new(round));
+                }
+            });
+            assert_eq!(
+                tree.tables().meta().unwrap().unwrap()[..],
+                (4 * round + 3).to_le_bytes(),
+                "seed {seed}"
+            );
+            if round % 8 == 7 {
+                drop(tree);
+                shared.files.remover.finish();
+                let files = std::fs::read_dir(path.join("tables")).unwrap().count();
+                assert_eq!(tables_of_tree(&path).unwrap().len(), files, "seed {seed}");
+                visit_by_lsm_tree(&path, &model);
+                tree = Tree::open(&path, &shared).unwrap();
+            }
+        }
+    }
+}
+
+#[test]
+fn ascending_keys_are_written_once_and_a_deleted_range_drops_whole_tables() {
+    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 10));
+    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    for flush in 0..20 {
+        fill(&tree, flush * 400..(flush + 1) * 400, || vec![7; 100]);
+        while tree.compact().unwrap() == Step::Done {}
+    }
+    let [flushed, merged] = shared.limiter.written();
+    assert!(merged < flushed / 20 && tree.tables().runs() < 5, "{merged} of {flushed} bytes");
+    Overlay::flush(&tree, &[range(390..7610)], b"meta", |_| Ok(())).unwrap();
+    let tables = tree.tables();
+    assert_eq!((tables.size.deleted, scan(&tables, 0..8000, false).len()), (20, 780));
+    assert!(tables.size.bytes < flushed / 8);
+}
+
+#[test]
+fn a_table_is_compressed_only_if_that_is_allowed_and_wanted_and_its_values_shrink() {
+    let (dir, shared, mut random) = (tempfile::tempdir().unwrap(), resources(1 << 20), Random::new(1));
+    let mut is_compressed = |name: &str, repeats: usize| {
+        let tree = Tree::create(&dir.path().join(name), &shared).unwrap();
+        fill(&tree, 0..1000, || {
+            Vec::from_iter((0..100 / repeats).map(|_| random.below(256) as u8)).repeat(repeats)
+        });
+        tree.tables().size.disk_bytes != tree.tables().size.bytes
+    };
+    assert!(!is_compressed("before the upgrade", 2));
+    shared.limiter.may_compress.store(true, Relaxed);
+    assert!(is_compressed("half", 2) && !is_compressed("noise", 1));
+    shared.limiter.tune(u64::MAX, Compaction { compression: Compression::None, ..Compaction::default() });
+    assert!(!is_compressed("turned off", 2));
+}
+
+#[test]
+fn many_scans_make_a_merge_due() {
+    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(1 << 20));
+    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    (0..3).for_each(|_| fill(&tree, 0..2, Vec::new));
+    for step in [Step::Idle, Step::Done] {
+        (0..5000).for_each(|_| drop(scan(&tree.tables(), 0..2, false)));
+        assert_eq!((tree.is_much_scanned(), tree.compact()), (step == Step::Done, Ok(step)));
+    }
+}
+
+#[test]
+fn a_merge_under_way_brings_back_no_dropped_table_and_drops_no_row_of_a_wider_range() {
+    let keep_to = |tree: &Tree, end| {
+        let mut descriptor = head(1).descriptor;
+        (descriptor.range.end, descriptor.epoch.range) = (key(end).into(), 2);
+        tree.keep_to(&descriptor);
+    };
+    for (is_widened, rows) in [(false, 100), (true, 300)] {
+        let (dir, shared) = (tempfile::tempdir().unwrap(), resources(1 << 20));
+        let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+        [0..100, 100..300, 100..300, 100..300].into_iter().for_each(|keys| fill(&tree, keys, Vec::new));
+        keep_to(&tree, 200);
+        let mut overtake = Some(|| match is_widened {
+            true => keep_to(&tree, 300),
+            false => Overlay::flush(&tree, &[range(100..200)], b"meta", |_| Ok(())).unwrap(),
+        });
+        let at_its_first_table = |call: &Call| overtake.take_if(|_| call.creates).map(|it| it()).and(None);
+        let Some(step) = watch(|| tree.compact(), at_its_first_table) else { return };
+        assert_eq!((step, scan(&tree.tables(), 0..KEYS, false).len()), (Ok(Step::Done), rows));
+    }
+}
