@@ -23,8 +23,10 @@ use std::collections::VecDeque;
 
 /// The pause between "no space left" and the next attempt.
 const RETRY_NS: Nanos = 100_000_000;
-/// Surplus files are removed one at a time, with this pause between them. A busy log frees several files at once and
-/// soon wants them again, and a new file costs a write of its whole length.
+/// The pool may have a surplus for this long. A busy log frees several files with each round of flushes and wants them
+/// again before the next, and a new file costs a write of its whole length.
+const SURPLUS_NS: Nanos = 20_000_000_000;
+/// Then its files are removed one at a time, with this pause between them.
 const TRIM_NS: Nanos = 1_000_000_000;
 /// Bytes of a light log's segments. Two of them outlast the making of a segment of the default size, whose zeros are
 /// written three times as fast as the log.
@@ -314,8 +316,10 @@ impl Supply {
     fn trim_pool(&mut self, now: Nanos, ops: &mut Ops, calls: &mut DiskCalls) {
         let keep = if self.at_rest { 0 } else { self.config.spares as usize };
         if self.pool.len() <= keep {
-            self.trim_at = now + TRIM_NS;
+            self.trim_at = now + SURPLUS_NS;
             return;
+        } else if self.saves_room {
+            self.trim_at = self.trim_at.min(now + TRIM_NS);
         }
         self.pool.sort_by_key(|file| (std::cmp::Reverse(file.bytes), file.id));
         while self.pool.len() > keep && (self.full || self.at_rest || now >= self.trim_at) {
