@@ -1,5 +1,5 @@
 //! `floe-bench lsm`: how long lsm-tree makes others wait while one hot shard flushes into it, used as the
-//! durable store means to use it: recent rows in a memtable of our own, ingested by a background thread.
+//! durable store did up to 0.3.0: recent rows in a memtable of our own, ingested by a background thread.
 //!
 //! One thread reads random keys; another ingests row after row of sealed memtables and compacts. The reader takes turns
 //! between three ways, so that all see the same machine: the tree's own `get`, which takes the lock that an ingestion

@@ -5,6 +5,7 @@
 //!
 //! - [`report`]: the head of every report, JSON files, HTML pages and plots;
 //! - [`traffic`], [`processes`]: a steady load on nodes that run as processes, for the benchmarks that kill nodes;
+//! - [`program`]: other makers' programs, as child processes;
 //! - [`load`]: a cluster in this process, its callers, and the verification of what they read;
 //! - [`setup`], [`options`]: options that several benchmarks take;
 //! - [`measure`]: readings of machine, disk, processor time and memory;
@@ -33,12 +34,14 @@ mod options;
 mod overload;
 mod peer;
 mod processes;
+mod program;
 mod progress;
 mod put_floor;
 mod raft;
 mod report;
 mod setup;
 mod split;
+mod store;
 mod text;
 mod traffic;
 mod tune;
@@ -57,6 +60,7 @@ Examples:
   floe-bench cluster --route any                two of three requests are forwarded to the leader
   floe-bench cluster --remote --clients 100     callers use clients that connect over TCP
   floe-bench tables                             more data than the caches hold, also read from a cold disk
+  floe-bench store --html store.html            ten million rows on one node, beside RocksDB
   floe-bench overload                           what ten times the peak load does to the cluster
   floe-bench ycsb --html ycsb.html              YCSB's workloads A to F, and a page with plots
   floe-bench compare old.json new.json          what changed between two runs
@@ -105,7 +109,9 @@ enum Benchmark {
     Compare(compare::CompareOptions),
     /// The consensus core alone: three replicas in memory, entries per CPU-second
     Raft(raft::RaftOptions),
-    /// The library below the durable store: how long reads wait while one hot shard flushes
+    /// One node as a storage engine, on db_bench's workloads, and RocksDB beside it if db_bench is installed
+    Store(store::StoreOptions),
+    /// lsm-tree, which was below the durable store up to 0.3.0: how long reads wait while one hot shard flushes
     Lsm(lsm::LsmOptions),
     /// Three processes that are killed one after another while rows are imported; needs the command `floe`
     Import(import::ImportOptions),
@@ -150,6 +156,7 @@ fn main() -> ExitCode {
         Benchmark::Compare(options) => compare::run(&options),
         Benchmark::Tune(options) => tune::run(&options),
         Benchmark::Raft(options) => raft::run(&options),
+        Benchmark::Store(options) => store::run(&options),
         Benchmark::Lsm(options) => lsm::run(&options),
         Benchmark::Import(options) => import::run(&options),
         Benchmark::Elastic(options) => elastic::run(&options),

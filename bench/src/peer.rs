@@ -6,13 +6,12 @@
 
 mod etcd;
 mod grpc;
-mod program;
 
-use self::program::{Server, run_to_end};
 use crate::error::BenchError;
 use crate::home::Home;
 use crate::load::members::free_ports;
 use crate::options::{Output, positive};
+use crate::program::{self, Server, run_to_end, unexpected};
 use crate::report::Head;
 use crate::report::rate::{self, Rate};
 use clap::{Args, ValueEnum, value_parser};
@@ -71,10 +70,6 @@ pub fn run(options: &PeerOptions) -> Result<bool, BenchError> {
     Ok(true)
 }
 
-fn unexpected(program: &str, said: &str) -> BenchError {
-    BenchError::Command { said: format!("{program} printed no figures that are understood: {said}") }
-}
-
 fn redis(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchError> {
     let port = free_ports(1)?[0];
     let line =
@@ -110,11 +105,7 @@ fn rocksdb(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchError>
         seconds.ceil()
     );
     let (said, cpu) = run_to_end(dir, &read)?;
-    // "readrandom : 3.078 micros/op 319642 ops/sec 5.006 seconds 1600128 operations; ..."
-    let words = Vec::from_iter(said.split_whitespace().skip_while(|word| *word != "readrandom"));
-    let before = |unit: &str| words.windows(2).find(|pair| pair[1] == unit)?[0].parse::<f64>().ok();
-    let (ops, seconds) =
-        before("operations;").zip(before("seconds")).ok_or_else(|| unexpected("db_bench", &said))?;
+    let (ops, seconds) = program::db_bench_result(&said, "readrandom")?;
     Ok(vec![Rate::new("get", ops, seconds, cpu)?])
 }
 

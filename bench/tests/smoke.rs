@@ -350,3 +350,17 @@ fn splits_counters_transfers_and_inserts_are_measured_and_verified() {
         assert!(ok && text.contains(says), "{text}");
     }
 }
+
+#[test]
+fn the_store_is_filled_read_and_plotted() {
+    let [json, html] = ["store.json", "store.html"].map(file);
+    let line = "store --rows 20000 --seconds 0.1 --overwrite-seconds 2.5 --shards 2 --set store.write_buffer_bytes=2MiB";
+    let (ok, text) = run(&Vec::from_iter(line.split(' ').chain(["--json", &json, "--html", &html])));
+    assert!(ok, "{text}");
+    let report: serde_json::Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
+    for phase in (0..7).map(|at| &report["phases"][at]) {
+        assert!(phase["table_bytes"].as_u64() > Some(500_000) && phase["wrong"] == 0, "{phase}");
+        assert_eq!(phase["ratio"].is_number(), report["peer"].is_string(), "{phase}");
+    }
+    assert!(std::fs::read_to_string(html).unwrap().contains("<svg"));
+}

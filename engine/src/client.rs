@@ -20,6 +20,7 @@ mod bounds;
 mod call;
 pub(crate) mod check;
 mod cluster;
+pub(crate) mod compact;
 mod counting;
 mod execute;
 mod many;
@@ -28,6 +29,7 @@ mod ranges;
 pub mod remote;
 mod rows;
 pub mod scan;
+pub(crate) mod size;
 mod transaction;
 
 mod superseded;

@@ -5,6 +5,7 @@
 //! also why [`Config::tls`] returns [`Settings`].
 
 mod boundaries;
+pub(crate) mod budgets;
 mod driver;
 mod settings;
 mod table;

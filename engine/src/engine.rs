@@ -139,6 +139,7 @@ impl Engine {
 
     fn open_locked(mut settings: Settings, machines: Option<MachineFactory>) -> Result<Self, OpenError> {
         fit::resolve_cores(&mut settings);
+        fit::resolve_budgets(&mut settings);
         settings.validate()?;
         settings.config.clients_max = open_files::clients_served(&settings.config);
         let config = &settings.config;
@@ -275,7 +276,7 @@ impl Engine {
         self.local.tuner.tune(changes)
     }
 
-    /// The settings in force. In place of `cores = "auto"` they have the number that was chosen.
+    /// The settings in force. For cores and budgets that were "auto" they have the numbers that were chosen.
     pub fn settings(&self) -> Settings {
         self.local.tuner.settings()
     }

@@ -3,14 +3,17 @@
 //! A container, a unit of systemd or `taskset` leaves a process some of the processors, a quota of their time, and a
 //! limit of memory. A node looks at these once, when it opens.
 
+use crate::config::budgets::Machine;
 use crate::config::{CORES_MAX, Config, Settings, Store};
 use crate::mailbox::load_shedder::BACKLOG_BYTES_MAX;
+use floe_os::sys;
 use rustix::thread::{CpuSet, sched_getaffinity};
 use std::path::Path;
 use std::{fs, io, thread};
 
 /// What `statfs` calls a tmpfs.
 const TMPFS_MAGIC: i128 = 0x0102_1994;
+const MEMORY_IF_UNKNOWN: u64 = 2 << 30;
 
 /// Puts a number in the place of `cores = "auto"`.
 pub(crate) fn resolve_cores(settings: &mut Settings) {
@@ -19,6 +22,28 @@ pub(crate) fn resolve_cores(settings: &mut Settings) {
         let processors = thread::available_parallelism().map_or(1, usize::from);
         settings.set_cores(cores_for(&settings.config, processors));
     }
+}
+
+/// The same for the budgets, once the cores are known.
+pub(crate) fn resolve_budgets(settings: &mut Settings) {
+    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let total =
+        meminfo.strip_prefix("MemTotal:").and_then(|it| it.split_whitespace().next()?.parse::<u64>().ok());
+    // The directory may not exist yet.
+    let disk =
+        settings.config.dir.ancestors().chain([Path::new(".")]).find_map(|dir| sys::disk_bytes(dir).ok());
+    settings.fit_budgets(Machine {
+        memory_bytes: total
+            .map_or(MEMORY_IF_UNKNOWN, |kib| kib << 10)
+            .min(own_memory_limit().unwrap_or(u64::MAX)),
+        disk_bytes: disk.map_or(0, |(_, total)| total),
+        processors: thread::available_parallelism().map_or(1, usize::from),
+        open_files: sys::open_files_max(),
+    });
+}
+
+fn own_memory_limit() -> Option<u64> {
+    memory_limit(&fs::read_to_string("/proc/self/cgroup").ok()?, Path::new("/sys/fs/cgroup"))
 }
 
 /// One core for each processor, as far as `log_memory_bytes` allows.
@@ -45,8 +70,7 @@ pub(crate) fn report(settings: &Settings, peers: usize) {
     let config = &settings.config;
     let bounds_mib = memory_bounds(settings, peers) >> 20;
     tracing::info!(cores = config.cores, peers, "the bounds of memory add up to {bounds_mib} MiB");
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limit_mib = memory_limit(&groups, Path::new("/sys/fs/cgroup")).map(|bytes| bytes >> 20);
+    let limit_mib = own_memory_limit().map(|bytes| bytes >> 20);
     if let Some(limit_mib) = limit_mib.filter(|&limit_mib| limit_mib < bounds_mib) {
         tracing::warn!(
             "the cgroup allows {limit_mib} MiB of memory, but the node may take {bounds_mib} MiB, and be killed for \

@@ -91,8 +91,10 @@ pub use any_error::Error;
 #[cfg(feature = "cli")]
 pub use cli::config_file;
 pub use client::check::{CheckOptions, CheckReport, Finding, FindingKind};
+pub use client::compact::CompactReport;
 pub use client::remote::{self, ConnectError};
 pub use client::scan::{Pages, ScanOptions};
+pub use client::size::RangeSize;
 pub use client::{
     Admin, Call, Client, Executed, KeyBounds, Receipt, Scan, ScanIter, ScanStream, Snapshot, Transaction,
 };

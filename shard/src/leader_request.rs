@@ -4,11 +4,14 @@
 // The derive makes types for the variants' fields without carrying the docs over.
 #![allow(missing_docs)]
 
+use crate::descriptor::KeyRange;
 use crate::group::Replica;
-use crate::outbox::Outbox;
+use crate::outbox::{Outbox, Waiter};
 use crate::ownership::{MergeRequest, OWNERSHIP_VERSION, OwnershipEntry};
+use crate::released::job::job;
 use crate::request::{Refusal, RequestId};
 use crate::transaction::{Blocker, Cleanup, Page, STEP_VERSION, Span, Step, Token};
+use bytes::Bytes;
 use floe_raft::{Bug, EntryKind, Nanos};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -37,6 +40,8 @@ pub enum LeaderRequest {
     /// Versions are to go on above this one. Only [`LeaderReply::Done`] says that they do. Otherwise an entry is
     /// proposed, and the asker asks again: a split may have come before that entry.
     RaiseVersions(u64),
+    /// Estimates the shard's rows from the first key, inclusive, to the second, exclusive; empty = without an end.
+    Size(Vec<u8>, Vec<u8>),
 }
 
 impl LeaderRequest {
@@ -50,8 +55,14 @@ impl LeaderRequest {
             | Self::Pause { .. }
             | Self::Cleanup(_)
             | Self::RaiseVersions(_)
+            | Self::Size(..)
             | Self::Merge(_) => false,
         }
+    }
+
+    /// Whether releases before 0.4.0 don't know it.
+    pub fn is_of_0_4(&self) -> bool {
+        matches!(self, Self::RaiseVersions(_) | Self::Size(..))
     }
 
     /// Whether it frees a lock, a pause or frozen keys. No backpressure refuses it then.
@@ -77,6 +88,8 @@ pub enum LeaderReply {
     Page(Page),
     /// To a pause: the view is taken.
     Paused(Token),
+    /// An estimate.
+    Size { bytes: u64, rows: u64 },
 }
 
 impl Replica {
@@ -101,6 +114,13 @@ impl Replica {
                 self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry)?;
             }
             LeaderRequest::Ping | LeaderRequest::RaiseVersions(_) => outbox.reply(id, LeaderReply::Done),
+            LeaderRequest::Size(start, end) => {
+                let (start, end) =
+                    self.descriptor.range.clip(&start, &end).ok_or_else(|| self.descriptor.out_of_range())?;
+                let [start, end] = [start, end.unwrap_or_default()].map(Bytes::copy_from_slice);
+                let (job, size) = job(self.machine.size_of(KeyRange { start, end }));
+                outbox.start_job(Waiter::Size(id, size), job);
+            }
             LeaderRequest::Cleanup(cleanup) => {
                 let command = Step::Cleanup(cleanup).encode(self.descriptor.epoch.range, None);
                 self.propose(now, id, EntryKind::Command, STEP_VERSION, command)?;

@@ -125,7 +125,7 @@ pub use machine::{
     check_command, is_within, only_deletes, state_machine,
 };
 #[doc(hidden)]
-pub use machine::{Export, FilePlace};
+pub use machine::{Compacting, Estimate, Export, FilePlace};
 pub use multi_raft::MultiRaft;
 #[doc(hidden)]
 pub use outbox::Event;

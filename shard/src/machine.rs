@@ -20,6 +20,7 @@ mod row_tree;
 pub mod state_machine;
 mod state_view;
 mod stored_key;
+mod upkeep;
 
 #[cfg(test)]
 mod tests;
@@ -34,3 +35,4 @@ pub use state_machine::{
 };
 pub use state_view::StateView;
 pub use stored_key::StoredKey;
+pub use upkeep::{Compacting, Estimate};

@@ -262,6 +262,11 @@ impl MultiRaft {
             snapshots.schedule.on_saved(slot, ok.as_ref().ok().copied(), table, outbox);
             if ok.is_err() {
                 self.repairs.on_save_failed(slot, generation, table, outbox);
+            } else if table[slot].machine.strain() > 0
+                && table[slot].machine.pressure() > crate::Pressure::None
+            {
+                // Writers wait, so the next flush doesn't wait for the worker's regular look.
+                snapshots.schedule.want_largest_unflushed(table);
             }
             split::advance_order(slot, self.placement.awaits_meta(&table[slot]), table);
         } else {
@@ -314,6 +319,10 @@ impl MultiRaft {
                 snapshot.get_or_init(|| Err(std::io::Error::other(done.err().unwrap_or_default())));
                 table.running(shard).into_iter().for_each(|slot| table.touch(slot));
             }
+            Waiter::Size(id, size) => match size.get() {
+                Some(&(bytes, rows)) => outbox.reply(id, crate::LeaderReply::Size { bytes, rows }),
+                None => outbox.answer_read(id, done, |it| it.into_own_answer()),
+            },
             Waiter::Nobody => {}
         }
     }

@@ -62,6 +62,8 @@ pub(crate) enum Waiter {
     SplitKey(ShardId, JobResult<Option<Bytes>>),
     /// The job writes this shard's state for a merge.
     Merge(ShardId, Awaited),
+    /// A caller has asked for the bytes and the rows of a range.
+    Size(RequestId, JobResult<(u64, u64)>),
     /// The job only frees memory.
     Nobody,
 }

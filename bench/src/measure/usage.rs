@@ -62,6 +62,16 @@ pub fn disk_bytes() -> u64 {
     proc_number("self/io", "read_bytes:")
 }
 
+/// Bytes that this process and its ended children have sent to a disk.
+pub fn written_bytes() -> u64 {
+    proc_number("self/io", "write_bytes:")
+}
+
+/// The system calls by which they have read.
+pub fn read_calls() -> u64 {
+    proc_number("self/io", "syscr:")
+}
+
 /// The part of [`disk_bytes`] that this thread has asked for. It includes read-ahead that the thread didn't wait for.
 pub fn disk_bytes_of_thread() -> u64 {
     proc_number("thread-self/io", "read_bytes:")

@@ -4,12 +4,12 @@
 //! cost etcd processor time that its users don't pay. So the calls go through a small gRPC client ([`super::grpc`]).
 
 use super::grpc::Connection;
-use super::program::{Server, await_log};
 use crate::error::BenchError;
 use crate::load::members::free_ports;
 use crate::load::workload::{KEY_LEN, Random, fill_value, key};
 use crate::measure::latency::{histogram, latency, record};
 use crate::measure::usage;
+use crate::program::{Server, await_log};
 use crate::report::rate::Rate;
 use std::io;
 use std::path::Path;

@@ -219,6 +219,8 @@ numbers! {
         gauge groups_settling,
         /// Cores that leave leading to other nodes, since their disk, write buffer or log stays full.
         gauge cores_unfit,
+        /// Writes whose answers were delayed, because flushes or merges were behind.
+        counter writes_slowed,
         /// Replicas with a damaged or missing file, or with wrong rows. They count as stalled, too.
         gauge replicas_damaged,
         /// Damaged replicas that a leader's snapshot has replaced.

@@ -1,10 +1,11 @@
 //! States of shards that threads read without asking a core.
 //!
 //! A core publishes each shard's newest state in a [`read_cell`]. Scans and snapshots read [`held_views`], backups read
-//! [`checkpoints`], and [`checks`] sum the rows of a replica.
+//! [`checkpoints`], and [`checks`] sum the rows of a replica. [`compactions`] are shared in the same way as checks.
 
 pub mod checkpoints;
 pub mod checks;
+pub mod compactions;
 pub mod held_views;
 pub mod read_cell;
 

@@ -22,6 +22,7 @@
 mod agent;
 mod backpressure;
 pub mod boot;
+mod brake;
 mod checks;
 mod connections;
 mod context;

@@ -176,7 +176,7 @@ fn comment(text: &str) -> String {
     lines.join("\n") + "\n"
 }
 
-/// [`read_settings`] for a program that needs a [`Config`]. `cores = "auto"` is resolved for this process.
+/// [`read_settings`] for a program that needs a [`Config`]. What is "auto" is resolved for this process.
 ///
 /// # Errors
 /// As [`read_settings`]. A file that changes a setting which `Config` lacks is refused, too.
@@ -203,7 +203,10 @@ fn only_config(mut settings: Settings) -> Result<Config, String> {
         Some(name) => {
             Err(format!("{name}: this program would ignore it; it needs `config_file::read_settings`"))
         }
-        None => Ok(settings.config),
+        None => {
+            crate::fit::resolve_budgets(&mut settings);
+            Ok(settings.config)
+        }
     }
 }
 

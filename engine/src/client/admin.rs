@@ -3,11 +3,15 @@
 //! The leader of the meta shard answers most of them (`cluster.rs`, `ranges.rs`). Settings belong to one node, so
 //! [`Admin::tune`] asks that node over a connection of its own.
 
+use super::bounds::{KeyBounds, half_open};
 use super::call::{Waiting, complete};
 use super::check::{self, CheckOptions, CheckReport};
 use super::cluster::misfit;
+use super::compact::{self, CompactReport};
 use super::remote::Connector;
+use super::size::{RangeSize, size_of};
 use super::{Backend, Call, Client, decide_change, decide_transfer};
+use crate::error::ReadError;
 use crate::error::{ClusterError, TransferError, WriteError};
 use crate::node_handle::NodeHandle;
 use crate::tls::Keyring;
@@ -170,6 +174,47 @@ impl Admin {
         mut progress: impl FnMut(&CheckReport),
     ) -> Result<CheckReport, ClusterError> {
         check::run(&self.client, options, &mut progress)
+    }
+
+    /// Estimates the bytes and the rows of a range from the tables' indexes, without a scan. It takes one request per
+    /// shard, and the right to read the range.
+    ///
+    /// The estimate is exact to a few blocks of 4 KiB. A row that was overwritten counts again until its tables are
+    /// merged, which adds up to about two thirds.
+    ///
+    /// ```no_run
+    /// # let admin = floe::Client::connect(&["10.0.0.1:7401"])?.admin();
+    /// println!("about {} orders", admin.size_of_blocking("orders/".."orders0")?.rows);
+    /// # Ok::<(), floe::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Those of a read. It is refused with a state machine of one's own, and until the upgrade to 0.4 is finished.
+    pub async fn size_of(&self, range: impl KeyBounds) -> Result<RangeSize, ReadError> {
+        size_of(&self.client, half_open(&range), Waiting::Async).await
+    }
+
+    /// [`Admin::size_of`], waiting on this thread.
+    ///
+    /// # Errors
+    /// As [`Admin::size_of`].
+    pub fn size_of_blocking(&self, range: impl KeyBounds) -> Result<RangeSize, ReadError> {
+        complete(size_of(&self.client, half_open(&range), Waiting::Blocking))
+    }
+
+    /// Merges the tables of each replica that has keys of the range, and waits for that on this thread. Whole shards
+    /// are written anew, with today's compression and without what was deleted or overwritten. `progress` is called
+    /// about once a second.
+    ///
+    /// # Errors
+    /// The meta shard doesn't answer, or the caller is no admin. A node that is down is a failure in the report.
+    pub fn compact_blocking(
+        &self,
+        range: impl KeyBounds,
+        mut progress: impl FnMut(&CompactReport),
+    ) -> Result<CompactReport, ClusterError> {
+        half_open(&range)
+            .map_or(Ok(CompactReport::default()), |range| compact::run(&self.client, range, &mut progress))
     }
 
     /// Moves all replicas off a node, which may be dead. Done once the cluster has recorded the order. The node may be

@@ -1,5 +1,6 @@
 //! All settings of a node, by the names of its file.
 
+use super::budgets::{Budgets, Machine};
 use super::driver::NamedDriver;
 use super::table::TABLE;
 use super::tls::TlsSettings;
@@ -39,6 +40,7 @@ pub struct Settings {
     pub(super) tls: TlsSettings,
     /// `cores` was set to `auto`, which left `config.cores` at 1. A program may have changed that since.
     auto_cores: bool,
+    pub(super) budgets: Budgets,
     /// Takes the settings of tables while the store has none.
     unused_lsm: LsmSettings,
 }
@@ -78,6 +80,7 @@ impl From<Config> for Settings {
             boundaries: None,
             tls: TlsSettings::default(),
             auto_cores: false,
+            budgets: Budgets::default(),
             unused_lsm: LsmSettings::default(),
         }
     }
@@ -124,11 +127,13 @@ impl Settings {
     pub fn validate(&self) -> Result<(), ConfigError> {
         let mut used = Self { unused_lsm: LsmSettings::default(), ..self.clone() };
         TABLE.iter().try_for_each(|setting| setting.check(&mut used))?;
-        self.config.validate_relations()?;
+        // Budgets that are "auto" are going to suit the other settings, on any machine.
+        used.fit_budgets(Machine::default());
+        used.config.validate_relations()?;
         self.validate_node_info()?;
         self.validate_tls()?;
         self.boundaries()?;
-        self.core_tuning().shard.validate().map_err(rename_field)
+        used.core_tuning().shard.validate().map_err(rename_field)
     }
 
     fn validate_node_info(&self) -> Result<(), ConfigError> {
@@ -191,7 +196,12 @@ impl Settings {
     pub(crate) fn beyond_config(&self) -> Option<&'static str> {
         // Files of earlier releases name the ring, and a `Config` takes that wherever it can.
         let driver = NamedDriver(self.named_driver().filter(|named| *named == DriverKind::Ring));
-        let kept = Self { unused_lsm: self.unused_lsm, driver, ..self.config.clone().into() };
+        let kept = Self {
+            unused_lsm: self.unused_lsm,
+            driver,
+            budgets: self.budgets.clone(),
+            ..self.config.clone().into()
+        };
         TABLE.iter().find(|setting| setting.value(self) != setting.value(&kept)).map(Setting::name)
     }
 
@@ -277,6 +287,7 @@ impl Setting {
     pub fn value(&self, settings: &Settings) -> String {
         match self.name {
             "cores" if settings.has_auto_cores() => "auto".into(),
+            _ if self.is_auto(settings) => "auto".into(),
             _ => (self.field)(&mut settings.clone()).text(self.unit),
         }
     }
@@ -316,6 +327,7 @@ impl Setting {
         settings.driver();
         let assigned = match self.name {
             "cores" => settings.assign_cores(value),
+            _ if self.is_budget() => self.assign_budget(settings, value),
             _ => (self.field)(settings).set(value, self.unit),
         };
         assigned.or_else(|reason| self.refuse(reason))?;
@@ -336,6 +348,7 @@ impl Setting {
         const RESTART: &str =
             "while the node runs: change it in the node's configuration, and restart the node";
         match self.changes {
+            _ if self.is_auto(settings) => self.refuse(format!("can't become \"auto\" {RESTART}")),
             Changes::LiveUpTo(most) if (self.field)(settings).number() > Some(most) => {
                 self.refuse(format!("can't go above {} {RESTART}", self.unit.print(most)))
             }
@@ -359,8 +372,8 @@ mod tests {
     fn other_value(setting: &Setting) -> String {
         let number = (setting.field)(&mut Settings::default()).number().unwrap_or(1);
         let numbers = [number + 1, number * 2, number / 2].map(|number| setting.unit.print(number));
-        let texts =
-            ["true", "false", "glommio", "memory", "h:1", "1s", "a=b", "read", "none"].map(String::from);
+        let texts = ["true", "false", "glommio", "memory", "h:1", "1s", "a=b", "read", "none", "1 GiB"]
+            .map(String::from);
         let is_valid = |value: &String| {
             let mut settings = Settings::default();
             *value != setting.default_value()
@@ -377,6 +390,7 @@ mod tests {
             settings.set(setting.name, &value).unwrap();
             assert_eq!(settings.get(setting.name).unwrap(), value);
             let changed = TABLE.iter().filter(|other| other.value(&settings) != other.default_value());
+            let changed = changed.filter(|other| setting.name != "memory_bytes" || !other.is_auto(&settings));
             assert_eq!(changed.map(Setting::name).collect::<Vec<_>>(), [setting.name]);
         }
     }

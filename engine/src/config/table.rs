@@ -110,8 +110,13 @@ table! {
     /// `flush_log_bytes`. A log that is smaller than half of the shard's state is still kept for them. A large shard
     /// flushes at half of its state, or at this size: less takes less memory, but more compaction.
     "log_bytes_max": [config.log_bytes_max], Bytes, 0..=ANY, Live;
+    /// Memory for the node in all. Of the write buffer, the cache and the logs in memory, those that aren't set share
+    /// it. Queues can take more under overload. "auto" = only the budgets that say "auto" are fitted, to half of the
+    /// machine's memory or of the cgroup's limit.
+    "memory_bytes": [budgets.memory_bytes], Bytes, 128 * MIB..=ANY, AtStart;
     /// Memory for the logs of all shards, divided among the cores: at least twice `flush_log_bytes` per core. At half
     /// of it, slow followers must catch up by snapshots. When it is used up, writes are refused as busy.
+    /// "auto" = an eighth of `memory_bytes`.
     "log_memory_bytes": [config.log_memory_bytes], Bytes, 0..=ANY, Live;
 
     /// The file with the CAs that peers and clients must have their certificates from, and with the lists of revoked
@@ -198,6 +203,7 @@ table! {
     /// Size of a node's log in use: at least four times `segment_bytes_max`. Beyond it, shards that keep old segments
     /// from being freed are flushed. At four times this size, writes are refused as busy. The cores share it equally,
     /// but each may use at least four segments. A restart reads the whole log.
+    /// "auto" = a quarter more than the write buffer, and at least 512 MiB.
     "wal.bytes_max": [config.wal.bytes_max], Bytes, 0..=ANY, Live;
     /// Bytes that may wait for the log before requests are refused as busy. More absorb longer bursts, but wait longer.
     "wal.queued_bytes_max": [config.wal.queued_bytes_max], Bytes, 0..=ANY, Live;
@@ -212,17 +218,20 @@ table! {
     /// Where the shards' state is kept. "memory": in memory, saved whole from time to time. "lsm": in tables on disk.
     /// The store's other settings are for "lsm", and for all shards together.
     "store.kind": [config.store], Text, 0..=ANY, Never;
-    /// Memory for memtables. At half of it, the shards with the largest ones are flushed. When it is used up, writes
-    /// are refused as busy. Give it 256 KiB for each shard that is written, or flushes make tiny tables.
+    /// Memory for memtables. At half of it, the shards with the largest ones are flushed. From five eighths on writers
+    /// are slowed, and when it is used up they are refused as busy. Give it 256 KiB for each shard that is written, or
+    /// flushes make tiny tables.
+    /// "auto" = a quarter of `memory_bytes`. Beyond 256 MiB it is at most 8 GiB per TiB of the disk, and 16 GiB.
     "store.write_buffer_bytes": [lsm().write_buffer_bytes], Bytes, MIB..=ANY, AtStart;
     /// Memory for the block cache. Filters and indexes take up to three quarters of it. With more, fewer reads need the
     /// disk.
+    /// "auto" = seven sixteenths of `memory_bytes`.
     "store.cache_bytes": [lsm().cache_bytes], Bytes, MIB..=ANY, AtStart;
     /// Table files that are kept open. With more, fewer reads have to open one.
+    /// "auto" = half of what the process may open beyond 8,192 files, from 256 to 65,536.
     "store.open_files_max": [lsm().open_files_max], Count, 16..=ANY, AtStart;
     /// Bytes that flushes and compaction together may write per second. Flushes go beyond it while memory is short,
-    /// and so do merges that writers are about to wait for. More keep up with more writes, but compete with the log for
-    /// the disk.
+    /// and so do merges that are behind. More keep up with more writes, but compete with the log for the disk.
     "store.background_bytes_per_second": [lsm().background_bytes_per_second], Bytes, MIB..=ANY, Live;
     /// Bytes that a flush or a compaction hands to the disk at a time. More write tables faster, but the log's writes
     /// wait behind them.
@@ -230,11 +239,12 @@ table! {
     /// So many runs of tables of like size are merged into one. With more, rows are rewritten less often, but reads
     /// look into more tables.
     "store.compact_after_tables": [compaction.after_tables], Count, 2..=16, Live;
-    /// How new tables are compressed: `lz4` or `none`. A table whose first values don't shrink isn't compressed. An
+    /// How new tables are compressed: `lz4` or `none`. Blocks that don't shrink are stored as they are. An
     /// upgraded cluster compresses nothing until `floe upgrade finish`.
     "store.compression": [compaction.compression], Text, 0..=ANY, Live;
     /// Size of a table before compression. Larger ones make fewer files, but compaction needs more free space.
     "store.table_bytes": [compaction.table_bytes], Bytes, MIB..=64 * MIB, Live;
     /// Shards that are compacted at once, each by a thread. More keep up with more writes, but take more processors.
+    /// "auto" = one for two processors, from 2 to 32.
     "store.compactors": [compaction.threads], Count, 1..=64, AtStart;
 }

@@ -113,7 +113,7 @@ impl Parts {
             (janitor.needs(), janitor.stores(), self.entry.cluster_state.clone());
         move || {
             if cluster_state.cluster_version() >= ClusterVersion::V0_4 {
-                stores.upgrade().into_iter().for_each(|stores| stores.allow_compression());
+                stores.upgrade().into_iter().for_each(|stores| stores.finish_upgrade());
             }
             needs()
         }

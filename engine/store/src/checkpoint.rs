@@ -1,5 +1,5 @@
 //! A checkpoint saves a small memtable in the shard's snapshot and leaves it in memory. It lets the log go as a flush
-//! does, but makes no table. That takes two syncs instead of eight, and leaves nothing to compact. It needs no new kind
+//! does, but makes no table. That takes fewer syncs, and leaves nothing to compact. It needs no new kind
 //! of log record either. A shard takes one when it would be flushed only because it pins the log.
 //!
 //! Each checkpoint writes the whole memtable again. So a larger memtable gets one only if it is mostly overwritten.
@@ -17,15 +17,13 @@
 //! The rows are all that changed since the tree's flush, so each checkpoint replaces the one before. A start lays them
 //! over the tree, unless a later flush has brought the tree as far as they go.
 
-use super::memtable::{Entry, Memtable, value};
+use super::memtable::{Entry, Lent, Memtable, value};
 use super::snapshot_format::{split_row, write_row};
-use super::tree::Tables;
 use bytes::Bytes;
 use floe_raft::Index;
 use floe_shard::kinds::CHECKPOINT_MAGIC;
-use floe_shard::{Dump, KeyRange, StoredKey, open_dump_with};
+use floe_shard::{Dump, KeyRange, StoredKey};
 use std::io::{self, Write};
-use std::sync::Arc;
 
 /// A memtable of this size isn't worth a table.
 const SMALL_BYTES: u64 = 128 << 10;
@@ -45,26 +43,15 @@ pub(super) struct Checkpoint {
     pub(super) hash: u64,
     pub(super) index: Index,
     pub(super) range: KeyRange,
-    /// The number of the shard's tree, and its tables.
-    pub(super) tree: Option<(u64, Arc<Tables>)>,
+    /// The number of the shard's tree, and the index of its last flush.
+    pub(super) tree: Option<(u64, Index)>,
     /// Above a tree it has no deleted ranges.
     pub(super) memtable: Memtable,
 }
 
-impl Checkpoint {
-    /// The tree's number and the index of its last flush; zeros if nothing was ever flushed.
-    fn flushed(&self) -> Result<[u64; 2], String> {
-        let Some((number, tables)) = &self.tree else { return Ok([0; 2]) };
-        let Some(meta) = tables.meta()? else { return Ok([0; 2]) };
-        let (head, ..) =
-            open_dump_with(&meta).map_err(|error| format!("tree {number}: its flush is {error}"))?;
-        Ok([*number, head.mark.index])
-    }
-}
-
 impl Dump for Checkpoint {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        let [tree, tree_index] = self.flushed().map_err(io::Error::other)?;
+        let (tree, tree_index) = self.tree.unwrap_or_default();
         out.write_all(CHECKPOINT_MAGIC)?;
         out.write_all([self.hash, self.index, tree, tree_index].map(u64::to_le_bytes).as_flattened())?;
         let KeyRange { start, end } = &self.range;
@@ -79,9 +66,9 @@ impl Dump for Checkpoint {
 }
 
 /// Writes a memtable's row.
-pub(super) fn write_entry(out: &mut dyn Write, key: &StoredKey, entry: &Entry) -> io::Result<()> {
-    let (version, value) = entry.as_ref().map_or((DELETED, &[][..]), |row| (row.version, &row.value[..]));
-    write_row(out, &key.to_bytes(), version, value)
+pub(super) fn write_entry(out: &mut dyn Write, key: &[u8], row: Lent) -> io::Result<()> {
+    let (version, value) = row.unwrap_or((DELETED, &[]));
+    write_row(out, key, version, value)
 }
 
 /// A checkpoint that was read.

@@ -2,13 +2,13 @@
 //!
 //! Each step goes to the tree with the most runs. A tree in which they pile up takes no flushes, and so holds up the
 //! log of all shards of its core. Compactors have the lowest priority, which a thread can't leave again. So other
-//! threads, of normal priority, step in before it comes to that.
+//! threads, of normal priority, step in as soon as writers are slowed.
 
 #[cfg(test)]
 mod tests;
 
 use super::stores::Home;
-use super::tree::{RUNS_URGENT, Step, Tree};
+use super::tree::{Step, Tree};
 use floe_os::pool::{Pool, Priority};
 use parking_lot::{Condvar, Mutex};
 use std::cmp::Reverse;
@@ -50,7 +50,7 @@ impl Compactors {
     pub(super) fn compact(self: &Arc<Self>, home: &Arc<Home>) {
         self.watch(home);
         self.due.add(home);
-        if home.runs() >= RUNS_URGENT && self.urgent.lock().insert(home.number()) {
+        if home.lag().is_urgent() && self.urgent.lock().insert(home.number()) {
             let (this, tree) = (self.clone(), home.clone());
             if self.urgent_threads.run(move || this.catch_up(&tree)).is_err() {
                 self.urgent.lock().remove(&home.number());
@@ -61,7 +61,7 @@ impl Compactors {
             let this = self.clone();
             match self
                 .threads
-                .run(move || std::iter::from_fn(|| this.due.next()).for_each(|home| this.step(&home)))
+                .run(move || std::iter::from_fn(|| this.due.next()).for_each(|home| _ = this.step(&home)))
             {
                 Ok(()) => *left -= 1,
                 Err(reason) => tracing::warn!(reason, "a compactor is missing; the next flush tries again"),
@@ -74,13 +74,13 @@ impl Compactors {
         self.watched.lock().insert(home.number(), Arc::downgrade(home));
     }
 
-    /// Compacts the trees that are scanned much. O(trees).
-    pub(super) fn look_at_scans(self: &Arc<Self>) {
+    /// Compacts the trees that are scanned much, or idle. O(trees).
+    pub(super) fn look_at_reads(self: &Arc<Self>) {
         let mut homes = Vec::new();
         self.watched.lock().retain(|_, home| home.upgrade().map(|home| homes.push(home)).is_some());
         homes
             .iter()
-            .filter(|home| home.tree().is_some_and(Tree::is_much_scanned))
+            .filter(|home| home.tree().is_some_and(Tree::is_due_for_reads))
             .for_each(|home| self.compact(home));
     }
 
@@ -101,16 +101,17 @@ impl Compactors {
     }
 
     /// While this merge runs, another one may take the runs that come on top.
-    fn catch_up(&self, home: &Arc<Home>) {
+    fn catch_up(self: &Arc<Self>, home: &Arc<Home>) {
         self.urgent.lock().remove(&home.number());
-        if home.runs() >= RUNS_URGENT {
-            self.step(home);
+        if home.lag().is_urgent() && self.step(home) {
+            self.compact(home);
         }
     }
 
-    fn step(&self, home: &Arc<Home>) {
-        let begun = Instant::now();
-        match home.compact() {
+    /// Returns whether it has merged something.
+    fn step(&self, home: &Arc<Home>) -> bool {
+        let (begun, step) = (Instant::now(), home.compact());
+        match &step {
             Ok(Step::Done) => self.due.add(home),
             Ok(Step::Idle) => {}
             Ok(Step::Blocked) => self.due.add_later(home, RETRY_AFTER),
@@ -120,6 +121,7 @@ impl Compactors {
                 self.due.add_later(home, RETRY_AFTER.max(RETRY_PART * begun.elapsed()));
             }
         }
+        step == Ok(Step::Done)
     }
 }
 
@@ -161,6 +163,9 @@ impl Due {
 
     fn add_later(&self, home: &Arc<Home>, pause: Duration) {
         let mut waiting = self.trees.lock();
+        if waiting.later.iter().any(|(_, other)| other.as_ptr() == Arc::as_ptr(home)) {
+            return;
+        }
         let due = Instant::now() + pause;
         let at = waiting.later.partition_point(|(at, _)| *at <= due);
         waiting.later.insert(at, (due, Arc::downgrade(home)));

@@ -44,7 +44,8 @@ pub(super) struct TreeExport {
 impl TreeExport {
     /// `None` = rows are better: the tree is small, mostly of a split's other half, or damaged.
     pub(super) fn of(stores: &Arc<Stores>, home: &Arc<Home>, in_memory: InMemory) -> Option<Self> {
-        let is_worth_it = home.tables().is_some_and(|it| it.own_bytes() >= BYTES_MIN.max(it.size.bytes / 3));
+        let is_worth_it =
+            home.tables().is_some_and(|it| it.size.bytes >= BYTES_MIN.max(it.size_of_files.bytes / 3));
         (is_worth_it && home.damage().is_none()).then(|| {
             home.exports.fetch_add(1, Relaxed);
             let (home, stores) = (home.clone(), stores.clone());

@@ -6,13 +6,12 @@
 //! Once its tables are published, a flush marks its oldest memtable as flushed first. So a split between two marks
 //! brings no old row back.
 //!
-//! Tables have no tombstones for ranges. Those that lie within a deleted range are dropped. In the others, which are at
-//! most two per run, each key in the range gets a tombstone.
+//! A deleted range is cut out of the tables. Where the tree leaves some of its rows, each of them gets a tombstone.
 
-use super::memtable::{Memtable, Range, Sealed};
+use super::memtable::{Lent, Memtable, Range, Sealed};
 use super::snapshot_format;
 use super::stores::{Home, Stores};
-use super::tree::{Cursor, Reach, Rows, Tables, Tree};
+use super::tree::{Cursor, Head, Reach, Rows, Tables, Tree};
 use bytes::Bytes;
 use floe_shard::{Dump, DumpHead, KeyRange, StoredKey, encode_dump_with};
 use std::cmp::Ordering;
@@ -39,15 +38,11 @@ pub(super) struct TreeFlush {
 impl TreeFlush {
     fn ingest(&self) -> Result<(), String> {
         let tree = self.home.tree_or_copy(&self.stores, self.origin.as_deref())?;
-        tree.widen_to(&self.head.descriptor);
         let memtable = Sealed::merged(&self.sealed);
-        let (descriptor, meta) =
-            (&self.head.descriptor, encode_dump_with(&self.head, &self.results, &self.body));
-        Overlay::flush(tree, &memtable.ranges().to_vec(), &meta, |overlay| {
-            write(&memtable, &descriptor.range, overlay)
-        })?;
-        tree.keep_to(descriptor);
-        Ok(())
+        let head = Head::new(&self.head, encode_dump_with(&self.head, &self.results, &self.body));
+        Overlay::flush(tree, &memtable.ranges().to_vec(), head, |it| {
+            write(&memtable, &self.head.descriptor.range, it)
+        })
     }
 }
 
@@ -70,11 +65,9 @@ pub(super) fn body(hash: u64, home: &Home) -> Bytes {
 
 /// Writes a memtable's rows within `range`.
 fn write(memtable: &Memtable, range: &KeyRange, overlay: &mut Overlay) -> Result<(), String> {
-    let (mut result, mut bytes) = (Ok(()), Vec::new());
-    memtable.visit(range, &mut |key, entry| {
-        bytes.clear();
-        key.write_to(|part| bytes.extend_from_slice(part));
-        result = overlay.set(&bytes, entry.as_ref().map(|row| (row.version, &row.value[..])));
+    let mut result = Ok(());
+    memtable.visit(range, &mut |key, row| {
+        result = overlay.set(key, row);
         result.is_ok()
     });
     result
@@ -94,18 +87,18 @@ impl Overlay<'_, '_> {
     pub(super) fn flush(
         tree: &Tree,
         deleted: &[Range],
-        meta: &[u8],
+        head: Head,
         write: impl FnOnce(&mut Overlay) -> Result<(), String>,
     ) -> Result<(), String> {
         let write = |tables: &Tables, rows: &mut Rows| {
             let mut overlay = Overlay { tables, deleted: deleted.iter(), covered: None, rows };
             write(&mut overlay).and_then(|()| overlay.delete_below(None))
         };
-        tree.flush(deleted, write, meta)
+        tree.flush(deleted, write, head)
     }
 
     /// Sets a key to a version and a value; `None` deletes it.
-    pub(super) fn set(&mut self, key: &[u8], row: Option<(u64, &[u8])>) -> Result<(), String> {
+    pub(super) fn set(&mut self, key: &[u8], row: Lent) -> Result<(), String> {
         self.delete_below(Some(key))?;
         match row {
             Some((version, value)) => self.rows.put(key, version, value),

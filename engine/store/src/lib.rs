@@ -2,13 +2,13 @@
 //!
 //! - `lsm_store`, `state_hash`: the state machine, on the core;
 //! - `memtable`, `ranges`: rows and deleted ranges in memory, and the node's budget for them;
-//! - `view`: a state at one moment, for readers on any thread;
+//! - `view`: a state at one moment, for readers on any thread; `estimate`: the size of a range in it;
 //! - `gaps`: key ranges that are empty because their rows were deleted; scans jump over them;
 //! - `flush`, `staging`, `snapshot_format`: how a memtable or a leader's snapshot gets into the tables, and what
 //!   snapshots look like;
 //! - `manifest`, `export`, `unflushed`, `download`: how tables and memtables travel to a follower as they are;
 //! - `checkpoint`: how a small memtable is saved without a table;
-//! - `tree`, `limiter`: the tables, and the pace at which they are written;
+//! - `tree`, `format`, `limiter`: the tables, their bytes, and the pace at which they are written;
 //! - `stores`, `compactors`: what the shards of a node share, and the threads that compact.
 //!
 //! A command changes only the memtable. A flush writes the memtable into the shard's tables together with the
@@ -28,8 +28,10 @@
 mod checkpoint;
 mod compactors;
 mod download;
+mod estimate;
 mod export;
 mod flush;
+mod format;
 mod gaps;
 mod limiter;
 mod lsm_store;

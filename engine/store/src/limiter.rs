@@ -5,12 +5,13 @@
 //! waits behind them. So a writer of tables stops after each step. It has the kernel begin to write that step, waits
 //! for the step before, and then waits until the rate allows more. (A sync per step would wait for the disk's cache and
 //! the file's metadata each time: it held compaction to 32 MB/s.) When memory is short, flushes don't wait for the
-//! rate: callers' writes would be refused meanwhile. Neither does a merge in a tree whose runs pile up.
+//! rate: callers' writes would be refused meanwhile. A merge gets more than the rate the further it is behind.
 //!
 //! A merge needs free space for what it writes before it frees what it reads. It checks the disk at each step, and
 //! gives up rather than take the space that flushes and the log need.
 
 use super::memtable::Budget;
+use super::tree::Lag;
 use crate::{Compaction, Compression};
 use floe_os::space::{Measured, Needs};
 use floe_os::sys;
@@ -40,8 +41,10 @@ pub(super) struct Limiter {
     /// Bytes of all tables that flushes have made, and merges.
     written: [AtomicU64; 2],
     wants_compression: AtomicBool,
-    /// No node of the cluster runs a release that can't read compressed tables.
-    pub(super) may_compress: AtomicBool,
+    /// No release before 0.4.0 is going to read what is written.
+    pub(super) is_upgraded: AtomicBool,
+    /// No caller has used the node's tables for a while.
+    pub(super) is_idle: AtomicBool,
     /// Merges are to give up.
     pub(super) stops: AtomicBool,
 }
@@ -60,7 +63,8 @@ impl Limiter {
             merged,
             written: Default::default(),
             wants_compression: true.into(),
-            may_compress: false.into(),
+            is_upgraded: false.into(),
+            is_idle: false.into(),
             stops: false.into(),
         }
     }
@@ -74,7 +78,11 @@ impl Limiter {
     }
 
     pub(super) fn compresses(&self) -> bool {
-        self.wants_compression.load(Ordering::Relaxed) && self.may_compress.load(Ordering::Relaxed)
+        self.wants_compression.load(Ordering::Relaxed) && self.is_upgraded()
+    }
+
+    pub(super) fn is_upgraded(&self) -> bool {
+        self.is_upgraded.load(Ordering::Relaxed)
     }
 
     /// Bytes of all tables that flushes have made, and merges.
@@ -103,7 +111,12 @@ impl Limiter {
 
     /// A merge writes a smaller table anew even if that overlaps no other one.
     pub(super) fn moved_bytes_min(&self) -> u64 {
-        self.table_bytes() / 8
+        self.table_bytes() / 32
+    }
+
+    /// A deleted range is cut out of a table if it has so many bytes there.
+    pub(super) fn cut_bytes_min(&self) -> u64 {
+        self.table_bytes() / 256
     }
 
     /// How many runs of like size make a merge due.
@@ -148,16 +161,17 @@ impl Limiter {
 }
 
 /// Why tables are written.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reason {
+#[derive(Clone, Copy)]
+pub(super) enum Reason<'a> {
     Flush,
-    Merge { is_urgent: bool },
+    /// With its tree's [`Lag`].
+    Merge(&'a AtomicU8),
 }
 
 /// One flush, or one slice of a merge.
 pub(super) struct Writing<'a> {
     limiter: &'a Limiter,
-    reason: Reason,
+    reason: Reason<'a>,
     /// Bytes written since the last step.
     bytes: u64,
     /// What it has added to [`Limiter::merged`].
@@ -171,39 +185,37 @@ impl Drop for Writing<'_> {
 }
 
 impl<'a> Writing<'a> {
-    pub(super) fn new(limiter: &'a Limiter, reason: Reason) -> Self {
+    pub(super) fn new(limiter: &'a Limiter, reason: Reason<'a>) -> Self {
         Self { limiter, reason, bytes: 0, merged: 0 }
     }
 
     /// Counts `bytes` more as written into a table. Once per step this waits for the disk and for the rate.
-    pub(super) fn wrote(&mut self, bytes: u64, table: &Path) -> io::Result<()> {
+    pub(super) fn wrote(&mut self, bytes: u64, table: &File, dir: &Path) -> io::Result<()> {
+        self.limiter.written[usize::from(!matches!(self.reason, Reason::Flush))]
+            .fetch_add(bytes, Ordering::Relaxed);
         self.bytes += bytes;
         if self.bytes < self.limiter.step_bytes() {
             return Ok(());
         }
-        sys::write_back(File::open(table)?.as_fd(), 0)?;
+        sys::write_back(table.as_fd(), 0)?;
         let step = std::mem::take(&mut self.bytes);
-        let is_urgent = match self.reason {
-            Reason::Flush => self.limiter.memory.pressure() != Pressure::None,
+        match self.reason {
+            Reason::Flush if self.limiter.memory.pressure() != Pressure::None => {}
+            Reason::Flush => self.limiter.take(step),
             _ if self.limiter.stops.load(Ordering::Relaxed) => {
                 return Err(io::Error::other("the node stops"));
             }
-            Reason::Merge { is_urgent } => {
+            Reason::Merge(lag) => {
                 self.merged += step;
                 self.limiter.merged.fetch_add(step, Ordering::Relaxed);
-                self.limiter.check_room(table)?;
-                is_urgent
+                self.limiter.check_room(dir)?;
+                let lag = Lag(lag.load(Ordering::Relaxed));
+                if !lag.is_urgent() {
+                    self.limiter.take(step / (1 + u64::from(lag.0)));
+                }
             }
-        };
-        if !is_urgent {
-            self.limiter.take(step);
         }
         Ok(())
-    }
-
-    /// A table of so many bytes is whole.
-    pub(super) fn on_table(&self, bytes: u64) {
-        self.limiter.written[usize::from(self.reason != Reason::Flush)].fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
@@ -238,20 +250,18 @@ mod tests {
         let table = tempfile::NamedTempFile::new().unwrap();
         let memory = Budget::new(1000);
         let limiter = limiter(1 << 40, &memory);
+        let lags = [3, 4].map(AtomicU8::new);
         let keeps_to_the_rate = |reason| {
             let before = *limiter.paid_until.lock().unwrap();
             let mut writing = Writing::new(&limiter, reason);
-            (0..2).for_each(|_| writing.wrote(STEP_BYTES / 2, table.path()).unwrap());
+            (0..2).for_each(|_| writing.wrote(STEP_BYTES / 2, table.as_file(), table.path()).unwrap());
             *limiter.paid_until.lock().unwrap() > before
         };
         assert!(keeps_to_the_rate(Reason::Flush));
         let mut charge = Charge::new(&memory);
         charge.set(600);
         assert!(!keeps_to_the_rate(Reason::Flush));
-        assert_eq!(
-            [false, true].map(|is_urgent| keeps_to_the_rate(Reason::Merge { is_urgent })),
-            [true, false]
-        );
+        assert_eq!(lags.each_ref().map(Reason::Merge).map(keeps_to_the_rate), [true, false]);
     }
 
     #[test]
@@ -259,12 +269,16 @@ mod tests {
         let table = tempfile::NamedTempFile::new().unwrap();
         let memory = Budget::new(1000);
         let limiter = limiter(1 << 40, &memory);
+        let lag = AtomicU8::new(4);
         let begin = |reason| Writing::new(&limiter, reason);
-        let (mut merge, mut flush) = (begin(Reason::Merge { is_urgent: true }), begin(Reason::Flush));
-        merge.wrote(STEP_BYTES, table.path()).unwrap();
+        let (mut merge, mut flush) = (begin(Reason::Merge(&lag)), begin(Reason::Flush));
+        merge.wrote(STEP_BYTES, table.as_file(), table.path()).unwrap();
         let mut charge = Charge::new(&memory);
         charge.set(1 << 60);
-        assert_eq!(merge.wrote(STEP_BYTES, table.path()).unwrap_err().kind(), io::ErrorKind::StorageFull);
-        flush.wrote(STEP_BYTES, table.path()).unwrap();
+        assert_eq!(
+            merge.wrote(STEP_BYTES, table.as_file(), table.path()).unwrap_err().kind(),
+            io::ErrorKind::StorageFull
+        );
+        flush.wrote(STEP_BYTES, table.as_file(), table.path()).unwrap();
     }
 }

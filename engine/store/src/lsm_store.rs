@@ -7,8 +7,10 @@
 
 #[cfg(test)]
 mod probes;
+mod restore;
 
-use super::checkpoint::{Checkpoint, Saved, suits_checkpoint};
+use super::checkpoint::{Checkpoint, suits_checkpoint};
+use super::estimate::estimate;
 use super::export::{InMemory, TreeExport};
 use super::flush::{TreeFlush, body};
 use super::gaps::Deletions;
@@ -17,16 +19,17 @@ use super::snapshot_format::{self, WholeSnapshot};
 use super::staging::{StagedTree, Staging};
 use super::state_hash::chain;
 use super::stores::{Home, Stores};
+use super::tree::keys_in;
 use super::view::LsmView;
 use bytes::Bytes;
 use floe_os::clock;
-use floe_raft::{Mark, Planted, is_planted};
+use floe_raft::{Index, Mark, Planted, is_planted};
 use floe_shard::command::as_plain;
 use floe_shard::kinds::{CHECKPOINT_MAGIC, LSM_KIND};
 use floe_shard::{
-    BadPayload, Batch, CommandResult, CommandView, Dump, DumpHead, EffectView, Export, Fetched, Job, JobDone,
-    KeyRange, Pressure, Query, QueryResult, Rows, ShardId, Stage, StateMachine, StoredKey, Sums, View,
-    check_command, is_within, only_deletes, open_dump_with, with_batch,
+    BadPayload, Batch, CommandResult, CommandView, Compacting, Dump, DumpHead, EffectView, Estimate, Export,
+    Fetched, Job, JobDone, KeyRange, Pressure, Query, QueryResult, Rows, ShardId, Stage, StateMachine,
+    StoredKey, Sums, View, check_command, is_within, only_deletes, with_batch,
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -35,8 +38,8 @@ use std::sync::Arc;
 /// step with the batches in which rows enter the memtable.
 const APPLIED_PER_MEASURED: u64 = 61;
 
-/// Deletions cause no flush of their own unless they free this many bytes.
-const FREED_MIN: u64 = 1 << 20;
+/// More deleted ranges than this are taken to free much.
+const RANGES_MAX: usize = 256;
 
 /// One shard's state, on disk.
 pub struct LsmStore {
@@ -72,6 +75,8 @@ pub struct LsmStore {
     is_frozen: bool,
     /// The last flush has left its memtables unwritten.
     has_failed_flush: bool,
+    /// Its merges were far behind when the last flush ended. If not, a write needn't look at the tree.
+    has_lagged: bool,
 }
 
 impl LsmStore {
@@ -96,6 +101,7 @@ impl LsmStore {
             fetched: Fetched::default(),
             is_frozen: false,
             has_failed_flush: false,
+            has_lagged: false,
         }
     }
 
@@ -212,63 +218,6 @@ impl LsmStore {
         {
             self.stores.look(self.deletions.lookout());
         }
-    }
-
-    /// Takes the tree that a snapshot names, staged or on the disk.
-    fn take_tree(&mut self, number: u64, hash: u64) -> Result<(), BadPayload> {
-        let Some(staged) = self.staged.take_if(|staged| staged.home().number() == number) else {
-            return self.open_tree(number).map_err(BadPayload::Malformed);
-        };
-        (self.home, self.range) = staged.keep();
-        self.hash = hash;
-        Ok(())
-    }
-
-    /// Takes the state that a tree holds.
-    fn open_tree(&mut self, number: u64) -> Result<(), String> {
-        let stores = self.stores.clone();
-        stores.claim(number, self.shard, |home| self.take_home(home))
-    }
-
-    fn take_home(&mut self, home: Arc<Home>) -> Result<(), String> {
-        let number = home.number();
-        let tables = home.tables().expect("it is open");
-        let meta = tables.meta()?;
-        let meta = meta.ok_or_else(|| format!("tree {number} holds no flush"))?;
-        let (head, results, body) =
-            open_dump_with(&meta).map_err(|error| format!("tree {number}: its flush is {error}"))?;
-        let named = snapshot_format::tree_of(&body).filter(|_| head.shard == self.shard);
-        let (hash, _) = named.ok_or_else(|| format!("tree {number} is not one of shard {}", self.shard))?;
-        home.tree_or_new(&self.stores)?.keep_to(&head.descriptor);
-        if !self.is_frozen && (tables.are_mostly_deleted() || head.descriptor.epoch.range > 1) {
-            self.stores.compact(&home);
-        } else if !self.is_frozen {
-            self.stores.compactors.watch(&home);
-        }
-        (self.home, self.hash, self.range) = (home, hash, head.descriptor.range.clone());
-        self.found = Some(Box::new((head, Mutex::new(results.encode()))));
-        Ok(())
-    }
-
-    /// Takes the state of a checkpoint, or that of its tree if the tree is as new.
-    fn open_checkpoint(&mut self, bytes: &[u8]) -> Result<(), String> {
-        let saved = Saved::read(bytes)?;
-        if let Some((number, needed)) = saved.tree {
-            self.open_tree(number)?;
-            let index = self.found.as_deref().map_or(0, |(head, _)| head.mark.index);
-            if index >= saved.index {
-                return Ok(());
-            }
-            if index < needed {
-                self.retire_home();
-                (self.hash, self.found) = (0, None);
-                return Err(format!("tree {number} stands at index {index}, but was flushed up to {needed}"));
-            }
-        }
-        (self.hash, self.range, self.found) = (saved.hash, saved.range, None);
-        self.active = Mutex::new(Active::restored(saved.rows));
-        self.charge.set(self.active.get_mut().bytes());
-        Ok(())
     }
 
     /// A backup's copy of a small shard without tables needs no tree.
@@ -401,7 +350,7 @@ impl StateMachine for LsmStore {
     /// `None` if the memtable is large or has deleted ranges, or if a failure or a split has left work for a flush.
     fn checkpoint(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
         self.release_flushed();
-        let (tables, active) = (self.home.tables(), self.active.get_mut());
+        let (flushed, active) = (self.home.tables().and_then(|it| it.flushed.clone()), self.active.get_mut());
         let applied_bytes = if active.has_left_hashed_rows() { 0 } else { self.applied_bytes };
         let memtable = active.settled();
         self.charge.set(memtable.bytes());
@@ -409,7 +358,7 @@ impl StateMachine for LsmStore {
         let is_settled = self.sealed.is_empty()
             && self.origin.is_none()
             && self.retired.is_empty()
-            && tables.as_ref().is_none_or(|tables| tables.are_kept_to(&head.descriptor));
+            && flushed.as_ref().is_none_or(|it| it.has_range(&head.descriptor.range));
         if !is_small || !is_settled {
             return None;
         }
@@ -418,7 +367,7 @@ impl StateMachine for LsmStore {
             hash: self.hash,
             index: head.mark.index,
             range: head.descriptor.range.clone(),
-            tree: tables.map(|tables| (self.home.number(), tables)),
+            tree: flushed.map(|it| (self.home.number(), it.index)),
             memtable: memtable.clone(),
         }))
     }
@@ -427,6 +376,7 @@ impl StateMachine for LsmStore {
         self.origin.take_if(|_| self.home.tables().is_some());
         self.release_flushed();
         self.has_failed_flush = !self.sealed.is_empty();
+        self.has_lagged = self.home.lag().is_urgent();
     }
 
     fn stage(&mut self) -> Box<dyn Stage> {
@@ -449,8 +399,8 @@ impl StateMachine for LsmStore {
         let Some(tables) = self.home.tables() else { return false };
         let active = self.active.lock();
         let (rows, ranges) = active.deletions();
-        let freed = tables.bytes_freed_by(rows, ranges);
-        freed >= FREED_MIN && freed >= tables.size.bytes / 2
+        // Many ranges would hold up the core.
+        ranges.len() > RANGES_MAX || tables.may_lose_much_by(rows, ranges.to_vec().iter().map(keys_in))
     }
 
     fn pressure(&self) -> Pressure {
@@ -496,7 +446,7 @@ impl StateMachine for LsmStore {
 
     fn size_bytes(&self) -> u64 {
         let sealed: u64 = self.sealed.iter().map(|sealed| sealed.memtable.row_bytes()).sum();
-        self.active.lock().row_bytes() + sealed + self.home.tables().map_or(0, |tables| tables.own_bytes())
+        self.active.lock().row_bytes() + sealed + self.home.tables().map_or(0, |tables| tables.size.bytes)
     }
 
     fn prefetch(&mut self) {
@@ -587,6 +537,35 @@ impl StateMachine for LsmStore {
 
     fn exceeds_share(&self) -> bool {
         self.stores.budget().is_exceeded_by(|| self.unflushed_bytes(), || self.is_stuck())
+    }
+
+    fn is_among_largest(&self) -> bool {
+        self.pressure() == Pressure::None || self.stores.budget().is_among_largest(self.unflushed_bytes())
+    }
+
+    fn strain(&self) -> u8 {
+        self.stores.budget().strain().max(if self.has_lagged { self.home.lag().strain() } else { 0 })
+    }
+
+    fn size_of(&self, range: KeyRange) -> Estimate {
+        let view = self.current_view();
+        Box::new(move || estimate(&view, &range))
+    }
+
+    fn compact(&mut self, up_to: Index) -> Compacting {
+        let Some(tree) = self.home.tree() else { return Compacting::Done };
+        if tree.tables().flushed.as_ref().is_none_or(|flushed| flushed.index < up_to) {
+            // The next order tries again.
+            let has_failed = std::mem::take(&mut self.has_failed_flush);
+            let failed = || Compacting::Failed("its last flush has failed; see the node's log".into());
+            return if has_failed { failed() } else { Compacting::NeedsFlush };
+        }
+        let is_done = tree.rewrite_up_to(up_to);
+        self.stores.compact(&self.home);
+        is_done.map_or_else(
+            Compacting::Failed,
+            |is_done| if is_done { Compacting::Done } else { Compacting::UnderWay },
+        )
     }
 
     fn reply(&self) -> Bytes {

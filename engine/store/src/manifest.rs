@@ -7,13 +7,15 @@
 //! It has numbers and no names, so no peer can make a follower write outside of its own folders. It is public for
 //! its fuzz target.
 
+use crate::format::Place;
+use crate::tree::read_at;
 use floe_shard::archive::{pack_behind, unpack_behind};
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::FileExt;
 
-use lsm_tree::checksum::ChecksummedWriter;
 use rkyv::{Archive, Deserialize, Serialize};
+use xxhash_rust::xxh3::Xxh3Default;
 
 pub(super) const MANIFEST_MAGIC: &[u8; 8] = b"FLOETAB1";
 /// Enough for 200,000 tables.
@@ -72,13 +74,13 @@ pub(super) struct SummedFile {
     pub(super) file: File,
     /// How many bytes the checksum covers.
     pub(super) len: u64,
-    sum: ChecksummedWriter<io::Sink>,
+    sum: Xxh3Default,
 }
 
 impl SummedFile {
     /// Reads the first `len` bytes.
     pub(super) fn new(file: File, len: u64) -> io::Result<Self> {
-        let mut summed = Self { file, len: 0, sum: ChecksummedWriter::new(io::sink()) };
+        let mut summed = Self { file, len: 0, sum: Xxh3Default::new() };
         while summed.len < len {
             summed.read(READ_BYTES.min(len - summed.len) as usize)?;
         }
@@ -87,29 +89,20 @@ impl SummedFile {
 
     /// Reads the next bytes.
     pub(super) fn read(&mut self, len: usize) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::with_capacity(len);
-        while bytes.len() < len {
-            let offset = self.len + bytes.len() as u64;
-            if rustix::io::pread(&self.file, rustix::buffer::spare_capacity(&mut bytes), offset)? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-        }
-        bytes.truncate(len);
-        self.add(&bytes).map(|()| bytes)
+        read_at(&self.file, Place { offset: self.len, len: len as u64 }).inspect(|bytes| self.add(bytes))
     }
 
     /// Writes the next bytes.
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(bytes, self.len)?;
-        self.add(bytes)
+        self.file.write_all_at(bytes, self.len).map(|()| self.add(bytes))
     }
 
-    fn add(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn add(&mut self, bytes: &[u8]) {
         self.len += bytes.len() as u64;
-        self.sum.write_all(bytes)
+        self.sum.update(bytes);
     }
 
     pub(super) fn checksum(&self) -> u128 {
-        self.sum.checksum().into_u128()
+        self.sum.digest128()
     }
 }

@@ -14,26 +14,28 @@
 //! If none does, older memtables and the tables must be asked. Ranges are disjoint, ascending, and not empty.
 
 mod active;
+mod budget;
 mod hashed;
 mod packed;
 
 pub(super) use active::Active;
+pub(super) use budget::{Budget, Charge};
 pub(super) use hashed::HashedRows;
 
 use super::ranges::Ranges;
 use bytes::Bytes;
-use floe_shard::{KeyRange, Pressure, RowTree, StoredKey, Versioned};
+use floe_shard::{KeyRange, RowTree, StoredKey, Versioned};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// What a row or a range takes besides its bytes, roughly.
 const OVERHEAD_BYTES: u64 = 128;
-/// A charge differs from its memtable's size by at most this part, and by at most so many bytes.
-const LAG_PART: u64 = 32;
-const LAG_BYTES_MAX: u64 = 32 << 10;
 
 /// A row: a value, or `None` for a key that was deleted.
 pub(super) type Entry = Option<Versioned>;
+
+/// The same, lent: a version and a value.
+pub(super) type Lent<'a> = Option<(u64, &'a [u8])>;
 
 /// From the first key, inclusive, to the second, exclusive; `None` = to the end of the key space.
 pub(super) type Range = (StoredKey, Option<StoredKey>);
@@ -133,22 +135,24 @@ impl Memtable {
 
     /// Shows the newest row of each key in `range`, in order, until `see` says false. Rows that a deleted range hides
     /// are left out. Sorts the hashed rows, so it isn't for the core.
-    pub(super) fn visit(&self, range: &KeyRange, see: &mut dyn FnMut(&StoredKey, &Entry) -> bool) {
+    pub(super) fn visit(&self, range: &KeyRange, see: &mut dyn FnMut(&[u8], Lent) -> bool) {
         let range =
             (StoredKey::new(&range.start), (!range.end.is_empty()).then(|| StoredKey::new(&range.end)));
         let sorted = self.hashed().map(|hashed| (hashed, hashed.order()));
         let below = sorted.iter().flat_map(|(hashed, order)| hashed.in_order(order, &range));
         let mut below = below.filter(|(key, _)| self.ranges.covering(key).is_none()).peekable();
-        let mut goes_on = true;
+        let (mut goes_on, mut buffer) = (true, Vec::new());
         self.rows.visit(&range.0, range.1.as_ref(), false, &mut |key, entry| {
-            while goes_on && let Some((older, entry)) = below.next_if(|(older, _)| older <= key) {
-                goes_on = older == *key || see(&older, &entry);
+            while goes_on && let Some((older, row)) = below.next_if(|(older, _)| *older <= key) {
+                goes_on = older == key || row.lend(&mut buffer, see);
             }
-            goes_on = goes_on && see(key, entry);
+            buffer.clear();
+            key.write_to(|part| buffer.extend_from_slice(part));
+            goes_on = goes_on && see(&buffer, entry.as_ref().map(|row| (row.version, &row.value[..])));
             goes_on
         });
-        while goes_on && let Some((key, entry)) = below.next() {
-            goes_on = see(&key, &entry);
+        while goes_on && let Some((_, row)) = below.next() {
+            goes_on = row.lend(&mut buffer, see);
         }
     }
 
@@ -164,7 +168,7 @@ impl Memtable {
         }
         let mut rows = Vec::with_capacity(newer.rows.len());
         newer.visit(&KeyRange::all(), &mut |key, entry| {
-            rows.push((key.clone(), entry.clone()));
+            rows.push((StoredKey::new(key), entry.and_then(|(version, bytes)| value(version, bytes))));
             true
         });
         self.set_all(rows);
@@ -197,7 +201,8 @@ pub(super) struct Sealed {
 }
 
 impl Sealed {
-    pub(super) fn new(memtable: Memtable, charge: Charge) -> Arc<Self> {
+    pub(super) fn new(memtable: Memtable, mut charge: Charge) -> Arc<Self> {
+        charge.seal();
         Arc::new(Self { memtable, is_flushed: AtomicBool::new(false), _charge: charge })
     }
 
@@ -221,81 +226,10 @@ impl Sealed {
     }
 }
 
-/// What all memtables of a node may take together.
-pub(crate) struct Budget {
-    used: AtomicU64,
-    max: u64,
-    /// When all take more than this, memtables are flushed, the largest of each core first.
-    flush_above: u64,
-}
-
-impl Budget {
-    pub(crate) fn new(max: u64) -> Arc<Self> {
-        Arc::new(Self { used: AtomicU64::new(0), max, flush_above: max / 2 })
-    }
-
-    /// Bytes that all memtables take now.
-    pub(crate) fn used(&self) -> u64 {
-        self.used.load(Ordering::Relaxed)
-    }
-
-    /// Whether a shard is to take no more. Those that can't flush leave a quarter free, and any other an eighth.
-    pub(super) fn is_exceeded_by(
-        &self,
-        bytes: impl FnOnce() -> u64,
-        is_stuck: impl FnOnce() -> bool,
-    ) -> bool {
-        self.used() >= self.max / 4 * 3 && {
-            let bytes = bytes();
-            bytes >= self.max / 8 * 7 || bytes > 0 && is_stuck()
-        }
-    }
-
-    /// How short of memory the node is.
-    pub(super) fn pressure(&self) -> Pressure {
-        match self.used() {
-            used if used >= self.max => Pressure::Full,
-            used if used > self.flush_above => Pressure::Tight,
-            _ => Pressure::None,
-        }
-    }
-}
-
-/// A memtable's share of the budget, given back when it is dropped.
-pub(super) struct Charge {
-    budget: Arc<Budget>,
-    bytes: u64,
-}
-
-impl Charge {
-    pub(super) fn new(budget: &Arc<Budget>) -> Self {
-        Self { budget: budget.clone(), bytes: 0 }
-    }
-
-    /// [`Charge::set`], unless the difference is small. All cores share the budget, so not every row should change it.
-    #[inline]
-    pub(super) fn follow(&mut self, bytes: u64) {
-        if bytes.abs_diff(self.bytes) > (bytes / LAG_PART).min(LAG_BYTES_MAX) {
-            self.set(bytes);
-        }
-    }
-
-    pub(super) fn set(&mut self, bytes: u64) {
-        // If the charge shrinks, the difference wraps around, and the sum wraps back.
-        self.budget.used.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
-        self.bytes = bytes;
-    }
-}
-
-impl Drop for Charge {
-    fn drop(&mut self) {
-        self.set(0);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use floe_shard::Pressure;
 
     impl Memtable {
         fn set(&mut self, key: &[u8], entry: Entry) {

@@ -17,6 +17,10 @@ impl Ranges {
         self.0.is_empty()
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     /// The range that a key lies in. O(log n).
     pub(super) fn covering(&self, key: &StoredKey) -> Option<Range> {
         if self.is_empty() {

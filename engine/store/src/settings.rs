@@ -10,7 +10,7 @@ pub struct LsmSettings {
     pub cache_bytes: u64,
     /// Table files that are kept open. Default 256.
     pub open_files_max: usize,
-    /// Bytes of rows that flushes and compaction together may write per second. Flushes go beyond it while memory is
+    /// Bytes that flushes and compaction together may write per second. Flushes go beyond it while memory is
     /// short. Default 128 MiB.
     pub background_bytes_per_second: u64,
 }

@@ -16,10 +16,11 @@ use super::flush::body;
 use super::manifest::{MANIFEST_BYTES_MAX, MANIFEST_MAGIC, Manifest};
 use super::snapshot_format::RowReader;
 use super::stores::{Home, Stores};
+use super::tree::Head;
 use super::unflushed::UnflushedFile;
 use bytes::Bytes;
 use floe_raft::if_planted;
-use floe_shard::{DumpHead, FilePlace, Job, JobDone, KeyRange, Stage, encode_dump, open_dump};
+use floe_shard::{DumpHead, FilePlace, Job, JobDone, KeyRange, Stage, encode_dump};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -57,26 +58,27 @@ impl StagedTree {
     /// Makes the tree of a download that lacks nothing. Returns the bytes that name it.
     fn assemble(&self, download: &Download, head: &DumpHead) -> Result<Bytes, String> {
         let tree = self.home.assemble(&self.stores, download)?;
-        let flush = tree.tables().meta()?.and_then(|meta| open_dump(&meta).ok());
-        if flush
-            .is_none_or(|(flushed, _)| flushed.shard != head.shard || flushed.mark.index > head.mark.index)
+        if tree
+            .tables()
+            .flushed
+            .as_ref()
+            .is_none_or(|it| it.shard != head.shard.0 || it.index > head.mark.index)
         {
             return Err("the leader's tables don't belong to the state that it has offered".into());
         }
         let path = download.path_of(download.manifest.unflushed);
         let unflushed = UnflushedFile::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
         let body = body(unflushed.hash, &self.home);
-        unflushed.flush(tree, &encode_dump(head, &body))?;
+        unflushed.flush(tree, Head::new(head, encode_dump(head, &body)))?;
         if_planted!(Bug::ForeignRowsReceived => return Ok(body));
-        tree.keep_to(&head.descriptor);
         self.range.get_or_init(|| head.descriptor.range.clone());
         Ok(body)
     }
 
-    /// Ingests the rows that wait, with `meta` if these are the last ones.
-    fn ingest(&self, rows: &mut RowReader, meta: Option<&[u8]>) -> Result<(), String> {
+    /// Ingests the rows that wait, with a head if these are the last ones.
+    fn ingest(&self, rows: &mut RowReader, head: Option<Head>) -> Result<(), String> {
         let tree = self.home.tree_or_new(&self.stores)?;
-        tree.ingest(|out| rows.read(|key, version, value| out.put(key, version, value)), meta)
+        tree.ingest(|out| rows.read(|key, version, value| out.put(key, version, value)), head)
     }
 }
 
@@ -127,7 +129,7 @@ impl Body {
             Self::Rows(rows) => {
                 // The snapshot's first bytes hold the hash, so it is known before the last row is read.
                 let body = body(rows.hash()?, tree.home());
-                tree.ingest(rows, Some(&encode_dump(head, &body)))?;
+                tree.ingest(rows, Some(Head::new(head, encode_dump(head, &body))))?;
                 rows.finish().map(|()| Some(body))
             }
             Self::Tables(download, lacking) => {

@@ -14,7 +14,7 @@ use super::gaps::Lookout;
 use super::manifest::Manifest;
 use super::memtable::Budget;
 use super::removal;
-use super::tree::{RUNS_CROWDED, Scrub, Step, Tables, Tree, TreeResources};
+use super::tree::{Lag, Scrub, Step, Tables, Tree, TreeResources};
 use crate::{Compaction, LsmSettings};
 use floe_os::latency::Latency;
 use floe_os::pool::{Pool, Priority};
@@ -27,12 +27,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 /// Directory of the trees, below the node's directory.
 const DIR: &str = "store";
 
+/// A node is idle after so long without a new row, a flush or a read of a table.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// So many trees can be opened at a time, at most.
 const CLAIM_LOCKS: usize = 251;
 
@@ -136,9 +138,9 @@ impl Stores {
         self.shared.limiter.tune(settings.background_bytes_per_second, compaction);
     }
 
-    /// From now on tables may be compressed: no release before 0.4.0 is going to read them.
-    pub fn allow_compression(&self) {
-        self.shared.limiter.may_compress.store(true, Ordering::Relaxed);
+    /// From now on tables and lists get the formats of 0.4.0: no earlier release is going to read them.
+    pub fn finish_upgrade(&self) {
+        self.shared.limiter.is_upgraded.store(true, Ordering::Relaxed);
     }
 
     /// How many runs of like size make a compaction due.
@@ -261,12 +263,18 @@ impl Janitor {
 
     /// For the regular look at the disk: drops tables that nobody needs, scrubs, and tells what the trees need next.
     pub fn needs(&self) -> impl Fn() -> Needs + Send + use<> {
-        let stores = self.stores.clone();
+        let (stores, last_use) = (self.stores.clone(), Mutex::new((None, Instant::now())));
         move || {
+            let (TreeResources { files, limiter, .. }, mut last_use) = (&stores.shared, last_use.lock());
+            let counts = Some((stores.budget.used(), limiter.written()[0], files.cache.lookups()));
+            if counts != last_use.0 {
+                *last_use = (counts, Instant::now());
+            }
+            limiter.is_idle.store(last_use.1.elapsed() >= IDLE_AFTER, Ordering::Relaxed);
             stores.remove_staged(|_, unused| unused > UNUSED_MAX);
             stores.maybe_remove_strays();
             stores.scrub.maybe_step();
-            stores.compactors.look_at_scans();
+            stores.compactors.look_at_reads();
             stores.shared.needs()
         }
     }
@@ -283,7 +291,7 @@ impl Janitor {
                 .iter()
                 .map(|tree| tree.backlog_bytes(self.stores.compact_after_tables()))
                 .sum(),
-            disk_bytes: trees.iter().map(|tree| tree.size.disk_bytes).sum(),
+            disk_bytes: trees.iter().map(|tree| tree.size_of_files.disk_bytes).sum(),
             runs_max: trees.iter().map(|tree| tree.runs() as u64).max().unwrap_or(0),
             cache_bytes: cache.bytes(),
             cache_hits,
@@ -377,10 +385,10 @@ impl Home {
         self.number
     }
 
-    /// One step of compaction. It waits for exports while flushes can go on: they hold the tables that it replaces, so
-    /// it would take room and free none.
+    /// One step of compaction. It waits for exports until writers are slowed: they hold the tables that it replaces,
+    /// so it would take room and free none.
     pub(super) fn compact(&self) -> Result<Step, String> {
-        if self.exports.load(Ordering::Relaxed) > 0 && self.runs() < RUNS_CROWDED {
+        if self.exports.load(Ordering::Relaxed) > 0 && !self.lag().is_urgent() {
             return Ok(Step::Blocked);
         }
         self.tree().map_or(Ok(Step::Idle), Tree::compact)
@@ -389,6 +397,10 @@ impl Home {
     /// The first damage that was found in the tree.
     pub(super) fn damage(&self) -> Option<String> {
         self.tables()?.damage().cloned()
+    }
+
+    pub(super) fn lag(&self) -> Lag {
+        self.tree().map(Tree::lag).unwrap_or_default()
     }
 
     pub(super) fn runs(&self) -> usize {

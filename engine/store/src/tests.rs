@@ -25,13 +25,20 @@ mod hashed;
 mod large_batches;
 mod merges;
 mod partitions;
+mod power;
 mod runs;
 mod splits;
 mod staging;
 mod transfers;
+mod upkeep;
 
 fn stores(dir: &Path) -> (Arc<Stores>, Janitor) {
-    Stores::open(dir, &LsmSettings::default()).inspect(|(stores, _)| stores.allow_compression()).unwrap()
+    Stores::open(dir, &LsmSettings::default()).inspect(|(stores, _)| stores.finish_upgrade()).unwrap()
+}
+
+/// They write what release 0.3.0 can read.
+fn stores_before_the_upgrade(dir: &Path) -> (Arc<Stores>, Janitor) {
+    Stores::open(dir, &LsmSettings::default()).unwrap()
 }
 
 fn shard() -> ShardId {
@@ -177,7 +184,7 @@ fn restore_at(store: &mut LsmStore, index: u64, snapshot: &Bytes) -> u64 {
 
 fn model_run(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
-    let (mut stores_now, mut janitor) = stores(dir.path());
+    let (mut stores_now, mut janitor) = stores_before_the_upgrade(dir.path());
     let (mut store, mut model) = (LsmStore::new(shard(), &stores_now), MemoryStore::new());
     let mut random = Asker(Random::new(seed));
     let (mut log, mut snapshot, mut waited) = (Vec::new(), None, 0);
@@ -231,7 +238,7 @@ fn model_run(seed: u64) {
             // The process ends; the log replays what the newest snapshot doesn't hold.
             let hash = store.state_hash();
             drop((store, stores_now, janitor));
-            (stores_now, janitor) = stores(dir.path());
+            (stores_now, janitor) = [stores, stores_before_the_upgrade][random.0.index(2)](dir.path());
             store = LsmStore::new(shard(), &stores_now);
             let from = snapshot.as_ref().map_or(0, |(at, bytes)| restore_at(&mut store, *at, bytes));
             janitor.remove_strays();
@@ -337,16 +344,35 @@ fn a_tree_that_is_ahead_of_its_snapshot_says_so_and_one_that_is_gone_is_refused(
     assert_eq!((store.newer().unwrap().mark, store.state_hash()), (Mark::new(1, 2), hash));
     assert_eq!(rows(read(&store, &scan("", "", 0, false)))[0].value.value, "2");
     drop((store, second, janitor));
-    std::fs::remove_file(dir.path().join("store/t1/current")).unwrap();
+    (0..2).for_each(|file| std::fs::remove_file(dir.path().join(format!("store/t1/list.{file}"))).unwrap());
     let (third, _janitor) = stores(dir.path());
     let refused = format!("{:?}", LsmStore::new(shard(), &third).restore(&named).unwrap_err());
-    assert!(refused.contains("store/t1/current is missing"), "{refused}");
+    assert!(refused.contains("store/t1/list.0 is missing"), "{refused}");
 }
 
 #[test]
-fn a_list_of_tables_that_has_rotted_is_refused() {
+fn a_list_that_has_rotted_is_restored_from_its_copy_or_else_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, janitor) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &stores(dir.path()).0);
+    put(&mut store, 1, "a", "1");
+    let named = saved(store.flush(&head(1)).unwrap());
+    let paths = [0, 1].map(|file| dir.path().join(format!("store/t1/list.{file}")));
+    let sound = std::fs::read(&paths[0]).unwrap();
+    let opens = || LsmStore::new(shard(), &stores(dir.path()).0).restore(&named).is_ok();
+    for at in (0..sound.iter().rposition(|byte| *byte > 0).unwrap()).step_by(3) {
+        let mut rotted = sound.clone();
+        rotted[at] ^= 4;
+        paths.iter().for_each(|path| std::fs::write(path, &rotted).unwrap());
+        assert!(!opens(), "byte {at}");
+        std::fs::write(&paths[at % 2], &sound).unwrap();
+        assert!(opens() && std::fs::read(&paths[1 - at % 2]).unwrap() == sound, "byte {at}");
+    }
+}
+
+#[test]
+fn a_released_list_that_has_rotted_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let (first, janitor) = stores_before_the_upgrade(dir.path());
     let mut store = LsmStore::new(shard(), &first);
     put(&mut store, 1, "a", "1");
     let named = saved(store.flush(&head(1)).unwrap());
@@ -421,7 +447,7 @@ fn memory_is_given_back_once_it_lies_in_tables() {
         index += 1;
         put(&mut store, index, &format!("k{index:05}"), &"v".repeat(100));
     }
-    assert!(index < 8_000, "{index} rows of over 230 bytes fit 1 MiB");
+    assert!(index < 8_000, "{index} rows of over 140 bytes fit 1 MiB");
     let unflushed = store.size_bytes();
     // A flush that can't be saved frees no row, and leaves all for the next one.
     drop(store.flush(&head(index)));

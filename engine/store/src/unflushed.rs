@@ -9,19 +9,19 @@
 //! ```
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
 use bytes::Bytes;
 use floe_shard::{KeyRange, StoredKey};
-use lsm_tree::checksum::ChecksummedWriter;
+use xxhash_rust::xxh3::Xxh3Default;
 
 use super::checkpoint::{DELETED, write_entry};
 use super::flush::Overlay;
 use super::manifest::Content;
 use super::memtable::{Memtable, Range};
 use super::snapshot_format::{read_row, write_row};
-use super::tree::Tree;
+use super::tree::{Head, Tree};
 
 /// A chunk is encoded from the last bookmark before it. These lie about so many bytes apart.
 const BOOKMARK_BYTES: usize = if cfg!(test) { 700 } else { 64 << 10 };
@@ -47,19 +47,19 @@ impl Unflushed {
             let high = high.map(|high| high.to_bytes()).unwrap_or_default();
             in_memory(write_row(&mut head, &low.to_bytes(), DELETED, &high));
         }
-        let (mut sum, mut len) = (ChecksummedWriter::new(io::sink()), 0);
+        let (mut sum, mut len) = (Xxh3Default::new(), 0);
         let (mut piece, mut bookmarks) = (head.clone(), Vec::new());
         memtable.visit(&range, &mut |key, entry| {
             if bookmarks.is_empty() || piece.len() >= BOOKMARK_BYTES {
-                in_memory(sum.write_all(&piece));
+                sum.update(&piece);
                 len += piece.drain(..).len() as u64;
-                bookmarks.push((len, key.to_bytes()));
+                bookmarks.push((len, Bytes::copy_from_slice(key)));
             }
             in_memory(write_entry(&mut piece, key, entry));
             true
         });
-        in_memory(sum.write_all(&piece));
-        let content = Content { len: len + piece.len() as u64, checksum: sum.checksum().into_u128() };
+        sum.update(&piece);
+        let content = Content { len: len + piece.len() as u64, checksum: sum.digest128() };
         Self { head, memtable, range, bookmarks, content }
     }
 
@@ -109,8 +109,8 @@ impl UnflushedFile {
     }
 
     /// Writes what the leader's flush would.
-    pub(super) fn flush(mut self, tree: &Tree, meta: &[u8]) -> Result<(), String> {
-        Overlay::flush(tree, &std::mem::take(&mut self.deleted), meta, |overlay| self.write(overlay))
+    pub(super) fn flush(mut self, tree: &Tree, head: Head) -> Result<(), String> {
+        Overlay::flush(tree, &std::mem::take(&mut self.deleted), head, |overlay| self.write(overlay))
     }
 
     fn write(mut self, overlay: &mut Overlay) -> Result<(), String> {

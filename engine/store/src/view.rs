@@ -13,11 +13,14 @@ use super::tree::{Cursor, Reach, Tables};
 use bytes::{Bytes, BytesMut};
 use floe_raft::Index;
 use floe_shard::{KeyRange, Query, QueryResult, Row, RowTree, StoredKey, Versioned, View};
+use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
 /// Rows that a scan takes out of a memtable at first, and at most. Most scans need only a few.
 const STEP_ROWS: [usize; 2] = [4, 64];
+/// A page has room for so many rows at first.
+const ROWS_EXPECTED: usize = 128;
 /// Deleted rows after which a page of a scan ends: some milliseconds.
 const DELETED_MAX: u64 = 1 << 13;
 /// When a thread looks for the gap around a deleted row, it walks at most this many pages in each direction: some
@@ -56,7 +59,7 @@ pub(super) struct Walk {
 }
 
 impl LsmView {
-    fn memtables(&self) -> impl Iterator<Item = &Memtable> {
+    pub(super) fn memtables(&self) -> impl Iterator<Item = &Memtable> {
         std::iter::once(&self.active).chain(self.sealed.iter().map(|sealed| &sealed.memtable))
     }
 
@@ -64,7 +67,7 @@ impl LsmView {
     pub(super) fn sample(&self, see: &mut dyn FnMut(&[u8], u64)) -> Result<(), String> {
         for memtable in self.memtables() {
             memtable.visit(&KeyRange::all(), &mut |key, entry| {
-                entry.iter().for_each(|row| see(&key.to_bytes(), (key.len() + row.value.len()) as u64));
+                entry.iter().for_each(|(_, value)| see(key, (key.len() + value.len()) as u64));
                 true
             });
         }
@@ -109,8 +112,9 @@ impl LsmView {
         let mut layers = self.layers(&known, &bounds, reverse, reach)?;
         let (mut key, mut buffer) = (Vec::new(), Buffer::default());
         let (mut walk, mut deleted) = (Walk::default(), Deleted::new(self, bounds, reverse));
-        while let Some(next) = next_key(&layers, reverse) {
-            next.clone_into(&mut key);
+        while let Some(next) = mark_next(&mut layers, reverse) {
+            // That layer is about to step on.
+            std::mem::swap(&mut key, &mut layers[next].key);
             match take(&mut layers, &key, &mut buffer, &mut walk.looked_at)? {
                 Some(value) => {
                     deleted.end(Some((&key, true)));
@@ -160,7 +164,7 @@ impl LsmView {
             return Ok(QueryResult::Rows(Vec::new(), false));
         };
         let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
-        let (mut rows, mut bytes, mut more) = (Vec::new(), 0, false);
+        let (mut rows, mut bytes, mut more) = (Vec::with_capacity(limit.min(ROWS_EXPECTED)), 0, false);
         let mut place: Option<Bytes> = None;
         loop {
             let bounds = match &place {
@@ -309,6 +313,7 @@ struct Buffer {
 }
 
 impl Buffer {
+    #[inline]
     fn copy(&mut self, bytes: &[u8]) -> Bytes {
         if bytes.len() >= SHARED_BYTES[0] {
             return Bytes::copy_from_slice(bytes);
@@ -363,12 +368,14 @@ struct Layer<'a> {
     rows: Rows<'a>,
     /// That of the next row.
     key: Vec<u8>,
+    /// No layer has a key before it.
+    is_next: bool,
 }
 
 impl<'a> Layer<'a> {
     fn new(ranges: Empty<'a>, source: Source<'a>, bounds: Range, reverse: bool) -> Result<Self, String> {
         let rows = source.rows(&bounds, reverse)?;
-        let mut layer = Self { ranges, source, bounds, reverse, rows, key: Vec::new() };
+        let mut layer = Self { ranges, source, bounds, reverse, rows, key: Vec::new(), is_next: false };
         layer.fetch();
         Ok(layer)
     }
@@ -464,10 +471,18 @@ impl<'a> Source<'a> {
     }
 }
 
-/// The next key of any layer.
-fn next_key<'a>(layers: &'a [Layer<'_>], reverse: bool) -> Option<&'a [u8]> {
-    let keys = layers.iter().filter_map(Layer::peek);
-    if reverse { keys.max() } else { keys.min() }
+/// Marks the layers that stand at the next key, and returns the newest of them.
+fn mark_next(layers: &mut [Layer<'_>], reverse: bool) -> Option<usize> {
+    let (mut next, before) = (None::<usize>, if reverse { Ordering::Greater } else { Ordering::Less });
+    for at in 0..layers.len() {
+        let order = layers[at].peek().map(|key| next.map_or(before, |next| key.cmp(&layers[next].key)));
+        if order == Some(before) {
+            layers[..at].iter_mut().for_each(|layer| layer.is_next = false);
+            next = Some(at);
+        }
+        layers[at].is_next = order.is_some_and(|order| order != before.reverse());
+    }
+    next
 }
 
 /// The entry of a key in the newest layer that knows it. All layers move past the key; if a layer has deleted a range
@@ -481,7 +496,7 @@ fn take(
     *looked_at += 1;
     let (mut newest, mut range) = (None, None);
     for layer in layers {
-        if layer.peek() == Some(key) {
+        if layer.is_next {
             if newest.is_none() && range.is_none() {
                 newest = Some(layer.take_entry(buffer)?);
             }

@@ -206,6 +206,18 @@ impl StateMachine for MemoryStore {
             .ok_or_else(|| BadPayload::Malformed("it holds no rows of a memory store".into()))
     }
 
+    fn size_of(&self, KeyRange { start, end }: KeyRange) -> super::Estimate {
+        let (rows, end) = (self.rows.clone(), (!end.is_empty()).then(|| StoredKey::new(&end)));
+        Box::new(move || {
+            let (mut bytes, mut count) = (0, 0);
+            rows.visit(&StoredKey::new(&start), end.as_ref(), false, &mut |key, slot| {
+                (bytes, count) = (bytes + (key.len() + slot.value.len()) as u64, count + 1);
+                true
+            });
+            Ok((bytes, count))
+        })
+    }
+
     fn rows(&self) -> Option<Rows> {
         let rows = self.rows.clone();
         Some(Box::new(move |see| {

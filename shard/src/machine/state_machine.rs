@@ -6,12 +6,12 @@
 //! The other has files of its own ([`StateMachine::has_files`]): it flushes its state into them, and stages the
 //! snapshots that it gets from leaders.
 
-use super::{Export, FilePlace};
+use super::{Compacting, Estimate, Export, FilePlace};
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::ids::ShardId;
 use crate::query::{Query, Row, Versioned};
 use bytes::Bytes;
-use floe_raft::{Mark, Membership};
+use floe_raft::{Index, Mark, Membership};
 use std::fmt;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -102,7 +102,7 @@ pub trait StateMachine: Send {
         0
     }
 
-    /// Whether a flush now would let the machine free most of its files: they hold what was deleted since the last one.
+    /// Whether a flush now would let the machine free much of its files: they hold what was deleted since the last one.
     fn is_mostly_deleted(&self) -> bool {
         false
     }
@@ -279,6 +279,30 @@ pub trait StateMachine: Send {
     #[doc(hidden)]
     fn exceeds_share(&self) -> bool {
         false
+    }
+
+    /// Whether it has about as much unflushed data as any machine of the node.
+    #[doc(hidden)]
+    fn is_among_largest(&self) -> bool {
+        true
+    }
+
+    /// How much its writers are to be slowed: from 0, not at all, to 255, just before they would be refused.
+    #[doc(hidden)]
+    fn strain(&self) -> u8 {
+        0
+    }
+
+    /// Estimates the rows within `range` as they are now.
+    #[doc(hidden)]
+    fn size_of(&self, _range: KeyRange) -> Estimate {
+        Box::new(|| Err("the state machine can't estimate the size of a range".into()))
+    }
+
+    /// Has its files merged, with all that was applied up to an index. It is called until that is done or has failed.
+    #[doc(hidden)]
+    fn compact(&mut self, _up_to: Index) -> Compacting {
+        Compacting::Done
     }
 }
 

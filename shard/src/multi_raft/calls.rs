@@ -6,6 +6,7 @@ use crate::descriptor::{Descriptor, KeyRange};
 use crate::ids::{CoreAddr, ShardId};
 use crate::leadership::Liveness;
 use crate::leadership::support::SupportMessage;
+use crate::machine::Compacting;
 use crate::machine::{Pressure, StateView};
 use crate::placement::{self, Move};
 use crate::request::RequestId;
@@ -298,7 +299,29 @@ impl MultiRaft {
     /// Flushes the machines that hold the most of that memory on this core: up to one in 64. O(shards of this core),
     /// unless as many still wait for their turn.
     pub fn flush_largest(&mut self) {
-        self.snapshots.schedule.want_largest(|replica| replica.machine.unflushed_bytes(), &mut self.table);
+        self.snapshots.schedule.want_largest_unflushed(&mut self.table);
+    }
+
+    /// See [`crate::StateMachine::strain`].
+    #[doc(hidden)]
+    #[inline]
+    pub fn strain(&self, shard: ShardId) -> u8 {
+        self.table.slot(shard).map_or(0, |slot| self.table[slot].machine.strain())
+    }
+
+    /// Goes on with [`crate::StateMachine::compact`]. `up_to` is `None` at the first call, which sets it.
+    #[doc(hidden)]
+    pub fn compact(&mut self, shard: ShardId, up_to: &mut Option<floe_raft::Index>) -> Compacting {
+        let Some(slot) = self.table.running(shard) else { return Compacting::Done };
+        let replica = &mut self.table[slot];
+        let progress = match replica.is_damaged() {
+            true => Compacting::Failed("the replica is damaged; see `floe status`".into()),
+            false => replica.machine.compact(*up_to.get_or_insert(replica.applied.index)),
+        };
+        if progress == Compacting::NeedsFlush && self.table[slot].save.may_queue(self.table.now()) {
+            self.snapshots.schedule.want(slot, &mut self.table);
+        }
+        progress
     }
 
     /// Snapshots the shards whose snapshots or files hold mostly what was deleted since: nobody may ever write to them

@@ -138,7 +138,7 @@ impl SaveState {
         self.is_queued || self.saving.is_some()
     }
 
-    fn may_queue(&self, now: Nanos) -> bool {
+    pub(crate) fn may_queue(&self, now: Nanos) -> bool {
         !self.is_under_way() && self.not_before <= now
     }
 }
@@ -245,6 +245,14 @@ impl Schedule {
                 self.want_for(Reason::Picked, slot, &mut table[slot]);
             }
         }
+    }
+
+    /// The same by unflushed bytes, of those that are among the node's largest.
+    pub(crate) fn want_largest_unflushed(&mut self, table: &mut Table) {
+        self.want_largest(
+            |it| if it.machine.is_among_largest() { it.machine.unflushed_bytes() } else { 0 },
+            table,
+        );
     }
 
     /// Looks at a few more shards, and queues those whose snapshots or files hold mostly deleted rows.

@@ -62,6 +62,10 @@ fn tree_of(table: &Path) -> &Path {
     table.ancestors().nth(2).unwrap()
 }
 
+fn lists_of(table: &Path) -> [PathBuf; 2] {
+    ["list.0", "list.1"].map(|name| tree_of(table).join(name))
+}
+
 fn flip(path: &Path) {
     let bytes = fs::read(path).unwrap();
     let at = IN_SECOND_PAGE.min(bytes.len() - 2);
@@ -128,12 +132,12 @@ fn whichever_file_of_a_replica_is_harmed_its_node_starts_and_heals() {
         |cluster, table| _ = fs::copy(largest_table(cluster, 2), table).unwrap(),
         |_, table| remove(table),
         |_, table| fs::File::options().write(true).open(table).unwrap().set_len(5000).unwrap(),
-        |_, table| flip(&tree_of(table).join("current")),
+        |_, table| lists_of(table).iter().for_each(|list| fs::write(list, [7; 4096]).unwrap()),
         |_, table| fs::remove_dir_all(tree_of(table)).unwrap(),
         |cluster, _| snapshots(cluster, 1, 1).iter().for_each(|it| flip(it)),
         |cluster, _| snapshots(cluster, 1, 1).iter().for_each(|it| remove(it)),
         |_, table| {
-            // lsm-tree would allocate for so many sections.
+            // Nothing may allocate for so many sections.
             let mut bytes = fs::read(table).unwrap();
             let contents = bytes.windows(4).rposition(|it| it == b"TOC!").unwrap();
             bytes[contents + 7] = 0xFF;
@@ -254,11 +258,11 @@ fn an_only_copy_that_cant_be_opened_keeps_its_files_until_they_are_whole_again()
 }
 
 #[test]
-fn stray_files_and_lost_identities_cost_nothing() {
+fn stray_files_and_one_spoilt_list_cost_nothing() {
     let mut cluster = filled(1, &[]);
     cluster.stop(1);
     let table = largest_table(&cluster, 1);
-    [".0.part", "00", "../identities"]
+    [".0.part", "00", "../list.1", "../identities"]
         .iter()
         .for_each(|name| fs::write(table.with_file_name(name), "x").unwrap());
     fs::create_dir(table.with_file_name("77")).unwrap();
@@ -272,8 +276,11 @@ fn stray_files_and_lost_identities_cost_nothing() {
 fn a_shard_that_cant_flush_leaves_write_buffer_to_the_others() {
     let cluster = filled(1, &[("store.write_buffer_bytes", "8MiB")]);
     let table = largest_table(&cluster, 1);
-    // No next list can be written.
-    (0..20).for_each(|list| _ = fs::create_dir(tree_of(&table).join(format!("v{list}"))));
+    // No next list can be written. A cluster's first flushes may come before its nodes know its version.
+    for list in (0..20).map(|list| tree_of(&table).join(format!("v{}", 2 + list))).chain(lists_of(&table)) {
+        _ = fs::remove_file(&list);
+        fs::create_dir(list).unwrap();
+    }
     let client = cluster.client(1).with_timeout(Duration::from_secs(3));
     assert!((0..2000).any(|row| client.put_blocking(format!("b{row}"), VALUE).is_err()));
     eventually("the other shard takes writes", || client.put_blocking("z", VALUE).is_ok());

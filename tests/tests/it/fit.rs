@@ -88,9 +88,9 @@ fn a_node_keeps_to_its_quota_and_warns_of_too_little_memory_and_of_tmpfs() {
     };
     let Some((cores, log)) = start(1024, "") else { return };
     assert_eq!(cores, 1, "a quota of one and a half processors");
-    assert!(log.contains("add up to 1024 MiB") && !log.contains("cgroup allows"), "{log}");
+    assert!(log.contains("add up to 608 MiB") && !log.contains("cgroup allows"), "{log}");
     let kind = Command::new("stat").args(["-fc%T", env!("CARGO_TARGET_TMPDIR")]).output().unwrap().stdout;
     assert_eq!(log.contains("on tmpfs"), kind == b"tmpfs\n", "{log}");
-    let (_, log) = start(1023, "mount -t tmpfs floe-test data").unwrap();
-    assert!(log.contains("the cgroup allows 1023 MiB") && log.contains("data is on tmpfs"), "{log}");
+    let (_, log) = start(256, "mount -t tmpfs floe-test data").unwrap();
+    assert!(log.contains("the cgroup allows 256 MiB") && log.contains("data is on tmpfs"), "{log}");
 }

@@ -65,4 +65,5 @@ mod tls;
 mod transactions;
 mod tuning;
 mod upgrade;
+mod upkeep;
 mod watching;

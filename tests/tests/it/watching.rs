@@ -1,8 +1,6 @@
 //! What watches a node: the names under which it serves its numbers, and the files in `docs/` that use them.
 
-use crate::fixture::{
-    Process, Processes, address, all_metrics, client_at, eventually, floe, holds, says, temp_dir,
-};
+use crate::fixture::{Process, Processes, address, all_metrics, client_at, floe, says, temp_dir};
 use crate::tls::Ca;
 use floe::{Client, Tls};
 use floe_tests::ports::free_ports;
@@ -244,18 +242,6 @@ fn a_hangup_leaves_a_node_running_and_the_unit_restarts_it_after_any_end() {
     assert!(said.contains("stopping (SIGTERM)"), "{said}");
     // With `on-failure`, an end by SIGHUP, SIGINT, SIGTERM or SIGPIPE counts as wanted.
     assert!(docs("floe.service").contains("\nRestart=always\n"));
-}
-
-#[test]
-fn the_messages_of_lsm_tree_are_in_the_log() {
-    let dir = temp_dir();
-    let mut cluster = Processes::new(dir.path());
-    let node = cluster.add("--new --set cores=1 --set flush_log_bytes=64KiB");
-    node.log_filter = "lsm_tree=debug";
-    node.start();
-    let client = client_at(&node.address);
-    (0..8_u8).for_each(|row| _ = client.put_blocking([row], vec![row; 64 << 10]).unwrap());
-    eventually(|| holds(node.log(), |log| log.contains("DEBUG lsm_tree: ")));
 }
 
 #[test]

@@ -60,6 +60,8 @@ pub enum ControlRequest {
     Losses(Box<Losses>),
     /// A step of the check with this id, which compares replicas.
     Check(u128, CheckStep),
+    /// The node is to merge the tables of some replicas. It is asked until it is done.
+    Compact(CompactOrder),
 }
 
 impl ControlRequest {
@@ -67,7 +69,7 @@ impl ControlRequest {
     pub fn fits(&self, protocol: u16) -> bool {
         match self {
             Self::Meta(request) => request.fits(protocol),
-            Self::Checkpoints | Self::Losses(_) | Self::Check(..) => {
+            Self::Checkpoints | Self::Losses(_) | Self::Check(..) | Self::Compact(_) => {
                 protocol >= crate::placement::PROTOCOL_0_4
             }
             _ => true,
@@ -105,6 +107,8 @@ pub enum ControlReply {
     Losses(Box<Losses>),
     /// How far the node is.
     Check(CheckReply),
+    /// How far the node is.
+    Compact(Compacted),
 }
 
 #[doc(hidden)]
@@ -182,6 +186,25 @@ impl Notice {
     pub fn new(waits: bool, text: String) -> Self {
         Self { waits, text }
     }
+}
+
+/// An order to compact the replicas that have keys of a range.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct CompactOrder {
+    /// A random number.
+    pub id: u64,
+    pub start: Vec<u8>,
+    /// Empty = there is none.
+    pub end: Vec<u8>,
+}
+
+/// What a node has done of a [`CompactOrder`].
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Compacted {
+    pub replicas: u64,
+    /// The first few.
+    pub failures: Vec<String>,
+    pub is_done: bool,
 }
 
 /// Changes of a node's settings.

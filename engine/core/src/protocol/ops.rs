@@ -109,6 +109,9 @@ pub fn check_protocol(op: &Op, NodeId(node): NodeId, version: u16) -> Result<(),
             "an older release, which has no replies, additions or exactly-once writes"
         }
         Op::Meta(request) if !request.fits(version) => "an older release",
+        Op::Leader(_, request) if request.is_of_0_4() && version < crate::placement::PROTOCOL_0_4 => {
+            "an older release"
+        }
         _ if version < CONTROL_VERSION && op.lane() == Lane::Coordination => "a release without transactions",
         _ => return Ok(()),
     };

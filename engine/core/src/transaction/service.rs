@@ -11,7 +11,7 @@ use crate::placement::{Change, ClusterState, ClusterVersion, MetaRequest, Transa
 use crate::routing::port::{Backoff, Port};
 use crate::seam::StartReport;
 use floe_raft::Nanos;
-use floe_shard::{LeaderRequest, Refusal};
+use floe_shard::Refusal;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -43,7 +43,7 @@ impl Service {
     }
 
     fn is_too_new(&self, op: &Op) -> bool {
-        matches!(op, Op::Leader(_, request) if matches!(**request, LeaderRequest::RaiseVersions(_)))
+        matches!(op, Op::Leader(_, request) if request.is_of_0_4())
             && self.cluster_state.cluster_version() < ClusterVersion::V0_4
     }
 

@@ -25,6 +25,7 @@ mod planted;
 use crate::op::{Op, Reply};
 use crate::routing::routing_table::RoutingTable;
 use crate::views::checks::Checks;
+use crate::views::compactions::Compactions;
 use crate::views::held_views::HeldViews;
 use arc_swap::{ArcSwapOption, Guard};
 use floe_raft::{Index, Nanos, Planted, Support, Term, if_planted, is_planted};
@@ -134,6 +135,7 @@ pub struct ReadCells {
     pub views: HeldViews,
     /// The states that are being compared with those of other replicas.
     pub checks: Checks,
+    pub compactions: Compactions,
 }
 
 impl ReadCells {
@@ -144,6 +146,7 @@ impl ReadCells {
             routing_table: RoutingTable::new(shards),
             views: HeldViews::new(node, seed),
             checks: Checks::default(),
+            compactions: Compactions::default(),
         };
         for descriptor in shards {
             cells.cell_or_new(descriptor.shard);

@@ -293,7 +293,7 @@ impl Core {
             .multi
             .deadline()
             .min(self.shared.wal.deadline())
-            .min(self.router.requests().earliest())
+            .min(self.router.deadline())
             .min(self.housekeeping_at)
             .min(self.stopping.as_ref().map_or(Nanos::MAX, Stopping::deadline))
             .min(self.disk_watch.deadline(self.shared.wal.waiting_since()))
@@ -389,6 +389,7 @@ impl Core {
         transactions::look_after_transactions(&self.router, cx);
         repairs::look_after_repairs(cx);
         checks::look_after_checks(cx);
+        cx.config.cells.compactions.carry_out(now, cx.config.me.core, cx.multi);
         self.backpressure.free_space(now, cx.config, cx.wal, cx.multi);
         let gone = cx.config.cells.views.take_gone(now);
         if !gone.is_empty() {

@@ -91,6 +91,7 @@ impl Inbox<'_> {
                     | ControlRequest::LockedKeys
                     | ControlRequest::Absent
                     | ControlRequest::Check(..)
+                    | ControlRequest::Compact(_)
                     | ControlRequest::Recover(_)
                     | ControlRequest::Losses(_)
                     | ControlRequest::Tune(_) => Err(ControlError::Unsupported),

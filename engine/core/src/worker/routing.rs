@@ -6,6 +6,7 @@
 //! A node without a replica of a shard asks its peers in turn, and remembers where it found one. A meta request is
 //! routed as a read of the meta shard is, and may be repeated as a read may.
 
+use super::brake::Brake;
 use super::context::Context;
 use super::placement::{self, DriverSeat};
 use super::requests::{Origin, Pending, Place, Requests};
@@ -44,6 +45,7 @@ pub(super) struct Router {
     /// The registry says that shards may have merged.
     has_merges: bool,
     gate: CommandGate,
+    brake: Brake<(Origin, Reply)>,
     latencies: Vec<u64>,
 }
 
@@ -52,8 +54,19 @@ impl Router {
         &self.requests
     }
 
-    pub(super) fn close(&mut self) {
+    pub(super) fn close(&mut self, cx: &mut Context) {
         self.is_closed = true;
+        self.release_delayed(Nanos::MAX, cx);
+    }
+
+    pub(super) fn deadline(&self) -> Nanos {
+        self.requests.earliest().min(self.brake.deadline())
+    }
+
+    fn release_delayed(&mut self, until: Nanos, cx: &mut Context) {
+        while let Some((origin, answer)) = self.brake.next_due(until) {
+            self.deliver(origin, Lane::Shard, answer, cx);
+        }
     }
 
     pub(super) fn expect_merges(&mut self, has_merges: bool) {
@@ -82,6 +95,7 @@ impl Router {
             self.retry_or(id, Reply::Unknown(UnknownReason::Disconnected), cx);
         }
         // Nobody takes the answers to the requests that the peer forwarded here.
+        self.brake.forget(|(origin, _)| matches!(origin, Origin::Peer(from, _) if *from == peer));
         let from_there = |pending: &Pending| matches!(pending.origin, Origin::Peer(from, _) if from == peer);
         let orphans: Vec<_> =
             self.requests.iter().filter(|(_, pending)| from_there(pending)).map(|(id, _)| id).collect();
@@ -131,7 +145,7 @@ impl Router {
             None
         };
         if let Some(refusal) = refusal {
-            return self.deliver(origin, &op, Reply::Refused(refusal), cx);
+            return self.deliver(origin, op.lane(), Reply::Refused(refusal), cx);
         }
         let place = Place::Parked;
         let pending = Pending { origin, deadline, park_until, since: cx.now, place, asked: 0, op };
@@ -429,8 +443,18 @@ impl Router {
     }
 
     pub(super) fn finish(&mut self, id: RequestId, answer: Reply, cx: &mut Context) {
-        let Some(Pending { origin, deadline, since, op, .. }) = self.requests.remove(id) else { return };
-        if op.lane() == Lane::Shard {
+        let Some(Pending { origin, deadline, since, op, place, .. }) = self.requests.remove(id) else {
+            return;
+        };
+        if let (Op::Write { shard, command }, Place::Submitted, false) = (&op, place, self.is_closed)
+            && matches!(answer, Reply::Written { .. } | Reply::Value(_))
+            && let strain @ 1.. = cx.multi.strain(*shard)
+            && let Some(due) = self.brake.charge(cx.now, command.len(), strain, deadline)
+        {
+            add(&cx.config.metrics.writes_slowed, 1);
+            self.latencies.push(due.saturating_sub(since));
+            return self.brake.hold(due, (origin, answer));
+        } else if op.lane() == Lane::Shard {
             self.latencies.push(cx.now.saturating_sub(since));
         }
         match (origin, op, answer) {
@@ -441,22 +465,23 @@ impl Router {
             ) if request.lane() == Lane::Shard => {
                 cx.effects.misrouted.push((id, Misrouted { request, deadline, refusal }))
             }
-            (origin, op, answer) => self.deliver(origin, &op, answer, cx),
+            (origin, op, answer) => self.deliver(origin, op.lane(), answer, cx),
         }
     }
 
-    fn deliver(&mut self, origin: Origin, op: &Op, answer: Reply, cx: &mut Context) {
+    fn deliver(&mut self, origin: Origin, lane: Lane, answer: Reply, cx: &mut Context) {
         if matches!(answer, Reply::Refused(Refusal::Busy(_))) {
             add(&cx.config.metrics.busy, 1);
         }
         match origin {
             Origin::Local(id) => cx.effects.answers.push((id, answer)),
-            Origin::Peer(peer, id) => cx.outbox.send_any(peer, Message::of_reply(id, op.lane(), answer)),
+            Origin::Peer(peer, id) => cx.outbox.send_any(peer, Message::of_reply(id, lane, answer)),
             Origin::Agent => self.report_reply = Some(answer.into_meta()),
         }
     }
 
     pub(super) fn expire(&mut self, cx: &mut Context) {
+        self.release_delayed(cx.now, cx);
         let mut expired = Vec::new();
         self.requests.expired(cx.now, &mut expired);
         for id in expired {
@@ -476,6 +501,7 @@ impl Router {
     }
 
     pub(super) fn answer_all(&mut self, cx: &mut Context) {
+        self.release_delayed(Nanos::MAX, cx);
         let ids: Vec<_> = self.requests.iter().map(|(id, _)| id).collect();
         for id in ids {
             let Some(pending) = self.requests.remove(id) else { continue };
@@ -484,7 +510,7 @@ impl Router {
             } else {
                 Reply::Refused(Refusal::Unavailable { reason: "the node is shutting down".into() })
             };
-            self.deliver(pending.origin, &pending.op, answer, cx);
+            self.deliver(pending.origin, pending.op.lane(), answer, cx);
         }
     }
 }

@@ -71,7 +71,7 @@ impl Stopping {
         if self.requests_until.is_none() && !cx.multi.has_retired() && now < self.next_until {
             return Progress::Running;
         }
-        router.close();
+        router.close(cx);
         let until = *self.requests_until.get_or_insert(now + DRAIN_NS);
         if now >= until {
             router.answer_all(cx);

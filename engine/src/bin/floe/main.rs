@@ -9,6 +9,7 @@ mod bytes;
 mod cert;
 mod check;
 mod cluster;
+mod compact;
 mod export;
 mod formats;
 mod import;
@@ -80,6 +81,7 @@ enum Command {
     Status(status::StatusArgs),
     MayStop(may_stop::MayStopArgs),
     Check(check::CheckArgs),
+    Compact(compact::CompactArgs),
     Put(cluster::PutArgs),
     Get(cluster::GetArgs),
     Delete(cluster::DeleteArgs),
@@ -144,6 +146,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Local(args) => local::run(&args)?,
         Command::Status(args) => status::run(&args)?,
         Command::MayStop(args) => may_stop::run(&args)?,
+        Command::Compact(args) => compact::run(args)?,
         Command::Check(args) => check::run(&args)?,
         Command::Put(args) => cluster::put(args)?,
         Command::Get(args) => cluster::get(args)?,

@@ -120,6 +120,7 @@ impl NodeArgs {
 pub fn of_new_node() -> Settings {
     let mut settings = Settings::from(config_file::defaults());
     settings.set("cores", "auto").expect("the setting takes this value");
+    settings.set_auto_budgets();
     settings
 }
 

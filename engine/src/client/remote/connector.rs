@@ -11,7 +11,9 @@ use crate::tls::{Keyring, Tls, TlsStatus};
 use floe_core::placement::{ClusterStatus, ClusterVersion, MetaReply, MetaRequest, StuckOrder};
 use floe_core::protocol::codec::{Info, MapInfo, NodeStatus};
 use floe_core::protocol::control::check::{CheckReply, CheckStep};
-use floe_core::protocol::control::{ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune};
+use floe_core::protocol::control::{
+    CompactOrder, Compacted, ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune,
+};
 use floe_core::protocol::transaction::{HeldCheckpoints, LockedKey};
 use floe_shard::NodeId;
 use std::sync::Arc;
@@ -221,6 +223,19 @@ impl Connector {
     ) -> Result<CheckReply, ClusterError> {
         match self.ask_node(endpoint, ControlRequest::Check(id, step), limit).map_err(unanswered)?? {
             ControlReply::Check(reply) => Ok(reply),
+            _ => Err(misfit()),
+        }
+    }
+
+    /// Gives one node an order to compact, or asks how far it is.
+    pub(in crate::client) fn ask_to_compact(
+        &self,
+        endpoint: &str,
+        order: CompactOrder,
+        limit: Duration,
+    ) -> Result<Compacted, ClusterError> {
+        match self.ask_node(endpoint, ControlRequest::Compact(order), limit).map_err(unanswered)?? {
+            ControlReply::Compact(reply) => Ok(reply),
             _ => Err(misfit()),
         }
     }

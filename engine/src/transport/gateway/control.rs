@@ -91,6 +91,10 @@ impl Visit {
                 let taken = gateway.checkers.run(move || done(serve().map_err(ControlError::Refused)));
                 return taken.unwrap_or_else(|_| self.session.close());
             }
+            ControlRequest::Compact(order) => {
+                let reply = gateway.shared.cells.compactions.serve(clock::now(), gateway.shared.cores, order);
+                reply.map(ControlReply::Compact).map_err(ControlError::Refused)
+            }
             ControlRequest::Tune(tune) => Ok(ControlReply::Tune(gateway.tuner.serve(&tune))),
             ControlRequest::Meta(request) => match gateway.intercept(&request, permit.and_then(Permit::node))
             {
@@ -123,9 +127,10 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), String> {
         | ControlRequest::LockedKeys => Ok(()),
         // A node scrubs the shards that it leads.
         ControlRequest::Check(..) if permit.node().is_some() => Ok(()),
-        ControlRequest::Check(..) | ControlRequest::Recover(_) | ControlRequest::Tune(_) => {
-            permit.check_admin()
-        }
+        ControlRequest::Check(..)
+        | ControlRequest::Compact(_)
+        | ControlRequest::Recover(_)
+        | ControlRequest::Tune(_) => permit.check_admin(),
         ControlRequest::Meta(request) => permit.check_meta(request),
         ControlRequest::Founding | ControlRequest::Ranges(_) => Err(FOR_CORES.into()),
     }

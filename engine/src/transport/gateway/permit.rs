@@ -88,6 +88,9 @@ impl Permit {
             }
             Op::Leader(_, request) => match &**request {
                 LeaderRequest::Read { span, .. } => self.check_span(Right::Read, span),
+                LeaderRequest::Size(start, end) => {
+                    self.check_span(Right::Read, &Span::Range(start[..].into(), end[..].into()))
+                }
                 // These name a random id, which only its owner knows. So does the release of a snapshot.
                 LeaderRequest::Validate { .. } | LeaderRequest::Release { .. } => Ok(()),
                 _ => self.check_admin(),

@@ -198,11 +198,14 @@ impl Visit {
 
     /// Counts a request in, unless it is answered at once.
     fn take(&mut self, id: u64, mut request: Op, deadline: Nanos) -> Result<Taken, Refusal> {
-        use LeaderRequest::{RaiseVersions, Read, Release, Validate};
+        use LeaderRequest::{RaiseVersions, Read, Release, Size, Validate};
         match &request {
             Op::Write { command, .. } => refuse_step(command)?,
             Op::Leader(_, it)
-                if !matches!(**it, Read { .. } | Validate { .. } | Release { .. } | RaiseVersions(_)) =>
+                if !matches!(
+                    **it,
+                    Read { .. } | Validate { .. } | Release { .. } | RaiseVersions(_) | Size(..)
+                ) =>
             {
                 return Err(Refusal::BadCommand { reason: FOR_NODES.into() });
             }

@@ -40,7 +40,7 @@ fn a_tree_whose_runs_pile_up_is_merged_though_no_compactor_gets_to_run() {
     let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
     *stores.compactors.threads_left.lock() = 0;
     let home = stores.new_home();
-    for runs in 0..RUNS_URGENT {
+    for runs in 0..8 {
         assert_eq!(home.runs(), runs);
         home.tree_or_new(&stores).unwrap().ingest(|rows| rows.put(b"a", 1, b""), None).unwrap();
         stores.compact(&home);

@@ -38,9 +38,9 @@ use std::sync::{Arc, LazyLock, OnceLock};
 /// Words of a chunk: 32 KiB. No row spans two chunks.
 const CHUNK_WORDS: usize = if cfg!(test) { 64 } else { 4 << 10 };
 /// With so many keys no more rows are taken. The bound keeps it short to grow the index, and to sort for a scan.
-const KEYS_MAX: usize = if cfg!(test) { 100 } else { 1 << 16 };
-/// The same for the words of rows and garbage: 16 MiB.
-const WORDS_MAX: usize = if cfg!(test) { 4 << 10 } else { 2 << 20 };
+const KEYS_MAX: usize = if cfg!(test) { 100 } else { 750_000 };
+/// The same for the words of rows and garbage: 128 MiB.
+const WORDS_MAX: usize = if cfg!(test) { 4 << 10 } else { 16 << 20 };
 /// Garbage among more rows than this stays until the flush, because copying them would hold up the core.
 const COLLECTED_BYTES_MAX: u64 = if cfg!(test) { 10 << 10 } else { 2 << 20 };
 /// So many keys are sorted in less than a millisecond, on whichever thread scans.
@@ -53,6 +53,8 @@ const HASH_MASK: u32 = if cfg!(test) { 0x3F } else { u32::MAX };
 const BATCH_ROWS: usize = if cfg!(test) { 4 } else { 16 };
 /// A batch is also full with so many words.
 const BATCH_WORDS: usize = 512;
+/// Whoever goes through all rows prefetches so far ahead.
+const ROWS_AHEAD: usize = 8;
 /// No row has this address. An empty slot is 0 as well.
 const NO_ROW: u32 = 0;
 
@@ -161,6 +163,12 @@ impl Shared {
     #[inline]
     fn row(&self, address: u32) -> Packed<'_> {
         Packed::first_of(self.words_from(address))
+    }
+
+    #[inline]
+    fn prefetch(&self, address: u32, words: usize) {
+        let all = self.words_from(address);
+        prefetch(&all[..all.len().min(words)]);
     }
 
     /// Writes a row at `end` or at the next chunk's beginning, moves `end` behind it, and makes `slot` name it.
@@ -349,7 +357,11 @@ impl HashedRows {
     fn sort(&self) -> Order {
         let (mut order, mut buffer) = (Vec::with_capacity(self.counts.keys), Vec::new());
         let addresses = self.shared.slots.iter().filter_map(|slot| self.own(slot.load(Acquire) as u32));
-        order.extend(addresses.map(|address| (self.shared.row(address).key(&mut buffer), address)));
+        let addresses = Vec::from_iter(addresses);
+        for (at, &address) in addresses.iter().enumerate() {
+            addresses.get(at + ROWS_AHEAD).into_iter().for_each(|next| self.shared.prefetch(*next, 4));
+            order.push((self.shared.row(address).key(&mut buffer), address));
+        }
         order.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
         order
     }
@@ -359,11 +371,14 @@ impl HashedRows {
         &'a self,
         order: &'a Order,
         (low, high): &Range,
-    ) -> impl DoubleEndedIterator<Item = (StoredKey, Entry)> + use<'a> {
+    ) -> impl DoubleEndedIterator<Item = (&'a StoredKey, Packed<'a>)> + use<'a> {
         let from_low = &order[order.partition_point(|(key, _)| key < low)..];
-        let len =
-            high.as_ref().map_or(from_low.len(), |high| from_low.partition_point(|(key, _)| key < high));
-        from_low[..len].iter().map(|(key, address)| (key.clone(), self.shared.row(*address).entry()))
+        let cut = high.as_ref().filter(|high| from_low.last().is_some_and(|(last, _)| last >= *high));
+        let len = cut.map_or(from_low.len(), |high| from_low.partition_point(|(key, _)| key < high));
+        from_low[..len].iter().enumerate().map(move |(at, (key, address))| {
+            from_low.get(at + ROWS_AHEAD).into_iter().for_each(|next| self.shared.prefetch(next.1, 24));
+            (key, self.shared.row(*address))
+        })
     }
 
     /// The rows of a range, for a scan. The first one sorts them, and from then on no more rows are added.
@@ -375,6 +390,6 @@ impl HashedRows {
             self.shared.is_scanned.store(true, Relaxed);
             self.sort()
         };
-        self.in_order(self.order.get_or_init(sort), range)
+        self.in_order(self.order.get_or_init(sort), range).map(|(key, row)| (key.clone(), row.entry()))
     }
 }

@@ -10,7 +10,7 @@
 //! The words are atomic, so that readers may use the front of a buffer while the core writes behind it. They are loaded
 //! and stored relaxed, which takes plain moves. `hashed.rs` orders the accesses, and gives the link its meaning.
 
-use super::{Entry, row_bytes};
+use super::{Entry, Lent};
 use floe_shard::{StoredKey, Versioned};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -98,9 +98,9 @@ impl<'a> Packed<'a> {
         self.value_len().is_none()
     }
 
-    /// What the row counts against the budget: as much as in a tree.
+    /// What the row takes, with two slots of the index.
     pub(super) fn bytes(self) -> u64 {
-        row_bytes(self.key_len(), self.value_len().unwrap_or(0))
+        8 * (self.words.len() as u64 + 2)
     }
 
     #[inline]
@@ -118,6 +118,16 @@ impl<'a> Packed<'a> {
         buffer.clear();
         buffer.extend(self.key_words().flat_map(u64::to_le_bytes));
         StoredKey::new(&buffer[..self.key_len()])
+    }
+
+    /// Shows key, version and value. `buffer` is only reused.
+    pub(super) fn lend(self, buffer: &mut Vec<u8>, see: &mut dyn FnMut(&[u8], Lent) -> bool) -> bool {
+        buffer.resize(8 * self.words.len(), 0);
+        let words = buffer.as_chunks_mut().0.iter_mut().zip(self.words);
+        words.for_each(|(bytes, word)| *bytes = word.load(Relaxed).to_le_bytes());
+        let value =
+            self.value_len().map(|len| (self.words[1].load(Relaxed), &buffer[8 * self.value_at()..][..len]));
+        see(&buffer[8 * HEAD_WORDS..][..self.key_len()], value)
     }
 
     /// A copy of version and value, so that no reader keeps the buffer.

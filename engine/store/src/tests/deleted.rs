@@ -169,7 +169,7 @@ fn tables_that_are_mostly_deleted_are_written_anew_down_to_nothing() {
     let left = partitions::keys_of(tables.rows(b"", None, false, Reach::Disk).ok()).len();
     assert_eq!(left, 0, "deletions are gone with what they deleted");
     assert!(tables.size.bytes < 4096, "{} bytes for nothing", tables.size.bytes);
-    assert!(tables.meta().unwrap().is_some(), "where the state stands is still there");
+    assert!(tables.flushed.is_some(), "where the state stands is still there");
 }
 
 #[test]
@@ -237,9 +237,9 @@ fn a_store_says_when_a_flush_would_free_most_of_its_files() {
     drop(janitor);
     let mut store = with_large_rows(&stores);
     assert!(!store.is_mostly_deleted());
-    delete_rows(&mut store, 1..80, 200);
+    delete_rows(&mut store, 1..50, 200);
     assert!(!store.is_mostly_deleted(), "most of it is still there");
-    let index = delete_rows(&mut store, 80..150, 300);
+    let index = delete_rows(&mut store, 50..150, 300);
     assert!(store.is_mostly_deleted());
     saved(store.flush(&head(index)).unwrap());
     store.flush_ended();
@@ -247,6 +247,19 @@ fn a_store_says_when_a_flush_would_free_most_of_its_files() {
     let mut store = with_large_rows(&stores);
     delete(&mut store, 201, WriteBatch::new().delete_range("job/", ""));
     assert!(store.is_mostly_deleted(), "a range counts for the tables that begin in it");
+}
+
+#[test]
+fn a_few_deleted_rows_that_are_most_of_the_bytes_give_their_space_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = with_large_rows(&stores(dir.path()).0);
+    (201..ROWS).for_each(|row| put(&mut store, row, &name(row), "small"));
+    saved(store.flush(&head(ROWS)).unwrap());
+    let index = delete_rows(&mut store, 1..=200, ROWS);
+    assert!(store.is_mostly_deleted());
+    saved(store.flush(&head(index)).unwrap());
+    while store.compact_now() {}
+    assert!(store.current_view().tables.unwrap().size_of_files.bytes < 100_000);
 }
 
 /// 16 KiB that can't be compressed.

@@ -1,6 +1,7 @@
-//! What errors and kills at any moment of a flush or a compaction leave behind.
+//! What errors, kills and power cuts leave behind at any moment of a flush, a merge, a split or a list's conversion.
 
 use super::file_calls::{Call, watch};
+use super::power::Durable;
 use super::*;
 use crate::memtable::Charge;
 use crate::tree::Step;
@@ -9,6 +10,17 @@ use std::{fs, io};
 
 /// Flushes before the one that is watched: one more and a merge is due.
 const FLUSHES: u64 = 4;
+
+/// The format of a tree's list.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Format {
+    Released,
+    /// The watched work is the first after the upgrade.
+    Converted,
+    Current,
+}
+
+const FORMATS: [Format; 3] = [Format::Released, Format::Converted, Format::Current];
 
 /// A store with several flushes in its tree, and what it held at each of them.
 struct Flushed {
@@ -27,14 +39,17 @@ fn cold_stores(dir: &Path) -> Arc<Stores> {
 }
 
 impl Flushed {
-    fn new(dir: &Path) -> Self {
+    fn new(dir: &Path, format: Format, prepare: fn(&mut Self)) -> Self {
         let stores = cold_stores(dir);
+        (format == Format::Current).then(|| stores.finish_upgrade());
         let store = LsmStore::new(shard(), &stores);
         let mut flushed = Self { store, stores, rows: BTreeMap::new(), named: Bytes::new() };
         for index in 1..=FLUSHES {
             flushed.write(index);
             flushed.flush(index).unwrap();
         }
+        prepare(&mut flushed);
+        (format == Format::Converted).then(|| flushed.stores.finish_upgrade());
         flushed
     }
 
@@ -54,26 +69,37 @@ impl Flushed {
         Ok(())
     }
 
-    /// Does `step` in the directory `node`. Whichever file call a kill comes before, the next start loses nothing.
-    fn survive_kills(&mut self, node: &Path, step: Work, when: &str) {
-        let image = node.with_extension("image");
-        let (named, known) = (self.named.clone(), self.rows.clone());
-        let kill = |call: &Call| {
+    /// Does `step` in the directory `node`. Whichever file call a kill or a power cut comes before, the next start
+    /// loses nothing. Afterwards the last snapshot is durable.
+    fn survive_crashes(&mut self, node: &Path, mut durable: Durable, step: Work, when: &str) {
+        let (image, named, known) = (node.with_extension("image"), self.named.clone(), self.rows.clone());
+        let crash = |call: &Call| {
             if call.is_change {
                 copy(node, &image);
-                let number = call.number;
+                check_start(&image, &named, &known, &format!("{when}, killed at call {}", call.number));
+            } else if let Some(path) = &call.synced {
+                durable.copy(node, &image);
                 check_start(
                     &image,
                     &named,
                     &known,
-                    &format!("{when}, killed at call {number} of the next attempt"),
+                    &format!("{when}, without power at call {}", call.number),
                 );
-                fs::remove_dir_all(&image).unwrap();
+                durable.sync(path);
             }
             None
         };
-        assert_eq!(watch(|| step(self), kill), Some(Ok(())), "{when}");
+        let Some(outcome) = watch(|| step(self), crash) else { return };
+        assert_eq!(outcome, Ok(()), "{when}");
+        durable.copy(node, &image);
+        assert_eq!(Some(&check_start(&image, &self.named, &known, when)), known.keys().last(), "{when}");
     }
+}
+
+fn synced(node: &Path) -> Durable {
+    let mut durable = Durable::default();
+    durable.sync_all(node);
+    durable
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -91,39 +117,51 @@ fn copy(from: &Path, to: &Path) {
 /// What is done to the store while its file calls are watched.
 type Work = fn(&mut Flushed) -> Result<(), String>;
 
-/// Lets each file call of `step` fail in turn, and kills the process at each call of the next attempt.
+/// Lets each file call of `step` fail in turn, and crashes at each call of the next attempt.
 fn fail_and_kill(prepare: fn(&mut Flushed), step: Work) {
-    for fails_at in 1.. {
-        let dir = tempfile::tempdir().unwrap();
-        let node = dir.path().join("node");
-        fs::create_dir(&node).unwrap();
-        let mut flushed = Flushed::new(&node);
-        prepare(&mut flushed);
-        let (view, mut calls, mut has_renamed) = (flushed.store.view().unwrap(), 0, false);
-        let (rows, before) = (all_rows(&*view), flushed.store.table_numbers());
-        let fail = |call: &Call| {
-            calls = call.number;
-            has_renamed |= call.is_rename && calls < fails_at;
-            (calls == fails_at).then_some(libc::EIO)
-        };
-        let Some(outcome) = watch(|| step(&mut flushed), fail) else { return };
-        if calls < fails_at {
-            assert!(has_renamed && outcome.is_ok(), "{calls} calls, then {outcome:?}");
-            return;
+    FORMATS
+        .into_iter()
+        .for_each(|format| _ = (1..).try_for_each(|call| fail_at(call, format, prepare, step)));
+}
+
+/// `None` = there are fewer calls.
+fn fail_at(fails_at: u64, format: Format, prepare: fn(&mut Flushed), step: Work) -> Option<()> {
+    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+    let node = dir.path().join("node");
+    let mut flushed = Flushed::new(&node, format, prepare);
+    let (view, mut calls, mut has_tables) = (flushed.store.view().unwrap(), 0, false);
+    let (rows, before, mut durable) = (all_rows(&*view), files(&node), synced(&node));
+    let fail = |call: &Call| {
+        calls = call.number;
+        if let Some(path) = call.synced.as_ref().filter(|_| calls != fails_at) {
+            has_tables |= path.ends_with("tables");
+            durable.sync(path);
         }
-        let when = format!("after an error at call {fails_at}");
-        assert_eq!(all_rows(&*view), rows, "a view {when}");
-        let needed: BTreeSet<_> = before.union(&flushed.store.table_numbers()).copied().collect();
-        assert!(files(&node).is_subset(&needed), "{when}: {outcome:?} leaves {:?}", files(&node));
-        drop(view);
-        // `current` names another list only after a rename.
-        match has_renamed || fails_at % 16 == 1 {
-            true => flushed.survive_kills(&node, step, &when),
-            false => assert_eq!(step(&mut flushed), Ok(()), "{when}"),
-        }
-        assert_eq!(all_rows(&*flushed.store.view().unwrap()), rows, "{when}, and another attempt");
-        assert_eq!(files(&node), flushed.store.table_numbers(), "{when}, and another attempt");
+        (calls == fails_at).then_some(libc::EIO)
+    };
+    let outcome = watch(|| step(&mut flushed), fail)?;
+    let when = format!("{format:?}, after an error at call {fails_at}");
+    if calls < fails_at {
+        assert!(has_tables && outcome.is_ok(), "{calls} calls, then {outcome:?}");
+        assert_eq!(node.join("store/t1/current").exists(), format == Format::Released);
+        return None;
     }
+    assert_eq!(all_rows(&*view), rows, "a view {when}");
+    // Whole tables stay until the next list, because the one that failed may name them.
+    assert!(has_tables || files(&node) == before, "{when}: {outcome:?} leaves {:?}", files(&node));
+    drop(view);
+    if flushed.store.damage().is_none() {
+        flushed.survive_crashes(&node, durable, step, &when);
+        // A removal that has failed is made up for by the next flush.
+        flushed.flush(*flushed.rows.keys().last().unwrap()).unwrap();
+        assert_eq!(files(&node), listed(&node), "{when}, and another attempt");
+    }
+    assert_eq!(all_rows(&*flushed.store.view().unwrap()), rows, "{when}, and another attempt");
+    Some(())
+}
+
+fn listed(node: &Path) -> BTreeSet<u64> {
+    tables_of_tree(&node.join("store/t1")).unwrap().into_iter().collect()
 }
 
 /// Deletes more than the tree keeps.
@@ -131,23 +169,27 @@ fn delete_most(flushed: &mut Flushed) {
     let mut batches = [WriteBatch::new(), WriteBatch::new()];
     for key in 0..200 {
         batches[0].put(format!("row{key}"), "");
+        batches[1].delete(format!("row{key}"));
     }
-    batches[1].delete_range("row", "s");
     for (index, batch) in (FLUSHES + 1..).zip(&batches) {
         assert_eq!(apply(&mut flushed.store, index, &payload(batch)).0, CommandResult::Written);
         flushed.rows.insert(index, all_rows(&*flushed.store.view().unwrap()));
         flushed.flush(index).unwrap();
     }
+    // Until then the search for gaps holds a view.
+    flushed.store.look_now();
     assert!(flushed.store.is_rewrite_due());
 }
 
-/// What a start finds in a directory as it is now.
-fn check_start(dir: &Path, named: &Bytes, rows: &BTreeMap<u64, Vec<Row>>, when: &str) {
+/// Checks what a start finds in a directory, and removes that. Returns the index of its last flush.
+fn check_start(dir: &Path, named: &Bytes, rows: &BTreeMap<u64, Vec<Row>>, when: &str) -> u64 {
     let stores = cold_stores(dir);
     let mut store = LsmStore::new(shard(), &stores);
     store.restore(named).unwrap_or_else(|error| panic!("{when}: {error:?}"));
     let index = store.newer().expect("a tree says where it stands").mark.index;
     assert_eq!(all_rows(&*store.view().unwrap()), rows[&index], "{when}, at {index}");
+    fs::remove_dir_all(dir).unwrap();
+    index
 }
 
 /// Numbers of the tables that lie there.
@@ -168,19 +210,57 @@ fn a_compaction_that_failed_anywhere_leaves_nothing_behind_and_a_kill_in_the_nex
 }
 
 #[test]
-fn a_merge_in_slices_loses_nothing_by_a_kill_at_any_step() {
-    let dir = tempfile::tempdir().unwrap();
-    let node = dir.path().join("node");
-    let mut flushed = Flushed::new(&node);
-    flushed.stores.tune(&LsmSettings::default(), Compaction { table_bytes: 1, ..Compaction::default() });
-    assert!(flushed.store.compact_now() && flushed.store.table_numbers().len() > 5);
-    for index in FLUSHES + 1..FLUSHES + 4 {
-        flushed.write(index);
-        flushed.flush(index).unwrap();
+fn a_merge_in_slices_loses_nothing_by_a_crash_at_any_step() {
+    let prepare = |flushed: &mut Flushed| {
+        flushed.stores.tune(&LsmSettings::default(), Compaction { table_bytes: 1, ..Compaction::default() });
+        assert!(flushed.store.compact_now() && flushed.store.table_numbers().len() > 5, "a slice has four");
+        for index in FLUSHES + 1..FLUSHES + 4 {
+            flushed.write(index);
+            flushed.flush(index).unwrap();
+        }
+    };
+    for format in FORMATS {
+        let dir = tempfile::tempdir().unwrap();
+        let node = dir.path().join("node");
+        let mut flushed = Flushed::new(&node, format, prepare);
+        flushed.survive_crashes(&node, synced(&node), |it| it.store.try_compact().map(drop), "in slices");
+        assert!(!flushed.store.compact_now() && flushed.store.table_runs() == 1);
     }
-    let before = current(&node);
-    flushed.survive_kills(&node, |flushed| flushed.store.try_compact().map(drop), "in slices");
-    assert_eq!((current(&node), flushed.store.table_runs()), (before + 2, 1));
+}
+
+#[test]
+fn a_split_loses_nothing_of_either_half_by_a_crash_at_any_step() {
+    for format in FORMATS {
+        let dir = tempfile::tempdir().unwrap();
+        let [node, image] = ["node", "image"].map(|name| dir.path().join(name));
+        let Flushed { mut store, named, mut rows, stores } =
+            Flushed::new(&node, format, |it| it.write(FLUSHES + 1));
+        stores.tune(&LsmSettings::default(), Compaction { after_tables: 2, ..Compaction::default() });
+        let [mut left, mut right] = [(); 2].map(|()| head(FLUSHES + 1));
+        (left.descriptor.range.end, right.descriptor.range.start) = ("k3".into(), "k3".into());
+        let of_child = BTreeMap::from([(FLUSHES + 1, rows.get_mut(&(FLUSHES + 1)).unwrap().split_off(3))]);
+        let (child_named, mut durable) = (std::sync::OnceLock::new(), synced(&node));
+        let split = || {
+            let mut child = store.split(shard(), &right.descriptor.range).unwrap();
+            store.shrink(&left.descriptor.range);
+            child_named.get_or_init(|| saved(child.flush(&right).unwrap()));
+            saved(store.flush(&left).unwrap());
+            assert!(store.compact_now());
+        };
+        let crash = |call: &Call| {
+            for (named, rows) in child_named.get().zip(Some(&of_child)).into_iter().chain([(&named, &rows)]) {
+                if call.is_change {
+                    copy(&node, &image)
+                } else {
+                    durable.copy(&node, &image)
+                }
+                check_start(&image, named, rows, &format!("{format:?}, at call {}", call.number));
+            }
+            call.synced.iter().for_each(|path| durable.sync(path));
+            None
+        };
+        watch(split, crash);
+    }
 }
 
 #[test]
@@ -206,9 +286,7 @@ fn a_rewrite_that_failed_anywhere_leaves_nothing_behind_and_a_kill_in_the_next_o
 fn fail_once_named(fails: fn(&Call) -> bool) {
     let dir = tempfile::tempdir().unwrap();
     let node = dir.path().join("node");
-    fs::create_dir(&node).unwrap();
-    let mut flushed = Flushed::new(&node);
-    flushed.write(FLUSHES + 1);
+    let mut flushed = Flushed::new(&node, Format::Released, |it| it.write(FLUSHES + 1));
     let (list, mut since_named) = (current(&node), None);
     let fail = |call: &Call| {
         since_named = since_named.map(|calls: u64| calls + 1).or(call.is_rename.then_some(0));
@@ -219,8 +297,8 @@ fn fail_once_named(fails: fn(&Call) -> bool) {
     assert!(outcome.is_err(), "{since_named:?}");
     assert_ne!(current(&node), list);
     assert!(node.join(format!("store/t1/v{list}")).exists(), "a power cut may undo the rename");
-    flushed.survive_kills(&node, step, "after an error once the new list was named");
-    assert_eq!(files(&node), flushed.store.table_numbers());
+    flushed.survive_crashes(&node, synced(&node), step, "after an error once the new list was named");
+    assert_eq!(files(&node), listed(&node));
 }
 
 /// Number of the list that the newest tables are in, after a kill.
@@ -242,7 +320,7 @@ fn a_list_in_doubt_loses_nothing_without_room_for_a_new_file() {
 #[test]
 fn a_merge_begins_only_where_there_is_room() {
     let dir = tempfile::tempdir().unwrap();
-    let mut flushed = Flushed::new(dir.path());
+    let mut flushed = Flushed::new(dir.path(), Format::Current, |_| ());
     flushed.write(FLUSHES + 1);
     flushed.flush(FLUSHES + 1).unwrap();
     // What isn't flushed yet needs all of the disk.
@@ -258,7 +336,7 @@ fn a_merge_begins_only_where_there_is_room() {
 #[test]
 fn a_rewrite_without_room_for_all_of_it_is_not_begun() {
     let dir = tempfile::tempdir().unwrap();
-    let mut flushed = Flushed::new(dir.path());
+    let mut flushed = Flushed::new(dir.path(), Format::Current, |_| ());
     while flushed.store.compact_now() {}
     delete_most(&mut flushed);
     let mut charge = Charge::new(flushed.stores.budget());
@@ -271,10 +349,10 @@ fn a_rewrite_without_room_for_all_of_it_is_not_begun() {
 #[test]
 fn after_a_rewrite_that_failed_something_smaller_is_next() {
     let dir = tempfile::tempdir().unwrap();
-    let mut flushed = Flushed::new(dir.path());
+    let mut flushed = Flushed::new(dir.path(), Format::Current, |_| ());
     while flushed.store.compact_now() {}
     delete_most(&mut flushed);
-    let fail = |call: &Call| (call.number > 10).then_some(libc::EIO);
+    let fail = |call: &Call| call.creates.then_some(libc::EIO);
     let Some(outcome) = watch(|| flushed.store.try_compact(), fail) else { return };
     assert!(outcome.is_err(), "{outcome:?}");
     assert_eq!(flushed.store.try_compact(), Ok(Step::Blocked), "nothing smaller is due");

@@ -7,6 +7,7 @@
 #![allow(unsafe_code)]
 
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::path::PathBuf;
 use std::sync::mpsc::channel;
 use std::{io, thread};
 
@@ -24,6 +25,7 @@ const CALLS: &[libc::c_long] = &[
     libc::SYS_fdatasync,
     libc::SYS_fsync,
     libc::SYS_mkdirat,
+    libc::SYS_linkat,
     libc::SYS_renameat,
     libc::SYS_renameat2,
     libc::SYS_unlinkat,
@@ -68,6 +70,8 @@ pub(super) struct Call {
     pub(super) is_change: bool,
     pub(super) is_rename: bool,
     pub(super) is_sync: bool,
+    /// The file or directory that it makes durable.
+    pub(super) synced: Option<PathBuf>,
     /// Whether it makes a new file, or empties one.
     pub(super) creates: bool,
 }
@@ -80,7 +84,10 @@ impl Call {
         let creates = is_open && flags & (libc::O_CREAT | libc::O_TRUNC) != 0;
         let is_change = creates || !is_open && !LOOKS.contains(&call);
         let is_sync = [libc::SYS_sync_file_range, libc::SYS_fdatasync, libc::SYS_fsync].contains(&call);
-        Self { number, is_change, is_sync, is_rename: RENAMES.contains(&call), creates }
+        let is_durable = is_sync && call != libc::SYS_sync_file_range;
+        let synced =
+            is_durable.then(|| std::fs::read_link(format!("/proc/self/fd/{}", data.args[0])).unwrap());
+        Self { number, is_change, is_sync, synced, is_rename: RENAMES.contains(&call), creates }
     }
 }
 

@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn a_merge_brings_no_old_row_back_and_its_rows_outlast_compactions_and_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = stores(dir.path());
+    // Only a released list forgets that a split has cut its tables.
+    let (stores, _janitor) = stores_before_the_upgrade(dir.path());
     let [mut left, mut right] = [(); 2].map(|()| LsmStore::new(shard(), &stores));
     let flush = |store: &mut LsmStore, index, end: &'static str| {
         let mut head = head(index);

@@ -4,7 +4,7 @@ use super::file_calls::{Call, watch};
 use super::*;
 use crate::flush::Overlay;
 use crate::memtable::Budget;
-use crate::tree::{Reach, Step, Tables, Tree, TreeResources};
+use crate::tree::{Head, Reach, Step, Tables, Tree, TreeResources};
 use floe_shard::StoredKey;
 use lsm_tree::{AbstractTree, Guard, SequenceNumberCounter};
 use std::collections::BTreeMap;
@@ -27,8 +27,16 @@ fn resources(table_bytes: u64) -> TreeResources {
     shared
 }
 
+/// The head of a shard that ends at the key with this number.
+fn flushed(index: u64, end: u64) -> Head {
+    let mut head = head(index);
+    head.descriptor.range.end = key(end).into();
+    Head::new(&head, floe_shard::encode_dump(&head, &Bytes::new()))
+}
+
 fn fill(tree: &Tree, mut keys: Range<u64>, mut value: impl FnMut() -> Vec<u8>) {
-    tree.ingest(|rows| keys.try_for_each(|it| rows.put(&key(it), 1, &value())), Some(b"meta")).unwrap();
+    tree.ingest(|rows| keys.try_for_each(|it| rows.put(&key(it), 1, &value())), Some(flushed(1, KEYS * 9)))
+        .unwrap();
 }
 
 fn range(keys: Range<u64>) -> (StoredKey, Option<StoredKey>) {
@@ -53,7 +61,7 @@ fn flush_any(tree: &Tree, model: &mut Model, random: &mut Random, version: u64) 
             overlay.set(&key(number), value.as_deref().map(|value| (version, value)))
         })
     };
-    Overlay::flush(tree, deleted.map(range).as_slice(), &version.to_le_bytes(), write).unwrap();
+    Overlay::flush(tree, deleted.map(range).as_slice(), flushed(version, KEYS), write).unwrap();
 }
 
 fn scan(tables: &Tables, keys: Range<u64>, reverse: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
@@ -89,6 +97,7 @@ fn visit_by_lsm_tree(dir: &Path, model: &Model) {
     next.fetch_max(tree.get_highest_persisted_seqno().unwrap() + 1);
     let rows = tree.range(..key(KEYS), newest, None).map(|row| row.into_inner().unwrap());
     assert!(rows.map(|(key, value)| (key.to_vec(), value.to_vec())).eq(model.clone()));
+    model.iter().for_each(|(key, value)| assert_eq!(*tree.get(key, newest).unwrap().unwrap(), **value));
     let leveled =
         lsm_tree::compaction::Leveled::default().with_l0_threshold(2).with_table_target_size(8 << 10);
     (0..3).for_each(|_| tree.compact(Arc::new(leveled.clone()), newest).unwrap());
@@ -102,7 +111,7 @@ fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
         let (path, mut model, mut random) = (dir.path().join("tree"), Model::new(), Random::new(seed));
         let mut tree = Tree::create(&path, &shared).unwrap();
         for round in 0..24 {
-            shared.limiter.may_compress.store(random.percent(50), Relaxed);
+            shared.limiter.is_upgraded.store(round > 8 * (seed % 3), Relaxed);
             std::thread::scope(|scope| {
                 let mergers =
                     [(); 2].map(|()| scope.spawn(|| while tree.compact().unwrap() == Step::Done {}));
@@ -114,18 +123,16 @@ fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
                     compare(&tree.tables(), &model, &mut Random::new(round));
                 }
             });
-            assert_eq!(
-                tree.tables().meta().unwrap().unwrap()[..],
-                (4 * round + 3).to_le_bytes(),
-                "seed {seed}"
-            );
             if round % 8 == 7 {
                 drop(tree);
                 shared.files.remover.finish();
                 let files = std::fs::read_dir(path.join("tables")).unwrap().count();
                 assert_eq!(tables_of_tree(&path).unwrap().len(), files, "seed {seed}");
-                visit_by_lsm_tree(&path, &model);
+                if !shared.limiter.is_upgraded() {
+                    visit_by_lsm_tree(&path, &model);
+                }
                 tree = Tree::open(&path, &shared).unwrap();
+                assert_eq!(tree.tables().flushed.as_ref().unwrap().index, 4 * round + 3, "seed {seed}");
             }
         }
     }
@@ -139,12 +146,12 @@ fn ascending_keys_are_written_once_and_a_deleted_range_drops_whole_tables() {
         fill(&tree, flush * 400..(flush + 1) * 400, || vec![7; 100]);
         while tree.compact().unwrap() == Step::Done {}
     }
-    let [flushed, merged] = shared.limiter.written();
-    assert!(merged < flushed / 20 && tree.tables().runs() < 5, "{merged} of {flushed} bytes");
-    Overlay::flush(&tree, &[range(390..7610)], b"meta", |_| Ok(())).unwrap();
+    let [ingested, merged] = shared.limiter.written();
+    assert!(merged < ingested / 20 && tree.tables().runs() < 5, "{merged} of {ingested} bytes");
+    Overlay::flush(&tree, &[range(390..7610)], flushed(2, 8000), |_| Ok(())).unwrap();
     let tables = tree.tables();
     assert_eq!((tables.size.deleted, scan(&tables, 0..8000, false).len()), (20, 780));
-    assert!(tables.size.bytes < flushed / 8);
+    assert!(tables.size.bytes < ingested / 8);
 }
 
 #[test]
@@ -158,7 +165,7 @@ fn a_table_is_compressed_only_if_that_is_allowed_and_wanted_and_its_values_shrin
         tree.tables().size.disk_bytes != tree.tables().size.bytes
     };
     assert!(!is_compressed("before the upgrade", 2));
-    shared.limiter.may_compress.store(true, Relaxed);
+    shared.limiter.is_upgraded.store(true, Relaxed);
     assert!(is_compressed("half", 2) && !is_compressed("noise", 1));
     shared.limiter.tune(u64::MAX, Compaction { compression: Compression::None, ..Compaction::default() });
     assert!(!is_compressed("turned off", 2));
@@ -171,28 +178,51 @@ fn many_scans_make_a_merge_due() {
     (0..3).for_each(|_| fill(&tree, 0..2, Vec::new));
     for step in [Step::Idle, Step::Done] {
         (0..5000).for_each(|_| drop(scan(&tree.tables(), 0..2, false)));
-        assert_eq!((tree.is_much_scanned(), tree.compact()), (step == Step::Done, Ok(step)));
+        assert_eq!((tree.is_due_for_reads(), tree.compact()), (step == Step::Done, Ok(step)));
     }
 }
 
 #[test]
 fn a_merge_under_way_brings_back_no_dropped_table_and_drops_no_row_of_a_wider_range() {
-    let keep_to = |tree: &Tree, end| {
-        let mut descriptor = head(1).descriptor;
-        (descriptor.range.end, descriptor.epoch.range) = (key(end).into(), 2);
-        tree.keep_to(&descriptor);
-    };
+    let keep_to = |tree: &Tree, end| Overlay::flush(tree, &[], flushed(2, end), |_| Ok(())).unwrap();
     for (is_widened, rows) in [(false, 100), (true, 300)] {
         let (dir, shared) = (tempfile::tempdir().unwrap(), resources(1 << 20));
         let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
-        [0..100, 100..300, 100..300, 100..300].into_iter().for_each(|keys| fill(&tree, keys, Vec::new));
+        [100..300, 100..300, 100..300, 0..100].into_iter().for_each(|keys| fill(&tree, keys, Vec::new));
         keep_to(&tree, 200);
         let mut overtake = Some(|| match is_widened {
             true => keep_to(&tree, 300),
-            false => Overlay::flush(&tree, &[range(100..200)], b"meta", |_| Ok(())).unwrap(),
+            false => Overlay::flush(&tree, &[range(100..200)], flushed(3, 200), |_| Ok(())).unwrap(),
         });
         let at_its_first_table = |call: &Call| overtake.take_if(|_| call.creates).map(|it| it()).and(None);
         let Some(step) = watch(|| tree.compact(), at_its_first_table) else { return };
         assert_eq!((step, scan(&tree.tables(), 0..KEYS, false).len()), (Ok(Step::Done), rows));
     }
+}
+
+#[test]
+fn a_deleted_range_within_a_table_writes_no_row_and_its_space_comes_back() {
+    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
+    shared.limiter.is_upgraded.store(true, Relaxed);
+    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    fill(&tree, 0..KEYS, || vec![7; 2000]);
+    let written = shared.limiter.written();
+    Overlay::flush(&tree, &[range(100..1900)], flushed(2, KEYS), |_| Ok(())).unwrap();
+    assert_eq!(shared.limiter.written(), written);
+    drop(tree);
+    let tree = Tree::open(&dir.path().join("tree"), &shared).unwrap();
+    assert!(tree.may_need_compaction());
+    while tree.compact().unwrap() == Step::Done {}
+    assert_eq!((scan(&tree.tables(), 0..KEYS, false).len(), tree.tables().size_of_files.keys), (200, 200));
+}
+
+#[test]
+fn an_idle_node_merges_what_it_has_written_and_not_what_it_has_only_opened() {
+    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
+    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    (0..2).for_each(|_| fill(&tree, 0..9, || vec![7; 1 << 20]));
+    assert!(!tree.is_due_for_reads());
+    shared.limiter.is_idle.store(true, Relaxed);
+    assert!(!Tree::open(&dir.path().join("tree"), &shared).unwrap().is_due_for_reads());
+    assert_eq!((tree.is_due_for_reads(), tree.compact(), tree.tables().runs()), (true, Ok(Step::Done), 1));
 }

@@ -219,7 +219,7 @@ fn compaction_waits_for_an_export_until_tables_pile_up() {
         saved(leader.store.flush(&head(index)).unwrap());
         home.compact().unwrap() != Step::Blocked
     });
-    assert!((15..20).contains(&flushes.unwrap()));
+    assert!((6..10).contains(&flushes.unwrap()));
     assert_eq!(home.compact(), Ok(Step::Blocked));
     Node::empty().install(&offer).unwrap();
     drop(offer);

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
-use lsm_tree::table::DataBlock;
-use lsm_tree::table::filter::block::FilterBlock;
 use quick_cache::Weighter;
 use rustc_hash::FxBuildHasher;
 
-use super::index::Listing;
+use crate::format::filter::Filter;
+use crate::format::listing::Listing;
+use crate::format::rows::RowBlock;
 
 /// The usual size of a block.
 const BLOCK_BYTES: u64 = 4096;
@@ -29,13 +29,13 @@ type Key = (u64, u64);
 
 /// A block as its readers need it. A table checks the kind of each block that it decodes.
 pub(super) enum Decoded {
-    Rows(DataBlock),
+    Rows(RowBlock),
     Index(Listing),
-    Filter(FilterBlock),
+    Filter(Filter),
 }
 
 impl Decoded {
-    pub(super) fn rows(&self) -> &DataBlock {
+    pub(super) fn rows(&self) -> &RowBlock {
         let Self::Rows(rows) = self else { unreachable!("an index lists blocks of rows") };
         rows
     }
@@ -47,14 +47,14 @@ impl Decoded {
 
     /// Whether it is a filter that lacks the key with this hash.
     pub(super) fn rules_out(&self, hash: u64) -> bool {
-        matches!(self, Self::Filter(filter) if filter.maybe_contains_hash(hash).is_ok_and(|may| !may))
+        matches!(self, Self::Filter(filter) if !filter.may_have(hash))
     }
 
     pub(super) fn bytes(&self) -> u64 {
         let content = match self {
-            Self::Rows(rows) => rows.as_slice().len(),
+            Self::Rows(rows) => rows.0.len(),
             Self::Index(listing) => listing.bytes(),
-            Self::Filter(filter) => filter.size(),
+            Self::Filter(filter) => filter.bytes(),
         };
         (content + OVERHEAD_BYTES) as u64
     }

@@ -6,30 +6,30 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{CURRENT, TABLES, Tables, Tree, TreeResources, failure, list};
+use super::{TABLES, Tables, Tree, TreeResources, failure, list};
 use crate::manifest::{Content, TableFile, TreeVersion};
 
 impl Tree {
     /// Makes an empty tree in a directory that doesn't exist. Only its first flush makes it durable.
     pub(crate) fn create(dir: &Path, shared: &TreeResources) -> Result<Self, String> {
-        let empty = TreeVersion { list: (0, list::encode(&[])), tables: Vec::new() };
+        let empty = TreeVersion { list: (0, list::empty(shared.limiter.is_upgraded())), tables: Vec::new() };
         let made = fs::create_dir(dir).and_then(|()| lay_out(dir, &empty, |_| PathBuf::new()));
-        made.map_err(|error| failure(dir, &error.into()))?;
+        made.map_err(|error| failure(dir, &error))?;
         Self::load_checked(dir, shared)
     }
 
     /// Lists the newest tables. Their files stay for as long as they are held.
     pub(crate) fn version(&self) -> io::Result<(TreeVersion, Arc<Tables>)> {
-        let held = self.tables();
+        let (held, list) = {
+            let list = self.list.lock();
+            (Arc::new(list.tables(&self.folder)), list.encode())
+        };
         held.check_names().map_err(io::Error::other)?;
-        let tables = held.runs.iter().rev().flatten().map(|table| {
+        let tables = held.files.iter().map(|table| {
             let len = fs::metadata(table.path())?.len();
             Ok(TableFile { number: table.number, content: Content { len, checksum: table.checksum } })
         });
-        Ok((
-            TreeVersion { list: (0, list::encode(&held.runs)), tables: tables.collect::<io::Result<_>>()? },
-            held,
-        ))
+        Ok((TreeVersion { list: (0, list), tables: tables.collect::<io::Result<_>>()? }, held))
     }
 
     /// Makes a tree with the same tables, in a directory that doesn't exist. Only its next flush makes it durable.
@@ -44,16 +44,14 @@ impl Tree {
         Ok(copy)
     }
 
-    /// Makes a durable tree of tables that are synced, in a directory that doesn't exist.
+    /// The same of tables that are synced.
     pub(crate) fn assemble(
         dir: &Path,
         version: &TreeVersion,
         source: impl Fn(&TableFile) -> PathBuf,
         shared: &TreeResources,
     ) -> Result<Self, String> {
-        lay_out(dir, version, source)
-            .and_then(|()| sync(dir, &[&list::name_of(version.list.0), CURRENT, "."]))
-            .map_err(|error| format!("{}: {error}", dir.display()))?;
+        lay_out(dir, version, source).map_err(|error| format!("{}: {error}", dir.display()))?;
         Self::load_checked(dir, shared)
     }
 
@@ -74,12 +72,6 @@ fn lay_out(dir: &Path, version: &TreeVersion, source: impl Fn(&TableFile) -> Pat
         };
         fs::hard_link(&from, &to).or_else(copy)?;
     }
-    let (number, list) = &version.list;
-    fs::write(dir.join(list::name_of(*number)), list)?;
-    fs::write(dir.join(CURRENT), list::current_for(*number, list))?;
-    sync(dir, &[TABLES, ".."])
-}
-
-fn sync(dir: &Path, names: &[&str]) -> io::Result<()> {
-    names.iter().try_for_each(|name| File::open(dir.join(name))?.sync_all())
+    list::lay_out(dir, &version.list)?;
+    [TABLES, ".."].iter().try_for_each(|name| list::sync(&dir.join(name)))
 }

@@ -1,13 +1,14 @@
 //! [`Cursor`]: goes through the rows of several runs, for scans and merges. It lends each row, and allocates for none.
 
 use super::cache::{Decoded, Use};
-use super::files::{Place, QUICK_BYTES_MAX, Reach, read_ahead};
+use super::extent::{Extent, Run, common, overlapping};
+use super::files::{QUICK_BYTES_MAX, Reach, read_ahead};
 use super::table::Table;
-use super::tables::{Run, overlapping};
 use super::verify::Flaw;
-use super::{META_KEY, Tables, stored, users};
-use lsm_tree::table::block::BlockType;
-use lsm_tree::table::block::decoder::ParsedItem;
+use super::{Tables, keys_from, users};
+use crate::format::block::Kind;
+use crate::format::rows::RowPlace;
+use crate::format::{Keys, Place};
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -30,7 +31,7 @@ impl Tables {
         reverse: bool,
         reach: Reach,
     ) -> Result<Cursor<'_>, Flaw> {
-        let keys = stored(low).into()..high.map_or(META_KEY.into(), |high| stored(high).into());
+        let keys = keys_from(low, high);
         let cursor = Cursor::new(&self.runs, Course { keys, reverse, reach, used: Use::Sometimes })?;
         if cursor.order.len() > 1 {
             self.folder.scans.fetch_add(1, Relaxed);
@@ -41,7 +42,7 @@ impl Tables {
 
 /// Which stored keys are read, and how.
 pub(super) struct Course {
-    pub(super) keys: Range<Vec<u8>>,
+    pub(super) keys: Keys,
     pub(super) reverse: bool,
     pub(super) reach: Reach,
     pub(super) used: Use,
@@ -64,10 +65,11 @@ pub(crate) struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     pub(super) fn new(runs: &'a [Run], course: Course) -> Result<Self, Flaw> {
-        let runs = Vec::from_iter(runs.iter().map(|run| RunCursor {
-            tables: overlapping(run, &course.keys.start, |first| first < &course.keys.end[..]).iter(),
-            ..RunCursor::default()
-        }));
+        let runs =
+            Vec::from_iter(runs.iter().map(|run| RunCursor {
+                extents: overlapping(run, &course.keys).iter(),
+                ..RunCursor::default()
+            }));
         let mut cursor = Self { course, order: (0..runs.len()).collect(), runs };
         (0..cursor.order.len()).rev().try_for_each(|at| cursor.step_at(at))?;
         Ok(cursor)
@@ -85,13 +87,13 @@ impl<'a> Cursor<'a> {
     /// The value as it is stored; `None` = the key is deleted.
     pub(crate) fn value(&self) -> Option<&[u8]> {
         let run = &self.runs[*self.order.first()?];
-        Some(&run.block.as_ref()?.rows().as_slice()[run.value.clone()?])
+        Some(&run.block.as_ref()?.rows().0[run.value.clone()?])
     }
 
     /// Goes on to the next key.
     pub(crate) fn step(&mut self) -> Result<(), Flaw> {
         while let [first, second, ..] = self.order[..]
-            && self.runs[first].key == self.runs[second].key
+            && self.runs[first].compare(&self.runs[second]).is_eq()
         {
             self.step_at(1)?;
         }
@@ -106,7 +108,7 @@ impl<'a> Cursor<'a> {
             return Ok(());
         }
         while let Some(&next) = self.order.get(at + 1) {
-            let by_key = self.runs[next].key.cmp(&self.runs[run].key);
+            let by_key = self.runs[next].compare(&self.runs[run]);
             if if self.course.reverse { by_key.reverse() } else { by_key }.then(next.cmp(&run))
                 != Ordering::Less
             {
@@ -119,18 +121,14 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Where a row lies in its block. Its key has two parts.
-struct RowPlace {
-    key: [Range<usize>; 2],
-    value: Option<Range<usize>>,
-}
-
-/// Goes through one run: through its tables, their partitions, their blocks, and their rows. Of each it has those that
-/// are left, and the one that is being read.
+/// Goes through one run: through its extents, their partitions, their blocks, and their rows. Of each it has those
+/// that are left, and the one that is being read.
 #[derive(Default)]
 struct RunCursor<'a> {
-    tables: std::slice::Iter<'a, Arc<Table>>,
+    extents: std::slice::Iter<'a, Arc<Extent>>,
     table: Option<&'a Table>,
+    /// Stands in for the course's keys in an extent that isn't whole.
+    narrowed: Option<Keys>,
     partitions: Range<usize>,
     partition: Option<Cow<'a, Arc<Decoded>>>,
     blocks: Range<usize>,
@@ -138,19 +136,27 @@ struct RunCursor<'a> {
     rows: Range<usize>,
     row_places: Vec<RowPlace>,
     key: Vec<u8>,
+    /// Its first bytes, padded with zeros. They decide most comparisons.
+    key_front: u128,
     value: Option<Range<usize>>,
     reader: Reader,
 }
 
 impl RunCursor<'_> {
+    #[inline]
+    fn compare(&self, other: &Self) -> Ordering {
+        self.key_front.cmp(&other.key_front).then_with(|| self.key.cmp(&other.key))
+    }
+
     /// Returns whether it stands at a row.
     fn step(&mut self, course: &Course) -> Result<bool, Flaw> {
         loop {
             if let Some((block, row)) = self.block.as_ref().zip(course.next(&mut self.rows)) {
-                let (bytes, RowPlace { key, value }): (&[u8], _) =
-                    (block.rows().as_slice(), &self.row_places[row]);
+                let (bytes, RowPlace { key, value }): (&[u8], _) = (&block.rows().0, &self.row_places[row]);
                 self.key.clear();
                 key.iter().for_each(|part| self.key.extend_from_slice(&bytes[part.clone()]));
+                self.key_front = front_of(bytes, &key[0])
+                    | front_of(bytes, &key[1]).unbounded_shr(8 * key[0].len() as u32);
                 self.value.clone_from(value);
                 return Ok(true);
             }
@@ -172,35 +178,47 @@ impl RunCursor<'_> {
                     _ => table.cache().get_or_load((table.id, place.offset), load).map(Some),
                 };
             } else if let Some((table, at)) = self.table.zip(course.next(&mut self.partitions)) {
-                let partition = table.index.get(table, at, course.reach, course.used)?;
-                (self.blocks, self.partition) = (partition.listing().span(&course.keys), Some(partition));
+                let partition =
+                    table.layout(course.reach)?.index.get(table, at, course.reach, course.used)?;
+                (self.blocks, self.partition) =
+                    (partition.listing().span(self.keys(course)), Some(partition));
             } else {
-                let Some(table) = course.next(&mut self.tables) else { return Ok(None) };
-                self.partitions = table.index.listing(table, course.reach)?.span(&course.keys);
-                self.table = Some(table);
+                let Some(extent) = course.next(&mut self.extents) else { return Ok(None) };
+                let table = &*extent.table;
+                self.narrowed = (!extent.is_whole()).then(|| common(&extent.keys, &course.keys));
+                self.partitions =
+                    table.layout(course.reach)?.index.listing(table, course.reach)?.span(self.keys(course));
+                (self.table, self.block) = (Some(table), None);
                 self.reader = Reader { bytes_passed: self.reader.bytes_passed, ..Reader::default() };
             }
         }
+    }
+
+    fn keys<'a>(&'a self, course: &'a Course) -> &'a Keys {
+        self.narrowed.as_ref().unwrap_or(&course.keys)
     }
 
     fn enter(&mut self, block: Arc<Decoded>, Course { keys, reverse, .. }: &Course) {
         // Only the outermost blocks can have keys beyond the bounds.
         let ends = [self.block.is_none(), self.blocks.is_empty()];
         let (is_lowest, is_highest) = (ends[usize::from(*reverse)], ends[usize::from(!reverse)]);
-        let (mut all, bytes) = (block.rows().iter(), block.rows().as_slice());
-        if is_lowest {
-            // It says whether it has found that very key. Either way it stands at the first row that isn't below it.
-            all.seek(&keys.start);
-        }
+        let (rows, keys) = (block.rows(), self.narrowed.as_ref().unwrap_or(keys));
         self.row_places.clear();
-        self.row_places.reserve(block.rows().len());
-        let within = all.take_while(|row| !is_highest || row.compare_key(&keys.end, bytes).is_lt());
-        self.row_places.extend(within.map(|row| RowPlace {
-            key: [row.prefix.map_or(0..0, |it| it.0..it.1), row.key.0..row.key.1],
-            value: row.value.map(|it| it.0..it.1),
-        }));
+        self.row_places.reserve(rows.len());
+        self.row_places.extend(rows.rows_from(is_lowest.then_some(&keys.start)));
+        if is_highest {
+            self.row_places
+                .truncate(self.row_places.partition_point(|row| rows.compare(row, &keys.end).is_lt()));
+        }
         (self.rows, self.block) = (0..self.row_places.len(), Some(block));
     }
+}
+
+/// The first 16 bytes of a part of a block, padded with zeros.
+#[inline]
+fn front_of(block: &[u8], part: &Range<usize>) -> u128 {
+    let bytes = block[part.start..].first_chunk().expect("a block's trailer is longer");
+    u128::from_be_bytes(*bytes) & !u128::MAX.unbounded_shr(8 * part.len() as u32)
 }
 
 /// Reads the blocks of one table, several at a time in a long scan.
@@ -218,7 +236,7 @@ impl Reader {
     fn load(&mut self, table: &Table, place: Place, course: &Course) -> Result<Arc<Decoded>, Flaw> {
         let passed = self.bytes_passed - place.len;
         if passed < READ_AHEAD_FROM {
-            return table.load(place, BlockType::Data, course.reach);
+            return table.load(place, Kind::Rows, course.reach);
         } else if !(Place { offset: self.offset, len: self.bytes.len() as u64 }).covers(place) {
             let widened = |more: u64| match course.reverse {
                 true => Place {
@@ -226,7 +244,7 @@ impl Reader {
                     len: place.len + more.min(place.offset),
                 },
                 false => Place {
-                    len: place.len + more.min(table.size.disk_bytes.saturating_sub(place.end())),
+                    len: place.len + more.min(table.summary.size.disk_bytes.saturating_sub(place.end())),
                     ..place
                 },
             };
@@ -239,11 +257,6 @@ impl Reader {
             })?;
             self.offset = wanted.offset;
         }
-        table.decode(
-            &self.bytes[(place.offset - self.offset) as usize..],
-            place,
-            BlockType::Data,
-            course.reach,
-        )
+        table.decode(&self.bytes[(place.offset - self.offset) as usize..], place, Kind::Rows, course.reach)
     }
 }

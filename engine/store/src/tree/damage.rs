@@ -15,6 +15,8 @@ use super::folder::Folder;
 use super::table::Table;
 use super::verify::{self, Flaw};
 use super::{Reach, Tables, list};
+use crate::format::Place;
+use crate::format::metadata::Metadata;
 
 pub(super) fn stamp_of(file: &Stat) -> u64 {
     let parts: [i128; 4] =
@@ -38,7 +40,7 @@ impl Folder {
     /// Notes damage of the tree's newest list.
     pub(super) fn examine_list(&self) {
         let _naming = self.naming.lock();
-        _ = list::read(&self.path).inspect_err(|flaw| self.note(flaw));
+        _ = list::examine(&self.path).inspect_err(|flaw| self.note(flaw));
     }
 }
 
@@ -48,24 +50,36 @@ impl Table {
         let inode = |table: &Self| fs::metadata(table.path()).ok().map(|it| it.ino());
         if flaw.is_damage && self.folder.damage.get().is_none() {
             let trees = self.folder.files.trees();
-            let copies = trees.iter().flat_map(|tree| tree.all()).filter(|it| it.checksum == self.checksum);
+            let copies = trees.iter().flat_map(|tree| &tree.files).filter(|it| it.checksum == self.checksum);
             copies.filter(|copy| inode(copy) == inode(self)).for_each(|link| link.folder.note(flaw));
             self.folder.note(flaw);
         }
     }
 
     /// Whether `file` is still this table's.
-    pub(super) fn is_same(&self, file: &File, reach: Reach) -> lsm_tree::Result<bool> {
-        let stamp = stamp_of(&rustix::fs::fstat(file).map_err(std::io::Error::from)?);
+    pub(super) fn is_same(&self, file: &File, metadata: Place, reach: Reach) -> std::io::Result<bool> {
+        let stamp = stamp_of(&rustix::fs::fstat(file)?);
         if stamp != self.stamp.load(Relaxed) {
-            let bytes = self.folder.files.read(file, self.metadata, reach).map_err(Into::into);
-            match bytes.and_then(|bytes| verify::metadata_in(&bytes)) {
-                Ok(it) if verify::identity_in(&it) == Some(self.identity) => self.stamp.store(stamp, Relaxed),
+            match self.folder.files.read(file, metadata, reach).and_then(|bytes| Metadata::decode(&bytes)) {
+                Ok(it) if it.summary.identity == self.summary.identity => self.stamp.store(stamp, Relaxed),
                 Err(error) if !verify::is_damage(&error) => return Err(error),
                 _ => return Ok(false),
             }
         }
         Ok(true)
+    }
+
+    /// Checks that the table is there under its name. Reads the file only if its stamp has changed.
+    pub(super) fn check_name(&self) -> Result<(), Flaw> {
+        let path = self.path();
+        let stamp = rustix::fs::stat(&path).map(|it| stamp_of(&it));
+        if stamp != Ok(self.stamp.load(Relaxed)) {
+            (verify::identity(&path)? == self.summary.identity)
+                .then_some(())
+                .ok_or_else(|| Flaw::foreign(&path))?;
+            self.stamp.store(stamp.unwrap_or(0), Relaxed);
+        }
+        Ok(())
     }
 }
 
@@ -75,14 +89,8 @@ impl Tables {
         self.folder.damage.get()
     }
 
-    /// Checks that each table is there under its name. Reads only files whose stamps have changed.
     pub(super) fn check_names(&self) -> Result<(), Flaw> {
-        self.check_each(|table| {
-            let path = table.path();
-            let is_same = rustix::fs::stat(&path).is_ok_and(|it| stamp_of(&it) == table.stamp.load(Relaxed))
-                || verify::identity(&path)? == table.identity;
-            is_same.then_some(()).ok_or_else(|| Flaw::foreign(&path))
-        })
+        self.check_each(Table::check_name)
     }
 
     /// Reads all tables.
@@ -99,6 +107,6 @@ impl Tables {
     }
 
     fn check_each(&self, check: impl Fn(&Table) -> Result<(), Flaw>) -> Result<(), Flaw> {
-        self.all().try_for_each(|table| check(table).inspect_err(|flaw| table.note(flaw)))
+        self.files.iter().try_for_each(|table| check(table).inspect_err(|flaw| table.note(flaw)))
     }
 }

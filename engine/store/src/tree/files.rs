@@ -10,16 +10,19 @@ use super::cache::Cache;
 use super::page_cache::PageCache;
 use super::table::Table;
 use crate::LsmSettings;
+use crate::format::Place;
 use arc_swap::ArcSwap;
 use floe_os::clock;
 use floe_os::pool::{Pool, Priority};
-use lsm_tree::DescriptorTable;
 use parking_lot::{Mutex, RwLock};
+use quick_cache::UnitWeighter;
+use rustc_hash::FxBuildHasher;
+use rustix::buffer::spare_capacity;
 use rustix::fs::{Advice, CWD, Mode, OFlags, ResolveFlags, fadvise, openat2};
+use rustix::io::{pread, retry_on_intr};
 use std::fs::File;
 use std::io;
 use std::num::NonZeroU64;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
@@ -27,26 +30,17 @@ use std::sync::{Arc, Weak};
 /// A longer block takes longer to copy and check than to hand to a reader.
 pub(super) const QUICK_BYTES_MAX: u64 = 256 << 10;
 
-/// Some bytes of a file.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Place {
-    pub(super) offset: u64,
-    pub(super) len: u64,
-}
-
-impl Place {
-    pub(super) fn end(self) -> u64 {
-        self.offset + self.len
+pub(crate) fn read_at(file: &File, place: Place) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(place.len as usize);
+    while let done = bytes.len() as u64
+        && done < place.len
+    {
+        if retry_on_intr(|| pread(file, spare_capacity(&mut bytes), place.offset + done))? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
     }
-
-    pub(super) fn covers(self, other: Self) -> bool {
-        self.offset <= other.offset && other.end() <= self.end()
-    }
-
-    pub(super) fn read(self, file: &File) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; self.len as usize];
-        file.read_exact_at(&mut bytes, self.offset).map(|()| bytes)
-    }
+    bytes.truncate(place.len as usize);
+    Ok(bytes)
 }
 
 /// How far a read may go for a block.
@@ -63,8 +57,9 @@ pub(crate) enum Reach {
 /// What the trees of a node share of their tables' files.
 pub(crate) struct Files {
     pub(crate) cache: Cache,
-    open: DescriptorTable,
-    /// The id of the next table that is opened.
+    /// By their tables' ids.
+    open: quick_cache::sync::Cache<u64, Arc<File>, UnitWeighter, FxBuildHasher>,
+    /// The id of the next table or extent.
     pub(super) next_id: AtomicU64,
     /// Removes tables that a merge has replaced. A long file takes tens of milliseconds.
     pub(crate) remover: Arc<Pool>,
@@ -79,9 +74,16 @@ pub(crate) struct Files {
 
 impl Files {
     pub(super) fn new(settings: &LsmSettings) -> Arc<Self> {
+        let open_max = settings.open_files_max;
         Arc::new(Self {
             cache: Cache::new(settings.cache_bytes),
-            open: DescriptorTable::new(settings.open_files_max),
+            open: quick_cache::sync::Cache::with(
+                open_max.min(1 << 16),
+                open_max as u64,
+                UnitWeighter,
+                FxBuildHasher,
+                <_>::default(),
+            ),
             next_id: AtomicU64::new(0),
             remover: Pool::new("floe-remove", 1, Priority::Normal),
             page_cache: PageCache::default(),
@@ -123,15 +125,14 @@ impl Files {
 
     /// Closes a table's file.
     pub(super) fn forget(&self, table: &Table) {
-        self.open.remove_for_table(&(0, table.id).into());
+        self.open.remove(&table.id);
     }
 
     /// A table's file, which stays open for the next read.
     pub(super) fn get(&self, table: &Table, reach: Reach) -> io::Result<Arc<File>> {
-        let id = (0, table.id).into();
         if reach == Reach::Cache {
             return Err(io::ErrorKind::WouldBlock.into());
-        } else if let Some(file) = self.open.access_for_table(&id) {
+        } else if let Some(file) = self.open.get(&table.id) {
             return Ok(file);
         }
         let is_closed = self.is_closed.read();
@@ -152,7 +153,7 @@ impl Files {
         // Both only save work. A new access time would have to wait for the file system's journal.
         let _ = fadvise(&file, 0, None, Advice::Random);
         let _ = rustix::fs::fcntl_setfl(&file, OFlags::NOATIME);
-        self.open.insert_for_table(id, file.clone());
+        self.open.insert(table.id, file.clone());
         Ok(file)
     }
 
@@ -166,7 +167,7 @@ impl Files {
         };
         match (cached, reach) {
             (Some(bytes), _) => Ok(bytes),
-            (None, Reach::Disk) => place.read(file),
+            (None, Reach::Disk) => read_at(file, place),
             (None, _) => Err(io::ErrorKind::WouldBlock.into()),
         }
     }

@@ -19,7 +19,7 @@ pub(super) struct Folder {
     pub(super) next_table: AtomicU64,
     /// Scans that had to look into several runs, since the last merge for their sake.
     pub(super) scans: AtomicU64,
-    /// Held while `current` is changed, or read together with its list.
+    /// Held while the list is written or examined.
     pub(super) naming: Mutex<()>,
     /// The first damage that was found in it.
     pub(super) damage: OnceLock<String>,

@@ -1,85 +1,24 @@
-//! A table's index and its filter. Each consists of [`Partitions`] of about 4 KiB, or of one in a small table and in
+//! A table's index and its filter. Each consists of [`Partitions`] of a few KiB, or of one in a small table and in
 //! those of releases up to 0.2.0.
 //!
 //! A table *holds* a partition from its first use on, if the cache spares the memory (`cache.rs`). A get then takes
 //! neither a lock nor a reference for it. Other partitions pass through the cache.
 
 use std::borrow::Cow;
-use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-use lsm_tree::table::IndexBlock;
-use lsm_tree::table::block::BlockType;
-
 use super::cache::{Decoded, Use};
-use super::files::{Place, Reach};
+use super::files::Reach;
 use super::table::Table;
 use super::verify::Flaw;
-
-/// The places and last keys of blocks that follow each other in a file.
-#[derive(Clone)]
-pub(super) struct Listing {
-    keys: Box<[u8]>,
-    /// Where each block's key lies in `keys`, and the block's offset.
-    blocks: Box<[(Range<u32>, u64)]>,
-    /// Where the last block ends.
-    end: u64,
-}
-
-impl Listing {
-    pub(super) fn of(index: &IndexBlock) -> Self {
-        Self::new(index.iter().map(|block| {
-            (
-                &index.as_slice()[block.end_key.0..block.end_key.1],
-                Place { offset: *block.offset, len: block.size.into() },
-            )
-        }))
-    }
-
-    fn new<'a>(listed: impl Iterator<Item = (&'a [u8], Place)>) -> Self {
-        let (mut keys, mut blocks, mut end) = (Vec::new(), Vec::new(), 0);
-        for (last, place) in listed {
-            blocks.push((keys.len() as u32..(keys.len() + last.len()) as u32, place.offset));
-            keys.extend_from_slice(last);
-            end = place.end();
-        }
-        Self { keys: keys[..].into(), blocks: blocks[..].into(), end }
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        self.keys.len() + size_of_val(&*self.blocks)
-    }
-
-    fn key_at(&self, at: &Range<u32>) -> &[u8] {
-        &self.keys[at.start as usize..at.end as usize]
-    }
-
-    pub(super) fn place(&self, block: usize) -> Place {
-        let offset = self.blocks[block].1;
-        Place {
-            offset,
-            len: self.blocks.get(block + 1).map_or(self.end, |next| next.1).saturating_sub(offset),
-        }
-    }
-
-    /// The only block that may have the key.
-    pub(super) fn find(&self, key: &[u8]) -> Option<usize> {
-        Some(self.blocks.partition_point(|(last, _)| self.key_at(last) < key))
-            .filter(|at| *at < self.blocks.len())
-    }
-
-    /// The blocks that may have some of these keys.
-    pub(super) fn span(&self, keys: &Range<Vec<u8>>) -> Range<usize> {
-        let len = self.blocks.len();
-        let goes_beyond = self.blocks.last().is_some_and(|(last, _)| self.key_at(last) >= &keys.end[..]);
-        let last = goes_beyond.then(|| self.find(&keys.end)).flatten();
-        self.find(&keys.start).unwrap_or(len)..last.map_or(len, |last| last + 1)
-    }
-}
+use crate::format::block::Kind;
+use crate::format::listing::Listing;
+use crate::format::metadata::Size;
+use crate::format::{Keys, Place};
 
 /// A table's index, or its filter.
 pub(super) struct Partitions {
-    kind: BlockType,
+    kind: Kind,
     /// That of their listing, or of the only one.
     place: Place,
     is_listed: bool,
@@ -93,11 +32,11 @@ struct Top {
 }
 
 impl Partitions {
-    pub(super) fn listed_at(place: Place, kind: BlockType) -> Self {
+    pub(super) fn listed_at(place: Place, kind: Kind) -> Self {
         Self { kind, place, is_listed: true, top: OnceLock::new() }
     }
 
-    pub(super) fn only(place: Place, kind: BlockType) -> Self {
+    pub(super) fn only(place: Place, kind: Kind) -> Self {
         Self { kind, place, is_listed: false, top: OnceLock::new() }
     }
 
@@ -106,10 +45,10 @@ impl Partitions {
             return Ok(top);
         }
         let listing = match self.is_listed {
-            true => table.load(self.place, BlockType::Index, reach)?.listing().clone(),
-            false => Listing::new([(&*table.last, self.place)].into_iter()),
+            true => table.load(self.place, Kind::Index, reach)?.listing().clone(),
+            false => Listing::new([(&table.summary.keys.end[..], self.place)].into_iter()),
         };
-        let top = Top { held: listing.blocks.iter().map(|_| OnceLock::new()).collect(), listing };
+        let top = Top { held: (0..listing.len()).map(|_| OnceLock::new()).collect(), listing };
         Ok(self.top.get_or_init(|| top))
     }
 
@@ -158,15 +97,56 @@ impl Partitions {
     }
 }
 
+/// What the index tells of the rows. A block's bytes count for its last key: a long row always ends its block.
+/// These may wait for the disk.
 impl Table {
-    /// The last key of each block of rows. Waits for the disk.
-    pub(super) fn block_ends(&self) -> Result<Vec<Vec<u8>>, Flaw> {
-        let mut ends = Vec::new();
-        for at in 0..self.index.listing(self, Reach::Disk)?.blocks.len() {
-            let partition = self.index.get(self, at, Reach::Disk, Use::Once)?;
+    /// Shows the last key and the bytes on disk of each block within some keys.
+    pub(super) fn visit_blocks(&self, keys: &Keys, mut see: impl FnMut(&[u8], u64)) -> Result<(), Flaw> {
+        let index = &self.layout(Reach::Disk)?.index;
+        for at in index.listing(self, Reach::Disk)?.span(keys) {
+            let partition = index.get(self, at, Reach::Disk, Use::Once)?;
             let listing = partition.listing();
-            ends.extend(listing.blocks.iter().map(|(last, _)| listing.key_at(last).to_vec()));
+            let within = listing.span(keys).filter(|&block| *listing.last_key(block) < *keys.end);
+            within.for_each(|block| see(listing.last_key(block), listing.place(block).len));
         }
-        Ok(ends)
+        Ok(())
+    }
+
+    /// The only block that may have the key.
+    pub(super) fn place_of(&self, key: &[u8], reach: Reach) -> Result<Option<Place>, Flaw> {
+        let partition = self.layout(reach)?.index.find(self, key, reach, Use::Sometimes)?;
+        Ok(partition.and_then(|it| it.listing().find(key).map(|block| it.listing().place(block))))
+    }
+
+    /// The bytes on disk of the blocks below a key.
+    pub(super) fn offset_of(&self, key: &[u8]) -> Result<u64, Flaw> {
+        let (keys, end) = (&self.summary.keys, self.summary.size.disk_bytes);
+        Ok(match key {
+            _ if *key <= *keys.start => 0,
+            _ if *key >= *keys.end => end,
+            _ => self.place_of(key, Reach::Disk)?.map_or(end, |place| place.offset),
+        })
+    }
+
+    pub(super) fn size_of(&self, keys: &Keys) -> Result<Size, Flaw> {
+        Ok(self.summary.size.part(self.offset_of(&keys.end)?.saturating_sub(self.offset_of(&keys.start)?)))
+    }
+
+    /// The last key of the block in which a byte lies.
+    pub(super) fn key_at(&self, offset: u64) -> Result<Vec<u8>, Flaw> {
+        let index = &self.layout(Reach::Disk)?.index;
+        let partition = |at| index.get(self, at, Reach::Disk, Use::Sometimes);
+        let (mut low, mut high) = (0, index.listing(self, Reach::Disk)?.len());
+        while let middle = (low + high) / 2
+            && middle > low
+        {
+            *if partition(middle)?.listing().place(0).offset <= offset { &mut low } else { &mut high } =
+                middle;
+        }
+        let partition = partition(low)?;
+        let listing = partition.listing();
+        Ok(listing
+            .last_key((1..listing.len()).take_while(|&at| listing.place(at).offset <= offset).count())
+            .into())
     }
 }

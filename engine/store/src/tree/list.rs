@@ -1,159 +1,277 @@
-//! A tree's list of tables. Each list is a file of its own, and `current` names the newest by a rename.
+//! A tree's list: its runs, and the snapshot of its last flush. So rows, mark and members become durable at once.
 //!
 //! ```text
-//! current     number u64 | XXH3-128 of the file v<number> | 0 u8
-//! v<number>   sections (`verify.rs`), of which only "tables" varies
-//! "tables"    levels u8 x { runs u8 x { tables u32 x { number u64, 0 u8, XXH3-128 of the file, base u64 } } }
+//! magic "FLOELST1" | rkyv archive of `Content`
 //! ```
 //!
-//! This is lsm-tree's format, so releases up to 0.3.0 read it. Levels and bases are written only for them: the oldest
-//! run lies in the last level, and the others in the first. A table's *base* is added to the sequence numbers of its
-//! rows, which puts them above those of all older runs.
+//! It lies in a `pair` of files. It says enough of each table that a start reads none. A tree of an earlier release has
+//! a `released` list, until its first change after the upgrade is finished. That list goes once the pair is durable.
 
-use std::collections::BTreeSet;
+mod pair;
+mod released;
+
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
-use bytes::{Buf, BufMut};
+use bytes::Bytes;
+use floe_raft::Index;
+use floe_shard::archive::{pack_behind, unpack_behind};
+use floe_shard::{DumpHead, KeyRange};
+use rkyv::{Archive, Deserialize, Serialize};
 
-use super::CURRENT;
+use self::pair::{Found, Pair};
+use super::extent::{Extent, Run, common, replaced, tables_of};
 use super::folder::Folder;
-use super::table::Table;
-use super::tables::Run;
-use super::verify::{self, Flaw, Sections, checksum_of};
+use super::table::{ListedTable, Table};
+use super::verify::{self, Flaw};
+use super::{END, Rows, Tables, Tree, failure, keys_of};
+use crate::format::Keys;
+use crate::format::metadata::Size;
+use crate::limiter::Reason;
 
-const LEVELS: u8 = 7;
-/// What is about to be `current`.
-pub(super) const DRAFT: &str = ".tmp";
+const MAGIC: &[u8; 8] = b"FLOELST1";
 
-/// The numbers and checksums of the tables of each run.
-pub(super) type Listed = Vec<Vec<(u64, u128)>>;
+#[derive(Archive, Serialize, Deserialize)]
+struct Content {
+    /// By their numbers.
+    tables: Vec<ListedTable>,
+    runs: Vec<Vec<ListedExtent>>,
+    head: Option<Head>,
+}
 
-/// What an open tree knows of its lists on disk.
+#[derive(Archive, Serialize, Deserialize)]
+struct ListedExtent {
+    table: u64,
+    /// `None` = it is whole.
+    part: Option<Box<(Keys, Size)>>,
+}
+
+/// What a flush brings besides rows.
+#[derive(Archive, Serialize, Deserialize, Clone)]
+pub(crate) struct Head {
+    pub(super) flushed: Flushed,
+    /// A snapshot's whole file. It is empty in a copy of the tree.
+    pub(super) snapshot: Bytes,
+}
+
+impl Head {
+    pub(crate) fn new(head: &DumpHead, snapshot: impl Into<Bytes>) -> Self {
+        let flushed =
+            Flushed { shard: head.shard.0, index: head.mark.index, keys: keys_of(&head.descriptor.range) };
+        Self { flushed, snapshot: snapshot.into() }
+    }
+}
+
+/// Where a tree's last flush stands.
+#[derive(Archive, Serialize, Deserialize, Clone)]
+pub(crate) struct Flushed {
+    pub(crate) shard: u64,
+    pub(crate) index: Index,
+    /// The shard's range. No extent goes beyond it.
+    pub(super) keys: Keys,
+}
+
+impl Flushed {
+    pub(crate) fn has_range(&self, range: &KeyRange) -> bool {
+        self.keys == keys_of(range)
+    }
+}
+
+enum Format {
+    Pair(Pair),
+    /// With the last number that was given out.
+    Released(u64),
+}
+
+/// What an open tree knows of its list on disk.
 pub(super) struct List {
-    /// The last number that was given out. None is used twice, so no list that a start may find is written over.
-    number: u64,
-    /// The lists that a start may find. After an error there are several.
-    findable: Vec<u64>,
-    /// Tables that only the older ones of them name.
-    replaced: Vec<Arc<Table>>,
+    format: Format,
+    /// What was last written with success.
+    runs: Vec<Run>,
+    pub(super) head: Option<Head>,
+    /// After an error a start may find a later list, which names these tables.
+    in_doubt: Option<Vec<Arc<Table>>>,
+    has_released_files: bool,
 }
 
 impl List {
-    pub(super) fn found(number: u64) -> Self {
-        Self { number, findable: vec![number], replaced: Vec::new() }
+    /// Reads the list of a tree, and checks that its tables are there.
+    pub(super) fn open(folder: &Arc<Folder>, unknown_bytes_left: &AtomicU64) -> Result<Self, String> {
+        let dir = &folder.path;
+        let (format, head, runs) = if let Some(found) = find_pair(dir)? {
+            let (head, runs) = decode(folder, &found.content)?;
+            found.settle(dir).map_err(|error| failure(dir, &error))?;
+            (Format::Pair(found.pair), head, runs)
+        } else {
+            let (number, listed) = released::read(dir)?;
+            let runs = released::open(folder, listed, unknown_bytes_left)?;
+            (Format::Released(number), released::head_in(dir, &runs)?, runs)
+        };
+        Ok(Self {
+            format,
+            runs,
+            head,
+            in_doubt: None,
+            has_released_files: dir.join(released::CURRENT).exists(),
+        })
     }
 
-    /// Whether a start may find an older list than the published one.
+    /// The tables that it names.
+    pub(super) fn tables(&self, folder: &Arc<Folder>) -> Tables {
+        Tables::new(folder, self.runs.clone(), self.head.as_ref().map(|head| head.flushed.clone()))
+    }
+
+    /// Its bytes for a copy of the tree.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        match self.format {
+            Format::Pair(_) => {
+                encode(&self.runs, self.head.clone().map(|it| Head { snapshot: Bytes::new(), ..it })).into()
+            }
+            Format::Released(_) => released::encode(&self.runs),
+        }
+    }
+
     pub(super) fn is_in_doubt(&self) -> bool {
-        self.findable.len() > 1
+        self.in_doubt.is_some()
     }
 
-    /// Makes the next list durable, without naming it. An error changes nothing.
-    pub(super) fn prepare(&mut self, folder: &Folder, runs: &[Run]) -> io::Result<()> {
-        self.number += 1;
-        let (dir, list) = (&folder.path, encode(runs));
-        let save = |name: &str, bytes: &[u8]| {
-            File::create(dir.join(name)).and_then(|mut file| file.write_all(bytes).map(|()| file))
-        };
-        let save_both = || {
-            let files = [save(&name_of(self.number), &list)?, save(DRAFT, &current_for(self.number, &list))?];
-            files.iter().chain([&File::open(dir)?]).try_for_each(File::sync_all)
-        };
-        save_both().inspect_err(|_| folder.remove(dir.join(name_of(self.number))))
+    /// Whether the next list can name any part of a table.
+    pub(super) fn takes_cuts(&self, tree: &Tree) -> bool {
+        matches!(self.format, Format::Pair(_)) || tree.limiter.is_upgraded()
     }
 
-    /// Has `current` name the prepared list. After an error a start may find either list, so the tables of both stay.
-    pub(super) fn name(&mut self, folder: &Folder, before: &[Run], after: &[Run]) -> io::Result<()> {
-        after.iter().flatten().for_each(|table| table.set_listed(true));
-        let numbers = BTreeSet::from_iter(after.iter().flatten().map(|table| table.number));
-        self.replaced
-            .extend(before.iter().flatten().filter(|table| !numbers.contains(&table.number)).cloned());
-        self.findable.push(self.number);
-        let (dir, _naming) = (&folder.path, folder.naming.lock());
-        fs::rename(dir.join(DRAFT), dir.join(CURRENT))?;
-        File::open(dir)?.sync_all()?;
+    /// What some runs are within a shard's range, when a start reads them from a list of this format.
+    pub(super) fn fit(&self, runs: &[Run], keys: &Keys) -> Vec<Run> {
+        replaced(runs, |extent| match self.format {
+            Format::Pair(_) => extent.with(common(&extent.keys, keys)),
+            Format::Released(_) => extent.with(common(&extent.table.summary.keys, keys)),
+        })
+    }
+
+    /// Makes these runs and this head the tree's, durably.
+    pub(super) fn write(
+        &mut self,
+        tree: &Tree,
+        mut runs: Vec<Run>,
+        head: Option<Head>,
+    ) -> Result<(), String> {
+        match (&self.format, &head) {
+            (Format::Released(_), _) if tree.limiter.is_upgraded() => self.format = Format::Pair(Pair::new()),
+            (Format::Released(_), Some(head)) => {
+                let mut rows = Rows::new(tree, Reason::Flush);
+                runs.insert(0, rows.add(&END, Some(&[&head.snapshot])).and_then(|()| rows.finish())?);
+            }
+            _ => {}
+        }
+        let (folder, named) = (&tree.folder, tables_of(&runs));
+        let new = named.iter().filter(|table| !table.is_listed());
+        self.in_doubt.get_or_insert_default().extend(new.inspect(|table| table.set_listed(true)).cloned());
+        let _naming = folder.naming.lock();
+        let written = match &mut self.format {
+            Format::Pair(pair) => pair.write(&folder.path, &encode(&runs, head.clone())),
+            Format::Released(number) => {
+                *number += 1;
+                released::write(&folder.path, *number, &runs)
+            }
+        };
+        written.map_err(|error| failure(&folder.path, &error))?;
+        let former = tables_of(&self.runs).into_iter().chain(self.in_doubt.take().unwrap_or_default());
+        let is_replaced =
+            |table: &Arc<Table>| named.binary_search_by_key(&table.number, |it| it.number).is_err();
+        former.filter(is_replaced).for_each(|table| table.set_listed(false));
+        (self.runs, self.head) = (runs, head);
         folder.remove_leftovers();
-        self.findable
-            .drain(..self.findable.len() - 1)
-            .for_each(|older| folder.remove(dir.join(name_of(older))));
-        std::mem::take(&mut self.replaced).into_iter().for_each(|table| table.set_listed(false));
+        if self.has_released_files {
+            self.outdated_files(&folder.path).for_each(|path| folder.remove(path));
+            self.has_released_files = matches!(self.format, Format::Released(_));
+        }
         Ok(())
     }
-}
 
-pub(super) fn name_of(list: u64) -> String {
-    format!("v{list}")
-}
-
-/// What `current` holds while this list is the newest.
-pub(super) fn current_for(number: u64, list: &[u8]) -> Vec<u8> {
-    [&number.to_le_bytes()[..], &checksum_of(list).to_le_bytes(), &[0]].concat()
-}
-
-pub(super) fn encode(runs: &[Run]) -> Vec<u8> {
-    let span = |run: &Run| 1 + run.iter().map(|table| table.sequence_max).max().unwrap_or(0);
-    let (mut tables, mut base) = (vec![LEVELS], runs.iter().map(span).sum::<u64>());
-    let mut levels: [&[Run]; LEVELS as usize] = Default::default();
-    (levels[0], levels[LEVELS as usize - 1]) = runs.split_at(runs.len().saturating_sub(1));
-    for level in levels {
-        tables.put_u8(level.len().try_into().expect("no flush adds so many runs"));
-        for run in level {
-            base -= span(run);
-            tables.put_u32_le(run.len() as u32);
-            for table in run {
-                tables.put_u64_le(table.number);
-                tables.put_u8(0);
-                tables.put_u128_le(table.checksum);
-                tables.put_u64_le(base);
-            }
-        }
+    /// Earlier lists, in the released format.
+    pub(super) fn outdated_files(&self, dir: &Path) -> impl Iterator<Item = std::path::PathBuf> {
+        let kept = if let Format::Released(number) = self.format { Some(number) } else { None };
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        let outdated =
+            entries.filter(move |it| released::is_outdated(&it.file_name().to_string_lossy(), kept));
+        outdated.map(|entry| entry.path()).filter(|path| !path.is_dir())
     }
-    Sections::encode(&[
-        ("format_version", &[3]),
-        ("crate_version", b"3.1.10"),
-        ("tree_type", &[0]),
-        ("level_count", &[LEVELS]),
-        ("filter_hash_type", &[0]),
-        ("tables", &tables),
-        ("blob_files", &[0; 4]),
-        ("blob_gc_stats", &[0; 4]),
-    ])
 }
 
-fn decode(mut bytes: &[u8]) -> Option<Listed> {
-    let mut runs = Vec::new();
-    for _level in 0..bytes.try_get_u8().ok()? {
-        for _run in 0..bytes.try_get_u8().ok()? {
-            let len = bytes.try_get_u32_le().ok()? as usize * 33;
-            let tables = bytes.split_off(..len)?.chunks(33);
-            runs.push(
-                tables.map(|table| ((&table[..8]).get_u64_le(), (&table[9..]).get_u128_le())).collect(),
-            );
-        }
-    }
-    Some(runs)
+/// `None` = the tree has a released list. A crash may have left the beginning of a pair beside it.
+fn find_pair(dir: &Path) -> Result<Option<Found>, Flaw> {
+    let has_released = || dir.join(released::CURRENT).exists() || dir.join(released::IDENTITIES).exists();
+    Found::read(dir)
+        .map(Some)
+        .or_else(|flaw| if flaw.is_damage && has_released() { Ok(None) } else { Err(flaw) })
 }
 
-/// The number and the content of the list that `current` names.
-pub(super) fn read(dir: &Path) -> Result<(u64, Listed), Flaw> {
-    let path = dir.join(CURRENT);
-    let current = fs::read(&path).map_err(Flaw::reading(&path, 0))?;
-    let number =
-        (&current[..]).try_get_u64_le().map_err(|_| Flaw::at(&path, 0, "the file ends too early"))?;
-    let named = dir.join(name_of(number));
-    let list = fs::read(&named).map_err(Flaw::reading(&named, 0)).map_err(|flaw| flaw.or_in(&path))?;
-    if current_for(number, &list) != current {
-        return Err(Flaw::at(&named, 0, "it has the wrong checksum").or_in(&path));
+fn encode(runs: &[Run], head: Option<Head>) -> Bytes {
+    let listed = |it: &Arc<Extent>| ListedExtent {
+        table: it.table.number,
+        part: (!it.is_whole()).then(|| (it.keys.clone(), it.size).into()),
+    };
+    let tables = tables_of(runs).iter().map(|table| table.listed()).collect();
+    pack_behind(
+        MAGIC,
+        &Content { tables, runs: runs.iter().map(|run| run.iter().map(listed).collect()).collect(), head },
+    )
+}
+
+fn decode(folder: &Arc<Folder>, bytes: &[u8]) -> Result<(Option<Head>, Vec<Run>), Flaw> {
+    let path = pair::path_of(&folder.path, 0);
+    let unknown = || Flaw::at(&path, 0, "it is no list of tables that this release knows");
+    let Content { tables, runs, head } = unpack_behind(MAGIC, bytes).ok_or_else(unknown)?;
+    let tables = Vec::from_iter(tables.into_iter().map(|listed| Arc::new(Table::new(folder, listed))));
+    tables.iter().try_for_each(|table| table.check_name())?;
+    let extent = |ListedExtent { table, part }| {
+        let table = &tables[tables.binary_search_by_key(&table, |it| it.number).ok()?];
+        Some(part.map_or_else(|| Extent::whole(table), |part| Extent::new(table, part.0, part.1)))
+    };
+    let runs = runs.into_iter().map(|run| run.into_iter().map(extent).collect());
+    let runs: Vec<Run> = runs.collect::<Option<_>>().ok_or_else(unknown)?;
+    check_order(&path, &runs).map(|()| (head, runs))
+}
+
+fn check_order(list: &Path, runs: &[Run]) -> Result<(), Flaw> {
+    let overlaps = |run: &&Run| !run.is_sorted_by(|one, next| one.keys.end <= next.keys.start);
+    let Some(run) = runs.iter().find(overlaps) else { return Ok(()) };
+    run.iter().try_for_each(|it| verify::check_whole(&it.table.path(), it.table.checksum))?;
+    Err(Flaw::at(list, 0, "the tables of a run overlap"))
+}
+
+/// The bytes of a list without tables.
+pub(super) fn empty(is_upgraded: bool) -> Vec<u8> {
+    if is_upgraded { encode(&[], None).into() } else { released::encode(&[]) }
+}
+
+/// Writes the list of a new tree, without a sync.
+pub(super) fn lay_out(dir: &Path, (number, list): &(u64, Vec<u8>)) -> io::Result<()> {
+    if list.starts_with(MAGIC) { Pair::lay_out(dir, list) } else { released::lay_out(dir, *number, list) }
+}
+
+/// Reads the list of an open tree, and restores a damaged copy of it.
+pub(super) fn examine(dir: &Path) -> Result<(), Flaw> {
+    match find_pair(dir)? {
+        Some(found) if found.is_only_copy() => found.settle(dir).map_err(Flaw::reading(dir, 0)),
+        Some(_) => Ok(()),
+        None => released::read(dir).map(drop),
     }
-    let offset = Sections::read(&verify::open(&named)?, &named)?.need("tables")?.offset;
-    let listed = list.get(offset as usize..).and_then(decode);
-    Ok((number, listed.ok_or_else(|| Flaw::at(&named, offset, "it lists no tables"))?))
+}
+
+pub(super) fn sync(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
 }
 
 /// The numbers of the tables that the tree in `dir` lists. `None` = its list can't be read.
 pub fn tables_of_tree(dir: &Path) -> Option<Vec<u64>> {
-    Some(read(dir).ok()?.1.into_iter().flatten().map(|(number, _)| number).collect())
+    Some(match find_pair(dir).ok()? {
+        Some(found) => {
+            unpack_behind::<Content>(MAGIC, &found.content)?.tables.iter().map(|it| it.number).collect()
+        }
+        None => released::read(dir).ok()?.1.into_iter().flatten().map(|(number, _)| number).collect(),
+    })
 }

@@ -1,15 +1,19 @@
 //! A get in the tables: through a table's filter and index to one block of rows.
 
 use super::cache::Use;
+use super::extent::Run;
 use super::files::Reach;
 use super::table::Table;
 use super::verify::Flaw;
-use super::{NEWEST, Tables, stored};
+use super::{Tables, stored};
+use crate::format::block::Kind;
+use crate::format::filter::hash_of;
 use bytes::Bytes;
 use floe_shard::Versioned;
-use lsm_tree::table::block::BlockType;
-use lsm_tree::table::filter::standard_bloom::Builder;
-use lsm_tree::{InternalValue, Slice};
+use std::sync::atomic::Ordering::Relaxed;
+
+/// After so many hits in a row a table is expected to have the next key, too.
+const HITS_MIN: u8 = 16;
 
 impl Tables {
     /// A key's value. May wait for the disk.
@@ -23,52 +27,71 @@ impl Tables {
     }
 
     fn get_within(&self, key: &[u8], reach: Reach) -> Result<Option<Versioned>, String> {
-        let Some(found) = self.find(&stored(key), reach)? else { return Ok(None) };
-        let (version, value) = self.split_version(&found)?;
-        Ok(Some(Versioned { version, value: Bytes::copy_from_slice(value) }))
+        let key = stored(key);
+        let copy = |found: &[u8]| {
+            self.split_version(found)
+                .map(|(version, value)| Versioned { version, value: Bytes::copy_from_slice(value) })
+        };
+        find(around(&self.runs, &key), &key, reach, copy)?.flatten().transpose()
     }
 
     /// Whether filters that are in memory rule the key out. Makes no system call. A get brings in the partitions for
     /// its key.
     pub(crate) fn surely_lack(&self, key: &[u8]) -> bool {
         let key = stored(key);
-        let hash = Builder::get_hash(&key);
-        self.around(&key)
+        let hash = hash_of(&key);
+        around(&self.runs, &key)
             .all(|(table, used)| table.rules_out(&key, hash, Reach::Cache, used).unwrap_or(false))
-    }
-
-    /// The value of a stored key.
-    pub(super) fn find(&self, key: &[u8], reach: Reach) -> Result<Option<Slice>, Flaw> {
-        let hash = Builder::get_hash(key);
-        for (table, used) in self.around(key) {
-            if !table.rules_out(key, hash, reach, used)?
-                && let Some(found) = table.find(key, reach)?
-            {
-                return Ok((!found.is_tombstone()).then_some(found.value));
-            }
-        }
-        Ok(None)
-    }
-
-    /// The tables within whose keys a stored key lies, from new to old, and how much their filters are used.
-    fn around<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = (&'a Table, Use)> {
-        self.runs.iter().zip(1..).filter_map(move |(run, nth)| {
-            let table = run.get(run.partition_point(|table| *table.last < *key))?;
-            (*table.first <= *key)
-                .then_some((&**table, if nth < self.runs.len() { Use::Often } else { Use::Sometimes }))
-        })
     }
 }
 
+/// The tables in whose extents a stored key lies, from new to old, and how much their filters are used.
+pub(super) fn around<'a>(runs: &'a [Run], key: &[u8]) -> impl Iterator<Item = (&'a Table, Use)> {
+    runs.iter().zip(1..).filter_map(move |(run, nth)| {
+        let extent = run.get(run.partition_point(|extent| *extent.keys.end <= *key))?;
+        let used = if nth < runs.len() { Use::Often } else { Use::Sometimes };
+        (*extent.keys.start <= *key).then_some((&*extent.table, used))
+    })
+}
+
+/// Shows the value of a stored key in the first table that has the key. `Some(None)` = it is deleted there.
+pub(super) fn find<'a, T>(
+    tables: impl Iterator<Item = (&'a Table, Use)>,
+    key: &[u8],
+    reach: Reach,
+    see: impl FnOnce(&[u8]) -> T,
+) -> Result<Option<Option<T>>, Flaw> {
+    let hash = hash_of(key);
+    for (table, used) in tables {
+        // While gets find their keys in the oldest run, its filters would only take memory and reads.
+        let expects_key = used != Use::Often && table.hits.load(Relaxed) >= HITS_MIN;
+        if !expects_key && table.rules_out(key, hash, reach, used)? {
+            table.count(false, used);
+            continue;
+        }
+        let Some(place) = table.place_of(key, reach)? else { continue };
+        let block = table.block(place, Kind::Rows, reach)?;
+        let found = block.rows().get(key);
+        table.count(found.is_some(), used);
+        if let Some(value) = found {
+            return Ok(Some(value.map(see)));
+        }
+    }
+    Ok(None)
+}
+
 impl Table {
-    fn rules_out(&self, key: &[u8], hash: u64, reach: Reach, used: Use) -> Result<bool, Flaw> {
-        let Some(filter) = &self.filter else { return Ok(false) };
-        Ok(filter.find(self, key, reach, used)?.is_some_and(|partition| partition.rules_out(hash)))
+    /// Writes only what changes, since all readers share the line.
+    fn count(&self, is_hit: bool, used: Use) {
+        let before = self.hits.load(Relaxed);
+        let after = if is_hit { HITS_MIN.min(before + 1) } else { 0 };
+        if used != Use::Often && after != before {
+            self.hits.store(after, Relaxed);
+        }
     }
 
-    fn find(&self, key: &[u8], reach: Reach) -> Result<Option<InternalValue>, Flaw> {
-        let Some(partition) = self.index.find(self, key, reach, Use::Sometimes)? else { return Ok(None) };
-        let Some(at) = partition.listing().find(key) else { return Ok(None) };
-        Ok(self.block(partition.listing().place(at), BlockType::Data, reach)?.rows().point_read(key, NEWEST))
+    fn rules_out(&self, key: &[u8], hash: u64, reach: Reach, used: Use) -> Result<bool, Flaw> {
+        let Some(filter) = &self.layout(reach)?.filter else { return Ok(false) };
+        Ok(filter.find(self, key, reach, used)?.is_some_and(|partition| partition.rules_out(hash)))
     }
 }

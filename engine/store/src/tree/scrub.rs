@@ -9,15 +9,15 @@
 //! ```
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use lsm_tree::checksum::ChecksummedWriter;
 use parking_lot::{Condvar, Mutex};
 use rustix::fs::{Advice, fadvise};
+use xxhash_rust::xxh3::Xxh3Default;
 
 use super::files::Files;
 use super::{Tables, verify};
@@ -90,7 +90,7 @@ impl Scrub {
     }
 
     fn step(&self, from: u64, span: u64, period: Duration) {
-        let bytes: u64 = self.files.trees().iter().map(|tree| tree.size.disk_bytes).sum();
+        let bytes: u64 = self.files.trees().iter().map(|tree| tree.size_of_files.disk_bytes).sum();
         let rate = RATE_MIN.max(2.0 * bytes as f64 / period.as_secs_f64());
         for tree in self.files.published() {
             // Tables aren't held while one is read: they would keep the space that a merge frees.
@@ -119,24 +119,24 @@ impl Scrub {
         let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(path);
         let (file, mut buffer) = (direct.or_else(|_| File::open(path))?, vec![0; READ_BYTES + ALIGNMENT]);
         let aligned = buffer.as_ptr().addr().wrapping_neg() % ALIGNMENT;
-        let (buffer, mut sum) = (&mut buffer[aligned..][..READ_BYTES], ChecksummedWriter::new(io::sink()));
+        let (buffer, mut sum) = (&mut buffer[aligned..][..READ_BYTES], Xxh3Default::new());
         for offset in (0..file.metadata()?.len()).step_by(READ_BYTES) {
             let len = file.read_at(buffer, offset)?;
-            sum.write_all(&buffer[..len])?;
+            sum.update(&buffer[..len]);
             let mut plan = self.plan.lock();
             if plan.stops {
                 return Err(io::ErrorKind::Interrupted.into());
             }
             self.stopped.wait_for(&mut plan, Duration::from_secs_f64(len as f64 / rate));
         }
-        Ok(sum.checksum().into_u128())
+        Ok(sum.digest128())
     }
 }
 
 impl Tables {
     /// The numbers and checksums of the tables that the cursor passes.
     fn due(&self, from: u64, span: u64) -> Vec<(u64, u128)> {
-        let all = self.all().map(|table| (table.number, table.checksum));
+        let all = self.files.iter().map(|table| (table.number, table.checksum));
         all.filter(|&(_, checksum)| (checksum as u64).wrapping_sub(from) <= span).collect()
     }
 

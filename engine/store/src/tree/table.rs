@@ -1,54 +1,27 @@
-//! [`Table`]: one open table. It owns its file, and all that read the file share it.
-//!
-//! ```text
-//! blocks of rows | partitions of the index | their listing | partitions of the filter | their listing | metadata
-//! ```
-//!
-//! Opening reads only the metadata. A table has at most one row for a key.
+//! [`Table`]: one table of a tree. It owns its file, and all that read the file share it. The file is opened when it
+//! is first read.
 
 use std::fs::File;
-use std::iter::Sum;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
+use std::sync::{Arc, OnceLock};
 
-use bytes::Buf;
-use lsm_tree::CompressionType;
-use lsm_tree::coding::Decode;
-use lsm_tree::table::block::{BlockType, Header};
-use lsm_tree::table::filter::block::FilterBlock;
-use lsm_tree::table::{Block, DataBlock, IndexBlock};
+use rkyv::{Archive, Deserialize, Serialize};
 
-use super::NEWEST;
 use super::cache::{Cache, Decoded};
 use super::damage::stamp_of;
-use super::files::{Place, Reach};
+use super::files::Reach;
 use super::folder::Folder;
-use super::index::{Listing, Partitions};
+use super::index::Partitions;
 use super::verify::{self, Flaw, Sections};
-
-/// How much some tables hold.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Size {
-    /// Of the blocks of rows, before and after compression.
-    pub(crate) bytes: u64,
-    pub(crate) disk_bytes: u64,
-    /// Keys, of which `deleted` say "deleted". A key counts once per table that has it.
-    pub(crate) keys: u64,
-    pub(crate) deleted: u64,
-}
-
-impl<'a> Sum<&'a Arc<Table>> for Size {
-    fn sum<I: Iterator<Item = &'a Arc<Table>>>(tables: I) -> Self {
-        tables.map(|table| table.size).fold(Self::default(), |sum, size| Self {
-            bytes: sum.bytes + size.bytes,
-            disk_bytes: sum.disk_bytes + size.disk_bytes,
-            keys: sum.keys + size.keys,
-            deleted: sum.deleted + size.deleted,
-        })
-    }
-}
+use crate::format::Place;
+use crate::format::block::{self, Compressed, Kind};
+use crate::format::filter::Filter;
+use crate::format::listing::Listing;
+use crate::format::metadata::{Metadata, Summary};
+use crate::format::rows::RowBlock;
 
 pub(super) struct Table {
     pub(super) folder: Arc<Folder>,
@@ -58,65 +31,92 @@ pub(super) struct Table {
     pub(super) id: u64,
     /// Of the whole file.
     pub(super) checksum: u128,
-    /// The nanosecond at which it was written.
-    pub(super) identity: u64,
+    pub(super) summary: Summary,
     /// The file's stamp (`damage.rs`) when it was last known to be this table.
     pub(super) stamp: AtomicU64,
-    pub(super) first: Box<[u8]>,
-    pub(super) last: Box<[u8]>,
-    pub(super) size: Size,
-    pub(super) sequence_max: u64,
-    pub(super) index: Partitions,
-    pub(super) filter: Option<Partitions>,
-    pub(super) metadata: Place,
-    /// Of its rows, and of its index.
-    compression: [CompressionType; 2],
+    /// Gets in a row that have found their keys in it, up to a bound.
+    pub(super) hits: AtomicU8,
+    layout: OnceLock<Layout>,
     /// If not, the file goes with the table's last holder.
     is_listed: AtomicBool,
 }
 
+/// What a tree's list says of a table. Its archived layout is part of that list.
+#[derive(Archive, Serialize, Deserialize)]
+pub(super) struct ListedTable {
+    pub(super) number: u64,
+    checksum: u128,
+    stamp: u64,
+    summary: Summary,
+}
+
+/// Where the parts of a table lie.
+pub(super) struct Layout {
+    pub(super) index: Partitions,
+    pub(super) filter: Option<Partitions>,
+    metadata: Place,
+    /// Of its rows, and of its index.
+    compressed: [Compressed; 2],
+}
+
+impl Layout {
+    fn read(file: &File, path: &Path) -> Result<(Self, Summary), Flaw> {
+        let sections = Sections::read(file, path)?;
+        let Metadata { summary, blocks, compressed } = sections.metadata(file)?;
+        let partitions = |kind: Kind, names: [&str; 2]| match names.map(|name| sections.find(name)) {
+            [Some(_), Some(listing)] if blocks[kind as usize] != 1 => {
+                Some(Partitions::listed_at(listing, kind))
+            }
+            [all, listing] => all.or(listing).map(|place| Partitions::only(place, kind)),
+        };
+        let index = partitions(Kind::Index, ["index", "tli"]).ok_or_else(|| Flaw::foreign(path))?;
+        let filter = partitions(Kind::Filter, ["filter", "filter_tli"]);
+        Ok((Self { index, filter, metadata: sections.need("meta")?, compressed }, summary))
+    }
+}
+
 impl Table {
+    pub(super) fn new(
+        folder: &Arc<Folder>,
+        ListedTable { number, checksum, stamp, summary }: ListedTable,
+    ) -> Self {
+        let (id, (hits, layout)) = (folder.files.next_id.fetch_add(1, Relaxed), Default::default());
+        let (folder, stamp, is_listed) = (folder.clone(), stamp.into(), true.into());
+        Self { folder, number, id, checksum, summary, stamp, hits, layout, is_listed }
+    }
+
+    /// For a table of which nothing more is known. Reads its metadata.
     pub(super) fn open(folder: &Arc<Folder>, number: u64, checksum: u128) -> Result<Self, Flaw> {
         let path = folder.path_of(number);
         let file = verify::open(&path)?;
-        let stamp = rustix::fs::fstat(&file).map_or(0, |it| stamp_of(&it)).into();
-        let sections = Sections::read(&file, &path)?;
-        let metadata = sections.metadata(&file)?;
-        let bytes = |name: &str| Some(metadata.point_read(name.as_bytes(), NEWEST)?.value);
-        let count = |name| (&bytes(name)?[..]).try_get_u64_le().ok();
-        let compression = |name| CompressionType::decode_from(&mut &bytes(name)?[..]).ok();
-        let partitions = |kind, all: Option<Place>, listing: Option<Place>, blocks| match all.zip(listing) {
-            Some((_, listing)) if count(blocks) != Some(1) => Some(Partitions::listed_at(listing, kind)),
-            _ => all.or(listing).map(|place| Partitions::only(place, kind)),
-        };
-        let [index, index_listing, filter, filter_listing] =
-            ["index", "tli", "filter", "filter_tli"].map(|name| sections.find(name));
-        let table = || {
-            Some(Self {
-                folder: folder.clone(),
-                number,
-                id: folder.files.next_id.fetch_add(1, Relaxed),
-                checksum,
-                identity: verify::identity_in(&metadata)?,
-                stamp,
-                first: bytes("key#min")?[..].into(),
-                last: bytes("key#max")?[..].into(),
-                size: Size {
-                    bytes: count("user_data_size")?
-                        + count("block_count#data")? * Header::serialized_len() as u64,
-                    disk_bytes: count("file_size")?,
-                    keys: count("item_count")?,
-                    deleted: count("tombstone_count")?,
-                },
-                sequence_max: count("seqno#max")?,
-                index: partitions(BlockType::Index, index, index_listing, "block_count#index")?,
-                filter: partitions(BlockType::Filter, filter, filter_listing, "block_count#filter"),
-                metadata: sections.find("meta")?,
-                compression: [compression("compression#data")?, compression("compression#index")?],
-                is_listed: AtomicBool::new(true),
-            })
-        };
-        table().ok_or_else(|| Flaw::foreign(&path))
+        let stamp = rustix::fs::fstat(&file).map_or(0, |it| stamp_of(&it));
+        let (layout, summary) = Layout::read(&file, &path)?;
+        let mut table = Self::new(folder, ListedTable { number, checksum, stamp, summary });
+        table.layout = layout.into();
+        Ok(table)
+    }
+
+    pub(super) fn listed(&self) -> ListedTable {
+        let Self { number, checksum, .. } = *self;
+        ListedTable { number, checksum, stamp: self.stamp.load(Relaxed), summary: self.summary.clone() }
+    }
+
+    #[inline]
+    pub(super) fn layout(&self, reach: Reach) -> Result<&Layout, Flaw> {
+        match self.layout.get() {
+            Some(layout) => Ok(layout),
+            None if reach == Reach::Disk => self.read_layout().inspect_err(|flaw| self.note(flaw)),
+            None => Err(Flaw::OUT_OF_REACH),
+        }
+    }
+
+    fn read_layout(&self) -> Result<&Layout, Flaw> {
+        let path = self.path();
+        let file = self.folder.files.get(self, Reach::Disk).map_err(Flaw::reading(&path, 0))?;
+        let (layout, Summary { identity, .. }) = Layout::read(&file, &path)?;
+        (identity == self.summary.identity)
+            .then(|| self.layout.get_or_init(|| layout))
+            .ok_or_else(|| Flaw::foreign(&path))
     }
 
     pub(super) fn path(&self) -> PathBuf {
@@ -136,12 +136,12 @@ impl Table {
     }
 
     /// A block from the cache, or else from the file.
-    pub(super) fn block(&self, place: Place, kind: BlockType, reach: Reach) -> Result<Arc<Decoded>, Flaw> {
+    pub(super) fn block(&self, place: Place, kind: Kind, reach: Reach) -> Result<Arc<Decoded>, Flaw> {
         self.cache().get_or_load((self.id, place.offset), || self.load(place, kind, reach))
     }
 
     /// A block from the file.
-    pub(super) fn load(&self, place: Place, kind: BlockType, reach: Reach) -> Result<Arc<Decoded>, Flaw> {
+    pub(super) fn load(&self, place: Place, kind: Kind, reach: Reach) -> Result<Arc<Decoded>, Flaw> {
         self.decode(&self.read(place, reach, |_| {})?, place, kind, reach)
     }
 
@@ -152,11 +152,12 @@ impl Table {
         reach: Reach,
         before_read: impl FnOnce(&File),
     ) -> Result<Vec<u8>, Flaw> {
+        let metadata = self.layout(reach)?.metadata;
         let read = || {
             let file = self.folder.files.get(self, reach)?;
             before_read(&file);
             let bytes = self.folder.files.read(&file, place, reach)?;
-            Ok(self.is_same(&file, reach)?.then_some(bytes))
+            Ok(self.is_same(&file, metadata, reach)?.then_some(bytes))
         };
         self.judge(read(), place, reach)
     }
@@ -164,26 +165,24 @@ impl Table {
     /// Checks and decodes the block that `bytes` begin with.
     pub(super) fn decode(
         &self,
-        mut bytes: &[u8],
+        bytes: &[u8],
         place: Place,
-        kind: BlockType,
+        kind: Kind,
         reach: Reach,
     ) -> Result<Arc<Decoded>, Flaw> {
-        let (compression, decode): (_, fn(Block) -> Decoded) = match kind {
-            BlockType::Data => (self.compression[0], |block| Decoded::Rows(DataBlock::new(block))),
-            BlockType::Index => {
-                (self.compression[1], |block| Decoded::Index(Listing::of(&IndexBlock::new(block))))
-            }
-            _ => (CompressionType::None, |block| Decoded::Filter(FilterBlock::new(block))),
+        let compressed =
+            self.layout(reach)?.compressed.get(kind as usize).copied().unwrap_or(Compressed::None);
+        let decode = |content| match kind {
+            Kind::Rows | Kind::Metadata => Some(Decoded::Rows(RowBlock(content))),
+            Kind::Index => Some(Decoded::Index(Listing::of(&content))),
+            Kind::Filter => Filter::decode(&content).map(Decoded::Filter),
         };
-        let block = Block::from_reader(&mut bytes, compression);
-        let block = block.map(|block| (block.header.block_type == kind).then(|| Arc::new(decode(block))));
-        self.judge(block, place, reach)
+        self.judge(block::read(bytes, kind, compressed).map(decode), place, reach).map(Arc::new)
     }
 
     /// Notes the damage that a read has met; `None` = the file is another table. A read that may not wait leaves that
     /// to the one that follows it.
-    fn judge<T>(&self, read: lsm_tree::Result<Option<T>>, place: Place, reach: Reach) -> Result<T, Flaw> {
+    fn judge<T>(&self, read: io::Result<Option<T>>, place: Place, reach: Reach) -> Result<T, Flaw> {
         let flaw = match read {
             Ok(Some(found)) => return Ok(found),
             _ if reach != Reach::Disk => return Err(Flaw::OUT_OF_REACH),
@@ -198,7 +197,9 @@ impl Table {
 impl Drop for Table {
     fn drop(&mut self) {
         self.folder.files.forget(self);
-        self.cache().release(self.filter.iter().chain([&self.index]).map(Partitions::held_bytes).sum());
+        if let Some(Layout { index, filter, .. }) = self.layout.get() {
+            self.cache().release(filter.iter().chain([index]).map(Partitions::held_bytes).sum());
+        }
         if !self.is_listed() {
             self.folder.remove(self.path());
         }

@@ -1,57 +1,37 @@
 //! [`Tables`]: one version of a tree, and what it tells without reading rows.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use floe_shard::StoredKey;
-
-use super::files::Reach;
+use super::extent::{Extent, Run, common, overlapping, tables_of};
 use super::folder::Folder;
-use super::halves::Kept;
-use super::table::{Size, Table};
-use super::{META_KEY, RUNS_MAX, users};
-use crate::memtable::{Range, covering};
-use crate::ranges::Ranges;
+use super::list::Flushed;
+use super::table::Table;
+use super::verify::Flaw;
+use super::{RUNS_MAX, users};
+use crate::format::Keys;
+use crate::format::metadata::Size;
 
-/// Runs of a damaged tree, which takes no new writes beyond [`RUNS_MAX`]. A list has room for 256.
+/// Runs of a damaged tree, which takes no new writes beyond [`RUNS_MAX`]. A released list has room for 256.
 const DAMAGED_RUNS_MAX: usize = 200;
-
-/// Tables that are disjoint and ascend.
-pub(super) type Run = Vec<Arc<Table>>;
-
-/// The tables of a run that reach `low`, and whose first keys are low enough.
-pub(super) fn overlapping<'a>(
-    run: &'a Run,
-    low: &[u8],
-    is_low_enough: impl Fn(&[u8]) -> bool,
-) -> &'a [Arc<Table>] {
-    let from = &run[run.partition_point(|table| *table.last < *low)..];
-    &from[..from.partition_point(|table| is_low_enough(&table.first))]
-}
-
-/// The runs without some of their tables.
-pub(super) fn without(runs: &[Run], goes: impl Fn(&Table) -> bool) -> Vec<Run> {
-    runs.iter().map(|run| run.iter().filter(|table| !goes(table)).cloned().collect()).collect()
-}
 
 pub(crate) struct Tables {
     /// From new to old. None is empty.
     pub(super) runs: Vec<Run>,
-    pub(super) folder: Arc<Folder>,
     pub(crate) size: Size,
-    /// What merges keep; `None` = everything.
-    pub(super) kept: Option<Kept>,
-    /// Bytes outside of that, roughly, by the tables' numbers. One that couldn't be read is missing.
-    pub(super) foreign_bytes: BTreeMap<u64, u64>,
+    /// The tables of the runs, from old to new. They may have rows that lie in no extent.
+    pub(super) files: Vec<Arc<Table>>,
+    pub(crate) size_of_files: Size,
+    pub(super) folder: Arc<Folder>,
+    /// `None` before the first flush.
+    pub(crate) flushed: Option<Flushed>,
 }
 
 /// The last holder of a replaced table is mostly a core or a caller, and neither may wait for its file to be removed.
 impl Drop for Tables {
     fn drop(&mut self) {
-        if !self.all().all(|table| table.is_listed()) {
-            let held = std::mem::take(&mut self.runs);
+        if !self.files.iter().all(|table| table.is_listed()) {
+            let held = self.take_files();
             // Without a thread they are dropped here.
             let _ = self.folder.files.remover.run(move || drop(held));
         }
@@ -59,29 +39,23 @@ impl Drop for Tables {
 }
 
 impl Tables {
-    pub(super) fn new(folder: &Arc<Folder>, mut runs: Vec<Run>) -> Self {
+    pub(super) fn new(folder: &Arc<Folder>, mut runs: Vec<Run>, flushed: Option<Flushed>) -> Self {
         runs.retain(|run| !run.is_empty());
-        let size = runs.iter().flatten().sum();
-        Self { runs, folder: folder.clone(), size, kept: None, foreign_bytes: BTreeMap::new() }
+        let (size, files) = (runs.iter().flatten().map(|extent| extent.size).sum(), tables_of(&runs));
+        let size_of_files = files.iter().map(|table| table.summary.size).sum();
+        Self { runs, size, files, size_of_files, folder: folder.clone(), flushed }
     }
 
-    /// The tree's next version. May wait for the disk.
-    pub(super) fn next(&self, runs: Vec<Run>, kept: Option<Kept>) -> Self {
-        let mut next = Self::new(&self.folder, runs);
-        let foreign = |table: &Arc<Table>| {
-            let known = self.foreign_bytes.get(&table.number).copied().filter(|_| self.kept == kept);
-            Some((table.number, known.or_else(|| kept.as_ref()?.foreign_bytes(table).ok())?))
-        };
-        next.foreign_bytes = next.all().filter_map(foreign).collect();
-        next.kept = kept;
-        next
+    pub(super) fn take_files(&mut self) -> Vec<Arc<Table>> {
+        self.runs.clear();
+        std::mem::take(&mut self.files)
     }
 
-    /// The runs, with a newer one above them. It joins the newest if it goes on where that ends.
-    pub(super) fn below(&self, newer: Run) -> Vec<Run> {
-        let mut runs = self.runs.clone();
+    /// The runs, with a newer one above them. One of `bytes_min` joins the newest if it goes on where that ends.
+    pub(super) fn below(&self, newer: Run, bytes_min: u64) -> Vec<Run> {
+        let (mut runs, first) = (self.runs.clone(), newer.first().filter(|it| it.size.bytes >= bytes_min));
         let is_continued =
-            |run: &&mut Run| run.last().zip(newer.first()).is_some_and(|(old, new)| old.last < new.first);
+            |run: &&mut Run| run.last().zip(first).is_some_and(|(old, new)| old.keys.end <= new.keys.start);
         match runs.first_mut().filter(is_continued) {
             Some(newest) => newest.extend(newer),
             None => runs.insert(0, newer),
@@ -89,24 +63,7 @@ impl Tables {
         runs
     }
 
-    /// What is left without the tables whose own rows all lie in one of these ranges; `None` if there is no such table.
-    pub(super) fn without_covered(&self, deleted: &[Range]) -> Option<Self> {
-        let key = |stored| StoredKey::new(&users(stored));
-        let (start, end) = self.kept.as_ref().map_or((&[][..], &META_KEY[..]), |kept| (&kept.0, &kept.1));
-        let is_covered = |table: &Table| {
-            let first = StoredKey::new(&users(start.max(&table.first)));
-            let reaches = |high: &StoredKey| match *table.last < *end {
-                true => StoredKey::new(&users(&table.last)) < *high,
-                false => end != META_KEY && key(end) <= *high,
-            };
-            *table.first != META_KEY
-                && covering(deleted, &first).is_some_and(|(_, high)| high.as_ref().is_none_or(reaches))
-        };
-        (!deleted.is_empty() && self.all().any(|table| is_covered(table)))
-            .then(|| Self::new(&self.folder, without(&self.runs, is_covered)))
-    }
-
-    pub(super) fn all(&self) -> impl Iterator<Item = &Arc<Table>> {
+    pub(super) fn extents(&self) -> impl Iterator<Item = &Arc<Extent>> {
         self.runs.iter().flatten()
     }
 
@@ -130,32 +87,21 @@ impl Tables {
 
     /// Names of its tables' files.
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
-        self.all().map(|table| table.number)
+        self.files.iter().map(|table| table.number)
     }
 
-    /// Bytes that `deleted` more deletions and these deleted ranges would free. This is a guess from the mean size of a
-    /// row and the first key of each table. O(tables).
-    pub(crate) fn bytes_freed_by(&self, deleted: u64, ranges: &Ranges) -> u64 {
-        let covered: Size =
-            self.all().filter(|table| ranges.covering(&StoredKey::new(&users(&table.first))).is_some()).sum();
-        (covered.bytes + self.size.bytes / self.size.keys.max(1) * deleted).min(self.size.bytes)
+    /// An estimate for some keys, from the indexes. Waits for the disk.
+    pub(crate) fn size_of(&self, keys: &Keys) -> Result<Size, Flaw> {
+        let extents = self.runs.iter().flat_map(|run| overlapping(run, keys));
+        extents.map(|extent| extent.table.size_of(&common(&extent.keys, keys))).sum()
     }
 
     /// Shows one key of each block, with the bytes that it stands for. Waits for the disk.
     pub(crate) fn sample(&self, see: &mut dyn FnMut(&[u8], u64)) -> Result<(), String> {
-        for table in self.all() {
-            let ends = table.block_ends()?;
-            let bytes = table.size.bytes / ends.len().max(1) as u64;
-            // The very last key is mostly that of the flush's own row, so the table's first one stands in for it.
-            let keys = ends.iter().rev().skip(1).map(|key| &key[..]).chain([&*table.first]);
-            keys.filter(|key| *key != META_KEY).for_each(|key| see(&users(key), bytes));
+        for Extent { table, keys, .. } in self.extents().map(Arc::as_ref) {
+            table.visit_blocks(keys, |key, bytes| see(&users(key), table.summary.size.part(bytes).bytes))?;
         }
         Ok(())
-    }
-
-    /// The snapshot file that the last flush brought along.
-    pub(crate) fn meta(&self) -> Result<Option<Bytes>, String> {
-        Ok(self.find(&META_KEY, Reach::Disk)?.map(|found| Bytes::copy_from_slice(&found)))
     }
 
     /// The version and the user's bytes of a stored value.

@@ -1,32 +1,18 @@
-//! Checks a tree's files without lsm-tree's readers. Those name no file, never compare the checksums of whole files,
-//! and allocate as much as a damaged count says.
-//!
-//! ```text
-//! a list,     sections | "TOC!" | count u32 | count x { offset u64, length u64, name's length u16, name }
-//! a table     | "SFA!" 1 0 | XXH3-128 from "TOC!" on | offset of "TOC!" u64 | its length u64
-//! ```
+//! Checks a tree's files, and says where they are damaged.
 
 use std::fmt::{self, Display};
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek, Write};
-use std::os::unix::fs::FileExt;
+use std::io;
 use std::path::Path;
 
-use bytes::{Buf, BufMut};
-use lsm_tree::CompressionType;
-use lsm_tree::checksum::ChecksummedWriter;
-use lsm_tree::coding::Decode;
-use lsm_tree::table::block::{BlockType, Header};
-use lsm_tree::table::{Block, DataBlock};
+use xxhash_rust::xxh3::xxh3_128;
 
-use super::files::Place;
-use super::{NEWEST, failure};
+use super::failure;
+use super::files::read_at;
+use crate::format::block::{HEAD_BYTES, Head};
+use crate::format::metadata::Metadata;
+use crate::format::{Place, sections};
 use crate::manifest::SummedFile;
-
-const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
-const TRAILER_BYTES: u64 = 38;
-/// Far more than the sections of any file take to list.
-const CONTENTS_BYTES_MAX: u64 = 4096;
 
 /// Why a file can't be used.
 #[derive(Debug)]
@@ -50,23 +36,20 @@ impl Flaw {
     }
 
     /// A read at `offset` has failed.
-    pub(super) fn of(path: &Path, offset: u64, error: &lsm_tree::Error) -> Self {
-        match error {
+    pub(super) fn of(path: &Path, offset: u64, error: &io::Error) -> Self {
+        match error.kind() {
             _ if !is_damage(error) => Self { text: failure(path, error), is_damage: false },
-            lsm_tree::Error::Io(error) => match error.kind() {
-                io::ErrorKind::NotFound => {
-                    Self { text: format!("{} is missing", path.display()), is_damage: true }
-                }
-                io::ErrorKind::UnexpectedEof => Self::at(path, offset, "the file ends too early"),
-                _ => Self::at(path, offset, error),
-            },
-            _ => Self::at(path, offset, "the block there isn't what was written"),
+            io::ErrorKind::NotFound => {
+                Self { text: format!("{} is missing", path.display()), is_damage: true }
+            }
+            io::ErrorKind::UnexpectedEof => Self::at(path, offset, "the file ends too early"),
+            _ => Self::at(path, offset, error),
         }
     }
 
     /// For `map_err`.
     pub(super) fn reading(path: &Path, offset: u64) -> impl Fn(io::Error) -> Self + Copy {
-        move |error| Self::of(path, offset, &error.into())
+        move |error| Self::of(path, offset, &error)
     }
 
     pub(super) fn foreign(path: &Path) -> Self {
@@ -89,17 +72,10 @@ impl From<Flaw> for String {
 }
 
 /// Whether a read that fails so blames the file.
-pub(super) fn is_damage(error: &lsm_tree::Error) -> bool {
+pub(super) fn is_damage(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, IsADirectory, NotADirectory, NotFound, UnexpectedEof};
-    let lsm_tree::Error::Io(error) = error else { return true };
     matches!(error.kind(), InvalidData | IsADirectory | NotADirectory | NotFound | UnexpectedEof)
         || matches!(error.raw_os_error(), Some(libc::EIO | libc::EBADMSG | libc::EUCLEAN))
-}
-
-pub(super) fn checksum_of(bytes: &[u8]) -> u128 {
-    let mut sum = ChecksummedWriter::new(io::sink());
-    sum.write_all(bytes).expect("a sink takes everything");
-    sum.checksum().into_u128()
 }
 
 /// An I/O error at this point says nothing about the file: the whole disk may be away for a moment.
@@ -119,35 +95,15 @@ pub(super) struct Sections<'a> {
 }
 
 impl<'a> Sections<'a> {
-    /// A file with these sections.
-    pub(super) fn encode(sections: &[(&str, &[u8])]) -> Vec<u8> {
-        let (mut file, mut contents) = (Vec::new(), b"TOC!".to_vec());
-        contents.put_u32_le(sections.len() as u32);
-        for (name, bytes) in sections {
-            contents.put_u64_le(file.len() as u64);
-            contents.put_u64_le(bytes.len() as u64);
-            contents.put_u16_le(name.len() as u16);
-            contents.put_slice(name.as_bytes());
-            file.put_slice(bytes);
-        }
-        let place = [file.len(), contents.len()].map(|it| (it as u64).to_le_bytes());
-        [&file, &contents, TRAILER_MAGIC, &checksum_of(&contents).to_le_bytes(), place.as_flattened()]
-            .concat()
-    }
-
     pub(super) fn read(file: &File, path: &'a Path) -> Result<Self, Flaw> {
-        let end = file.metadata().map_err(Flaw::reading(path, 0))?.len().saturating_sub(TRAILER_BYTES);
-        let mut trailer = [0; TRAILER_BYTES as usize];
-        file.read_exact_at(&mut trailer, end).map_err(Flaw::reading(path, end))?;
-        let (checksum, offset) = ((&trailer[6..]).get_u128_le(), (&trailer[22..]).get_u64_le());
-        let len = end
-            .checked_sub(offset)
-            .filter(|&len| len <= CONTENTS_BYTES_MAX && trailer.starts_with(TRAILER_MAGIC));
-        let len =
-            len.ok_or_else(|| Flaw::at(path, end, "its trailer isn't there, so it may be cut short"))?;
-        let contents = Place { offset, len }.read(file).map_err(Flaw::reading(path, offset))?;
-        let sections = Self { path, contents, offset };
-        if checksum_of(&sections.contents) == checksum { Ok(sections) } else { Err(sections.flaw()) }
+        let read = |place: Place| read_at(file, place).map_err(Flaw::reading(path, place.offset));
+        let end =
+            file.metadata().map_err(Flaw::reading(path, 0))?.len().saturating_sub(sections::TRAILER_BYTES);
+        let (place, checksum) =
+            sections::contents_by(&read(Place { offset: end, len: sections::TRAILER_BYTES })?, end)
+                .ok_or_else(|| Flaw::at(path, end, "its trailer isn't there, so it may be cut short"))?;
+        let sections = Self { path, contents: read(place)?, offset: place.offset };
+        if xxh3_128(&sections.contents) == checksum { Ok(sections) } else { Err(sections.flaw()) }
     }
 
     fn flaw(&self) -> Flaw {
@@ -155,43 +111,24 @@ impl<'a> Sections<'a> {
     }
 
     pub(super) fn find(&self, name: &str) -> Option<Place> {
-        let mut entries = self.contents.get(8..)?;
-        loop {
-            let (offset, len) = (entries.try_get_u64_le().ok()?, entries.try_get_u64_le().ok()?);
-            let name_len = usize::from(entries.try_get_u16_le().ok()?);
-            if entries.split_off(..name_len)? == name.as_bytes() {
-                return (offset.checked_add(len)? <= self.offset).then_some(Place { offset, len });
-            }
-        }
+        sections::find(&self.contents, name).filter(|place| place.end() <= self.offset)
     }
 
     pub(super) fn need(&self, name: &str) -> Result<Place, Flaw> {
         self.find(name).ok_or_else(|| self.flaw())
     }
 
-    /// A table's block of metadata.
-    pub(super) fn metadata(&self, file: &File) -> Result<DataBlock, Flaw> {
+    pub(super) fn metadata(&self, file: &File) -> Result<Metadata, Flaw> {
         let place = self.need("meta")?;
-        let block = place.read(file).map_err(Into::into).and_then(|bytes| metadata_in(&bytes));
-        block.map_err(|error| Flaw::of(self.path, place.offset, &error))
+        read_at(file, place)
+            .and_then(|bytes| Metadata::decode(&bytes))
+            .map_err(Flaw::reading(self.path, place.offset))
     }
-}
-
-pub(super) fn metadata_in(mut bytes: &[u8]) -> lsm_tree::Result<DataBlock> {
-    match Header::decode_from(&mut { bytes })?.block_type {
-        BlockType::Meta => Block::from_reader(&mut bytes, CompressionType::None).map(DataBlock::new),
-        _ => Err(lsm_tree::Error::InvalidHeader("metadata")),
-    }
-}
-
-/// A table's *identity*: the nanosecond at which it was written.
-pub(super) fn identity_in(metadata: &DataBlock) -> Option<u64> {
-    (&metadata.point_read(b"created_at", NEWEST)?.value[..]).try_get_u64_le().ok()
 }
 
 pub(super) fn identity(path: &Path) -> Result<u64, Flaw> {
     let file = open(path)?;
-    identity_in(&Sections::read(&file, path)?.metadata(&file)?).ok_or_else(|| Flaw::foreign(path))
+    Ok(Sections::read(&file, path)?.metadata(&file)?.summary.identity)
 }
 
 /// Reads a whole table, and compares it with the checksum in its tree's list.
@@ -209,19 +146,16 @@ pub(crate) fn check_whole(path: &Path, checksum: u128) -> Result<(), Flaw> {
 /// Finds a table's first bad block. The blocks follow each other, up to the section with the format's version.
 pub(super) fn check_blocks(path: &Path) -> Result<(), Flaw> {
     let file = open(path)?;
-    let (end, mut blocks) =
-        (Sections::read(&file, path)?.need("table_version")?.offset, BufReader::new(&file));
-    while let offset = blocks.stream_position().map_err(Flaw::reading(path, 0))?
-        && offset < end
-    {
-        check_block(&mut blocks).map_err(|error| Flaw::of(path, offset, &error))?;
+    let (mut offset, end) = (0, Sections::read(&file, path)?.need("table_version")?.offset);
+    while offset < end {
+        offset = check_block(&file, offset).map_err(Flaw::reading(path, offset))?;
     }
     identity(path).map(drop)
 }
 
-fn check_block(blocks: &mut impl Read) -> lsm_tree::Result<()> {
-    let (header, mut sum) = (Header::decode_from(blocks)?, ChecksummedWriter::new(io::sink()));
-    io::copy(&mut blocks.take(header.data_length.into()), &mut sum)?;
-    let (got, expected) = (sum.checksum(), header.checksum);
-    if got == expected { Ok(()) } else { Err(lsm_tree::Error::ChecksumMismatch { got, expected }) }
+/// Returns where the block ends.
+fn check_block(file: &File, offset: u64) -> io::Result<u64> {
+    let head = Head::read(&read_at(file, Place { offset, len: HEAD_BYTES as u64 })?)?;
+    let content = Place { offset: offset + HEAD_BYTES as u64, len: head.len as u64 };
+    head.content(&read_at(file, content)?).map(|_| content.end())
 }

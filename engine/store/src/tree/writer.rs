@@ -1,151 +1,142 @@
 //! [`Rows`]: makes a run of rows that come in ascending order.
-//!
-//! A table's first values decide whether it is compressed, so values that don't shrink cost no time.
 
+use std::fs::File;
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use lsm_tree::table::block::BlockType;
-use lsm_tree::table::{Block, Writer};
-use lsm_tree::{CompressionType, InternalValue, Slice, ValueType};
-
+use super::extent::{Extent, Run};
 use super::folder::Folder;
 use super::table::Table;
-use super::tables::Run;
-use super::{META_KEY, Tree, failure, stored};
+use super::{TABLES, Tree, failure, new_identity, stored};
+use crate::format::builder::Builder;
+use crate::format::filter::Layout;
 use crate::limiter::{Reason, Writing};
+use crate::manifest::SummedFile;
 
-const BLOCK_BYTES: usize = 4096;
-/// So many bytes of rows are tried. Compression must save this part of their values.
-const TRIAL_BYTES: usize = 8 * BLOCK_BYTES;
-const SAVED_PART: usize = 8;
+/// So many bytes go to a file at once.
+const WRITE_BYTES: usize = 64 << 10;
 
 /// Rows on their way into a tree. Their files go unless a list comes to name them.
 pub(crate) struct Rows<'a> {
     tree: &'a Tree,
     writing: Writing<'a>,
     done: Run,
-    /// The first rows of the next table, and then its writer.
-    trial: Vec<InternalValue>,
-    table: Option<(Writer, Draft<'a>)>,
-    table_bytes: u64,
+    draft: Option<Draft<'a>>,
     last_key: Vec<u8>,
-    /// Holds one value at a time.
-    value: Vec<u8>,
 }
 
-/// Owns a table's file until that is whole.
+/// A table that is being written. It owns the file until that is whole.
 struct Draft<'a> {
-    folder: &'a Folder,
-    path: PathBuf,
+    folder: &'a Arc<Folder>,
+    number: u64,
+    file: SummedFile,
+    builder: Builder,
     is_whole: bool,
+}
+
+impl<'a> Draft<'a> {
+    fn new(Tree { folder, limiter, .. }: &'a Tree, first: &[u8]) -> Result<Self, String> {
+        let number = folder.next_table.fetch_add(1, Relaxed);
+        let path = folder.path_of(number);
+        let file = File::create_new(&path)
+            .and_then(|file| SummedFile::new(file, 0))
+            .map_err(|it| failure(&path, &it))?;
+        let layout = if limiter.is_upgraded() { Layout::OneLine } else { Layout::Spread };
+        Ok(Self {
+            folder,
+            number,
+            file,
+            builder: Builder::new(first, limiter.compresses(), layout),
+            is_whole: false,
+        })
+    }
+
+    fn write(&mut self, writing: &mut Writing) -> io::Result<()> {
+        self.file.write(&self.builder.out)?;
+        writing.wrote(self.builder.out.drain(..).len() as u64, &self.file.file, &self.folder.path)
+    }
+
+    fn failure(&self, error: &io::Error) -> String {
+        failure(&self.folder.path_of(self.number), error)
+    }
+
+    fn finish(mut self, last: &[u8], writing: &mut Writing) -> Result<Table, String> {
+        self.builder.finish(last, self.number, new_identity());
+        self.write(writing).and_then(|()| self.file.file.sync_all()).map_err(|error| self.failure(&error))?;
+        let table = Table::open(self.folder, self.number, self.file.checksum())?;
+        table.set_listed(false);
+        self.is_whole = true;
+        Ok(table)
+    }
 }
 
 impl Drop for Draft<'_> {
     fn drop(&mut self) {
         if !self.is_whole {
-            self.folder.remove(std::mem::take(&mut self.path));
+            self.folder.remove(self.folder.path_of(self.number));
         }
     }
 }
 
 impl<'a> Rows<'a> {
-    pub(super) fn new(tree: &'a Tree, reason: Reason) -> Self {
-        let (done, trial, last_key, value) = Default::default();
-        let writing = Writing::new(&tree.limiter, reason);
-        Self { tree, writing, done, trial, table: None, table_bytes: 0, last_key, value }
+    pub(super) fn new(tree: &'a Tree, reason: Reason<'a>) -> Self {
+        Self {
+            tree,
+            writing: Writing::new(&tree.limiter, reason),
+            done: Run::new(),
+            draft: None,
+            last_key: Vec::new(),
+        }
     }
 
     pub(crate) fn put(&mut self, key: &[u8], version: u64, value: &[u8]) -> Result<(), String> {
-        self.value.clear();
-        self.value.extend_from_slice(&version.to_le_bytes());
-        self.value.extend_from_slice(value);
-        self.add(&stored(key), Some(self.value[..].into()))
+        self.add(&stored(key), Some(&[&version.to_le_bytes(), value]))
     }
 
     pub(crate) fn delete(&mut self, key: &[u8]) -> Result<(), String> {
         self.add(&stored(key), None)
     }
 
-    /// Adds a row as it is stored; `None` = the key is deleted.
-    pub(super) fn add(&mut self, key: &[u8], value: Option<Slice>) -> Result<(), String> {
+    /// Adds a row as it is stored. The value comes in parts; `None` = the key is deleted.
+    #[inline]
+    pub(super) fn add(&mut self, key: &[u8], value: Option<&[&[u8]]>) -> Result<(), String> {
         if *key <= *self.last_key {
             return Err(format!("{}: the rows of a table are not in order", self.tree.folder.path.display()));
         }
         key.clone_into(&mut self.last_key);
-        // With the flush's own row a table overlaps all higher keys, and no merge could take it over as it is.
-        let limiter = &self.tree.limiter;
-        if self.table_bytes >= if key == META_KEY { limiter.moved_bytes_min() } else { limiter.table_bytes() }
-        {
+        let draft = match &mut self.draft {
+            Some(draft) => draft,
+            none => none.insert(Draft::new(self.tree, key)?),
+        };
+        draft.builder.add(key, value);
+        if draft.builder.bytes() >= self.tree.limiter.table_bytes() {
             self.end_table()?;
+        } else if draft.builder.out.len() >= WRITE_BYTES {
+            draft.write(&mut self.writing).map_err(|error| draft.failure(&error))?;
         }
-        let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
-        let row = InternalValue::from_components(key, value.unwrap_or_else(Slice::empty), 0, kind);
-        let bytes = (key.len() + row.value.len()) as u64;
-        self.table_bytes += bytes;
-        if let Some((writer, Draft { path, .. })) = &mut self.table {
-            let written = writer.write(row).and_then(|()| Ok(self.writing.wrote(bytes, path)?));
-            return written.map_err(|error| failure(path, &error));
-        }
-        self.trial.push(row);
-        if self.table_bytes >= TRIAL_BYTES as u64 { self.begin_table() } else { Ok(()) }
-    }
-
-    /// Adds a table that exists.
-    pub(super) fn add_table(&mut self, table: Arc<Table>) -> Result<(), String> {
-        self.end_table().map(|()| self.done.push(table))
-    }
-
-    /// Returns the tables, which are durable.
-    pub(super) fn finish(mut self) -> Result<Run, String> {
-        self.end_table().map(|()| self.done)
-    }
-
-    fn begin_table(&mut self) -> Result<(), String> {
-        let (folder, compresses) =
-            (&*self.tree.folder, self.tree.limiter.compresses() && shrink(&self.trial));
-        let number = folder.next_table.fetch_add(1, Relaxed);
-        let draft = Draft { folder, path: folder.path_of(number), is_whole: false };
-        let fail = |error| failure(&draft.path, &error);
-        let mut writer = (Writer::new(draft.path.clone(), number, 0).map_err(fail)?)
-            .use_partitioned_index()
-            .use_partitioned_filter()
-            .use_data_block_compression(if compresses {
-                CompressionType::Lz4
-            } else {
-                CompressionType::None
-            });
-        self.trial.drain(..).try_for_each(|row| writer.write(row)).map_err(fail)?;
-        self.writing.wrote(self.table_bytes, &draft.path).map_err(|error| fail(error.into()))?;
-        self.table = Some((writer, draft));
         Ok(())
+    }
+
+    /// Adds rows that lie in a table already.
+    pub(super) fn add_extent(&mut self, extent: Arc<Extent>) -> Result<(), String> {
+        self.end_table().map(|()| self.done.push(extent))
+    }
+
+    /// Returns the run, whose tables are durable.
+    pub(super) fn finish(mut self) -> Result<Run, String> {
+        self.end_table()?;
+        if !self.last_key.is_empty() {
+            let dir = self.tree.folder.path.join(TABLES);
+            File::open(&dir).and_then(|dir| dir.sync_all()).map_err(|error| failure(&dir, &error))?;
+        }
+        Ok(self.done)
     }
 
     fn end_table(&mut self) -> Result<(), String> {
-        if !self.trial.is_empty() {
-            self.begin_table()?;
+        if let Some(draft) = self.draft.take() {
+            self.done.push(Extent::whole(&Arc::new(draft.finish(&self.last_key, &mut self.writing)?)));
         }
-        let Some((writer, mut draft)) = self.table.take() else { return Ok(()) };
-        let (number, checksum) =
-            writer.finish().map_err(|error| failure(&draft.path, &error))?.expect("it has rows");
-        let table = Table::open(&self.tree.folder, number, checksum.into_u128())?;
-        table.set_listed(false);
-        self.writing.on_table(table.metadata.end());
-        self.done.push(Arc::new(table));
-        (draft.is_whole, self.table_bytes) = (true, 0);
         Ok(())
     }
-}
-
-/// Whether blocks of such rows are worth compressing. Their keys share their prefixes anyway.
-fn shrink(rows: &[InternalValue]) -> bool {
-    let values =
-        Vec::from_iter(rows.iter().map(|row| &row.value[..row.value.len().min(TRIAL_BYTES)])).concat();
-    let compressed = values.chunks(BLOCK_BYTES.max(values.len() / rows.len())).map(|block| {
-        let header = Block::write_into(&mut io::sink(), block, BlockType::Data, CompressionType::Lz4);
-        header.map_or(block.len(), |header| header.data_length as usize)
-    });
-    values.len() >= BLOCK_BYTES && compressed.sum::<usize>() <= values.len() - values.len() / SAVED_PART
 }

@@ -1,8 +1,12 @@
 //! Until an upgrade is finished, nodes can go back to release 0.3.0.
 
 use super::grown;
-use crate::fixture::{GUARD, await_rest, earlier_floe, eventually, floe, holds, said, temp_dir};
-use floe::{Client, ClusterVersion, WriteBatch};
+use crate::fixture::{
+    GUARD, Processes, await_cluster, await_rest, client_at, earlier_floe, eventually, floe, holds, said,
+    temp_dir,
+};
+use floe::{Client, ClusterVersion, NodeState, WriteBatch};
+use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
@@ -79,4 +83,45 @@ fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
     }
     let older_client = || former().args(["status", "--endpoints", &addresses[2]]).output().unwrap();
     eventually(|| holds(older_client(), |it| it.status.success()));
+}
+
+#[test]
+#[ignore = "needs release 0.3.0, as above"]
+fn tables_move_from_the_former_release_to_this_one_and_back() {
+    let (dir, options) =
+        (temp_dir(), "--set flush_log_bytes=2MiB --set store.compact_after_tables=16 --set cores=1");
+    let mut cluster = Processes::new(dir.path());
+    cluster.add(&format!("--new --replicas 1 {options}")).start_with(former());
+    let mut rows = 0;
+    for (from, release) in [(1, floe as fn() -> Command), (2, former), (3, floe)] {
+        let (address, client) = (cluster[from].address.clone(), client_at(&cluster[from].address));
+        for _ in 0..100 {
+            let mut batch = WriteBatch::new();
+            (rows..rows + 100).for_each(|row| _ = batch.put(format!("{row:06}"), value(row)));
+            eventually(|| client.write(&batch).wait());
+            rows += 100;
+        }
+        client.admin().split_all_blocking(&[format!("{:06}", rows - 4000)]).unwrap();
+        let sent = tables_in(&cluster[from].data);
+        cluster.add(&format!("--join {address} {options}")).start_with(release());
+        let client = client_at(&cluster[from + 1].address);
+        said(&address, &format!("drain {from}"));
+        await_cluster(&client, |status| status.nodes[from - 1].state == NodeState::Gone);
+        cluster[from].kill();
+        assert!(
+            tables_in(&cluster[from + 1].data).iter().any(|it| sent.contains(it)),
+            "only rows left node {from}"
+        );
+        assert!(
+            client.scan_range(..).into_iter().map(|row| row.unwrap().value.value).eq((0..rows).map(value))
+        );
+    }
+}
+
+fn tables_in(data: &Path) -> Vec<Vec<u8>> {
+    let entries = |dir| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries(data.join("store"))
+        .flat_map(|tree| entries(tree.join("tables")))
+        .flat_map(std::fs::read)
+        .collect()
 }

@@ -36,6 +36,17 @@ pub fn run_to_end(dir: &Path, line: &str) -> Result<(String, Duration), BenchErr
     Ok((String::from_utf8_lossy(&output.stdout).into(), usage::cpu_time_of_ended_children() - before))
 }
 
+pub fn unexpected(program: &str, said: &str) -> BenchError {
+    BenchError::Command { said: format!("{program} printed no figures that are understood: {said}") }
+}
+
+/// The operations and the seconds in "readrandom : 3.078 micros/op 319642 ops/sec 5.006 seconds 1600128 operations;".
+pub fn db_bench_result(said: &str, benchmark: &str) -> Result<(f64, f64), BenchError> {
+    let words = Vec::from_iter(said.split_whitespace().skip_while(|word| *word != benchmark));
+    let before = |unit: &str| words.windows(2).find(|pair| pair[1] == unit)?[0].parse::<f64>().ok();
+    before("operations;").zip(before("seconds")).ok_or_else(|| unexpected("db_bench", said))
+}
+
 fn failed(what: &str, log: &str) -> BenchError {
     let last = log.trim_end().lines().next_back().unwrap_or_default();
     BenchError::Command { said: format!("{what} has failed: {last}") }

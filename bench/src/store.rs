@@ -1,0 +1,144 @@
+//! `floe-bench store`: one node as a storage engine, on the workloads of RocksDB's `db_bench`. If that is installed, it
+//! takes turns with Floe phase by phase. Both use the system's allocator, LZ4, filters, equal caches, one calling
+//! thread, and a sync for at most 1,024 rows. A phase that writes counts the compaction that follows it.
+
+mod figures;
+mod node;
+mod rocksdb;
+mod rows;
+mod workload;
+
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum, value_parser};
+use serde::Serialize;
+
+use self::figures::{Compared, text_of};
+use self::node::Node;
+use self::rocksdb::RocksDb;
+use crate::error::BenchError;
+use crate::home::Home;
+use crate::options::{Output, new_file, positive};
+use crate::report::page::Page;
+use crate::report::{Head, plot, write_json};
+
+/// The options of `store`.
+#[derive(Args, Clone, Debug)]
+pub struct StoreOptions {
+    /// Rows, with keys of 16 bytes
+    #[arg(long, default_value_t = 10_000_000, value_parser = value_parser!(u64).range(1..1 << 40))]
+    rows: u64,
+    /// Bytes of a value; it compresses to about half
+    #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(..=1 << 20))]
+    payload: u32,
+    /// The phases, in this order
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "fill,get,get-absent,scan-10,scan-100,scan-all,overwrite"
+    )]
+    phases: Vec<Phase>,
+    /// Seconds of each phase that reads
+    #[arg(long, default_value = "5", value_parser = positive)]
+    seconds: f64,
+    /// Seconds of `overwrite` [default: until it has put as many rows as there are]
+    #[arg(long, value_parser = positive)]
+    overwrite_seconds: Option<f64>,
+    /// Puts under way, and rows per sync in RocksDB [default: 1024, or as many as make an eighth of the write buffer]
+    #[arg(long, value_parser = value_parser!(u32).range(1..=16_384))]
+    concurrency: Option<u32>,
+    /// Shards at the start; they split as they grow
+    #[arg(long, default_value_t = 1, value_parser = crate::options::shard_count())]
+    shards: u32,
+    /// A setting of the node; may be repeated
+    #[arg(long, value_name = "NAME=VALUE")]
+    set: Vec<String>,
+    /// Leave RocksDB out
+    #[arg(long)]
+    alone: bool,
+    /// Keep the data in this directory, and go on with what a run with the same rows has left there
+    #[arg(long, value_name = "DIR", conflicts_with = "dir")]
+    data: Option<PathBuf>,
+    /// Write a page with the throughput over time
+    #[arg(long, value_name = "FILE", value_parser = new_file)]
+    html: Option<PathBuf>,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Phase {
+    /// Puts each row once, in a random order
+    Fill,
+    /// Puts each row once, in the order of the keys
+    FillAscending,
+    /// Puts rows that are drawn at random
+    Overwrite,
+    /// Gets rows that are drawn at random
+    Get,
+    /// Gets keys that lie between the rows
+    GetAbsent,
+    /// Scans ten rows from a random one
+    #[value(name = "scan-10")]
+    Scan10,
+    /// Scans a hundred rows from a random one
+    #[value(name = "scan-100")]
+    Scan100,
+    /// Scans all rows once; each counts
+    ScanAll,
+    /// Deletes the upper half of the rows as one range, and waits until the tables have shrunk; only in Floe
+    DeleteHalf,
+}
+
+impl Phase {
+    fn name(self) -> String {
+        self.to_possible_value().expect("none is skipped").get_name().into()
+    }
+
+    fn puts(self) -> bool {
+        matches!(self, Self::Fill | Self::FillAscending | Self::Overwrite)
+    }
+}
+
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    head: Head,
+    /// The version of `db_bench`, if it ran.
+    peer: Option<String>,
+    /// Until each shard had served a get.
+    open_seconds: f64,
+    phases: Vec<Compared>,
+}
+
+/// Runs the benchmark. Returns false if a read has brought something wrong.
+pub fn run(options: &StoreOptions) -> Result<bool, BenchError> {
+    if options.data.is_none() && !matches!(options.phases[0], Phase::Fill | Phase::FillAscending) {
+        return Err(BenchError::Command {
+            said: "--phases must begin with a fill, unless --data has the rows".into(),
+        });
+    }
+    crate::allocator::change_to_system().map_err(BenchError::file("/proc/self/exe"))?;
+    let home = Home::new(options.data.as_deref().or(options.output.dir.as_deref()), false)?;
+    let dir = options.data.as_deref().unwrap_or(home.path());
+    let mut node = Node::open(&dir.join("floe"), options)?;
+    let peer = if options.alone { None } else { RocksDb::find(dir, options, &node)? };
+    let (mut phases, mut page) = (Vec::new(), Page::default());
+    for &phase in &options.phases {
+        let floe = node.measure(phase)?;
+        page.add(&phase.name(), &[("Floe's throughput over time", plot::throughput(&floe.timeline))]);
+        phases.push(Compared::new(
+            phase,
+            floe,
+            peer.as_ref().and_then(|peer| peer.measure(phase)).transpose()?,
+        ));
+    }
+    let (head, peer) = (Head::new("store", dir), peer.map(|peer| peer.version));
+    let report = Report { head, peer, open_seconds: node.open_seconds, phases };
+    let (text, is_sound) = (text_of(&report.phases), node.close());
+    print!("{text}");
+    write_json(&report, options.output.json.as_deref())?;
+    page.write(&report.head, &text, options.html.as_deref())?;
+    home.close(!is_sound && options.data.is_none());
+    Ok(is_sound)
+}

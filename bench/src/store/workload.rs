@@ -1,0 +1,117 @@
+//! What the one caller does in each phase.
+
+use std::collections::VecDeque;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use floe::{Client, Error, WriteError};
+
+use super::rows::{Rows, key};
+use super::{Phase, StoreOptions};
+
+/// The pause after a put was refused as busy, and how long that may go on.
+const BUSY_PAUSE: Duration = Duration::from_millis(10);
+const BUSY_MAX: Duration = Duration::from_secs(120);
+
+/// Only the caller writes these.
+#[derive(Default)]
+pub struct Tally {
+    pub done: AtomicU64,
+    pub busy: AtomicU64,
+    pub wrong: AtomicU64,
+}
+
+fn count(counter: &AtomicU64, is_so: bool) {
+    counter.store(counter.load(Relaxed) + u64::from(is_so), Relaxed);
+}
+
+pub struct Workload<'a> {
+    pub client: Client,
+    pub rows: &'a Rows,
+    pub window: usize,
+    pub tally: &'a Tally,
+}
+
+impl Workload<'_> {
+    pub fn run(&self, phase: Phase, options: &StoreOptions) -> Result<(), Error> {
+        let Self { client, rows, .. } = self;
+        let read = |is_right: &dyn Fn(u64) -> Result<bool, Error>| {
+            self.drawn_for(options.seconds)
+                .try_for_each(|row| is_right(row).map(|is_right| self.judge(is_right)))
+        };
+        match (phase, options.overwrite_seconds) {
+            (Phase::Fill, _) => self.put(rows.shuffled()),
+            (Phase::FillAscending, _) => self.put(0..rows.count),
+            (Phase::Overwrite, Some(seconds)) => self.put(self.drawn_for(seconds)),
+            (Phase::Overwrite, None) => self.put(rows.drawn().take(rows.count as usize)),
+            (Phase::Get, _) => {
+                read(&|row| Ok(client.get_blocking(key(row))?.as_deref() == Some(rows.value(row))))
+            }
+            (Phase::GetAbsent, _) => read(&|row| Ok(client.get_blocking(&key(row)[..15])?.is_none())),
+            (Phase::Scan10, _) => read(&|row| self.scan(row, 10, || {})),
+            (Phase::Scan100, _) => read(&|row| self.scan(row, 100, || {})),
+            (Phase::ScanAll, _) => {
+                let is_right = self.scan(0, rows.count + 1, || count(&self.tally.done, true));
+                is_right.map(|is_right| count(&self.tally.wrong, !is_right))
+            }
+            (Phase::DeleteHalf, _) => {
+                client.delete_range_blocking(key(rows.count)..)?;
+                self.scan(rows.count - 1, 2, || {}).map(|is_right| self.judge(is_right))
+            }
+        }
+    }
+
+    fn judge(&self, is_right: bool) {
+        count(&self.tally.done, true);
+        count(&self.tally.wrong, !is_right);
+    }
+
+    fn drawn_for(&self, seconds: f64) -> impl Iterator<Item = u64> {
+        let until = Instant::now() + Duration::from_secs_f64(seconds);
+        self.rows
+            .drawn()
+            .zip(1_u64..)
+            .take_while(move |(_, nth)| nth % 32 > 0 || Instant::now() < until)
+            .map(|it| it.0)
+    }
+
+    /// Returns whether the rows are the right ones.
+    fn scan(&self, first: u64, limit: u64, on_row: impl Fn()) -> Result<bool, Error> {
+        let (mut next, mut are_right) = (first, true);
+        for row in self.client.scan_range(key(first)..).limit(limit as usize) {
+            let row = row?;
+            are_right &= *row.key == key(next) && *row.value.value == *self.rows.value(next);
+            next += 1;
+            on_row();
+        }
+        Ok(are_right && next == self.rows.count.min(first + limit))
+    }
+
+    fn put(&self, rows: impl Iterator<Item = u64>) -> Result<(), Error> {
+        let begin = |row, pauses| (row, pauses, self.client.put(key(row), self.rows.value(row)));
+        let (mut rows, mut pauses, mut stalled) = (rows.fuse(), 0_u64, Duration::ZERO);
+        let mut under_way = VecDeque::from_iter(rows.by_ref().take(self.window).map(|row| begin(row, 0)));
+        while let Some((row, pauses_before, call)) = under_way.pop_front() {
+            let next = match call.wait() {
+                Err(WriteError::Busy { .. }) if stalled < BUSY_MAX => {
+                    count(&self.tally.busy, true);
+                    // One pause serves all that were under way together.
+                    if pauses_before == pauses {
+                        std::thread::sleep(BUSY_PAUSE);
+                        (pauses, stalled) = (pauses + 1, stalled + BUSY_PAUSE);
+                    }
+                    Some(row)
+                }
+                written => {
+                    written?;
+                    count(&self.tally.done, true);
+                    stalled = Duration::ZERO;
+                    rows.next()
+                }
+            };
+            under_way.extend(next.map(|row| begin(row, pauses)));
+        }
+        Ok(())
+    }
+}

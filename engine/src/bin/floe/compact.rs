@@ -1,0 +1,53 @@
+//! `floe compact`: merges the tables of a range now.
+
+use std::ffi::OsString;
+
+use clap::Args;
+use floe::{Bytes, KeyRange};
+
+use crate::Failure;
+use crate::bytes::Form;
+use crate::cluster::Cluster;
+use crate::spinner::Spinner;
+
+/// Merges the tables of all shards, or of those with keys of a range, on all their nodes.
+///
+/// That frees the space of deleted and overwritten rows, compresses old tables, and makes scans faster. The cluster
+/// serves meanwhile, and `store.background_bytes_per_second` sets the pace.
+///
+/// Exit status 1 if a replica wasn't compacted.
+#[derive(Args)]
+#[command(
+    after_help = "Examples:\n  floe compact --endpoints 127.0.0.1:7401\n  floe compact --endpoints 127.0.0.1:7401 --prefix orders/"
+)]
+pub struct CompactArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    #[command(flatten)]
+    form: Form,
+    /// The range of the keys that begin with this.
+    #[arg(long, conflicts_with_all = ["start", "end"], allow_negative_numbers = true)]
+    prefix: Option<OsString>,
+    /// The first key of the range.
+    #[arg(long, allow_negative_numbers = true)]
+    start: Option<OsString>,
+    /// The first key after the range.
+    #[arg(long, allow_negative_numbers = true)]
+    end: Option<OsString>,
+}
+
+pub fn run(args: CompactArgs) -> Result<(), Failure> {
+    let key =
+        |text: Option<OsString>| text.map_or(Ok(Bytes::new()), |text| args.form.key(text).map(Bytes::from));
+    let range = match args.prefix {
+        Some(_) => KeyRange::prefix(key(args.prefix)?),
+        None => KeyRange { start: key(args.start)?, end: key(args.end)? },
+    };
+    if !range.contains(&range.start) {
+        return Err("--end must lie above --start".into());
+    }
+    let (admin, mut spinner) = (args.cluster.administer()?.admin(), Spinner::new());
+    let report = admin.compact_blocking(range, move |so_far| spinner.show(so_far))?;
+    crate::print(&format!("{report}\n"))?;
+    if report.failures.is_empty() { Ok(()) } else { Err(Failure::No(report.failures.join("\n      "))) }
+}

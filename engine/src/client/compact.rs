@@ -1,0 +1,76 @@
+//! Has all nodes compact a range, and asks them in turn until they are done.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+
+use floe_core::placement::NodeState;
+use floe_core::protocol::control::{CompactOrder, Compacted};
+use floe_os::clock;
+use floe_shard::{KeyRange, NodeId};
+
+use super::{Backend, Client};
+use crate::error::ClusterError;
+
+const ASK_LIMIT: Duration = Duration::from_secs(5);
+const PAUSES: [Duration; 2] = [Duration::from_millis(25), Duration::from_secs(1)];
+
+/// What [`Admin::compact_blocking`](crate::Admin::compact_blocking) has done so far.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CompactReport {
+    /// Replicas that are compacted.
+    pub replicas: u64,
+    /// Nodes that are still at work.
+    pub nodes_left: u64,
+    /// Why nodes or replicas weren't compacted: up to 16 reasons per node.
+    pub failures: Vec<String>,
+}
+
+impl fmt::Display for CompactReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "replicas compacted: {}", self.replicas)?;
+        if self.nodes_left > 0 { write!(f, "; nodes at work: {}", self.nodes_left) } else { Ok(()) }
+    }
+}
+
+pub(super) fn run(
+    client: &Client,
+    range: KeyRange,
+    progress: &mut dyn FnMut(&CompactReport),
+) -> Result<CompactReport, ClusterError> {
+    let order =
+        CompactOrder { id: RandomState::new().hash_one(0), start: range.start.into(), end: range.end.into() };
+    let (connector, begun) = (client.connector()?, clock::now());
+    let ask = |node: u64, address: &str| match &client.backend {
+        Backend::Node(own) if own.mailboxes.iter().any(|mailbox| mailbox.is_closed()) => {
+            Err(ClusterError::Unanswered("the caller's node has stopped".into()))
+        }
+        Backend::Node(own) if own.node.0 == node => {
+            own.cells.compactions.serve(clock::now(), own.cores, order.clone()).map_err(ClusterError::Refused)
+        }
+        _ => connector.for_node(NodeId(node)).ask_to_compact(address, order.clone(), ASK_LIMIT),
+    };
+    let nodes = client.cluster().wait()?.nodes.into_iter().filter(|node| node.state != NodeState::Gone);
+    let mut nodes = BTreeMap::from_iter(nodes.map(|it| ((it.node, it.address), Compacted::default())));
+    loop {
+        let mut report = CompactReport::default();
+        for ((node, address), so_far) in &mut nodes {
+            match (!so_far.is_done).then(|| ask(*node, address)) {
+                None => {}
+                Some(Ok(reply)) => *so_far = reply,
+                Some(Err(denied @ ClusterError::Denied(_))) => return Err(denied),
+                Some(Err(error)) => (so_far.failures, so_far.is_done) = (vec![error.to_string()], true),
+            }
+            report.replicas += so_far.replicas;
+            report.nodes_left += u64::from(!so_far.is_done);
+            report.failures.extend(so_far.failures.iter().map(|why| format!("node {node}: {why}")));
+        }
+        if report.nodes_left == 0 {
+            return Ok(report);
+        }
+        progress(&report);
+        std::thread::sleep(Duration::from_nanos((clock::now() - begun) / 8).clamp(PAUSES[0], PAUSES[1]));
+    }
+}

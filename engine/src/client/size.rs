@@ -1,0 +1,53 @@
+//! The size of a range: the sum of what the leaders of its shards estimate, one after the other.
+
+use floe_core::error::read_failure;
+use floe_core::op::Reply;
+use floe_core::routing::routing_table::Position;
+use floe_core::routing::task::block_on;
+use floe_shard::{KeyRange, LeaderReply, LeaderRequest};
+
+use super::Client;
+use super::call::Waiting;
+use crate::error::ReadError;
+
+/// An estimate of [`Admin::size_of`](crate::Admin::size_of).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RangeSize {
+    /// Bytes of keys and values in one replica, before compression. A prefix that neighbouring keys share counts
+    /// only once in 16 rows.
+    pub bytes: u64,
+    /// The number of rows.
+    pub rows: u64,
+}
+
+pub(super) async fn size_of(
+    client: &Client,
+    mut left: Option<KeyRange>,
+    waiting: Waiting,
+) -> Result<RangeSize, ReadError> {
+    let (caller, mut sum) = (client.caller(), RangeSize::default());
+    while let Some(range) = left.take() {
+        let (position, deadline) = (Position::At(range.start.clone()), caller.deadline());
+        let asked = caller.port.route(&position, deadline, |shard| {
+            let next = Some(shard.range.end.clone()).filter(|end| !end.is_empty() && range.contains(end));
+            left = next.map(|start| KeyRange { start, end: range.end.clone() });
+            caller.port.ask_leader(
+                shard.route(),
+                LeaderRequest::Size(range.start.to_vec(), range.end.to_vec()),
+                deadline,
+            )
+        });
+        let reply = match waiting {
+            Waiting::Async => asked.await,
+            Waiting::Blocking => block_on(asked, deadline).ok_or(ReadError::TimedOut)?,
+        };
+        match reply.map_err(read_failure)?.1 {
+            Reply::Leader(reply) if let LeaderReply::Size { bytes, rows } = *reply => {
+                sum = RangeSize { bytes: sum.bytes + bytes, rows: sum.rows + rows }
+            }
+            _ => return Err(read_failure(Reply::bad("the leader's reply is no size".into()))),
+        }
+    }
+    Ok(sum)
+}

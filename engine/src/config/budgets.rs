@@ -1,0 +1,153 @@
+//! The settings that may be "auto", and how they are fitted to a machine or to `memory_bytes`.
+//!
+//! Their fields are plain numbers, most of them in the released [`Config`](super::Config). So "auto" is noted beside
+//! the field, which keeps its default meanwhile. A program that changes the field has set the value.
+
+use std::collections::BTreeMap;
+
+use super::{Setting, Settings};
+
+const MIB: u64 = 1 << 20;
+const WRITE_BUFFER: &str = "store.write_buffer_bytes";
+const LOG_MEMORY: &str = "log_memory_bytes";
+const LOG: &str = "wal.bytes_max";
+const OPEN_FILES: &str = "store.open_files_max";
+const COMPACTORS: &str = "store.compactors";
+
+/// What takes memory, and its part of [`PARTS`]. The rest is left for queues, threads and the allocator.
+const SHARES: [(&str, u64); 3] = [(WRITE_BUFFER, 4), (LOG_MEMORY, 2), ("store.cache_bytes", 7)];
+const PARTS: u64 = 16;
+/// A larger write buffer would save few writes, and make restarts long. It is 8 GiB per TiB of the disk.
+const DISK_PER_WRITE_BUFFER: u64 = 128;
+const WRITE_BUFFER_MAX: [u64; 2] = [256 * MIB, 16_384 * MIB];
+
+/// What a process was given.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Machine {
+    pub memory_bytes: u64,
+    pub disk_bytes: u64,
+    pub processors: usize,
+    pub open_files: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Budgets {
+    pub(super) memory_bytes: Option<u64>,
+    /// Those that were set by name, and whether to "auto".
+    named: BTreeMap<&'static str, bool>,
+}
+
+impl Setting {
+    pub(super) fn is_budget(&self) -> bool {
+        self.follows_memory() || [OPEN_FILES, COMPACTORS].contains(&self.name)
+    }
+
+    fn follows_memory(&self) -> bool {
+        self.name == LOG || SHARES.iter().any(|(name, _)| *name == self.name)
+    }
+
+    fn number_in(&self, settings: &Settings) -> u64 {
+        (self.field)(&mut settings.clone()).number().unwrap_or(0)
+    }
+
+    /// Whether it is a budget that is yet to be fitted.
+    pub(super) fn is_auto(&self, settings: &Settings) -> bool {
+        let Budgets { memory_bytes, named } = &settings.budgets;
+        named.get(self.name).copied().unwrap_or(memory_bytes.is_some() && self.follows_memory())
+            && self.number_in(settings) == self.number_in(&Settings::default())
+    }
+
+    pub(super) fn assign_budget(&self, settings: &mut Settings, text: &str) -> Result<(), String> {
+        let value = if text == "auto" { self.default_value() } else { text.into() };
+        (self.field)(settings).set(&value, self.unit)?;
+        settings.budgets.named.insert(self.name, text == "auto");
+        Ok(())
+    }
+}
+
+fn budget(name: &str) -> &'static Setting {
+    Setting::named(name).expect("budgets are settings")
+}
+
+impl Settings {
+    /// Sets all budgets to "auto", as `floe node` and `floe config` do.
+    #[doc(hidden)]
+    pub fn set_auto_budgets(&mut self) {
+        self.budgets.named.extend(Self::list().iter().filter(|it| it.is_budget()).map(|it| (it.name, true)));
+    }
+
+    /// Puts numbers in the place of budgets that are "auto". They share the memory that the others leave.
+    pub(crate) fn fit_budgets(&mut self, machine: Machine) {
+        // The other half is for the page cache, which holds compressed blocks.
+        let memory = self.budgets.memory_bytes.unwrap_or(machine.memory_bytes / 2);
+        let (auto, set): (Vec<_>, Vec<_>) =
+            SHARES.into_iter().partition(|(name, _)| budget(name).is_auto(self));
+        let left =
+            set.iter().fold(memory, |left, (name, _)| left.saturating_sub(budget(name).number_in(self)));
+        let part = (left / (PARTS - set.iter().map(|(_, share)| share).sum::<u64>())).min(memory / PARTS);
+        let buffer_max =
+            (machine.disk_bytes / DISK_PER_WRITE_BUFFER).clamp(WRITE_BUFFER_MAX[0], WRITE_BUFFER_MAX[1]);
+        let log_min = (self.config.flush_bytes_min() as u64).saturating_mul(2 * u64::from(self.config.cores));
+        for (name, share) in auto {
+            let bytes =
+                (share * part).min(if name == WRITE_BUFFER { buffer_max } else { u64::MAX }) / MIB * MIB;
+            self.fit(name, bytes.max(if name == LOG_MEMORY { log_min } else { 8 * MIB }));
+        }
+        // Under an even load a shard is flushed once while the log takes in one write buffer.
+        let log = budget(WRITE_BUFFER).number_in(self).saturating_mul(5) / 4;
+        self.fit(
+            LOG,
+            log.max(self.config.wal.bytes_max).max(self.config.wal.segment_bytes_max.saturating_mul(4)),
+        );
+        self.fit(OPEN_FILES, (machine.open_files.saturating_sub(8192) / 2).clamp(256, 65_536));
+        self.fit(COMPACTORS, (machine.processors as u64 / 2).clamp(2, 32));
+    }
+
+    fn fit(&mut self, name: &str, number: u64) {
+        if budget(name).is_auto(self) {
+            budget(name).assign_budget(self, &number.to_string()).expect("it is a number");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LARGE: Machine =
+        Machine { memory_bytes: 256 << 30, disk_bytes: 1 << 40, processors: 64, open_files: 1 << 19 };
+
+    fn fitted(mut settings: Settings, changes: &[(&str, &str)], machine: Machine) -> String {
+        changes.iter().for_each(|(name, value)| settings.set(name, value).unwrap());
+        settings.fit_budgets(machine);
+        settings.validate().unwrap();
+        [WRITE_BUFFER, "store.cache_bytes", LOG_MEMORY, LOG, OPEN_FILES, COMPACTORS]
+            .map(|it| settings.get(it).unwrap())
+            .join(", ")
+    }
+
+    #[test]
+    fn auto_follows_the_machine_and_an_embedded_default_stays_small() {
+        let mut settings = Settings::default();
+        assert_eq!(fitted(settings.clone(), &[], LARGE), "256 MiB, 64 MiB, 512 MiB, 512 MiB, 256, 2");
+        settings.set_auto_budgets();
+        assert_eq!(settings.get(WRITE_BUFFER).unwrap(), "auto");
+        assert_eq!(fitted(settings.clone(), &[], LARGE), "8 GiB, 56 GiB, 16 GiB, 10 GiB, 65536, 32");
+        let small = Machine { memory_bytes: 512 << 20, processors: 1, open_files: 1024, ..LARGE };
+        assert_eq!(fitted(settings, &[("cores", "8")], small), "64 MiB, 112 MiB, 64 MiB, 512 MiB, 256, 2");
+    }
+
+    #[test]
+    fn memory_in_all_is_shared_by_the_budgets_that_were_not_set() {
+        let (all, mut settings) = (("memory_bytes", "1GiB"), Settings::default());
+        assert_eq!(fitted(settings.clone(), &[all], LARGE), "256 MiB, 448 MiB, 128 MiB, 512 MiB, 256, 2");
+        for changes in [[all, (LOG_MEMORY, "512MiB")], [(LOG_MEMORY, "512MiB"), all]] {
+            assert_eq!(
+                fitted(settings.clone(), &changes, LARGE),
+                "146 MiB, 255 MiB, 512 MiB, 512 MiB, 256, 2"
+            );
+        }
+        settings.config.log_memory_bytes = 16 << 20;
+        assert_eq!(fitted(settings, &[all], LARGE), "256 MiB, 448 MiB, 16 MiB, 512 MiB, 256, 2");
+    }
+}

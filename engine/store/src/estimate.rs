@@ -1,0 +1,36 @@
+//! The size of a range, from the memtables and the indexes of the tables. A row that was overwritten counts once for
+//! each run that has it. A tombstone is taken to hide one row of the mean size.
+
+use floe_shard::KeyRange;
+
+use crate::format::metadata::Size;
+use crate::ranges::Ranges;
+use crate::tree::{common, keys_in, keys_of};
+use crate::view::LsmView;
+
+/// What a row takes in a block besides its key and value: the version, and lengths.
+const OVERHEAD_BYTES: u64 = 13;
+
+/// Bytes and rows. Waits for the disk.
+pub(super) fn estimate(view: &LsmView, range: &KeyRange) -> Result<(u64, u64), String> {
+    let (mut in_memory, mut deleted) = (Size::default(), Ranges::default());
+    for memtable in view.memtables() {
+        memtable.visit(range, &mut |key, row| {
+            in_memory.keys += 1;
+            in_memory.deleted += u64::from(row.is_none());
+            in_memory.bytes += row.map_or(0, |(_, value)| (key.len() + value.len()) as u64);
+            true
+        });
+        memtable.ranges().to_vec().into_iter().for_each(|range| _ = deleted.add(range));
+    }
+    let Some(tables) = &view.tables else { return Ok((in_memory.bytes, in_memory.keys - in_memory.deleted)) };
+    let (mut sizes, mut left) = (vec![in_memory], keys_of(range));
+    for hole in deleted.to_vec().iter().map(keys_in) {
+        sizes.push(tables.size_of(&common(&left, &(Vec::new()..hole.start)))?);
+        left.start = left.start.max(hole.end);
+    }
+    let Size { bytes, keys, deleted, .. } = sizes.into_iter().chain([tables.size_of(&left)?]).sum();
+    let bytes = bytes.saturating_sub(OVERHEAD_BYTES * (keys - in_memory.keys));
+    let rows = keys.saturating_sub(2 * deleted);
+    Ok(((u128::from(bytes) * u128::from(rows) / u128::from(keys - deleted).max(1)) as u64, rows))
+}

@@ -1,0 +1,159 @@
+//! What all blocks of a table have in common.
+//!
+//! ```text
+//! "LSM" 3 | kind u8 | XXH3-128 of the content | its length u32 | that before compression u32
+//!         | low bits of the XXH3-128 of all that u32 | content
+//! ```
+//!
+//! The content of rows, of listings and of the metadata consists of *entries*. A search may begin at each *restart*.
+//!
+//! ```text
+//! entries | 0xFF | offsets of the restarts | entries per restart u8 | bytes per offset u8 | restarts u32
+//!         | where their offsets begin u32 | 17 bytes that Floe doesn't use | entries u32
+//! ```
+
+use std::io;
+
+use bytes::{Buf, BufMut};
+use lz4_flex::block::{compress_into, decompress, get_maximum_output_size};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::MAGIC;
+
+pub(crate) const HEAD_BYTES: usize = 33;
+pub(super) const TRAILER_BYTES: usize = 31;
+/// No entry begins with it.
+pub(super) const END_MARK: u8 = 0xFF;
+/// Compression must save this part of a block.
+const SAVED_PART: usize = 6;
+/// Where nothing shrinks, one in about so many blocks is tried.
+const SKIPPED_MAX: u32 = 64;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Rows,
+    Index,
+    Filter,
+    Metadata,
+}
+
+/// Which blocks of one kind a table has compressed, with LZ4.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Compressed {
+    None,
+    /// Only lsm-tree writes this.
+    All,
+    /// Those that are shorter than they were.
+    Some,
+}
+
+pub(crate) fn damaged() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the block there isn't what was written")
+}
+
+/// Appends a block whose content had `plain_len` bytes before compression.
+pub(super) fn write(out: &mut Vec<u8>, kind: Kind, content: &[u8], plain_len: usize) {
+    let start = out.len();
+    out.put_slice(MAGIC);
+    out.put_u8(kind as u8);
+    out.put_u128_le(xxh3_128(content));
+    out.put_u32_le(content.len() as u32);
+    out.put_u32_le(plain_len as u32);
+    out.put_u32_le(xxh3_128(&out[start..]) as u32);
+    out.put_slice(content);
+}
+
+/// The head of a block.
+pub(crate) struct Head {
+    kind: u8,
+    checksum: u128,
+    pub(crate) len: usize,
+    plain_len: usize,
+}
+
+impl Head {
+    pub(crate) fn read(bytes: &[u8]) -> io::Result<Self> {
+        let (head, mut checksum) = bytes.get(..HEAD_BYTES).ok_or_else(damaged)?.split_at(HEAD_BYTES - 4);
+        let is_sound = xxh3_128(head) as u32 == checksum.get_u32_le();
+        let mut head = head.strip_prefix(MAGIC).filter(|_| is_sound).ok_or_else(damaged)?;
+        let (kind, checksum) = (head.get_u8(), head.get_u128_le());
+        Ok(Self { kind, checksum, len: head.get_u32_le() as usize, plain_len: head.get_u32_le() as usize })
+    }
+
+    /// Checks the content, with which these bytes begin.
+    pub(crate) fn content<'a>(&self, bytes: &'a [u8]) -> io::Result<&'a [u8]> {
+        bytes.get(..self.len).filter(|content| xxh3_128(content) == self.checksum).ok_or_else(damaged)
+    }
+}
+
+/// The plain content of the block with which these bytes begin.
+pub(crate) fn read(bytes: &[u8], kind: Kind, compressed: Compressed) -> io::Result<Vec<u8>> {
+    let head = Some(Head::read(bytes)?).filter(|head| head.kind == kind as u8).ok_or_else(damaged)?;
+    let content = head.content(&bytes[HEAD_BYTES..])?;
+    match compressed == Compressed::All || head.len < head.plain_len {
+        true => decompress(content, head.plain_len).map_err(|_| damaged()),
+        false => Ok(content.into()),
+    }
+}
+
+/// Compresses blocks. After each that doesn't shrink it skips twice as many, so such values cost next to no time.
+#[derive(Default)]
+pub(super) struct Compressor {
+    buffer: Vec<u8>,
+    skips: u32,
+    skips_left: u32,
+}
+
+impl Compressor {
+    pub(super) fn shrink<'a>(&'a mut self, plain: &'a [u8]) -> &'a [u8] {
+        if self.skips_left > 0 {
+            self.skips_left -= 1;
+            return plain;
+        }
+        self.buffer.resize(self.buffer.len().max(get_maximum_output_size(plain.len())), 0);
+        let len = compress_into(plain, &mut self.buffer).expect("the buffer has the largest size");
+        if len < plain.len() - plain.len() / SAVED_PART {
+            self.skips = 0;
+            return &self.buffer[..len];
+        }
+        (self.skips_left, self.skips) = (self.skips, SKIPPED_MAX.min(2 * self.skips + 1));
+        plain
+    }
+}
+
+/// The entries of a block that is being made. One in `INTERVAL` is a restart.
+#[derive(Default)]
+pub(super) struct Entries<const INTERVAL: u32> {
+    pub(super) bytes: Vec<u8>,
+    restarts: Vec<u32>,
+    pub(super) count: u32,
+}
+
+impl<const INTERVAL: u32> Entries<INTERVAL> {
+    /// Begins an entry. Returns whether it is a restart.
+    #[inline]
+    pub(super) fn begin(&mut self) -> bool {
+        let is_restart = self.count.is_multiple_of(INTERVAL);
+        if is_restart {
+            self.restarts.push(self.bytes.len() as u32);
+        }
+        self.count += 1;
+        is_restart
+    }
+
+    /// Shows the block's content, and begins the next one.
+    pub(super) fn finish<T>(&mut self, see: impl FnOnce(&[u8]) -> T) -> T {
+        let Self { bytes, restarts, count } = self;
+        bytes.push(END_MARK);
+        let (start, width) = (bytes.len() as u32, if restarts.last() > Some(&0xFFFF) { 4 } else { 2 });
+        restarts.iter().for_each(|&offset| bytes.put_uint_le(offset.into(), width));
+        bytes.extend([INTERVAL as u8, width as u8]);
+        bytes.put_u32_le(restarts.drain(..).len() as u32);
+        bytes.put_u32_le(start);
+        bytes.extend([0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0]);
+        bytes.put_u32_le(std::mem::take(count));
+        let seen = see(bytes);
+        bytes.clear();
+        seen
+    }
+}

@@ -1,0 +1,97 @@
+//! A partition of a table's Bloom filter.
+//!
+//! ```text
+//! "LSM" 3 | layout u8 | 0 u8 | bits u64 | probes u64 | the bits, the highest of each byte first
+//! ```
+
+use bytes::{Buf, BufMut};
+pub(crate) use xxhash_rust::xxh3::xxh3_64 as hash_of;
+
+use super::MAGIC;
+
+/// About one in a hundred absent keys passes.
+const BITS_PER_KEY: usize = 10;
+const PROBES: u64 = 6;
+const LINE_BYTES: usize = 64;
+const LINE_BITS: u64 = 8 * LINE_BYTES as u64;
+/// They take 4 KiB.
+pub(super) const KEYS_MAX: usize = 3276;
+
+/// Where the bits of one key lie.
+#[derive(Clone, Copy)]
+pub(crate) enum Layout {
+    /// All over the partition, as releases up to 0.3.0 need it.
+    Spread = 0,
+    /// In one line of the processor's cache.
+    OneLine = 2,
+}
+
+impl Layout {
+    /// Shows the byte and the mask of each bit of a key, until `see` says false.
+    #[inline]
+    fn all(self, hash: u64, bits: u64, probes: u64, mut see: impl FnMut(usize, u8) -> bool) -> bool {
+        let mut see = |bit: u64| see((bit / 8) as usize, 0x80 >> (bit % 8));
+        match self {
+            Self::Spread => {
+                let (mut at, mut stride) = (hash, (hash >> 32).wrapping_mul(0x517C_C1B7_2722_0A95));
+                (1..probes + 1).all(|probe| {
+                    let bit = at % bits;
+                    (at, stride) = (at.wrapping_add(stride), stride.wrapping_mul(probe));
+                    see(bit)
+                })
+            }
+            Self::OneLine => {
+                let line = ((hash >> 32) * (bits / LINE_BITS)) >> 32;
+                (0..PROBES).all(|probe| see(line * LINE_BITS + (hash >> (9 * probe)) % LINE_BITS))
+            }
+        }
+    }
+
+    pub(super) fn encode(self, hashes: &[u64]) -> Vec<u8> {
+        let bits = ((hashes.len() * BITS_PER_KEY) as u64).next_multiple_of(LINE_BITS);
+        let mut out = [&MAGIC[..], &[self as u8, 0], &bits.to_le_bytes(), &PROBES.to_le_bytes()].concat();
+        let start = out.len();
+        out.put_bytes(0, bits as usize / 8);
+        let mut set = |byte: usize, mask| {
+            out[start + byte] |= mask;
+            true
+        };
+        hashes.iter().for_each(|&hash| _ = self.all(hash, bits, PROBES, &mut set));
+        out
+    }
+}
+
+#[repr(align(64))]
+#[derive(Clone)]
+struct Line([u8; LINE_BYTES]);
+
+pub(crate) struct Filter {
+    lines: Box<[Line]>,
+    layout: Layout,
+    bits: u64,
+    probes: u64,
+}
+
+impl Filter {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut bytes = bytes.strip_prefix(MAGIC)?;
+        let (layout, bits, probes) =
+            (bytes.try_get_u16_le().ok()?, bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+        let layout = [Layout::Spread, Layout::OneLine].into_iter().find(|it| *it as u16 == layout)?;
+        let mut lines = vec![Line([0; LINE_BYTES]); bytes.len().div_ceil(LINE_BYTES)].into_boxed_slice();
+        lines
+            .iter_mut()
+            .zip(bytes.chunks(LINE_BYTES))
+            .for_each(|(line, it)| line.0[..it.len()].copy_from_slice(it));
+        (1..=8 * bytes.len() as u64).contains(&bits).then_some(Self { lines, layout, bits, probes })
+    }
+
+    pub(crate) fn may_have(&self, hash: u64) -> bool {
+        let is_set = |byte: usize, mask: u8| self.lines[byte / LINE_BYTES].0[byte % LINE_BYTES] & mask != 0;
+        self.layout.all(hash, self.bits, self.probes, is_set)
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        size_of_val(&*self.lines)
+    }
+}

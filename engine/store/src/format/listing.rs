@@ -1,0 +1,141 @@
+//! A block that lists other blocks: a partition of the index, or the listing of partitions.
+//!
+//! ```text
+//! entry   0 u8 | offset var | length var | sequence number var | length var | the block's last key
+//! ```
+
+use std::ops::Range;
+
+use floe_raft::prefetch;
+
+use super::block::{END_MARK, Entries};
+use super::{Keys, Place, put_var, take_bytes, take_var};
+
+/// A partition of the index has fewer entries.
+const PREFETCHED_MAX: usize = 128;
+
+pub(super) fn add(entries: &mut Entries<1>, last: &[u8], place: Place) {
+    entries.begin();
+    [0, place.offset, place.len, 0, last.len() as u64]
+        .into_iter()
+        .for_each(|it| put_var(&mut entries.bytes, it));
+    entries.bytes.extend_from_slice(last);
+}
+
+/// The places and last keys of blocks that follow each other in a file.
+#[derive(Clone)]
+pub(crate) struct Listing {
+    keys: Box<[u8]>,
+    /// All keys begin with so many equal bytes.
+    shared: usize,
+    /// The next eight bytes of each. They decide most searches, within a few lines of the processor's cache.
+    fronts: Box<[u64]>,
+    /// Where each block's key lies in `keys`, and the block's offset.
+    blocks: Box<[(Range<u32>, u64)]>,
+    /// Where the last block ends.
+    end: u64,
+}
+
+impl Listing {
+    /// Of the content of a sound block.
+    pub(crate) fn of(bytes: &[u8]) -> Self {
+        let mut at = 0;
+        Self::new(std::iter::from_fn(|| {
+            (bytes[at] != END_MARK).then(|| {
+                let [_, offset, len, _] = [(); 4].map(|()| take_var(bytes, &mut at));
+                (&bytes[take_bytes(bytes, &mut at)], Place { offset, len })
+            })
+        }))
+    }
+
+    pub(crate) fn new<'a>(listed: impl Iterator<Item = (&'a [u8], Place)>) -> Self {
+        let (mut keys, mut blocks, mut end) = (Vec::new(), Vec::new(), 0);
+        for (last, place) in listed {
+            blocks.push((keys.len() as u32..(keys.len() + last.len()) as u32, place.offset));
+            keys.extend_from_slice(last);
+            end = place.end();
+        }
+        let all = || blocks.iter().map(|(at, _)| &keys[at.start as usize..at.end as usize]);
+        let [first, last] = [all().next(), all().next_back()].map(Option::unwrap_or_default);
+        let shared = first.iter().zip(last).take_while(|(one, other)| one == other).count();
+        let fronts = all().map(|key| front_of(&key[shared..])).collect();
+        Self { keys: keys[..].into(), shared, fronts, blocks: blocks[..].into(), end }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.keys.len() + size_of_val(&*self.fronts) + size_of_val(&*self.blocks)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.blocks.len()
+    }
+
+    pub(crate) fn last_key(&self, block: usize) -> &[u8] {
+        self.key_at(&self.blocks[block].0)
+    }
+
+    fn key_at(&self, at: &Range<u32>) -> &[u8] {
+        &self.keys[at.start as usize..at.end as usize]
+    }
+
+    pub(crate) fn place(&self, block: usize) -> Place {
+        let offset = self.blocks[block].1;
+        Place {
+            offset,
+            len: self.blocks.get(block + 1).map_or(self.end, |next| next.1).saturating_sub(offset),
+        }
+    }
+
+    /// The only block that may have the key.
+    pub(crate) fn find(&self, key: &[u8]) -> Option<usize> {
+        prefetch(&self.fronts[..self.len().min(PREFETCHED_MAX)]);
+        let at = match key.strip_prefix(&self.keys[..self.shared]).map(front_of) {
+            None if *key < self.keys[..self.shared] => 0,
+            None => self.len(),
+            Some(front) => {
+                let low = self.fronts.partition_point(|it| *it < front);
+                let is_tied = self.fronts.get(low) == Some(&front);
+                low + if is_tied {
+                    self.blocks[low..].partition_point(|it| self.key_at(&it.0) < key)
+                } else {
+                    0
+                }
+            }
+        };
+        (at < self.len()).then_some(at)
+    }
+
+    /// The blocks that may have some of these keys.
+    pub(crate) fn span(&self, keys: &Keys) -> Range<usize> {
+        let len = self.blocks.len();
+        self.find(&keys.start).unwrap_or(len)..self.find(&keys.end).map_or(len, |last| last + 1)
+    }
+}
+
+/// The first eight bytes, padded with zeros.
+fn front_of(bytes: &[u8]) -> u64 {
+    u64::from_be_bytes(
+        bytes
+            .first_chunk()
+            .copied()
+            .unwrap_or_else(|| std::array::from_fn(|at| *bytes.get(at).unwrap_or(&0))),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_search_finds_what_comparing_whole_keys_finds() {
+        let keys = ["", "a", "b", "b\0", "b\0\0", "b12345678", "b12345678a", "b12345678b", "b2", "c"]
+            .map(str::as_bytes);
+        for listed in (1..keys.len()).flat_map(|len| keys.windows(len)) {
+            let listing = Listing::new(listed.iter().map(|key| (*key, Place::default())));
+            assert_eq!(
+                keys.map(|key| listing.find(key)),
+                keys.map(|key| listed.iter().position(|it| *it >= key))
+            );
+        }
+    }
+}

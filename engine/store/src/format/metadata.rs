@@ -1,0 +1,134 @@
+//! What a table says of itself: a block of rows whose keys are names.
+
+use std::io;
+use std::iter::Sum;
+
+use bytes::Buf;
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::Keys;
+use super::block::{self, Compressed, HEAD_BYTES, Kind};
+use super::rows::{ROWS_PER_RESTART, RowBlock, RowsBuilder};
+
+/// How much some rows take. Its archived layout is part of a tree's list.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Default)]
+pub(crate) struct Size {
+    /// Of their blocks, before and after compression.
+    pub(crate) bytes: u64,
+    pub(crate) disk_bytes: u64,
+    /// Keys, of which `deleted` say "deleted". A key counts once per table that has it.
+    pub(crate) keys: u64,
+    pub(crate) deleted: u64,
+    /// No row is longer.
+    pub(crate) row_bytes_max: u64,
+}
+
+impl Sum for Size {
+    fn sum<I: Iterator<Item = Self>>(sizes: I) -> Self {
+        sizes.fold(Self::default(), |sum, size| Self {
+            bytes: sum.bytes + size.bytes,
+            disk_bytes: sum.disk_bytes + size.disk_bytes,
+            keys: sum.keys + size.keys,
+            deleted: sum.deleted + size.deleted,
+            row_bytes_max: sum.row_bytes_max.max(size.row_bytes_max),
+        })
+    }
+}
+
+impl Size {
+    /// That of a part of the blocks, if all rows are alike.
+    pub(crate) fn part(self, disk_bytes: u64) -> Self {
+        let scale = |all: u64| {
+            (u128::from(all) * u128::from(disk_bytes)).div_ceil(self.disk_bytes.max(1).into()) as u64
+        };
+        Self {
+            bytes: scale(self.bytes),
+            disk_bytes,
+            keys: scale(self.keys),
+            deleted: scale(self.deleted),
+            ..self
+        }
+    }
+}
+
+/// What a tree's list repeats of the metadata. Its archived layout is part of that list.
+#[derive(Archive, Serialize, Deserialize, Clone)]
+pub(crate) struct Summary {
+    /// The nanosecond at which the table was written.
+    pub(crate) identity: u64,
+    /// From its first key to the last one with a 0 appended.
+    pub(crate) keys: Keys,
+    pub(crate) size: Size,
+    pub(crate) sequence_max: u64,
+}
+
+pub(crate) struct Metadata {
+    pub(crate) summary: Summary,
+    /// Of rows, of the index, and of the filter.
+    pub(crate) blocks: [u64; 3],
+    /// Of rows, and of the index.
+    pub(crate) compressed: [Compressed; 2],
+}
+
+impl Metadata {
+    /// Of a whole block.
+    pub(crate) fn decode(bytes: &[u8]) -> io::Result<Self> {
+        Self::of(&RowBlock(block::read(bytes, Kind::Metadata, Compressed::None)?)).ok_or_else(block::damaged)
+    }
+
+    fn of(rows: &RowBlock) -> Option<Self> {
+        let value = |name: &str| rows.get(name.as_bytes()).flatten();
+        let count = |name| value(name)?.try_get_u64_le().ok();
+        let ways = [Compressed::None, Compressed::All, Compressed::Some];
+        let compressed = |name| ways.into_iter().find(|it| value(name) == Some(&[*it as u8]));
+        let blocks = [count("block_count#data")?, count("block_count#index")?, count("block_count#filter")?];
+        let bytes = count("user_data_size")? + blocks[0] * HEAD_BYTES as u64;
+        let (keys, deleted) = (count("item_count")?, count("tombstone_count")?);
+        let row_bytes_max = count("row_size#max").unwrap_or(bytes);
+        let summary = Summary {
+            identity: count("created_at")?,
+            keys: value("key#min")?.into()..[value("key#max")?, &[0]].concat(),
+            size: Size { bytes, disk_bytes: count("file_size")?, keys, deleted, row_bytes_max },
+            sequence_max: count("seqno#max")?,
+        };
+        Some(Self {
+            summary,
+            blocks,
+            compressed: [compressed("compression#data")?, compressed("compression#index")?],
+        })
+    }
+
+    /// The whole block, for the table with this number. It also has all that lsm-tree asks for.
+    pub(super) fn encode(&self, number: u64) -> Vec<u8> {
+        let Self { summary: Summary { identity, keys, size, sequence_max }, blocks, compressed } = self;
+        let named: [(&str, &[u8]); _] = [
+            ("block_count#data", &blocks[0].to_le_bytes()),
+            ("block_count#filter", &blocks[2].to_le_bytes()),
+            ("block_count#index", &blocks[1].to_le_bytes()),
+            ("checksum_type", &[0]),
+            ("compression#data", &[compressed[0] as u8]),
+            ("compression#index", &[compressed[1] as u8]),
+            ("created_at", &u128::from(*identity).to_le_bytes()),
+            ("file_size", &size.disk_bytes.to_le_bytes()),
+            ("filter_hash_type", &[0]),
+            ("item_count", &size.keys.to_le_bytes()),
+            ("key#max", &keys.end[..keys.end.len() - 1]),
+            ("key#min", &keys.start),
+            ("restart_interval#data", &[ROWS_PER_RESTART as u8]),
+            ("restart_interval#index", &[1]),
+            ("row_size#max", &size.row_bytes_max.to_le_bytes()),
+            ("seqno#max", &sequence_max.to_le_bytes()),
+            ("seqno#min", &[0; 8]),
+            ("table_id", &number.to_le_bytes()),
+            ("table_version", &[3]),
+            ("tombstone_count", &size.deleted.to_le_bytes()),
+            ("user_data_size", &(size.bytes - blocks[0] * HEAD_BYTES as u64).to_le_bytes()),
+            ("weak_tombstone_count", &[0; 8]),
+            ("weak_tombstone_reclaimable", &[0; 8]),
+        ];
+        let (mut rows, mut out) = (RowsBuilder::default(), Vec::new());
+        named.into_iter().for_each(|(name, value)| rows.add(name.as_bytes(), Some(&[value])));
+        rows.entries.finish(|content| block::write(&mut out, Kind::Metadata, content, content.len()));
+        out
+    }
+}

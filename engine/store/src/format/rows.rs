@@ -1,0 +1,112 @@
+//! A block of rows. A key shares its first bytes with that of the restart before it.
+//!
+//! ```text
+//! entry   0 = a value, 1 = deleted u8 | sequence number var | shared bytes var, but not at a restart
+//!         | length var | the rest of the key | length var | the value, if there is one
+//! ```
+//!
+//! Floe writes the sequence number 0, and a table has at most one row for a key.
+
+use std::cmp::Ordering;
+use std::ops::Range;
+
+use bytes::Buf;
+
+use super::block::{END_MARK, Entries, TRAILER_BYTES};
+use super::{put_var, take_bytes, take_var};
+
+pub(super) const ROWS_PER_RESTART: u32 = 16;
+
+/// A block that is being made.
+#[derive(Default)]
+pub(super) struct RowsBuilder {
+    pub(super) entries: Entries<ROWS_PER_RESTART>,
+    restart_key: Vec<u8>,
+}
+
+impl RowsBuilder {
+    /// The value comes in parts; `None` = the key is deleted.
+    #[inline]
+    pub(super) fn add(&mut self, key: &[u8], value: Option<&[&[u8]]>) {
+        let (is_restart, mut shared) = (self.entries.begin(), 0);
+        let out = &mut self.entries.bytes;
+        out.extend_from_slice(&[u8::from(value.is_none()), 0]);
+        if is_restart {
+            key.clone_into(&mut self.restart_key);
+        } else {
+            shared = key.iter().zip(&self.restart_key).take_while(|(one, other)| one == other).count();
+            put_var(out, shared as u64);
+        }
+        put_var(out, (key.len() - shared) as u64);
+        out.extend_from_slice(&key[shared..]);
+        if let Some(parts) = value {
+            put_var(out, parts.iter().map(|part| part.len() as u64).sum());
+            parts.iter().for_each(|part| out.extend_from_slice(part));
+        }
+    }
+}
+
+/// Where a row lies in its block. Its key has two parts.
+pub(crate) struct RowPlace {
+    pub(crate) key: [Range<usize>; 2],
+    pub(crate) value: Option<Range<usize>>,
+}
+
+/// The content of a sound block.
+pub(crate) struct RowBlock(pub(crate) Vec<u8>);
+
+impl RowBlock {
+    pub(crate) fn len(&self) -> usize {
+        (&self.0[self.0.len() - 4..]).get_u32_le() as usize
+    }
+
+    /// How a row's key compares with another key.
+    #[inline]
+    pub(crate) fn compare(&self, RowPlace { key: [shared, rest], .. }: &RowPlace, other: &[u8]) -> Ordering {
+        let (front, back) = other.split_at(shared.len().min(other.len()));
+        self.0[shared.clone()].cmp(front).then_with(|| self.0[rest.clone()].cmp(back))
+    }
+
+    /// The rows from this key on; `None` = all.
+    #[inline]
+    pub(crate) fn rows_from(&self, key: Option<&[u8]>) -> impl Iterator<Item = RowPlace> {
+        let is_below = move |row: &RowPlace| key.is_some_and(|key| self.compare(row, key).is_lt());
+        self.rows_at(key.map_or(0, |key| self.restart_for(key))).skip_while(is_below)
+    }
+
+    /// `Some(None)` = the key is deleted.
+    pub(crate) fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
+        let row = self.rows_from(Some(key)).next().filter(|row| self.compare(row, key).is_eq())?;
+        Some(row.value.map(|value| &self.0[value]))
+    }
+
+    /// The offset of the last restart below a key, or of the first one.
+    fn restart_for(&self, key: &[u8]) -> usize {
+        let mut trailer = &self.0[self.0.len() - TRAILER_BYTES + 1..];
+        let [width, count, start] = [1, 4, 4].map(|bytes| trailer.get_uint_le(bytes) as usize);
+        let offsets =
+            self.0[start..][..count * width].chunks(width).map(|mut it| it.get_uint_le(width) as usize);
+        // A block has only a few.
+        let is_below =
+            |at: &usize| self.rows_at(*at).next().is_some_and(|row| self.compare(&row, key).is_lt());
+        offsets.skip(1).take_while(is_below).last().unwrap_or(0)
+    }
+
+    #[inline]
+    fn rows_at(&self, mut at: usize) -> impl Iterator<Item = RowPlace> {
+        let (bytes, mut until_restart, mut restart_key) = (&self.0[..], 0, 0);
+        std::iter::from_fn(move || {
+            let kind = Some(bytes[at]).filter(|kind| *kind != END_MARK)?;
+            at += 1;
+            take_var(bytes, &mut at);
+            let shared = if until_restart == 0 { 0 } else { take_var(bytes, &mut at) as usize };
+            let rest = take_bytes(bytes, &mut at);
+            if until_restart == 0 {
+                (until_restart, restart_key) = (bytes[bytes.len() - TRAILER_BYTES], rest.start);
+            }
+            until_restart -= 1;
+            let value = (kind == 0).then(|| take_bytes(bytes, &mut at));
+            Some(RowPlace { key: [restart_key..restart_key + shared, rest], value })
+        })
+    }
+}

@@ -1,0 +1,49 @@
+//! The named sections of a table, or of a list of releases up to 0.3.0.
+//!
+//! ```text
+//! sections | "TOC!" | count u32 | count x { offset u64, length u64, name's length u16, name }
+//!          | "SFA!" 1 0 | XXH3-128 from "TOC!" on | offset of "TOC!" u64 | its length u64
+//! ```
+
+use bytes::{Buf, BufMut};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::Place;
+
+const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
+pub(crate) const TRAILER_BYTES: u64 = 38;
+/// Far more than the sections of any file take to list.
+const CONTENTS_BYTES_MAX: u64 = 4096;
+
+/// What follows sections of these lengths.
+pub(crate) fn ending<'a>(sections: impl ExactSizeIterator<Item = (&'a str, u64)>) -> Vec<u8> {
+    let (mut contents, mut offset) = (b"TOC!".to_vec(), 0);
+    contents.put_u32_le(sections.len() as u32);
+    for (name, len) in sections {
+        contents.put_u64_le(offset);
+        contents.put_u64_le(len);
+        contents.put_u16_le(name.len() as u16);
+        contents.put_slice(name.as_bytes());
+        offset += len;
+    }
+    let place = [offset, contents.len() as u64].map(u64::to_le_bytes);
+    [&contents, TRAILER_MAGIC, &xxh3_128(&contents).to_le_bytes(), place.as_flattened()].concat()
+}
+
+/// The place and the checksum of the contents, by a trailer that lies at `end`.
+pub(crate) fn contents_by(trailer: &[u8], end: u64) -> Option<(Place, u128)> {
+    let mut trailer = trailer.strip_prefix(TRAILER_MAGIC)?;
+    let (checksum, offset) = (trailer.get_u128_le(), trailer.get_u64_le());
+    Some((Place { offset, len: end.checked_sub(offset).filter(|len| *len <= CONTENTS_BYTES_MAX)? }, checksum))
+}
+
+pub(crate) fn find(contents: &[u8], name: &str) -> Option<Place> {
+    let mut entries = contents.get(8..)?;
+    loop {
+        let (offset, len) = (entries.try_get_u64_le().ok()?, entries.try_get_u64_le().ok()?);
+        let name_len = usize::from(entries.try_get_u16_le().ok()?);
+        if entries.split_off(..name_len)? == name.as_bytes() {
+            return offset.checked_add(len).map(|_| Place { offset, len });
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! What a power cut may leave of a directory, at its worst: no new name that wasn't synced, no removed file, and
+//! nonsense in each file that has changed since its sync.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// What was synced, by inodes.
+#[derive(Default)]
+pub(super) struct Durable {
+    names: BTreeMap<u64, Vec<(PathBuf, u64)>>,
+    contents: BTreeMap<u64, Vec<u8>>,
+    /// So no inode is used twice.
+    held: Vec<File>,
+}
+
+fn inode(path: &Path) -> u64 {
+    path.metadata().unwrap().ino()
+}
+
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path())
+}
+
+impl Durable {
+    pub(super) fn sync_all(&mut self, path: &Path) {
+        self.sync(path);
+        entries(path).for_each(|entry| self.sync_all(&entry));
+    }
+
+    pub(super) fn sync(&mut self, path: &Path) {
+        self.held.push(File::open(path).unwrap());
+        match fs::read(path) {
+            Ok(content) => _ = self.contents.insert(inode(path), content),
+            Err(_) => {
+                _ = self.names.insert(inode(path), entries(path).map(|it| (it.clone(), inode(&it))).collect())
+            }
+        }
+    }
+
+    pub(super) fn copy(&self, from: &Path, to: &Path) {
+        fs::create_dir(to).unwrap();
+        for (path, synced) in self.names.get(&inode(from)).into_iter().flatten().filter(|it| it.0.exists()) {
+            let to = to.join(path.file_name().unwrap());
+            let is_whole =
+                |content: &&Vec<u8>| inode(path) != *synced || fs::read(path).unwrap() == **content;
+            match path.is_dir() {
+                true => self.copy(path, &to),
+                false => {
+                    fs::write(to, self.contents.get(synced).filter(is_whole).unwrap_or(&vec![7; 99])).unwrap()
+                }
+            }
+        }
+    }
+}

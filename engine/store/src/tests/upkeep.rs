@@ -1,0 +1,70 @@
+//! Estimates, ordered compactions, and the strain that slows writers.
+
+use floe_shard::Compacting;
+
+use super::*;
+use crate::tree::RUNS_MAX;
+
+/// Has 10,000 rows of 200 bytes, of which 1,000 are in memory. Nobody compacts.
+fn filled(stores: &Arc<Stores>) -> LsmStore {
+    let mut store = LsmStore::new(shard(), stores);
+    for index in 1..=10_000 {
+        put(&mut store, index, &format!("{:04}", index * 7919 % 10_000), &"v".repeat(196));
+        if index % 3000 == 0 {
+            saved(store.flush(&head(index)).unwrap());
+        }
+    }
+    store
+}
+
+#[test]
+fn an_estimate_is_close_and_leaves_out_what_was_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = filled(&stores(dir.path()).0);
+    let check = |store: &LsmStore, start: &'static str, end: &'static str, expected: u64| {
+        let (bytes, rows) = store.size_of(KeyRange { start: start.into(), end: end.into() })().unwrap();
+        let is_close = |found: u64| found.abs_diff(expected) <= expected / 10;
+        assert!(is_close(rows) && is_close(bytes / 200), "{start}..{end}: {rows} rows, {bytes} bytes");
+    };
+    check(&store, "", "", 10_000);
+    check(&store, "2", "4", 2000);
+    check(&store, "a", "", 0);
+    apply(&mut store, 10_001, &payload(WriteBatch::new().delete_range("3", "9")));
+    for _ in 0..2 {
+        check(&store, "2", "", 2000);
+        saved(store.flush(&head(10_001)).unwrap());
+        store.flush_ended();
+    }
+}
+
+#[test]
+fn an_ordered_compaction_leaves_one_run_and_compresses_old_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _) = stores_before_the_upgrade(dir.path());
+    let mut store = filled(&stores);
+    for (index, is_compressed) in [(10_000, false), (10_001, true)] {
+        assert_eq!(store.compact(index), Compacting::NeedsFlush);
+        saved(store.flush(&head(index)).unwrap());
+        assert_eq!(store.compact(index), Compacting::UnderWay);
+        while store.compact_now() {}
+        let size = store.current_view().tables.unwrap().size;
+        assert_eq!((store.compact(index), store.table_runs(), size.keys), (Compacting::Done, 1, 10_000));
+        assert_eq!(size.disk_bytes < size.bytes / 2, is_compressed);
+        stores.finish_upgrade();
+    }
+}
+
+#[test]
+fn the_strain_grows_with_the_runs_that_wait_and_ends_with_their_merge() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = LsmStore::new(shard(), &stores(dir.path()).0);
+    let strains = Vec::from_iter((1..=RUNS_MAX as u64).map(|index| {
+        put(&mut store, index, "k", "v");
+        saved(store.flush(&head(index)).unwrap());
+        store.flush_ended();
+        store.strain()
+    }));
+    assert!(strains[6] == 0 && strains[RUNS_MAX - 1] > 240, "{strains:?}");
+    assert!(strains.windows(2).all(|pair| pair[1] - pair[0] < 32), "{strains:?}");
+    assert!(store.compact_now() && store.strain() == 0);
+}

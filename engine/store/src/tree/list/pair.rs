@@ -1,0 +1,149 @@
+//! [`Pair`]: two files that hold a tree's list, and are overwritten in place.
+//!
+//! ```text
+//! list.0, list.1   XXH3-128 of the rest, without the padding | the pair's identity u64 | sequence number u64
+//!                  | length u64 | content | zeros
+//! ```
+//!
+//! A change is written to one file and synced, and is then copied to the other without a sync. The next change begins
+//! with that other file. So a change takes one sync, and damage to one file costs nothing.
+//!
+//! Invariant: a file is overwritten only while the other one durably has the last change that has succeeded.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
+
+use bytes::{Buf, Bytes};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::sync;
+use crate::tree::new_identity;
+use crate::tree::verify::{self, Flaw};
+
+/// A file's length is a multiple of this. So it seldom changes, and a sync needn't wait for the file system's journal.
+const PAGE_BYTES: usize = 4096;
+
+pub(super) struct Pair {
+    identity: u64,
+    sequence: u64,
+    /// The file that is written first.
+    next: usize,
+    /// This process has synced the other file, and the names of both.
+    is_settled: bool,
+}
+
+pub(super) fn path_of(dir: &Path, file: usize) -> PathBuf {
+    dir.join(format!("list.{file}"))
+}
+
+impl Pair {
+    pub(super) fn new() -> Self {
+        Self { identity: new_identity(), sequence: 0, next: 0, is_settled: false }
+    }
+
+    /// Writes both files of a new tree, without a sync.
+    pub(super) fn lay_out(dir: &Path, content: &[u8]) -> io::Result<()> {
+        let bytes = Self::new().encode(content);
+        (0..2).try_for_each(|file| fs::write(path_of(dir, file), &bytes))
+    }
+
+    /// After an error a start may find this content, or an earlier one.
+    pub(super) fn write(&mut self, dir: &Path, content: &[u8]) -> io::Result<()> {
+        let [first, second] = [self.next, 1 - self.next].map(|file| path_of(dir, file));
+        self.is_settled &= first.exists();
+        if !self.is_settled {
+            open_to_write(&second)?.sync_data()?;
+        }
+        self.sequence += 1;
+        let bytes = self.encode(content);
+        overwrite(&first, &bytes)?.sync_data()?;
+        if !self.is_settled {
+            sync(dir)?;
+        }
+        (self.next, self.is_settled) = (1 - self.next, second.exists());
+        // The change is durable without it.
+        _ = overwrite(&second, &bytes);
+        Ok(())
+    }
+
+    fn encode(&self, content: &[u8]) -> Vec<u8> {
+        let numbers = [self.identity, self.sequence, content.len() as u64].map(u64::to_le_bytes);
+        let mut bytes = [&[0; 16], numbers.as_flattened(), content].concat();
+        let checksum = xxh3_128(&bytes[16..]);
+        bytes[..16].copy_from_slice(&checksum.to_le_bytes());
+        bytes.resize(bytes.len().next_multiple_of(PAGE_BYTES), 0);
+        bytes
+    }
+}
+
+fn open_to_write(path: &Path) -> io::Result<File> {
+    File::options().write(true).create(true).truncate(false).open(path)
+}
+
+fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<File> {
+    let mut file = open_to_write(path)?;
+    file.write_all(bytes)?;
+    if file.metadata()?.len() > 4 * bytes.len() as u64 {
+        file.set_len(bytes.len() as u64)?;
+    }
+    Ok(file)
+}
+
+/// The newer file of a pair.
+pub(super) struct Found {
+    pub(super) pair: Pair,
+    pub(super) content: Bytes,
+    /// The sequence number of the other file, or what is wrong with it.
+    other: Result<u64, Flaw>,
+}
+
+impl Found {
+    pub(super) fn read(dir: &Path) -> Result<Self, Flaw> {
+        let mut both = [0, 1].map(|file| read_one(dir, file));
+        both.sort_by_key(|file| file.as_ref().ok().map(|(pair, _)| pair.sequence));
+        match both {
+            // It may be the newer one.
+            [Err(flaw), _] | [_, Err(flaw)] if !flaw.is_damage => Err(flaw),
+            [Err(flaw), Err(_)] | [Ok(_), Err(flaw)] => Err(flaw),
+            [Ok((older, _)), Ok((newer, _))] if older.identity != newer.identity => {
+                Err(Flaw::at(&path_of(dir, 0), 0, "it is the list of another tree").or_in(&path_of(dir, 1)))
+            }
+            [other, Ok((pair, content))] => {
+                Ok(Self { pair, content, other: other.map(|(it, _)| it.sequence) })
+            }
+        }
+    }
+
+    pub(super) fn is_only_copy(&self) -> bool {
+        self.other.is_err()
+    }
+
+    /// If the files differ, this one is made durable, and is copied over the other.
+    pub(super) fn settle(&self, dir: &Path) -> io::Result<()> {
+        match &self.other {
+            Ok(sequence) if *sequence == self.pair.sequence => return Ok(()),
+            Ok(_) => {}
+            Err(flaw) => tracing::warn!("a list of tables is restored from its copy: {flaw}"),
+        }
+        sync(&path_of(dir, 1 - self.pair.next))?;
+        // The disk may be full.
+        _ = overwrite(&path_of(dir, self.pair.next), &self.pair.encode(&self.content))
+            .and_then(|it| it.sync_data());
+        sync(dir)
+    }
+}
+
+fn read_one(dir: &Path, file: usize) -> Result<(Pair, Bytes), Flaw> {
+    let path = path_of(dir, file);
+    let decode = |bytes: Bytes| {
+        let mut head = bytes.get(..40)?;
+        let (checksum, [identity, sequence, len]) = (head.get_u128_le(), [(); 3].map(|()| head.get_u64_le()));
+        let summed = bytes.get(16..(len as usize).checked_add(40)?).filter(|it| xxh3_128(it) == checksum)?;
+        Some((Pair { identity, sequence, next: 1 - file, is_settled: false }, bytes.slice_ref(&summed[24..])))
+    };
+    let wrong = || io::Error::new(ErrorKind::InvalidData, "it has the wrong checksum");
+    let mut bytes = Vec::new();
+    let read = verify::open(&path)?.read_to_end(&mut bytes);
+    read.and_then(|_| decode(bytes.into()).ok_or_else(wrong)).map_err(Flaw::reading(&path, 0))
+}

@@ -1,0 +1,205 @@
+//! A tree's list as releases up to 0.3.0 have it, in lsm-tree's format. It is written until the upgrade is finished.
+//! Each list is a file of its own, and `current` names the newest by a rename.
+//!
+//! ```text
+//! current      number u64 | XXH3-128 of the file v<number> | 0 u8
+//! v<number>    sections, of which only "tables" varies
+//! "tables"     levels u8 x { runs u8 x { tables u32 x { number u64, 0 u8, XXH3-128 of the file, base u64 } } }
+//! identities   tables x { low half of the checksum u64 | identity u64 }
+//! ```
+//!
+//! The oldest run lies in the last level, and the others in the first. A table's *base* is added to the sequence
+//! numbers of its rows, which puts them above those of all older runs.
+//!
+//! Such a list names only whole tables, so each extent is its table's part of the shard's range. The last flush's
+//! snapshot is the newest row of the key [`END`].
+//!
+//! A start can't compare the checksums of all tables. So `identities` notes which identity goes with each. That file is
+//! a cache: it is never synced, and a table that it doesn't vouch for is read whole. Earlier releases ignore it.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::{Buf, BufMut, Bytes};
+use floe_shard::open_dump_with;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{Head, sync};
+use crate::format::sections;
+use crate::tree::extent::{Extent, Run, tables_of};
+use crate::tree::folder::Folder;
+use crate::tree::lookup::{around, find};
+use crate::tree::table::Table;
+use crate::tree::verify::{self, Flaw, Sections};
+use crate::tree::{END, Reach};
+
+pub(super) const CURRENT: &str = "current";
+/// What is about to be `current`.
+const DRAFT: &str = ".tmp";
+pub(super) const IDENTITIES: &str = "identities";
+const IDENTITIES_BYTES_MAX: u64 = 4 << 20;
+const LEVELS: u8 = 7;
+
+/// The numbers and checksums of the tables of each run.
+type Listed = Vec<Vec<(u64, u128)>>;
+
+/// Makes the list with this number the tree's, durably. No number is used twice.
+pub(super) fn write(dir: &Path, number: u64, runs: &[Run]) -> io::Result<()> {
+    let list = encode(runs);
+    for (name, bytes) in [(&*name_of(number), &list), (DRAFT, &current_for(number, &list))] {
+        File::create(dir.join(name))
+            .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))?;
+    }
+    sync(dir)?;
+    fs::rename(dir.join(DRAFT), dir.join(CURRENT))?;
+    sync(dir).map(|()| note_identities(dir, runs))
+}
+
+pub(super) fn lay_out(dir: &Path, number: u64, list: &[u8]) -> io::Result<()> {
+    fs::write(dir.join(name_of(number)), list)?;
+    fs::write(dir.join(CURRENT), current_for(number, list))
+}
+
+/// Whether a file is of this format, and of no use beside the list `kept`.
+pub(super) fn is_outdated(name: &str, kept: Option<u64>) -> bool {
+    let number = name.strip_prefix('v').and_then(|it| it.parse().ok()).filter(|it| name_of(*it) == name);
+    name.starts_with(DRAFT)
+        || number.is_some() && number != kept
+        || kept.is_none() && [CURRENT, IDENTITIES].contains(&name)
+}
+
+/// Opens the listed tables, and checks that each is the one that is meant.
+pub(super) fn open(
+    folder: &Arc<Folder>,
+    listed: Listed,
+    unknown_bytes_left: &AtomicU64,
+) -> Result<Vec<Run>, Flaw> {
+    let noted = read_identities(&folder.path).unwrap_or_default();
+    let noted = |table: &Table| noted.get(&(table.checksum as u64)).copied();
+    let open = |(number, checksum)| {
+        let table = Table::open(folder, number, checksum)?;
+        check(&table, noted(&table), unknown_bytes_left).map(|()| Extent::whole(&Arc::new(table)))
+    };
+    let runs =
+        listed.into_iter().map(|run| run.into_iter().map(open).collect()).collect::<Result<Vec<Run>, _>>()?;
+    super::check_order(&folder.path.join(CURRENT), &runs)?;
+    if tables_of(&runs).iter().any(|table| noted(table) != Some(table.summary.identity)) {
+        note_identities(&folder.path, &runs);
+    }
+    Ok(runs)
+}
+
+pub(super) fn head_in(dir: &Path, runs: &[Run]) -> Result<Option<Head>, String> {
+    let found = find(around(runs, &END), &END, Reach::Disk, Bytes::copy_from_slice)?;
+    let Some(snapshot) = found.flatten() else { return Ok(None) };
+    let (head, ..) =
+        open_dump_with(&snapshot).map_err(|error| format!("{}: its flush is {error}", dir.display()))?;
+    Ok(Some(Head::new(&head, snapshot)))
+}
+
+/// Fails if the table is another one. A bad block is only noted, since it spoils no other rows.
+fn check(table: &Table, noted: Option<u64>, unknown_bytes_left: &AtomicU64) -> Result<(), Flaw> {
+    let afford = |left: u64| left.checked_sub(table.summary.size.disk_bytes);
+    match noted {
+        Some(noted) if noted == table.summary.identity => {}
+        Some(_) => verify::check_whole(&table.path(), table.checksum)?,
+        None if unknown_bytes_left.fetch_update(Relaxed, Relaxed, afford).is_err() => {}
+        None => match verify::check_whole(&table.path(), table.checksum) {
+            Err(flaw) if verify::check_blocks(&table.path()).is_err() => table.folder.note(&flaw),
+            checked => checked?,
+        },
+    }
+    Ok(())
+}
+
+fn note_identities(dir: &Path, runs: &[Run]) {
+    let pairs = runs.iter().flatten().flat_map(|it| [it.table.checksum as u64, it.table.summary.identity]);
+    let bytes = Vec::from_iter(pairs.flat_map(u64::to_le_bytes));
+    // On ext4, a file that was emptied is written out when it is closed.
+    let file = File::options().write(true).create(true).truncate(false).open(dir.join(IDENTITIES));
+    // Without it the next start is only slower.
+    _ = file.and_then(|mut file| file.write_all(&bytes).and_then(|()| file.set_len(bytes.len() as u64)));
+}
+
+fn read_identities(dir: &Path) -> io::Result<BTreeMap<u64, u64>> {
+    let mut file = File::open(dir.join(IDENTITIES))?;
+    let mut bytes = vec![0; file.metadata()?.len().min(IDENTITIES_BYTES_MAX) as usize];
+    file.read_exact(&mut bytes)?;
+    Ok(bytes.chunks_exact(16).map(|mut pair| (pair.get_u64_le(), pair.get_u64_le())).collect())
+}
+
+fn name_of(list: u64) -> String {
+    format!("v{list}")
+}
+
+/// What `current` holds while this list is the newest.
+fn current_for(number: u64, list: &[u8]) -> Vec<u8> {
+    [&number.to_le_bytes()[..], &xxh3_128(list).to_le_bytes(), &[0]].concat()
+}
+
+pub(super) fn encode(runs: &[Run]) -> Vec<u8> {
+    let span = |run: &Run| 1 + run.iter().map(|it| it.table.summary.sequence_max).max().unwrap_or(0);
+    let (mut tables, mut base) = (vec![LEVELS], runs.iter().map(span).sum::<u64>());
+    let mut levels: [&[Run]; LEVELS as usize] = Default::default();
+    (levels[0], levels[LEVELS as usize - 1]) = runs.split_at(runs.len().saturating_sub(1));
+    for level in levels {
+        tables.put_u8(level.len().try_into().expect("no flush adds so many runs"));
+        for run in level {
+            base -= span(run);
+            tables.put_u32_le(run.len() as u32);
+            for table in run.iter().map(|extent| &extent.table) {
+                tables.put_u64_le(table.number);
+                tables.put_u8(0);
+                tables.put_u128_le(table.checksum);
+                tables.put_u64_le(base);
+            }
+        }
+    }
+    let named: [(&str, &[u8]); _] = [
+        ("format_version", &[3]),
+        ("crate_version", b"3.1.10"),
+        ("tree_type", &[0]),
+        ("level_count", &[LEVELS]),
+        ("filter_hash_type", &[0]),
+        ("tables", &tables),
+        ("blob_files", &[0; 4]),
+        ("blob_gc_stats", &[0; 4]),
+    ];
+    let ending = sections::ending(named.iter().map(|(name, bytes)| (*name, bytes.len() as u64)));
+    [named.map(|(_, bytes)| bytes).concat(), ending].concat()
+}
+
+fn decode(mut bytes: &[u8]) -> Option<Listed> {
+    let mut runs = Vec::new();
+    for _level in 0..bytes.try_get_u8().ok()? {
+        for _run in 0..bytes.try_get_u8().ok()? {
+            let len = bytes.try_get_u32_le().ok()? as usize * 33;
+            let tables = bytes.split_off(..len)?.chunks(33);
+            runs.push(
+                tables.map(|table| ((&table[..8]).get_u64_le(), (&table[9..]).get_u128_le())).collect(),
+            );
+        }
+    }
+    Some(runs)
+}
+
+/// The number and the content of the list that `current` names.
+pub(super) fn read(dir: &Path) -> Result<(u64, Listed), Flaw> {
+    let path = dir.join(CURRENT);
+    let current = fs::read(&path).map_err(Flaw::reading(&path, 0))?;
+    let number =
+        (&current[..]).try_get_u64_le().map_err(|_| Flaw::at(&path, 0, "the file ends too early"))?;
+    let named = dir.join(name_of(number));
+    let list = fs::read(&named).map_err(Flaw::reading(&named, 0)).map_err(|flaw| flaw.or_in(&path))?;
+    if current_for(number, &list) != current {
+        return Err(Flaw::at(&named, 0, "it has the wrong checksum").or_in(&path));
+    }
+    let offset = Sections::read(&verify::open(&named)?, &named)?.need("tables")?.offset;
+    let listed = list.get(offset as usize..).and_then(decode);
+    Ok((number, listed.ok_or_else(|| Flaw::at(&named, offset, "it lists no tables"))?))
+}

@@ -1,0 +1,88 @@
+//! Estimates of a range's size, `floe compact`, slowed writers, and budgets that are "auto".
+
+#![allow(clippy::unwrap_used, reason = "what fails in a helper is a failed test")]
+
+use crate::fixture::{await_that, eventually, fails, holds, said, start_cluster, temp_dir};
+use floe::{Client, Engine, KeyRange, WriteBatch};
+
+fn metric(engine: &Engine, name: &str) -> u64 {
+    engine.metrics().counters().into_iter().find(|it| it.0 == name).unwrap().2
+}
+
+/// Puts 1,000 rows of 1,000 bytes.
+fn fill(client: &Client, prefix: &str) {
+    for first in (0..1000).step_by(100) {
+        let mut batch = WriteBatch::new();
+        (first..first + 100).for_each(|row| _ = batch.put(format!("{prefix}{row:03}"), vec![7; 996]));
+        eventually(|| client.write(&batch).wait());
+    }
+}
+
+#[test]
+fn the_size_of_a_range_is_estimated_over_shards_in_both_stores() {
+    for kind in ["lsm", "memory"] {
+        let cluster = start_cluster(3, |it| {
+            it.boundaries(["b", "b500"]).set("store.kind", kind).set("flush_log_bytes", "300KiB")
+        });
+        ["a", "b", "c"].into_iter().for_each(|prefix| fill(&cluster.client(1), prefix));
+        for admin in [cluster.client(2).admin(), cluster.connect().unwrap().admin()] {
+            let sizes = [
+                (admin.size_of_blocking(..), 3000),
+                (admin.size_of_blocking("b".."c"), 1000),
+                (admin.size_of_blocking("a900".."b200"), 300),
+                (admin.size_of_blocking("x"..), 0),
+                (admin.size_of_blocking("c".."a"), 0),
+            ];
+            for (size, rows) in sizes.map(|(size, rows)| (size.unwrap(), rows)) {
+                let is_close = [size.rows, size.bytes / 1000].iter().all(|it| it.abs_diff(rows) <= rows / 15);
+                assert!(is_close, "{kind}: {size:?} for {rows} rows");
+            }
+        }
+    }
+}
+
+#[test]
+fn compact_merges_the_replicas_of_a_range_and_names_a_node_that_is_down() {
+    let mut cluster = start_cluster(3, |it| {
+        let never_merged = it.set("store.compact_after_tables", "16").set("store.compression", "none");
+        never_merged.boundaries(["b"]).set("flush_log_bytes", "600KiB")
+    });
+    let address = cluster.engine(1).local_addr().unwrap().to_string();
+    ["a", "b", "a", "b", "a", "b"].into_iter().for_each(|prefix| fill(&cluster.client(1), prefix));
+    let await_megabytes = |range: std::ops::Range<u64>| {
+        let of_node = |node| metric(cluster.engine(node), "store_disk_bytes") / 1_000_000;
+        eventually(|| holds([1, 2, 3].map(of_node), |all| all.iter().all(|it| range.contains(it))));
+    };
+    await_megabytes(4..7);
+    assert_eq!(said(&address, "compact --prefix a"), "replicas compacted: 3\n");
+    await_megabytes(3..5);
+    assert_eq!(cluster.client(2).admin().compact_blocking(.., |_| {}).unwrap().replicas, 6);
+    await_megabytes(2..3);
+    assert!(fails(&address, &["compact", "--start", "b", "--end", "a"]).contains("--end must lie above"));
+    cluster.stop(3);
+    assert!(fails(&address, &["compact"]).contains("node 3: "));
+}
+
+#[test]
+fn writers_are_slowed_and_not_refused_while_a_snapshot_holds_most_of_the_write_buffer() {
+    let dir = temp_dir();
+    let engine = Engine::builder(dir.path()).set("store.write_buffer_bytes", "4MiB").open().unwrap();
+    let (client, mut held) = (engine.client(), Vec::new());
+    await_that("a writer is slowed", || {
+        client.put_blocking(held.len().to_string(), [7; 100_000]).unwrap();
+        held.push(client.snapshot_blocking(&[KeyRange::all()]).unwrap());
+        metric(&engine, "writes_slowed") > 0
+    });
+    assert!(held.len() > 25 && metric(&engine, "busy") == 0, "after {} puts", held.len());
+}
+
+#[test]
+fn a_node_shares_the_memory_that_it_is_given_and_keeps_what_was_set() {
+    let dir = temp_dir();
+    let builder = Engine::builder(dir.path()).set("memory_bytes", "512MiB").set("log_memory_bytes", "32MiB");
+    let engine = builder.open().unwrap();
+    let budgets = ["store.write_buffer_bytes", "store.cache_bytes", "log_memory_bytes"];
+    assert_eq!(budgets.map(|it| engine.settings().get(it).unwrap()), ["128 MiB", "224 MiB", "32 MiB"]);
+    assert!(engine.tune(&[("log_memory_bytes", "auto")]).unwrap_err().to_string().contains("restart"));
+    engine.tune(&[("log_memory_bytes", "512MiB")]).unwrap();
+}
