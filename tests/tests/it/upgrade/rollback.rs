@@ -91,7 +91,7 @@ fn tables_move_from_the_former_release_to_this_one_and_back() {
     let (dir, options) =
         (temp_dir(), "--set flush_log_bytes=2MiB --set store.compact_after_tables=16 --set cores=1");
     let mut cluster = Processes::new(dir.path());
-    cluster.add(&format!("--new --replicas 1 {options}")).start_with(former());
+    cluster.add(&format!("--new --set replication=1 {options}")).start_with(former());
     let mut rows = 0;
     for (from, release) in [(1, floe as fn() -> Command), (2, former), (3, floe)] {
         let (address, client) = (cluster[from].address.clone(), client_at(&cluster[from].address));
