@@ -22,8 +22,8 @@ use bytes::Bytes;
 use floe_raft::if_planted;
 use floe_shard::{DumpHead, FilePlace, Job, JobDone, KeyRange, Stage, encode_dump};
 use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 
 /// Bytes of rows that are ingested together. Each batch costs a few syncs.
 const BATCH_BYTES: usize = 16 << 20;
@@ -35,14 +35,12 @@ pub(super) struct StagedTree {
     stores: Arc<Stores>,
     home: Arc<Home>,
     is_kept: AtomicBool,
-    /// The range that a tree of a leader's tables has to keep to. They may hold rows of a split's other half.
-    range: OnceLock<KeyRange>,
 }
 
 impl StagedTree {
     pub(super) fn new(stores: &Arc<Stores>) -> Arc<Self> {
         let (stores, home) = (stores.clone(), stores.new_home());
-        Arc::new(Self { stores, home, is_kept: AtomicBool::new(false), range: OnceLock::new() })
+        Arc::new(Self { stores, home, is_kept: AtomicBool::new(false) })
     }
 
     pub(super) fn home(&self) -> &Arc<Home> {
@@ -50,9 +48,9 @@ impl StagedTree {
     }
 
     /// The store has taken the tree over: dropping this doesn't remove it any more.
-    pub(super) fn keep(&self) -> (Arc<Home>, KeyRange) {
+    pub(super) fn keep(&self) -> Arc<Home> {
         self.is_kept.store(true, Ordering::Relaxed);
-        (self.home.clone(), self.range.get().cloned().unwrap_or(KeyRange::all()))
+        self.home.clone()
     }
 
     /// Makes the tree of a download that lacks nothing. Returns the bytes that name it.
@@ -69,9 +67,10 @@ impl StagedTree {
         let path = download.path_of(download.manifest.unflushed);
         let unflushed = UnflushedFile::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
         let body = body(unflushed.hash, &self.home);
-        unflushed.flush(tree, Head::new(head, encode_dump(head, &body)))?;
-        if_planted!(Bug::ForeignRowsReceived => return Ok(body));
-        self.range.get_or_init(|| head.descriptor.range.clone());
+        // The flush cuts the tables to this head's range. They may hold rows of a split's other half.
+        let mut head = head.clone();
+        if_planted!(Bug::ForeignRowsReceived => head.descriptor.range = KeyRange::all());
+        unflushed.flush(tree, Head::new(&head, encode_dump(&head, &body)))?;
         Ok(body)
     }
 

@@ -17,8 +17,7 @@ impl LsmStore {
         let Some(staged) = self.staged.take_if(|staged| staged.home().number() == number) else {
             return self.open_tree(number).map_err(BadPayload::Malformed);
         };
-        (self.home, self.range) = staged.keep();
-        self.hash = hash;
+        (self.home, self.hash) = (staged.keep(), hash);
         Ok(())
     }
 
