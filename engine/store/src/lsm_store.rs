@@ -548,7 +548,9 @@ impl StateMachine for LsmStore {
     }
 
     fn size_of(&self, range: KeyRange) -> Estimate {
-        let view = self.current_view();
+        // Rows that have just been flushed would count twice. The tables are taken last.
+        let sealed = self.sealed.iter().filter(|sealed| !sealed.is_flushed()).cloned().collect();
+        let view = LsmView { sealed, ..self.current_view() };
         Box::new(move || estimate(&view, &range))
     }
 

@@ -29,6 +29,8 @@ fn an_estimate_is_close_and_leaves_out_what_was_deleted() {
     check(&store, "", "", 10_000);
     check(&store, "2", "4", 2000);
     check(&store, "a", "", 0);
+    saved(store.flush(&head(10_000)).unwrap());
+    assert_eq!(store.size_of(KeyRange::all())().unwrap().1, 10_000, "before the flush has ended");
     apply(&mut store, 10_001, &payload(WriteBatch::new().delete_range("3", "9")));
     for _ in 0..2 {
         check(&store, "2", "", 2000);

@@ -101,7 +101,8 @@ fn tables_move_from_the_former_release_to_this_one_and_back() {
             eventually(|| client.write(&batch).wait());
             rows += 100;
         }
-        client.admin().split_all_blocking(&[format!("{:06}", rows - 4000)]).unwrap();
+        // A larger cut would have both halves write their tables anew.
+        client.admin().split_all_blocking(&[format!("{:06}", rows - 100)]).unwrap();
         let sent = tables_in(&cluster[from].data);
         cluster.add(&format!("--join {address} {options}")).start_with(release());
         let client = client_at(&cluster[from + 1].address);
