@@ -45,7 +45,7 @@ fn writes_with_several_conditions_end_while_their_rows_are_flushed() {
     engine.shutdown();
 }
 
-/// Changes a byte in every 512 of the rows' part of each table.
+/// Spoils the first block of each table.
 fn damage_tables(dir: &Path) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
@@ -53,8 +53,7 @@ fn damage_tables(dir: &Path) {
             damage_tables(&path);
         } else if dir.ends_with("tables") {
             let mut bytes = fs::read(&path).unwrap();
-            let rows = bytes.len() / 2;
-            bytes[..rows].iter_mut().step_by(512).for_each(|byte| *byte ^= 1);
+            bytes[0] ^= 1;
             fs::write(&path, bytes).unwrap();
         }
     }
@@ -71,6 +70,8 @@ fn a_replica_that_can_apply_nothing_any_more_shows_in_status_health_and_metrics(
     for at in 0..2_000 {
         client.put_blocking(row(at), vec![7; 1024]).unwrap();
     }
+    // A merge that is due at the next start would find the damage before the write does.
+    client.admin().compact_blocking(.., |_| ()).unwrap();
     engine.shutdown();
     damage_tables(&data);
     cluster[1].with_metrics().start();
