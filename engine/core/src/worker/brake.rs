@@ -51,6 +51,10 @@ impl<T> Brake<T> {
         self.waiting.retain(|(_, answer)| !goes(answer));
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
     pub(super) fn deadline(&self) -> Nanos {
         self.waiting.front().map_or(Nanos::MAX, |(due, _)| *due)
     }

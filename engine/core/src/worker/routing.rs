@@ -137,7 +137,7 @@ impl Router {
             })
         } else if deadline <= cx.now {
             Some(Refusal::DeadlinePassed)
-        } else if self.requests.len().saturating_sub(beyond) >= cx.config.requests_max {
+        } else if (self.requests.len() + self.brake.len()).saturating_sub(beyond) >= cx.config.requests_max {
             Some(Refusal::Busy(BusyReason::Requests))
         } else if cx.wal.queued_bytes() > cx.config.wal.queued_bytes_max && matches!(op, Op::Write { .. }) {
             Some(Refusal::Busy(BusyReason::UncommittedBytes))
