@@ -52,6 +52,10 @@ groups:
         expr: increase(floe_replicas_repaired_total[1h]) > 0
         annotations:
           summary: "{{ $labels.instance }} has replaced a damaged replica: check its disk"
+      - alert: FloeMergesFail
+        expr: increase(floe_store_merges_failed_total[15m]) > 3
+        annotations:
+          summary: "{{ $labels.instance }} can't merge its tables; its log says why"
       - alert: FloeReplicasDiffer
         expr: floe_replicas_differing > 0
         annotations:

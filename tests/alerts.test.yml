@@ -112,3 +112,14 @@ tests:
           - { labels: '{alertname="FloeCertificateExpires"}', value: 1 }
           - { labels: '{alertname="FloeCaExpires"}', value: 1 }
           - { labels: '{alertname="FloeTlsFilesUnusable"}', value: 1 }
+
+  - name: merges keep failing on one node, and have failed once on another
+    interval: 15s
+    input_series:
+      - { series: 'floe_store_merges_failed_total{job="db", instance="a"}', values: 0+1x40 }
+      - { series: 'floe_store_merges_failed_total{job="db", instance="b"}', values: 0x20 1x20 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="FloeMergesFail"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{instance="a"}', value: 1 }

@@ -316,6 +316,7 @@ impl Engine {
             Figures {
                 flushed_bytes: sum.store_flushed_bytes,
                 merged_bytes: sum.store_merged_bytes,
+                merges_failed: sum.store_merges_failed,
                 backlog_bytes: sum.store_backlog_bytes,
                 disk_bytes: sum.store_disk_bytes,
                 runs_max: sum.store_runs_max,

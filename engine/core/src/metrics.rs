@@ -247,6 +247,8 @@ numbers! {
         counter store_flushed_bytes,
         /// Bytes of the tables that compaction has written.
         counter store_merged_bytes,
+        /// Compactions that have failed, and are tried again.
+        counter store_merges_failed,
         /// Bytes of rows whose compaction is due or under way.
         gauge store_backlog_bytes,
         /// Bytes of the rows in all tables, after compression.

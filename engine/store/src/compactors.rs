@@ -12,7 +12,8 @@ use super::tree::{Step, Tree};
 use floe_os::pool::{Pool, Priority};
 use parking_lot::{Condvar, Mutex};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -32,6 +33,7 @@ pub(super) struct Compactors {
     urgent: Mutex<BTreeSet<u64>>,
     /// The trees that may be compacted, by their numbers.
     watched: Mutex<BTreeMap<u64, Weak<Home>>>,
+    pub(super) failures: AtomicU64,
 }
 
 impl Compactors {
@@ -43,6 +45,7 @@ impl Compactors {
             urgent_threads: Pool::new("floe-catch-up", threads, Priority::Normal),
             urgent: Mutex::default(),
             watched: Mutex::default(),
+            failures: AtomicU64::new(0),
         })
     }
 
@@ -117,6 +120,7 @@ impl Compactors {
             Ok(Step::Blocked) => self.due.add_later(home, RETRY_AFTER),
             Err(_) if self.have_stopped() => {}
             Err(error) => {
+                self.failures.fetch_add(1, Ordering::Relaxed);
                 tracing::error!(%error, "a tree could not be compacted; it will be tried again");
                 self.due.add_later(home, RETRY_AFTER.max(RETRY_PART * begun.elapsed()));
             }
@@ -149,8 +153,10 @@ struct Waiting {
     ranks: BTreeMap<u64, Rank>,
     /// How many trees have joined `homes` so far.
     joined: u64,
-    /// Trees that join `homes` at the given time, the earliest first.
-    later: VecDeque<(Instant, Weak<Home>)>,
+    /// Trees that join `homes` at the given time.
+    later: BTreeMap<(Instant, u64), Weak<Home>>,
+    /// Their numbers.
+    put_off: BTreeSet<u64>,
     /// The threads are to end.
     stops: bool,
 }
@@ -163,12 +169,9 @@ impl Due {
 
     fn add_later(&self, home: &Arc<Home>, pause: Duration) {
         let mut waiting = self.trees.lock();
-        if waiting.later.iter().any(|(_, other)| other.as_ptr() == Arc::as_ptr(home)) {
-            return;
+        if waiting.put_off.insert(home.number()) {
+            waiting.later.insert((Instant::now() + pause, home.number()), Arc::downgrade(home));
         }
-        let due = Instant::now() + pause;
-        let at = waiting.later.partition_point(|(at, _)| *at <= due);
-        waiting.later.insert(at, (due, Arc::downgrade(home)));
         self.changed.notify_one();
     }
 
@@ -188,7 +191,7 @@ impl Due {
             if let Some(home) = waiting.take() {
                 return Some(home);
             }
-            match waiting.later.front() {
+            match waiting.later.keys().next() {
                 Some(&(at, _)) => drop(self.changed.wait_until(&mut waiting, at)),
                 None => self.changed.wait(&mut waiting),
             }
@@ -211,8 +214,9 @@ impl Waiting {
 
     /// Takes in what was put off until now.
     fn ripen(&mut self, now: Instant) {
-        while let Some((_, home)) = self.later.pop_front_if(|(at, _)| *at <= now) {
-            if let Some(home) = home.upgrade() {
+        while let Some(first) = self.later.first_entry().filter(|first| first.key().0 <= now) {
+            self.put_off.remove(&first.key().1);
+            if let Some(home) = first.remove().upgrade() {
                 self.add(&home);
             }
         }

@@ -74,6 +74,7 @@ pub struct Stores {
 pub struct Figures {
     pub flushed_bytes: u64,
     pub merged_bytes: u64,
+    pub merges_failed: u64,
     pub backlog_bytes: u64,
     pub disk_bytes: u64,
     pub runs_max: u64,
@@ -287,6 +288,7 @@ impl Janitor {
         Figures {
             flushed_bytes,
             merged_bytes,
+            merges_failed: self.stores.compactors.failures.load(Ordering::Relaxed),
             backlog_bytes: trees
                 .iter()
                 .map(|tree| tree.backlog_bytes(self.stores.compact_after_tables()))

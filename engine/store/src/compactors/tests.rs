@@ -99,3 +99,19 @@ fn the_tree_in_which_most_waits_is_compacted_first_and_one_that_is_gone_is_not()
     due.stop();
     assert!(due.next().is_none());
 }
+
+#[test]
+fn a_merge_that_fails_is_counted_and_put_off_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
+    let home = stores.new_home();
+    let tree = home.tree_or_new(&stores).unwrap();
+    for _ in 0..5 {
+        tree.ingest(|rows| rows.put(b"a", 1, b"").and(rows.put(b"x", 1, b"")), None).unwrap();
+    }
+    // What isn't flushed yet needs all of the disk.
+    let mut charge = crate::memtable::Charge::new(stores.budget());
+    charge.set(1 << 60);
+    assert_eq!([(); 2].map(|()| stores.compactors.step(&home)), [false; 2]);
+    assert_eq!((janitor.figures().merges_failed, stores.compactors.due.trees.lock().later.len()), (2, 1));
+}

@@ -6,6 +6,7 @@
 //! | a cut | the sizes of extents and tables | the last extent of the table is gone or written anew |
 //! | tombstones | a sample of the bytes | all runs are merged |
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::extent::{Extent, overlapping};
@@ -44,15 +45,12 @@ impl Tables {
 
     /// An extent of the table that cuts have left the least of, if they have left much garbage.
     pub(super) fn most_cut(&self) -> Option<&Arc<Extent>> {
-        let percent_left = |Extent { table, .. }: &Extent| {
-            let left: u64 = self.extents().filter(|it| it.table.id == table.id).map(|it| it.size.bytes).sum();
-            100 * left / table.summary.size.bytes
-        };
-        let is_much =
-            self.is_worth_freeing(self.size_of_files.bytes.saturating_sub(self.size.bytes), CUT_PART);
-        self.extents()
-            .filter(|extent| is_much && !extent.is_whole())
-            .min_by_key(|extent| percent_left(extent))
+        if !self.is_worth_freeing(self.size_of_files.bytes.saturating_sub(self.size.bytes), CUT_PART) {
+            return None;
+        }
+        let (cut, mut left) = (|| self.extents().filter(|it| !it.is_whole()), BTreeMap::new());
+        cut().for_each(|it| *left.entry(it.table.id).or_insert(0) += it.size.bytes);
+        cut().min_by_key(|it| 100 * left[&it.table.id] / it.table.summary.size.bytes)
     }
 
     /// Whether [`Tables::have_much_hidden`] can be true.
