@@ -94,12 +94,17 @@ impl Raft {
         self.vote == Some(candidate) || is_free || planted::is(Planted::VoteGivenTwice)
     }
 
-    /// `term` is the one the sender would campaign in. Changes nothing here (thesis §9.6).
+    /// `term` is the one the sender would campaign in. Changes neither term nor vote (thesis §9.6).
     pub(crate) fn on_pre_vote(&mut self, from: ReplicaId, term: Term, last: Mark) {
         let would_vote = !self.is_bound() && (term > self.term || self.is_vote_free_for(from));
         if would_vote && self.is_up_to_date(last) {
             let body = Body::PreVoteReply { granted: true };
             self.outbox.messages.push(Message { from: self.id, to: from, term, body });
+            // Tied replicas campaign from queues and not at random times, so pre-votes cross. Both would win, and split
+            // the vote.
+            if self.tie.is_some() && from < self.id && matches!(self.role, Role::PreCandidate(_)) {
+                self.become_follower(self.term, None);
+            }
         } else {
             if would_vote {
                 // The candidate's log is too short, and this one may be the only one that can win.

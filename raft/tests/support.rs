@@ -104,6 +104,20 @@ fn a_pre_vote_that_is_won_after_support_has_resumed_starts_no_term() {
     assert_eq!((tied.raft.term(), tied.raft.leader()), (1, Some(id(LEADER))));
 }
 
+#[test]
+fn of_two_tied_replicas_whose_pre_votes_cross_only_one_stands() {
+    let terms = [(2, 3), (3, 2)].map(|(me, other)| {
+        let mut tied = Tied::following(me);
+        tied.given.set_running(false);
+        tied.raft.tick(SECOND);
+        tied.step(SECOND, other, 2, Body::PreVote { last: Mark::ZERO }, None);
+        tied.step(SECOND, other, 2, Body::PreVoteReply { granted: true }, None);
+        assert!(tied.raft.deadline() < 2 * SECOND, "it tries again if the other one fails");
+        tied.raft.term()
+    });
+    assert_eq!(terms, [2, 1]);
+}
+
 /// Else it would have no lease for the rest of its term.
 #[test]
 fn a_leader_whose_transfer_has_failed_begins_a_term_once_a_follower_is_confirmed() {
