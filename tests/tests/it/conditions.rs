@@ -1,6 +1,6 @@
 //! Writes whose conditions are on rows that lie in tables.
 
-use crate::fixture::{GUARD, Processes, temp_dir};
+use crate::fixture::{GUARD, Processes, eventually, holds, temp_dir};
 use floe::{Call, Client, Config, Engine, Member, NodeId, WriteBatch, WriteError, WriteOutcome};
 use std::collections::VecDeque;
 use std::fs;
@@ -45,18 +45,14 @@ fn writes_with_several_conditions_end_while_their_rows_are_flushed() {
     engine.shutdown();
 }
 
-/// Spoils the first block of each table.
-fn damage_tables(dir: &Path) {
-    for entry in fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            damage_tables(&path);
-        } else if dir.ends_with("tables") {
-            let mut bytes = fs::read(&path).unwrap();
-            bytes[0] ^= 1;
-            fs::write(&path, bytes).unwrap();
-        }
-    }
+/// Spoils the first block of the largest table. A new cluster's first flushes may have the former format, where a
+/// small table has the tree's head. A start reads that one.
+fn damage_first_rows(data: &Path) {
+    let table =
+        crate::damage::tables(data).into_iter().max_by_key(|it| it.metadata().unwrap().len()).unwrap();
+    let mut bytes = fs::read(&table).unwrap();
+    bytes[0] ^= 1;
+    fs::write(table, bytes).unwrap();
 }
 
 #[test]
@@ -70,14 +66,14 @@ fn a_replica_that_can_apply_nothing_any_more_shows_in_status_health_and_metrics(
     for at in 0..2_000 {
         client.put_blocking(row(at), vec![7; 1024]).unwrap();
     }
-    // A merge that is due at the next start would find the damage before the write does.
+    // All rows are then in one table, and no merge is due at the next start.
     client.admin().compact_blocking(.., |_| ()).unwrap();
     engine.shutdown();
-    damage_tables(&data);
+    damage_first_rows(&data);
     cluster[1].with_metrics().start();
     let status = || cluster.run(&["status"]);
-    assert!(status().status.success(), "{:?}", status());
-    assert!(cluster[1].page("/health").starts_with("HTTP/1.1 200"));
+    eventually(|| holds(status(), |it| it.status.success()));
+    eventually(|| holds(cluster[1].page("/health"), |it| it.starts_with("HTTP/1.1 200")));
     let client = Client::connect(&[&address]).unwrap().with_timeout(Duration::from_secs(2));
     let mut batch = WriteBatch::new();
     batch.if_equals(row(0), "other").put("a", "b");

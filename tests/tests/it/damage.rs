@@ -50,7 +50,7 @@ fn snapshots(cluster: &Cluster, node: u64, shard: u64) -> Vec<PathBuf> {
     entries(cluster.dir(node).join("dump")).into_iter().filter(is_of_shard).collect()
 }
 
-fn tables(dir: &Path) -> Vec<PathBuf> {
+pub fn tables(dir: &Path) -> Vec<PathBuf> {
     entries(dir.join("store")).into_iter().flat_map(|tree| entries(tree.join("tables"))).collect()
 }
 
