@@ -504,7 +504,7 @@ impl Cluster {
                 }
                 self.pump_network();
             }
-            Fault::Network => self.network.profile = self.plan.network.clone(),
+            Fault::Network => self.restore_network(),
             Fault::Disk(node) => {
                 self.nodes[*node].disk.profile = self.plan.disk.clone();
                 self.nodes[*node].disk_space.set(Fill::Roomy, 0);
@@ -517,6 +517,14 @@ impl Cluster {
         }
     }
 
+    /// A healed network stays without losses, also if a fault's time ends only afterwards.
+    fn restore_network(&mut self) {
+        self.network.profile = self.plan.network.clone();
+        if !self.faults_on {
+            (self.network.profile.loss_ppm, self.network.profile.chaos_ppm) = (0, 0);
+        }
+    }
+
     /// Ends every fault and draws no more. What is down starts; so does, once more, what runs on a damaged
     /// disk, which must find out, and what has a broken replica.
     pub fn heal(&mut self) {
@@ -525,9 +533,7 @@ impl Cluster {
         self.faults_on = false;
         self.end_tuning();
         (self.armed, self.plot) = (None, None);
-        self.network.profile = self.plan.network.clone();
-        self.network.profile.loss_ppm = 0;
-        self.network.profile.chaos_ppm = 0;
+        self.restore_network();
         self.network.slow_lines.clear();
         self.network.open_all(now);
         self.addresses.end_detours();

@@ -31,6 +31,8 @@ fn fill(client: &Client) {
 fn filled(nodes: u64, settings: &'static [(&str, &str)]) -> Cluster {
     let cluster = Cluster::start_with(nodes, move |_, builder| {
         let builder = builder.boundaries(["m"]).set("flush_log_bytes", "1200KiB").set("timeout", "20s");
+        // Places in a table then follow from the sizes of its rows.
+        let builder = builder.set("store.compression", "none");
         settings.iter().fold(builder, |builder, (name, value)| builder.set(name, value))
     })
     .unwrap();
