@@ -16,7 +16,6 @@
 mod basics;
 
 mod admin;
-mod bounds;
 mod call;
 pub(crate) mod check;
 mod cluster;
@@ -36,7 +35,6 @@ mod superseded;
 
 pub use self::admin::Admin;
 pub(crate) use self::admin::LocalNode;
-pub use self::bounds::KeyBounds;
 pub use self::call::Call;
 pub use self::counting::Receipt;
 pub use self::execute::Executed;
@@ -48,6 +46,7 @@ use crate::dispatch::RequestSink;
 use crate::error::{ReadError, TransferError, WriteError, WriteOutcome, failure, read_failure};
 use crate::node_handle::NodeHandle;
 use bytes::Bytes;
+pub use floe_core::bounds::KeyBounds;
 use floe_core::op::{Op, Reply};
 use floe_core::routing::once::Handle;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};

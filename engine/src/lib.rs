@@ -114,8 +114,11 @@ pub use floe_core::placement::{
 };
 pub use floe_core::protocol::codec::{CoreStatus, MapInfo, NodeStatus, ReplicaStatus};
 pub use floe_core::protocol::control::{Notice, SettingSource, SettingStatus};
-pub use floe_core::protocol::transaction::{HeldCheckpoints, LockedKey};
+pub use floe_core::protocol::transaction::{ContendedKey, HeldCheckpoints, LockedKey};
 pub use floe_core::seam::StartReport;
+pub use floe_core::transaction::{
+    Savepoint, TransactionPages, TransactionRows, TransactionScan, TransactionStream,
+};
 pub use floe_core::worker::MachineFactory;
 pub use tls::{RevocationList, Tls, TlsError, TlsStatus, TrustStatus};
 

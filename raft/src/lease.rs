@@ -72,6 +72,17 @@ impl Raft {
         }
     }
 
+    /// How much time has surely passed on every clock while `elapsed` has passed on this one. It has the margins of a
+    /// lease, and is 0 if leases are off.
+    #[doc(hidden)]
+    pub fn surely_elapsed(&self, elapsed: Nanos) -> Nanos {
+        match self.config.leases {
+            true if crate::Bug::NoDriftMargin.is_planted() => elapsed,
+            true => promised_until(0, elapsed, &self.config).saturating_sub(self.config.lease_slack_ns),
+            false => 0,
+        }
+    }
+
     /// The current lease; `None` unless this replica leads and may read its applied state. A quiet leader has none,
     /// unless it is the only voter. Any input may end the lease early, so call this again after each.
     pub fn lease(&self) -> Option<Lease> {

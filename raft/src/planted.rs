@@ -338,6 +338,36 @@ bugs! {
     WritesPassPause,
     /// A pause takes its view while a write lock lies in its ranges.
     PauseIgnoresLocks,
+    /// The conditions of a commit with a ticket aren't judged.
+    ClaimTrusted,
+    /// A call draws a new ticket for each attempt.
+    NewTicketEachAttempt,
+    /// A request waits for claims with higher tickets, too.
+    WaitsForYounger,
+    /// Plain writes ignore claims.
+    PutsPassClaims,
+    /// The claims of a dead client stay.
+    ClaimsNeverLapse,
+    /// The age of an absent key or of a range ignores deletes.
+    AgeIgnoresDeletes,
+    /// The rows of a part count as old as its lock.
+    AgeFromPrepare,
+    /// An age is counted back from the request instead of the answer.
+    AgeFromSend,
+    /// A page counts as true until its answer has come.
+    TrueUntilAnswer,
+    /// Ages allow for no drift of clocks.
+    NoDriftMargin,
+    /// A round of validation counts for reads that were answered after it began.
+    RoundCoversLateReads,
+    /// A caller gets a snapshot whose pauses began before its call.
+    JoinsRunningSnapshot,
+    /// What a snapshot keeps in memory counts against no budget.
+    ViewNotCharged [hunted: false],
+    /// A leader vouches for reads without a look at the entries in flight.
+    VouchIgnoresTail,
+    /// A leader vouches for reads that any optimistic lock covers.
+    VouchAnyLock,
     /// A leader sends a table that has rotted.
     RotSent [hunted: false],
     /// A follower takes a table for whole without its checksum.

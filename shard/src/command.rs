@@ -43,7 +43,7 @@ pub const VALUE_BYTES_MAX: usize = 8 << 20;
 /// Largest command, its head included.
 pub const BATCH_BYTES_MAX: usize = 16 << 20;
 /// Bytes of a batch besides its items: the head, the root of the archive, and room for padding.
-const FIXED_BYTES: usize = COMMAND_HEAD_BYTES + size_of::<CommandView>() + 16;
+pub(crate) const FIXED_BYTES: usize = COMMAND_HEAD_BYTES + size_of::<CommandView>() + 16;
 
 const _: () = assert!(COMMAND_HEAD_BYTES.is_multiple_of(8), "the archive behind it stays aligned");
 const _: () = assert!(BATCH_BYTES_MAX + 4096 < floe_raft::ENTRY_BYTES_MAX, "a follower takes any command");
@@ -358,7 +358,7 @@ pub(crate) fn check_key(key: &[u8]) -> Result<usize, CommandError> {
 }
 
 #[inline]
-fn check_pair(key: &[u8], value: &[u8]) -> Result<usize, CommandError> {
+pub(crate) fn check_pair(key: &[u8], value: &[u8]) -> Result<usize, CommandError> {
     if value.len() > VALUE_BYTES_MAX {
         return Err(CommandError::ValueTooLong(value.len()));
     }

@@ -1,16 +1,17 @@
-//! What a shard's leader is asked besides reads and writes: by transactions, snapshots, merges and restores. Each of
-//! these requests may be repeated. Their archived layouts are part of the protocol, so a new variant comes last.
+//! What a shard's leader is asked besides reads and writes: by transactions, snapshots, merges and restores. All but
+//! `Propose` may be repeated. Their archived layouts are part of the protocol, so a new variant comes last.
 
 // The derive makes types for the variants' fields without carrying the docs over.
 #![allow(missing_docs)]
 
+use crate::command::CommandHead;
 use crate::descriptor::KeyRange;
 use crate::group::Replica;
 use crate::outbox::{Outbox, Waiter};
 use crate::ownership::{MergeRequest, OWNERSHIP_VERSION, OwnershipEntry};
 use crate::released::job::job;
 use crate::request::{Refusal, RequestId};
-use crate::transaction::{Blocker, Cleanup, Page, STEP_VERSION, Span, Step, Token};
+use crate::transaction::{Claim, Cleanup, Page, Pages, Reads, Span, Step, Ticket, Token};
 use bytes::Bytes;
 use floe_raft::{Bug, EntryKind, Nanos};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -21,7 +22,7 @@ const VERSION_FLOOR_MAX: u64 = 1 << 62;
 /// A request to a shard's leader. `reader` is a random number that names a transaction.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum LeaderRequest {
-    /// Reads a key or a page, and adds that to the reader's optimistic lock. `lock` is the one that it knows of.
+    /// What release 0.3 has for `ReadMany`. `lock` is the one that it knows of.
     Read { reader: u128, lock: Option<Token>, span: Span, limit: u32, reverse: bool },
     /// Is all that was read under this lock still true?
     Validate { reader: u128, lock: Token },
@@ -42,6 +43,16 @@ pub enum LeaderRequest {
     RaiseVersions(u64),
     /// Estimates the shard's rows from the first key, inclusive, to the second, exclusive; empty = without an end.
     Size(Vec<u8>, Vec<u8>),
+    /// Reads keys or a page, and adds them to the reader's optimistic lock.
+    ReadMany(Box<Reads>),
+    /// Waits until a commit has its turn.
+    Claim(Claim),
+    /// A write of a call that is in line. It never waits.
+    Propose(Ticket, Bytes),
+    /// Drops a call's claims.
+    Leave(Ticket),
+    /// Keeps a call's claims while it reads in other shards.
+    Renew(Ticket),
 }
 
 impl LeaderRequest {
@@ -49,20 +60,52 @@ impl LeaderRequest {
     pub(crate) fn needs_confirming(&self) -> bool {
         match self {
             Self::Validate { .. } => !Bug::ValidatedByOldLeader.is_planted(),
-            Self::Read { .. } | Self::Ping | Self::Merge(MergeRequest::MayAbsorb(..)) => true,
+            Self::Read { .. } | Self::ReadMany(_) | Self::Ping | Self::Merge(MergeRequest::MayAbsorb(..)) => {
+                true
+            }
             Self::Resume { keeps_view, .. } => *keeps_view,
             Self::Release { .. }
             | Self::Pause { .. }
             | Self::Cleanup(_)
             | Self::RaiseVersions(_)
             | Self::Size(..)
+            | Self::Claim(_)
+            | Self::Propose(..)
+            | Self::Leave(_)
+            | Self::Renew(_)
             | Self::Merge(_) => false,
         }
     }
 
     /// Whether releases before 0.4.0 don't know it.
     pub fn is_of_0_4(&self) -> bool {
-        matches!(self, Self::RaiseVersions(_) | Self::Size(..))
+        matches!(
+            self,
+            Self::RaiseVersions(_)
+                | Self::Size(..)
+                | Self::ReadMany(_)
+                | Self::Claim(_)
+                | Self::Propose(..)
+                | Self::Leave(_)
+                | Self::Renew(_)
+                | Self::Cleanup(Cleanup::CommitAll(_))
+        )
+    }
+
+    /// Whether it waits for locks and claims.
+    pub(crate) fn may_wait(&self) -> bool {
+        matches!(self, Self::Read { .. } | Self::ReadMany(_) | Self::Claim(_))
+    }
+
+    /// The ticket whose claims it renews.
+    pub fn ticket(&self) -> Option<Ticket> {
+        match self {
+            Self::ReadMany(reads) => reads.ticket,
+            Self::Claim(Claim { ticket, .. }) | Self::Propose(ticket, _) | Self::Renew(ticket) => {
+                Some(*ticket)
+            }
+            _ => None,
+        }
     }
 
     /// Whether it frees a lock, a pause or frozen keys. No backpressure refuses it then.
@@ -70,6 +113,7 @@ impl LeaderRequest {
         matches!(
             self,
             Self::Release { .. }
+                | Self::Leave(_)
                 | Self::Resume { .. }
                 | Self::Cleanup(_)
                 | Self::Merge(MergeRequest::Absorb(_))
@@ -82,7 +126,7 @@ impl LeaderRequest {
 pub enum LeaderReply {
     /// Yes, or done.
     Done,
-    /// The optimistic lock or the pause is gone.
+    /// The optimistic lock or the pause is gone, or a transaction's reads are outdated.
     Broken,
     /// To a read.
     Page(Page),
@@ -90,6 +134,26 @@ pub enum LeaderReply {
     Paused(Token),
     /// An estimate.
     Size { bytes: u64, rows: u64 },
+    /// To `ReadMany`.
+    Pages(Pages),
+    /// To a claim: nothing is in its way.
+    Turn { highest_ticket: u64 },
+    /// The request has waited for a while, and keeps its place if it comes again.
+    AskAgain,
+}
+
+// Release 0.3 reads both within larger archives.
+const _: () = assert!(size_of::<ArchivedLeaderRequest>() == 96 && size_of::<ArchivedLeaderReply>() == 56);
+
+impl LeaderReply {
+    /// What its pages count for in byte budgets.
+    pub fn row_bytes(&self) -> usize {
+        match self {
+            Self::Page(page) => page.size(),
+            Self::Pages(found) => found.pages.iter().map(Page::size).sum(),
+            _ => 0,
+        }
+    }
 }
 
 impl Replica {
@@ -113,7 +177,9 @@ impl Replica {
                 let entry = OwnershipEntry::RaiseVersions(floor).encode();
                 self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry)?;
             }
-            LeaderRequest::Ping | LeaderRequest::RaiseVersions(_) => outbox.reply(id, LeaderReply::Done),
+            LeaderRequest::Ping | LeaderRequest::Renew(_) | LeaderRequest::RaiseVersions(_) => {
+                outbox.reply(id, LeaderReply::Done)
+            }
             LeaderRequest::Size(start, end) => {
                 let (start, end) =
                     self.descriptor.range.clip(&start, &end).ok_or_else(|| self.descriptor.out_of_range())?;
@@ -123,15 +189,8 @@ impl Replica {
             }
             LeaderRequest::Cleanup(cleanup) => {
                 let command = Step::Cleanup(cleanup).encode(self.descriptor.epoch.range, None);
-                self.propose(now, id, EntryKind::Command, STEP_VERSION, command)?;
+                self.propose(now, id, EntryKind::Command, CommandHead::version_of(&command), command)?;
                 outbox.stats.proposals += 1;
-            }
-            LeaderRequest::Read { span, .. } if !span.lies_in(&self.descriptor.range) => {
-                return Err(self.descriptor.out_of_range());
-            }
-            LeaderRequest::Resume { pause, .. } => {
-                self.with_participant(now, outbox, |it, cx| it.serve(id, request, cx))?;
-                self.wake(now, Blocker::Pause(pause), outbox);
             }
             _ => self.with_participant(now, outbox, |it, cx| it.serve(id, request, cx))?,
         }

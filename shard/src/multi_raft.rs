@@ -305,8 +305,11 @@ impl MultiRaft {
             Waiter::Query(id) => outbox.answer_read(id, done, |it| it.into_own_answer()),
             Waiter::Page(shard, page) => {
                 let slot = table.running(shard).inspect(|&slot| table.enqueue(slot));
-                let participant = slot.map(|slot| &mut table[slot].work.participant);
-                page.finish(done, participant, outbox);
+                let now = table.now();
+                let dated = slot.and_then(|slot| {
+                    table[slot].with_participant(now, outbox, |it, cx| it.end_page(&page, cx))
+                });
+                page.finish(dated, done.err(), outbox);
             }
             Waiter::FileRead(shard) => {
                 let Some(slot) = table.running(shard) else { return };

@@ -20,7 +20,7 @@ use crate::released::job::JobResult;
 use crate::request::{Answer, Query, Refusal, RequestId};
 use crate::sink::Sink;
 use crate::status::Stats;
-use crate::transaction::{PageUnderWay, Recovery, Resumed};
+use crate::transaction::{Contention, PageUnderWay, Recovery, Resumed};
 use bytes::Bytes;
 use callers::Callers;
 use floe_raft::ReplicaId;
@@ -53,7 +53,7 @@ pub(crate) enum Waiter {
     /// A caller has asked a query of the machine's own.
     Query(RequestId),
     /// A transaction has asked this shard for a page.
-    Page(ShardId, PageUnderWay),
+    Page(ShardId, Box<PageUnderWay>),
     /// A replica receives a snapshot, and the job stages a chunk of it.
     Chunk(ShardId, ReplicaId),
     /// The job reads a chunk of this shard's files for a follower.
@@ -78,8 +78,9 @@ pub(crate) struct Outbox {
     last_number: u64,
     /// A request with a reply in here is open until the worker takes that.
     pub(crate) events: Vec<Event>,
-    /// Reads and validations that have found their optimistic lock gone.
+    /// Requests of transactions that have found an earlier read changed.
     pub(crate) conflicts: u64,
+    pub(crate) contention: Contention,
     /// What snapshots for followers and from leaders may take of the disk; `None` = any amount.
     pub(crate) disk_room: Option<u64>,
     /// The last shard whose snapshot was too large for that, and its size.

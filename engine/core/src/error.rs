@@ -134,6 +134,7 @@ impl TransactError {
     pub(crate) fn of_limit(limit: CommandError) -> Self {
         match limit {
             CommandError::TransactionTooLarge(_)
+            | CommandError::ValueTooLong(_)
             | CommandError::TooManyAdditions(_)
             | CommandError::TooManyRangeDeletes(_) => Self::TooLarge(limit.to_string()),
             _ => Self::Write(limit.into()),

@@ -18,6 +18,7 @@
 #![allow(missing_docs, reason = "most of what is public here is so only for the other parts of floe")]
 
 pub mod boot_record;
+pub mod bounds;
 pub mod error;
 pub mod key_text;
 pub mod merge;

@@ -1,7 +1,7 @@
 //! The figures that a core counts. Only the core writes them, and any thread may read them. No decision uses them.
 
 use crate::protocol::control::Notice;
-use crate::protocol::transaction::LockedKey;
+use crate::protocol::transaction::{ContendedKey, LockedKey};
 pub use floe_os::latency::Latency;
 use floe_os::latency::new_histogram;
 use floe_shard::{NodeId, ShardId};
@@ -68,6 +68,9 @@ macro_rules! numbers {
             /// Keys that stay locked in the shards that the core leads.
             #[doc(hidden)]
             pub locked_keys: Mutex<Vec<LockedKey>>,
+            /// Keys at which transactions have waited in line lately, and how often.
+            #[doc(hidden)]
+            pub contended_keys: Mutex<Vec<ContendedKey>>,
         }
 
         totals! { $($(#[doc = $doc])* $kind $name,)* $($(#[doc = $added_doc])* $added_kind $added,)* }
@@ -235,13 +238,21 @@ numbers! {
         counter transaction_commits,
         /// Commits whose conditions failed, and reads of transactions that found an earlier read changed.
         counter transaction_conflicts,
+        /// Attempts that `transact` has repeated after a conflict. The leader of the first read counts each.
+        counter transaction_retries,
+        /// Commits that this node has tried again as their coordinator, after a lock, a claim, a pause or a split.
+        counter commit_retries,
+        /// Snapshots across shards of which this node holds views.
+        gauge snapshots_held,
+        /// Bytes of replaced or flushed rows that those views keep in memory, by estimate.
+        gauge snapshot_view_bytes,
         /// Parts of transactions that hold locks in the shards that are led here.
         gauge prepared_parts,
         /// The age of the oldest lock in the shards that are led here, in steps of about 100 ms.
         highest oldest_lock_age_milliseconds,
         /// Bytes of prepared parts and commit records, in all replicas.
         gauge lock_table_bytes,
-        /// Requests that wait for a lock, or for a snapshot's pause.
+        /// Requests that wait for a lock, a claim, or a snapshot's pause.
         gauge requests_blocked,
         /// Bytes of the tables that flushes have written.
         counter store_flushed_bytes,

@@ -8,7 +8,7 @@ mod transaction;
 
 pub use floe_shard::NODE_STOPPED;
 pub use meta::{ControlError, MetaResult};
-pub use transaction::{HeldView, HolderRequest, Transact};
+pub use transaction::{HeldView, HolderRequest, Line, Transact};
 
 use crate::placement::MetaRequest;
 use bytes::Bytes;
@@ -35,10 +35,10 @@ pub enum Op {
     TransferLeadership { shard: ShardId, to: NodeId },
     /// Changes a shard's members.
     ChangeMembers { shard: ShardId, changes: Vec<MemberChange>, force: bool },
-    /// Any other request to a shard's leader. It may be repeated.
+    /// Any other request to a shard's leader. It may be repeated, unless it has a command.
     Leader(Route, Arc<LeaderRequest>),
     /// The node that is asked coordinates this commit.
-    Transact(Arc<Transact>),
+    Transact(Arc<Transact>, Option<Line>),
     /// The node that is asked takes a snapshot. With a backup's id, its views become checkpoints.
     Snapshot { spans: Vec<Span>, backup: Option<u128> },
     /// Asks a node about the views that it holds.
@@ -97,14 +97,14 @@ impl Op {
             | Self::TransferLeadership { shard, .. }
             | Self::ChangeMembers { shard, .. } => *shard,
             Self::Query { route, .. } | Self::Leader(route, _) => route.shard,
-            Self::Transact(_) | Self::Snapshot { .. } | Self::Holder(..) | Self::Meta(_) => ShardId::META,
+            Self::Transact(..) | Self::Snapshot { .. } | Self::Holder(..) | Self::Meta(_) => ShardId::META,
         }
     }
 
     #[inline]
     pub fn lane(&self) -> Lane {
         match self {
-            Self::Leader(..) | Self::Transact(_) | Self::Snapshot { .. } | Self::Holder(..) => {
+            Self::Leader(..) | Self::Transact(..) | Self::Snapshot { .. } | Self::Holder(..) => {
                 Lane::Coordination
             }
             Self::Meta(_) => Lane::Meta,
@@ -119,13 +119,23 @@ impl Op {
             Self::Write { .. }
             | Self::TransferLeadership { .. }
             | Self::ChangeMembers { .. }
-            | Self::Transact(_) => true,
+            | Self::Transact(..) => true,
+            Self::Leader(..) => self.command().is_some(),
             Self::Read { .. }
             | Self::Query { .. }
-            | Self::Leader(..)
             | Self::Snapshot { .. }
             | Self::Holder(..)
             | Self::Meta(_) => false,
+        }
+    }
+
+    /// What it has a leader propose.
+    #[inline]
+    pub fn command(&self) -> Option<&Bytes> {
+        match self {
+            Self::Write { command, .. } => Some(command),
+            Self::Leader(_, request) if let LeaderRequest::Propose(_, command) = &**request => Some(command),
+            _ => None,
         }
     }
 
@@ -168,9 +178,12 @@ impl Op {
                 Self::Query { key, payload, .. } => key.len() + payload.len(),
                 Self::ChangeMembers { changes, .. } => size_of_val(&changes[..]),
                 Self::Leader(_, request) => transaction::size_of_leader_request(request),
-                Self::Transact(transact) => transact.batch.size() + transact.primary.len(),
+                Self::Transact(transact, _) => transact.batch.size() + transact.primary.len(),
                 Self::Snapshot { spans, .. } => spans.iter().map(Span::size).sum(),
                 Self::Holder(_, HolderRequest::DropCheckpoints(_, Some(all))) => size_of_val(&all[..]),
+                Self::Holder(_, HolderRequest::Share(_, all)) => {
+                    all.iter().map(|it| 32 + size_of_val(&it.1[..])).sum()
+                }
                 Self::TransferLeadership { .. } | Self::Holder(..) | Self::Meta(_) => 0,
             }
     }
@@ -239,7 +252,7 @@ impl Reply {
             Self::Rows { rows, .. } => {
                 rows.iter().map(|row| row.key.len() + row.value.value.len() + size_of_val(row)).sum()
             }
-            Self::Leader(reply) if let LeaderReply::Page(page) = &**reply => page.size(),
+            Self::Leader(reply) => reply.row_bytes(),
             Self::Snapshot(snapshot) => snapshot.1.iter().map(|view| 32 + view.span.size()).sum(),
             Self::Checkpoints(all) => size_of_val(&all[..]),
             _ => 0,

@@ -194,7 +194,7 @@ pub struct Effects {
 /// Work for transactions, merges and backups that reaches beyond one core. The core waits for none of it.
 pub enum BackgroundTask {
     /// For the node's coordinator.
-    Recover(Recovery),
+    Recover(Vec<Recovery>),
     /// A merge is to begin.
     Merge(Arc<MergeOrder>),
     /// A frozen shard is to go to its left neighbour.

@@ -8,6 +8,7 @@ pub mod checks;
 pub mod compactions;
 pub mod held_views;
 pub mod read_cell;
+mod snapshots;
 
 /// Most bytes of rows in one page.
 pub const PAGE_BYTES_MAX: u32 = 1 << 20;

@@ -3,7 +3,6 @@
 //! The leader of the meta shard answers most of them (`cluster.rs`, `ranges.rs`). Settings belong to one node, so
 //! [`Admin::tune`] asks that node over a connection of its own.
 
-use super::bounds::{KeyBounds, half_open};
 use super::call::{Waiting, complete};
 use super::check::{self, CheckOptions, CheckReport};
 use super::cluster::misfit;
@@ -16,6 +15,7 @@ use crate::error::{ClusterError, TransferError, WriteError};
 use crate::node_handle::NodeHandle;
 use crate::tls::Keyring;
 use crate::tuning::Tuner;
+use floe_core::bounds::{KeyBounds, half_open};
 use floe_core::op::{NODE_STOPPED, Op, Reply};
 use floe_core::placement::{
     Change, ClusterStatus, Explanation, MetaReply, MetaRequest, MoveStatus, NodeState, Policy, RangePin,

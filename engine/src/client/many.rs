@@ -2,11 +2,11 @@
 //!
 //! Each is written once, as a future. Its blocking twin runs that future with [`Waiting::Blocking`].
 
-use super::bounds::{KeyBounds, half_open, with_prefix};
 use super::call::{Waiting, complete};
 use super::{Call, Client, decide_unconditional};
 use crate::error::{DeleteRangeError, ReadError, WriteError};
 use bytes::Bytes;
+use floe_core::bounds::{KeyBounds, half_open, with_prefix};
 use floe_core::op::Reply;
 use floe_core::routing::routed_request::RoutingKey;
 use floe_os::clock;

@@ -2,10 +2,11 @@
 //! page at a time.
 
 use super::Client;
-use super::bounds::{KeyBounds, half_open, with_prefix};
 use super::scan::{Pages, ScanOptions};
 use crate::error::ReadError;
 use bytes::Bytes;
+use floe_core::bounds::{KeyBounds, half_open, with_prefix};
+use floe_core::transaction::Views;
 use floe_core::views::PAGE_BYTES_MAX;
 use floe_shard::KeyRange;
 use floe_shard::request::Row;
@@ -13,6 +14,7 @@ use futures_core::{FusedStream, Stream};
 use std::future::{Future, poll_fn};
 use std::iter::FusedIterator;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::{fmt, vec};
 
@@ -32,6 +34,7 @@ impl Client {
     pub fn scan_range(&self, range: impl KeyBounds) -> Scan {
         Scan {
             client: self.clone(),
+            snapshot: None,
             range: half_open(&range),
             limit: None,
             is_reversed: false,
@@ -59,6 +62,7 @@ impl Client {
 #[must_use = "a scan reads nothing until it is iterated"]
 pub struct Scan<T = Row> {
     client: Client,
+    snapshot: Option<Arc<Views>>,
     /// `None` if the range is empty.
     range: Option<KeyRange>,
     limit: Option<usize>,
@@ -69,11 +73,24 @@ pub struct Scan<T = Row> {
 }
 
 impl Scan {
+    pub(super) fn within(self, snapshot: Arc<Views>) -> Self {
+        Self { snapshot: Some(snapshot), ..self }
+    }
+
     /// Yields keys alone. The node that reads a page drops its values, so they don't cross the network. It still reads
     /// them from its store. A node of an older release sends them, and the client drops them.
     pub fn keys_only(self) -> Scan<Bytes> {
-        let Self { client, range, limit, is_reversed, page_bytes, .. } = self;
-        Scan { client, range, limit, is_reversed, is_keys_only: true, page_bytes, item: |row| row.key }
+        let Self { client, snapshot, range, limit, is_reversed, page_bytes, .. } = self;
+        Scan {
+            client,
+            snapshot,
+            range,
+            limit,
+            is_reversed,
+            is_keys_only: true,
+            page_bytes,
+            item: |row| row.key,
+        }
     }
 }
 
@@ -119,7 +136,8 @@ impl<T> IntoIterator for Scan<T> {
         let pages = self.range.filter(|_| self.limit != Some(0)).map(|KeyRange { start, end }| {
             let options =
                 ScanOptions { start, end, limit: self.limit.unwrap_or(0), reverse: self.is_reversed };
-            self.client.pages(options).with_pages_of(self.page_bytes, self.is_keys_only)
+            let pages = self.client.pages(options).with_pages_of(self.page_bytes, self.is_keys_only);
+            self.snapshot.into_iter().fold(pages, Pages::within)
         });
         ScanIter {
             pages,

@@ -5,14 +5,15 @@
 
 pub use floe_core::scan_options::ScanOptions;
 
-use crate::client::bounds::successor;
 use crate::client::call::{Call, Waiting, complete};
-use crate::client::transaction::snapshot::Views;
 use crate::client::{Backend, Client};
 use crate::error::ReadError;
 use bytes::Bytes;
+use floe_core::bounds::successor;
 use floe_core::error::read_failure;
 use floe_core::op::{Op, Reply};
+use floe_core::routing::task::yield_now;
+use floe_core::transaction::Views;
 use floe_core::views::{PAGE_BYTES_MAX, held_views};
 use floe_os::clock;
 use floe_raft::Nanos;
@@ -21,7 +22,6 @@ use floe_shard::request::{Query, Refusal, Rest, Row, UnknownReason};
 use floe_shard::{ShardId, ViewId};
 use std::fmt;
 use std::sync::Arc;
-use std::task::Poll;
 
 /// How long a call looks for rows among deleted ones before it returns an empty page.
 const LOOK_FOR_ROWS_NS: Nanos = 1_000_000_000;
@@ -176,6 +176,7 @@ impl Pages {
         self.current = Some(descriptor);
         if let Some(answer) = self.read_here(&request, waiting) {
             if let Waiting::Async = waiting {
+                // Otherwise such a scan would never return to its executor.
                 yield_now().await;
             }
             return Ok(answer);
@@ -273,19 +274,6 @@ impl Drop for Pages {
     }
 }
 
-/// Returns to the executor once. A scan whose pages are read on the caller's thread would never do so otherwise.
-async fn yield_now() {
-    let mut went = false;
-    std::future::poll_fn(|context| {
-        if std::mem::replace(&mut went, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -297,6 +285,7 @@ mod tests {
     use floe_shard::request::Versioned;
     use std::pin::pin;
     use std::sync::Arc;
+    use std::task::Poll;
     use std::task::{Context, Waker};
     use std::time::Duration;
 

@@ -6,7 +6,7 @@ use super::{Backend, Call, Client};
 use crate::dispatch::SinkPort;
 use crate::error::{CommitOutcome, TransactError, WriteError};
 use floe_core::routing::port::Port;
-use floe_core::transaction::{Caller, Transaction, commit_outcome};
+use floe_core::transaction::{Caller, RECHECKED_ROWS_MAX, Transaction, commit_outcome};
 use floe_raft::Nanos;
 use floe_shard::WriteBatch;
 use std::sync::Arc;
@@ -14,8 +14,9 @@ use std::sync::Arc;
 impl Client {
     /// Runs `body` in a transaction, and commits that if `body` succeeds.
     ///
-    /// After a conflict `body` runs again, in a new transaction and after a random pause, whatever it has returned. So
-    /// it should have no other effects. No attempt begins after the client's deadline.
+    /// After a conflict `body` runs again, in a new transaction, whatever it has returned. So it should have no other
+    /// effects. From then on the call has a place in line: its reads wait for earlier calls, and hold later writers
+    /// back. No attempt begins after the client's deadline.
     ///
     /// ```no_run
     /// # async fn rename(client: floe::Client) -> Result<bool, floe::TransactError> {
@@ -58,7 +59,8 @@ impl Client {
     /// Applies a batch on any keys, in any shards: all of it if all of its conditions hold, or nothing.
     ///
     /// It takes one round of consensus within one shard, and two across shards. Put a hot key first: the shard of the
-    /// first key that is written decides, and locks nothing. The batch may have 4 MiB, and its range deletes need ends.
+    /// first key that is written decides, and locks nothing. Its range deletes need ends. It may have 16 MiB, of which
+    /// only one shard may get more than 4.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
@@ -68,7 +70,7 @@ impl Client {
     /// # Ok::<(), floe::Error>(())
     /// ```
     pub fn write_across(&self, batch: &WriteBatch) -> Call<CommitOutcome, WriteError> {
-        Call::new(self.caller().begin_commit(batch.into(), None), commit_outcome)
+        Call::new(self.caller().begin_commit(batch.into()), commit_outcome)
     }
 
     /// [`Client::write_across`] on this thread.
@@ -88,6 +90,7 @@ impl Client {
             port,
             timeout_ns: self.timeout.as_nanos().try_into().unwrap_or(Nanos::MAX),
             once: self.once.clone(),
+            rechecked_rows_max: RECHECKED_ROWS_MAX,
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::checkpoint_files::CheckpointFiles;
 use super::entry::Entry;
 use super::random;
-use crate::config::{Config, DriverKind, Settings};
+use crate::config::{Config, DriverKind, Settings, Store};
 use crate::dispatch::SinkPort;
 use crate::driver::CoreSetup;
 use crate::mailbox::{Control, Mailbox, TaskRunner};
@@ -47,6 +47,9 @@ impl Parts {
         let config = &settings.config;
         let descriptors = entry.cluster_state.setup.founding.descriptors();
         let cells = ReadCells::new(config.node, random(), &descriptors);
+        if let Store::Lsm(store) = &config.store {
+            cells.views.set_snapshot_budget(store.write_buffer_bytes);
+        }
         Self {
             mailboxes: (0..config.cores).map(|_| Arc::new(Mailbox::new(config.requests_max))).collect(),
             metrics: (0..config.cores).map(|_| Arc::new(CoreMetrics::default())).collect(),
@@ -83,10 +86,10 @@ impl Parts {
             cells: node.cells.clone(),
         })));
         let service = Service::new(cores.clone(), node.cluster_state.clone(), start, self.metrics[0].clone());
-        let coordinator = node.transactions.get_or_init(|| Arc::new(service)).coordinator.clone();
+        let service = node.transactions.get_or_init(|| Arc::new(service)).clone();
         let files = self.checkpoints.clone();
         let runner: TaskRunner = Arc::new(move |task| match task {
-            BackgroundTask::Recover(recovery) => coordinator.recover(recovery),
+            BackgroundTask::Recover(recoveries) => service.recover(recoveries),
             BackgroundTask::Merge(order) => spawn(merge::freeze(cores.clone(), order)),
             BackgroundTask::Absorb(frozen) => spawn(merge::absorb(cores.clone(), frozen)),
             BackgroundTask::SaveCheckpoint(backup, number, checkpoint) => {

@@ -197,13 +197,22 @@ pub(super) struct Sealed {
     pub(super) memtable: Memtable,
     /// All of it is in the published tables.
     is_flushed: AtomicBool,
-    _charge: Charge,
+    _charge: Option<Charge>,
 }
 
 impl Sealed {
     pub(super) fn new(memtable: Memtable, mut charge: Charge) -> Arc<Self> {
         charge.seal();
-        Arc::new(Self { memtable, is_flushed: AtomicBool::new(false), _charge: charge })
+        Arc::new(Self { memtable, is_flushed: AtomicBool::new(false), _charge: Some(charge) })
+    }
+
+    /// A copy for a reader, whose memory doesn't count.
+    pub(super) fn uncharged(&self) -> Arc<Self> {
+        Arc::new(Self {
+            memtable: self.memtable.clone(),
+            is_flushed: self.is_flushed().into(),
+            _charge: None,
+        })
     }
 
     pub(super) fn is_flushed(&self) -> bool {

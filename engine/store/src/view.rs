@@ -247,6 +247,14 @@ impl View for LsmView {
         }
     }
 
+    fn buffered_bytes(&self) -> u64 {
+        self.memtables().map(Memtable::bytes).sum()
+    }
+
+    fn uncharged(&self) -> Option<Arc<dyn View>> {
+        Some(Arc::new(Self { sealed: self.sealed.iter().map(|it| it.uncharged()).collect(), ..self.clone() }))
+    }
+
     fn is_damaged(&self) -> bool {
         self.tables.as_ref().is_some_and(|tables| tables.damage().is_some())
     }

@@ -5,13 +5,14 @@
 //! 8  stamp: handle u128 | number u64 | lowest open number u64
 //! ```
 //! A step has version 3, and another command with one of these bits version 2. All others have version 1, which every
-//! release applies.
+//! release applies. In a step, bit 60 is no part of the range epoch: it says that the step has version 4.
 
 use bytes::Bytes;
 
 use crate::cursor::Cursor;
 use crate::transaction::STEP_VERSION;
 
+const IS_NEWER_STEP: u64 = 1 << 60;
 const IS_STEP: u64 = 1 << 61;
 const WANTS_REPLY: u64 = 1 << 62;
 const STAMPED: u64 = 1 << 63;
@@ -40,14 +41,15 @@ pub struct CommandHead {
 
 impl CommandHead {
     /// The newest version of commands.
-    pub const VERSION_MAX: u8 = 3;
+    pub const VERSION_MAX: u8 = 4;
 
     /// A command's head and its payload; `None` if it is too short.
     #[inline]
     pub fn split(command: &[u8]) -> Option<(Self, &[u8])> {
         let mut cursor = Cursor::new(command);
         let word = cursor.u64()?;
-        let (range_epoch, wants_reply) = (word & (IS_STEP - 1), word & WANTS_REPLY != 0);
+        let lowest_flag = if word & IS_STEP == 0 { IS_STEP } else { IS_NEWER_STEP };
+        let (range_epoch, wants_reply) = (word & (lowest_flag - 1), word & WANTS_REPLY != 0);
         let mut head = Self { range_epoch, wants_reply, stamp: None };
         if word & STAMPED != 0 {
             let handle = u128::from_le_bytes(cursor.array()?);
@@ -62,8 +64,8 @@ impl CommandHead {
     }
 
     /// [`CommandHead::join`] for a step of a transaction.
-    pub(crate) fn join_step(self, archive: &[u8]) -> Bytes {
-        self.join_under(self.word() | IS_STEP, archive)
+    pub(crate) fn join_step(self, is_newer: bool, archive: &[u8]) -> Bytes {
+        self.join_under(self.word() | IS_STEP | if is_newer { IS_NEWER_STEP } else { 0 }, archive)
     }
 
     fn join_under(self, word: u64, payload: &[u8]) -> Bytes {
@@ -86,7 +88,7 @@ impl CommandHead {
         match Cursor::new(command).u64().unwrap_or(0) {
             0..IS_STEP => super::COMMAND_VERSION,
             word if word & IS_STEP == 0 => 2,
-            _ => STEP_VERSION,
+            word => STEP_VERSION + u8::from(word & IS_NEWER_STEP != 0),
         }
     }
 }

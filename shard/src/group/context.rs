@@ -13,6 +13,7 @@ pub(crate) struct Context<'a> {
     pub(crate) raft: &'a Raft,
     pub(crate) is_leading: bool,
     pub(crate) applied: Mark,
+    pub(crate) applied_by: Nanos,
     pub(crate) descriptor: &'a Descriptor,
     pub(crate) machine: &'a mut dyn StateMachine,
     pub(crate) system: &'a mut Lazy<SystemState>,
@@ -25,9 +26,10 @@ impl<'a> Context<'a> {
         now: Nanos,
         outbox: &'a mut Outbox,
     ) -> (Self, &'a mut Lazy<Work>) {
-        let (is_leading, applied) = (replica.is_leading(), replica.applied);
+        let (is_leading, applied, applied_by) = (replica.is_leading(), replica.applied, replica.applied_by);
         let Replica { raft, descriptor, machine, system, work, .. } = replica;
-        (Self { now, raft, is_leading, applied, descriptor, machine: &mut **machine, system, outbox }, work)
+        let machine = &mut **machine;
+        (Self { now, raft, is_leading, applied, applied_by, descriptor, machine, system, outbox }, work)
     }
 
     /// The state of a machine that takes transactions.

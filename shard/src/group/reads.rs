@@ -9,6 +9,7 @@ use crate::request::{Consistency, Query, RequestId};
 use bytes::Bytes;
 use floe_raft::{Index, Nanos, Raft};
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 /// What a read asks.
 pub(crate) enum Reading {
@@ -18,7 +19,7 @@ pub(crate) enum Reading {
         key: Bytes,
         payload: Bytes,
     },
-    Leader(Box<LeaderRequest>),
+    Leader(Arc<LeaderRequest>),
 }
 
 impl Reading {
@@ -26,7 +27,9 @@ impl Reading {
     pub(crate) fn brings_rows(&self) -> bool {
         match self {
             Self::Query(_) | Self::Own { .. } => true,
-            Self::Leader(request) => matches!(**request, LeaderRequest::Read { .. }),
+            Self::Leader(request) => {
+                matches!(**request, LeaderRequest::Read { .. } | LeaderRequest::ReadMany(_))
+            }
         }
     }
 }

@@ -104,6 +104,8 @@ pub(crate) struct Replica {
     pub(crate) descriptor: Descriptor,
     /// The last entry that is applied.
     pub(crate) applied: Mark,
+    /// A time by which a leader had applied and published that; `MAX` = none is known.
+    pub(crate) applied_by: Nanos,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) base: Base,
     own_write_next: u64,
@@ -157,6 +159,7 @@ impl Replica {
             id: state.replica,
             head_starts: if lowest_voter == Some(state.replica) { HEAD_STARTS } else { 0 },
             applied: state.flushed,
+            applied_by: Nanos::MAX,
             base: Base {
                 home_epoch: state.home_epoch,
                 flushed: state.flushed,
@@ -281,7 +284,7 @@ impl Replica {
                 "entry {mark} ({kind:?}) has version {version}, and this build knows {known}: upgrade this node"
             ));
         }
-        if *kind == EntryKind::Command && *version == STEP_VERSION && !self.machine.takes_transactions() {
+        if *kind == EntryKind::Command && *version >= STEP_VERSION && !self.machine.takes_transactions() {
             return Some(format!("entry {mark} is of a transaction, but this state machine takes none"));
         }
         let is_stamped = || CommandHead::split(data).is_some_and(|(head, _)| head.stamp.is_some());
@@ -441,7 +444,7 @@ impl Replica {
         let is_blocked = || self.system.locks.is_there() && self.system.locks.blocks(payload);
         let applied = if !is_routed_right {
             Applied::WrongEpoch
-        } else if entry.version == STEP_VERSION {
+        } else if entry.version >= STEP_VERSION {
             let Some(step) = Step::decode(payload) else { return Applied::Command(CommandResult::Malformed) };
             self.apply_step(now, at, step, outbox)
         } else if is_blocked() && !Bug::LocksTestedOnEntry.is_planted() {
@@ -450,7 +453,7 @@ impl Replica {
             let applied = execute(&mut *self.machine, at, payload, &self.descriptor.range);
             let is_written = matches!(applied, Applied::Command(CommandResult::Written));
             if is_written && self.work.participant.has_leader_locks() {
-                self.work.participant.on_written(payload);
+                self.work.participant.on_written(version, payload);
             }
             applied
         };

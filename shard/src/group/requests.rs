@@ -14,6 +14,7 @@ use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, RequestId,
 use crate::transaction::{Participant, STEP_VERSION};
 use bytes::Bytes;
 use floe_raft::{EntryKind, Index, Leadership, Nanos, Planted, Ready, Refused, if_planted, is_planted};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A command that may have to wait for a later turn.
@@ -36,7 +37,7 @@ impl Replica {
         if !self.serves(head.range_epoch) {
             return Err(self.descriptor.wrong_epoch());
         }
-        let is_step = CommandHead::version_of(command) == STEP_VERSION;
+        let is_step = CommandHead::version_of(command) >= STEP_VERSION;
         if self.is_damaged() && (is_step || !self.machine.takes_despite_damage(payload)) {
             return Err(self.damage_refusal());
         }
@@ -89,20 +90,14 @@ impl Replica {
     }
 
     /// Proposes held commands, as far as this turn takes them.
-    pub(crate) fn propose_held(
-        &mut self,
-        now: Nanos,
-        bytes_max: usize,
-        outbox: &mut Outbox,
-        out: &mut Output,
-    ) {
+    pub(crate) fn propose_held(&mut self, now: Nanos, bytes_max: usize, outbox: &mut Outbox) {
         while let Some((id, command)) = self.work.held.front()
             && (self.fits_turn(command, bytes_max) || !self.raft.is_leader())
         {
             let (id, held) = (*id, self.work.held.pop_front().expect("the front was just looked at"));
             self.work.held_bytes -= held.1.len();
             if let Err(refusal) = self.propose_command(now, held, outbox) {
-                outbox.callers.answer(id, Answer::Refused(refusal), out);
+                outbox.answer(id, Answer::Refused(refusal));
             }
         }
     }
@@ -115,17 +110,18 @@ impl Replica {
     fn propose_command(
         &mut self,
         now: Nanos,
-        (id, mut command): Held,
+        (id, command): Held,
         outbox: &mut Outbox,
     ) -> Result<(), Refusal> {
-        if self.has_transactions() {
+        let version = CommandHead::version_of(&command);
+        if self.has_transactions() || version > STEP_VERSION {
             self.check_leads()?;
-            let passed = self.with_participant(now, outbox, |it, cx| it.pass_command(id, command, cx))?;
-            let Some(passed) = passed else { return Ok(()) };
-            command = passed;
+            if !self.with_participant(now, outbox, |it, cx| it.pass_command(id, &command, cx))? {
+                return Ok(());
+            }
         }
         self.turn_bytes += command.len();
-        self.propose(now, id, EntryKind::Command, CommandHead::version_of(&command), command)?;
+        self.propose(now, id, EntryKind::Command, version, command)?;
         outbox.stats.proposals += 1;
         Ok(())
     }
@@ -148,6 +144,9 @@ impl Replica {
                 }
                 Fate::Overwritten => Answer::Refused(Refusal::Overwritten),
             };
+            if self.work.participant.has_leader_locks() {
+                self.work.participant.on_answered(id, &answer);
+            }
             outbox.callers.answer(id, answer, out);
         }
     }
@@ -233,6 +232,12 @@ impl Replica {
         }
         let passed = match self.check_read(&read) {
             Err(refusal) if !is_planted(Planted::EpochCheckedOnEntry) => Err(refusal),
+            _ if matches!(&read.reading, Reading::Leader(request) if request.may_wait()) => {
+                let served = self
+                    .check_leads()
+                    .and_then(|()| self.with_participant(now, outbox, |it, cx| it.serve_in_line(read, cx)));
+                return served.err().map(Answer::Refused);
+            }
             _ if self.has_transactions() => {
                 self.with_participant(now, outbox, |it, cx| it.pass_read(read, cx)).transpose()?
             }
@@ -241,7 +246,10 @@ impl Replica {
         let answer = match passed.map(|read| (read.id, read.reading)) {
             Err(refusal) => Answer::Refused(refusal),
             Ok((id, Reading::Leader(request))) => {
-                return self.serve_as_leader(now, id, *request, outbox).err().map(Answer::Refused);
+                return self
+                    .serve_as_leader(now, id, Arc::unwrap_or_clone(request), outbox)
+                    .err()
+                    .map(Answer::Refused);
             }
             Ok((id, Reading::Query(query))) => self.read(id, query, outbox)?,
             Ok((id, Reading::Own { key, payload })) => self.query(id, &key, &payload, outbox)?,

@@ -369,6 +369,18 @@ pub trait View: Send + Sync {
         false
     }
 
+    /// What its unflushed rows take in memory.
+    #[doc(hidden)]
+    fn buffered_bytes(&self) -> u64 {
+        0
+    }
+
+    /// The same view without its share of the write buffer, if it has one. Its holder has a budget of its own.
+    #[doc(hidden)]
+    fn uncharged(&self) -> Option<Arc<dyn View>> {
+        None
+    }
+
     /// Whether one of the files that it reads was found damaged.
     #[doc(hidden)]
     fn is_damaged(&self) -> bool {

@@ -12,7 +12,7 @@ use crate::placement::{self, Move};
 use crate::request::RequestId;
 use crate::split::{self, Split, SplitEvent, SplitLimits, SplitOrder};
 use crate::status::{Glance, LeaseSupports, Readable, ShardStatus, Stats};
-use crate::transaction::LockStats;
+use crate::transaction::{Footprint, LockStats};
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos, Raft, Support};
 use std::ops::Bound;
@@ -503,6 +503,26 @@ impl MultiRaft {
     #[doc(hidden)]
     pub fn lock_stats(&self) -> LockStats {
         self.transactions.stats(&self.table)
+    }
+
+    /// Keys at which transactions have waited in line during the last seconds, and how often. Call it regularly.
+    #[doc(hidden)]
+    pub fn contended_keys(&mut self) -> Vec<(bytes::Bytes, u64)> {
+        self.outbox.contention.keys(self.table.now())
+    }
+
+    /// How many repeated attempts of transactions have begun with a read here.
+    #[doc(hidden)]
+    pub fn transaction_retries(&self) -> u64 {
+        self.outbox.contention.retries
+    }
+
+    /// What a replica's state takes of the write buffer.
+    #[doc(hidden)]
+    pub fn footprint(&self, shard: ShardId) -> Option<Footprint> {
+        let replica = &self.table[self.table.running(shard)?];
+        let (generation, written) = (replica.base.generation, replica.save.unsaved_bytes as u64);
+        Some(Footprint { generation, written, bytes: replica.machine.view()?.buffered_bytes() })
     }
 
     /// How many reads and validations have found their optimistic lock gone since the last call.

@@ -15,6 +15,7 @@ use crate::split::Touched;
 use crate::transaction::{STEP_VERSION, Step};
 use bytes::Bytes;
 use floe_raft::{EntryKind, Nanos, if_planted};
+use std::sync::Arc;
 
 /// The backpressure that the worker has asked for.
 #[derive(Default)]
@@ -140,22 +141,35 @@ impl MultiRaft {
         now: Nanos,
         id: RequestId,
         Route { shard, range_epoch }: Route,
-        request: LeaderRequest,
+        request: impl Into<Arc<LeaderRequest>>,
     ) -> Result<(), Answer> {
+        let request = request.into();
         let (now, slot) = (self.advance_clock(now), self.slot_for_request(shard)?);
         if_planted!(Bug::ShownBeforeApplied => self.show_merge_early(slot, &request));
         let replica = &mut self.table[slot];
-        let is_able = match (&request, self.admission.refused_for) {
+        let is_able = match (&*request, self.admission.refused_for) {
             (LeaderRequest::Merge(MergeRequest::MayAbsorb(..)), Some(reason)) => Err(Refusal::Busy(reason)),
             (LeaderRequest::Merge(_), _) => Ok(()),
             _ => replica.check_takes_transactions(),
         };
         is_able.and_then(|()| replica.check_leads()).map_err(Answer::Refused)?;
-        let (needs_confirming, reading) = (request.needs_confirming(), Reading::Leader(Box::new(request)));
+        let command = if let LeaderRequest::Propose(_, command) = &*request { Some(command) } else { None };
+        if let Some(ticket) = request.ticket() {
+            replica.with_participant(now, &mut self.outbox, |it, cx| {
+                it.on_ticket(ticket, command.map(|_| id), cx)
+            });
+            self.table.enqueue(slot);
+        }
+        self.outbox.contention.retries +=
+            u64::from(matches!(&*request, LeaderRequest::ReadMany(it) if it.begins_retry));
+        if let Some(command) = command {
+            return self.submit_write(now, id, shard, command.clone());
+        }
+        let (needs_confirming, reading) = (request.needs_confirming(), Reading::Leader(request));
         let read = PendingRead { id, reading, range_epoch, consistency: Consistency::Linearizable };
         match needs_confirming {
             true => self.begin_read(slot, read)?,
-            false => replica.serve(now, read, &mut self.outbox).map_or(Ok(()), Err)?,
+            false => self.table[slot].serve(now, read, &mut self.outbox).map_or(Ok(()), Err)?,
         }
         self.open(slot);
         Ok(())
@@ -193,7 +207,7 @@ impl MultiRaft {
         let replica = &self.table[slot];
         replica.check_leads()?;
         self.leadership.apply_stalls.check(slot, &self.table)?;
-        let is_step = CommandHead::version_of(&command) == STEP_VERSION;
+        let is_step = CommandHead::version_of(&command) >= STEP_VERSION;
         let is_full =
             self.snapshots.log_budget.is_full() || is_step && self.transactions.is_full(&self.table);
         let out_of_memory = is_full.then_some(BusyReason::LogMemory);

@@ -28,6 +28,9 @@ pub(super) struct Turn {
     acking: Vec<usize>,
     /// Bytes of the entries that this turn has applied.
     applied_bytes: usize,
+    /// The leaders that have applied entries in the turns at `applied_at`.
+    have_applied: Vec<ShardId>,
+    applied_at: Nanos,
     /// The next ReadIndex round gets this context. No two replicas use the same, nor do two boots.
     read_context_next: u64,
 }
@@ -48,6 +51,7 @@ impl MultiRaft {
     #[doc(hidden)]
     pub fn collect_into(&mut self, now: Nanos, out: &mut Output, sink: &mut dyn Sink) {
         self.advance_clock(now);
+        self.date_applied();
         self.turn.applied_bytes = 0;
         self.leadership.hand_over_next(&mut self.table);
         self.send_acks(sink);
@@ -91,6 +95,16 @@ impl MultiRaft {
             || self.snapshots.schedule.has_work(&self.table)
     }
 
+    /// Once the clock has moved on, the views of the last turns are published.
+    fn date_applied(&mut self) {
+        let now = self.table.now();
+        if std::mem::replace(&mut self.turn.applied_at, now) < now {
+            for shard in self.turn.have_applied.drain(..) {
+                self.table.running(shard).into_iter().for_each(|slot| self.table[slot].on_published(now));
+            }
+        }
+    }
+
     fn send_acks(&mut self, sink: &mut dyn Sink) {
         for slot in self.turn.acking.drain(..) {
             let (is_queued, replica) = (self.table.queue().contains(slot), &mut self.table[slot]);
@@ -126,7 +140,7 @@ impl MultiRaft {
         self.snapshots.log_budget.maybe_drop_applied(slot, &mut self.table);
         let (now, (replica, config)) = (self.table.now(), self.table.with_config(slot));
         replica.attached.detach_once_per_period(now, replica.applied, &mut replica.raft);
-        replica.propose_held(now, config.turn_bytes_max, &mut self.outbox, out);
+        replica.propose_held(now, config.turn_bytes_max, &mut self.outbox);
         if replica.work.reads.are_unasked() {
             let is_asked = replica.work.reads.ask(&mut replica.raft, now, &mut self.turn.read_context_next);
             self.outbox.stats.read_rounds += u64::from(is_asked);
@@ -363,6 +377,8 @@ impl MultiRaft {
             replica.settle_proposals(&applied, outbox, out);
         }
         replica.raft.applied(replica.applied.index);
+        replica.applied_by = Nanos::MAX;
+        self.turn.have_applied.extend(replica.leads.then_some(replica.shard));
         if has_written && replica.leads {
             leadership.note_use(slot, true, table);
         }

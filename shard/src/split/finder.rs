@@ -113,7 +113,7 @@ impl Finder {
             return;
         }
         let span = match touched {
-            Touched::Command(command) if CommandHead::version_of(command) == STEP_VERSION => {
+            Touched::Command(command) if CommandHead::version_of(command) >= STEP_VERSION => {
                 split_head(command)
                     .and_then(|(_, payload)| Some(Step::decode(payload)?.part()?.hull()?.to_range()))
             }

@@ -5,8 +5,8 @@
 //! never meets its own locks.
 
 use super::evaluate::{Evaluation, evaluate, evaluate_now};
+use super::leader_locks::LeaderLocks;
 use super::lock_table::{Prepared, Record};
-use super::optimistic::OptimisticLocks;
 use super::part::{Change, Part};
 use super::request::Recovery;
 use super::span::Span;
@@ -27,7 +27,7 @@ pub(super) struct Pending(Index, JobResult<Evaluation>);
 pub(super) struct Applier<'a, 'b> {
     pub(super) at: Mark,
     pub(super) cx: &'a mut Context<'b>,
-    pub(super) optimistic: Option<&'a mut OptimisticLocks>,
+    pub(super) leader: Option<&'a mut LeaderLocks>,
     pub(super) pending: &'a mut Option<Pending>,
     /// Why the replica has to break down.
     pub(super) failure: Option<String>,
@@ -63,7 +63,7 @@ impl Applier<'_, '_> {
 
     fn prepare(&mut self, id: TransactionId, part: Prepared) -> Result<(), Applied> {
         self.check_room(part.size())?;
-        if_planted!(Bug::WriteLockKeepsReaders => self.optimistic = None);
+        if_planted!(Bug::WriteLockKeepsReaders => self.leader = None);
         // The primary may commit at any moment from now on, so a write lock counts as a write.
         self.break_optimistic_locks(&part.changes);
         self.cx.system.locks.add_part(id, part);
@@ -88,11 +88,8 @@ impl Applier<'_, '_> {
     fn clean_up(&mut self, cleanup: Cleanup) -> Result<(), Applied> {
         let locks = &mut self.cx.system.locks;
         match cleanup {
-            Cleanup::Resolve { id, commits } => {
-                if let Some(part) = locks.take_part(id).filter(|_| commits) {
-                    self.write_changes(part.changes);
-                }
-            }
+            Cleanup::Resolve { id, commits } => self.resolve(&[id], commits),
+            Cleanup::CommitAll(ids) => self.resolve(&ids, true),
             Cleanup::CheckStatus { id, .. } if locks.records().contains_key(&id) => {}
             Cleanup::CheckStatus { id, .. } => {
                 locks.bar(id);
@@ -101,6 +98,20 @@ impl Applier<'_, '_> {
             Cleanup::Forget(ids) => ids.into_iter().for_each(|id| locks.forget(id)),
         }
         Ok(())
+    }
+
+    /// Parts write different keys, and all of them together fit a command.
+    fn resolve(&mut self, ids: &[TransactionId], commits: bool) {
+        let parts = ids.iter().filter_map(|id| self.cx.system.locks.take_part(*id)).filter(|_| commits);
+        let changes = parts.map(|part| part.changes).reduce(|mut all, next| {
+            all.extend(next);
+            all
+        });
+        self.write_changes(changes.unwrap_or_default());
+        if let Some(leader) = &mut self.leader {
+            ids.iter().for_each(|id| leader.on_resolved(*id, commits));
+            leader.history.on_resolved(self.at.index);
+        }
     }
 
     fn check_room(&self, bytes: usize) -> Result<(), Applied> {
@@ -135,6 +146,11 @@ impl Applier<'_, '_> {
     /// Has the machine apply puts and deletes, as a plain command without conditions.
     fn write_changes(&mut self, mut changes: Vec<Change>) {
         self.break_optimistic_locks(&changes);
+        if let Some(leader) = &mut self.leader
+            && changes.iter().any(|it| !matches!(it, Change::Put(..)))
+        {
+            leader.history.last_delete = self.at.index;
+        }
         let (at, range) = (self.at, &self.cx.descriptor.range);
         for change in &mut changes {
             if let Change::DeleteRange(start, end) = change
@@ -155,8 +171,8 @@ impl Applier<'_, '_> {
     }
 
     fn break_optimistic_locks(&mut self, changes: &[Change]) {
-        if let Some(locks) = &mut self.optimistic {
-            changes.iter().for_each(|change| locks.on_write(change.span().borrowed()));
+        if let Some(leader) = &mut self.leader {
+            changes.iter().for_each(|change| leader.optimistic.on_write(change.span().borrowed()));
         }
     }
 }

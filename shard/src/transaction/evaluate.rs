@@ -12,7 +12,7 @@ use floe_raft::Bug;
 use std::collections::BTreeMap;
 
 /// Rows that a core reads by itself for one entry or one request. A job reads more.
-pub(super) const QUICK_ROWS_MAX: u32 = 64;
+pub(super) const QUICK_ROWS_MAX: u32 = 256;
 /// It is even, so a page has no resume marker: only rows count, however many deleted ones lie between them.
 const PAGE_BYTES: u32 = 1 << 20;
 
@@ -22,6 +22,11 @@ pub(super) type Evaluation = Result<Vec<i64>, u32>;
 /// The result, if it takes few rows and no wait.
 pub(super) fn evaluate_now(part: &Part, state: &StateView) -> Option<Evaluation> {
     Evaluator { state, quick_rows: Some(QUICK_ROWS_MAX) }.evaluate(part).ok()
+}
+
+/// Whether one of the conditions is seen to fail, with few rows and no wait.
+pub(super) fn fails_now(checks: &[Check], state: &StateView) -> bool {
+    matches!(Evaluator { state, quick_rows: Some(QUICK_ROWS_MAX) }.first_failed(checks), Ok(Some(_)))
 }
 
 /// The result. May wait for the disk.
@@ -44,8 +49,8 @@ struct Evaluator<'a> {
 }
 
 impl Evaluator<'_> {
-    fn evaluate(&mut self, part: &Part) -> Result<Evaluation, ReadError> {
-        for (check, number) in part.checks.iter().zip(0..) {
+    fn first_failed(&mut self, checks: &[Check]) -> Result<Option<u32>, ReadError> {
+        for (check, number) in checks.iter().zip(0..) {
             let holds = match check {
                 Check::Equals(key, value) => self.get(key)?.is_some_and(|row| row.value == **value),
                 Check::Absent(key) => self.get(key)?.is_none(),
@@ -53,10 +58,18 @@ impl Evaluator<'_> {
                 Check::Rows(range, count, version_max) => {
                     self.has_rows(range.clone(), *count, *version_max)?
                 }
+                Check::Vouched(_) => true,
             };
             if !holds {
-                return Ok(Err(number));
+                return Ok(Some(number));
             }
+        }
+        Ok(None)
+    }
+
+    fn evaluate(&mut self, part: &Part) -> Result<Evaluation, ReadError> {
+        if let Some(number) = self.first_failed(&part.checks)? {
+            return Ok(Err(number));
         }
         let mut counters = BTreeMap::new();
         for change in &part.changes {

@@ -9,7 +9,7 @@
 use super::part::Change;
 use super::small_bytes::SmallBytes;
 use super::span::{Access, Span, span_of, visit_batch};
-use super::span_index::{Claims, SpanIndex};
+use super::span_index::{AccessIndex, SpanIndex};
 use super::step::TransactionId;
 use crate::archive::unpack_behind;
 use crate::descriptor::KeyRange;
@@ -55,7 +55,7 @@ pub(crate) struct LockTable {
     records: BTreeMap<TransactionId, Record>,
     /// By coordinator: no transaction up to this serial commits here any more.
     watermarks: BTreeMap<u128, (u64, u64)>,
-    locks: Claims<TransactionId>,
+    locks: AccessIndex<TransactionId>,
     bytes: usize,
 }
 
@@ -71,7 +71,7 @@ impl floe_raft::Part for LockTable {
             parts: BTreeMap::new(),
             records: BTreeMap::new(),
             watermarks: BTreeMap::new(),
-            locks: Claims::EMPTY,
+            locks: AccessIndex::EMPTY,
             bytes: 0,
         };
         &EMPTY

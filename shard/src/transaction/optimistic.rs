@@ -50,6 +50,11 @@ impl OptimisticLocks {
         Some(token)
     }
 
+    /// Whether nobody has written what was read under this lock.
+    pub(super) fn is_whole(&self, lock: Token, span: Span<&[u8]>) -> bool {
+        self.locks.contains_key(&lock) || Bug::VouchAnyLock.is_planted() && self.index.first(span).is_some()
+    }
+
     /// Gives a reader without a lock one that covers nothing.
     pub(super) fn open(&mut self, now: Nanos, reader: u128, token: Token) -> Token {
         self.readers.insert(reader, token);

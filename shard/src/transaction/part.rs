@@ -1,17 +1,20 @@
 //! [`Part`]: conditions and effects of a transaction, all of them or those of one shard.
 
+use super::request::Token;
 use super::small_bytes::SmallBytes;
 use super::span::{Access, Span};
 use crate::command::{
-    ADDITIONS_MAX, Command, CommandError, Condition, Effect, KEY_BYTES_MAX, check_bounds, check_key,
-    encode_command, encode_put,
+    ADDITIONS_MAX, BATCH_BYTES_MAX, Command, CommandError, Condition, Effect, FIXED_BYTES, KEY_BYTES_MAX,
+    check_bounds, check_key, check_pair, encode_command, encode_put,
 };
 use bytes::Bytes;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The largest transaction, and the largest batch across shards. A condition or an effect counts its keys, its value
 /// and 32 bytes.
-pub const TRANSACTION_BYTES_MAX: usize = 4 << 20;
+pub const TRANSACTION_BYTES_MAX: usize = BATCH_BYTES_MAX;
+/// The largest part that a shard locks. Only the primary's part may be larger.
+pub const LOCKED_PART_BYTES_MAX: usize = 4 << 20;
 /// Most range deletes in one transaction. Each may have to be cut at every shard.
 pub const RANGE_DELETES_MAX: usize = 256;
 /// The longest `i64` in decimal.
@@ -29,6 +32,22 @@ pub enum Check {
     /// A *range condition*: the range has so many rows, and none has a version above this one. A later put is above the
     /// version, and a delete lowers the count.
     Rows((SmallBytes, SmallBytes), u32, u64),
+    /// The leader *vouches* for a range: it proposes the entry only if nobody has written there since it was read.
+    /// Replicas lock the range without reading it.
+    Vouched(Box<Voucher>),
+}
+
+const _: () = assert!(size_of::<ArchivedCheck>() == 32, "the archived layout is the log's format");
+
+/// A range that was read under an optimistic lock.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Voucher {
+    /// Its start and its end.
+    pub range: (SmallBytes, SmallBytes),
+    /// The shard whose leader has given the lock.
+    pub shard: u64,
+    /// The lock.
+    pub lock: Token,
 }
 
 /// An effect.
@@ -59,12 +78,18 @@ impl Check {
         match self {
             Self::Equals(key, _) | Self::Absent(key) | Self::Version(key, _) => Span::Key(key),
             Self::Rows((start, end), ..) => Span::Range(start, end),
+            Self::Vouched(voucher) => Span::Range(&voucher.range.0, &voucher.range.1),
         }
     }
 
     /// What it counts for against [`TRANSACTION_BYTES_MAX`].
     pub fn size(&self) -> usize {
-        self.span().size() + if let Self::Equals(_, value) = self { value.len() } else { 0 }
+        self.span().size()
+            + match self {
+                Self::Equals(_, value) => value.len(),
+                Self::Vouched(_) => size_of::<ArchivedVoucher>() + align_of::<ArchivedVoucher>(),
+                _ => 0,
+            }
     }
 
     fn as_plain(&self) -> Option<Condition<'_>> {
@@ -72,7 +97,7 @@ impl Check {
             Self::Equals(key, value) => Some(Condition::Equals { key, value }),
             Self::Absent(key) => Some(Condition::Absent { key }),
             Self::Version(key, version) => Some(Condition::Version { key, version: *version }),
-            Self::Rows(..) => None,
+            Self::Rows(..) | Self::Vouched(_) => None,
         }
     }
 }
@@ -96,12 +121,13 @@ impl Change {
             }
     }
 
-    /// Checks its keys.
+    /// Checks its keys and its value.
     ///
     /// # Errors
     /// Names the limit that it breaks.
     pub fn check(&self) -> Result<(), CommandError> {
         match self.span() {
+            Span::Key(key) if let Self::Put(_, value) = self => check_pair(key, value).map(drop),
             Span::Key(key) => check_key(key).map(drop),
             Span::Range(_, end) if end.is_empty() => Err(CommandError::EndlessRange),
             Span::Range(start, end) => check_bounds(start, end).map(drop),
@@ -142,7 +168,8 @@ impl Part {
         let count = |is: fn(&&Change) -> bool| self.changes.iter().filter(is).count();
         let additions = count(|change| matches!(change, Change::Add(..)));
         let ranges = count(|change| matches!(change, Change::DeleteRange(..)));
-        match self.size() {
+        // Its effects become one plain command.
+        match self.size() + FIXED_BYTES {
             size if size > TRANSACTION_BYTES_MAX => Err(CommandError::TransactionTooLarge(size)),
             _ if additions > ADDITIONS_MAX => Err(CommandError::TooManyAdditions(additions)),
             _ if ranges > RANGE_DELETES_MAX => Err(CommandError::TooManyRangeDeletes(ranges)),
@@ -150,8 +177,18 @@ impl Part {
         }
     }
 
+    /// Whether release 0.3 can't apply it.
+    pub fn is_of_0_4(&self) -> bool {
+        self.vouchers().next().is_some() || self.size() > LOCKED_PART_BYTES_MAX
+    }
+
+    /// The conditions that leaders have to vouch for.
+    pub fn vouchers(&self) -> impl Iterator<Item = &Voucher> {
+        self.checks.iter().filter_map(|check| if let Check::Vouched(it) = check { Some(&**it) } else { None })
+    }
+
     /// All that it writes, and then all that it reads.
-    pub(super) fn spans(&self) -> impl Iterator<Item = (Span<&SmallBytes>, Access)> {
+    pub fn spans(&self) -> impl Iterator<Item = (Span<&SmallBytes>, Access)> {
         let writes = self.changes.iter().map(|change| (change.span(), Access::Write));
         writes.chain(self.checks.iter().map(|check| (check.span(), Access::Read)))
     }

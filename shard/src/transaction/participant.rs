@@ -1,28 +1,22 @@
-//! [`Participant`]: what a replica keeps in memory for transactions, and how reads and writes meet locks and pauses.
-//!
-//! | request | meets a lock | meets a pause |
-//! |---|---|---|
-//! | get, scan, a transaction's read | waits; a follower refuses; `ANY_AGE` reads past it | goes on |
-//! | plain write, `Commit` in one shard | waits | waits |
-//! | `Prepare`, any other `Commit` | is refused | is refused |
+//! [`Participant`]: what a replica keeps in memory for transactions. It takes their requests, and gives a leader its
+//! [`LeaderLocks`] while they are of use.
 //!
 //! Invariant: a leader's locks are of one term and one range epoch. Whoever waits when either ends is refused.
 
 use super::apply::{Applier, Pending};
-use super::optimistic::OptimisticLocks;
-use super::page::PageUnderWay;
-use super::pauses::{Pause, Pauses, Stage};
-use super::request::Token;
-use super::span::{Access, Span, span_of, visit_batch};
-use super::step::{STEP_VERSION, Step, TransactionId};
-use super::waiting::{Blocked, Blocker, Waiting};
-use crate::command::{CommandHead, split_head};
+use super::claims::Place;
+use super::leader_locks::LeaderLocks;
+use super::page::{self, Asker, PageUnderWay, Wait};
+use super::pauses::{Pause, Stage};
+use super::request::{Pages, Reads, Ticket, Token};
+use super::span::{Access, Span, batch_deletes, span_of, visit_batch};
+use super::step::{Step, TransactionId};
+use super::waiting::{Blocked, Blocker};
 use crate::group::{Applied, Context, PendingRead, Reading};
 use crate::outbox::{Event, Outbox};
 use crate::request::{Answer, Consistency, Refusal, RequestId};
 use crate::{LeaderReply, LeaderRequest};
-use bytes::Bytes;
-use floe_raft::{Bug, Mark, Nanos, Term};
+use floe_raft::{Bug, Mark, Nanos};
 use std::sync::Weak;
 
 /// A replica's state of transactions that isn't replicated.
@@ -32,16 +26,6 @@ pub(crate) struct Participant {
     pending: Option<Pending>,
     /// Lives while a backup's checkpoint has yet to link the machine's files.
     flush_guard: Weak<()>,
-}
-
-/// The lock state that only the leader has.
-#[derive(Default)]
-struct LeaderLocks {
-    term: Term,
-    range_epoch: u64,
-    optimistic: OptimisticLocks,
-    waiting: Waiting,
-    pauses: Pauses,
 }
 
 impl Participant {
@@ -66,31 +50,62 @@ impl Participant {
     }
 
     /// The plain command with this payload was written.
-    pub(crate) fn on_written(&mut self, payload: &[u8]) {
-        let Some(locks) = self.optimistic_locks() else { return };
+    pub(crate) fn on_written(&mut self, version: u64, payload: &[u8]) {
+        let Some(leader) = &mut self.leader else { return };
+        if batch_deletes(payload) {
+            leader.history.last_delete = version;
+        }
         visit_batch(payload, |span, access| {
             if access == Access::Write {
-                locks.on_write(span);
+                leader.optimistic.on_write(span);
             }
         });
     }
 
+    /// All up to this version was applied and published by that time.
+    pub(crate) fn on_published(&mut self, version: u64, at: Nanos) {
+        self.leader.iter_mut().for_each(|leader| leader.history.note(version, at));
+    }
+
+    /// A request with a ticket has arrived. `command` is its id, if it is one.
+    pub(crate) fn on_ticket(&mut self, ticket: Ticket, command: Option<RequestId>, cx: &mut Context<'_>) {
+        cx.outbox.contention.on_ticket(ticket);
+        let claims = &mut self.lead(cx).claims;
+        claims.renew(cx.now, ticket);
+        claims.commands.extend(command.map(|id| (id, Place::Ticket(ticket))));
+    }
+
+    /// A command has got its answer. If it has committed a call that was in line, the call's claims end.
+    pub(crate) fn on_answered(&mut self, id: RequestId, answer: &Answer) {
+        if let Some(leader) = &mut self.leader
+            && let Some(Place::Ticket(ticket)) = leader.claims.commands.remove(&id)
+            && matches!(answer, Answer::Written { .. })
+        {
+            leader.leave(ticket);
+        }
+    }
+
+    /// A job has read a transaction's pages. Returns them with what a leader knows of them.
+    pub(crate) fn end_page(&mut self, page: &PageUnderWay, cx: &mut Context<'_>) -> Option<Pages> {
+        self.check_term(cx);
+        page.end(self.leader.as_mut()?, cx)
+    }
+
     /// Applies a step. Also returns why the replica has to break down, if it has to.
     pub(super) fn apply(&mut self, at: Mark, step: Step, cx: &mut Context<'_>) -> (Applied, Option<String>) {
-        let optimistic = self.leader.as_mut().map(|leader| &mut leader.optimistic);
-        let mut applier = Applier { at, cx, optimistic, pending: &mut self.pending, failure: None };
+        let leader = self.leader.as_deref_mut();
+        let mut applier = Applier { at, cx, leader, pending: &mut self.pending, failure: None };
         (applier.apply(step), applier.failure)
     }
 
-    pub(super) fn optimistic_locks(&mut self) -> Option<&mut OptimisticLocks> {
-        Some(&mut self.leader.as_mut()?.optimistic)
+    pub(super) fn leader(&mut self) -> Option<&mut LeaderLocks> {
+        self.leader.as_deref_mut()
     }
 
     /// The locks of the current term and range epoch, on a replica that leads.
     fn lead(&mut self, cx: &mut Context<'_>) -> &mut LeaderLocks {
         self.check_term(cx);
-        let (term, range_epoch) = (cx.raft.term(), cx.descriptor.epoch.range);
-        self.leader.get_or_insert_with(|| Box::new(LeaderLocks { term, range_epoch, ..Default::default() }))
+        self.leader.get_or_insert_with(|| Box::new(LeaderLocks::new(cx)))
     }
 
     /// Drops the leader's locks if their term or range epoch is over.
@@ -133,17 +148,12 @@ impl Participant {
         request: LeaderRequest,
         cx: &mut Context<'_>,
     ) -> Result<(), Refusal> {
-        let LeaderLocks { term, optimistic, waiting, pauses, .. } = self.lead(cx);
+        let leader = self.lead(cx);
+        let LeaderLocks { term, optimistic, waiting, pauses, .. } = leader;
         match request {
-            LeaderRequest::Read { reader, lock: known, span, limit, reverse } => {
-                let fresh = Token(*term, cx.outbox.next_number());
-                match optimistic.renew(cx.now, reader) {
-                    held if known.is_some() && held != known => cx.outbox.reply_conflict(id),
-                    held => {
-                        let lock = held.unwrap_or_else(|| optimistic.open(cx.now, reader, fresh));
-                        PageUnderWay { id, lock, asked: span, reverse }.read(limit, optimistic, cx);
-                    }
-                }
+            LeaderRequest::Leave(ticket) => {
+                leader.leave(ticket);
+                cx.outbox.reply(id, LeaderReply::Done);
             }
             LeaderRequest::Validate { reader, lock } => match optimistic.renew(cx.now, reader) {
                 Some(held) if held == lock => cx.outbox.reply(id, LeaderReply::Done),
@@ -158,52 +168,56 @@ impl Participant {
                 let pause = Pause { spans, until: cx.now.saturating_add(limit_ns), stage };
                 pauses.begin(Token(*term, cx.outbox.next_number()), pause, waiting)?;
             }
-            LeaderRequest::Resume { pause, keeps_view } => match pauses.end(pause, cx.outbox) {
-                Some(resumed) if keeps_view => cx.outbox.events.push(Event::Resumed(id, resumed)),
-                _ => cx.outbox.reply(id, LeaderReply::Broken),
-            },
+            LeaderRequest::Resume { pause, keeps_view } => {
+                waiting.free(Blocker::Pause(pause));
+                match pauses.end(pause, cx.outbox) {
+                    Some(resumed) if keeps_view => cx.outbox.events.push(Event::Resumed(id, resumed)),
+                    _ => cx.outbox.reply(id, LeaderReply::Broken),
+                }
+            }
             other => unreachable!("{other:?} concerns no lock of the leader"),
         }
         Ok(())
     }
 
-    /// Returns the command if it may be proposed now; `None` = it waits.
+    /// Whether the command may be proposed now. If not, it waits, or has got its reply.
     pub(crate) fn pass_command(
         &mut self,
         id: RequestId,
-        command: Bytes,
+        command: &[u8],
         cx: &mut Context<'_>,
-    ) -> Result<Option<Bytes>, Refusal> {
-        self.check_term(cx);
-        let payload = split_head(&command).map_or(&[][..], |(_, payload)| payload);
-        let step =
-            (CommandHead::version_of(&command) == STEP_VERSION).then(|| Step::decode(payload)).flatten();
-        let visit = |see: &mut dyn FnMut(Span<&[u8]>, Access)| match step.as_ref().and_then(Step::part) {
-            Some(part) => part.spans().for_each(|(span, access)| see(span.borrowed(), access)),
-            None => visit_batch(payload, see),
-        };
-        let claims = self.leader.as_ref().filter(|_| matches!(step, Some(Step::Prepare { .. })));
-        let (mut blocker, mut is_claimed) = (None, false);
-        visit(&mut |span, access| {
-            blocker = blocker.or_else(|| self.blocker(span, access, cx));
-            is_claimed |= claims.is_some_and(|leader| leader.waiting.is_claimed(span, access));
-        });
-        match blocker {
-            None if !is_claimed => Ok(Some(command)),
-            Some(blocker) if step.as_ref().is_none_or(Step::may_wait) => {
-                cx.outbox.callers.block(command.len())?;
-                let mut spans = Vec::new();
-                visit(&mut |span, access| spans.push((span.copied(), access)));
-                // A copy, because the command may share a large buffer.
-                let write = Blocked::Write(Bytes::copy_from_slice(&command));
-                self.lead(cx).waiting.add(id, write, blocker, spans);
-                Ok(None)
-            }
-            _ => Err(Refusal::Locked { leader: None }),
-        }
+    ) -> Result<bool, Refusal> {
+        self.lead(cx).pass_command(id, command, cx)
     }
 
-    /// Returns the read if it may be served now; `None` = it waits.
+    /// Serves a transaction's read or a claim, or lets it wait. Its reply follows as an event.
+    pub(crate) fn serve_in_line(&mut self, read: PendingRead, cx: &mut Context<'_>) -> Result<(), Refusal> {
+        let Reading::Leader(request) = &read.reading else { unreachable!("it is a transaction's request") };
+        let (id, leader) = (read.id, self.lead(cx));
+        let wait = match &**request {
+            LeaderRequest::Claim(claim) => leader.serve_claim(id, claim, cx).map(|it| (it, Vec::new())),
+            LeaderRequest::ReadMany(reads) => {
+                reads.check(cx)?;
+                page::serve(Asker { id, is_older: false }, reads, leader, cx)
+            }
+            &LeaderRequest::Read { reader, lock: known @ Some(_), .. }
+                if leader.optimistic.renew(cx.now, reader) != known =>
+            {
+                cx.outbox.reply_conflict(id);
+                None
+            }
+            &LeaderRequest::Read { reader, ref span, limit, reverse, .. } => {
+                let spans = vec![(span.clone(), Access::Read)];
+                let reads = Reads { reader: Some(reader), spans, limit, reverse, ..Reads::default() };
+                reads.check(cx)?;
+                page::serve(Asker { id, is_older: true }, &reads, leader, cx)
+            }
+            other => unreachable!("{other:?} never waits"),
+        };
+        wait.map_or(Ok(()), |wait| self.block(read, wait, cx))
+    }
+
+    /// Returns a plain read if it may be served now; `None` = it waits.
     pub(crate) fn pass_read(
         &mut self,
         read: PendingRead,
@@ -214,33 +228,26 @@ impl Participant {
             _ if !cx.raft.is_leader() && Bug::FollowerIgnoresLocks.is_planted() => return Ok(Some(read)),
             Reading::Query(query) => span_of(query),
             Reading::Own { key, .. } => Span::Key(&key[..]),
-            Reading::Leader(request) => match &**request {
-                LeaderRequest::Read { span, .. } => span.borrowed(),
-                _ => return Ok(Some(read)),
-            },
+            Reading::Leader(_) => return Ok(Some(read)),
         };
-        let Some(blocker) = self.blocker(span, Access::Read, cx) else { return Ok(Some(read)) };
+        let Some(holder) = cx.system.locks.holder(span, Access::Read) else { return Ok(Some(read)) };
         if !cx.raft.is_leader() {
             let leader = cx.raft.leader().and_then(|id| cx.descriptor.node_of(id));
             return Err(Refusal::Locked { leader });
         }
+        let wait = (Blocker::Part(holder), vec![(span.copied(), Access::Read)]);
+        self.block(read, wait, cx).map(|()| None)
+    }
+
+    fn block(
+        &mut self,
+        read: PendingRead,
+        (blocker, reserved): Wait,
+        cx: &mut Context<'_>,
+    ) -> Result<(), Refusal> {
         cx.outbox.callers.block(0)?;
-        let span = span.copied();
-        self.lead(cx).waiting.add(read.id, Blocked::Read(read), blocker, vec![(span, Access::Read)]);
-        Ok(None)
-    }
-
-    fn blocker(&self, span: Span<&[u8]>, access: Access, cx: &Context<'_>) -> Option<Blocker> {
-        cx.system.locks.holder(span, access).map(Blocker::Part).or_else(|| {
-            let pause = self.leader.as_ref().filter(|_| access == Access::Write)?.pauses.covering(span);
-            pause.filter(|_| !Bug::WritesPassPause.is_planted()).map(Blocker::Pause)
-        })
-    }
-
-    /// A lock or a pause is gone. Takes out the requests that have waited for it.
-    pub(super) fn take_woken(&mut self, gone: Blocker, cx: &mut Context<'_>) -> Vec<(RequestId, Blocked)> {
-        self.check_term(cx);
-        self.leader.as_mut().map_or_else(Vec::new, |leader| leader.waiting.take_behind(gone))
+        self.lead(cx).waiting.add(read.id, Blocked::Read(read), blocker, reserved);
+        Ok(())
     }
 
     /// A part is past its time to live.
@@ -248,16 +255,19 @@ impl Participant {
         self.lead(cx).waiting.on_overdue(Blocker::Part(id));
     }
 
-    /// Returns the pauses that have broken. Their writers are still to be woken.
-    pub(super) fn advance_pauses(&mut self, cx: &mut Context<'_>) -> Vec<Token> {
-        let Some(leader) = &mut self.leader else { return Vec::new() };
-        leader.pauses.advance(&leader.waiting, &mut self.flush_guard, cx)
+    /// A leader's turn ends. It keeps `bytes_max` of claims and optimistic locks at most.
+    pub(super) fn advance(&mut self, bytes_max: usize, cx: &mut Context<'_>) {
+        let Some(leader) = &mut self.leader else { return };
+        for broken in leader.pauses.advance(&leader.waiting, &mut self.flush_guard, cx) {
+            leader.waiting.free(Blocker::Pause(broken));
+        }
+        leader.tail.drop_applied(cx.applied.index);
+        leader.shrink_to(bytes_max);
     }
 
-    /// Keeps `bytes_max` of optimistic locks at most. Returns what they take, and when the next pause breaks.
-    pub(super) fn shrink_to(&mut self, bytes_max: usize) -> (usize, Option<Nanos>) {
-        self.leader.iter_mut().for_each(|it| it.optimistic.shrink_to(bytes_max));
-        self.leader.take_if(|it| it.optimistic.is_empty() && it.waiting.is_empty() && it.pauses.is_empty());
-        self.leader.as_ref().map_or((0, None), |it| (it.optimistic.bytes(), it.pauses.deadline()))
+    /// Drops the leader's locks if they are of no use. Returns what they take, and when they need a turn.
+    pub(super) fn rest(&mut self, now: Nanos) -> (usize, Option<Nanos>) {
+        self.leader.take_if(|it| it.is_needless(now));
+        self.leader.as_ref().map_or((0, None), |it| (it.bytes(), it.deadline(now)))
     }
 }

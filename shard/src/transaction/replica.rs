@@ -3,8 +3,8 @@
 //! Reads, validations and the ends of pauses come here as linearizable reads do: under a lease, or once a quorum has
 //! confirmed the term. Otherwise a deposed leader would vouch for keys that its successor has written.
 
-use super::waiting::{Blocked, Blocker};
-use super::{Cleanup, Participant, Step};
+use super::waiting::Blocked;
+use super::{Participant, Step};
 use crate::group::{Applied, Context, Replica};
 use crate::outbox::Outbox;
 use crate::request::Refusal;
@@ -39,23 +39,38 @@ impl Replica {
 
     /// Applies the step at `at`, which has passed the range epoch and the session table.
     pub(crate) fn apply_step(&mut self, now: Nanos, at: Mark, step: Step, outbox: &mut Outbox) -> Applied {
-        let resolved = if let Step::Cleanup(Cleanup::Resolve { id, .. }) = step { Some(id) } else { None };
         let (applied, failure) = self.with_participant(now, outbox, |it, cx| it.apply(at, step, cx));
         failure.into_iter().for_each(|why| self.break_down(why));
-        resolved.into_iter().for_each(|id| self.wake(now, Blocker::Part(id), outbox));
         applied
     }
 
-    /// A lock or a pause is gone. Reads are served now, and writes are proposed with the next turn.
-    pub(crate) fn wake(&mut self, now: Nanos, gone: Blocker, outbox: &mut Outbox) {
-        for (id, request) in self.with_participant(now, outbox, |it, cx| it.take_woken(gone, cx)) {
-            outbox.callers.unblock(request.bytes());
-            match request {
-                _ if !outbox.callers.wants(id) => outbox.callers.close(id),
-                Blocked::Write(command) => self.hold(id, command),
-                Blocked::Read(read) => {
-                    self.serve(now, read, outbox).into_iter().for_each(|answer| outbox.answer(id, answer));
+    /// The views with all that is applied were published before `now`.
+    pub(crate) fn on_published(&mut self, now: Nanos) {
+        self.applied_by = now;
+        if self.work.participant.has_leader_locks() {
+            self.work.participant.on_published(self.system.ownership.versioned(self.applied).index, now);
+        }
+    }
+
+    /// Takes up the requests whose blockers are gone. The writes come first: a claimed read then finds them in flight,
+    /// and isn't overtaken.
+    pub(super) fn wake(&mut self, now: Nanos, turn_bytes_max: usize, outbox: &mut Outbox) {
+        while let Some(leader) = self.work.participant.leader()
+            && let woken = leader.waiting.take_woken(self.applied.index)
+            && !woken.is_empty()
+        {
+            let mut reads = Vec::new();
+            for (id, request) in woken {
+                outbox.callers.unblock(request.bytes());
+                match request {
+                    _ if !outbox.callers.wants(id) => outbox.callers.close(id),
+                    Blocked::Write(command) => self.hold(id, command),
+                    Blocked::Read(read) => reads.push((id, read)),
                 }
+            }
+            self.propose_held(now, turn_bytes_max, outbox);
+            for (id, read) in reads {
+                self.serve(now, read, outbox).into_iter().for_each(|answer| outbox.answer(id, answer));
             }
         }
     }

@@ -16,9 +16,11 @@ pub enum Span<K = SmallBytes> {
 }
 
 /// What is done with a span. A write conflicts with reads and writes, and a read with writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Access {
+    /// Its rows are looked at.
     Read,
+    /// Its rows are changed.
     Write,
 }
 
@@ -131,4 +133,13 @@ pub(super) fn visit_batch(payload: &[u8], mut visit: impl FnMut(Span<&[u8]>, Acc
             visit(span, Access::Write);
         }
     });
+}
+
+/// Whether the payload of a plain command deletes anything.
+pub(super) fn batch_deletes(payload: &[u8]) -> bool {
+    let is_put = |effect: &EffectView| matches!(effect, EffectView::Put { .. });
+    match as_plain(payload) {
+        Some((_, value)) => value.is_none(),
+        None => with_batch(payload, |batch| !batch.command.effects.iter().all(is_put)).unwrap_or(false),
+    }
 }

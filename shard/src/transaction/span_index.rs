@@ -159,18 +159,18 @@ fn find<O: Copy + Ord>(tree: &Tree<O>, span: Span<&[u8]>, takes: &mut impl FnMut
 
 /// Spans that are read, and spans that are written.
 #[derive(Clone, Debug)]
-pub(super) struct Claims<O> {
-    reads: SpanIndex<O>,
+pub(super) struct AccessIndex<O> {
+    pub(super) reads: SpanIndex<O>,
     pub(super) writes: SpanIndex<O>,
 }
 
-impl<O: Copy + Ord> Default for Claims<O> {
+impl<O: Copy + Ord> Default for AccessIndex<O> {
     fn default() -> Self {
         Self::EMPTY
     }
 }
 
-impl<O: Copy + Ord> Claims<O> {
+impl<O: Copy + Ord> AccessIndex<O> {
     pub(super) const EMPTY: Self = Self { reads: SpanIndex::EMPTY, writes: SpanIndex::EMPTY };
 
     pub(super) fn of(&mut self, access: Access) -> &mut SpanIndex<O> {

@@ -1,4 +1,5 @@
-//! [`Step`]: the log entries of a commit across shards. They are commands of version 3, which only nodes send.
+//! [`Step`]: the log entries of a commit across shards. They are commands, which only nodes send. A step has
+//! version 3, or 4 if release 0.3 can't apply it.
 //!
 //! ```text
 //! head, with bit 61 set, and perhaps a stamp (`command/head.rs`) | rkyv archive of `Step`
@@ -9,7 +10,7 @@
 
 use super::part::{Change, Part};
 use super::small_bytes::SmallBytes;
-use super::span::Span;
+use super::span::{Access, Span, visit_batch};
 use crate::archive::{SHORT_BYTES, unpack_behind};
 use crate::command::{CommandHead, Stamp};
 use crate::descriptor::KeyRange;
@@ -17,7 +18,7 @@ use bytes::Bytes;
 use rkyv::rancor::{Panic, ResultExt};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The version of commands that are [`Step`]s.
+/// The first version of commands that are [`Step`]s.
 pub const STEP_VERSION: u8 = 3;
 
 /// Names one attempt to commit. The ids of one coordinator rise, also through its restarts.
@@ -49,6 +50,8 @@ pub enum Cleanup {
     CheckStatus { id: TransactionId, primary: SmallBytes },
     /// Drops commit records whose parts are all resolved.
     Forget(Vec<TransactionId>),
+    /// Resolves several parts whose transactions have committed.
+    CommitAll(Vec<TransactionId>),
 }
 
 const _: () = assert!(size_of::<ArchivedStep>() == 80, "the archived layout is the log's format");
@@ -56,12 +59,14 @@ const _: () = assert!(size_of::<ArchivedStep>() == 80, "the archived layout is t
 impl Step {
     /// The command.
     pub fn encode(&self, range_epoch: u64, stamp: Option<Stamp>) -> Bytes {
-        let archive =
-            rkyv::api::high::to_bytes_in::<_, Panic>(self, Vec::with_capacity(SHORT_BYTES)).always_ok();
-        CommandHead { range_epoch, wants_reply: false, stamp }.join_step(&archive)
+        let buffer = Vec::with_capacity(SHORT_BYTES + self.part().map_or(0, Part::size));
+        let archive = rkyv::api::high::to_bytes_in::<_, Panic>(self, buffer).always_ok();
+        let is_newer =
+            matches!(self, Self::Cleanup(Cleanup::CommitAll(_))) || self.part().is_some_and(Part::is_of_0_4);
+        CommandHead { range_epoch, wants_reply: false, stamp }.join_step(is_newer, &archive)
     }
 
-    /// The step in the payload of a command of version 3; `None` if it is malformed, or breaks a limit.
+    /// The step in the payload of a command; `None` if it is malformed, or breaks a limit.
     pub fn decode(payload: &[u8]) -> Option<Self> {
         unpack_behind(b"", payload).filter(|step: &Self| step.part().is_none_or(|part| part.check().is_ok()))
     }
@@ -92,5 +97,40 @@ impl Step {
             Self::Prepare { .. } | Self::Cleanup(_) => true,
         };
         has_primary && self.part().is_none_or(|part| part.spans().all(|(span, _)| span.lies_in(range)))
+    }
+}
+
+/// A command of any version, decoded as far as its keys.
+pub(super) enum Decoded<'a> {
+    Step(Step),
+    /// The payload of a plain command.
+    Plain(&'a [u8]),
+}
+
+impl<'a> Decoded<'a> {
+    /// A malformed command touches no key.
+    pub(super) fn new(command: &'a [u8]) -> Self {
+        let payload = CommandHead::split(command).map_or(&[][..], |(_, payload)| payload);
+        match CommandHead::version_of(command) {
+            STEP_VERSION.. => Step::decode(payload).map_or(Self::Plain(&[]), Self::Step),
+            _ => Self::Plain(payload),
+        }
+    }
+
+    pub(super) fn step(&self) -> Option<&Step> {
+        if let Self::Step(step) = self { Some(step) } else { None }
+    }
+
+    /// Visits what it reads and writes.
+    pub(super) fn visit(&self, mut see: impl FnMut(Span<&[u8]>, Access)) {
+        match self {
+            Self::Plain(payload) => visit_batch(payload, see),
+            Self::Step(step) => {
+                step.part()
+                    .into_iter()
+                    .flat_map(Part::spans)
+                    .for_each(|(span, access)| see(span.borrowed(), access));
+            }
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! The rules of waiting and of bounds, on a shard with one replica. The simulator judges what transactions see.
 
 mod backups;
+mod lines;
 mod merges;
 
 use super::*;

@@ -1,21 +1,25 @@
-//! [`Waiting`]: requests that wait at a leader for a lock or a pause, in order of arrival.
+//! [`Waiting`]: requests that wait at a leader, in order of arrival.
 //!
-//! A waiting request claims its keys, and no `Prepare` may take them. Otherwise overlapping locks could starve it. One
-//! that waits for an *overdue* part, which is past its time to live, claims nothing. Otherwise one stuck key would stop
-//! all transactions in the range of a scan.
+//! A request without a ticket that waits for a lock or a pause *reserves* its keys, and no `Prepare` may take them.
+//! Otherwise overlapping locks could starve it. One that waits for an *overdue* part, which is past its time to live,
+//! reserves nothing. Otherwise one stuck key would stop all transactions in the range of a scan.
 
-use super::request::Token;
+use super::request::{Ticket, Token};
 use super::span::{Access, Span};
-use super::span_index::Claims;
+use super::span_index::AccessIndex;
 use super::step::TransactionId;
-use crate::group::PendingRead;
+use crate::group::{PendingRead, Reading};
 use crate::request::RequestId;
 use bytes::Bytes;
+use floe_raft::Index;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Blocker {
+pub(super) enum Blocker {
+    /// An entry in flight.
+    Entry(Index),
+    Claim(Ticket),
     Part(TransactionId),
     Pause(Token),
 }
@@ -37,7 +41,7 @@ impl Blocked {
 struct Waiter {
     request: Blocked,
     place: (Blocker, u64),
-    claimed: Vec<(Span, Access)>,
+    reserved: Vec<(Span, Access)>,
 }
 
 /// The waiting requests of one shard.
@@ -46,8 +50,9 @@ pub(super) struct Waiting {
     waiters: BTreeMap<RequestId, Waiter>,
     queues: BTreeMap<(Blocker, u64), RequestId>,
     arrivals: u64,
-    claims: Claims<RequestId>,
+    reservations: AccessIndex<RequestId>,
     overdue: BTreeSet<Blocker>,
+    freed: Vec<Blocker>,
 }
 
 impl Waiting {
@@ -63,8 +68,23 @@ impl Waiting {
         self.queues.range((blocker, 0)..=(blocker, u64::MAX)).map(|(_, id)| *id)
     }
 
-    pub(super) fn is_claimed(&self, span: Span<&[u8]>, access: Access) -> bool {
-        self.claims.conflict(span, access).is_some()
+    pub(super) fn has(&self, id: RequestId) -> bool {
+        self.waiters.contains_key(&id)
+    }
+
+    /// The reads that wait with a ticket.
+    pub(super) fn with_tickets(&self) -> impl Iterator<Item = (RequestId, Ticket)> {
+        self.waiters.iter().filter_map(|(id, waiter)| match &waiter.request {
+            Blocked::Read(PendingRead { reading: Reading::Leader(request), .. }) => {
+                Some((*id, request.ticket()?))
+            }
+            _ => None,
+        })
+    }
+
+    /// What a request waits for that has reserved the span against this access.
+    pub(super) fn reserved_until(&self, span: Span<&[u8]>, access: Access) -> Option<Blocker> {
+        self.reservations.conflict(span, access).map(|id| self.waiters[&id].place.0)
     }
 
     pub(super) fn is_overdue(&self, blocker: Blocker) -> bool {
@@ -78,35 +98,45 @@ impl Waiting {
         blocker: Blocker,
         spans: Vec<(Span, Access)>,
     ) {
-        let claimed = if self.is_overdue(blocker) { Vec::new() } else { spans };
-        claimed.iter().for_each(|(span, access)| self.claims.of(*access).insert(span.clone(), id));
+        let reserved = if self.is_overdue(blocker) { Vec::new() } else { spans };
+        reserved.iter().for_each(|(span, access)| self.reservations.of(*access).insert(span.clone(), id));
         self.arrivals += 1;
         self.queues.insert((blocker, self.arrivals), id);
-        self.waiters.insert(id, Waiter { request, place: (blocker, self.arrivals), claimed });
+        self.waiters.insert(id, Waiter { request, place: (blocker, self.arrivals), reserved });
     }
 
     pub(super) fn take(&mut self, id: RequestId) -> Option<Blocked> {
-        self.drop_claims(id);
+        self.drop_reservations(id);
         let waiter = self.waiters.remove(&id)?;
         self.queues.remove(&waiter.place);
         Some(waiter.request)
     }
 
-    /// The blocker is gone. Takes out those who have waited for it.
-    pub(super) fn take_behind(&mut self, blocker: Blocker) -> Vec<(RequestId, Blocked)> {
+    /// The blocker is gone. Those who wait for it are woken at the end of the replica's turn.
+    pub(super) fn free(&mut self, blocker: Blocker) {
         self.overdue.remove(&blocker);
-        Vec::from_iter(self.behind(blocker)).into_iter().filter_map(|id| Some((id, self.take(id)?))).collect()
+        if self.behind(blocker).next().is_some() {
+            self.freed.push(blocker);
+        }
+    }
+
+    /// Takes out the requests whose blockers are gone.
+    pub(super) fn take_woken(&mut self, applied: Index) -> Vec<(RequestId, Blocked)> {
+        let behind_entries = self.queues.range(..=(Blocker::Entry(applied), u64::MAX));
+        let mut ids = Vec::from_iter(behind_entries.map(|(_, id)| *id));
+        ids.extend(std::mem::take(&mut self.freed).into_iter().flat_map(|blocker| self.behind(blocker)));
+        ids.into_iter().filter_map(|id| Some((id, self.take(id)?))).collect()
     }
 
     pub(super) fn on_overdue(&mut self, blocker: Blocker) {
         if self.overdue.insert(blocker) {
-            Vec::from_iter(self.behind(blocker)).into_iter().for_each(|id| self.drop_claims(id));
+            Vec::from_iter(self.behind(blocker)).into_iter().for_each(|id| self.drop_reservations(id));
         }
     }
 
-    fn drop_claims(&mut self, id: RequestId) {
-        for (span, access) in self.waiters.get_mut(&id).into_iter().flat_map(|it| it.claimed.drain(..)) {
-            self.claims.of(access).remove(span.borrowed(), id);
+    fn drop_reservations(&mut self, id: RequestId) {
+        for (span, access) in self.waiters.get_mut(&id).into_iter().flat_map(|it| it.reserved.drain(..)) {
+            self.reservations.of(access).remove(span.borrowed(), id);
         }
     }
 }

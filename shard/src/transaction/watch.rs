@@ -9,7 +9,6 @@ use super::Participant;
 use super::request::Recovery;
 use super::span::Span;
 use super::step::TransactionId;
-use super::waiting::Blocker;
 use crate::group::Context;
 use crate::ids::ShardId;
 use crate::outbox::{Event, Outbox};
@@ -26,7 +25,7 @@ pub(super) const PATIENCE_MIN_NS: Nanos = 1_000 * MS;
 const PATIENCE_MAX_NS: Nanos = 4_000 * MS;
 /// A node's leaders take no `Prepare` while its lock tables have this much.
 const NODE_TABLE_BYTES_MAX: usize = 256 << 20;
-/// Beyond this much of optimistic locks on a node, each shard keeps only its share.
+/// Beyond this much of optimistic locks and claims on a node, each shard keeps only its share.
 const NODE_OPTIMISTIC_BYTES_MAX: usize = 64 << 20;
 /// Overdue locks that a core names.
 const NAMED_MAX: usize = 16;
@@ -51,7 +50,7 @@ pub struct LockStats {
     pub parts: usize,
     /// What the parts and records of all replicas take.
     pub table_bytes: usize,
-    /// What the optimistic locks take.
+    /// What the optimistic locks and the claims take.
     pub optimistic_bytes: usize,
     /// The age of the oldest part in a shard that is led here.
     pub oldest_ns: Nanos,
@@ -128,7 +127,7 @@ impl Watch {
     fn update(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
         let (now, budget) = (table.now(), NODE_OPTIMISTIC_BYTES_MAX / usize::from(table.config().cores));
         let share = if self.optimistic_bytes > budget { budget / self.by_slot.len() } else { budget };
-        let replica = &mut table[slot];
+        let (replica, config) = table.with_config(slot);
         replica.with_participant(now, outbox, Participant::check_term);
         let watched = self.by_slot.entry(slot).or_default();
         let is_due = now >= watched.look_at;
@@ -140,10 +139,9 @@ impl Watch {
         }
         let (table_bytes, mut optimistic_bytes, mut breaks_at) = (replica.system.locks.bytes(), 0, None);
         if replica.work.participant.has_leader_locks() {
-            for pause in replica.with_participant(now, outbox, Participant::advance_pauses) {
-                replica.wake(now, Blocker::Pause(pause), outbox);
-            }
-            (optimistic_bytes, breaks_at) = replica.work.participant.shrink_to(share);
+            replica.with_participant(now, outbox, |it, cx| it.advance(share, cx));
+            replica.wake(now, config.turn_bytes_max, outbox);
+            (optimistic_bytes, breaks_at) = replica.work.participant.rest(now);
         }
         let look_at = if table_bytes + optimistic_bytes > 0 { watched.look_at } else { Nanos::MAX };
         let turn_at = breaks_at.map_or(watched.look_at, |at| at.min(look_at));
@@ -191,9 +189,9 @@ impl Watch {
 impl Watched {
     /// Notes new parts and records. A leader has those recovered that have stayed for too long.
     fn look(&mut self, participant: &mut Participant, cx: &mut Context<'_>) {
+        participant.leader().into_iter().for_each(|leader| leader.expire(cx));
         let (now, leads, locks) = (cx.now, cx.is_leading, &cx.system.locks);
         self.look_at = now + LOOK_EVERY_NS;
-        participant.optimistic_locks().into_iter().for_each(|locks| locks.expire(now));
         let (before, mut overdue) = (std::mem::take(&mut self.ages), Vec::new());
         let own = [Span::from(cx.descriptor.range.clone())];
         let parts =

@@ -1,8 +1,10 @@
 //! Transactions in the simulator. The engine's own coordinator and its client's `Transaction` run here, over ports
-//! whose time and requests are the simulator's (`port.rs`). `workload.rs` has what they do. Their keys lie between
-//! those of the other clients.
+//! whose time and requests are the simulator's (`port.rs`). `workload.rs` has what they do. `calls.rs` has those that
+//! wait in line, and `races.rs` those that aim at one rule. Their keys lie between those of the other clients.
 
+mod calls;
 mod port;
+mod races;
 mod workload;
 
 use self::port::{Job, SimPort, World};
@@ -78,7 +80,13 @@ impl Cluster {
         self.with_world(|cluster, world| {
             let incarnation = cluster.nodes[node].incarnation;
             let port = Arc::new(SimPort::of_coordinator(world, cluster, node));
-            let coordinator = Coordinator::new(port.clone(), start.store_uuid, start.boot_epoch);
+            let coordinator =
+                Coordinator::new(port.clone(), start.store_uuid, start.boot_epoch, Arc::default());
+            // In every fourth run a node asks as release 0.3 does, for a while after each start.
+            let (upgraded, is_mixed) = (coordinator.clone(), cluster.plan.seed % 4 == 3);
+            world.after(if is_mixed { cluster.random.below(4 * SEC) } else { 0 }, move |_| {
+                upgraded.on_upgraded()
+            });
             cluster.transactions.coordinators.insert(node, (incarnation, coordinator, port));
         });
     }
@@ -106,9 +114,9 @@ impl Cluster {
         let Some(coordinator) = self.coordinator(node) else { return };
         let port = self.transactions.coordinators[&node].2.clone();
         match task {
-            BackgroundTask::Recover(recovery) => {
-                self.found.overdue_parts += u64::from(!recovery.has_record);
-                coordinator.recover(recovery);
+            BackgroundTask::Recover(all) => {
+                self.found.overdue_parts += all.iter().filter(|it| !it.has_record).count() as u64;
+                coordinator.resolver.recover(all);
             }
             BackgroundTask::Merge(order) => spawn(merge::freeze(port, order)),
             BackgroundTask::Absorb(frozen) => {
@@ -224,6 +232,10 @@ impl Cluster {
         for client in 0..2 {
             self.operate(|port| workload::opposed(port, client % 2 == 0), |_| {});
         }
+        self.demand_no_locks()?;
+        self.operate(calls::crowd, |_| {});
+        self.demand_no_locks()?;
+        self.operate(races::in_quiet, |_| {});
         self.demand_no_locks()
     }
 

@@ -1,11 +1,16 @@
 //! The messages of transactions, and the steps of a commit, which travel as commands.
 
 use super::{a_descriptor, aligned};
-use floe_core::op::{HeldView, HolderRequest, Transact};
+use floe_core::op::{HeldView, HolderRequest, Line, Op, Transact};
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_core::protocol::control::ControlMessage;
-use floe_core::protocol::transaction::{Failure, TransactionMessage, TransactionReply, TransactionRequest};
-use floe_shard::transaction::{Change, Check, Cleanup, Page, Part, Span, Step, Token, TransactionId};
+use floe_core::protocol::transaction::{
+    Failure, InLine, TransactionMessage, TransactionReply, TransactionRequest,
+};
+use floe_shard::transaction::{
+    Access, Change, Check, Claim, Cleanup, Page, Pages, Part, Reads, Span, Step, Ticket, Token,
+    TransactionId, Voucher,
+};
 use floe_shard::{LeaderReply, LeaderRequest, split_head};
 use rkyv::rancor;
 
@@ -26,6 +31,8 @@ pub fn run(bytes: &[u8]) {
             {
                 clip(span)
             }
+            TransactionMessage::Request(_, _, TransactionRequest::TransactInLine(both)) => commit(&both.0),
+            TransactionMessage::Request(_, _, request) => drop(Op::from(request.clone()).for_0_3()),
             _ => {}
         }
         let again = ControlMessage::decode(&aligned(&body_of(message.clone())));
@@ -66,7 +73,13 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
     let (id, span) = (TransactionId { coordinator: 1, serial: (2, 3) }, || Span::Range(a(), "".into()));
     let lock = rkyv::from_bytes::<Token, rancor::Error>(&aligned(&[1; 16])).expect("a token is two numbers");
     let leader = |request| TransactionRequest::Leader((1, 2), std::sync::Arc::new(request));
+    let (ticket, spans) = (Ticket { number: 1, call: 2 }, vec![(span(), Access::Write)]);
+    let voucher = Check::Vouched(Voucher { range: (a(), long()), shard: 1, lock }.into());
+    let vouched = Transact { batch: Part { checks: vec![voucher], ..part() }, primary: a(), stamp: None };
     let requests = [
+        TransactionRequest::TransactInLine(InLine(vouched.into(), Line { ticket, is_joined: true }).into()),
+        leader(LeaderRequest::ReadMany(Reads { spans: spans.clone(), ..Reads::default() }.into())),
+        leader(LeaderRequest::Claim(Claim { ticket, spans, reads: part().checks })),
         TransactionRequest::Transact(Transact { batch: part(), primary: a(), stamp: Some((1, 2, 3)) }.into()),
         TransactionRequest::Transact(Transact { batch: plain, primary: long(), stamp: None }.into()),
         TransactionRequest::Snapshot { spans: vec![span(), Span::Key(long())], backup: Some(7) },
@@ -78,6 +91,7 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
     let page = Page { lock, covered: span(), rows: vec![(a(), 3, long())] };
     let view = HeldView { shard: 1, span: span(), index: 2, node: 3, number: 4 };
     let results = [
+        Ok(TransactionReply::Leader(LeaderReply::Pages(Pages::undated(vec![page.clone()])))),
         Ok(TransactionReply::Leader(LeaderReply::Page(page))),
         Ok(TransactionReply::Snapshot(7, vec![view])),
         Err(Failure::WrongEpoch(a_descriptor().encode())),
@@ -87,6 +101,7 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
         Step::Prepare { id, primary: a(), time_to_live_ms: 1000, part: part() },
         Step::Commit { id, primary: a(), others: vec![span()], part: part() },
         Step::Cleanup(Cleanup::Forget(vec![id; 2])),
+        Step::Cleanup(Cleanup::CommitAll(vec![id; 2])),
     ];
     let requests = requests.into_iter().map(|request| TransactionMessage::Request(1, 2, request));
     let messages = requests.chain(results.map(|result| TransactionMessage::Reply(1, result)));

@@ -1,13 +1,15 @@
 //! Transactions, batches across shards and snapshots, as a program uses them: embedded and remote.
 
 mod backups;
+mod contention;
 mod endings;
 mod kills;
+mod reading;
 mod restores;
 mod unattended_backups;
 
 use crate::api::clients;
-use crate::fixture::{GUARD, Plain, block_on, start_cluster, temp_dir};
+use crate::fixture::{GUARD, Plain, ask_until, await_that, block_on, holds, start_cluster, temp_dir};
 use floe::testing::Cluster;
 use floe::{
     Bytes, Client, CommandError, CommitOutcome, Engine, KeyRange, ReadError, Row, ScanOptions, TransactError,
@@ -15,6 +17,7 @@ use floe::{
 };
 use floe_checker::random::Random;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 fn cluster(nodes: u64, store: &str) -> Cluster {
     start_cluster(nodes, |builder| builder.boundaries(["g", "n", "t"]).set("store.kind", store))
@@ -82,11 +85,12 @@ fn a_transaction_sees_its_own_writes_as_a_map_would() {
         let clients = clients(&cluster);
         for round in 0..150 {
             let (tx, mut map) = (clients[round % 2].begin(), stored.clone());
-            for _ in 0..random.below(20) {
+            let mut saved = vec![(tx.savepoint(), map.clone())];
+            for _ in 0..random.below(30) {
                 let first = b'a' + random.below(26) as u8;
                 let [key, end] =
                     [first, first + 1 + random.below(12) as u8].map(|byte| Bytes::from(vec![byte]));
-                match random.below(12) {
+                match random.below(16) {
                     0..4 => (tx.put(&key, round.to_string()), map.insert(key, round.to_string().into())).0,
                     4 => (tx.delete(&key), map.remove(&key)).0,
                     5 => (tx.delete_range(&key, &end), map.retain(|it, _| *it < key || *it >= end)).0,
@@ -98,6 +102,16 @@ fn a_transaction_sees_its_own_writes_as_a_map_would() {
                         );
                     }
                     8 => assert_eq!(tx.get_blocking(&key).unwrap().as_ref(), map.get(&key)),
+                    9 => assert_eq!(
+                        tx.get_many_blocking([&end, &key]).unwrap(),
+                        [end, key].map(|it| map.get(&it).cloned())
+                    ),
+                    10 => saved.push((tx.savepoint(), map.clone())),
+                    11 => {
+                        saved.truncate(1 + random.index(saved.len()));
+                        let (savepoint, then) = saved.last().unwrap();
+                        map = tx.rollback_to(savepoint).map(|()| then.clone()).unwrap();
+                    }
                     _ => {
                         let [start, end] =
                             [key, end].map(|it| if random.percent(30) { Bytes::new() } else { it });
@@ -130,7 +144,9 @@ fn a_conflict_fails_every_later_call_and_runs_the_body_again_whatever_it_returns
         tx.put(format!("run {runs}"), "");
         tx.scan_blocking(ScanOptions::prefix("a"))?;
         if runs < 4 {
+            // From the second run on, this waits until the call's claim has lapsed.
             client.put_blocking(format!("a{runs}"), "").unwrap();
+            client.put_blocking("z", "").unwrap();
         }
         if runs < 3 {
             assert_eq!(
@@ -193,8 +209,17 @@ fn a_transaction_works_at_its_limits_and_names_the_one_that_it_breaks() {
             .for_each(|row| tx.put(row.key, "x"));
     };
     run(&|tx| rewrite(tx, 10_000)).unwrap();
-    assert!(refusal(&|tx| rewrite(tx, 0)).contains("at most 10000 rows"));
-    assert!(refusal(&|tx| tx.put("a", vec![0; floe::TRANSACTION_BYTES_MAX])).contains("at most 4194304"));
+    run(&|tx| rewrite(tx, 0)).unwrap();
+    let fill = |tx: &floe::Transaction, keys: &[&'static str]| {
+        keys.iter().for_each(|key| tx.put(*key, vec![0; 3 << 20]))
+    };
+    run(&|tx| fill(tx, &["c", "o1", "o2", "o3", "o4"])).unwrap();
+    assert!(
+        refusal(&|tx| fill(tx, &["c1", "c2", "o1", "o2"]))
+            .contains("only one shard may get more than 4194304")
+    );
+    assert!(refusal(&|tx| fill(tx, &["1", "2", "3", "4", "5", "6"])).contains("at most 16777216"));
+    assert!(refusal(&|tx| tx.put("a", vec![0; floe::VALUE_BYTES_MAX + 1])).starts_with("too large"));
     assert!(refusal(&|tx| (0..300).for_each(|_| tx.delete_range("a", "b"))).contains("at most 256"));
     assert!(refusal(&|tx| (0..2000).for_each(|at| tx.add(at.to_string(), 1))).contains("at most 1024"));
     assert!(refusal(&|tx| tx.put("", "")).contains("at least one byte"));
@@ -226,8 +251,10 @@ fn a_snapshot_keeps_its_state_through_writes_and_splits_and_refuses_other_keys()
         assert!(
             matches!(snapshot.get_blocking("k"), Err(ReadError::Refused(why)) if why.contains("outside"))
         );
-        // Each is released, or the nodes would be out of views.
-        (0..300).for_each(|_| drop(client.snapshot_blocking(&[range("a", "b")]).unwrap()));
+        let held = || cluster.engines().map(|it| it.metrics().snapshots_held).sum::<u64>();
+        await_that("it is counted", || held() > 0);
+        drop(snapshot);
+        ask_until(Duration::from_secs(20), Duration::from_millis(20), || holds(held(), |it| *it == 0));
     }
     let snapshot = cluster.connect().unwrap().snapshot_blocking(&[KeyRange::all()]).unwrap();
     (1..=3).for_each(|node| cluster.restart(node).unwrap());

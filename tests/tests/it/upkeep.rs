@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "what fails in a helper is a failed test")]
 
 use crate::fixture::{await_that, eventually, fails, holds, said, start_cluster, temp_dir};
-use floe::{Client, Engine, KeyRange, WriteBatch};
+use floe::{Client, Engine, ScanOptions, WriteBatch};
 
 fn metric(engine: &Engine, name: &str) -> u64 {
     engine.metrics().counters().into_iter().find(|it| it.0 == name).unwrap().2
@@ -64,13 +64,15 @@ fn compact_merges_the_replicas_of_a_range_and_names_a_node_that_is_down() {
 }
 
 #[test]
-fn writers_are_slowed_and_not_refused_while_a_snapshot_holds_most_of_the_write_buffer() {
+fn writers_are_slowed_and_not_refused_while_scans_hold_most_of_the_write_buffer() {
     let dir = temp_dir();
     let engine = Engine::builder(dir.path()).set("store.write_buffer_bytes", "4MiB").open().unwrap();
     let (client, mut held) = (engine.client(), Vec::new());
     await_that("a writer is slowed", || {
         client.put_blocking(held.len().to_string(), [7; 100_000]).unwrap();
-        held.push(client.snapshot_blocking(&[KeyRange::all()]).unwrap());
+        let mut pages = client.pages(ScanOptions::default());
+        pages.next_blocking().unwrap().unwrap();
+        held.push(pages);
         metric(&engine, "writes_slowed") > 0
     });
     assert!(held.len() > 25 && metric(&engine, "busy") == 0, "after {} puts", held.len());

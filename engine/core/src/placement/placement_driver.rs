@@ -443,6 +443,7 @@ impl PlacementDriver {
                 Ok(())
             }
             Change::EnableTransactions(is_by_operator) => {
+                draft.maybe_raise(&self.releases, self.finishes_alone);
                 draft.enable_transactions(is_by_operator, &self.releases)
             }
             Change::FinishUpgrade => draft.finish_upgrade(&self.releases, |node| self.is_heard(now, node)),

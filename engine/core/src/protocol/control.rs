@@ -23,7 +23,7 @@ use crate::placement::recovery::{Losses, RecoveryReply, RecoveryRequest};
 use crate::placement::{MetaReply, MetaRequest};
 use crate::protocol::codec;
 use crate::protocol::codec::{CodecError, FrameKind};
-use crate::protocol::transaction::{HeldCheckpoints, LockedKey, TransactionMessage};
+use crate::protocol::transaction::{ContendedKey, HeldCheckpoints, LockedKey, TransactionMessage};
 use floe_raft::Nanos;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -62,6 +62,8 @@ pub enum ControlRequest {
     Check(u128, CheckStep),
     /// The node is to merge the tables of some replicas. It is asked until it is done.
     Compact(CompactOrder),
+    /// At which keys do transactions wait in line? Since protocol 7.
+    ContendedKeys,
 }
 
 impl ControlRequest {
@@ -69,9 +71,11 @@ impl ControlRequest {
     pub fn fits(&self, protocol: u16) -> bool {
         match self {
             Self::Meta(request) => request.fits(protocol),
-            Self::Checkpoints | Self::Losses(_) | Self::Check(..) | Self::Compact(_) => {
-                protocol >= crate::placement::PROTOCOL_0_4
-            }
+            Self::Checkpoints
+            | Self::Losses(_)
+            | Self::Check(..)
+            | Self::Compact(_)
+            | Self::ContendedKeys => protocol >= crate::placement::PROTOCOL_0_4,
             _ => true,
         }
     }
@@ -109,6 +113,8 @@ pub enum ControlReply {
     Check(CheckReply),
     /// How far the node is.
     Compact(Compacted),
+    /// The most contended one comes first.
+    ContendedKeys(Vec<ContendedKey>),
 }
 
 #[doc(hidden)]

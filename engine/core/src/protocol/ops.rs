@@ -4,8 +4,9 @@
 //! values.
 
 use super::control::{CONTROL_VERSION, ControlMessage, ControlReply, ControlRequest};
-use super::transaction::{TransactionMessage, TransactionRequest, result_of};
+use super::transaction::{InLine, TransactionMessage, TransactionRequest, result_of};
 use crate::op::{Lane, Op, Reply};
+use crate::placement::PROTOCOL_0_4;
 use floe_raft::Nanos;
 use floe_shard::{Answer, CommandHead, NodeId, PeerMessage, Query, Request, Route};
 
@@ -44,7 +45,10 @@ impl Message {
             Op::Leader(route, request) => {
                 transaction(TransactionRequest::Leader((route.shard.0, route.range_epoch), request))
             }
-            Op::Transact(transact) => transaction(TransactionRequest::Transact(transact)),
+            Op::Transact(transact, Some(line)) => {
+                transaction(TransactionRequest::TransactInLine(InLine(transact, line).into()))
+            }
+            Op::Transact(transact, None) => transaction(TransactionRequest::Transact(transact)),
             Op::Snapshot { spans, backup } => transaction(TransactionRequest::Snapshot { spans, backup }),
             Op::Holder(node, request) => transaction(TransactionRequest::Holder(node.0, request)),
             Op::Meta(request) => {
@@ -109,9 +113,7 @@ pub fn check_protocol(op: &Op, NodeId(node): NodeId, version: u16) -> Result<(),
             "an older release, which has no replies, additions or exactly-once writes"
         }
         Op::Meta(request) if !request.fits(version) => "an older release",
-        Op::Leader(_, request) if request.is_of_0_4() && version < crate::placement::PROTOCOL_0_4 => {
-            "an older release"
-        }
+        _ if version < PROTOCOL_0_4 && op.for_0_3().is_none() => "an older release",
         _ if version < CONTROL_VERSION && op.lane() == Lane::Coordination => "a release without transactions",
         _ => return Ok(()),
     };

@@ -1,9 +1,9 @@
 //! How the ops of `Lane::Coordination` and their replies travel. Many share one control frame. The archived layouts
-//! are part of protocol 6.
+//! are part of the protocol.
 //!
-//! `Prepare` and `Commit` aren't among them: they are commands, and travel as writes.
+//! `Prepare` and `Commit` aren't among them: they are commands, and travel as writes unless they have a ticket.
 
-use crate::op::{HeldView, HolderRequest, OP_BYTES, Op, Reply, Transact};
+use crate::op::{HeldView, HolderRequest, Line, OP_BYTES, Op, Reply, Transact};
 use crate::protocol::codec::{busy_reason, unknown_reason};
 use crate::protocol::control::ControlMessage;
 use bytes::Bytes;
@@ -24,7 +24,7 @@ const MESSAGE_BYTES: usize = 128;
 
 pub const FOR_NODES: &str = "only a node may send the steps of a commit or of a snapshot";
 
-/// What a transaction or a snapshot asks. All but `Transact` may be repeated.
+/// What a transaction or a snapshot asks.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum TransactionRequest {
     /// The node that is asked coordinates the commit.
@@ -35,7 +35,13 @@ pub enum TransactionRequest {
     Leader((u64, u64), #[rkyv(with = Unshare)] Arc<LeaderRequest>),
     /// For this node.
     Holder(u64, HolderRequest),
+    /// `Transact` with a ticket. Since protocol 7.
+    TransactInLine(Box<InLine>),
 }
+
+/// A transaction's commit and its ticket.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct InLine(#[rkyv(with = Unshare)] pub Arc<Transact>, pub Line);
 
 /// The reply to a [`TransactionRequest`] that hasn't failed.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -98,6 +104,16 @@ pub struct LockedKey {
     pub age: std::time::Duration,
 }
 
+/// A key at which transactions wait for each other.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ContendedKey {
+    /// The key, or the start of a range.
+    pub key: Bytes,
+    /// How often a request had to wait there, in the last 5 to 10 s.
+    pub waits: u64,
+}
+
 /// What a node keeps on its disk for a backup that isn't finished.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -113,7 +129,8 @@ pub struct HeldCheckpoints {
 impl From<TransactionRequest> for Op {
     fn from(request: TransactionRequest) -> Self {
         match request {
-            TransactionRequest::Transact(transact) => Self::Transact(transact),
+            TransactionRequest::Transact(transact) => Self::Transact(transact, None),
+            TransactionRequest::TransactInLine(both) => Self::Transact(both.0, Some(both.1)),
             TransactionRequest::Snapshot { spans, backup } => Self::Snapshot { spans, backup },
             TransactionRequest::Leader((shard, range_epoch), request) => {
                 Self::Leader(Route { shard: ShardId(shard), range_epoch }, request)
@@ -127,11 +144,11 @@ impl TransactionReply {
     /// Bytes of its rows or lists; 0 if it has none.
     pub fn size(&self) -> usize {
         match self {
-            Self::Leader(LeaderReply::Page(page)) => page.size(),
+            Self::Leader(reply) => reply.row_bytes(),
             Self::View(view) => view.span.size(),
             Self::Snapshot(_, views) => views.iter().map(|view| 32 + view.span.size()).sum(),
             Self::Checkpoints(all) => size_of_val(&all[..]),
-            Self::Done | Self::ConditionFailed(_) | Self::Leader(_) => 0,
+            Self::Done | Self::ConditionFailed(_) => 0,
         }
     }
 }
@@ -167,7 +184,7 @@ impl From<TransactionResult> for Reply {
 /// Refuses a client's command that is a step of a commit. With one, it could abort a part of another's transaction.
 pub fn refuse_step(command: &[u8]) -> Result<(), Refusal> {
     match CommandHead::version_of(command) {
-        STEP_VERSION => Err(Refusal::BadCommand { reason: FOR_NODES.into() }),
+        STEP_VERSION.. => Err(Refusal::BadCommand { reason: FOR_NODES.into() }),
         _ => Ok(()),
     }
 }
@@ -239,6 +256,31 @@ impl TransactionMessage {
             };
             let count = messages.as_slice().iter().position(is_last).map_or(messages.len(), |at| at + 1);
             (count > 0).then(|| ControlMessage::Transactions(messages.by_ref().take(count).collect()))
+        })
+    }
+}
+
+impl Op {
+    /// What release 0.3 is asked instead; `None` = it knows nothing of the kind. It has no tickets, and answers only
+    /// the first of several reads.
+    pub fn for_0_3(&self) -> Option<Self> {
+        Some(match self {
+            Self::Leader(route, request) if let LeaderRequest::ReadMany(reads) = &**request => {
+                let (reader, span) = (reads.reader.unwrap_or(0), reads.spans.first()?.0.clone());
+                let read = LeaderRequest::Read {
+                    reader,
+                    lock: None,
+                    span,
+                    limit: reads.limit,
+                    reverse: reads.reverse,
+                };
+                Self::Leader(*route, read.into())
+            }
+            Self::Leader(_, request) if request.is_of_0_4() => return None,
+            Self::Holder(_, HolderRequest::Renew(_) | HolderRequest::Share(..)) => return None,
+            Self::Transact(transact, _) if transact.batch.is_of_0_4() => return None,
+            Self::Transact(transact, _) => Self::Transact(transact.clone(), None),
+            other => other.clone(),
         })
     }
 }

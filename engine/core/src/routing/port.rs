@@ -4,7 +4,9 @@ use super::routing_table::{Position, RoutingTable};
 use super::slot::Wait;
 use crate::op::{Op, Outcome, Reply};
 use floe_raft::Nanos;
+use floe_shard::transaction::Ticket;
 use floe_shard::{Descriptor, LeaderRequest, Refusal, Route};
+use std::sync::atomic::Ordering::Relaxed;
 
 pub const MS: Nanos = 1_000_000;
 /// How long a request may take for which nobody waits.
@@ -33,8 +35,32 @@ impl dyn Port + '_ {
         u128::from(self.random()) << 64 | u128::from(self.random())
     }
 
+    /// A ticket above all that this node or client has drawn or heard of.
+    pub(crate) fn draw_ticket(&self) -> Ticket {
+        let highest = self.routing_table().highest_ticket.fetch_add(1, Relaxed);
+        Ticket { number: highest.saturating_add(1), call: self.random() }
+    }
+
+    pub(crate) fn hear_of_ticket(&self, number: u64) {
+        let highest = &self.routing_table().highest_ticket;
+        if highest.load(Relaxed) < number {
+            highest.fetch_max(number, Relaxed);
+        }
+    }
+
     pub fn ask_leader(&self, route: Route, request: LeaderRequest, deadline: Nanos) -> Wait {
         self.send(Op::Leader(route, request.into()), deadline)
+    }
+
+    /// Learns from a request that has missed the leader of the shard at a position. Any other failure is returned.
+    pub(crate) fn mend_route(&self, position: &Position, failure: Reply, deadline: Nanos) -> Outcome<()> {
+        match failure {
+            Reply::Refused(Refusal::WrongEpoch { descriptor }) => self.routing_table().learn([&*descriptor]),
+            Reply::Refused(Refusal::NoSuchShard { .. }) => drop(self.look_up(position.clone(), deadline)),
+            failure if failure.is_of_routing() => {}
+            failure => return Err(failure),
+        }
+        Ok(())
     }
 
     /// Has `send` ask the shard at a position, again and again until that finds the shard's leader.
@@ -53,14 +79,8 @@ impl dyn Port + '_ {
             match sent {
                 None => drop(self.look_up(position.clone(), deadline).await.outcome()?),
                 Some((route, sent)) => match sent.await.outcome() {
-                    Err(Reply::Refused(Refusal::WrongEpoch { descriptor })) => {
-                        self.routing_table().learn([&*descriptor])
-                    }
-                    Err(Reply::Refused(Refusal::NoSuchShard { .. })) => {
-                        drop(self.look_up(position.clone(), deadline))
-                    }
-                    Err(failure) if failure.is_of_routing() => {}
-                    result => return Ok((route, result?)),
+                    Err(failure) => self.mend_route(position, failure, deadline)?,
+                    Ok(reply) => return Ok((route, reply)),
                 },
             }
             backoff.wait(self, deadline).await?;
@@ -85,6 +105,7 @@ impl Backoff {
     /// A call whose deadline is near takes no longer pause than this.
     const SHORT_NS: Nanos = 32 * MS;
 
+    /// For leaders that keep no line.
     /// Long pauses thin a crowd out. Short ones follow, so that those who have lost often get their turn.
     pub(crate) fn for_conflicts() -> Self {
         Self {

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, Refusal, ShardId, ShardMap, pre_split};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// Bytes of descriptors that [`RoutingTable::since`] hands out at a time, roughly.
 const PAGE_BYTES: usize = 256 << 10;
@@ -52,6 +52,8 @@ pub struct RoutingTable {
     /// What the map has learned, in that order. Whoever changes the map holds this lock.
     journal: Mutex<Vec<Descriptor>>,
     is_doubted: AtomicBool,
+    /// The highest number of a transaction's ticket that was drawn here, or that a leader has told.
+    pub(super) highest_ticket: AtomicU64,
 }
 
 impl RoutingTable {

@@ -5,7 +5,7 @@ use floe_os::clock;
 use floe_raft::Nanos;
 use parking_lot::Mutex;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::Duration;
@@ -65,5 +65,54 @@ pub fn block_on<T>(future: impl Future<Output = T>, deadline: Nanos) -> Option<T
         thread::park_timeout(Duration::from_nanos(
             deadline.saturating_add(GRACE_NS).checked_sub(clock::now())?,
         ));
+    }
+}
+
+/// Returns to the executor once.
+pub async fn yield_now() {
+    let mut went = false;
+    std::future::poll_fn(|context| {
+        if std::mem::replace(&mut went, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// One task's result, for which several futures wait.
+pub(crate) struct Promise<T> {
+    value: OnceLock<T>,
+    wakers: Mutex<Vec<Waker>>,
+}
+
+impl<T> Default for Promise<T> {
+    fn default() -> Self {
+        Self { value: OnceLock::new(), wakers: Mutex::default() }
+    }
+}
+
+impl<T> Promise<T> {
+    pub(crate) fn keep(&self, value: T) {
+        _ = self.value.set(value);
+        let wakers = std::mem::take(&mut *self.wakers.lock());
+        wakers.into_iter().for_each(Waker::wake);
+    }
+
+    pub(crate) fn wait(&self) -> impl Future<Output = &T> {
+        let mut place = None;
+        std::future::poll_fn(move |context| {
+            let mut wakers = self.wakers.lock();
+            if let Some(value) = self.value.get() {
+                return Poll::Ready(value);
+            }
+            let at = *place.get_or_insert(wakers.len());
+            match wakers.get_mut(at) {
+                Some(waker) => waker.clone_from(context.waker()),
+                None => wakers.push(context.waker().clone()),
+            }
+            Poll::Pending
+        })
     }
 }

@@ -5,7 +5,7 @@
 //! which bars the commit, and the batch is sent under a new stamp.
 
 use crate::error::{CommitOutcome, WriteError, failure};
-use crate::op::{Op, Outcome, Reply, Transact};
+use crate::op::{Line, Op, Outcome, Reply, Transact};
 use crate::routing::once::Handle;
 use crate::routing::port::{Backoff, Port};
 use crate::routing::routing_table::Position;
@@ -13,12 +13,16 @@ use crate::routing::slot::{Slot, Wait};
 use crate::routing::task::spawn;
 use crate::transaction::coordinator::stamped;
 use floe_raft::{Bug, Nanos};
-use floe_shard::transaction::{Check, Part, SmallBytes};
+use floe_shard::transaction::{Check, LOCKED_PART_BYTES_MAX, Part, SmallBytes, Span};
 use floe_shard::{BusyReason, CommandError, Refusal, Stamp};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// How long the first copy of an exactly-once batch, and each probe, may go unanswered. For batches it doubles.
 const PATIENCE_NS: Nanos = 2_000_000_000;
+
+/// If a transaction has scanned more rows, the leaders vouch for them.
+pub const RECHECKED_ROWS_MAX: usize = 10_000;
 
 /// What transactions need of a client. The simulator makes one of its own.
 #[derive(Clone)]
@@ -29,6 +33,8 @@ pub struct Caller {
     pub timeout_ns: Nanos,
     /// The client session, if writes are exactly-once.
     pub once: Option<Arc<Handle>>,
+    /// Rows of a transaction's scans that every replica reads again at the commit: [`RECHECKED_ROWS_MAX`].
+    pub rechecked_rows_max: usize,
 }
 
 impl Caller {
@@ -47,41 +53,63 @@ impl Caller {
         }
     }
 
-    /// Commits a batch, whether or not the call is awaited. Without a primary key, its first key is that.
-    pub fn begin_commit(self, batch: Part, primary: Option<SmallBytes>) -> Result<Wait, WriteError> {
-        let primary =
-            batch.check().and(primary.or_else(|| batch.first_key().cloned()).ok_or(CommandError::EmptyBatch));
-        let started = primary.map(|primary| {
-            // A range may begin with no key at all, and the probe needs one.
-            let primary = if primary.is_empty() { "\0".into() } else { primary };
-            let (slot, deadline) = (Slot::new(), self.deadline());
-            let wait = Wait { slot: slot.clone(), deadline };
-            spawn(async move {
-                let transact = Transact { batch, primary, stamp: None };
-                let result = match &self.once {
-                    Some(session) => Box::pin(self.commit_once(session, transact, deadline)).await,
-                    None => self.ask(&Op::Transact(transact.into()), deadline).await,
-                };
-                slot.answer(result.into());
-            });
-            wait
-        });
-        Ok(started?)
+    /// Commits a batch, whether or not the call is awaited.
+    pub fn begin_commit(self, batch: Part) -> Result<Wait, WriteError> {
+        let (mut transact, slot, deadline) = (checked(batch, None)?, Slot::new(), self.deadline());
+        let wait = Wait { slot: slot.clone(), deadline };
+        spawn(async move { slot.answer(self.commit(&mut transact, None, deadline).await.into()) });
+        Ok(wait)
     }
 
-    /// [`Caller::begin_commit`], and its outcome.
-    pub async fn commit(self, batch: Part, primary: Option<SmallBytes>) -> Result<CommitOutcome, WriteError> {
-        commit_outcome(self.begin_commit(batch, primary)?.await)
+    pub(super) async fn commit(
+        &self,
+        transact: &mut Arc<Transact>,
+        line: Option<Line>,
+        deadline: Nanos,
+    ) -> Outcome {
+        if transact.batch.size() > LOCKED_PART_BYTES_MAX {
+            let primary = Box::pin(self.key_of_largest_part(&transact.batch, deadline)).await?;
+            Arc::make_mut(transact).primary = as_primary(primary);
+        }
+        match &self.once {
+            Some(session) => Box::pin(self.commit_once(session, transact, line, deadline)).await,
+            None => self.ask(&Op::Transact(transact.clone(), line), deadline).await,
+        }
     }
 
-    async fn commit_once(&self, session: &Arc<Handle>, mut transact: Transact, deadline: Nanos) -> Outcome {
+    /// Only the primary's part may be too large for a lock. The caller chooses it, because a probe has to go there.
+    async fn key_of_largest_part(&self, batch: &Part, deadline: Nanos) -> Outcome<SmallBytes> {
+        let changes = batch.changes.iter().map(|it| (it.span(), it.size()));
+        let (all, mut parts) = (
+            Vec::from_iter(changes.chain(batch.checks.iter().map(|it| (it.span(), it.size())))),
+            BTreeMap::new(),
+        );
+        for (Span::Key(key) | Span::Range(key, _), bytes) in all {
+            let route =
+                || self.port.routing_table().map().locate(key).expect("the map covers every key").route();
+            if route().range_epoch == 0 {
+                self.port.look_up(Position::At(key.to_bytes()), deadline).await.outcome()?;
+            }
+            parts.entry(route()).or_insert((0, key)).0 += bytes;
+        }
+        Ok(parts.into_values().max().expect("the batch has keys").1.clone())
+    }
+
+    async fn commit_once(
+        &self,
+        session: &Arc<Handle>,
+        transact: &mut Arc<Transact>,
+        mut line: Option<Line>,
+        deadline: Nanos,
+    ) -> Outcome {
         let (mut backoff, mut patience_ns, mut horizon) = (Backoff::default(), PATIENCE_NS, 0);
         loop {
             let write =
                 session.open(self.port.wall().max(horizon)).ok_or(Reply::busy(BusyReason::Requests))?;
-            transact.stamp = Some((write.stamp.handle, write.stamp.number, write.stamp.lowest_open));
+            Arc::make_mut(transact).stamp =
+                Some((write.stamp.handle, write.stamp.number, write.stamp.lowest_open));
             let until = deadline.min(self.port.now().saturating_add(patience_ns));
-            match self.ask(&Op::Transact(transact.clone().into()), until).await {
+            match self.ask(&Op::Transact(transact.clone(), line), until).await {
                 // Without effects, a second execution does no harm.
                 Err(Reply::Unknown(_)) if transact.batch.changes.is_empty() => {}
                 Err(Reply::Unknown(_)) if Bug::SentAgainWithoutProbe.is_planted() => {}
@@ -94,6 +122,8 @@ impl Caller {
                 Err(Reply::Refused(Refusal::DeadlinePassed)) => {}
                 result => return result,
             }
+            // The first copy may have left claims.
+            line.iter_mut().for_each(|line| line.is_joined = true);
             patience_ns = patience_ns.saturating_mul(2);
             backoff.wait(&*self.port, deadline).await?;
         }
@@ -121,6 +151,18 @@ impl Caller {
             }
         }
     }
+}
+
+/// A batch that keeps all limits. Without a primary key, its first key is that.
+pub(super) fn checked(batch: Part, primary: Option<SmallBytes>) -> Result<Arc<Transact>, CommandError> {
+    batch.check()?;
+    let primary = primary.or_else(|| batch.first_key().cloned()).ok_or(CommandError::EmptyBatch)?;
+    Ok(Arc::new(Transact { batch, primary: as_primary(primary), stamp: None }))
+}
+
+/// A range may begin with no key at all, and the probe needs one.
+fn as_primary(key: SmallBytes) -> SmallBytes {
+    if key.is_empty() { "\0".into() } else { key }
 }
 
 /// What the answer to [`Caller::begin_commit`] means.

@@ -1,24 +1,25 @@
-//! [`Coordinator`]: commits the batches that come in at a node, and carries out the recoveries that its leaders ask
-//! for. It keeps nothing that a crash could lose: the shards' lock tables say all that is left to do.
+//! [`Coordinator`]: commits the batches that come in at a node. It keeps nothing that a crash could lose:
+//! the shards' lock tables say all that is left to do.
 //!
 //! Invariants:
 //! - `Commit` is sent only after a yes from every other part.
 //! - Neither `Prepare` nor `Commit` is repeated after a doubt. A new attempt has a new id.
 //! - A part is aborted only if `Commit` was never sent, has surely failed, or `CheckStatus` has barred it.
-//! - A record is forgotten only when shards that cover all its spans have applied `Resolve`.
+//! - All parts are aborted before a commit waits in line.
 
 use super::plan::{Plan, Share};
+use super::resolver::Resolver;
+use super::sharing::Sharing;
 use super::snapshot;
-use crate::op::{Op, Outcome, Reply, Transact};
-use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
-use crate::routing::routing_table::Position;
+use super::turn::Turn;
+use crate::metrics::CoreMetrics;
+use crate::op::{Line, Op, Outcome, Reply, Transact};
+use crate::routing::port::{Backoff, MS, Port};
 use crate::routing::slot::Wait;
-use crate::routing::task::spawn;
 use bytes::Bytes;
 use floe_raft::{Bug, Nanos};
-use floe_shard::transaction::{Change, Check, Cleanup, Recovery, SmallBytes, Span, Step, TransactionId};
-use floe_shard::{BusyReason, CommandHead, Descriptor, KEY_BYTES_MAX, LeaderRequest, Refusal, Route, Stamp};
-use parking_lot::Mutex;
+use floe_shard::transaction::{Change, Check, SmallBytes, Span, Step, Ticket, TransactionId};
+use floe_shard::{BusyReason, CommandHead, KEY_BYTES_MAX, LeaderRequest, Refusal, Route, Stamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -33,8 +34,8 @@ const TIME_TO_LIVE_MS: u32 = 1_000;
 const TIME_TO_LIVE_MS_MAX: u32 = 16_000;
 /// How often a `Commit` is sent to a busy shard. Its own parts may have filled that core, as they would again.
 const COMMIT_TRIES: u32 = 10;
-/// How long finished records gather for one `Forget` per shard.
-const FORGET_AFTER_NS: Nanos = 100 * MS;
+/// Refusals after which a commit that is in line pauses as well. Its claims are of no use then.
+const TURNS_MAX: u32 = 4;
 
 /// A node's coordinator of transactions.
 pub struct Coordinator {
@@ -43,30 +44,70 @@ pub struct Coordinator {
     boot_epoch: u64,
     attempts: AtomicU64,
     bytes: AtomicUsize,
-    /// The primary key and the id of each record that may be forgotten.
-    finished: Mutex<Vec<(SmallBytes, TransactionId)>>,
+    pub resolver: Arc<Resolver>,
+    sharing: Arc<Sharing>,
+    /// Those of the first core, which stand for the node.
+    metrics: Arc<CoreMetrics>,
+}
+
+/// One attempt to commit.
+#[derive(Clone, Copy)]
+struct Attempt {
+    ticket: Option<Ticket>,
+    time_to_live_ms: u32,
+    deadline: Nanos,
 }
 
 impl Coordinator {
     /// The coordinator of one boot of a node.
-    pub fn new(port: Arc<dyn Port>, directory_id: u128, boot_epoch: u64) -> Arc<Self> {
-        let (attempts, bytes, finished) = Default::default();
-        Arc::new(Self { port, directory_id, boot_epoch, attempts, bytes, finished })
+    pub fn new(
+        port: Arc<dyn Port>,
+        directory_id: u128,
+        boot_epoch: u64,
+        metrics: Arc<CoreMetrics>,
+    ) -> Arc<Self> {
+        let (attempts, bytes) = Default::default();
+        let (resolver, sharing) = (Resolver::new(port.clone()), Sharing::new(port.clone()));
+        Arc::new(Self { port, directory_id, boot_epoch, attempts, bytes, resolver, sharing, metrics })
+    }
+
+    /// The cluster has version 0.4. Until then all is done as release 0.3 does it.
+    pub fn on_upgraded(&self) {
+        self.resolver.is_upgraded.store(true, Relaxed);
+    }
+
+    pub fn is_upgraded(&self) -> bool {
+        self.resolver.is_upgraded.load(Relaxed)
     }
 
     /// Serves any request of a client.
     ///
     /// # Errors
     /// Why it has no reply.
-    pub async fn serve(self: &Arc<Self>, request: Op, deadline: Nanos) -> Outcome {
+    pub async fn serve(&self, request: Op, deadline: Nanos) -> Outcome {
+        let too_new = || {
+            Reply::Refused(Refusal::Disabled {
+                reason: "this node hasn't heard of `floe upgrade finish`".into(),
+            })
+        };
+        let request = if self.is_upgraded() { request } else { request.for_0_3().ok_or_else(too_new)? };
         let bytes = REQUEST_BYTES + request.size();
         let result = match request {
             _ if self.bytes.fetch_add(bytes, Relaxed) + bytes > BYTES_MAX => {
                 Err(Reply::busy(BusyReason::Requests))
             }
-            Op::Transact(batch) => self.commit(&batch, deadline).await,
+            Op::Transact(batch, line) => {
+                self.commit(&batch, line, deadline).await.inspect(|reply| match reply {
+                    Reply::Done => _ = self.metrics.transaction_commits.fetch_add(1, Relaxed),
+                    Reply::ConditionFailed { .. } => {
+                        _ = self.metrics.transaction_conflicts.fetch_add(1, Relaxed)
+                    }
+                    _ => {}
+                })
+            }
             Op::Snapshot { spans, backup } => {
-                Box::pin(snapshot::take(&*self.port, spans, backup, deadline)).await
+                let sharing = (self.is_upgraded() && backup.is_none()).then_some(&self.sharing);
+                Box::pin(snapshot::take(&*self.port, sharing, spans, backup, deadline)).await
             }
             request => self.port.send(request, deadline).await.outcome(),
         };
@@ -74,7 +115,7 @@ impl Coordinator {
         result
     }
 
-    async fn commit(self: &Arc<Self>, transact: &Transact, deadline: Nanos) -> Outcome {
+    async fn commit(&self, transact: &Transact, line: Option<Line>, deadline: Nanos) -> Outcome {
         transact.batch.check().map_err(|error| Reply::bad(error.to_string()))?;
         // Its caller's role was checked on the batch's keys. A range that begins with no key has the lowest one.
         let (Transact { batch, primary, .. }, key) = (transact, Span::Key(&transact.primary));
@@ -84,64 +125,67 @@ impl Coordinator {
         {
             return Err(Reply::bad("the primary key is none of the batch's".into()));
         }
-        let (mut backoff, mut time_to_live_ms) = (Backoff::default(), TIME_TO_LIVE_MS);
+        let mut ticket = line.filter(|line| line.is_joined).map(|line| line.ticket);
+        if ticket.is_none() && batch.vouchers().next().is_some() {
+            return Err(Reply::bad("leaders vouch only for a transaction that has a ticket".into()));
+        }
+        let (mut backoff, mut time_to_live_ms, mut refusals) = (Backoff::default(), TIME_TO_LIVE_MS, 0);
+        let mut turn = Turn::new(&*self.port, line.is_some());
         loop {
-            match self.attempt(transact, time_to_live_ms, deadline).await {
+            let mut result = self.attempt(transact, Attempt { ticket, time_to_live_ms, deadline }).await;
+            let mut has_turn = false;
+            if matches!(result, Err(Reply::Refused(Refusal::Locked { .. }))) && self.is_upgraded() {
+                let ticket = *ticket
+                    .get_or_insert_with(|| line.map_or_else(|| self.port.draw_ticket(), |it| it.ticket));
+                refusals += 1;
+                match Box::pin(turn.wait(transact, ticket, deadline)).await {
+                    Ok(()) => has_turn = refusals <= TURNS_MAX,
+                    Err(reply) => result = reply.outcome(),
+                }
+            }
+            match result {
                 Err(Reply::Refused(Refusal::Aborted)) => {
                     time_to_live_ms = TIME_TO_LIVE_MS_MAX.min(2 * time_to_live_ms)
                 }
                 Err(Reply::Refused(
                     Refusal::Locked { .. } | Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. },
                 )) => {}
-                result => return result,
+                result => return turn.end(result),
             }
-            backoff.wait(&*self.port, deadline).await?;
+            if !has_turn {
+                backoff.wait(&*self.port, deadline).await?;
+            }
+            self.metrics.commit_retries.fetch_add(1, Relaxed);
         }
     }
 
-    async fn attempt(
-        self: &Arc<Self>,
-        transact: &Transact,
-        time_to_live_ms: u32,
-        deadline: Nanos,
-    ) -> Outcome {
-        let plan = Plan::new(transact, &self.port.routing_table().map());
+    async fn attempt(&self, transact: &Transact, attempt: Attempt) -> Outcome {
+        let mut plan = Plan::new(transact, &self.port.routing_table().map());
+        if attempt.ticket.is_some() && Bug::ClaimTrusted.is_planted() {
+            plan.iter_mut().for_each(|it| it.primary.1.part.checks.clear());
+        }
         let Plan { primary: (route, Share { part, numbers }), others } = match plan {
             Ok(plan) => plan,
             Err(reply) => return reply.outcome(),
         };
         let serial = (self.boot_epoch, self.attempts.fetch_add(1, Relaxed) + 1);
         let (id, primary) = (TransactionId { coordinator: self.directory_id, serial }, &transact.primary);
-        let (prepared, mut result) = self.prepare(id, primary, others, time_to_live_ms, deadline).await;
+        let (prepared, mut result) = self.prepare(id, primary, others, attempt).await;
         if result == Ok(Reply::Done) {
             let stamp =
                 transact.stamp.map(|(handle, number, lowest_open)| Stamp { handle, number, lowest_open });
-            result = numbers.translate(
-                match prepared.is_empty().then(|| part.encode_plain(route.range_epoch)).flatten() {
-                    Some(plain) => {
-                        let command = if stamp.is_some() { stamped(&plain, stamp) } else { plain };
-                        self.write(route, command, deadline).await.outcome()
-                    }
-                    None => {
-                        let step =
-                            Step::Commit { id, primary: primary.clone(), others: prepared.clone(), part };
-                        let tries = if prepared.is_empty() { 1 } else { COMMIT_TRIES };
-                        self.write_while_busy(
-                            route,
-                            || step.encode(route.range_epoch, stamp),
-                            tries,
-                            deadline,
-                        )
-                        .await
-                    }
-                },
-            );
+            let command = match prepared.is_empty().then(|| part.encode_plain(route.range_epoch)).flatten() {
+                Some(plain) if stamp.is_some() => stamped(&plain, stamp),
+                Some(plain) => plain,
+                None => Step::Commit { id, primary: primary.clone(), others: prepared.clone(), part }
+                    .encode(route.range_epoch, stamp),
+            };
+            let tries = if prepared.is_empty() { 1 } else { COMMIT_TRIES };
+            result = numbers.translate(self.write_while_busy(route, command, tries, attempt).await);
         }
         let is_in_doubt = matches!(result, Err(Reply::Unknown(_))) && !Bug::AbortAfterDoubt.is_planted();
         if result != Ok(Reply::Done) && !is_in_doubt && !prepared.is_empty() {
-            let (this, deadline) = (Arc::clone(self), self.port.now() + UNAWAITED_NS);
-            // If that fails, the parts' leaders ask the primary.
-            spawn(async move { drop(this.resolve(id, prepared, false, deadline).await) });
+            self.resolver.abort(id, prepared);
         }
         result
     }
@@ -153,24 +197,23 @@ impl Coordinator {
         id: TransactionId,
         primary: &SmallBytes,
         shares: BTreeMap<Route, Share>,
-        time_to_live_ms: u32,
-        deadline: Nanos,
+        attempt @ Attempt { time_to_live_ms, .. }: Attempt,
     ) -> (Vec<Span>, Outcome) {
         let time_to_live_ns = Nanos::from(time_to_live_ms) * MS;
         // From then on the other parts may be aborted, so a much later yes is of no use.
         let overdue_at = self.port.now() + time_to_live_ns;
-        let deadline = deadline.min(overdue_at + time_to_live_ns);
+        let attempt = Attempt { deadline: attempt.deadline.min(overdue_at + time_to_live_ns), ..attempt };
         let sent = Vec::from_iter(shares.into_iter().map(|(route, Share { part, numbers })| {
             let (hull, step) =
                 (part.hull(), Step::Prepare { id, primary: primary.clone(), time_to_live_ms, part });
-            (self.write(route, step.encode(route.range_epoch, None), deadline), hull, numbers)
+            (self.write(route, step.encode(route.range_epoch, None), attempt), hull, numbers)
         }));
         let (mut prepared, mut verdict) = (Vec::new(), Ok(Reply::Done));
         for (answer, hull, numbers) in sent {
             let result = numbers.translate(answer.await.outcome());
             prepared.extend(hull.filter(|_| matches!(result, Ok(Reply::Done) | Err(Reply::Unknown(_)))));
             verdict = match result {
-                _ if matches!(verdict, Ok(Reply::ConditionFailed { .. })) => continue,
+                _ if matches!(verdict, Ok(Reply::ConditionFailed { .. } | Reply::Leader(_))) => continue,
                 Ok(Reply::Done) => continue,
                 Err(Reply::Unknown(_)) if Bug::DoubtTakenForYes.is_planted() => continue,
                 // Only an attempt that was too slow earns a longer time to live.
@@ -191,120 +234,27 @@ impl Coordinator {
     async fn write_while_busy(
         &self,
         route: Route,
-        command: impl Fn() -> Bytes,
+        command: Bytes,
         mut tries: u32,
-        deadline: Nanos,
+        attempt: Attempt,
     ) -> Outcome {
         let mut backoff = Backoff::default();
         loop {
-            let result = self.write(route, command(), deadline).await.outcome();
+            let result = self.write(route, command.clone(), attempt).await.outcome();
             tries -= 1;
             if !matches!(result, Err(Reply::Refused(Refusal::Busy(_))))
                 || tries == 0
-                || backoff.wait(&*self.port, deadline).await.is_err()
+                || backoff.wait(&*self.port, attempt.deadline).await.is_err()
             {
                 return result;
             }
         }
     }
 
-    fn write(&self, route: Route, command: Bytes, deadline: Nanos) -> Wait {
-        self.port.send(Op::Write { shard: route.shard, command }, deadline)
-    }
-
-    /// Begins what a leader has asked for. If it fails, the leader asks again.
-    pub fn recover(self: &Arc<Self>, Recovery { id, primary, spans, has_record, patience_ns }: Recovery) {
-        let (this, deadline) = (Arc::clone(self), self.port.now() + patience_ns);
-        spawn(async move {
-            if has_record {
-                if this.resolve(id, spans, true, deadline).await.is_ok()
-                    || Bug::RecordForgottenEarly.is_planted()
-                {
-                    this.forget(primary, id).await;
-                }
-            } else if let Some(commits) = this.check_status(id, primary, deadline).await {
-                drop(this.resolve(id, spans, commits, deadline + patience_ns).await);
-            }
-        });
-    }
-
-    /// Whether the transaction has committed; if not, it never will. `None` = the primary doesn't say.
-    async fn check_status(&self, id: TransactionId, primary: SmallBytes, deadline: Nanos) -> Option<bool> {
-        let position = Position::At(primary.to_bytes());
-        let request = LeaderRequest::Cleanup(Cleanup::CheckStatus { id, primary });
-        match self
-            .port
-            .route(&position, deadline, |it| self.port.ask_leader(it.route(), request.clone(), deadline))
-            .await
-        {
-            Ok((_, Reply::Done)) => Some(true),
-            Err(Reply::Refused(Refusal::Aborted)) => Some(false),
-            _ => None,
-        }
-    }
-
-    /// Succeeds when shards that cover all spans have applied `Resolve`.
-    async fn resolve(
-        &self,
-        id: TransactionId,
-        mut spans: Vec<Span>,
-        commits: bool,
-        deadline: Nanos,
-    ) -> Outcome<()> {
-        let (mut backoff, request) =
-            (Backoff::default(), LeaderRequest::Cleanup(Cleanup::Resolve { id, commits }));
-        loop {
-            let mut sent = Vec::new();
-            for span in spans.drain(..) {
-                let map = self.port.routing_table().map();
-                let mut send = |shard: &Descriptor, span| {
-                    sent.push((self.port.ask_leader(shard.route(), request.clone(), deadline), span))
-                };
-                match map.locate(span.start()).filter(|shard| span.lies_in(&shard.range)) {
-                    Some(shard) => send(shard, Some(span)),
-                    None => map
-                        .covering(&span.to_range())
-                        .for_each(|it| send(it, span.clip(&it.range).map(Span::from))),
-                }
-            }
-            for (result, span) in sent {
-                match result.await.outcome() {
-                    Ok(Reply::Done) => {}
-                    Err(failure @ Reply::Refused(Refusal::Unavailable { .. })) => return Err(failure),
-                    _ => spans.extend(span),
-                }
-            }
-            if spans.is_empty() {
-                return Ok(());
-            }
-            backoff.wait(&*self.port, deadline).await?;
-        }
-    }
-
-    /// The first record that is finished waits for others, and has all of them forgotten.
-    async fn forget(&self, primary: SmallBytes, id: TransactionId) {
-        {
-            let mut finished = self.finished.lock();
-            finished.push((primary, id));
-            if finished.len() > 1 {
-                return;
-            }
-        }
-        self.port.sleep(FORGET_AFTER_NS).await;
-        let (finished, map) = (std::mem::take(&mut *self.finished.lock()), self.port.routing_table().map());
-        let mut by_shard = BTreeMap::<_, Vec<_>>::new();
-        for (primary, id) in finished {
-            by_shard
-                .entry(map.locate(&primary).expect("the map covers every key").route())
-                .or_default()
-                .push(id);
-        }
-        for (route, ids) in by_shard {
-            self.port.ask_leader(
-                route,
-                LeaderRequest::Cleanup(Cleanup::Forget(ids)),
-                self.port.now() + UNAWAITED_NS,
-            );
+    fn write(&self, route: Route, command: Bytes, Attempt { ticket, deadline, .. }: Attempt) -> Wait {
+        match ticket {
+            Some(ticket) => self.port.ask_leader(route, LeaderRequest::Propose(ticket, command), deadline),
+            None => self.port.send(Op::Write { shard: route.shard, command }, deadline),
         }
     }
 }
@@ -319,10 +269,12 @@ pub(crate) fn stamped(command: &[u8], stamp: Option<Stamp>) -> Bytes {
 mod tests {
     use super::*;
     use crate::op::Reply;
-    use crate::routing::routing_table::RoutingTable;
+    use crate::routing::port::UNAWAITED_NS;
+    use crate::routing::routing_table::{Position, RoutingTable};
     use crate::routing::slot::Slot;
     use crate::routing::task::block_on;
     use floe_shard::{NodeId, Refusal, UnknownReason, WriteBatch, pre_split, split_head};
+    use parking_lot::Mutex;
 
     /// Gives writes these answers at once, and notes their steps.
     struct Script(RoutingTable, Vec<Reply>, Mutex<Vec<Step>>);
@@ -367,7 +319,10 @@ mod tests {
             Arc::new(Script(RoutingTable::new(&pre_split(&[NodeId(1)], 2, 1)), answers, Mutex::default()));
         let batch = (&*WriteBatch::new().put("a", "").put(&[0xF0], "")).into();
         let transact = Transact { batch, primary: "a".into(), stamp: None };
-        let result = block_on(Coordinator::new(port.clone(), 1, 1).commit(&transact, UNAWAITED_NS), 0);
+        let result = block_on(
+            Coordinator::new(port.clone(), 1, 1, Arc::default()).commit(&transact, None, UNAWAITED_NS),
+            0,
+        );
         let sent = Vec::from_iter(port.2.lock().iter().map(|step| match step {
             Step::Prepare { id, time_to_live_ms, .. } => (id.serial.1, Some(*time_to_live_ms)),
             Step::Commit { id, .. } => (id.serial.1, None),

@@ -1,26 +1,25 @@
 //! [`Transaction`]: reads one state, buffers its writes, and commits them as one batch whose conditions are its reads.
-//!
-//! Each read takes an optimistic lock at its shard's leader. Before the read is handed out, the other shards that have
-//! answered are asked whether their locks are still there. If they are, all reads so far were true at one moment. So a
-//! transaction sees one state even if it aborts later (*opacity*).
 
-use crate::error::{CommitOutcome, ReadError, TransactError, WriteError, read_failure};
-use crate::op::{Outcome, Reply};
-use crate::routing::port::{Backoff, UNAWAITED_NS};
-use crate::routing::routing_table::Position;
+use super::caller::{checked, commit_outcome};
+use super::place::Place;
+use super::reader::{Mode, Reader};
+use super::views::Views;
+use crate::error::{ReadError, TransactError, WriteError};
+use crate::op::Reply;
+use crate::routing::port::{Backoff, Port};
 use crate::routing::task::block_on;
 use crate::scan_options::ScanOptions;
 use crate::transaction::Caller;
-use crate::transaction::read_set::ReadSet;
-use crate::transaction::write_set::WriteSet;
+use crate::transaction::write_set::{Savepoint, WriteSet};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::transaction::{Change, Page, Part, SmallBytes, Span, TRANSACTION_BYTES_MAX};
-use floe_shard::{
-    CommandError, Data, KEY_BYTES_MAX, KeyRange, LeaderReply, LeaderRequest, Row, UnknownReason,
+use floe_shard::transaction::{
+    Access, Change, LOCKED_PART_BYTES_MAX, Part, Reads, SmallBytes, Span, TRANSACTION_BYTES_MAX,
 };
+use floe_shard::{CommandError, Data, KEY_BYTES_MAX, KeyRange, LeaderReply, Refusal, Row, UnknownReason};
 use parking_lot::{Mutex, MutexGuard};
 use std::fmt;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 const UNANSWERED: WriteError = WriteError::OutcomeUnknown(UnknownReason::DeadlinePassed);
@@ -28,18 +27,23 @@ const UNANSWERED: WriteError = WriteError::OutcomeUnknown(UnknownReason::Deadlin
 /// A transaction on any keys: `Client::transact`, `Client::begin`. It is strictly serializable.
 ///
 /// Its reads see one state of the cluster, and its own writes. They are linearizable, whatever the client's consistency
-/// is, and block nobody. Its writes wait in this process until it commits. Each call has the client's deadline.
+/// is. Its writes wait in this process until it commits. Each call has the client's deadline.
 ///
-/// It may read 10,000 rows, and take 4 MiB. A write that breaks a limit fails all later reads, and the commit.
+/// It may read any number of rows. If it writes, it may take 16 MiB, of which only one shard may get more than 4. A
+/// write that breaks a limit fails all later reads, and the commit.
 ///
 /// Clones are the same transaction. Dropping the last one aborts it, without waiting.
 #[derive(Clone)]
-pub struct Transaction(Arc<Shared>);
+pub struct Transaction {
+    shared: Arc<Shared>,
+    /// How this handle reads.
+    mode: Mode,
+}
 
 struct Shared {
-    caller: Caller,
-    /// Names its optimistic locks.
-    reader: u128,
+    reader: Arc<Reader>,
+    /// It reads this instead of asking leaders, and writes nothing.
+    snapshot: Option<Arc<Views>>,
     /// `Client::transact` commits it, and nobody else may.
     is_managed: bool,
     state: Mutex<State>,
@@ -47,7 +51,6 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    reads: ReadSet,
     writes: WriteSet,
     /// What all further calls fail with.
     failure: Option<TransactError>,
@@ -76,14 +79,15 @@ impl Caller {
         E: From<TransactError>,
     {
         let (deadline, mut backoff) = (self.deadline(), Backoff::for_conflicts());
+        let mut transaction = self.begin_as(true, Place::default(), None);
         loop {
-            let transaction = self.clone().begin_as(true);
             let result = body(transaction.clone()).await;
             match transaction.end(result.is_ok()).await {
                 Err(TransactError::Conflict) => drop(result),
                 ended => return result.and_then(|value| Ok(ended.map(|()| value)?)),
             }
-            backoff.wait(&*self.port, deadline).await.map_err(|_| TransactError::Conflict)?;
+            transaction =
+                transaction.next_attempt(&mut backoff, deadline).await.ok_or(TransactError::Conflict)?;
         }
     }
 
@@ -93,50 +97,47 @@ impl Caller {
         mut body: impl FnMut(Transaction) -> Result<T, E>,
     ) -> Result<T, E> {
         let (deadline, mut backoff) = (self.deadline(), Backoff::for_conflicts());
+        let mut transaction = self.begin_as(true, Place::default(), None);
         loop {
-            let transaction = self.clone().begin_as(true);
             let result = body(transaction.clone());
             match transaction.end_blocking(result.is_ok()) {
                 Err(TransactError::Conflict) => drop(result),
                 ended => return result.and_then(|value| Ok(ended.map(|()| value)?)),
             }
-            block_on(backoff.wait(&*self.port, deadline), deadline)
-                .and_then(Result::ok)
-                .ok_or(TransactError::Conflict)?;
+            let next = block_on(transaction.next_attempt(&mut backoff, deadline), deadline);
+            transaction = next.flatten().ok_or(TransactError::Conflict)?;
         }
     }
 
     /// Begins a transaction.
     pub fn begin(self) -> Transaction {
-        self.begin_as(false)
+        self.begin_as(false, Place::default(), None)
     }
 
-    fn begin_as(self, is_managed: bool) -> Transaction {
-        let reader = self.port.random_id();
-        Transaction(Arc::new(Shared { reader, is_managed, caller: self, state: Mutex::default() }))
+    /// Begins a transaction that reads a snapshot.
+    pub fn begin_in(self, snapshot: Arc<Views>) -> Transaction {
+        self.begin_as(false, Place::default(), Some(snapshot))
+    }
+
+    fn begin_as(self, is_managed: bool, place: Place, snapshot: Option<Arc<Views>>) -> Transaction {
+        let shared =
+            Shared { reader: Reader::new(self, place), snapshot, is_managed, state: Mutex::default() };
+        Transaction { shared: Arc::new(shared), mode: Mode::Checked }
     }
 }
 
 impl Transaction {
-    /// Reads a value.
+    /// Reads a value. Gets that are awaited together share one request per shard.
     ///
     /// # Errors
-    /// [`TransactError::Conflict`] if something that was read before has changed. See [`TransactError`] for the others.
+    /// [`TransactError::Conflict`] if the value doesn't fit what was read before. See [`TransactError`] for the others.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
-        let key = match key.as_ref() {
-            [] => return Err(ReadError::from(CommandError::EmptyKey).into()),
-            key => SmallBytes::from(check_length(key.len()).map(|()| key)?),
-        };
-        let is_known = self.state()?.writes.hides(&key);
-        let stored = match is_known {
-            true => None,
-            false => self.read(Span::Key(key.clone()), 1, false, self.0.caller.deadline()).await?.rows.pop(),
-        };
-        Ok(self
-            .state()?
-            .writes
-            .value_of(&key, stored.map(|(_, _, value)| value))?
-            .map(|value| value.to_bytes()))
+        let key = checked_key(key.as_ref()).map_err(ReadError::from)?;
+        if self.mode != Mode::Checked || self.shared.snapshot.is_some() || self.state()?.writes.hides(&key) {
+            return Ok(self.get_many([key]).await?.remove(0));
+        }
+        let stored = self.note(self.shared.reader.get(key.clone(), self.deadline()).await)?;
+        Ok(self.state()?.writes.value_of(&key, stored)?.map(|value| value.to_bytes()))
     }
 
     /// [`Transaction::get`] on this thread.
@@ -144,7 +145,82 @@ impl Transaction {
     /// # Errors
     /// As [`Transaction::get`].
     pub fn get_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
-        block_on(self.get(key), self.0.caller.deadline()).unwrap_or(Err(ReadError::TimedOut.into()))
+        Ok(self.get_many_blocking([key])?.remove(0))
+    }
+
+    /// Reads many keys, with one request for up to 256 keys of a shard. The result has a value or `None` for each key,
+    /// in the order of the keys.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`].
+    pub fn get_many<I: IntoIterator<Item: AsRef<[u8]>>>(
+        &self,
+        keys: I,
+    ) -> impl Future<Output = Result<Vec<Option<Bytes>>, TransactError>> + Send + use<I> {
+        self.clone().get_all(keys.into_iter().map(|key| checked_key(key.as_ref())).collect())
+    }
+
+    async fn get_all(
+        self,
+        keys: Result<Vec<SmallBytes>, CommandError>,
+    ) -> Result<Vec<Option<Bytes>>, TransactError> {
+        let (keys, mut values, mut unknown) = (keys.map_err(ReadError::from)?, Vec::new(), Vec::new());
+        {
+            let writes = &self.state()?.writes;
+            for key in keys {
+                match writes.hides(&key) {
+                    true => values.push(writes.value_of(&key, None)?),
+                    false => (unknown.push((values.len(), key)), values.push(None)).0,
+                }
+            }
+        }
+        let (places, keys): (Vec<_>, Vec<_>) = unknown.into_iter().unzip();
+        let stored = match &self.shared.snapshot {
+            _ if keys.is_empty() => Vec::new(),
+            Some(views) => views.get_many(self.port(), &keys, self.deadline()).await?,
+            None => self.note(self.shared.reader.get_many(&keys, self.mode, self.deadline()).await)?,
+        };
+        let writes = &self.state()?.writes;
+        for ((at, key), stored) in places.into_iter().zip(keys).zip(stored) {
+            values[at] = writes.value_of(&key, stored)?;
+        }
+        Ok(values.into_iter().map(|value| value.map(|it| it.to_bytes())).collect())
+    }
+
+    /// [`Transaction::get_many`] on this thread.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`].
+    pub fn get_many_blocking(
+        &self,
+        keys: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<Vec<Option<Bytes>>, TransactError> {
+        self.wait(self.get_many(keys))
+    }
+
+    /// Reads a value that the transaction is going to write. It takes a place in line at once, so the first attempt
+    /// mostly succeeds on a hot key, too. Later writers wait until the transaction ends, or has read nothing for a
+    /// second.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`].
+    pub async fn get_for_update(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
+        Self { mode: Mode::ForUpdate, ..self.clone() }.get(key).await
+    }
+
+    /// [`Transaction::get_for_update`] on this thread.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`].
+    pub fn get_for_update_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
+        self.wait(self.get_for_update(key))
+    }
+
+    /// The same transaction, whose reads through this handle are no conditions of its commit. They see its own writes
+    /// and the newest committed rows, which needn't fit its other reads. They never conflict.
+    #[must_use]
+    pub fn unchecked(&self) -> Self {
+        Self { mode: Mode::Unchecked, ..self.clone() }
     }
 
     /// Reads a range, in either direction. The commit fails if a row comes into the part of it that was read. Rows that
@@ -153,25 +229,9 @@ impl Transaction {
     /// # Errors
     /// As [`Transaction::get`].
     pub async fn scan(&self, options: ScanOptions) -> Result<Vec<Row>, TransactError> {
-        let (ScanOptions { start, end, limit, reverse }, deadline) = (options, self.0.caller.deadline());
-        check_length(start.len().max(end.len()).saturating_sub(1))?;
-        drop(self.state()?);
-        let (limit, mut rows) = (if limit == 0 { usize::MAX } else { limit }, Vec::new());
-        let mut rest = Span::from(KeyRange { start, end }).clip(&KeyRange::all());
-        while let Some(range) = rest.filter(|_| rows.len() < limit) {
-            let (piece, is_deleted) = self.state()?.writes.first_piece(&range, reverse);
-            let (covered, stored) = match is_deleted {
-                true => (piece, Vec::new()),
-                false => {
-                    let page = self.read(piece.into(), limit - rows.len(), reverse, deadline).await?;
-                    (page.covered.to_range(), page.rows)
-                }
-            };
-            rows.extend(self.state()?.writes.overlay(&covered, stored, reverse, limit - rows.len())?);
-            rest = match reverse {
-                true => (covered.start != range.start).then_some(KeyRange { end: covered.start, ..range }),
-                false => (covered.end != range.end).then_some(KeyRange { start: covered.end, ..range }),
-            };
+        let (mut pages, deadline, mut rows) = (self.pages(options), self.deadline(), Vec::new());
+        while let Some(page) = pages.next_by(deadline).await? {
+            rows.extend(page);
         }
         Ok(rows)
     }
@@ -181,7 +241,7 @@ impl Transaction {
     /// # Errors
     /// As [`Transaction::get`].
     pub fn scan_blocking(&self, options: ScanOptions) -> Result<Vec<Row>, TransactError> {
-        block_on(self.scan(options), self.0.caller.deadline()).unwrap_or(Err(ReadError::TimedOut.into()))
+        self.wait(self.scan(options))
     }
 
     /// Sets a key's value. Write a hot key first: the shard of the first key decides the commit, and locks nothing.
@@ -203,6 +263,26 @@ impl Transaction {
     /// other.
     pub fn add<K>(&self, key: impl Data<K>, amount: i64) {
         self.write(Change::Add(key.into_bytes().into(), amount));
+    }
+
+    /// Marks the writes so far, for [`Transaction::rollback_to`].
+    pub fn savepoint(&self) -> Savepoint {
+        self.shared.state.lock().writes.savepoint()
+    }
+
+    /// Undoes the writes since a savepoint. All reads stay conditions of the commit. The savepoint can be used again,
+    /// and later ones can't.
+    ///
+    /// # Errors
+    /// The transaction has failed or ended. Or the savepoint isn't one of its own any more, which fails it.
+    pub fn rollback_to(&self, savepoint: &Savepoint) -> Result<(), TransactError> {
+        self.change(|state| state.writes.rollback_to(savepoint))
+    }
+
+    /// What its writes, and the keys and ranges that it has read, count for against `TRANSACTION_BYTES_MAX`.
+    pub fn size_bytes(&self) -> usize {
+        let written = self.shared.state.lock().writes.bytes();
+        written + self.shared.reader.state.lock().reads.bytes()
     }
 
     /// Writes all that the transaction has buffered, if all that it has read is still true. Without writes it sends
@@ -229,7 +309,7 @@ impl Transaction {
 
     fn check_may_commit(&self) -> Result<(), TransactError> {
         const MANAGED: &str = "`transact` commits when its closure returns `Ok`: drop the call of `commit`, or use `Client::begin`";
-        if !self.0.is_managed || self.0.state.lock().has_ended {
+        if !self.shared.is_managed || self.shared.state.lock().has_ended {
             return Ok(());
         }
         self.change(|_| Err(WriteError::Refused(MANAGED.into()).into()))
@@ -237,7 +317,7 @@ impl Transaction {
 
     /// The state of a transaction that can go on.
     fn state(&self) -> Result<MutexGuard<'_, State>, TransactError> {
-        let state = self.0.state.lock();
+        let state = self.shared.state.lock();
         state.check_goes_on().map(|()| state)
     }
 
@@ -247,7 +327,7 @@ impl Transaction {
         change: impl FnOnce(&mut State) -> Result<T, TransactError>,
     ) -> Result<T, TransactError> {
         let mut state = self.state()?;
-        let result = change(&mut state).and_then(|value| match state.reads.bytes() + state.writes.bytes() {
+        let result = change(&mut state).and_then(|value| match state.writes.bytes() {
             bytes if bytes > TRANSACTION_BYTES_MAX => {
                 Err(TransactError::of_limit(CommandError::TransactionTooLarge(bytes)))
             }
@@ -257,128 +337,177 @@ impl Transaction {
     }
 
     fn write(&self, change: Change) {
+        const READ_ONLY: &str = "a snapshot's transaction can't write: use `Client::transact`";
+        let apply = |state: &mut State| match self.shared.snapshot {
+            Some(_) => Err(WriteError::Refused(READ_ONLY.into()).into()),
+            None => state.writes.apply(change),
+        };
         // The next read, or the commit, tells of a failure.
-        if self.change(|state| state.writes.apply(change)).is_err() {
-            self.0.state.lock().has_lost_write = true;
+        if self.change(apply).is_err() {
+            self.shared.state.lock().has_lost_write = true;
         }
     }
 
-    /// Reads a key, or the first page of a range, and makes sure that it fits all earlier reads.
-    async fn read(
+    fn port(&self) -> &dyn Port {
+        &*self.shared.reader.caller.port
+    }
+
+    pub(super) fn deadline(&self) -> Nanos {
+        self.shared.reader.caller.deadline()
+    }
+
+    /// Runs a read on this thread.
+    pub(super) fn wait<T>(
         &self,
-        asked: Span,
+        read: impl Future<Output = Result<T, TransactError>>,
+    ) -> Result<T, TransactError> {
+        block_on(read, self.deadline()).unwrap_or(Err(ReadError::TimedOut.into()))
+    }
+
+    /// After a conflict every later call fails, too.
+    fn note<T>(&self, read: Result<T, TransactError>) -> Result<T, TransactError> {
+        if let Err(TransactError::Conflict) = read { self.change(|_| read) } else { read }
+    }
+
+    pub(super) fn check_goes_on(&self) -> Result<(), TransactError> {
+        self.state().map(drop)
+    }
+
+    /// The handle for the pages of a scan. All of them are for update if an earlier attempt wrote in the range.
+    pub(super) fn for_scan_of(&self, range: &Span) -> Self {
+        let access = self.shared.reader.state.lock().place.access_to(range);
+        let is_for_update = self.mode == Mode::Checked && access == Access::Write;
+        Self { mode: if is_for_update { Mode::ForUpdate } else { self.mode }, ..self.clone() }
+    }
+
+    /// The first stretch of a range, and the first `limit` rows that the transaction sees there.
+    pub(super) async fn page(
+        &self,
+        range: &KeyRange,
+        how: &Reads,
         limit: usize,
-        reverse: bool,
         deadline: Nanos,
-    ) -> Result<Page, TransactError> {
-        let (port, reader) = (&*self.0.caller.port, self.0.reader);
-        let (ticket, limit) = self.state()?.reads.begin(limit);
-        let position = match &asked {
-            Span::Range(_, end) if reverse => Position::Below(end.to_bytes()),
-            Span::Key(start) | Span::Range(start, _) => Position::At(start.to_bytes()),
-        };
-        let sent = port.route(&position, deadline, |shard| {
-            let span = match asked.lies_in(&shard.range) {
-                true => asked.clone(),
-                false => asked.clip(&shard.range).expect("the shard has the range's first key").into(),
-            };
-            let route = shard.route();
-            let lock = self.0.state.lock().reads.lock_at(route);
-            port.ask_leader(route, LeaderRequest::Read { reader, lock, span, limit, reverse }, deadline)
-        });
-        let (route, page) = match sent.await.and_then(|(route, reply)| Ok((route, reply.of_leader()?))) {
-            Ok((route, LeaderReply::Page(page))) if begins(&page, &asked, reverse) => (route, page),
-            other => return self.fail(other.map(|(_, reply)| reply)),
-        };
-        let locks = self.change(|state| state.reads.add(ticket, route, &page))?;
-        let validate =
-            |(route, lock)| port.ask_leader(route, LeaderRequest::Validate { reader, lock }, deadline);
-        for result in Vec::from_iter(locks.into_iter().map(validate)) {
-            match result.await.of_leader() {
-                Ok(LeaderReply::Done) => {}
-                other => return self.fail(other),
+    ) -> Result<(KeyRange, Vec<Row>), TransactError> {
+        let piece = {
+            let writes = &mut self.state()?.writes;
+            match writes.first_piece(range, how.reverse) {
+                (piece, true) => return Ok((piece.clone(), writes.overlay(&piece, Vec::new(), how, limit)?)),
+                (piece, false) => Span::from(piece),
             }
+        };
+        let page = match &self.shared.snapshot {
+            Some(views) => views.page(self.port(), &piece, how, deadline)?.await?,
+            None => self.note(self.shared.reader.page(piece, how, self.mode, deadline).await)?,
+        };
+        let (writes, covered) = (&mut self.state()?.writes, page.covered.to_range());
+        if self.mode != Mode::Unchecked {
+            writes.on_page(&covered, &page.rows);
         }
-        Ok(page)
+        let rows = writes.overlay(&covered, page.rows, how, limit)?;
+        Ok((covered, rows))
     }
 
-    /// The error for a read or a validation that hasn't succeeded. A lock doesn't outlast its leader or its range.
-    fn fail<T>(&self, result: Outcome<LeaderReply>) -> Result<T, TransactError> {
-        match result {
-            Ok(LeaderReply::Broken) => {}
-            Err(failure) if failure.is_of_routing() => {}
-            other => return Err(read_failure(other.err().unwrap_or(Reply::MISFIT)).into()),
+    /// The attempt after this one, which has lost. `None` = the call's time is over.
+    async fn next_attempt(self, backoff: &mut Backoff, deadline: Nanos) -> Option<Self> {
+        let (mut place, changes) =
+            (self.shared.reader.take_place(), self.shared.state.lock().writes.changes());
+        let has_line = place.on_lost(&changes, self.port());
+        let next = self.shared.reader.caller.clone().begin_as(true, place, None);
+        if !has_line {
+            backoff.wait(self.port(), deadline).await.ok()?;
         }
-        self.change(|_| Err(TransactError::Conflict))
+        (self.port().now() < deadline).then_some(next)
     }
 
-    /// Commits or aborts.
+    /// Commits or aborts. Only an attempt that is going to be repeated keeps its claims.
     async fn end(&self, commits: bool) -> Result<(), TransactError> {
-        let (batch, primary) = {
-            let mut state = self.0.state.lock();
-            if let Some(outcome) = state.outcome.clone().filter(|it| it.is_err() || !state.has_lost_write) {
-                return outcome;
+        let outcome = match self.take_writes(commits) {
+            ControlFlow::Break(outcome) => outcome,
+            ControlFlow::Continue((changes, primary)) => {
+                let outcome = self.send_commit(changes, primary).await;
+                self.shared.state.lock().outcome.insert(outcome).clone()
             }
-            state.check_goes_on()?;
-            state.outcome = commits.then_some(Ok(()));
-            state.has_ended = true;
-            let Some(primary) = state.writes.primary().filter(|_| commits) else { return Ok(()) };
-            // This stays if the caller stops waiting.
-            state.outcome = Some(Err(UNANSWERED.into()));
-            (Part { checks: state.reads.take_checks(), changes: state.writes.changes() }, primary)
         };
-        let checks = batch.checks.len();
-        let outcome = self.0.caller.clone().commit(batch, Some(primary)).await;
-        let State { reads, writes, outcome: kept, .. } = &mut *self.0.state.lock();
-        let outcome = match outcome {
-            Ok(CommitOutcome::Committed) => {
-                reads.forget_locks(|key| writes.hides(key));
-                Ok(())
+        if !self.shared.is_managed || outcome != Err(TransactError::Conflict) {
+            self.shared.reader.take_place().leave(self.port());
+        }
+        outcome
+    }
+
+    /// Ends the transaction. Breaks with its outcome if there is nothing to send.
+    fn take_writes(
+        &self,
+        commits: bool,
+    ) -> ControlFlow<Result<(), TransactError>, (Vec<Change>, SmallBytes)> {
+        let mut state = self.shared.state.lock();
+        let known = state.outcome.clone().filter(|it| it.is_err() || !state.has_lost_write);
+        if let Some(outcome) = known.or_else(|| state.check_goes_on().err().map(Err)) {
+            return ControlFlow::Break(outcome);
+        }
+        (state.outcome, state.has_ended) = (commits.then_some(Ok(())), true);
+        let Some(primary) = state.writes.primary().filter(|_| commits) else {
+            return ControlFlow::Break(Ok(()));
+        };
+        // This stays if the caller stops waiting.
+        state.outcome = Some(Err(UNANSWERED.into()));
+        ControlFlow::Continue((state.writes.changes(), primary))
+    }
+
+    async fn send_commit(&self, changes: Vec<Change>, primary: SmallBytes) -> Result<(), TransactError> {
+        let Reader { caller, state: reading, .. } = &*self.shared.reader;
+        let (mut transact, line) = {
+            let mut reading = reading.lock();
+            // Getting in line at once spares the shards the parts of a commit that fails.
+            if reading.is_overtaken && self.shared.is_managed && !reading.place.is_in_line() {
+                return Err(TransactError::Conflict);
             }
-            Ok(CommitOutcome::ConditionFailed { condition }) => {
-                let addition = (condition as usize).checked_sub(checks).and_then(|at| writes.addition(at));
+            let batch = Part { checks: reading.reads.take_checks(caller.rechecked_rows_max), changes };
+            let line = reading.place.line(&batch, self.port());
+            (checked(batch, Some(primary)).map_err(TransactError::of_limit)?, line)
+        };
+        let reply = Reply::from(caller.commit(&mut transact, Some(line), self.deadline()).await);
+        let (writes, mut reading, batch) =
+            (&self.shared.state.lock().writes, reading.lock(), &transact.batch);
+        reading.place.on_commit(batch, reply == Reply::Done, &self.port().routing_table().map());
+        match reply {
+            Reply::Leader(lost) if *lost == LeaderReply::Broken => Err(TransactError::Conflict),
+            Reply::ConditionFailed { condition } => {
+                let addition =
+                    (condition as usize).checked_sub(batch.checks.len()).and_then(|at| writes.addition(at));
                 Err(addition
                     .map_or(TransactError::Conflict, |key| TransactError::NotACounter(key.to_bytes())))
             }
-            Err(WriteError::Invalid(limit)) => Err(TransactError::of_limit(limit)),
-            Err(error) => Err(error.into()),
-        };
-        kept.insert(outcome).clone()
+            Reply::Refused(Refusal::Disabled { reason }) if batch.is_of_0_4() => {
+                let rows = caller.rechecked_rows_max;
+                let limits =
+                    format!("scans at most {rows} rows, and has at most {LOCKED_PART_BYTES_MAX} bytes");
+                Err(TransactError::TooLarge(format!("a transaction that writes {limits}: {reason}")))
+            }
+            Reply::Refused(Refusal::BadCommand { reason }) if batch.size() > LOCKED_PART_BYTES_MAX => {
+                Err(TransactError::TooLarge(reason))
+            }
+            reply => Ok(commit_outcome(reply).map(|_| reading.moment.forget_locks(|key| writes.hides(key)))?),
+        }
     }
 
     fn end_blocking(&self, commits: bool) -> Result<(), TransactError> {
-        block_on(self.end(commits), self.0.caller.deadline()).unwrap_or(Err(UNANSWERED.into()))
+        block_on(self.end(commits), self.deadline()).unwrap_or(Err(UNANSWERED.into()))
     }
 }
 
-fn check_length(len: usize) -> Result<(), ReadError> {
-    if len > KEY_BYTES_MAX { Err(CommandError::KeyTooLong(len).into()) } else { Ok(()) }
-}
-
-/// Whether a page covers the beginning of what was asked. A faulty node could make a scan jump, or never end.
-fn begins(Page { covered, rows, .. }: &Page, asked: &Span, reverse: bool) -> bool {
-    let fits = match (covered, asked) {
-        (Span::Range(start, end), Span::Range(first, last)) => {
-            covered.overlaps(covered)
-                && covered.lies_in(&asked.to_range())
-                && if reverse { end == last } else { start == first }
-        }
-        _ => covered == asked,
-    };
-    fits && rows.iter().all(|(key, ..)| covered.overlaps(&Span::Key(key)))
-}
-
-impl Drop for Shared {
-    fn drop(&mut self) {
-        let (port, reader) = (&self.caller.port, self.reader);
-        for route in self.state.get_mut().reads.locked_shards() {
-            port.ask_leader(route, LeaderRequest::Release { reader }, port.now() + UNAWAITED_NS);
-        }
+/// A key that may be read.
+pub fn checked_key(key: &[u8]) -> Result<SmallBytes, CommandError> {
+    match key.len() {
+        0 => Err(CommandError::EmptyKey),
+        len if len > KEY_BYTES_MAX => Err(CommandError::KeyTooLong(len)),
+        _ => Ok(key.into()),
     }
 }
 
 impl fmt::Debug for Transaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Transaction").field("failure", &self.0.state.lock().failure).finish_non_exhaustive()
+        f.debug_struct("Transaction")
+            .field("failure", &self.shared.state.lock().failure)
+            .finish_non_exhaustive()
     }
 }

@@ -1,7 +1,7 @@
 //! Cuts a batch into the parts of its shards.
 
 use crate::op::{Outcome, Reply, Transact};
-use floe_shard::transaction::{Change, Part, Span, TRANSACTION_BYTES_MAX};
+use floe_shard::transaction::{Change, LOCKED_PART_BYTES_MAX, Part, Span, TRANSACTION_BYTES_MAX};
 use floe_shard::{CommandError, Descriptor, KeyRange, Refusal, Route, ShardMap};
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ pub(super) struct Plan {
 impl Plan {
     /// # Errors
     /// The result of this attempt: a key lies in a gap of the map, a split has cut a range condition, or the pieces of
-    /// the range deletes make the batch too large.
+    /// the range deletes make the batch too large, or a part is too large to be locked.
     pub(super) fn new(Transact { batch, primary, .. }: &Transact, map: &ShardMap) -> Outcome<Self> {
         let owner = |key| map.locate(key).expect("the map covers every key");
         let mut plan = Self { primary: (owner(primary).route(), Share::default()), others: BTreeMap::new() };
@@ -78,7 +78,14 @@ impl Plan {
                 add(shard, Change::DeleteRange(start.into(), end.into()))?;
             }
         }
-        Ok(plan)
+        let largest =
+            plan.others.values().filter(|_| bytes > LOCKED_PART_BYTES_MAX).map(|it| it.part.size()).max();
+        match largest.filter(|bytes| *bytes > LOCKED_PART_BYTES_MAX) {
+            Some(bytes) => Err(Reply::bad(format!(
+                "{bytes} bytes in one shard; only one shard may get more than {LOCKED_PART_BYTES_MAX}"
+            ))),
+            None => Ok(plan),
+        }
     }
 
     fn share_of(&mut self, shard: &Descriptor) -> Outcome<&mut Share> {

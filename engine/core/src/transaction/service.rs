@@ -7,23 +7,22 @@
 use super::Coordinator;
 use crate::metrics::CoreMetrics;
 use crate::op::{ControlError, Op, Outcome, Reply};
-use crate::placement::{Change, ClusterState, ClusterVersion, MetaRequest, Transactions};
+use crate::placement::{Change, ClusterState, ClusterVersion, MetaReply, MetaRequest, Transactions};
 use crate::routing::port::{Backoff, Port};
 use crate::seam::StartReport;
 use floe_raft::Nanos;
 use floe_shard::Refusal;
+use floe_shard::transaction::Recovery;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// A node's coordinator, behind the check that transactions are enabled.
 pub struct Service {
-    pub coordinator: Arc<Coordinator>,
+    coordinator: Arc<Coordinator>,
     cores: Arc<dyn Port>,
     cluster_state: Arc<ClusterState>,
     is_enabled: AtomicBool,
-    /// Those of the first core, which stand for the node.
-    metrics: Arc<CoreMetrics>,
 }
 
 impl Service {
@@ -33,33 +32,33 @@ impl Service {
         start: &StartReport,
         metrics: Arc<CoreMetrics>,
     ) -> Self {
-        let coordinator = Coordinator::new(cores.clone(), start.store_uuid, start.boot_epoch);
-        Self { coordinator, cores, cluster_state, is_enabled: AtomicBool::new(false), metrics }
+        let coordinator = Coordinator::new(cores.clone(), start.store_uuid, start.boot_epoch, metrics);
+        Self { coordinator, cores, cluster_state, is_enabled: AtomicBool::new(false) }
     }
 
     /// Whether the op may go straight to its core.
     pub fn passes(&self, op: &Op) -> bool {
-        self.is_enabled.load(Relaxed) && matches!(op, Op::Leader(..)) && !self.is_too_new(op)
+        self.is_enabled.load(Relaxed) && matches!(op, Op::Leader(..)) && self.coordinator.is_upgraded()
     }
 
-    fn is_too_new(&self, op: &Op) -> bool {
-        matches!(op, Op::Leader(_, request) if request.is_of_0_4())
-            && self.cluster_state.cluster_version() < ClusterVersion::V0_4
+    fn look_for_upgrade(&self) {
+        if !self.coordinator.is_upgraded() && self.cluster_state.cluster_version() >= ClusterVersion::V0_4 {
+            self.coordinator.on_upgraded();
+        }
+    }
+
+    /// Begins what the leaders of a core have asked for.
+    pub fn recover(&self, recoveries: Vec<Recovery>) {
+        self.look_for_upgrade();
+        self.coordinator.resolver.recover(recoveries);
     }
 
     pub async fn serve(&self, op: Op, deadline: Nanos) -> Outcome {
-        if self.is_too_new(&op) {
-            return Err(disabled("this node hasn't heard of `floe upgrade finish`".into()));
-        }
+        self.look_for_upgrade();
         if !self.is_enabled.load(Relaxed) {
             Box::pin(self.await_enabled(deadline)).await?;
         }
-        let is_commit = matches!(op, Op::Transact(_));
-        self.coordinator.serve(op, deadline).await.inspect(|reply| match reply {
-            Reply::Done if is_commit => _ = self.metrics.transaction_commits.fetch_add(1, Relaxed),
-            Reply::ConditionFailed { .. } => _ = self.metrics.transaction_conflicts.fetch_add(1, Relaxed),
-            _ => {}
-        })
+        self.coordinator.serve(op, deadline).await
     }
 
     /// The node's copy of the registry may be old, or a new cluster may have none yet. So the placement driver is
@@ -81,6 +80,14 @@ impl Service {
                 Err(_) => Reply::Refused(Refusal::DeadlinePassed),
             };
             backoff.wait(&*self.cores, deadline).await.map_err(|_| failure)?;
+        }
+        self.look_for_upgrade();
+        if state() != Some(Transactions::On)
+            && let Ok(MetaReply::Status(status)) =
+                self.cores.send(Op::Meta(MetaRequest::Status.into()), deadline).await.into_meta()
+            && status.version >= ClusterVersion::V0_4
+        {
+            self.coordinator.on_upgraded();
         }
         self.is_enabled.store(true, Relaxed);
         Ok(())

@@ -5,12 +5,14 @@
 //! 3. When all have, each is told to resume, and says whether its pause was unbroken. If all were, the views were all
 //!    current at one moment.
 
+use super::sharing::Sharing;
 use crate::op::{HeldView, HolderRequest, Op, Outcome, Reply};
 use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
 use floe_raft::Nanos;
 use floe_shard::transaction::Span;
 use floe_shard::{BusyReason, KEY_BYTES_MAX, KeyRange, LeaderReply, LeaderRequest, NodeId, Refusal, Route};
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 /// Most ranges of one snapshot.
 const RANGES_MAX: usize = 256;
@@ -51,8 +53,14 @@ pub fn normalized(mut ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>, String> {
     }
 }
 
+/// The shards of a snapshot, each with its keys there.
+pub(super) type Shards = Vec<(Route, Vec<Span>)>;
+
+/// With `sharing`, the first attempt is made together with other callers. Later ones are made alone, so that one
+/// caller's stuck key holds up no other.
 pub(super) async fn take(
     port: &dyn Port,
+    mut sharing: Option<&Arc<Sharing>>,
     spans: Vec<Span>,
     backup: Option<u128>,
     deadline: Nanos,
@@ -63,6 +71,12 @@ pub(super) async fn take(
     loop {
         let shards = shards_of(port, &ranges)?;
         if ping(&mut leaders, &shards, deadline).await? {
+            if let Some(sharing) = sharing.take() {
+                match sharing.take(shards).await {
+                    snapshot @ Reply::Snapshot(_) => return Ok(snapshot),
+                    _ => continue,
+                }
+            }
             let (began, id) = (port.now(), backup.unwrap_or_else(|| port.random_id()));
             let per_shard_ns = if backup.is_some() { PAUSE_PER_CHECKPOINT_NS } else { PAUSE_PER_SHARD_NS };
             let first_ns = PAUSE_NS + per_shard_ns * shards.len() as u64;
@@ -81,8 +95,8 @@ pub(super) async fn take(
 }
 
 /// The shards that have keys of the ranges, in order, each with those keys.
-fn shards_of(port: &dyn Port, ranges: &[KeyRange]) -> Outcome<Vec<(Route, Vec<Span>)>> {
-    let (map, mut shards, mut bytes) = (port.routing_table().map(), Vec::<(Route, Vec<Span>)>::new(), 0);
+fn shards_of(port: &dyn Port, ranges: &[KeyRange]) -> Outcome<Shards> {
+    let (map, mut shards, mut bytes) = (port.routing_table().map(), Shards::new(), 0);
     for range in ranges {
         for shard in map.covering(range) {
             let own = Span::from(range.clone()).clip(&shard.range).map(Span::from);
@@ -154,9 +168,15 @@ async fn ping(leaders: &mut Leaders<'_>, shards: &[(Route, Vec<Span>)], deadline
     leaders.ask(pings, deadline, take).await.map(|()| is_right)
 }
 
+/// One attempt with the shortest pauses.
+pub(super) async fn first_attempt(port: &dyn Port, shards: Shards, snapshot: u128) -> Outcome<Vec<HeldView>> {
+    let limit_ns = PAUSE_NS + PAUSE_PER_SHARD_NS * shards.len() as u64;
+    attempt(&mut Leaders { port, window: WINDOW_MAX }, shards, snapshot, false, limit_ns).await
+}
+
 async fn attempt(
     leaders: &mut Leaders<'_>,
-    shards: Vec<(Route, Vec<Span>)>,
+    shards: Shards,
     snapshot: u128,
     is_for_backup: bool,
     limit_ns: Nanos,
@@ -189,14 +209,19 @@ async fn attempt(
 }
 
 /// Tells the nodes to let go of views, without waiting. A node that doesn't hear it does so after a while.
-pub fn release_views(port: &dyn Port, snapshot: u128, views: &[HeldView], are_checkpoints: bool) {
-    let mut by_node = BTreeMap::<_, Vec<_>>::new();
-    views.iter().for_each(|view| by_node.entry(view.node).or_default().push(view.number));
-    for (node, numbers) in by_node {
+pub(super) fn release_views(port: &dyn Port, snapshot: u128, views: &[HeldView], are_checkpoints: bool) {
+    for (node, numbers) in by_node(views) {
         let request = match are_checkpoints {
             true => HolderRequest::DropCheckpoints(snapshot, Some(numbers)),
             false => HolderRequest::Release(snapshot),
         };
-        port.send(Op::Holder(NodeId(node), request), port.now() + UNAWAITED_NS);
+        port.send(Op::Holder(node, request), port.now() + UNAWAITED_NS);
     }
+}
+
+/// The numbers of the views that each node holds.
+pub(super) fn by_node(views: &[HeldView]) -> BTreeMap<NodeId, Vec<u64>> {
+    let mut by_node = BTreeMap::<_, Vec<_>>::new();
+    views.iter().for_each(|view| by_node.entry(NodeId(view.node)).or_default().push(view.number));
+    by_node
 }

@@ -1,11 +1,34 @@
 //! [`WriteSet`]: what a transaction is going to write, and how its own reads see that.
 
-use crate::error::TransactError;
-
+use crate::error::{TransactError, WriteError};
 use floe_shard::command::number;
-use floe_shard::transaction::{Change, RANGE_DELETES_MAX, SmallBytes, Span};
+use floe_shard::transaction::{Change, RANGE_DELETES_MAX, Reads, SmallBytes, Span};
 use floe_shard::{CommandError, KeyRange, Row, Versioned};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+use std::sync::{Arc, Weak};
+
+/// The keys of a page up to this length are remembered, since the transaction may go on to delete them all.
+const REMEMBERED_ROWS_MAX: usize = 1024;
+/// Stretches that are known to have only rows which the transaction hides.
+const EMPTIED_MAX: usize = 64;
+
+/// A point to which a transaction's writes can be rolled back: `Transaction::savepoint`. While it lives, the
+/// transaction keeps what its writes replace.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+#[must_use = "a savepoint that is dropped can't be rolled back to"]
+pub struct Savepoint(Arc<Mark>);
+
+#[derive(Debug)]
+struct Mark {
+    replaced: usize,
+    deleted: usize,
+    primary: Option<SmallBytes>,
+    bytes: usize,
+}
+
+type Stored = (SmallBytes, u64, SmallBytes);
 
 /// The deleted ranges take effect first. Each key has one effect, which sums up all that was done to it after them.
 #[derive(Default)]
@@ -15,6 +38,14 @@ pub(super) struct WriteSet {
     /// The first key that was written.
     primary: Option<SmallBytes>,
     bytes: usize,
+    /// From old to new.
+    savepoints: Vec<Weak<Mark>>,
+    /// The effects that keys had before each write since the oldest savepoint.
+    replaced: Vec<(SmallBytes, Option<Change>)>,
+    /// The last page that was read, with its keys.
+    last_page: Option<(KeyRange, Vec<SmallBytes>)>,
+    /// Stretches that were read, and all of whose stored rows are hidden. They needn't be read again.
+    emptied: VecDeque<KeyRange>,
 }
 
 impl WriteSet {
@@ -42,7 +73,8 @@ impl WriteSet {
             (change, _) => change,
         };
         self.bytes += change.size();
-        self.bytes -= self.by_key.insert(key, change).map_or(0, |former| former.size());
+        let former = self.by_key.insert(key.clone(), change);
+        self.on_replaced(key, former);
         Ok(())
     }
 
@@ -53,9 +85,65 @@ impl WriteSet {
         let range = change.span().cloned().to_range();
         let replaced =
             self.by_key.extract_if(SmallBytes::from(&range.start)..SmallBytes::from(&range.end), |_, _| true);
-        self.bytes = self.bytes + change.size() - replaced.map(|(_, it)| it.size()).sum::<usize>();
+        Vec::from_iter(replaced).into_iter().for_each(|(key, former)| self.on_replaced(key, Some(former)));
+        self.bytes += change.size();
         self.deleted.push(range);
         Ok(())
+    }
+
+    fn on_replaced(&mut self, key: SmallBytes, former: Option<Change>) {
+        self.bytes -= former.as_ref().map_or(0, Change::size);
+        self.drop_dead_savepoints();
+        self.replaced.extend((!self.savepoints.is_empty()).then_some((key, former)));
+    }
+
+    fn drop_dead_savepoints(&mut self) {
+        while self.savepoints.pop_if(|it| it.strong_count() == 0).is_some() {}
+        if self.savepoints.is_empty() {
+            self.replaced.clear();
+        }
+    }
+
+    pub(super) fn savepoint(&mut self) -> Savepoint {
+        self.drop_dead_savepoints();
+        let (replaced, deleted) = (self.replaced.len(), self.deleted.len());
+        let mark = Arc::new(Mark { replaced, deleted, primary: self.primary(), bytes: self.bytes });
+        self.savepoints.push(Arc::downgrade(&mark));
+        Savepoint(mark)
+    }
+
+    pub(super) fn rollback_to(&mut self, Savepoint(mark): &Savepoint) -> Result<(), TransactError> {
+        const UNKNOWN: &str = "the savepoint is of another attempt, or a rollback has gone back beyond it";
+        let at = self.savepoints.iter().rposition(|it| it.as_ptr() == Arc::as_ptr(mark));
+        self.savepoints.truncate(at.ok_or_else(|| WriteError::Refused(UNKNOWN.into()))? + 1);
+        for (key, former) in self.replaced.drain(mark.replaced..).rev() {
+            match former {
+                Some(change) => self.by_key.insert(key, change),
+                None => self.by_key.remove(&key),
+            };
+        }
+        self.deleted.truncate(mark.deleted);
+        self.emptied.clear();
+        (self.primary, self.bytes) = (mark.primary.clone(), mark.bytes);
+        Ok(())
+    }
+
+    /// A page was read, and is a condition of the commit.
+    pub(super) fn on_page(&mut self, covered: &KeyRange, rows: &[Stored]) {
+        let keys = || rows.iter().map(|(key, ..)| key.clone()).collect();
+        self.last_page = (rows.len() <= REMEMBERED_ROWS_MAX).then(|| (covered.clone(), keys()));
+    }
+
+    fn maybe_note_emptied(&mut self) {
+        let page = self.last_page.take().filter(|(_, keys)| keys.iter().all(|key| self.hides(key)));
+        let Some((range, _)) = page else { return };
+        let meet = |lower: &KeyRange, upper: &KeyRange| lower.end == upper.start && !lower.end.is_empty();
+        match self.emptied.iter_mut().find(|it| meet(it, &range) || meet(&range, it)) {
+            Some(before) if meet(before, &range) => before.end = range.end,
+            Some(after) => after.start = range.start,
+            None => self.emptied.push_front(range),
+        }
+        self.emptied.truncate(EMPTIED_MAX);
     }
 
     /// Whether the key's stored value doesn't matter any more.
@@ -79,12 +167,13 @@ impl WriteSet {
         }
     }
 
-    /// A scan's first stretch that is deleted as a whole, or not at all, and which of the two. What is deleted needn't
-    /// be read.
-    pub(super) fn first_piece(&self, range: &KeyRange, reverse: bool) -> (KeyRange, bool) {
-        let deleted = self.deleted.iter().filter_map(|deleted| Span::from(deleted.clone()).clip(range));
+    /// A scan's first stretch, and whether all its stored rows are hidden, so that it needn't be read.
+    pub(super) fn first_piece(&mut self, range: &KeyRange, reverse: bool) -> (KeyRange, bool) {
+        self.maybe_note_emptied();
+        let deleted =
+            self.deleted.iter().chain(&self.emptied).filter_map(|it| Span::from(it.clone()).clip(range));
         let nearest = if reverse {
-            deleted.max_by_key(|it| it.end.clone())
+            deleted.max_by_key(|it| (it.end.is_empty(), it.end.clone()))
         } else {
             deleted.min_by_key(|it| it.start.clone())
         };
@@ -104,27 +193,33 @@ impl WriteSet {
     pub(super) fn overlay(
         &self,
         range: &KeyRange,
-        stored: Vec<(SmallBytes, u64, SmallBytes)>,
-        reverse: bool,
+        stored: Vec<Stored>,
+        &Reads { reverse, is_keys_only, .. }: &Reads,
         limit: usize,
     ) -> Result<Vec<Row>, TransactError> {
-        let mut all = BTreeMap::from_iter(
-            stored.into_iter().map(|(key, version, value)| (key, (version, Some(value)))),
-        );
-        for (key, _) in
-            self.by_key.range(SmallBytes::from(&range.start)..).take_while(|(key, _)| range.contains(key))
-        {
-            all.entry(key.clone()).or_default().0 = 0;
-        }
-        let in_order = std::iter::from_fn(|| if reverse { all.pop_last() } else { all.pop_first() });
-        let rows = in_order.filter_map(|(key, (version, stored))| {
-            let row = |value: SmallBytes| Row {
-                key: key.to_bytes(),
-                value: Versioned { version, value: value.to_bytes() },
+        let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end[..]) };
+        let written = self.by_key.range::<[u8], _>((Bound::Included(&range.start[..]), end));
+        let mut own = written.filter(|(_, change)| !matches!(change, Change::Delete(_))).map(|(key, _)| key);
+        let mut own = std::iter::from_fn(|| if reverse { own.next_back() } else { own.next() }).peekable();
+        let (mut rows, mut stored) = (Vec::with_capacity(stored.len()), stored.into_iter().peekable());
+        while rows.len() < limit {
+            let comes_first =
+                |(key, ..): &Stored| own.peek().is_none_or(|own| if reverse { key > own } else { key < own });
+            let (key, version, value) = match stored.next_if(comes_first) {
+                Some((key, ..)) if self.hides(&key) => continue,
+                Some(row) => row,
+                None => {
+                    let Some(key) = own.next() else { break };
+                    let before = stored
+                        .next_if(|row| row.0 == *key)
+                        .map(|(.., value)| value)
+                        .filter(|_| !is_keys_only);
+                    (key.clone(), 0, self.value_of(key, before)?.expect("it is put, or added to"))
+                }
             };
-            self.value_of(&key, stored).map(|value| value.map(row)).transpose()
-        });
-        rows.take(limit).collect()
+            rows.push(Row { key: key.to_bytes(), value: Versioned { version, value: value.to_bytes() } });
+        }
+        Ok(rows)
     }
 
     pub(super) fn changes(&self) -> Vec<Change> {

@@ -9,11 +9,12 @@
 //! memory what writers have replaced since. Writers come first: while they are refused because the write buffer is
 //! full, no state is held.
 //!
-//! The views of a snapshot across shards count as one, and outlast their last pages. A backup's are [`Checkpoints`].
+//! The views of a snapshot across shards are counted apart (`snapshots.rs`). A backup's are [`Checkpoints`].
 //!
 //! At most [`VIEWS_MAX`] states are held. Released ones are freed in the background (`Core::housekeep`).
 
 use super::checkpoints::Checkpoints;
+use super::snapshots::Snapshots;
 use crate::op::{HolderRequest, Op, Reply};
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -40,15 +41,13 @@ pub struct HeldViews {
     node: NodeId,
     held: Mutex<ViewTable>,
     pub checkpoints: Checkpoints,
+    pub(crate) snapshots: Mutex<Snapshots>,
 }
 
 #[derive(Default)]
 struct ViewTable {
     /// The states by number, which is also the order of their age. Each has the time at which it was taken.
     states: BTreeMap<u64, (Nanos, StateView)>,
-    /// When each snapshot got its first view here, and the numbers of its views.
-    snapshots: BTreeMap<u128, (Nanos, Vec<u64>)>,
-    of_snapshots: BTreeMap<u64, StateView>,
     last: u64,
     /// Released states that aren't freed yet.
     gone: Vec<StateView>,
@@ -64,6 +63,7 @@ impl HeldViews {
             node,
             held: Mutex::new(ViewTable { last, ..ViewTable::default() }),
             checkpoints: Checkpoints::default(),
+            snapshots: Mutex::default(),
         }
     }
 
@@ -96,7 +96,7 @@ impl HeldViews {
     fn hold(&self, now: Nanos, state: StateView) -> Option<ViewId> {
         let mut held = self.held.lock();
         held.expire(now);
-        if held.is_full() {
+        if held.states.len() >= VIEWS_MAX {
             return None;
         }
         held.last += 1;
@@ -105,15 +105,9 @@ impl HeldViews {
         Some(ViewId { node: self.node, number })
     }
 
-    /// Holds one of a snapshot's views, and returns its number; `None` = too many are held.
-    pub(crate) fn hold_for(&self, now: Nanos, snapshot: u128, state: StateView) -> Option<u64> {
-        let (number, mut held) = (self.new_number(), self.held.lock());
-        if held.is_full() && !held.snapshots.contains_key(&snapshot) {
-            return None;
-        }
-        held.snapshots.entry(snapshot).or_insert((now, Vec::new())).1.push(number);
-        held.of_snapshots.insert(number, state);
-        Some(number)
+    /// Sets how much of replaced rows the views of snapshots may keep in memory.
+    pub fn set_snapshot_budget(&self, bytes: u64) {
+        self.snapshots.lock().budget = bytes;
     }
 
     pub(crate) fn new_number(&self) -> u64 {
@@ -131,7 +125,13 @@ impl HeldViews {
             HolderRequest::DropCheckpoints(backup, numbers) => {
                 self.checkpoints.release(backup, numbers.as_deref())
             }
-            HolderRequest::Release(snapshot) => self.held.lock().release_snapshots(|id, _| id == snapshot),
+            HolderRequest::Release(snapshot) => self.snapshots.lock().release(snapshot),
+            HolderRequest::Renew(snapshot) => self.snapshots.lock().renew(now, snapshot),
+            HolderRequest::Share(common, shares) => {
+                if !self.snapshots.lock().share(common, shares) {
+                    return Reply::busy(BusyReason::Views);
+                }
+            }
         }
         Reply::Done
     }
@@ -140,12 +140,10 @@ impl HeldViews {
     pub fn get(&self, now: Nanos, view: ViewId) -> Option<StateView> {
         let mut held = self.held.lock();
         held.expire(now);
-        let state = held
-            .states
-            .get(&view.number)
-            .map(|(_, state)| state)
-            .or_else(|| held.of_snapshots.get(&view.number));
-        state.cloned().or_else(|| self.checkpoints.get(now, view.number)).filter(|_| view.node == self.node)
+        let state = held.states.get(&view.number).map(|(_, state)| state.clone());
+        drop(held);
+        let state = state.or_else(|| self.snapshots.lock().get(view.number));
+        state.or_else(|| self.checkpoints.get(now, view.number)).filter(|_| view.node == self.node)
     }
 
     /// Reads a later page of a scan on this thread, from a view that is held here.
@@ -167,10 +165,9 @@ impl HeldViews {
         }
     }
 
-    /// Releases all views.
+    /// Releases the views of all scans.
     pub fn let_all_go(&self) {
         let mut held = self.held.lock();
-        held.release_snapshots(|_, _| true);
         let states = std::mem::take(&mut held.states);
         held.gone.extend(states.into_values().map(|(_, state)| state));
     }
@@ -179,22 +176,12 @@ impl HeldViews {
     pub fn take_gone(&self, now: Nanos) -> Vec<StateView> {
         let mut held = self.held.lock();
         held.expire(now);
-        held.release_snapshots(|_, since| now.saturating_sub(since) > HELD_NS_MAX);
+        held.gone.append(&mut self.snapshots.lock().gone);
         std::mem::take(&mut held.gone)
     }
 }
 
 impl ViewTable {
-    fn is_full(&self) -> bool {
-        self.states.len() + self.snapshots.len() >= VIEWS_MAX
-    }
-
-    fn release_snapshots(&mut self, is_over: impl Fn(u128, Nanos) -> bool) {
-        for (_, (_, numbers)) in self.snapshots.extract_if(.., |id, (since, _)| is_over(*id, *since)) {
-            self.gone.extend(numbers.iter().filter_map(|number| self.of_snapshots.remove(number)));
-        }
-    }
-
     fn expire(&mut self, now: Nanos) {
         while let Some(oldest) = self.states.first_entry()
             && now.saturating_sub(oldest.get().0) > HELD_NS_MAX

@@ -70,6 +70,8 @@ pub struct Core {
     disk_watch: DiskWatch,
     promise: DurablePromise,
     housekeeping_at: Nanos,
+    /// When the views of snapshots across shards are charged next.
+    views_at: Nanos,
     backpressure: Backpressure,
     stopping: Option<Stopping>,
     output: Output,
@@ -102,6 +104,7 @@ impl Core {
             disk_watch: DiskWatch::new(patience(config)),
             promise,
             housekeeping_at: now,
+            views_at: now,
             backpressure: Backpressure::new(now, config.wal.bytes_max),
             stopping: None,
             output: Output::default(),
@@ -387,6 +390,9 @@ impl Core {
         let takes_part = self.founders.is_decided() && self.stopping.is_none() && !self.disk_watch.is_stuck();
         self.agent.look_after_cluster(takes_part, &mut self.router, cx);
         transactions::look_after_transactions(&self.router, cx);
+        if now >= self.views_at {
+            self.views_at = transactions::look_after_snapshots(cx);
+        }
         repairs::look_after_repairs(cx);
         checks::look_after_checks(cx);
         cx.config.cells.compactions.carry_out(now, cx.config.me.core, cx.multi);
@@ -420,7 +426,7 @@ impl Core {
 
 /// Called in each turn, once the views are published.
 fn pass_events_on(router: &mut Router, cx: &mut Context) {
-    let mut absorbs = Vec::new();
+    let (mut absorbs, mut recoveries) = (Vec::new(), Vec::new());
     for event in cx.multi.take_events() {
         match event {
             Event::Reply(id, reply) => router.on_answer(id, Reply::Leader(reply.into()), None, cx),
@@ -428,7 +434,7 @@ fn pass_events_on(router: &mut Router, cx: &mut Context) {
                 let Some(shard) = router.requests().get(id).map(|it| it.op.shard()) else { continue };
                 router.finish(id, transactions::hold_view(shard, *resumed, cx).into(), cx);
             }
-            Event::Recover(recovery) => cx.effects.tasks.push(BackgroundTask::Recover(recovery)),
+            Event::Recover(recovery) => recoveries.push(recovery),
             Event::Frozen(frozen) => absorbs.push(BackgroundTask::Absorb(*frozen)),
             Event::Checked(state) => match cx.config.cells.checks.offer(*state) {
                 Ok(()) => add(&cx.config.metrics.replicas_checked, 1),
@@ -436,6 +442,7 @@ fn pass_events_on(router: &mut Router, cx: &mut Context) {
             },
         }
     }
+    cx.effects.tasks.extend((!recoveries.is_empty()).then_some(BackgroundTask::Recover(recoveries)));
     cx.effects.tasks.extend(absorbs);
 }
 

@@ -89,6 +89,7 @@ impl Inbox<'_> {
                     | ControlRequest::Driver
                     | ControlRequest::Checkpoints
                     | ControlRequest::LockedKeys
+                    | ControlRequest::ContendedKeys
                     | ControlRequest::Absent
                     | ControlRequest::Check(..)
                     | ControlRequest::Compact(_)

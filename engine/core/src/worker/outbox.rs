@@ -6,7 +6,7 @@
 use crate::protocol::codec::{Encoder, OutFrame};
 use crate::protocol::control::{ControlMessage, ControlRequest};
 use crate::protocol::ops::Message;
-use crate::protocol::transaction::TransactionMessage;
+use crate::protocol::transaction::{Failure, TransactionMessage};
 use crate::protocol::{codec, v5};
 use crate::worker::connections::Connections;
 use floe_raft::LentAppend;
@@ -112,7 +112,13 @@ impl Outbox {
     pub(crate) fn send_any(&mut self, peer: CoreAddr, message: Message) {
         match message {
             Message::Batch(message) => self.send(peer, message),
-            Message::Transaction(message) => self.of(peer).transactions.push(message),
+            Message::Transaction(message) => {
+                let waiting = self.of(peer);
+                // It may be the reply to a command with a ticket.
+                waiting.tells_an_outcome |=
+                    matches!(message, TransactionMessage::Reply(_, Ok(_) | Err(Failure::Unknown(_))));
+                waiting.transactions.push(message);
+            }
             Message::Control(message) => self.send_control(peer, message),
         }
     }

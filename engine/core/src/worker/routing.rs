@@ -45,7 +45,7 @@ pub(super) struct Router {
     /// The registry says that shards may have merged.
     has_merges: bool,
     gate: CommandGate,
-    brake: Brake<(Origin, Reply)>,
+    brake: Brake<(Origin, Lane, Reply)>,
     latencies: Vec<u64>,
 }
 
@@ -64,8 +64,8 @@ impl Router {
     }
 
     fn release_delayed(&mut self, until: Nanos, cx: &mut Context) {
-        while let Some((origin, answer)) = self.brake.next_due(until) {
-            self.deliver(origin, Lane::Shard, answer, cx);
+        while let Some((origin, lane, answer)) = self.brake.next_due(until) {
+            self.deliver(origin, lane, answer, cx);
         }
     }
 
@@ -81,7 +81,7 @@ impl Router {
         if !self.latencies.is_empty() {
             metrics.request_latency.record_all(self.latencies.drain(..));
         }
-        set(&metrics.requests_pending, self.requests.len() as u64);
+        set(&metrics.requests_pending, (self.requests.len() + self.brake.len()) as u64);
     }
 
     /// The peer has refused all requests that it hasn't answered.
@@ -95,7 +95,7 @@ impl Router {
             self.retry_or(id, Reply::Unknown(UnknownReason::Disconnected), cx);
         }
         // Nobody takes the answers to the requests that the peer forwarded here.
-        self.brake.forget(|(origin, _)| matches!(origin, Origin::Peer(from, _) if *from == peer));
+        self.brake.forget(|(origin, ..)| matches!(origin, Origin::Peer(from, _) if *from == peer));
         let from_there = |pending: &Pending| matches!(pending.origin, Origin::Peer(from, _) if from == peer);
         let orphans: Vec<_> =
             self.requests.iter().filter(|(_, pending)| from_there(pending)).map(|(id, _)| id).collect();
@@ -139,7 +139,7 @@ impl Router {
             Some(Refusal::DeadlinePassed)
         } else if (self.requests.len() + self.brake.len()).saturating_sub(beyond) >= cx.config.requests_max {
             Some(Refusal::Busy(BusyReason::Requests))
-        } else if cx.wal.queued_bytes() > cx.config.wal.queued_bytes_max && matches!(op, Op::Write { .. }) {
+        } else if cx.wal.queued_bytes() > cx.config.wal.queued_bytes_max && op.command().is_some() {
             Some(Refusal::Busy(BusyReason::UncommittedBytes))
         } else {
             None
@@ -178,7 +178,7 @@ impl Router {
                 multi.submit_member_change(cx.now, id, shard, changes, force)
             }
             Op::Leader(route, request) if route.shard != ShardId::META => {
-                multi.submit_to_leader(cx.now, id, route, (*request).clone())
+                multi.submit_to_leader(cx.now, id, route, request)
             }
             Op::Holder(node, request) if node == views.node() => {
                 return self.finish(id, views.serve(cx.now, request), cx);
@@ -188,7 +188,7 @@ impl Router {
                 return self.ask_placement_driver(id, cx);
             }
             Op::Meta(_) => placement::read_registry(cx.now, id, multi),
-            Op::Leader(..) | Op::Holder(..) | Op::Transact(_) | Op::Snapshot { .. } => {
+            Op::Leader(..) | Op::Holder(..) | Op::Transact(..) | Op::Snapshot { .. } => {
                 return self.finish(id, Reply::bad("the request isn't one for this core".into()), cx);
             }
         };
@@ -317,7 +317,7 @@ impl Router {
             .is_some_and(|it| it.op.lane() == lane && it.place == Place::Forwarded(from))
         {
             match reply {
-                Reply::Unknown(_) => self.park(id),
+                Reply::Unknown(_) => self.retry_or(id, reply, cx),
                 reply => self.on_answer(id, reply, Some(from), cx),
             }
         }
@@ -339,7 +339,7 @@ impl Router {
         let refused = match (op.lane(), check_protocol(op, peer.node, cx.connections.version(peer))) {
             (Lane::Meta, Err(why)) => Some(MetaResult::Err(ControlError::Refused(why)).into()),
             (Lane::Shard, Err(reason)) => Some(Reply::Refused(Refusal::Unavailable { reason })),
-            (Lane::Shard, _) if op.size() > SHORT_BYTES_MAX => {
+            (lane, _) if (lane == Lane::Shard || op.command().is_some()) && op.size() > SHORT_BYTES_MAX => {
                 cx.connections.reserve(peer, op.size(), bytes_max).err().map(Reply::Refused)
             }
             _ => None,
@@ -446,14 +446,14 @@ impl Router {
         let Some(Pending { origin, deadline, since, op, place, .. }) = self.requests.remove(id) else {
             return;
         };
-        if let (Op::Write { shard, command }, Place::Submitted, false) = (&op, place, self.is_closed)
+        if let (Some(command), Place::Submitted, false) = (op.command(), place, self.is_closed)
             && matches!(answer, Reply::Written { .. } | Reply::Value(_))
-            && let strain @ 1.. = cx.multi.strain(*shard)
+            && let strain @ 1.. = cx.multi.strain(op.shard())
             && let Some(due) = self.brake.charge(cx.now, command.len(), strain, deadline)
         {
             add(&cx.config.metrics.writes_slowed, 1);
             self.latencies.push(due.saturating_sub(since));
-            return self.brake.hold(due, (origin, answer));
+            return self.brake.hold(due, (origin, op.lane(), answer));
         } else if op.lane() == Lane::Shard {
             self.latencies.push(cx.now.saturating_sub(since));
         }

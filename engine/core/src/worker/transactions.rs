@@ -6,7 +6,7 @@ use super::requests::Pending;
 use super::routing::Router;
 use crate::metrics::set;
 use crate::op::{HeldView, Outcome, Reply};
-use crate::protocol::transaction::LockedKey;
+use crate::protocol::transaction::{ContendedKey, LockedKey};
 use crate::seam::BackgroundTask;
 use floe_os::space::Fill;
 use floe_raft::Nanos;
@@ -18,12 +18,17 @@ use std::time::Duration;
 /// A forwarded write stops waiting for a lock this long before its deadline. So its origin hears in time that the write
 /// surely wasn't done.
 const FORWARDED_MARGIN_NS: Nanos = 100 * MS;
+const SNAPSHOTS_EVERY_NS: Nanos = 250 * MS;
 
 pub(super) fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> Outcome {
     let (views, Resumed { snapshot, index, state, checkpoint }) = (&cx.config.cells.views, resumed);
     let span = state.range.clone().into();
     let number = match checkpoint {
-        None => views.hold_for(cx.now, snapshot, state).ok_or(Reply::busy(BusyReason::Views))?,
+        None => {
+            let (number, footprint) = (views.new_number(), cx.multi.footprint(shard).unwrap_or_default());
+            let is_held = views.snapshots.lock().hold(cx.now, snapshot, number, shard, state, footprint);
+            is_held.then_some(number).ok_or(Reply::busy(BusyReason::Views))?
+        }
         Some(_) if cx.config.disk.fill() > Fill::Roomy => {
             return Err(Reply::busy(BusyReason::DiskFull));
         }
@@ -52,6 +57,9 @@ pub(super) fn look_after_transactions(router: &Router, cx: &mut Context) {
     }
     let (metrics, stats, map) = (&config.metrics, multi.lock_stats(), config.cells.routing_table.map());
     metrics.transaction_conflicts.fetch_add(multi.take_conflicts(), Relaxed);
+    set(&metrics.transaction_retries, multi.transaction_retries());
+    *metrics.contended_keys.lock() =
+        multi.contended_keys().into_iter().map(|(key, waits)| ContendedKey { key, waits }).collect();
     set(&metrics.prepared_parts, stats.parts as u64);
     set(&metrics.lock_table_bytes, stats.table_bytes as u64);
     set(&metrics.oldest_lock_age_milliseconds, stats.oldest_ns / MS);
@@ -62,4 +70,20 @@ pub(super) fn look_after_transactions(router: &Router, cx: &mut Context) {
         waits_for: map.locate(&lock.primary).map_or(0, |primary| primary.shard.0),
         age: Duration::from_nanos(lock.age_ns),
     }));
+}
+
+/// Charges the snapshots' views of this core's shards, and ends the snapshots that are over. Returns when to do so
+/// next.
+pub(super) fn look_after_snapshots(cx: &Context) -> Nanos {
+    let (config, mut snapshots) = (cx.config, cx.config.cells.views.snapshots.lock());
+    // A replica that is gone shares nothing.
+    snapshots.charge(|shard| {
+        (shard.core(config.cores) == config.me.core).then(|| cx.multi.footprint(shard).unwrap_or_default())
+    });
+    if config.me.core == 0 {
+        snapshots.expire(cx.now, config.disk.fill() > Fill::Roomy);
+        set(&config.metrics.snapshots_held, snapshots.len() as u64);
+        set(&config.metrics.snapshot_view_bytes, snapshots.charged);
+    }
+    cx.now + SNAPSHOTS_EVERY_NS
 }

@@ -1,6 +1,7 @@
 //! `floe status`: the state of a cluster's nodes and shards.
 
 mod checkpoints;
+mod contention;
 pub mod overview;
 mod tls;
 
@@ -9,8 +10,8 @@ use crate::cluster::Cluster;
 use clap::Args;
 use floe::rows::escape;
 use floe::{
-    Balance, ClusterStatus, ClusterVersion, DriverKind, HeldCheckpoints, LockedKey, MapInfo, NodeStatus,
-    Notice, ReplicaStatus, StuckOrder, TlsStatus,
+    Balance, ClusterStatus, ClusterVersion, ContendedKey, DriverKind, HeldCheckpoints, LockedKey, MapInfo,
+    NodeStatus, Notice, ReplicaStatus, StuckOrder, TlsStatus,
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,6 +81,7 @@ pub struct Node {
     release: Option<ClusterVersion>,
     /// Keys that stay locked in the shards that it leads.
     locked: Vec<LockedKey>,
+    contended: Vec<ContendedKey>,
     checkpoints: Option<HeldCheckpoints>,
 }
 
@@ -110,6 +112,8 @@ pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Nod
             let driver = status.as_ref().ok().and_then(|_| connector.ask_driver(&address, limit).ok()?);
             let checkpoints =
                 status.as_ref().ok().and_then(|_| connector.ask_checkpoints(&address, limit).ok()?);
+            let contended =
+                status.as_ref().ok().and_then(|_| connector.ask_contended_keys(&address, limit).ok());
             let locked = status.as_ref().ok().and_then(|_| connector.ask_locked_keys(&address, limit).ok());
             let release = status.as_ref().ok().and_then(|_| connector.ask_release(&address, limit).ok());
             Node {
@@ -122,6 +126,7 @@ pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Nod
                 release,
                 checkpoints,
                 locked: locked.unwrap_or_default(),
+                contended: contended.unwrap_or_default(),
             }
         })
     };
@@ -304,6 +309,7 @@ impl Picture {
         let _ = writeln!(out, "\n{led} of {} shards have a leader", self.shards.len());
         out += &self.overview();
         out.extend(self.nodes.iter().filter_map(|node| Some(checkpoints::text(node.id, node.checkpoints?))));
+        out.extend(contention::text(self.nodes.iter().flat_map(|node| &node.contended)));
         let spare = self.nodes.iter().filter(|node| !self.is_missed(node));
         for notice in spare.filter_map(|node| node.notice.as_ref()) {
             let _ = writeln!(out, "{}", notice.text);
@@ -368,6 +374,7 @@ impl Picture {
                 "node": node.id, "address": node.address, "up": true,
                 "notice": node.notice.as_ref().map(|notice| &notice.text),
                 "checkpoints": node.checkpoints.map(checkpoints::json),
+                "contended_keys": contention::json(&node.contended),
                 "tls": node.tls.as_ref().map(tls::json),
                 "driver": node.driver.map(|driver| driver.to_string()),
                 "release": node.release.map(|release| release.to_string()),
@@ -496,6 +503,7 @@ mod tests {
             driver: None,
             release: None,
             locked: Vec::new(),
+            contended: Vec::new(),
             checkpoints: None,
         };
         let down = || Err("connecting: refused".into());

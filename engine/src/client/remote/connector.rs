@@ -14,7 +14,7 @@ use floe_core::protocol::control::check::{CheckReply, CheckStep};
 use floe_core::protocol::control::{
     CompactOrder, Compacted, ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune,
 };
-use floe_core::protocol::transaction::{HeldCheckpoints, LockedKey};
+use floe_core::protocol::transaction::{ContendedKey, HeldCheckpoints, LockedKey};
 use floe_shard::NodeId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,6 +95,23 @@ impl Connector {
     pub fn ask_locked_keys(&self, endpoint: &str, limit: Duration) -> Result<Vec<LockedKey>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::LockedKeys, limit)? {
             Ok(ControlReply::LockedKeys(keys)) => Ok(keys),
+            Err(ControlError::Unsupported) => Ok(Vec::new()),
+            _ => Err(no_answer(endpoint)),
+        }
+    }
+
+    /// Asks one node for the ten keys at which most transactions wait in line, of the shards that it leads. It names
+    /// those that the role may read. A node of an older release names none.
+    ///
+    /// # Errors
+    /// As [`Connector::ask_status`].
+    pub fn ask_contended_keys(
+        &self,
+        endpoint: &str,
+        limit: Duration,
+    ) -> Result<Vec<ContendedKey>, ConnectError> {
+        match self.ask_node(endpoint, ControlRequest::ContendedKeys, limit)? {
+            Ok(ControlReply::ContendedKeys(keys)) => Ok(keys),
             Err(ControlError::Unsupported) => Ok(Vec::new()),
             _ => Err(no_answer(endpoint)),
         }

@@ -11,6 +11,7 @@ use crate::mailbox::completions::Places;
 use crate::session::frames::Outgoing;
 use bytes::Bytes;
 use floe_core::op::{Lane, Reply};
+use floe_core::placement::PROTOCOL_0_4;
 use floe_core::protocol::codec::{ClientMessage, Info, MapInfo, PlainAnswer, encode_info};
 use floe_core::protocol::control::listing::{LEADERS_MAX, Lookup, Members, span_of};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply};
@@ -172,6 +173,9 @@ impl Table {
                 // It must not overtake the messages before it.
                 Call::Plain(call) => {
                     out.messages.push(message(call.request.with(Bytes::copy_from_slice(&call.payload))));
+                }
+                Call::Op(op, _) if link.protocol < PROTOCOL_0_4 && op.lane() == Lane::Coordination => {
+                    op.for_0_3().iter().for_each(|op| out.push(Message::of_op(id, origin, remaining_ns, op)));
                 }
                 Call::Op(op, _) => match Message::of_op(id, origin, remaining_ns, op) {
                     Message::Control(message) if !link.has_pages => {

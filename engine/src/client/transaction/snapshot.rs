@@ -1,42 +1,28 @@
 //! [`Snapshot`]: one state of some ranges, across shards. Its views are read as the later pages of a scan are, on the
 //! nodes that hold them.
 
-use crate::client::Client;
-use crate::client::bounds::successor;
 use crate::client::call::{Waiting, complete};
 use crate::client::scan::{Pages, ScanOptions};
+use crate::client::{Client, Scan};
 use crate::error::ReadError;
 use bytes::Bytes;
-use floe_core::error::read_failure;
-use floe_core::key_text::escape;
-use floe_core::op::{HeldView, Op, Reply};
-use floe_core::routing::port::Port;
+use floe_core::bounds::{KeyBounds, successor};
+use floe_core::op::HeldView;
 use floe_core::routing::task::block_on;
-use floe_core::transaction::{normalized, release_views};
-use floe_shard::transaction::Span;
-use floe_shard::{
-    CommandError, Descriptor, Epoch, KEY_BYTES_MAX, KeyRange, NodeId, Row, ShardId, UnknownReason, ViewId,
-};
+use floe_core::transaction::{Transaction, Views, checked_key};
+use floe_shard::{CommandError, KeyRange, Row};
 use std::fmt;
 use std::sync::Arc;
 
 /// One state of some ranges, across shards: [`Client::snapshot`]. It refuses other keys.
 ///
-/// It lasts for 30 s. It ends early if a node that holds a part of it stops, or has a full write buffer. Its reads then
-/// fail as [`ReadError::SnapshotGone`]. It is released when its last clone and its last [`Pages`] are dropped.
+/// It lasts until its last clone, scan and transaction are dropped. It ends early if a node that holds a part of it
+/// stops, doesn't hear from this client for 30 s, or runs short of disk space or of memory for snapshots. Its reads
+/// then fail as [`ReadError::SnapshotGone`].
 #[derive(Clone)]
 pub struct Snapshot {
     client: Client,
     views: Arc<Views>,
-}
-
-/// Where a snapshot's rows are.
-pub(crate) struct Views {
-    ranges: Vec<KeyRange>,
-    /// In order of their keys.
-    held: Vec<HeldView>,
-    /// The snapshot's id, and the way to release it. A backup releases its checkpoints by itself.
-    release: Option<(u128, Arc<dyn Port>)>,
 }
 
 impl Client {
@@ -57,12 +43,7 @@ impl Client {
     /// # Errors
     /// See [`ReadError`]. It times out if one of the shards has no leader, or a key stays locked.
     pub async fn snapshot(&self, ranges: &[KeyRange]) -> Result<Snapshot, ReadError> {
-        let ranges = normalized(ranges.to_vec()).map_err(ReadError::Refused)?;
-        let (id, held) = self.take_views(&ranges).await?;
-        Ok(Snapshot {
-            client: self.clone(),
-            views: Arc::new(Views { ranges, held, release: Some((id, self.caller().port)) }),
-        })
+        Ok(Snapshot { client: self.clone(), views: self.caller().snapshot(ranges.to_vec()).await? })
     }
 
     /// [`Client::snapshot`] on this thread.
@@ -73,19 +54,11 @@ impl Client {
         block_on(self.snapshot(ranges), self.deadline()).unwrap_or(Err(ReadError::TimedOut))
     }
 
-    async fn take_views(&self, ranges: &[KeyRange]) -> Result<(u128, Vec<HeldView>), ReadError> {
-        let request = Op::Snapshot { spans: ranges.iter().cloned().map(Span::from).collect(), backup: None };
-        match self.caller().ask(&request, self.deadline()).await {
-            Ok(Reply::Snapshot(snapshot)) => Ok(*snapshot),
-            other => Err(read_failure(other.err().unwrap_or(Reply::MISFIT))),
-        }
-    }
-
     /// The rows in the span of a backup's checkpoint.
     pub(crate) fn pages_of(&self, checkpoint: HeldView) -> Pages {
         let range = checkpoint.span.to_range();
-        let pages = self.pages(ScanOptions::range(range.start.clone(), range.end.clone()));
-        pages.within(Arc::new(Views { ranges: vec![range], held: vec![checkpoint], release: None }))
+        let pages = self.pages(ScanOptions::range(range.start, range.end));
+        pages.within(Views::of_checkpoint(checkpoint))
     }
 }
 
@@ -104,6 +77,49 @@ impl Snapshot {
     /// See [`ReadError`].
     pub fn get_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ReadError> {
         Ok(self.scan_blocking(only(key.as_ref())?)?.pop().map(|row| row.value.value))
+    }
+
+    /// Reads many keys. The result has a value or `None` for each key, in the order of the keys.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub fn get_many<I: IntoIterator<Item: AsRef<[u8]>>>(
+        &self,
+        keys: I,
+    ) -> impl Future<Output = Result<Vec<Option<Bytes>>, ReadError>> + Send + use<I> {
+        let keys = Result::<Vec<_>, _>::from_iter(keys.into_iter().map(|key| checked_key(key.as_ref())));
+        let (views, caller) = (self.views.clone(), self.client.caller());
+        async move {
+            let values = views.get_many(&*caller.port, &keys?, caller.deadline()).await?;
+            Ok(values.into_iter().map(|value| value.map(|it| it.to_bytes())).collect())
+        }
+    }
+
+    /// [`Snapshot::get_many`] on this thread.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub fn get_many_blocking(
+        &self,
+        keys: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<Vec<Option<Bytes>>, ReadError> {
+        block_on(self.get_many(keys), self.client.deadline()).unwrap_or(Err(ReadError::TimedOut))
+    }
+
+    /// [`Client::scan_range`] in this snapshot.
+    pub fn scan_range(&self, range: impl KeyBounds) -> Scan {
+        self.client.scan_range(range).within(self.views.clone())
+    }
+
+    /// [`Client::scan_prefix`] in this snapshot.
+    pub fn scan_prefix(&self, prefix: impl AsRef<[u8]>) -> Scan {
+        self.client.scan_prefix(prefix).within(self.views.clone())
+    }
+
+    /// A transaction that reads this snapshot, for code that is written against [`Transaction`]. It never conflicts.
+    /// A write fails its later reads and its commit.
+    pub fn begin(&self) -> Transaction {
+        self.client.caller().begin_in(self.views.clone())
     }
 
     /// Reads a range into memory. One deadline holds for the whole scan.
@@ -134,50 +150,7 @@ impl Snapshot {
 
 /// The scan of one key.
 fn only(key: &[u8]) -> Result<ScanOptions, CommandError> {
-    match key.len() {
-        0 => Err(CommandError::EmptyKey),
-        len if len > KEY_BYTES_MAX => Err(CommandError::KeyTooLong(len)),
-        _ => Ok(ScanOptions::range(&key, successor(key))),
-    }
-}
-
-impl Views {
-    /// The shard and the view in which a scan of this range begins.
-    pub(crate) fn first_of(
-        &self,
-        range: &KeyRange,
-        reverse: bool,
-    ) -> Result<(Descriptor, ViewId), ReadError> {
-        if !self.ranges.iter().any(|own| own.covers(range)) {
-            let (start, end) = (escape(&range.start), escape(&range.end));
-            return Err(ReadError::Refused(format!(
-                "the keys \"{start}\"..\"{end}\" lie outside of the snapshot's ranges"
-            )));
-        }
-        let begun = self.held.partition_point(|view| match reverse {
-            true => range.end.is_empty() || view.span.start() < &range.end[..],
-            false => view.span.start() <= &range.start[..],
-        });
-        let view = self.held[..begun].last().ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
-        // A view is read whatever has become of its shard, so neither epoch nor members matter.
-        let descriptor = Descriptor {
-            shard: ShardId(view.shard),
-            range: view.span.to_range(),
-            epoch: Epoch { range: 1, membership: 1 },
-            replicas: Arc::default(),
-            next_replica_id: 0,
-            feature_level: 0,
-        };
-        Ok((descriptor, ViewId { node: NodeId(view.node), number: view.number }))
-    }
-}
-
-impl Drop for Views {
-    fn drop(&mut self) {
-        if let Some((id, port)) = &self.release {
-            release_views(&**port, *id, &self.held, false);
-        }
-    }
+    checked_key(key).map(|_| ScanOptions::range(&key, successor(key)))
 }
 
 impl fmt::Debug for Snapshot {

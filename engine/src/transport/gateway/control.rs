@@ -1,13 +1,13 @@
 //! A client's control requests: who may ask, and who replies. This code runs at a client poller, so it never waits.
 
 use super::requests::REMAINING_MAX_NS;
-use super::{Permit, Visit};
+use super::{Gateway, Permit, Visit};
 use crate::dispatch::RequestSink;
 use crate::tls::TlsStatus;
 use floe_core::op::{Lane, Op};
 use floe_core::placement::{Change, MetaRequest};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
-use floe_core::protocol::transaction::TransactionMessage;
+use floe_core::protocol::transaction::{ContendedKey, TransactionMessage};
 use floe_core::routing::slot::Slot;
 use floe_os::clock;
 use floe_raft::Nanos;
@@ -77,6 +77,7 @@ impl Visit {
                 keys.retain(|it| permit.is_none_or(|permit| permit.may_see(&it.key)));
                 Ok(ControlReply::LockedKeys(keys))
             }
+            ControlRequest::ContendedKeys => Ok(ControlReply::ContendedKeys(contended_keys(gateway, permit))),
             ControlRequest::Recover(request) => {
                 let reply = gateway.shared.cluster_state.serve_recovery(request, gateway.shared.cores);
                 reply.map(ControlReply::Recover).map_err(ControlError::Refused)
@@ -124,7 +125,8 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), String> {
         | ControlRequest::Checkpoints
         | ControlRequest::Absent
         | ControlRequest::Losses(_)
-        | ControlRequest::LockedKeys => Ok(()),
+        | ControlRequest::LockedKeys
+        | ControlRequest::ContendedKeys => Ok(()),
         // A node scrubs the shards that it leads.
         ControlRequest::Check(..) if permit.node().is_some() => Ok(()),
         ControlRequest::Check(..)
@@ -134,4 +136,14 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), String> {
         ControlRequest::Meta(request) => permit.check_meta(request),
         ControlRequest::Founding | ControlRequest::Ranges(_) => Err(FOR_CORES.into()),
     }
+}
+
+/// The most contended keys that the role may read.
+fn contended_keys(gateway: &Gateway, permit: Option<&Permit>) -> Vec<ContendedKey> {
+    const NAMED_MAX: usize = 10;
+    let mut keys = Vec::from_iter(gateway.metrics.iter().flat_map(|core| core.contended_keys.lock().clone()));
+    keys.retain(|it| permit.is_none_or(|permit| permit.may_see(&it.key)));
+    keys.sort_by_key(|it| std::cmp::Reverse(it.waits));
+    keys.truncate(NAMED_MAX);
+    keys
 }

@@ -82,20 +82,26 @@ impl Permit {
             Op::Write { shard, command } => {
                 return self.check_write(*shard, command, table, gateway.takes_batches);
             }
-            Op::Transact(transact) => self.check_batch_across(&transact.batch),
+            Op::Transact(transact, _) => self.check_batch_across(&transact.batch),
             Op::Snapshot { spans, backup: None } => {
                 spans.iter().try_for_each(|span| self.check_span(Right::Read, span))
             }
             Op::Leader(_, request) => match &**request {
                 LeaderRequest::Read { span, .. } => self.check_span(Right::Read, span),
+                LeaderRequest::ReadMany(reads) => {
+                    reads.spans.iter().try_for_each(|(span, _)| self.check_span(Right::Read, span))
+                }
                 LeaderRequest::Size(start, end) => {
                     self.check_span(Right::Read, &Span::Range(start[..].into(), end[..].into()))
                 }
                 // These name a random id, which only its owner knows. So does the release of a snapshot.
-                LeaderRequest::Validate { .. } | LeaderRequest::Release { .. } => Ok(()),
+                LeaderRequest::Validate { .. }
+                | LeaderRequest::Release { .. }
+                | LeaderRequest::Leave(_)
+                | LeaderRequest::Renew(_) => Ok(()),
                 _ => self.check_admin(),
             },
-            Op::Holder(_, HolderRequest::Release(_)) => Ok(()),
+            Op::Holder(_, HolderRequest::Release(_) | HolderRequest::Renew(_)) => Ok(()),
             Op::Meta(request) => self.check_meta(request),
             Op::TransferLeadership { .. }
             | Op::ChangeMembers { .. }

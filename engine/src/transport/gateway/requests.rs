@@ -10,7 +10,7 @@ use crate::node_handle::PARK_NS;
 use crate::session::frames::Frame;
 use crate::session::{Session, Ticket};
 use crate::transport::Hello;
-use floe_core::op::{Lane, Op, Reply};
+use floe_core::op::{HolderRequest, Lane, Op, Reply};
 use floe_core::protocol::codec::{ClientBatch, ClientMessage, Info, PlainRequest, encode_info};
 use floe_core::protocol::transaction::{FOR_NODES, refuse_step};
 use floe_core::protocol::v5;
@@ -198,13 +198,23 @@ impl Visit {
 
     /// Counts a request in, unless it is answered at once.
     fn take(&mut self, id: u64, mut request: Op, deadline: Nanos) -> Result<Taken, Refusal> {
-        use LeaderRequest::{RaiseVersions, Read, Release, Size, Validate};
+        use LeaderRequest::{Leave, RaiseVersions, Read, ReadMany, Release, Renew, Size, Validate};
         match &request {
             Op::Write { command, .. } => refuse_step(command)?,
+            Op::Holder(_, HolderRequest::Share(..)) => {
+                return Err(Refusal::BadCommand { reason: FOR_NODES.into() });
+            }
             Op::Leader(_, it)
                 if !matches!(
                     **it,
-                    Read { .. } | Validate { .. } | Release { .. } | RaiseVersions(_) | Size(..)
+                    Read { .. }
+                        | ReadMany(_)
+                        | Leave(_)
+                        | Renew(_)
+                        | Validate { .. }
+                        | Release { .. }
+                        | RaiseVersions(_)
+                        | Size(..)
                 ) =>
             {
                 return Err(Refusal::BadCommand { reason: FOR_NODES.into() });

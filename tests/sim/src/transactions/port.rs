@@ -16,8 +16,11 @@ use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
 use floe_core::views::read_cell::ReadCells;
 use floe_raft::Nanos;
-use floe_shard::transaction::{Recovery, STEP_VERSION, Step};
+use floe_shard::transaction::{Recovery, STEP_VERSION, Step, Ticket};
 use floe_shard::{CommandHead, Refusal, UnknownReason};
+use std::collections::BTreeSet;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 pub(super) type Job = Box<dyn FnOnce(&mut Cluster) + Send>;
@@ -74,7 +77,7 @@ impl World {
     }
 
     /// Runs a job when a message has travelled.
-    fn after_travel(&self, stalls: bool, job: impl FnOnce(&mut Cluster) + Send + 'static) {
+    fn after_travel(&self, stalls: bool, lag_ns: Nanos, job: impl FnOnce(&mut Cluster) + Send + 'static) {
         let ns = {
             let Shared { random, faults_on, .. } = &mut *self.lock();
             let most = match random.below(1000) {
@@ -85,7 +88,7 @@ impl World {
             };
             random.below(most)
         };
-        self.after(ns, job);
+        self.after(ns + lag_ns, job);
     }
 }
 
@@ -96,6 +99,12 @@ pub(super) struct SimPort {
     node: usize,
     /// A coordinator lives as long as this process of its node. A client turns to another node.
     incarnation: Option<u64>,
+    /// Each request of a transaction, and each reply, may take up to this much longer.
+    lag_ns: Nanos,
+    /// Nothing leaves the client any more.
+    pub(super) is_dead: AtomicBool,
+    /// The tickets that it has sent.
+    pub(super) tickets: Mutex<BTreeSet<Ticket>>,
 }
 
 fn any_node(cluster: &mut Cluster) -> Option<usize> {
@@ -113,8 +122,8 @@ fn any_node(cluster: &mut Cluster) -> Option<usize> {
 fn maybe_overtake_commit(cluster: &mut Cluster, world: &World, node: usize, request: &Op) -> bool {
     if cluster.disaster.has_begun
         && cluster.traffic == Traffic::Load
-        && let Op::Write { command, .. } = request
-        && CommandHead::version_of(command) == STEP_VERSION
+        && let Some(command) = request.command()
+        && CommandHead::version_of(command) >= STEP_VERSION
         && let Some((_, payload)) = CommandHead::split(command)
         && let Some(Step::Commit { mut id, primary, others, .. }) = Step::decode(payload)
         && let Some(sender) = cluster.coordinator(node)
@@ -123,7 +132,7 @@ fn maybe_overtake_commit(cluster: &mut Cluster, world: &World, node: usize, requ
     {
         id.serial.1 -= 1;
         let late = Recovery { id, primary, spans: Vec::new(), has_record: false, patience_ns: SEC };
-        world.after(HELD_NS - 50 * MS, move |_| sender.recover(late));
+        world.after(HELD_NS - 50 * MS, move |_| sender.resolver.recover(vec![late]));
         return true;
     }
     false
@@ -136,7 +145,18 @@ fn nobody() -> Refusal {
 impl SimPort {
     pub(super) fn of_coordinator(world: &World, cluster: &Cluster, node: usize) -> Self {
         let cells = cluster.nodes[node].process.as_ref().expect("it has started").cells.clone();
-        Self { world: world.clone(), cells, node, incarnation: Some(cluster.nodes[node].incarnation) }
+        let ((is_dead, tickets), incarnation) = (Default::default(), Some(cluster.nodes[node].incarnation));
+        Self { world: world.clone(), cells, node, incarnation, lag_ns: 0, is_dead, tickets }
+    }
+
+    /// Another client of the same node.
+    pub(super) fn sibling(&self, lag_ns: Nanos) -> Arc<Self> {
+        let (world, cells, (is_dead, tickets)) = (self.world.clone(), self.cells.clone(), Default::default());
+        Arc::new(Self { world, cells, node: self.node, incarnation: None, lag_ns, is_dead, tickets })
+    }
+
+    fn lag(&self) -> Nanos {
+        if self.lag_ns > 0 && self.below(2) == 0 { self.below(self.lag_ns) } else { 0 }
     }
 
     pub(super) fn of_client(world: &World, cluster: &mut Cluster) -> Option<Self> {
@@ -153,7 +173,7 @@ impl SimPort {
     ) -> Wait {
         let (slot, node, incarnation) = (Slot::new(), self.node, self.incarnation);
         let wait = Wait { slot: slot.clone(), deadline };
-        self.world.after_travel(stalls, move |cluster| {
+        self.world.after_travel(stalls, self.lag(), move |cluster| {
             let node = match incarnation {
                 Some(incarnation) => cluster.nodes[node].process_of(incarnation).map(|_| node),
                 None if cluster.coordinator(node).is_some() && cluster.random.percent(70) => Some(node),
@@ -195,12 +215,22 @@ impl Port for SimPort {
     }
 
     fn send(&self, request: Op, deadline: Nanos) -> Wait {
-        if request.lane() == Lane::Coordination {
+        if self.is_dead.load(Relaxed) {
+            return self.sleep(0);
+        }
+        let ticket = match &request {
+            _ if self.incarnation.is_some() => None,
+            Op::Leader(_, request) => request.ticket(),
+            Op::Transact(_, line) => line.map(|it| it.ticket),
+            _ => None,
+        };
+        self.tickets.lock().expect("nobody panics with it").extend(ticket);
+        if request.lane() == Lane::Coordination && request.command().is_none() {
             return self.coordinate(request, deadline);
         }
         // A write carries the time that it had left when it was sent. So a late one still takes effect.
         let patience_ns = deadline.saturating_sub(self.now());
-        let stalls = matches!(request, Op::Write { .. }) && self.world.lock().random.percent(1);
+        let stalls = request.command().is_some() && self.world.lock().random.percent(1);
         let world = self.world.clone();
         self.travel(deadline, stalls, move |cluster, node, _, slot| {
             let Some(node) = node else { return slot.answer(Reply::Refused(nobody())) };
@@ -217,7 +247,7 @@ impl Port for SimPort {
 impl SimPort {
     /// A client asks its coordinator, and that asks a core.
     fn coordinate(&self, request: Op, deadline: Nanos) -> Wait {
-        let (world, is_client) = (self.world.clone(), self.incarnation.is_none());
+        let (world, is_client, lag_ns) = (self.world.clone(), self.incarnation.is_none(), self.lag());
         self.travel(deadline, false, move |cluster, node, patience_ns, slot: Arc<Slot>| {
             let Some(node) = node else { return slot.answer(Reply::Refused(nobody())) };
             let Some(coordinator) = cluster.coordinator(node).filter(|_| is_client) else {
@@ -225,14 +255,14 @@ impl SimPort {
                 cluster.transactions.awaited.insert(number, slot);
                 return cluster.ask_core(number, node, Call { request, patience_ns });
             };
-            if matches!(request, Op::Transact(_)) && cluster.faults_on && cluster.random.percent(8) {
+            if matches!(request, Op::Transact(..)) && cluster.faults_on && cluster.random.percent(8) {
                 let slot = slot.clone();
                 world.after(cluster.random.skewed(MS), move |_| slot.answer(BROKEN));
             }
             let incarnation = cluster.nodes[node].incarnation;
             spawn(async move {
                 let result = coordinator.serve(request, deadline).await;
-                world.after_travel(false, move |cluster| {
+                world.after_travel(false, lag_ns, move |cluster| {
                     slot.answer(cluster.nodes[node].process_of(incarnation).map_or(BROKEN, |_| result.into()))
                 });
             });

@@ -1,6 +1,7 @@
 //! What the clients of transactions do, and what they tell the checker. Every eighth key is a counter.
 
 use super::port::SimPort;
+use super::{calls, races};
 use crate::checker::Violation;
 use crate::checker::transactions::{Reads, Rows};
 use crate::clock::{MS, SEC};
@@ -12,7 +13,7 @@ use floe_core::routing::port::Port;
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
 use floe_core::scan_options::ScanOptions;
-use floe_core::transaction::{Caller, Transaction};
+use floe_core::transaction::{Caller, RECHECKED_ROWS_MAX, Transaction, commit_outcome};
 use floe_shard::transaction::{Change, Check, Part, SmallBytes, Span};
 use floe_shard::{Consistency, KeyRange, NodeId, Query, Row, ShardId, ViewId};
 use std::sync::{Arc, Mutex};
@@ -22,10 +23,13 @@ use std::time::Duration;
 /// One operation of any kind.
 pub(super) async fn any(port: Arc<SimPort>) {
     match port.below(100) {
-        0..42 => port.transact().await,
+        0..26 => port.transact().await,
+        26..36 => calls::any(port).await,
+        36..42 => races::any(port).await,
         42..45 => port.overtake().await,
         45..70 => port.write_across().await,
-        70..78 => port.snapshot().await,
+        70..74 => port.snapshot(KeyRange::all()).await,
+        74..78 => port.snapshot(port.any_range(16)).await,
         _ => port.read_plainly().await,
     }
 }
@@ -53,6 +57,17 @@ pub(super) async fn opposed(port: Arc<SimPort>, is_reversed: bool) {
         .get_or_insert(Violation::new("liveness", format!("no commit: {failure:?}")));
 }
 
+/// Runs work beside its caller. Is answered when that is done.
+pub(super) fn start(work: impl Future<Output = ()> + Send + 'static) -> Wait {
+    let slot = Slot::new();
+    let wait = Wait { slot: slot.clone(), deadline: 0 };
+    spawn(async move {
+        work.await;
+        slot.answer(Reply::Done);
+    });
+    wait
+}
+
 /// One of so many keys.
 pub(super) fn key(at: u64, keys: u64) -> SmallBytes {
     let prefix = (at * 65_536 / keys).min(65_535) as u16;
@@ -74,7 +89,7 @@ fn scan(KeyRange { start, end }: KeyRange, view: Option<ViewId>) -> Query {
 
 /// One attempt at a transaction, with all that it has been shown.
 #[derive(Clone)]
-struct Attempt {
+pub(super) struct Attempt {
     port: Arc<SimPort>,
     transaction: Transaction,
     since: usize,
@@ -82,16 +97,32 @@ struct Attempt {
 }
 
 impl Attempt {
-    fn begin(port: &Arc<SimPort>) -> Self {
-        Self {
-            port: port.clone(),
-            transaction: port.caller().begin(),
-            since: port.moment(),
-            reads: Arc::default(),
-        }
+    pub(super) fn begin(port: &Arc<SimPort>) -> Self {
+        Self::of(port, port.caller().begin())
     }
 
-    async fn read(&self, span: Span, limit: usize, reverse: bool) -> Result<(), TransactError> {
+    pub(super) fn of(port: &Arc<SimPort>, transaction: Transaction) -> Self {
+        Self { port: port.clone(), transaction, since: port.moment(), reads: Arc::default() }
+    }
+
+    /// Reads keys together. The requests leave when this is first polled.
+    pub(super) async fn get_many(&self, keys: &[SmallBytes]) -> Result<(), TransactError> {
+        let values = self.transaction.get_many(keys).await?;
+        self.on_shown(keys.iter().cloned().zip(values).map(|(key, value)| found(key, value)));
+        Ok(())
+    }
+
+    pub(super) async fn get_for_update(&self, key: SmallBytes) -> Result<(), TransactError> {
+        self.transaction.get_for_update(key.clone()).await.map(|value| self.on_shown([found(key, value)]))
+    }
+
+    fn on_shown(&self, new: impl IntoIterator<Item = (KeyRange, Rows)>) {
+        let mut reads = self.reads.lock().expect("nobody panics with it");
+        reads.extend(new);
+        self.port.world.lock().checker.on_read("opacity", self.since, &reads);
+    }
+
+    pub(super) async fn read(&self, span: Span, limit: usize, reverse: bool) -> Result<(), TransactError> {
         let read = match span {
             Span::Key(key) => found(key.clone(), self.transaction.get(key).await?),
             range => {
@@ -108,13 +139,12 @@ impl Attempt {
                 (KeyRange { start, end }, own(rows))
             }
         };
-        let mut reads = self.reads.lock().expect("nobody panics with it");
-        reads.push(read);
-        self.port.world.lock().checker.on_read("opacity", self.since, &reads);
+        self.on_shown([read]);
         Ok(())
     }
 
-    async fn commit(&self, mut changes: Vec<Change>) -> Result<(), TransactError> {
+    /// Buffers the writes. Returns the checker's number for them.
+    pub(super) fn write(&self, mut changes: Vec<Change>) -> usize {
         let reads = self.reads.lock().expect("nobody panics with it").clone();
         let writer = self.port.world.lock().checker.begin(reads, &mut changes);
         for change in changes {
@@ -127,6 +157,11 @@ impl Attempt {
                 Change::Add(key, amount) => self.transaction.add(key.to_bytes(), amount),
             }
         }
+        writer
+    }
+
+    pub(super) async fn commit(&self, changes: Vec<Change>) -> Result<(), TransactError> {
+        let writer = self.write(changes);
         let outcome = self.transaction.clone().commit().await;
         if outcome.as_ref().err().is_none_or(TransactError::is_surely_not_done) {
             self.port.world.lock().checker.on_outcome(writer, outcome.is_ok());
@@ -136,7 +171,7 @@ impl Attempt {
 }
 
 impl SimPort {
-    fn below(&self, bound: u64) -> u64 {
+    pub(super) fn below(&self, bound: u64) -> u64 {
         self.world.lock().random.below(bound)
     }
 
@@ -144,27 +179,29 @@ impl SimPort {
         self.world.lock().checker.moment()
     }
 
-    fn caller(self: &Arc<Self>) -> Caller {
+    pub(super) fn caller(self: &Arc<Self>) -> Caller {
         let once = (self.below(2) == 0).then(|| Handle::new(self.random().into()));
-        Caller { port: self.clone(), timeout_ns: [300 * MS, 300 * MS, 3 * SEC][self.below(3) as usize], once }
+        let timeout_ns = [300 * MS, 300 * MS, 3 * SEC][self.below(3) as usize];
+        let rechecked_rows_max = if self.below(3) == 0 { 0 } else { RECHECKED_ROWS_MAX };
+        Caller { port: self.clone(), timeout_ns, once, rechecked_rows_max }
     }
 
-    fn key(&self, at: u64) -> SmallBytes {
+    pub(super) fn key(&self, at: u64) -> SmallBytes {
         key(at, self.world.lock().keys)
     }
 
-    fn any_place(&self) -> u64 {
+    pub(super) fn any_place(&self) -> u64 {
         let keys = self.world.lock().keys;
         self.below(keys)
     }
 
-    fn any_range(&self, keys_max: u64) -> KeyRange {
+    pub(super) fn any_range(&self, keys_max: u64) -> KeyRange {
         let first = self.any_place();
         Span::Range(self.key(first), self.key(first + 1 + self.below(keys_max))).to_range()
     }
 
     /// The first is a put that none of the others replaces.
-    fn any_changes(&self) -> Vec<Change> {
+    pub(super) fn any_changes(&self) -> Vec<Change> {
         let first = self.any_place();
         let first = Change::Put(self.key(first - u64::from(first % 8 == 7)), "".into());
         let others = (0..self.below(4)).map(|_| match (self.any_place(), self.below(10)) {
@@ -193,14 +230,9 @@ impl SimPort {
             } else {
                 Span::Key(self.key(self.any_place()))
             };
-            let (limit, reverse, attempt, slot) =
-                (self.below(4) as usize, self.below(2) == 0, attempt.clone(), Slot::new());
-            under_way.push(Wait { slot: slot.clone(), deadline: 0 });
-            spawn(async move {
-                // A careless caller goes on after an error.
-                drop(attempt.read(span, limit, reverse).await);
-                slot.answer(Reply::Done);
-            });
+            let (limit, reverse, attempt) = (self.below(4) as usize, self.below(2) == 0, attempt.clone());
+            // A careless caller goes on after an error.
+            under_way.push(start(async move { drop(attempt.read(span, limit, reverse).await) }));
             if let Some(read) = under_way.pop_if(|_| !is_parallel) {
                 read.await;
                 self.sleep(if self.below(20) == 0 { self.below(SEC) } else { 0 }).await;
@@ -218,9 +250,13 @@ impl SimPort {
     async fn overtake(self: Arc<Self>) {
         let keys = [(); 2].map(|()| self.key(self.any_place() & !1));
         let attempt = Attempt::begin(&self);
-        let [mut slow, quick] = keys.clone().map(|key| Box::pin(attempt.read(Span::Key(key), 1, false)));
+        let [mut slow, quick] = [&keys[..1], &keys[1..]].map(|key| Box::pin(attempt.get_many(key)));
         if slow.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-            drop(Attempt::begin(&self).commit(keys.map(|key| Change::Put(key, "".into())).into()).await);
+            drop(
+                Attempt::begin(&self)
+                    .commit(keys.clone().map(|key| Change::Put(key, "".into())).into())
+                    .await,
+            );
             drop((quick.await, slow.await));
         }
     }
@@ -235,7 +271,8 @@ impl SimPort {
             value.map_or(Check::Absent(key.clone()), |value| Check::Equals(key, value.into()))
         }));
         let writer = self.world.lock().checker.begin(reads.clone(), &mut changes);
-        let outcome = self.caller().commit(Part { checks, changes }, None).await;
+        let outcome =
+            commit_outcome(self.caller().begin_commit(Part { checks, changes }).expect("it is small").await);
         let checker = &mut self.world.lock().checker;
         if let Ok(CommitOutcome::ConditionFailed { condition }) = outcome {
             checker.on_condition_failed(since, &vec![reads.swap_remove(condition as usize)]);
@@ -245,8 +282,8 @@ impl SimPort {
         }
     }
 
-    async fn snapshot(&self) {
-        let span = Span::from(if self.below(2) == 0 { KeyRange::all() } else { self.any_range(16) });
+    pub(super) async fn snapshot(&self, range: KeyRange) {
+        let span = Span::from(range);
         let (since, request) = (self.moment(), Op::Snapshot { spans: vec![span.clone()], backup: None });
         let Reply::Snapshot(snapshot) = self.send(request, self.now() + SEC / 2).await else {
             return;

@@ -28,6 +28,13 @@ fn load(client: &Client, stop: &Receiver<()>) -> i64 {
         batch.put(format!("z{rows:06}"), value(rows)).add("count", 1);
         client.write_across_blocking(&batch).unwrap().committed().unwrap();
         rows += 1;
+        let copy = |tx: floe::Transaction| {
+            let found = tx.get_many_blocking(["count", "copy", "a000000"])?;
+            assert_eq!(found[1], (rows > 1).then(|| (rows - 1).to_string().into()));
+            tx.put("copy", found[0].clone().unwrap());
+            Ok::<_, floe::TransactError>(())
+        };
+        client.transact_blocking(copy).unwrap();
     }
     rows
 }

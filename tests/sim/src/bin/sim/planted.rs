@@ -48,7 +48,7 @@ const SPLITS: &[Bug] = &[
 /// Bugs that the faults of support between cores show much sooner.
 const SUPPORT: &[Bug] = &[Bug::OldAnswerCounts, Bug::NoCall];
 /// Bugs that need `--transactions`.
-const TRANSACTIONS: RangeInclusive<Bug> = Bug::LocksTestedOnEntry..=Bug::PauseIgnoresLocks;
+const TRANSACTIONS: RangeInclusive<Bug> = Bug::LocksTestedOnEntry..=Bug::VouchAnyLock;
 /// Bugs that need `--merges`.
 const MERGES: RangeInclusive<Bug> = Bug::FrozenShardThaws..=Bug::ParentKeepsRange;
 

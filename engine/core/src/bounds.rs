@@ -49,7 +49,7 @@ impl KeyBounds for KeyRange {
 }
 
 /// The same keys as a half-open range whose ends are no longer than a key may be. `None` if the range is empty.
-pub(super) fn half_open(bounds: &impl KeyBounds) -> Option<KeyRange> {
+pub fn half_open(bounds: &impl KeyBounds) -> Option<KeyRange> {
     let (start, end) = bounds.key_bounds();
     let start = match start {
         Bound::Included(key) => first_key_from(key)?,
@@ -73,11 +73,11 @@ fn first_key_from(bound: &[u8]) -> Option<Bytes> {
 }
 
 /// All keys that begin with `prefix`.
-pub(super) fn with_prefix(prefix: &[u8]) -> KeyRange {
+pub fn with_prefix(prefix: &[u8]) -> KeyRange {
     KeyRange::prefix(Bytes::copy_from_slice(prefix))
 }
 
 /// The first byte string after `key`.
-pub(super) fn successor(key: &[u8]) -> Bytes {
+pub fn successor(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }

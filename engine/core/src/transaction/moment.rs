@@ -1,0 +1,121 @@
+//! [`Moment`]: whether all reads of a transaction were true at one moment.
+//!
+//! A page was true from its answer, less its age, until its request, both on the caller's clock. Stretches have a
+//! moment in common if none begins after another one ends. Where that isn't known, a *round* asks whether the
+//! optimistic locks are still there, which moves the ends up.
+//!
+//! ```text
+//! a quiet row       ===================| request ... answer
+//! another one     =======================================| request ... answer      no round
+//! a newer row                               =============| request ... answer      the first lock is validated
+//! ```
+
+use floe_raft::{Bug, Nanos};
+use floe_shard::Route;
+use floe_shard::transaction::{Span, Token};
+use std::collections::BTreeMap;
+
+/// An optimistic lock. A shard gives a new one when a write has broken the last.
+pub(super) type LockId = (Route, Token);
+
+struct Lock {
+    /// All that was read under it was true until then.
+    true_until: Nanos,
+    /// Some other read may have been true only from then on.
+    needed_until: Nanos,
+    answered_at: Nanos,
+    /// What `true_until` becomes if the round under way succeeds.
+    validating: Option<Nanos>,
+    /// The first thing that was read under it.
+    first: Span,
+}
+
+/// The times of one transaction's reads.
+#[derive(Default)]
+pub(super) struct Moment {
+    locks: BTreeMap<LockId, Lock>,
+    /// The latest time from which on a read was true.
+    true_from: Nanos,
+    /// The reads that were answered before this time have a moment in common.
+    settled_before: Nanos,
+    last_tick: Nanos,
+}
+
+impl Moment {
+    /// The time, made to rise with each call, so that it also orders events.
+    pub(super) fn tick(&mut self, now: Nanos) -> Nanos {
+        self.last_tick = now.max(self.last_tick + 1);
+        self.last_tick
+    }
+
+    /// Notes an answer. Returns whether an earlier lock in its shard has turned out broken. O(locks).
+    pub(super) fn add(
+        &mut self,
+        id: LockId,
+        first: &Span,
+        sent_at: Nanos,
+        age_ns: Nanos,
+        now: Nanos,
+    ) -> bool {
+        let (answered_at, mut has_broken) = (self.tick(now), false);
+        let from = if Bug::AgeFromSend.is_planted() { sent_at } else { answered_at }.saturating_sub(age_ns);
+        let until = if Bug::TrueUntilAnswer.is_planted() { answered_at } else { sent_at };
+        for ((route, _), other) in self.locks.iter_mut().filter(|(other, _)| **other != id) {
+            other.needed_until = other.needed_until.max(from);
+            has_broken |= *route == id.0;
+        }
+        let new = || Lock {
+            true_until: 0,
+            needed_until: 0,
+            answered_at: 0,
+            validating: None,
+            first: first.clone(),
+        };
+        let own = self.locks.entry(id).or_insert_with(new);
+        // The lock was whole when this page was read. That says nothing of an answer that this one has passed.
+        if own.answered_at < sent_at || Bug::OwnShardNotValidated.is_planted() {
+            (own.true_until, own.needed_until) = (until, self.true_from);
+        } else {
+            (own.true_until, own.needed_until) = (own.true_until.min(until), self.true_from.max(from));
+        }
+        own.validating = own.validating.map(|began| began.min(until));
+        (own.answered_at, self.true_from) = (answered_at, self.true_from.max(from));
+        has_broken
+    }
+
+    /// Whether the reads that were answered before this tick may be handed out.
+    pub(super) fn is_settled(&mut self, tick: Nanos) -> bool {
+        if tick > self.settled_before && self.locks.values().all(|lock| lock.true_until > lock.needed_until) {
+            self.settled_before = self.last_tick;
+        }
+        tick <= self.settled_before
+    }
+
+    /// Returns the round's tick, and the locks that it has to find whole.
+    pub(super) fn begin_round(&mut self, now: Nanos) -> (Nanos, Vec<LockId>) {
+        let began = self.tick(now);
+        for lock in self.locks.values_mut() {
+            lock.validating = (lock.true_until <= lock.needed_until).then_some(began);
+        }
+        (began, self.locks.iter().filter(|(_, lock)| lock.validating.is_some()).map(|(id, _)| *id).collect())
+    }
+
+    /// The round has found all its locks whole.
+    pub(super) fn end_round(&mut self, began: Nanos) {
+        for lock in self.locks.values_mut() {
+            lock.true_until = lock.true_until.max(lock.validating.take().unwrap_or(0));
+        }
+        let covered = if Bug::RoundCoversLateReads.is_planted() { self.last_tick } else { began };
+        self.settled_before = self.settled_before.max(covered);
+    }
+
+    /// Forgets locks that the commit has dropped by writing a key of theirs. They need no release.
+    pub(super) fn forget_locks(&mut self, is_written: impl Fn(&[u8]) -> bool) {
+        self.locks.retain(|_, lock| !matches!(&lock.first, Span::Key(key) if is_written(key)));
+    }
+
+    pub(super) fn locked_shards(&self) -> impl Iterator<Item = Route> {
+        let mut last = None;
+        self.locks.keys().map(|(route, _)| *route).filter(move |route| last.replace(*route) != Some(*route))
+    }
+}

@@ -1,0 +1,328 @@
+//! [`Reader`]: one attempt's reads at the leaders.
+//!
+//! A read is handed out only when it fits all earlier ones (`moment.rs`). So a transaction sees one state even if it
+//! aborts later (*opacity*). Work that several reads share runs as a task, because any of their futures may be dropped.
+
+use super::Caller;
+use super::moment::{LockId, Moment};
+use super::place::Place;
+use super::read_set::ReadSet;
+use crate::error::{TransactError, read_failure};
+use crate::op::Reply;
+use crate::routing::port::{Backoff, UNAWAITED_NS};
+use crate::routing::routing_table::Position;
+use crate::routing::slot::Wait;
+use crate::routing::task::{Promise, spawn, yield_now};
+use floe_raft::Nanos;
+use floe_shard::transaction::{Access, Page, Pages, READ_KEYS_MAX, Reads, SmallBytes, Span};
+use floe_shard::{Descriptor, LeaderReply, LeaderRequest, Refusal, Route, ShardMap};
+use parking_lot::Mutex;
+use std::sync::Arc;
+
+/// Requests of one read that are under way at a time.
+const REQUESTS_MAX: usize = 64;
+
+type Shared<T> = Arc<Promise<Result<T, TransactError>>>;
+pub(super) type Values = Vec<Option<SmallBytes>>;
+
+/// What a read means for the transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    Checked,
+    /// It claims its rows for writing.
+    ForUpdate,
+    /// It is no condition of the commit, and needn't fit the other reads.
+    Unchecked,
+}
+
+pub(super) struct Reader {
+    pub(super) caller: Caller,
+    /// Names its optimistic locks.
+    id: u128,
+    pub(super) state: Mutex<State>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) reads: ReadSet,
+    pub(super) moment: Moment,
+    pub(super) place: Place,
+    /// Something that was read has changed, or is about to. A commit would most likely fail.
+    pub(super) is_overtaken: bool,
+    /// The round of validation that is under way.
+    round: Option<Shared<()>>,
+    /// Gets that have begun, and aren't sent yet.
+    gathered: Option<(Vec<SmallBytes>, Shared<Values>)>,
+}
+
+/// A span that is still to be read, and the place of its page in the result.
+type Wanted = (Span, usize);
+
+struct Sent {
+    route: Route,
+    wanted: Vec<Wanted>,
+    at: Nanos,
+    reply: Wait,
+}
+
+impl Reader {
+    pub(super) fn new(caller: Caller, place: Place) -> Arc<Self> {
+        Arc::new(Self {
+            id: caller.port.random_id(),
+            caller,
+            state: Mutex::new(State { place, ..State::default() }),
+        })
+    }
+
+    /// Reads a key together with those whose gets begin before this one is polled again.
+    pub(super) async fn get(
+        self: &Arc<Self>,
+        key: SmallBytes,
+        deadline: Nanos,
+    ) -> Result<Option<SmallBytes>, TransactError> {
+        let (at, shared) = {
+            let mut state = self.state.lock();
+            let (keys, shared) = state.gathered.get_or_insert_default();
+            keys.push(key.clone());
+            (keys.len() - 1, shared.clone())
+        };
+        yield_now().await;
+        let unsent = self.state.lock().gathered.take_if(|(_, it)| Arc::ptr_eq(it, &shared));
+        if unsent.as_ref().is_none_or(|(keys, _)| keys.len() > 1) {
+            if let (Some((keys, shared)), this) = (unsent, self.clone()) {
+                spawn(async move { shared.keep(this.get_many(&keys, Mode::Checked, deadline).await) });
+            }
+            match shared.wait().await {
+                Ok(values) => return Ok(values[at].clone()),
+                Err(TransactError::Conflict) => return Err(TransactError::Conflict),
+                // The error may be that of another key.
+                Err(_) => {}
+            }
+        }
+        Ok(self.get_many(&[key], Mode::Checked, deadline).await?.remove(0))
+    }
+
+    pub(super) async fn get_many(
+        self: &Arc<Self>,
+        keys: &[SmallBytes],
+        mode: Mode,
+        deadline: Nanos,
+    ) -> Result<Values, TransactError> {
+        let (wanted, mut values) =
+            (keys.iter().cloned().map(Span::Key).zip(0..).collect(), vec![None; keys.len()]);
+        let take = |at: usize, mut page: Page| values[at] = page.rows.pop().map(|(.., value)| value);
+        self.read(wanted, &Reads::default(), mode, deadline, take).await.map(|()| values)
+    }
+
+    /// Reads the first page of a range, as `how` says.
+    pub(super) async fn page(
+        self: &Arc<Self>,
+        range: Span,
+        how: &Reads,
+        mode: Mode,
+        deadline: Nanos,
+    ) -> Result<Page, TransactError> {
+        let mut found = None;
+        self.read(vec![(range, 0)], how, mode, deadline, |_, page| found = Some(page)).await?;
+        Ok(found.expect("each span gets a page"))
+    }
+
+    async fn read(
+        self: &Arc<Self>,
+        mut wanted: Vec<Wanted>,
+        how: &Reads,
+        mode: Mode,
+        deadline: Nanos,
+        mut take: impl FnMut(usize, Page),
+    ) -> Result<(), TransactError> {
+        let (port, mut backoff) = (&*self.caller.port, Backoff::default());
+        let (mut keys_max, mut requests_max) = (READ_KEYS_MAX, REQUESTS_MAX);
+        while !wanted.is_empty() {
+            wanted.sort_unstable();
+            let send = || self.send(&mut wanted, keys_max, how, mode, deadline);
+            let sent = Vec::from_iter(std::iter::from_fn(send).take(requests_max));
+            let (count, mut pauses) = (sent.len(), sent.is_empty());
+            if let Some((in_gap, _)) = wanted.last().filter(|_| pauses) {
+                port.look_up(position(in_gap, how.reverse), deadline)
+                    .await
+                    .outcome()
+                    .map_err(read_failure)?;
+            }
+            for Sent { route, wanted: mut asked, at, reply } in sent {
+                let pages = match reply.await.of_leader() {
+                    Ok(LeaderReply::AskAgain) => Vec::new(),
+                    Ok(reply) => {
+                        keys_max = if let LeaderReply::Page(_) = reply { 1 } else { keys_max };
+                        self.accept(reply, route, &asked, at, how.reverse, mode)
+                            .ok_or_else(|| read_failure(Reply::MISFIT))?
+                    }
+                    Err(failure) => {
+                        match failure {
+                            // A node refuses reads while large answers pile up, and these may be this read's own.
+                            Reply::Refused(Refusal::Busy(_)) if count > 1 => requests_max = count / 2,
+                            _ => port
+                                .mend_route(&position(&asked[0].0, how.reverse), failure, deadline)
+                                .map_err(read_failure)?,
+                        }
+                        pauses = true;
+                        Vec::new()
+                    }
+                };
+                asked.drain(..pages.len()).zip(pages).for_each(|((_, at), page)| take(at, page));
+                wanted.append(&mut asked);
+            }
+            if pauses {
+                backoff.wait(port, deadline).await.map_err(read_failure)?;
+            }
+        }
+        if mode == Mode::Unchecked { Ok(()) } else { self.settle(deadline).await }
+    }
+
+    /// Asks the shard of the last span for those that it has. `None` = there is none, or the map has a gap there.
+    fn send(
+        &self,
+        wanted: &mut Vec<Wanted>,
+        keys_max: usize,
+        how: &Reads,
+        mode: Mode,
+        deadline: Nanos,
+    ) -> Option<Sent> {
+        let (port, (last, _)) = (&*self.caller.port, wanted.last()?);
+        let map = port.routing_table().map();
+        let shard = shard_of(&map, last, how.reverse).filter(|it| it.epoch.range > 0)?;
+        let count =
+            wanted.iter().rev().take(keys_max).take_while(|(span, _)| span.lies_in(&shard.range)).count();
+        let (route, wanted) = (shard.route(), wanted.split_off(wanted.len() - count.max(1)));
+        let (mut reads, mut state) = (how.clone(), self.state.lock());
+        if mode == Mode::ForUpdate {
+            state.place.join(port);
+        }
+        if mode != Mode::Unchecked {
+            (reads.reader, reads.ticket) = (Some(self.id), state.place.ticket_for(route));
+        }
+        reads.begins_retry = std::mem::take(&mut state.place.is_uncounted_retry);
+        reads.spans.extend(wanted.iter().map(|(span, _)| {
+            let access = if mode == Mode::ForUpdate { Access::Write } else { state.place.access_to(span) };
+            let own = || span.clip(&shard.range).expect("the shard has the range's first key").into();
+            (if count > 0 { span.clone() } else { own() }, access)
+        }));
+        let at = state.moment.tick(port.now());
+        let renewals = state.place.renewals(at);
+        drop(state);
+        renewals.into_iter().for_each(|(route, request)| drop(port.ask_leader(route, request, deadline)));
+        Some(Sent {
+            route,
+            wanted,
+            at,
+            reply: port.ask_leader(route, LeaderRequest::ReadMany(reads.into()), deadline),
+        })
+    }
+
+    /// Notes the pages of a reply. `None` = they aren't what was asked for.
+    fn accept(
+        &self,
+        reply: LeaderReply,
+        route: Route,
+        asked: &[Wanted],
+        sent_at: Nanos,
+        reverse: bool,
+        mode: Mode,
+    ) -> Option<Vec<Page>> {
+        let (port, mut state) = (&*self.caller.port, self.state.lock());
+        state.place.has_line = matches!(reply, LeaderReply::Pages(_));
+        let Pages { pages, age_ns, highest_ticket, are_claimed } = match reply {
+            LeaderReply::Pages(found) => found,
+            LeaderReply::Page(page) => Pages::undated(vec![page]),
+            _ => return None,
+        };
+        let all_fit = pages.iter().zip(asked).all(|(page, (span, _))| begins(page, span, reverse));
+        let first = pages.first().filter(|_| all_fit && pages.len() <= asked.len())?;
+        port.hear_of_ticket(highest_ticket);
+        if mode != Mode::Unchecked {
+            let has_broken =
+                state.moment.add((route, first.lock), &first.covered, sent_at, age_ns, port.now());
+            state.is_overtaken |= has_broken || are_claimed;
+            pages.iter().for_each(|page| state.reads.add((route, first.lock), page));
+        }
+        Some(pages)
+    }
+
+    /// Waits until all reads so far are known to fit each other. That takes two rounds at most.
+    async fn settle(self: &Arc<Self>, deadline: Nanos) -> Result<(), TransactError> {
+        let mut tick = None;
+        loop {
+            let (round, begun) = {
+                let State { moment, round, .. } = &mut *self.state.lock();
+                let tick = *tick.get_or_insert_with(|| moment.tick(0));
+                if moment.is_settled(tick) {
+                    return Ok(());
+                }
+                let begun = round.is_none().then(|| moment.begin_round(self.caller.port.now()));
+                (round.get_or_insert_default().clone(), begun)
+            };
+            begun.into_iter().for_each(|(began, locks)| spawn(self.clone().validate(began, locks, deadline)));
+            round.wait().await.clone()?;
+        }
+    }
+
+    /// A lock doesn't outlast its leader or its range.
+    async fn validate(self: Arc<Self>, began: Nanos, locks: Vec<LockId>, deadline: Nanos) {
+        let (port, reader, mut result) = (&*self.caller.port, self.id, Ok(()));
+        let ask = |(route, lock)| port.ask_leader(route, LeaderRequest::Validate { reader, lock }, deadline);
+        for reply in Vec::from_iter(locks.into_iter().map(ask)) {
+            result = Err(match reply.await.of_leader() {
+                Ok(LeaderReply::Done) => continue,
+                Ok(LeaderReply::Broken) => TransactError::Conflict,
+                Err(failure) if failure.is_of_routing() => TransactError::Conflict,
+                other => read_failure(other.err().unwrap_or(Reply::MISFIT)).into(),
+            });
+            break;
+        }
+        let mut state = self.state.lock();
+        if result.is_ok() {
+            state.moment.end_round(began);
+        }
+        let round = state.round.take().expect("only its task ends a round");
+        drop(state);
+        round.keep(result);
+    }
+
+    /// Takes the call's place in line away from this attempt.
+    pub(super) fn take_place(&self) -> Place {
+        std::mem::take(&mut self.state.lock().place)
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let (port, reader) = (&*self.caller.port, self.id);
+        self.take_place().leave(port);
+        for route in self.state.get_mut().moment.locked_shards() {
+            port.ask_leader(route, LeaderRequest::Release { reader }, port.now() + UNAWAITED_NS);
+        }
+    }
+}
+
+fn position(span: &Span, reverse: bool) -> Position {
+    match span {
+        Span::Range(_, end) if reverse => Position::Below(end.to_bytes()),
+        Span::Key(start) | Span::Range(start, _) => Position::At(start.to_bytes()),
+    }
+}
+
+fn shard_of<'a>(map: &'a ShardMap, span: &Span, reverse: bool) -> Option<&'a Descriptor> {
+    if reverse { position(span, reverse).entry_in(map) } else { map.locate(span.start()) }
+}
+
+/// Whether a page covers the beginning of what was asked. A faulty node could make a scan jump, or never end.
+fn begins(Page { covered, rows, .. }: &Page, asked: &Span, reverse: bool) -> bool {
+    let fits = match (covered, asked) {
+        (Span::Range(start, end), Span::Range(first, last)) => {
+            covered.overlaps(covered)
+                && covered.lies_in(&asked.to_range())
+                && if reverse { end == last } else { start == first }
+        }
+        _ => covered == asked,
+    };
+    fits && rows.iter().all(|(key, ..)| covered.overlaps(&Span::Key(key)))
+}

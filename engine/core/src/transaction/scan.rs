@@ -1,0 +1,219 @@
+//! A transaction's scans that keep one page in memory: page by page, as an iterator, or as a stream.
+
+use super::Transaction;
+use crate::bounds::{KeyBounds, half_open, with_prefix};
+use crate::error::{ReadError, TransactError};
+use crate::scan_options::ScanOptions;
+use bytes::Bytes;
+use floe_raft::Nanos;
+use floe_shard::transaction::{Reads, Span};
+use floe_shard::{CommandError, KEY_BYTES_MAX, KeyRange, Row};
+use futures_core::Stream;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::{fmt, vec};
+
+/// Most stored rows of a page.
+const PAGE_ROWS_MAX: usize = 10_001;
+/// An iterator or a stream may be left early, so its first page is short. Each further one is four times as long.
+const FIRST_PAGE_ROWS: usize = 256;
+
+type Page = Option<Result<Vec<Row>, TransactError>>;
+
+impl Transaction {
+    /// [`Transaction::scan`] in pages of up to 1 MiB of stored rows.
+    pub fn pages(&self, ScanOptions { start, end, limit, reverse }: ScanOptions) -> TransactionPages {
+        let range = Span::from(KeyRange { start, end });
+        TransactionPages {
+            transaction: self.for_scan_of(&range),
+            rest: range.clip(&KeyRange::all()),
+            left: if limit == 0 { usize::MAX } else { limit },
+            page_rows: PAGE_ROWS_MAX,
+            how: Reads { reverse, ..Reads::default() },
+        }
+    }
+
+    /// Scans a range of keys row by row. Iterate over the result, or call [`TransactionScan::stream`].
+    pub fn scan_range(&self, range: impl KeyBounds) -> TransactionScan {
+        let range = half_open(&range);
+        let KeyRange { start, end } = range.clone().unwrap_or_else(KeyRange::all);
+        let pages = self.pages(ScanOptions::range(start, end));
+        TransactionScan {
+            pages: TransactionPages { rest: range, page_rows: FIRST_PAGE_ROWS, ..pages },
+            item: |row| row,
+        }
+    }
+
+    /// [`Transaction::scan_range`] over all keys that begin with `prefix`.
+    pub fn scan_prefix(&self, prefix: impl AsRef<[u8]>) -> TransactionScan {
+        self.scan_range(with_prefix(prefix.as_ref()))
+    }
+}
+
+/// A transaction's scan, page by page: [`Transaction::pages`].
+///
+/// Each page has the client's deadline, and shows the writes that the transaction has made by then. A page may be
+/// empty. After an error the next call tries the same page again.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+#[must_use = "pages are read as they are asked for"]
+pub struct TransactionPages {
+    transaction: Transaction,
+    /// What is left of the range.
+    rest: Option<KeyRange>,
+    /// Rows that the limit still allows.
+    left: usize,
+    page_rows: usize,
+    how: Reads,
+}
+
+impl TransactionPages {
+    /// The next page; `None` after the last one.
+    pub async fn next(&mut self) -> Option<Result<Vec<Row>, TransactError>> {
+        self.next_by(self.transaction.deadline()).await.transpose()
+    }
+
+    /// [`TransactionPages::next`] on this thread.
+    pub fn next_blocking(&mut self) -> Option<Result<Vec<Row>, TransactError>> {
+        let transaction = self.transaction.clone();
+        transaction.wait(self.next_by(transaction.deadline())).transpose()
+    }
+
+    pub(super) async fn next_by(&mut self, deadline: Nanos) -> Result<Option<Vec<Row>>, TransactError> {
+        let Some(range) = self.rest.clone().filter(|_| self.left > 0) else {
+            return self.transaction.check_goes_on().map(|()| None);
+        };
+        // A page may end right behind a longest key.
+        let longest = range.start.len().max(range.end.len()).saturating_sub(1);
+        if longest > KEY_BYTES_MAX {
+            return Err(ReadError::from(CommandError::KeyTooLong(longest)).into());
+        }
+        self.how.limit = self.left.min(self.page_rows) as u32;
+        let (covered, rows) = self.transaction.page(&range, &self.how, self.left, deadline).await?;
+        self.rest = match self.how.reverse {
+            true => (covered.start != range.start).then_some(KeyRange { end: covered.start, ..range }),
+            false => (covered.end != range.end).then_some(KeyRange { start: covered.end, ..range }),
+        };
+        (self.left, self.page_rows) = (self.left - rows.len(), PAGE_ROWS_MAX.min(4 * self.page_rows));
+        Ok(Some(rows))
+    }
+}
+
+/// A transaction's scan that hasn't begun: [`Transaction::scan_range`]. It yields [`Row`]s, or keys alone. A `for` loop
+/// reads it on this thread, and [`TransactionScan::stream`] reads it in async code. An error is the last item.
+///
+/// Whole pages become conditions of the commit, so set a [`limit`](Self::limit) if you need only the first rows.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+#[must_use = "a scan reads nothing until it is iterated"]
+pub struct TransactionScan<T = Row> {
+    pages: TransactionPages,
+    item: fn(Row) -> T,
+}
+
+impl TransactionScan {
+    /// Yields keys alone. The values don't cross the network, but a change of one is still a conflict.
+    pub fn keys_only(mut self) -> TransactionScan<Bytes> {
+        self.pages.how.is_keys_only = true;
+        TransactionScan { pages: self.pages, item: |row| row.key }
+    }
+}
+
+impl<T> TransactionScan<T> {
+    /// Yields at most `limit` items, and none for 0.
+    pub fn limit(mut self, limit: usize) -> Self {
+        self.pages.left = limit;
+        self
+    }
+
+    /// Yields the same range in descending order.
+    pub fn reverse(mut self) -> Self {
+        self.pages.how.reverse = true;
+        self
+    }
+
+    /// The items as a [`Stream`], for any executor.
+    pub fn stream(self) -> TransactionStream<T> {
+        TransactionStream { rows: self.into_iter(), fetch: None }
+    }
+}
+
+impl<T> IntoIterator for TransactionScan<T> {
+    type Item = Result<T, TransactError>;
+    type IntoIter = TransactionRows<T>;
+
+    fn into_iter(self) -> TransactionRows<T> {
+        TransactionRows { pages: Some(self.pages), page: vec::IntoIter::default(), item: self.item }
+    }
+}
+
+/// The items of a [`TransactionScan`], read on this thread.
+#[derive(Debug)]
+#[non_exhaustive]
+#[must_use = "rows are read as they are asked for"]
+pub struct TransactionRows<T = Row> {
+    /// `None` after the last page, and while a stream fetches one.
+    pages: Option<TransactionPages>,
+    page: vec::IntoIter<Row>,
+    item: fn(Row) -> T,
+}
+
+impl<T> Iterator for TransactionRows<T> {
+    type Item = Result<T, TransactError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while self.page.len() == 0 {
+            let mut pages = self.pages.take()?;
+            match pages.next_blocking()? {
+                Ok(rows) => (self.pages, self.page) = (Some(pages), rows.into_iter()),
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        self.page.next().map(self.item).map(Ok)
+    }
+}
+
+/// The items of a [`TransactionScan`] as a [`Stream`].
+#[non_exhaustive]
+#[must_use = "rows are read as they are asked for"]
+pub struct TransactionStream<T = Row> {
+    rows: TransactionRows<T>,
+    fetch: Option<Fetch>,
+}
+
+/// The request for a page. It owns the pages meanwhile.
+type Fetch = Pin<Box<dyn Future<Output = (Page, TransactionPages)> + Send>>;
+
+impl<T> TransactionStream<T> {
+    /// The next item, or `None` after the last one. Dropping the future loses no item.
+    pub async fn next(&mut self) -> Option<Result<T, TransactError>> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+}
+
+impl<T> Stream for TransactionStream<T> {
+    type Item = Result<T, TransactError>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Self { rows, fetch } = self.get_mut();
+        while rows.page.len() == 0 {
+            if let Some(mut pages) = rows.pages.take() {
+                *fetch = Some(Box::pin(async move { (pages.next().await, pages) }));
+            }
+            let Some(future) = fetch else { return Poll::Ready(None) };
+            let (page, pages) = ready!(future.as_mut().poll(context));
+            *fetch = None;
+            if let Some(page) = page.transpose()? {
+                (rows.pages, rows.page) = (Some(pages), page.into_iter());
+            }
+        }
+        Poll::Ready(rows.next())
+    }
+}
+
+impl<T> fmt::Debug for TransactionStream<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TransactionStream").field("pages", &self.rows.pages).finish_non_exhaustive()
+    }
+}

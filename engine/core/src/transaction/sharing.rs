@@ -1,0 +1,122 @@
+//! [`Sharing`]: a node takes one snapshot at a time, for all callers that wait. If the shards are being written, it
+//! then rests, so that readers can't keep the writers paused.
+//!
+//! Each caller gets an id of its own, and the views that it has asked for. So it renews and releases only those.
+//!
+//! Invariant: a caller gets only views whose pauses began after its call.
+
+use super::snapshot::{Shards, by_node, first_attempt, release_views};
+use crate::op::{HeldView, HolderRequest, Op, Reply};
+use crate::routing::port::{MS, Port};
+use crate::routing::slot::{Slot, Wait};
+use crate::routing::task::spawn;
+use floe_raft::{Bug, Nanos};
+use floe_shard::transaction::Span;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+/// The node rests this many times as long as it has paused writers.
+const REST_PER_PAUSE: u64 = 3;
+/// No further caller joins a snapshot whose ranges have this many bytes.
+const BYTES_MAX: usize = 1 << 20;
+/// How long the nodes may take to hand their views to the callers.
+const SHARE_NS: Nanos = 1_000 * MS;
+
+type Asker = (Shards, Arc<Slot>);
+
+/// The callers that wait for a snapshot at one node.
+pub(super) struct Sharing {
+    port: Arc<dyn Port>,
+    /// `None` = no task serves them.
+    askers: Mutex<Option<VecDeque<Asker>>>,
+    /// The shards of the last snapshot, each with its log index.
+    last: Mutex<BTreeSet<(u64, u64)>>,
+}
+
+impl Sharing {
+    pub(super) fn new(port: Arc<dyn Port>) -> Arc<Self> {
+        Arc::new(Self { port, askers: Mutex::default(), last: Mutex::default() })
+    }
+
+    /// Is answered by the snapshot, or by why the attempt has failed.
+    pub(super) fn take(self: &Arc<Self>, shards: Shards) -> Wait {
+        let (slot, mut askers) = (Slot::new(), self.askers.lock());
+        let is_idle = askers.is_none();
+        askers.get_or_insert_default().push_back((shards, slot.clone()));
+        drop(askers);
+        if is_idle {
+            spawn(Arc::clone(self).serve());
+        }
+        Wait { slot, deadline: Nanos::MAX }
+    }
+
+    fn next_askers(&self) -> Option<Vec<Asker>> {
+        let (mut all, mut bytes) = (self.askers.lock(), 0);
+        all.take_if(|it| it.is_empty());
+        let fits = |(shards, _): &&Asker| {
+            let before = bytes;
+            bytes += shards.iter().flat_map(|(_, spans)| spans).map(Span::size).sum::<usize>();
+            before < BYTES_MAX
+        };
+        let count = all.as_ref()?.iter().take_while(fits).count();
+        Some(all.as_mut()?.drain(..count).collect())
+    }
+
+    async fn serve(self: Arc<Self>) {
+        while let Some(mut askers) = self.next_askers() {
+            let (began, id) = (self.port.now(), self.port.random_id());
+            let views = first_attempt(&*self.port, union(&askers), id).await;
+            let rest_ns = REST_PER_PAUSE * (self.port.now() - began);
+            let states = BTreeSet::from_iter(views.iter().flatten().map(|view| (view.shard, view.index)));
+            let is_quiet = views.is_ok() && states.is_subset(&self.last.lock());
+            *self.last.lock() = states;
+            if Bug::JoinsRunningSnapshot.is_planted() {
+                askers.extend(
+                    self.askers.lock().as_mut().and_then(|late| late.pop_front_if(|it| it.0 == askers[0].0)),
+                );
+            }
+            match (views, &askers[..]) {
+                (Ok(views), [(_, only)]) => only.answer(Reply::Snapshot((id, views).into())),
+                (Ok(views), _) => spawn(share(self.port.clone(), id, views, askers)),
+                (Err(failure), _) => askers.iter().for_each(|(_, slot)| slot.answer(failure.clone())),
+            }
+            if !is_quiet {
+                self.port.sleep(rest_ns).await;
+            }
+        }
+    }
+}
+
+fn union(askers: &[Asker]) -> Shards {
+    let mut all = BTreeMap::<_, BTreeSet<_>>::new();
+    for (route, spans) in askers.iter().flat_map(|(shards, _)| shards) {
+        all.entry(*route).or_default().extend(spans.iter().cloned());
+    }
+    all.into_iter().map(|(route, spans)| (route, Vec::from_iter(spans))).collect()
+}
+
+/// Makes a snapshot for each caller out of the common one.
+async fn share(port: Arc<dyn Port>, common: u128, views: Vec<HeldView>, askers: Vec<Asker>) {
+    let by_shard = BTreeMap::from_iter(views.iter().map(|view| (view.shard, view)));
+    let (mut snapshots, mut shares) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    for (shards, slot) in askers {
+        let own = Vec::from_iter(
+            shards.iter().filter_map(|(route, _)| by_shard.get(&route.shard.0).copied().cloned()),
+        );
+        let id = port.random_id();
+        by_node(&own)
+            .into_iter()
+            .for_each(|(node, numbers)| shares.entry(node).or_default().push((id, numbers)));
+        snapshots.push((id, own, slot));
+    }
+    let (deadline, mut failure) = (port.now() + SHARE_NS, None);
+    let send = |(node, shares)| port.send(Op::Holder(node, HolderRequest::Share(common, shares)), deadline);
+    for result in Vec::from_iter(shares.into_iter().map(send)) {
+        failure = failure.or(result.await.outcome().err());
+    }
+    for (id, own, slot) in snapshots {
+        failure.iter().for_each(|_| release_views(&*port, id, &own, false));
+        slot.answer(failure.clone().unwrap_or_else(|| Reply::Snapshot((id, own).into())));
+    }
+}

@@ -1,0 +1,157 @@
+//! [`Views`]: a client's hold on a snapshot. It renews the snapshot, finds the view that has a key, and releases all.
+
+use super::Caller;
+use super::snapshot::{by_node, normalized, release_views};
+use crate::error::{ReadError, read_failure};
+use crate::key_text::escape;
+use crate::op::{HeldView, HolderRequest, Op, Reply};
+use crate::routing::port::Port;
+use crate::routing::task::spawn;
+use crate::views::PAGE_BYTES_MAX;
+use crate::views::held_views::HELD_NS_MAX;
+use floe_raft::Nanos;
+use floe_shard::transaction::{Page, Reads, SmallBytes, Span};
+use floe_shard::{
+    Consistency, Descriptor, Epoch, KeyRange, NodeId, Query, QueryResult, Rest, ShardId, UnknownReason,
+    ViewId,
+};
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+/// Several renewals in a row may be lost.
+const RENEW_NS: Nanos = HELD_NS_MAX / 6;
+/// Most keys that are read at a time.
+const GETS_MAX: usize = 64;
+
+/// Where a snapshot's rows are.
+pub struct Views {
+    pub ranges: Vec<KeyRange>,
+    /// In order of their keys.
+    held: Vec<HeldView>,
+    /// The snapshot's id, and the way to its nodes. A backup looks after its checkpoints by itself.
+    lease: Option<(u128, Arc<dyn Port>)>,
+}
+
+impl Caller {
+    /// Takes a snapshot.
+    pub async fn snapshot(self, ranges: Vec<KeyRange>) -> Result<Arc<Views>, ReadError> {
+        let ranges = normalized(ranges).map_err(ReadError::Refused)?;
+        let request = Op::Snapshot { spans: ranges.iter().cloned().map(Span::from).collect(), backup: None };
+        let (id, held) = match self.ask(&request, self.deadline()).await {
+            Ok(Reply::Snapshot(snapshot)) => *snapshot,
+            other => return Err(read_failure(other.err().unwrap_or(Reply::MISFIT))),
+        };
+        let views = Arc::new(Views { ranges, held, lease: Some((id, self.port)) });
+        spawn(renew(Arc::downgrade(&views)));
+        Ok(views)
+    }
+}
+
+/// It keeps neither the snapshot nor the client alive.
+async fn renew(views: Weak<Views>) {
+    while let Some(pause) = views.upgrade().and_then(|it| Some(it.lease.as_ref()?.1.sleep(RENEW_NS)))
+        && pause.await == Reply::Done
+        && let Some(Views { held, lease: Some((id, port)), .. }) = views.upgrade().as_deref()
+    {
+        for node in by_node(held).into_keys() {
+            port.send(Op::Holder(node, HolderRequest::Renew(*id)), port.now() + RENEW_NS);
+        }
+    }
+}
+
+impl Views {
+    pub fn of_checkpoint(checkpoint: HeldView) -> Arc<Self> {
+        Arc::new(Self { ranges: vec![checkpoint.span.to_range()], held: vec![checkpoint], lease: None })
+    }
+
+    /// The shard and the view in which a scan of this range begins.
+    pub fn first_of(&self, range: &KeyRange, reverse: bool) -> Result<(Descriptor, ViewId), ReadError> {
+        if !self.ranges.iter().any(|own| own.covers(range)) {
+            let (start, end) = (escape(&range.start), escape(&range.end));
+            return Err(ReadError::Refused(format!(
+                "the keys \"{start}\"..\"{end}\" lie outside of the snapshot's ranges"
+            )));
+        }
+        let begun = self.held.partition_point(|view| match reverse {
+            true => range.end.is_empty() || view.span.start() < &range.end[..],
+            false => view.span.start() <= &range.start[..],
+        });
+        let view = self.held[..begun].last().ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
+        // A view is read whatever has become of its shard, so neither epoch nor members matter.
+        let descriptor = Descriptor {
+            shard: ShardId(view.shard),
+            range: view.span.to_range(),
+            epoch: Epoch { range: 1, membership: 1 },
+            replicas: Arc::default(),
+            next_replica_id: 0,
+            feature_level: 0,
+        };
+        Ok((descriptor, ViewId { node: NodeId(view.node), number: view.number }))
+    }
+
+    /// Asks for a key, or for the first page of a range, as `how` says.
+    pub(super) fn page(
+        &self,
+        port: &dyn Port,
+        span: &Span,
+        how: &Reads,
+        deadline: Nanos,
+    ) -> Result<impl Future<Output = Result<Page, ReadError>> + use<>, ReadError> {
+        let Reads { limit, reverse, is_keys_only, .. } = *how;
+        let (Descriptor { shard, range, .. }, view) = self.first_of(&span.to_range(), reverse)?;
+        let asked = span.clip(&range).ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
+        let KeyRange { start, end } = asked.clone();
+        // An odd size asks for resume markers.
+        let query =
+            Query::Scan { start, end, limit, bytes_max: (PAGE_BYTES_MAX - 1) | 1, reverse, view: Some(view) };
+        let consistency = Consistency::Linearizable;
+        let reply = port.send(Op::Read { shard, range_epoch: 1, query, consistency, is_keys_only }, deadline);
+        Ok(async move {
+            match reply.await {
+                Reply::Rows { rows, rest } => {
+                    Ok(Page::new(asked.into(), reverse, QueryResult::Rows(rows, rest != Rest::Nothing)))
+                }
+                other => Err(read_failure(other)),
+            }
+        })
+    }
+
+    /// The values of these keys.
+    pub async fn get_many(
+        &self,
+        port: &dyn Port,
+        keys: &[SmallBytes],
+        deadline: Nanos,
+    ) -> Result<Vec<Option<SmallBytes>>, ReadError> {
+        let (mut values, mut at_once) = (Vec::with_capacity(keys.len()), GETS_MAX);
+        while values.len() < keys.len() {
+            let ask =
+                |key: &SmallBytes| self.page(port, &Span::Key(key.clone()), &Reads::default(), deadline);
+            let (pages, mut is_busy) =
+                (Vec::from_iter(keys[values.len()..].iter().take(at_once).map(ask)), false);
+            for page in pages {
+                match page?.await {
+                    _ if is_busy => {}
+                    // A node refuses reads while large answers pile up, and these may be this call's own.
+                    Err(ReadError::Busy(_)) if at_once > 1 => (is_busy, at_once) = (true, at_once / 4),
+                    page => values.push(page?.rows.pop().map(|(.., value)| value)),
+                }
+            }
+        }
+        Ok(values)
+    }
+}
+
+impl Drop for Views {
+    fn drop(&mut self) {
+        if let Some((id, port)) = &self.lease {
+            release_views(&**port, *id, &self.held, false);
+        }
+    }
+}
+
+impl fmt::Debug for Views {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.ranges.fmt(f)
+    }
+}

@@ -1,0 +1,189 @@
+//! [`Snapshots`]: the views that a node holds for snapshots across shards. Several snapshots may share a view.
+//!
+//! A snapshot lasts while its client renews it. A view keeps the unflushed rows of its moment in memory, so it is
+//! charged for those that the shard's next newer state doesn't share. Beyond the budget the youngest snapshots end.
+
+use super::held_views::HELD_NS_MAX;
+use floe_raft::{Bug, Nanos};
+use floe_shard::transaction::Footprint;
+use floe_shard::{ShardId, StateView};
+use std::collections::BTreeMap;
+
+/// Snapshots that have views on one node at a time.
+pub const SNAPSHOTS_MAX: usize = 4096;
+
+struct Snapshot {
+    taken_at: Nanos,
+    renewed_at: Nanos,
+    views: Vec<u64>,
+}
+
+struct Held {
+    state: StateView,
+    shard: ShardId,
+    footprint: Footprint,
+    charge: u64,
+    /// How many snapshots have it.
+    users: usize,
+}
+
+/// The snapshots of one node.
+#[derive(Default)]
+pub(crate) struct Snapshots {
+    by_id: BTreeMap<u128, Snapshot>,
+    /// By their numbers, so the oldest comes first.
+    views: BTreeMap<u64, Held>,
+    pub(super) budget: u64,
+    /// The sum of the views' charges.
+    pub(crate) charged: u64,
+    /// Released states that aren't freed yet.
+    pub(super) gone: Vec<StateView>,
+}
+
+impl Snapshots {
+    pub(crate) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub(super) fn get(&self, number: u64) -> Option<StateView> {
+        self.views.get(&number).map(|held| held.state.clone())
+    }
+
+    /// Holds a view under a new number. Returns false if there are too many snapshots.
+    pub(crate) fn hold(
+        &mut self,
+        now: Nanos,
+        id: u128,
+        number: u64,
+        shard: ShardId,
+        mut state: StateView,
+        footprint: Footprint,
+    ) -> bool {
+        if self.len() >= SNAPSHOTS_MAX && !self.by_id.contains_key(&id) {
+            return false;
+        }
+        self.by_id
+            .entry(id)
+            .or_insert(Snapshot { taken_at: now, renewed_at: now, views: Vec::new() })
+            .views
+            .push(number);
+        let footprint = Footprint { bytes: state.view.buffered_bytes(), ..footprint };
+        state.view = state.view.uncharged().unwrap_or(state.view);
+        self.views.insert(number, Held { state, shard, footprint, charge: 0, users: 1 });
+        true
+    }
+
+    pub(super) fn renew(&mut self, now: Nanos, id: u128) {
+        self.by_id.entry(id).and_modify(|it| it.renewed_at = now);
+    }
+
+    /// Replaces a snapshot by several. Returns false if they are too many.
+    pub(super) fn share(&mut self, common: u128, shares: Vec<(u128, Vec<u64>)>) -> bool {
+        // The request may come twice.
+        let Some(&Snapshot { taken_at, renewed_at, .. }) = self.by_id.get(&common) else { return true };
+        let has_room = self.len() + shares.len() <= SNAPSHOTS_MAX;
+        for (id, mut views) in shares.into_iter().filter(|_| has_room) {
+            views.retain(|number| self.views.get_mut(number).map(|held| held.users += 1).is_some());
+            self.release(id);
+            self.by_id.insert(id, Snapshot { taken_at, renewed_at, views });
+        }
+        self.release(common);
+        has_room
+    }
+
+    pub(super) fn release(&mut self, id: u128) {
+        for number in self.by_id.remove(&id).into_iter().flat_map(|it| it.views) {
+            let held = self.views.get_mut(&number).expect("a view stays while a snapshot has it");
+            held.users -= 1;
+            if held.users == 0 {
+                self.charged -= held.charge;
+                self.gone.extend(self.views.remove(&number).map(|held| held.state));
+            }
+        }
+    }
+
+    /// Ends the snapshots of silent clients. Views keep tables, so renewals don't count while the disk is nearly full.
+    pub(crate) fn expire(&mut self, now: Nanos, is_disk_short: bool) {
+        let is_over =
+            |it: &Snapshot| now > HELD_NS_MAX + if is_disk_short { it.taken_at } else { it.renewed_at };
+        let over = Vec::from_iter(self.by_id.iter().filter(|(_, it)| is_over(it)).map(|(id, _)| *id));
+        over.into_iter().for_each(|id| self.release(id));
+    }
+
+    /// Charges the views of the shards whose current states `current` knows, and keeps the budget. O(views).
+    pub(crate) fn charge(&mut self, current: impl Fn(ShardId) -> Option<Footprint>) {
+        let mut newer = BTreeMap::new();
+        for held in self.views.values_mut().rev().filter(|_| !Bug::ViewNotCharged.is_planted()) {
+            let Some(next) = newer.get(&held.shard).copied().or_else(|| current(held.shard)) else {
+                continue;
+            };
+            self.charged -= std::mem::replace(&mut held.charge, held.footprint.beyond(next));
+            self.charged += held.charge;
+            newer.insert(held.shard, held.footprint);
+        }
+        if self.charged > self.budget {
+            let is_charged = |it: &Snapshot| it.views.iter().any(|number| self.views[number].charge > 0);
+            let mut by_age = Vec::from_iter(
+                self.by_id.iter().filter(|it| is_charged(it.1)).map(|(id, it)| (it.taken_at, *id)),
+            );
+            by_age.sort_unstable();
+            // The oldest has fitted the write buffer.
+            while self.charged > self.budget
+                && let [_, .., (_, youngest)] = by_age[..]
+            {
+                self.release(youngest);
+                by_age.pop();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use floe_shard::{KeyRange, MemoryStore, StateMachine};
+
+    /// Three snapshots, whose shard has flushed 40 bytes after each.
+    fn three() -> Snapshots {
+        let mut all = Snapshots { budget: 100, ..Snapshots::default() };
+        for at in 1..=3 {
+            let state = StateView { view: MemoryStore::new().view().unwrap(), range: KeyRange::all() };
+            assert!(all.hold(at, at.into(), at, ShardId(1), state, Footprint::default()));
+            all.views.get_mut(&at).unwrap().footprint = Footprint { generation: at, written: 0, bytes: 40 };
+        }
+        all
+    }
+
+    fn held(all: &Snapshots) -> Vec<u64> {
+        (1..=3).filter(|number| all.get(*number).is_some()).collect()
+    }
+
+    #[test]
+    fn the_youngest_ends_once_its_rows_are_flushed() {
+        let mut all = three();
+        for (generation, left) in [(3, vec![1, 2, 3]), (4, vec![1, 2])] {
+            all.charge(|_| Some(Footprint { generation, written: 0, bytes: 40 }));
+            assert_eq!((held(&all), all.charged), (left, 80));
+        }
+    }
+
+    #[cfg(feature = "planted")]
+    #[test]
+    #[should_panic = "left == right"]
+    fn planted_view_not_charged_is_found() {
+        Bug::plant(Some(Bug::ViewNotCharged));
+        the_youngest_ends_once_its_rows_are_flushed();
+    }
+
+    #[test]
+    fn a_shared_view_lasts_while_one_client_renews_it_and_the_disk_has_room() {
+        let mut all = three();
+        assert!(all.share(1, vec![(7, vec![1]), (8, vec![1]), (9, vec![1])]));
+        all.release(7);
+        all.renew(HELD_NS_MAX, 8);
+        all.expire(2 * HELD_NS_MAX, false);
+        assert_eq!((held(&all), all.len()), (vec![1], 1));
+        all.expire(2 * HELD_NS_MAX, true);
+        assert_eq!((held(&all), all.gone.len()), (vec![], 3));
+    }
+}

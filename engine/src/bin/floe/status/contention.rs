@@ -1,0 +1,22 @@
+//! What `floe status` says of the keys at which transactions wait in line.
+
+use floe::ContendedKey;
+use floe_core::key_text::escape;
+use serde_json::{Value, json};
+use std::cmp::Reverse;
+
+const NAMED_MAX: usize = 5;
+
+pub fn text<'a>(keys: impl Iterator<Item = &'a ContendedKey>) -> Option<String> {
+    let mut keys = Vec::from_iter(keys);
+    keys.sort_by_key(|it| Reverse(it.waits));
+    let named = Vec::from_iter(
+        keys.iter().take(NAMED_MAX).map(|it| format!("\"{}\" ({})", escape(&it.key), it.waits)),
+    );
+    (!named.is_empty())
+        .then(|| format!("most contended keys (waits in the last 5 to 10 s): {}\n", named.join(", ")))
+}
+
+pub fn json(keys: &[ContendedKey]) -> Value {
+    keys.iter().map(|it| json!({ "key": escape(&it.key), "waits": it.waits })).collect()
+}

@@ -1,0 +1,264 @@
+//! [`LeaderLocks`]: what only a leader keeps for transactions, and what a request has to wait for there.
+//!
+//! | request | meets a lock | meets a pause | meets a claim |
+//! |---|---|---|---|
+//! | get, scan, a read without a ticket | waits; a follower refuses | goes on | goes on |
+//! | a read with a ticket | waits | goes on | waits for a lower ticket |
+//! | plain write, `Commit` in one shard | waits | waits | waits, if the claim was there first |
+//! | `Prepare`, any other `Commit` | is refused | is refused | is refused |
+//! | a command with a ticket | is refused | is refused | is refused for a lower ticket |
+//! | the `Claim` of a refused commit | waits | waits | waits for a lower ticket |
+
+use super::claims::{Claims, Place};
+use super::evaluate::fails_now;
+use super::history::History;
+use super::optimistic::OptimisticLocks;
+use super::part::{Part, Voucher};
+use super::pauses::Pauses;
+use super::request::{Claim, Ticket, Token};
+use super::span::{Access, Span};
+use super::step::{Decoded, STEP_VERSION, Step, TransactionId};
+use super::tail::Tail;
+use super::waiting::{Blocked, Blocker, Waiting};
+use crate::LeaderReply;
+use crate::command::CommandHead;
+use crate::group::Context;
+use crate::request::{Refusal, RequestId};
+use bytes::Bytes;
+use floe_raft::{Bug, Nanos, Term};
+
+/// The history is kept for one to two times this long after a transaction's last read.
+const HISTORY_NS: Nanos = 1_000_000_000;
+
+/// The lock state of one term and one range epoch.
+#[derive(Default)]
+pub(super) struct LeaderLocks {
+    pub(super) term: Term,
+    pub(super) range_epoch: u64,
+    pub(super) optimistic: OptimisticLocks,
+    pub(super) claims: Claims,
+    pub(super) waiting: Waiting,
+    pub(super) pauses: Pauses,
+    pub(super) history: History,
+    pub(super) tail: Tail,
+    /// Until when the history is of use.
+    read_until: Nanos,
+}
+
+impl LeaderLocks {
+    pub(super) fn new(cx: &Context<'_>) -> Self {
+        let mut locks =
+            Self { term: cx.raft.term(), range_epoch: cx.descriptor.epoch.range, ..Self::default() };
+        let version = cx.system.ownership.versioned(cx.applied).index;
+        locks.history.last_delete = version;
+        if cx.applied_by <= cx.now {
+            locks.history.note(version, cx.applied_by);
+        }
+        locks
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.optimistic.bytes() + self.claims.bytes()
+    }
+
+    /// Whether a command can meet nothing here.
+    fn bars_nothing(&self) -> bool {
+        self.claims.is_empty() && self.waiting.is_empty() && self.pauses.is_empty()
+    }
+
+    pub(super) fn is_needless(&self, now: Nanos) -> bool {
+        self.optimistic.is_empty() && self.bars_nothing() && now >= self.read_until
+    }
+
+    /// When the next pause breaks, or else the history goes.
+    pub(super) fn deadline(&self, now: Nanos) -> Option<Nanos> {
+        self.pauses.deadline().or((self.read_until > now).then_some(self.read_until))
+    }
+
+    /// The optimistic lock that is to cover a read. Without a reader it is one that doesn't exist.
+    pub(super) fn open_read(&mut self, reader: Option<u128>, cx: &mut Context<'_>) -> Token {
+        let Some(reader) = reader else { return Token::default() };
+        self.read_until = (cx.now + HISTORY_NS).next_multiple_of(HISTORY_NS);
+        let held = self.optimistic.renew(cx.now, reader);
+        held.unwrap_or_else(|| {
+            self.optimistic.open(cx.now, reader, Token(self.term, cx.outbox.next_number()))
+        })
+    }
+
+    /// Drops a call's claims.
+    pub(super) fn leave(&mut self, ticket: Ticket) {
+        self.claims.remove(ticket);
+        self.waiting.free(Blocker::Claim(ticket));
+    }
+
+    pub(super) fn on_resolved(&mut self, id: TransactionId, commits: bool) {
+        self.waiting.free(Blocker::Part(id));
+        self.claims.parts.remove(&id).filter(|_| commits).into_iter().for_each(|ticket| self.leave(ticket));
+    }
+
+    /// The last claim ahead that conflicts with one of the spans.
+    pub(super) fn claim_ahead<'a>(
+        &self,
+        place: Place,
+        spans: impl Iterator<Item = (&'a Span, Access)>,
+        cx: &mut Context<'_>,
+    ) -> Option<Blocker> {
+        let ahead = |(span, access): (&'a Span, _)| {
+            Some((self.claims.ahead_of(place, span.borrowed(), access)?, span))
+        };
+        let (ticket, span) = spans.filter_map(ahead).max()?;
+        cx.outbox.contention.on_wait(span.start());
+        Some(Blocker::Claim(ticket))
+    }
+
+    /// Claims the spans. Returns what has to go before their rows stay as they are.
+    pub(super) fn claim<'a>(
+        &mut self,
+        ticket: Ticket,
+        spans: impl Iterator<Item = (&'a Span, Access)> + Clone,
+        cx: &mut Context<'_>,
+    ) -> Option<Blocker> {
+        let holder = spans.clone().find_map(|(span, access)| cx.system.locks.holder(span.borrowed(), access));
+        let holder = holder.map(Blocker::Part);
+        if holder.is_some_and(|part| self.waiting.is_overdue(part)) {
+            // One stuck key must not hold up the others.
+            self.leave(ticket);
+            return holder;
+        }
+        spans.clone().for_each(|(span, access)| self.claims.add(ticket, span, access));
+        self.claim_ahead(Place::Ticket(ticket), spans.clone(), cx).or(holder).or_else(|| {
+            let mut read = spans.filter(|(_, access)| *access == Access::Read);
+            read.find_map(|(span, _)| self.tail.writer(span.borrowed(), cx)).map(Blocker::Entry)
+        })
+    }
+
+    /// Replies to a commit that was refused, or returns what it has to wait for.
+    pub(super) fn serve_claim(
+        &mut self,
+        id: RequestId,
+        claim: &Claim,
+        cx: &mut Context<'_>,
+    ) -> Option<Blocker> {
+        let (spans, place) =
+            (claim.spans.iter().map(|(span, access)| (span, *access)), Place::Ticket(claim.ticket));
+        let blocker = self.claim(claim.ticket, spans.clone(), cx).or_else(|| {
+            spans.map(|(span, access)| (span.borrowed(), access)).find_map(|(span, access)| {
+                self.pause_of(span, access).or_else(|| self.waiting.reserved_until(span, access))
+            })
+        });
+        let mut reads = claim.reads.iter();
+        if reads.any(|read| self.claims.ahead_of(place, read.span().borrowed(), Access::Read).is_some())
+            || fails_now(&claim.reads, &cx.view())
+        {
+            cx.outbox.reply_conflict(id);
+            return None;
+        }
+        if blocker.is_none() {
+            cx.outbox.reply(id, LeaderReply::Turn { highest_ticket: cx.outbox.contention.highest_ticket });
+        }
+        blocker
+    }
+
+    fn pause_of(&self, span: Span<&[u8]>, access: Access) -> Option<Blocker> {
+        let pause = if access == Access::Write { self.pauses.covering(span) } else { None };
+        pause.filter(|_| !Bug::WritesPassPause.is_planted()).map(Blocker::Pause)
+    }
+
+    /// Whether the command may be proposed now. If not, it waits, or has got its reply.
+    pub(super) fn pass_command(
+        &mut self,
+        id: RequestId,
+        command: &[u8],
+        cx: &mut Context<'_>,
+    ) -> Result<bool, Refusal> {
+        if self.bars_nothing()
+            && cx.system.locks.parts().is_empty()
+            && CommandHead::version_of(command) <= STEP_VERSION
+        {
+            return Ok(true);
+        }
+        let decoded = Decoded::new(command);
+        let place = self.claims.commands.remove(&id).unwrap_or(Place::Arrived(cx.now));
+        if !decoded
+            .step()
+            .and_then(Step::part)
+            .into_iter()
+            .flat_map(Part::vouchers)
+            .all(|it| self.vouches(it, cx))
+        {
+            cx.outbox.reply_conflict(id);
+            return Ok(false);
+        }
+        match (self.blocker_of(&decoded, place, cx), place, decoded.step()) {
+            (None, Place::Arrived(_), _) => {}
+            (None, Place::Ticket(ticket), Some(Step::Prepare { id, .. })) => {
+                _ = self.claims.parts.insert(*id, ticket)
+            }
+            (None, Place::Ticket(_), _) => _ = self.claims.commands.insert(id, place),
+            (Some(blocker), Place::Arrived(_), step) if step.is_none_or(Step::may_wait) => {
+                cx.outbox.callers.block(command.len())?;
+                let mut reserved = Vec::new();
+                if !matches!(blocker, Blocker::Claim(_)) {
+                    decoded.visit(|span, access| reserved.push((span.copied(), access)));
+                }
+                // A copy, because the command may share a large buffer.
+                self.waiting.add(id, Blocked::Write(Bytes::copy_from_slice(command)), blocker, reserved);
+                self.claims.commands.insert(id, place);
+                return Ok(false);
+            }
+            (Some(_), ..) => return Err(Refusal::Locked { leader: None }),
+        }
+        Ok(true)
+    }
+
+    /// If the entry that is proposed next commits, so does the very log before it that is looked at here.
+    fn vouches(&mut self, Voucher { range: (start, end), shard, lock }: &Voucher, cx: &Context<'_>) -> bool {
+        let span = Span::Range(&start[..], &end[..]);
+        *shard == cx.descriptor.shard.0
+            && self.optimistic.is_whole(*lock, span)
+            && (self.tail.writer(span, cx).is_none() || Bug::VouchIgnoresTail.is_planted())
+    }
+
+    fn blocker_of(&self, command: &Decoded<'_>, place: Place, cx: &Context<'_>) -> Option<Blocker> {
+        let (locks, mut ahead, mut other) =
+            (matches!(command.step(), Some(Step::Prepare { .. })), None, None);
+        command.visit(|span, access| {
+            ahead = ahead.max(self.claims.ahead_of(place, span, access));
+            other = other
+                .or_else(|| cx.system.locks.holder(span, access).map(Blocker::Part))
+                .or_else(|| self.pause_of(span, access));
+            if locks {
+                ahead = ahead.max(self.claims.ahead_of(place, span, Access::Read));
+                other = other.or_else(|| self.waiting.reserved_until(span, access));
+            }
+        });
+        ahead
+            .filter(|_| command.step().is_some() || !Bug::PutsPassClaims.is_planted())
+            .map(Blocker::Claim)
+            .or(other)
+    }
+
+    /// Drops what nobody uses, and sends the requests back whose calls have to renew their claims.
+    pub(super) fn expire(&mut self, cx: &mut Context<'_>) {
+        self.optimistic.expire(cx.now);
+        self.claims
+            .sweep(cx.now, |id| self.waiting.has(id))
+            .into_iter()
+            .for_each(|ticket| self.leave(ticket));
+        let due =
+            self.waiting.with_tickets().filter(|(_, ticket)| self.claims.needs_renewal(cx.now, *ticket));
+        for (id, _) in Vec::from_iter(due) {
+            self.waiting.take(id);
+            cx.outbox.callers.unblock(0);
+            cx.outbox.reply(id, LeaderReply::AskAgain);
+        }
+    }
+
+    /// Keeps at most `bytes_max` of claims and optimistic locks. The last in line go, and the oldest locks.
+    pub(super) fn shrink_to(&mut self, bytes_max: usize) {
+        while let Some(last) = self.claims.last().filter(|_| self.claims.bytes() > bytes_max / 2) {
+            self.leave(last);
+        }
+        self.optimistic.shrink_to(bytes_max - self.claims.bytes());
+    }
+}

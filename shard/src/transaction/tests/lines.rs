@@ -1,0 +1,100 @@
+//! Claims, ages and vouchers.
+
+use super::*;
+
+fn ticket(number: u64) -> Ticket {
+    Ticket { number, call: 0 }
+}
+
+fn all() -> Span {
+    KeyRange::all().into()
+}
+
+impl Leader {
+    /// Sends a request under an id of its own. Returns the reply that comes at once, if any.
+    fn send(&mut self, request: LeaderRequest) -> Option<LeaderReply> {
+        self.requests += 1;
+        let route = Route { shard: SHARD, range_epoch: 1 };
+        self.multi.submit_to_leader(self.now, RequestId(self.requests), route, request).unwrap();
+        self.pass(0);
+        self.replies.pop()
+    }
+
+    /// Reads the first row of a span, for update if it has a ticket. `None` = it waits.
+    fn read(&mut self, number: Option<u64>, span: Span) -> Option<Pages> {
+        let (reader, spans) = (Some(self.requests.into()), vec![(span, Access::Write)]);
+        let reads = Reads { reader, ticket: number.map(ticket), spans, limit: 1, ..Reads::default() };
+        self.send(LeaderRequest::ReadMany(reads.into())).map(|reply| match reply {
+            LeaderReply::Pages(pages) => pages,
+            other => panic!("{other:?}"),
+        })
+    }
+}
+
+#[test]
+fn a_queues_consumers_wait_for_lower_tickets_and_its_producers_go_on() {
+    let mut leader = Leader::new();
+    ["a", "b"].into_iter().for_each(|key| _ = leader.call(put(key, "")));
+    assert!(leader.read(Some(5), all()).is_some() && leader.read(Some(7), all()).is_none());
+    assert!(leader.read(Some(3), all()).is_some());
+    assert!(leader.read(None, all()).is_some_and(|it| it.are_claimed && it.highest_ticket == 7));
+    assert!(is_written(leader.call(put("c", ""))));
+    assert_eq!(leader.call(prepare(1, putting("a", 1))), LOCKED);
+    leader.send(LeaderRequest::Leave(ticket(3)));
+    let delete = encode(WriteBatch::new().delete("a"), 1).unwrap();
+    let next = leader.send(LeaderRequest::Propose(ticket(5), delete));
+    assert!(matches!(&next, Some(LeaderReply::Pages(it)) if it.pages[0].rows[0].0 == "b".into()), "{next:?}");
+}
+
+#[test]
+fn the_claims_of_a_dead_clients_whole_line_lapse_together() {
+    let mut leader = Leader::new();
+    leader.multi.limit_blocked(100);
+    (1..50).for_each(|number| _ = leader.read(Some(number), all()));
+    let waiting = leader.submit(put("a", ""));
+    leader.pass(SECOND * 9 / 10);
+    assert_eq!((leader.answer(waiting), &leader.replies), (None, &vec![LeaderReply::AskAgain; 48]));
+    leader.pass(SECOND * 3 / 10);
+    assert!(is_written(leader.answer(waiting)));
+}
+
+#[test]
+fn a_claimed_read_sees_the_put_that_is_in_flight() {
+    let mut leader = Leader::new();
+    leader.submit(put("a", ""));
+    assert_eq!(leader.read(Some(1), all()).unwrap().pages[0].rows.len(), 1);
+}
+
+#[test]
+fn a_row_is_as_old_as_its_put_and_a_gap_as_old_as_the_last_delete() {
+    let mut leader = Leader::new();
+    let age_ms =
+        |leader: &mut Leader, key: &str| leader.read(None, Span::Key(key.into())).unwrap().age_ns / 1_000_000;
+    leader.call(put("old", ""));
+    leader.pass(SECOND);
+    // The next turn came after 10 ms. The margins are 1 % and 1 ms.
+    assert_eq!(age_ms(&mut leader, "old"), 979);
+    leader.call(put("new", ""));
+    assert_eq!(["old", "absent", "new"].map(|key| age_ms(&mut leader, key)), [979, 979, 0]);
+    leader.call(write(encode(WriteBatch::new().delete("new"), 1).unwrap()));
+    assert_eq!(["old", "absent"].map(|key| age_ms(&mut leader, key)), [979, 0]);
+}
+
+#[test]
+fn a_voucher_has_version_4_and_fails_behind_a_put_in_flight() {
+    for meets_put in [false, true] {
+        let mut leader = Leader::new();
+        let lock = leader.read(None, all()).unwrap().pages[0].lock;
+        let voucher = Voucher { range: ("".into(), "".into()), shard: SHARD.0, lock };
+        let part = Part { checks: vec![Check::Vouched(voucher.into())], ..putting("a", 1) };
+        let command =
+            Step::Commit { id: id(1, 1), primary: "a".into(), others: Vec::new(), part }.encode(1, None);
+        assert_eq!(CommandHead::version_of(&command), 4);
+        meets_put.then(|| leader.submit(put("b", "")));
+        assert_eq!(
+            leader.send(LeaderRequest::Propose(ticket(1), command)),
+            meets_put.then_some(LeaderReply::Broken)
+        );
+        assert_eq!(leader.value("a").is_none(), meets_put);
+    }
+}

@@ -1,0 +1,135 @@
+//! Whole calls of `transact`, which wait in line. Once the faults are over, each of them has to end.
+
+use super::port::SimPort;
+use super::workload::{Attempt, start};
+use crate::checker::Violation;
+use crate::clock::{MS, SEC};
+use floe_core::error::TransactError;
+use floe_core::routing::port::Port;
+use floe_core::transaction::Caller;
+use floe_raft::Nanos;
+use floe_shard::transaction::{Change, SmallBytes, Span};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+
+/// How long a call may take without faults.
+const PATIENCE_NS: Nanos = 20 * SEC;
+const NO_WRITER: usize = usize::MAX;
+
+/// What each attempt of a call does, in this order.
+#[derive(Clone, Default)]
+struct Script {
+    for_update: Option<SmallBytes>,
+    keys: Vec<SmallBytes>,
+    /// With its limit, and whether it is reversed.
+    scan: Option<(Span, usize, bool)>,
+    pause_ns: Nanos,
+    changes: Vec<Change>,
+}
+
+impl Script {
+    async fn attempt(&self, attempt: Attempt, port: &SimPort) -> Result<usize, TransactError> {
+        if let Some(key) = self.for_update.clone() {
+            attempt.get_for_update(key).await?;
+        }
+        attempt.get_many(&self.keys).await?;
+        if let Some((range, limit, reverse)) = self.scan.clone() {
+            attempt.read(range, limit, reverse).await?;
+        }
+        port.sleep(self.pause_ns).await;
+        Ok(attempt.write(self.changes.clone()))
+    }
+
+    async fn call(&self, port: &SimPort, timeout_ns: Nanos) -> Result<(), TransactError> {
+        let (port, writer) = (&port.sibling(0), &AtomicUsize::new(NO_WRITER));
+        let end_attempt = |is_done| match writer.swap(NO_WRITER, Relaxed) {
+            NO_WRITER => {}
+            last => port.world.lock().checker.on_outcome(last, is_done),
+        };
+        let body = |transaction| {
+            end_attempt(false);
+            async move {
+                self.attempt(Attempt::of(port, transaction), port).await.map(|it| writer.store(it, Relaxed))
+            }
+        };
+        let outcome = Caller { timeout_ns, ..port.caller() }.transact(body).await;
+        if outcome.as_ref().err().is_none_or(TransactError::is_surely_not_done) {
+            end_attempt(outcome.is_ok());
+        }
+        let tickets = port.tickets.lock().expect("nobody panics with it");
+        if tickets.len() > 1 {
+            fail(port, "one place in line", format!("a call has had {tickets:?}"));
+        }
+        outcome
+    }
+
+    /// A call may still be refused, as by a shard that moves. It must not run out of time.
+    async fn demand_end(self, port: Arc<SimPort>) {
+        let until = port.now() + PATIENCE_NS;
+        while let Err(error) = self.call(&port, until.saturating_sub(port.now())).await {
+            if port.now() >= until {
+                return fail(&port, "starvation", format!("a call on {:?} ends as {error:?}", self.keys));
+            }
+            port.sleep(50 * MS).await;
+        }
+    }
+}
+
+fn fail(port: &SimPort, property: &'static str, detail: String) {
+    port.world.lock().checker.violation.get_or_insert(Violation::new(property, detail));
+}
+
+fn put(key: &SmallBytes) -> Change {
+    Change::Put(key.clone(), "".into())
+}
+
+/// A call that reads a key which it writes, and some more.
+pub(super) async fn any(port: Arc<SimPort>) {
+    let (changes, any_key) = (port.any_changes(), || port.key(port.any_place()));
+    let written = SmallBytes::from(changes[0].span().start());
+    if port.below(30) == 0 {
+        return die_with_claim(&port, written).await;
+    }
+    let script = Script {
+        for_update: (port.below(4) == 0).then(any_key),
+        keys: (0..port.below(3)).map(|_| any_key()).chain([written]).collect(),
+        scan: (port.below(2) == 0)
+            .then(|| (port.any_range(8).into(), port.below(3) as usize, port.below(2) == 0)),
+        pause_ns: port.below(10 * MS),
+        changes,
+    };
+    drop(script.call(&port, [300 * MS, 2 * SEC][port.below(2) as usize]).await);
+}
+
+async fn die_with_claim(port: &SimPort, key: SmallBytes) {
+    let port = port.sibling(0);
+    let attempt = Attempt::begin(&port);
+    drop(attempt.get_for_update(key).await);
+    port.is_dead.store(true, Relaxed);
+}
+
+/// Calls meet at two keys, in both orders. One of them is slow, and plain puts go on all the while.
+pub(super) async fn crowd(port: Arc<SimPort>) {
+    let last = port.world.lock().keys - 2;
+    let (keys, has_ended) = ([0, last].map(|at| port.key(at)), Arc::new(AtomicBool::new(false)));
+    let puts = start({
+        let (port, key, has_ended) = (port.clone(), keys[0].clone(), has_ended.clone());
+        async move {
+            while !has_ended.load(Relaxed) {
+                drop(Attempt::begin(&port).commit(vec![put(&key)]).await);
+                port.sleep(40 * MS).await;
+            }
+        }
+    });
+    let calls = Vec::from_iter((0..5).map(|at| {
+        let (changes, pause_ns) =
+            (vec![put(&keys[at % 2]), put(&keys[1 - at % 2])], if at == 0 { 150 * MS } else { 0 });
+        start(Script { keys: keys.to_vec(), pause_ns, changes, ..Script::default() }.demand_end(port.clone()))
+    }));
+    for call in calls {
+        call.await;
+    }
+    has_ended.store(true, Relaxed);
+    puts.await;
+}

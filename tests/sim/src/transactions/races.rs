@@ -1,0 +1,78 @@
+//! Readers that race with a commit on their keys. Random operations seldom meet in these ways.
+
+use super::port::SimPort;
+use super::workload::{Attempt, start};
+use crate::clock::MS;
+use floe_core::routing::port::Port;
+use floe_raft::Nanos;
+use floe_shard::KeyRange;
+use floe_shard::transaction::{Change, SmallBytes};
+use std::sync::Arc;
+
+pub(super) async fn any(port: Arc<SimPort>) {
+    match port.below(4) {
+        0 => snapshots_around_commit(port).await,
+        1 => commit_during_round(port).await,
+        _ => reads_around_commit(port, 20 * MS).await,
+    }
+}
+
+/// Nobody else writes, so rows get old enough for the drift of clocks to matter.
+pub(super) async fn in_quiet(port: Arc<SimPort>) {
+    for pause_ns in [20 * MS, 20 * MS, 2_000 * MS] {
+        reads_around_commit(port.clone(), pause_ns).await;
+    }
+    commit_during_round(port).await;
+}
+
+/// Keys that are no counters.
+fn any_keys<const N: usize>(port: &SimPort) -> [SmallBytes; N] {
+    [(); N].map(|()| port.key(port.any_place() & !1))
+}
+
+/// Puts the first key, and puts or deletes the second.
+async fn commit(port: Arc<SimPort>, [first, second]: [SmallBytes; 2]) {
+    let second = if first != second && port.below(3) == 0 {
+        Change::Delete(second)
+    } else {
+        Change::Put(second, "".into())
+    };
+    drop(Attempt::begin(&port).commit(vec![Change::Put(first, "".into()), second]).await);
+}
+
+/// One key is read at about the time of a commit, and the other one after it.
+async fn reads_around_commit(port: Arc<SimPort>, pause_ns_max: Nanos) {
+    let (keys, attempt) = (any_keys(&port), Attempt::begin(&port.sibling(port.below(2) * 60 * MS)));
+    // From now on the leaders keep a history.
+    drop(Attempt::begin(&port).get_many(&keys).await);
+    let committed = start(commit(port.clone(), keys.clone()));
+    port.sleep(port.below(MS << port.below(5))).await;
+    drop(attempt.get_many(&keys[..1]).await);
+    committed.await;
+    port.sleep(port.below(pause_ns_max)).await;
+    drop(attempt.get_many(&keys[1..]).await);
+}
+
+/// A new row makes a reader validate. The commit and a further read may come before that round's reply.
+async fn commit_during_round(port: Arc<SimPort>) {
+    let ([first, new, last], attempt) = (any_keys(&port), Attempt::begin(&port.sibling(80 * MS)));
+    drop(attempt.get_many(std::slice::from_ref(&first)).await);
+    commit(port.clone(), [new.clone(), new.clone()]).await;
+    let other = attempt.clone();
+    let validated = start(async move { drop(other.get_many(&[new]).await) });
+    port.sleep(5 * MS).await;
+    commit(port, [first, last.clone()]).await;
+    drop(attempt.get_many(&[last]).await);
+    validated.await;
+}
+
+/// The node may still be busy with the first snapshot when it is asked for the others.
+async fn snapshots_around_commit(port: Arc<SimPort>) {
+    let snapshot = |port: Arc<SimPort>| start(async move { port.snapshot(KeyRange::all()).await });
+    let (first, [key]) = (snapshot(port.clone()), any_keys(&port));
+    port.sleep(port.below(20 * MS)).await;
+    commit(port.clone(), [key.clone(), key]).await;
+    for taken in [first, snapshot(port.clone()), snapshot(port)] {
+        taken.await;
+    }
+}

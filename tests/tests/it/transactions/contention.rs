@@ -1,0 +1,60 @@
+//! Calls that meet at hot keys wait in line.
+
+use super::{cluster, number};
+use crate::api::clients;
+use crate::fixture::{GUARD, eventually, holds, run, side_by_side};
+use floe::{TransactError, WriteBatch};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+#[test]
+fn a_crowd_on_two_keys_takes_few_attempts_and_the_status_names_a_key() {
+    let (cluster, attempts) = (cluster(3, "lsm"), AtomicU64::new(0));
+    let clients = clients(&cluster).map(|it| it.with_timeout(GUARD).exactly_once());
+    side_by_side(0..24, |caller| {
+        let (client, keys) = (&clients[caller % 2], [["a-hot", "z-hot"], ["z-hot", "a-hot"]][caller / 12]);
+        for _ in 0..5 {
+            let raise = |tx: floe::Transaction| {
+                attempts.fetch_add(1, Relaxed);
+                for (key, value) in keys.into_iter().zip(tx.get_many_blocking(keys)?) {
+                    tx.put(key, (value.map_or(0, |it| number(&it)) + 1).to_string());
+                }
+                Ok::<_, TransactError>(())
+            };
+            client.transact_blocking(raise).unwrap();
+            client
+                .write_across_blocking(WriteBatch::new().add(keys[0], 1).add(keys[1], 1))
+                .unwrap()
+                .committed()
+                .unwrap();
+        }
+    });
+    let status = String::from_utf8(run(cluster.address(1), &["status"]).stdout).unwrap();
+    assert!(
+        status.lines().any(|it| it.starts_with("most contended keys") && it.contains("-hot")),
+        "{status}"
+    );
+    assert_eq!(
+        clients[0].get_many_blocking(["a-hot", "z-hot"]).unwrap(),
+        [Some("240".into()), Some("240".into())]
+    );
+    let retries = attempts.into_inner() - 120;
+    assert!((1..=3 * 120).contains(&retries), "{retries}");
+    let counted = |of: fn(floe::Metrics) -> u64| cluster.engines().map(|it| of(it.metrics())).sum::<u64>();
+    eventually(|| holds(counted(|it| it.transaction_retries), |it| *it > retries / 2));
+    assert!(counted(|it| it.commit_retries) > 0);
+}
+
+#[test]
+fn a_put_waits_for_a_claim_until_that_lapses() {
+    let cluster = cluster(1, "lsm");
+    for client in clients(&cluster) {
+        client.write_across_blocking(WriteBatch::new().put("a", "")).unwrap().committed().unwrap();
+        let (silent, began) = (client.begin(), Instant::now());
+        silent.get_for_update_blocking("a").unwrap();
+        client.with_timeout(GUARD).put_blocking("a", "plain").unwrap();
+        assert!(began.elapsed() >= Duration::from_millis(900));
+        silent.put("a", "late");
+        assert_eq!(silent.commit_blocking(), Err(TransactError::Conflict));
+    }
+}

@@ -1,0 +1,124 @@
+//! The ways to read in a transaction and in a snapshot, and what they cost.
+
+use super::cluster;
+use crate::api::clients;
+use crate::fixture::{block_on, eventually, holds, side_by_side, start_cluster};
+use floe::{Bytes, Client, KeyRange, ReadError, ScanOptions, TransactError, WriteBatch};
+
+/// Writes rows into two shards, each with its key as its value.
+fn fill(client: &Client, rows: usize) -> Vec<Bytes> {
+    let keys =
+        Vec::from_iter((0..rows).map(|at| Bytes::from(format!("{}{at:05}", ["a", "h"][2 * at / rows]))));
+    let mut batch = WriteBatch::new();
+    keys.iter().for_each(|key| _ = batch.put(key, key));
+    client.write_across_blocking(&batch).unwrap().committed().unwrap();
+    keys
+}
+
+#[test]
+fn transactions_and_snapshots_stream_any_number_of_rows_and_get_many_keys() {
+    let cluster = cluster(1, "lsm");
+    let keys = fill(&cluster.client(1), 22_000);
+    let wanted = Vec::from_iter(keys.iter().rev().step_by(30).cloned().chain(["absent".into()]));
+    let values = Vec::from_iter(wanted.iter().map(|key| Some(key.clone()).filter(|it| it != "absent")));
+    for client in clients(&cluster) {
+        let snapshot = client.snapshot_blocking(&[KeyRange::all()]).unwrap();
+        for tx in [client.begin(), snapshot.begin()] {
+            assert!(tx.scan_range(..).into_iter().map(|row| row.unwrap().value.value).eq(keys.iter()));
+            let mut stream = tx.scan_prefix("h").keys_only().reverse().limit(300).stream();
+            assert!(std::iter::from_fn(|| block_on(stream.next())).flatten().eq(keys.iter().rev().take(300)));
+            assert_eq!(tx.get_many_blocking(&wanted).unwrap(), values);
+            tx.commit_blocking().unwrap();
+        }
+        client.delete_blocking(&wanted[0]).unwrap();
+        assert!(snapshot.scan_prefix("h").keys_only().into_iter().flatten().eq(&keys[11_000..]));
+        assert_eq!(snapshot.get_many_blocking(&wanted).unwrap(), values);
+        let tx = snapshot.begin();
+        tx.put("a", "");
+        assert!(tx.commit_blocking().unwrap_err().to_string().contains("can't write"));
+        client.put_blocking(&wanted[0], &wanted[0]).unwrap();
+    }
+}
+
+#[test]
+fn leaders_vouch_for_a_large_scan_only_if_nobody_has_written_into_it() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1);
+    fill(&client, 12_000);
+    for (changed, outcome) in
+        [("j", Ok(())), ("a00007", Err(TransactError::Conflict)), ("hz", Err(TransactError::Conflict))]
+    {
+        let tx = client.begin();
+        tx.put("g", tx.scan_blocking(ScanOptions::range("a", "i")).unwrap().len().to_string());
+        client.put_blocking(changed, "").unwrap();
+        assert_eq!(tx.commit_blocking(), outcome, "{changed}");
+    }
+}
+
+#[test]
+fn a_rollback_keeps_its_reads_and_an_unchecked_read_is_no_condition() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1);
+    for (changed, outcome) in [("unchecked", Ok(())), ("checked", Err(TransactError::Conflict))] {
+        let tx = client.begin();
+        tx.put("kept", "");
+        let (savepoint, size) = (tx.savepoint(), tx.size_bytes());
+        tx.put("undone", "");
+        assert_eq!(tx.unchecked().scan_prefix("un").into_iter().last().unwrap().unwrap().key, "undone");
+        tx.get_blocking("checked").unwrap();
+        tx.rollback_to(&savepoint).unwrap();
+        assert_eq!(tx.size_bytes(), size + 32 + "checked".len());
+        assert!(client.begin().rollback_to(&savepoint).unwrap_err().to_string().contains("another attempt"));
+        client.put_blocking(changed, "").unwrap();
+        assert_eq!((tx.commit_blocking(), client.get_blocking("undone")), (outcome, Ok(None)));
+    }
+}
+
+#[test]
+fn a_transaction_does_not_read_its_own_deleted_rows_again() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1);
+    for reverse in [false, true] {
+        let (keys, tx, mut taken) = (fill(&client, 200), client.begin(), 0);
+        let (first, before) =
+            (ScanOptions { reverse, ..ScanOptions::default().limit(1) }, cluster.engine(1).metrics().reads);
+        while let Some(row) = tx.scan_blocking(first.clone()).unwrap().pop() {
+            tx.delete(row.key);
+            taken += 1;
+        }
+        tx.commit_blocking().unwrap();
+        let reads = cluster.engine(1).metrics().reads - before;
+        assert!(taken == keys.len() && reads < 300, "{reads} reads for {taken} rows");
+    }
+}
+
+#[test]
+fn callers_that_share_a_snapshot_see_their_own_writes_and_release_only_their_own() {
+    let cluster = cluster(3, "lsm");
+    let clients = clients(&cluster).map(|it| it.exactly_once());
+    side_by_side(0..8, |caller| {
+        let (client, key) = (&clients[caller % 2], format!("{}{caller}", ["a", "z"][caller / 4]));
+        let mut kept = Vec::new();
+        for round in (0..20).map(|it| Bytes::from(it.to_string())) {
+            client.put_blocking(&key, &round).unwrap();
+            let snapshot = client.snapshot_blocking(&[KeyRange::prefix(key.clone().into())]).unwrap();
+            kept.extend((caller % 4 < 2).then_some((snapshot, round)));
+        }
+        kept.into_iter()
+            .for_each(|(snapshot, round)| assert_eq!(snapshot.get_blocking(&key), Ok(Some(round))));
+    });
+}
+
+#[test]
+fn beyond_their_budget_younger_snapshots_end_and_the_oldest_stays() {
+    let cluster =
+        start_cluster(1, |builder| builder.set("shards", 1).set("store.write_buffer_bytes", "8MiB"));
+    let client = cluster.client(1);
+    let snapshots = Vec::from_iter((0..20).map(|round| {
+        eventually(|| client.put_blocking("a", vec![round; 1 << 20]));
+        client.snapshot_blocking(&[KeyRange::all()]).unwrap()
+    }));
+    let gone = || snapshots.iter().filter(|it| it.get_blocking("a") == Err(ReadError::SnapshotGone)).count();
+    eventually(|| holds(gone(), |count| *count >= 5));
+    assert_eq!(snapshots[0].get_blocking("a").unwrap().unwrap()[0], 0);
+}
