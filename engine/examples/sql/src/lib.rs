@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `catalog/table/<table>` | its schema, and when it was created |
 //! | `catalog/function/<name>` | the function |
+//! | `catalog/unfilled/<table><index>` | the names of an index that writers keep up, and that queries can't use yet |
 //! | `rows/<table><row key>` | the row's key, its values, and the keys of its index entries |
 //! | `index/<table><index><value><row key>` | the key under which the row is stored |
 
@@ -26,6 +27,9 @@ use std::cell::OnceCell;
 
 const TABLES: &[u8] = b"catalog/table/";
 const FUNCTIONS: &[u8] = b"catalog/function/";
+const UNFILLED: &[u8] = b"catalog/unfilled/";
+/// Rows that one transaction adds to a new index.
+const FILL_ROWS: usize = 2_000;
 
 type Table = (Schema, NaiveDateTime);
 type StoredRow = (Key, Vec<Value>, Vec<Vec<u8>>);
@@ -34,6 +38,8 @@ type StoredRow = (Key, Vec<Value>, Vec<Vec<u8>>);
 pub struct Storage {
     client: Client,
     open: Option<floe::Transaction>,
+    /// The open transaction is that of one statement.
+    is_single: bool,
     /// GlueSQL borrows functions, so each transaction keeps those that it has read.
     functions: OnceCell<Vec<Function>>,
     /// Runs after each commit that GlueSQL asks for. The tests split shards there.
@@ -73,6 +79,14 @@ pub fn entries_of(table: &str, index: &str) -> Vec<u8> {
     key(b"index/", &[table.as_bytes(), index.as_bytes()])
 }
 
+fn unfilled(table: &str, index: &str) -> Vec<u8> {
+    key(UNFILLED, &[table.as_bytes(), index.as_bytes()])
+}
+
+fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T> {
+    postcard::from_bytes(value).map_err(failed)
+}
+
 fn row_key(table: &str, row: &Key) -> Result<Vec<u8>> {
     Ok(key(&rows_of(table), &[&row.to_cmp_be_bytes()?]))
 }
@@ -83,13 +97,14 @@ impl Storage {
         Self {
             client: client.exactly_once(),
             open: None,
+            is_single: false,
             functions: OnceCell::new(),
             after_commit: Box::new(|_| {}),
         }
     }
 
     /// Runs statements, and returns the result of each. Outside of `BEGIN` and `COMMIT` each is a transaction of its
-    /// own, which runs again after a conflict.
+    /// own, which runs again after a conflict. A query then reads a snapshot.
     pub fn run(&mut self, sql: &str) -> Result<Vec<Payload>> {
         let parsed = gluesql_core::parse_sql::parse(sql)?;
         parsed.iter().map(|parsed| self.run_one(&gluesql_core::translate::translate(parsed)?)).collect()
@@ -97,17 +112,52 @@ impl Storage {
 
     fn run_one(&mut self, statement: &Statement) -> Result<Payload> {
         let run = |storage: &mut Self| execute(storage, &storage.plan(statement.clone().into())?);
-        if self.open.is_some()
-            || matches!(statement, Statement::StartTransaction | Statement::Commit | Statement::Rollback)
-        {
-            return run(self);
+        match statement {
+            _ if self.open.is_some() => run(self),
+            Statement::StartTransaction | Statement::Commit | Statement::Rollback => run(self),
+            Statement::Query(_) => {
+                let snapshot = self.client.snapshot_blocking(&[KeyRange::all()]).map_err(failed)?;
+                self.within(snapshot.begin(), run)
+            }
+            Statement::CreateIndex { name, table_name, .. } => {
+                let created = self.transact(run)?;
+                let filled = self.fill_index(table_name, name);
+                filled
+                    .inspect_err(|_| drop(self.transact(|it| it.drop_index(table_name, name))))
+                    .map(|()| created)
+            }
+            _ => self.transact(run),
         }
-        let result = self.client.clone().transact_blocking(|transaction| {
-            (self.open, self.functions) = (Some(transaction), OnceCell::new());
-            run(self).map_err(Failed)
-        });
-        self.open = None;
+    }
+
+    fn within<T>(&mut self, transaction: floe::Transaction, run: impl FnOnce(&mut Self) -> T) -> T {
+        (self.open, self.is_single, self.functions) = (Some(transaction), true, OnceCell::new());
+        let result = run(self);
+        (self.open, self.is_single) = (None, false);
+        result
+    }
+
+    fn transact<T>(&mut self, run: impl Fn(&mut Self) -> Result<T>) -> Result<T> {
+        let result = self.client.clone().transact_blocking(|it| self.within(it, &run).map_err(Failed));
         result.map_err(|Failed(error)| error)
+    }
+
+    /// Writes all rows anew, in steps. Each writer reads the schema, so none that commits from now on misses the index.
+    fn fill_index(&mut self, table: &str, index: &str) -> Result<()> {
+        let mut rest = ScanOptions::prefix(rows_of(table)).limit(FILL_ROWS);
+        while let Some(last) = self.transact(|storage| storage.rewrite(table, rest.clone()))? {
+            rest.start = [row_key(table, &last)?, vec![0]].concat().into();
+        }
+        self.transact(|storage| storage.delete_all(unfilled(table, index)))
+    }
+
+    /// Writes some rows anew, with all their index entries. Returns the last row's key.
+    fn rewrite(&self, table: &str, options: ScanOptions) -> Result<Option<Key>> {
+        let (schema, mut last) = (self.schema(table)?, None);
+        for (row, values, _) in self.scan::<StoredRow>(options)? {
+            self.put_row(&schema, last.insert(row), &values, &[])?;
+        }
+        Ok(last)
     }
 
     /// GlueSQL's own `Glue` plans a statement before it begins a transaction. Each of those reads gets one of its own.
@@ -117,12 +167,20 @@ impl Storage {
 
     fn get<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>> {
         let value = self.transaction().get_blocking(key).map_err(failed)?;
-        value.map(|value| postcard::from_bytes(&value).map_err(failed)).transpose()
+        value.map(|value| decode(&value)).transpose()
     }
 
     fn scan<T: DeserializeOwned>(&self, options: ScanOptions) -> Result<Vec<T>> {
-        let rows = self.transaction().scan_blocking(options).map_err(failed)?;
-        rows.iter().map(|row| postcard::from_bytes(&row.value.value).map_err(failed)).collect()
+        self.stream(options).collect()
+    }
+
+    /// Reads page by page, so a query with a `LIMIT` reads little.
+    fn stream<T: DeserializeOwned>(&self, options: ScanOptions) -> impl Iterator<Item = Result<T>> + use<T> {
+        let ScanOptions { start, end, limit, reverse } = options;
+        let scan =
+            self.transaction().scan_range(start..end).limit(if limit == 0 { usize::MAX } else { limit });
+        let scan = if reverse { scan.reverse() } else { scan };
+        scan.into_iter().map(|row| decode(&row.map_err(failed)?.value.value))
     }
 
     fn writer(&self) -> Result<&floe::Transaction> {
@@ -143,13 +201,33 @@ impl Storage {
         Ok(self.fetch_schema(table)?.ok_or_else(|| IndexError::TableNotFound(table.into()))?)
     }
 
-    /// Deletes a row with its index entries.
-    fn delete_row(&self, schema: &Schema, at: &[u8]) -> Result<()> {
-        let stored = if schema.indexes.is_empty() { None } else { self.get::<StoredRow>(at)? };
-        let transaction = self.writer()?;
-        transaction.delete(&at);
-        stored.into_iter().flat_map(|(.., entries)| entries).for_each(|entry| transaction.delete(entry));
-        Ok(())
+    /// The index entries that each of these rows has so far.
+    fn entries<'a>(&self, schema: &Schema, rows: impl Iterator<Item = &'a Key>) -> Result<Vec<Vec<Vec<u8>>>> {
+        if schema.indexes.is_empty() {
+            return Ok(vec![Vec::new(); rows.count()]);
+        }
+        let keys = rows.map(|row| row_key(&schema.table_name, row)).collect::<Result<Vec<_>>>()?;
+        let stored = self.writer()?.get_many_blocking(keys).map_err(failed)?;
+        stored.into_iter().map(|it| it.map_or(Ok(Vec::new()), |it| Ok(decode::<StoredRow>(&it)?.2))).collect()
+    }
+
+    /// Writes a row, and those of its index entries that aren't among the `former` ones.
+    fn put_row(&self, schema: &Schema, row: &Key, values: &[Value], former: &[Vec<u8>]) -> Result<()> {
+        let (table, transaction) = (&schema.table_name, self.writer()?);
+        let columns = Vec::from_iter(schema.column_defs.iter().flatten().map(|column| column.name.clone()));
+        let (at, mut entries) = (row_key(table, row)?, Vec::new());
+        for SchemaIndex { name, expr, .. } in &schema.indexes {
+            let context = RowContext::RefVecData { columns: &columns, values };
+            let value = Value::try_from(evaluate_stateless(Some(context), &plan_scalar_expr(expr.clone()))?)?;
+            entries
+                .push(key(&entries_of(table, name), &[&value.to_cmp_be_bytes()?, &row.to_cmp_be_bytes()?]));
+        }
+        former.iter().filter(|it| !entries.contains(it)).for_each(|entry| transaction.delete(entry));
+        entries
+            .iter()
+            .filter(|it| !former.contains(it))
+            .try_for_each(|entry| self.put(entry.clone(), &at))?;
+        self.put(at, &(row, values, entries))
     }
 }
 
@@ -167,8 +245,8 @@ impl Store for Storage {
     }
 
     fn scan_data<'a>(&'a self, table: &str) -> Result<RowIter<'a>> {
-        let rows = self.scan::<StoredRow>(ScanOptions::prefix(rows_of(table)))?;
-        Ok(Box::new(rows.into_iter().map(|(row, values, _)| Ok((row, values)))))
+        let rows = self.stream::<StoredRow>(ScanOptions::prefix(rows_of(table)));
+        Ok(Box::new(rows.map(|stored| stored.map(|(row, values, _)| (row, values)))))
     }
 }
 
@@ -180,7 +258,7 @@ impl StoreMut for Storage {
     }
 
     fn delete_schema(&mut self, table: &str) -> Result<()> {
-        [TABLES, b"rows/", b"index/"]
+        [TABLES, UNFILLED, b"rows/", b"index/"]
             .iter()
             .try_for_each(|prefix| self.delete_all(key(prefix, &[table.as_bytes()])))
     }
@@ -196,27 +274,17 @@ impl StoreMut for Storage {
 
     fn insert_data(&mut self, table: &str, rows: Vec<(Key, Vec<Value>)>) -> Result<()> {
         let schema = self.schema(table)?;
-        let columns = Vec::from_iter(schema.column_defs.iter().flatten().map(|column| column.name.clone()));
-        for (row, values) in rows {
-            let (at, mut entries) = (row_key(table, &row)?, Vec::new());
-            self.delete_row(&schema, &at)?;
-            for SchemaIndex { name, expr, .. } in &schema.indexes {
-                let context = RowContext::RefVecData { columns: &columns, values: &values };
-                let value =
-                    Value::try_from(evaluate_stateless(Some(context), &plan_scalar_expr(expr.clone()))?)?;
-                let entry =
-                    key(&entries_of(table, name), &[&value.to_cmp_be_bytes()?, &row.to_cmp_be_bytes()?]);
-                self.put(entry.clone(), &at)?;
-                entries.push(entry);
-            }
-            self.put(at, &(row, values, entries))?;
-        }
-        Ok(())
+        let former = self.entries(&schema, rows.iter().map(|(row, _)| row))?;
+        rows.iter()
+            .zip(former)
+            .try_for_each(|((row, values), former)| self.put_row(&schema, row, values, &former))
     }
 
     fn delete_data(&mut self, table: &str, rows: Vec<Key>) -> Result<()> {
         let schema = self.schema(table)?;
-        rows.iter().try_for_each(|row| self.delete_row(&schema, &row_key(table, row)?))
+        let (entries, transaction) = (self.entries(&schema, rows.iter())?, self.writer()?);
+        entries.into_iter().flatten().for_each(|entry| transaction.delete(entry));
+        rows.iter().try_for_each(|row| row_key(table, row).map(|at| transaction.delete(at)))
     }
 }
 
@@ -242,9 +310,9 @@ impl Index for Storage {
                 IndexOperator::LtEq => options.end = equal.end,
             }
         }
-        Ok(Box::new(self.scan::<Vec<u8>>(options)?.into_iter().map(|at| {
+        Ok(Box::new(self.stream::<Vec<u8>>(options).map(|at| {
             let (row, values, _) =
-                self.get::<StoredRow>(&at)?.ok_or(IndexError::ConflictOnEmptyIndexValueScan)?;
+                self.get::<StoredRow>(&at?)?.ok_or(IndexError::ConflictOnEmptyIndexValueScan)?;
             Ok((row, values))
         })))
     }
@@ -259,8 +327,10 @@ impl IndexMut for Storage {
         let (expr, created) = (column.expr.clone(), Utc::now().naive_utc());
         schema.indexes.push(SchemaIndex { name: index.into(), expr, order: SchemaIndexOrd::Both, created });
         self.insert_schema(&schema)?;
-        let rows = self.scan_data(table)?.collect::<Result<_>>()?;
-        self.insert_data(table, rows)
+        match self.is_single {
+            true => self.put(unfilled(table, index), &(table, index)),
+            false => self.rewrite(table, ScanOptions::prefix(rows_of(table))).map(drop),
+        }
     }
 
     fn drop_index(&mut self, table: &str, index: &str) -> Result<()> {
@@ -268,6 +338,7 @@ impl IndexMut for Storage {
         let at = schema.indexes.iter().position(|other| other.name == index);
         schema.indexes.remove(at.ok_or_else(|| IndexError::IndexNameDoesNotExist(index.into()))?);
         self.insert_schema(&schema)?;
+        self.delete_all(unfilled(table, index))?;
         self.delete_all(entries_of(table, index))
     }
 }
@@ -340,7 +411,10 @@ impl AlterTable for Storage {}
 impl Planner for Storage {
     /// GlueSQL's own passes, and the one that chooses indexes.
     fn plan(&self, statement: StatementPlan) -> Result<StatementPlan> {
-        let schemas = &planner::fetch_schema_map(self, &statement)?;
+        let schemas = &mut planner::fetch_schema_map(self, &statement)?;
+        for (table, index) in self.scan::<(String, String)>(ScanOptions::prefix(UNFILLED))? {
+            schemas.entry(table).and_modify(|schema| schema.indexes.retain(|it| it.name != index));
+        }
         planner::validate(schemas, &statement)?;
         let by_key = planner::plan_primary_key(schemas, planner::plan_schemaless(schemas, statement)?);
         Ok(planner::plan_aggregate(planner::plan_hash_join(schemas, planner::plan_index(schemas, by_key))))

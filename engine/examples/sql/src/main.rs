@@ -6,6 +6,8 @@ use gluesql_core::executor::Payload;
 use std::io::{IsTerminal, stdin};
 use std::process::ExitCode;
 
+/// A statement on a large table may need a second attempt, and others wait for it.
+const PATIENCE: std::time::Duration = std::time::Duration::from_secs(120);
 const USAGE: &str = "usage: floe-sql DIR                  one node
        floe-sql DIR ADDRESS          the first node of a cluster, which listens at HOST:PORT
        floe-sql DIR ADDRESS OTHER    a node that joins the one at OTHER";
@@ -23,7 +25,9 @@ fn main() -> ExitCode {
         .ok_or(USAGE.to_owned())
         .and_then(|builder| builder.open().map_err(|error| error.to_string()))
     {
-        Ok(engine) => ExitCode::from(u8::from(!prompt(Storage::new(&engine.client())))),
+        Ok(engine) => {
+            ExitCode::from(u8::from(!prompt(Storage::new(&engine.client().with_timeout(PATIENCE)))))
+        }
         Err(why) => {
             eprintln!("{why}");
             ExitCode::from(2)
