@@ -6,17 +6,15 @@ mod accounts;
 use self::accounts::{Accounts, BRANCH, Work};
 use crate::error::BenchError;
 use crate::home::Home;
+use crate::kills::Kills;
 use crate::load::executor::{self, Timers};
-use crate::load::members::{Members, Places};
 use crate::load::shift::Site;
 use crate::load::workload::Random;
 use crate::measure::latency::{Latency, histogram, latency, record};
 use crate::measure::usage;
 use crate::options::{Output, not_negative, positive};
-use crate::processes::{Floe, Nodes};
 use crate::progress::Progress;
 use crate::report::{Head, write_json};
-use crate::setup::{Route, Setup, Store};
 use crate::text::{micros, whole};
 use clap::{Args, value_parser};
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,13 +22,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use serde::Serialize;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
-
-const NODES: usize = 3;
-/// The time until a killed node is started again. It outlasts a part's time to live, so the others must recover.
-const AWAY: Duration = Duration::from_secs(2);
 
 /// The options of `bank`.
 #[derive(Args, Clone, Debug, Serialize)]
@@ -59,13 +53,9 @@ pub struct BankOptions {
     /// Time between two audits of each kind; 0 = only one, at the end
     #[arg(long, default_value = "1", value_parser = not_negative, value_name = "SECONDS")]
     audit_every: f64,
-    /// Run the nodes as processes, and kill so many of them in turn. CPU time then lacks the nodes'
-    #[arg(long, default_value_t = 0)]
-    kills: u16,
-    /// The command `floe`, for --kills [default: the one beside this program]
-    #[arg(long, value_name = "PATH")]
-    #[serde(skip)]
-    floe: Option<PathBuf>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    kills: Kills,
     #[command(flatten)]
     #[serde(skip)]
     output: Output,
@@ -117,36 +107,15 @@ struct Audits {
 /// Runs the benchmark. Returns false if a sum was wrong.
 pub fn run(options: &BankOptions) -> Result<bool, BenchError> {
     let home = Home::new(options.output.dir.as_deref(), false)?;
-    let report = if options.kills == 0 {
-        let setup = Setup { shards: vec![options.shards.into()], ..Setup::default() };
-        let places = Places::choose(home.path(), &setup)?;
-        let members = Members::open(&places, &setup, |_, _| {})?;
-        let report = measure(options, home.path(), &members.site(&places, &setup)?, || Ok(()));
-        members.close();
-        report?
-    } else {
-        let (floe, shards) = (Floe::find(options.floe.as_deref())?, format!("shards = {}", options.shards));
-        let mut nodes = Nodes::start(&floe, home.path(), NODES, &shards, Store::Lsm)?;
-        let client = nodes.client_of_fixed_shards()?;
-        let clients = Vec::from_iter((0..options.concurrency.div_ceil(256)).map(|_| client.exactly_once()));
-        let site = Site { clients, leaders: Vec::new(), route: Route::Any, payload: 0 };
-        measure(options, home.path(), &site, || kill_in_turn(options, &mut nodes))?
-    };
+    let report =
+        options.kills.with_cluster(home.path(), options.shards, options.concurrency, |site, kill| {
+            measure(options, home.path(), site, || kill(options.seconds))
+        })?;
     print(&report);
     write_json(&report, options.output.json.as_deref())?;
     let is_sound = report.by_transaction.wrong + report.by_snapshot.wrong == 0;
     home.close(!is_sound);
     Ok(is_sound)
-}
-
-fn kill_in_turn(options: &BankOptions, nodes: &mut Nodes) -> Result<(), BenchError> {
-    let period = Duration::from_secs_f64(options.seconds) / (u32::from(options.kills) + 1);
-    (0..usize::from(options.kills)).map(|kill| kill % NODES + 1).try_for_each(|node| {
-        thread::sleep(period.saturating_sub(AWAY).max(period / 4));
-        nodes.kill(node)?;
-        thread::sleep(AWAY);
-        nodes.restart(node..=node)
-    })
 }
 
 fn measure<'a>(

@@ -65,6 +65,8 @@ pub enum BenchError {
     Settings(#[from] floe::ConfigError),
     #[error("the cluster: {0}")]
     Cluster(#[from] floe::ClusterError),
+    #[error("the tables can't be filled or read: {0}")]
+    Records(#[from] floe::Error),
     #[error("the reopened cluster has other shards than before")]
     ShardsChanged,
     #[error("{missing} of {keys} keys couldn't be written before the reading phase: {reason}")]

@@ -4,6 +4,7 @@
 //! is given. No benchmark imports another one. They share these modules, each of which imports only later ones:
 //!
 //! - [`report`]: the head of every report, JSON files, HTML pages and plots;
+//! - [`kills`], [`records`]: a cluster for transactions, and a database's tables on it;
 //! - [`traffic`], [`processes`]: a steady load on nodes that run as processes, for the benchmarks that kill nodes;
 //! - [`program`]: other makers' programs, as child processes;
 //! - [`load`]: a cluster in this process, its callers, and the verification of what they read;
@@ -26,6 +27,7 @@ mod home;
 mod idle;
 mod import;
 mod inserts;
+mod kills;
 mod load;
 mod lsm;
 mod measure;
@@ -38,11 +40,13 @@ mod program;
 mod progress;
 mod put_floor;
 mod raft;
+mod records;
 mod report;
 mod setup;
 mod split;
 mod store;
 mod text;
+mod tpcc;
 mod traffic;
 mod tune;
 
@@ -63,6 +67,7 @@ Examples:
   floe-bench store --html store.html            ten million rows on one node, beside RocksDB
   floe-bench overload                           what ten times the peak load does to the cluster
   floe-bench ycsb --html ycsb.html              YCSB's workloads A to F, and a page with plots
+  floe-bench tpcc --html tpcc.html              TPC-C's transactions with 1, 10 and 64 terminals
   floe-bench compare old.json new.json          what changed between two runs
   floe-bench cluster --set wal.spares=4         the nodes run with another setting
   floe-bench tune --goal latency                good settings for this machine, as floe-tuned.toml
@@ -125,13 +130,15 @@ enum Benchmark {
     Counters(counters::CounterOptions),
     /// Transfers between accounts by transactions, with auditors, and with nodes killed meanwhile
     Bank(bank::BankOptions),
+    /// TPC-C's transactions and consistency conditions, by the number of terminals; it gives no tpmC
+    Tpcc(tpcc::TpccOptions),
     /// Inserts of new keys into one shard, with and without `if_absent`
     Inserts(inserts::InsertOptions),
     /// Shards in which nothing happens: processor time, frames and memory of three nodes in this process
     Idle(idle::IdleOptions),
     /// The least processor time that the put job needs: a bare program that replicates, syncs and applies
     PutFloor(put_floor::PutFloorOptions),
-    /// Redis, RocksDB, etcd or fio on work like Floe's; exits with 3 if the program isn't installed
+    /// Redis, RocksDB, etcd, PostgreSQL or fio on work like Floe's; exits with 3 if the program isn't installed
     Peer(peer::PeerOptions),
     /// Measures all figures of the documents, with medians and ranges; writes their tables and a page with plots
     Figures(figures::FiguresOptions),
@@ -164,6 +171,7 @@ fn main() -> ExitCode {
         Benchmark::Merge(options) => merge::run(&options),
         Benchmark::Counters(options) => counters::run(&options),
         Benchmark::Bank(options) => bank::run(&options),
+        Benchmark::Tpcc(options) => tpcc::run(&options),
         Benchmark::Inserts(options) => inserts::run(&options),
         Benchmark::Idle(options) => idle::run(&options),
         Benchmark::PutFloor(options) => put_floor::run(&options),

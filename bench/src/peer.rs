@@ -6,6 +6,7 @@
 
 mod etcd;
 mod grpc;
+mod postgres;
 
 use crate::error::BenchError;
 use crate::home::Home;
@@ -48,6 +49,9 @@ enum Peer {
     Etcd,
     /// Direct random reads of 4 KiB, 256 under way
     Fio,
+    /// pgbench's serializable transaction on one PostgreSQL server, and the same on three nodes of Floe; --keys are
+    /// accounts, with a branch for each 100,000
+    Postgres,
 }
 
 /// Runs the benchmark. A peer that isn't installed is [`BenchError::NotInstalled`].
@@ -59,6 +63,7 @@ pub fn run(options: &PeerOptions) -> Result<bool, BenchError> {
         Peer::Rocksdb => ("db_bench", rocksdb),
         Peer::Etcd => ("etcd", etcd::measure),
         Peer::Fio => ("fio", fio),
+        Peer::Postgres => ("pgbench", postgres::measure),
     };
     let (said, _) = run_to_end(dir, &format!("{program} --version"))?;
     let mut words = said.split(|letter: char| !letter.is_ascii_digit() && letter != '.');

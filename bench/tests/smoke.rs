@@ -344,6 +344,7 @@ fn splits_counters_transfers_and_inserts_are_measured_and_verified() {
             "bank --accounts 100 --shards 5 --concurrency 8 --skew 0.9 --cross 50 --seconds 3 --kills 1",
             "0 wrong",
         ),
+        ("tpcc --warehouses 2 --scale 1 --terminals 8 --seconds 3 --kills 1", "conditions hold"),
         ("inserts --rows 100", "\n0 conditions"),
     ] {
         let (ok, text) = run(&Vec::from_iter(line.split(' ')));

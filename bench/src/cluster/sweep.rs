@@ -67,7 +67,8 @@ impl<'a> Sweep<'a> {
         let mut page = Page::default();
         for series in self.series() {
             let plot = |figure: fn(&PhaseReport) -> f64, label: fn(f64) -> String| {
-                plot::by_shards(
+                plot::by_count(
+                    "shards",
                     &Vec::from_iter(series.iter().map(|phase| (phase.shards, figure(phase)))),
                     label,
                 )

@@ -43,6 +43,11 @@ impl Random {
         (((self.next() >> 32) * u64::from(bound)) >> 32) as u32
     }
 
+    /// A number from `low` to `high`, both included.
+    pub fn between(&mut self, low: i64, high: i64) -> i64 {
+        low + i64::from(self.below((high - low + 1) as u32))
+    }
+
     /// A number from 0 to 1.
     pub fn fraction(&mut self) -> f64 {
         self.next() as f64 / u64::MAX as f64

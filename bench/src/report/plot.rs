@@ -44,17 +44,16 @@ pub fn throughput(timeline: &[Point]) -> String {
     })
 }
 
-/// A figure for each number of shards, on a logarithmic axis of shards. `label` writes a value.
-pub fn by_shards(points: &[(u32, f64)], label: impl Fn(f64) -> String) -> String {
-    let mut points: Vec<_> =
-        points.iter().map(|&(shards, value)| (f64::from(shards).log10(), value)).collect();
+/// A figure for each count of `what`, on a logarithmic axis. `label` writes a value.
+pub fn by_count(what: &str, points: &[(u32, f64)], label: impl Fn(f64) -> String) -> String {
+    let mut points: Vec<_> = points.iter().map(|&(count, value)| (f64::from(count).log10(), value)).collect();
     points.sort_by(|a, b| a.0.total_cmp(&b.0));
     let low = points.first().map_or(0.0, |at| at.0.floor());
     let high = points.last().map_or(0.0, |at| at.0.ceil()).max(low + 1.0);
     svg(SIZE, |builder| {
         let mut chart = builder.build_cartesian_2d(low..high, axis(points.iter().map(|at| at.1)))?;
         let mut mesh = chart.configure_mesh();
-        mesh.max_light_lines(0).label_style(FONT).x_desc("shards").x_labels((high - low) as usize + 1);
+        mesh.max_light_lines(0).label_style(FONT).x_desc(what).x_labels((high - low) as usize + 1);
         mesh.x_label_formatter(&|power| whole(10f64.powf(*power)))
             .y_label_formatter(&|it| label(*it))
             .draw()?;

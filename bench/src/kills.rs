@@ -1,0 +1,67 @@
+//! `--kills`: a cluster of three nodes in this process, or of three processes that are killed in turn.
+
+use crate::error::BenchError;
+use crate::load::members::{Members, Places};
+use crate::load::shift::Site;
+use crate::processes::{Floe, Nodes};
+use crate::setup::{Route, Setup, Store};
+use clap::Args;
+use serde::Serialize;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
+
+const NODES: usize = 3;
+/// The time until a killed node is started again. It outlasts a part's time to live, so the others must recover.
+const AWAY: Duration = Duration::from_secs(2);
+
+/// Does all kills within about so many seconds.
+pub type Kill<'a> = &'a mut dyn FnMut(f64) -> Result<(), BenchError>;
+
+/// The options for kills.
+#[derive(Args, Clone, Debug, Default, Serialize)]
+pub struct Kills {
+    /// Run the nodes as processes, and kill so many of them in turn. CPU time then lacks the nodes'
+    #[arg(long, default_value_t = 0)]
+    kills: u16,
+    /// The command `floe`, for --kills [default: the one beside this program]
+    #[arg(long, value_name = "PATH")]
+    #[serde(skip)]
+    floe: Option<PathBuf>,
+}
+
+impl Kills {
+    /// Runs `measure` on a new cluster in `dir`.
+    pub fn with_cluster<T>(
+        &self,
+        dir: &Path,
+        shards: u16,
+        callers: u16,
+        measure: impl FnOnce(&Site, Kill<'_>) -> Result<T, BenchError>,
+    ) -> Result<T, BenchError> {
+        if self.kills == 0 {
+            let setup = Setup { shards: vec![shards.into()], ..Setup::default() };
+            let places = Places::choose(dir, &setup)?;
+            let members = Members::open(&places, &setup, |_, _| {})?;
+            let measured = measure(&members.site(&places, &setup)?, &mut |_| Ok(()));
+            members.close();
+            return measured;
+        }
+        let floe = Floe::find(self.floe.as_deref())?;
+        let mut nodes = Nodes::start(&floe, dir, NODES, &format!("shards = {shards}"), Store::Lsm)?;
+        let client = nodes.client_of_fixed_shards()?;
+        let clients = Vec::from_iter((0..callers.div_ceil(256)).map(|_| client.exactly_once()));
+        let site = Site { clients, leaders: Vec::new(), route: Route::Any, payload: 0 };
+        measure(&site, &mut |seconds| self.kill_in_turn(seconds, &mut nodes))
+    }
+
+    fn kill_in_turn(&self, seconds: f64, nodes: &mut Nodes) -> Result<(), BenchError> {
+        let period = Duration::from_secs_f64(seconds) / (u32::from(self.kills) + 1);
+        (0..usize::from(self.kills)).map(|kill| kill % NODES + 1).try_for_each(|node| {
+            thread::sleep(period.saturating_sub(AWAY).max(period / 4));
+            nodes.kill(node)?;
+            thread::sleep(AWAY);
+            nodes.restart(node..=node)
+        })
+    }
+}

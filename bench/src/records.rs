@@ -1,0 +1,87 @@
+//! A database's tables as keys and values. A row is one key, as in a SQL layer, and each table has a shard of its own.
+
+use crate::load::workload::Random;
+use floe::{Client, Error, Row, ScanOptions, WriteBatch};
+use std::collections::BTreeMap;
+
+/// The shards that a cluster needs. Its first shards divide the keys evenly.
+pub const SHARDS: u16 = 11;
+const BATCH_BYTES: usize = 200_000;
+
+/// The columns that transactions compute with. The others are filler.
+pub type Columns = [i64; 4];
+/// Rows by the numbers in their keys.
+pub type Records = BTreeMap<Vec<i64>, Columns>;
+
+/// A table's number, and the size of its rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Table(pub u16, pub usize);
+
+impl Table {
+    pub fn key(self, id: &[i64]) -> Vec<u8> {
+        let middle = ((2 * self.0 + 1) * 128 / SHARDS) as u8;
+        [middle].into_iter().chain(id.iter().flat_map(|part| (*part as u32).to_be_bytes())).collect()
+    }
+
+    /// The rows whose keys begin with these numbers.
+    pub fn under(self, id: &[i64]) -> ScanOptions {
+        ScanOptions::prefix(self.key(id))
+    }
+
+    /// A row's value. Its filler doesn't compress.
+    pub fn value(self, id: &[i64], columns: Columns) -> Vec<u8> {
+        let mut random =
+            Random::new(id.iter().fold(0, |seed: u64, part| seed.rotate_left(16) ^ *part as u64));
+        let mut value = Vec::with_capacity(self.1 + size_of::<Columns>());
+        value.extend_from_slice(columns.map(i64::to_le_bytes).as_flattened());
+        while value.len() < self.1 {
+            value.extend(random.below(u32::MAX).to_le_bytes());
+        }
+        value.truncate(self.1);
+        value
+    }
+
+    /// Reads rows that nobody writes meanwhile.
+    pub fn read(self, client: &Client, id: &[i64]) -> Result<Records, Error> {
+        client.scan_prefix(self.key(id)).into_iter().map(|row| Ok(record(&row?))).collect()
+    }
+}
+
+pub fn columns(value: &[u8]) -> Columns {
+    std::array::from_fn(|at| value.as_chunks().0.get(at).map_or(0, |word| i64::from_le_bytes(*word)))
+}
+
+pub fn record(row: &Row) -> (Vec<i64>, Columns) {
+    let id = row.key[1..].as_chunks().0.iter().map(|part| i64::from(u32::from_be_bytes(*part)));
+    (id.collect(), columns(&row.value.value))
+}
+
+/// The columns of the rows whose keys begin with these numbers.
+pub fn under<'a>(records: &'a Records, id: &'a [i64]) -> impl Iterator<Item = &'a Columns> {
+    records.range(id.to_vec()..).take_while(|(key, _)| key.starts_with(id)).map(|(_, columns)| columns)
+}
+
+/// The sum of one column of those rows.
+pub fn sum(records: &Records, id: &[i64], column: usize) -> i64 {
+    under(records, id).map(|columns| columns[column]).sum()
+}
+
+/// Writes the first rows, in batches.
+pub struct Filler(Client, BTreeMap<Table, WriteBatch>);
+
+impl Filler {
+    pub fn new(client: &Client) -> Self {
+        Self(client.exactly_once(), BTreeMap::new())
+    }
+
+    pub fn put(&mut self, table: Table, id: &[i64], columns: Columns) -> Result<(), Error> {
+        let batch = self.1.entry(table).or_default().put(table.key(id), table.value(id, columns));
+        if batch.size_bytes() < BATCH_BYTES { Ok(()) } else { self.flush() }
+    }
+
+    pub fn flush(&mut self) -> Result<(), Error> {
+        std::mem::take(&mut self.1)
+            .values()
+            .try_for_each(|batch| Ok(self.0.write_across_blocking(batch)?.committed()?))
+    }
+}
