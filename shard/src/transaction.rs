@@ -33,9 +33,11 @@
 //! - Whoever may hold locks never waits, so there is no deadlock.
 
 mod apply;
+mod archived;
 mod claims;
 mod contention;
 mod evaluate;
+mod few_keys;
 mod footprint;
 mod history;
 mod leader_locks;

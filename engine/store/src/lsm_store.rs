@@ -14,12 +14,12 @@ use super::estimate::estimate;
 use super::export::{InMemory, TreeExport};
 use super::flush::{TreeFlush, body};
 use super::gaps::Deletions;
-use super::memtable::{Active, Charge, Memtable, Sealed};
+use super::memtable::{Active, Charge, Entry, Memtable, Sealed};
 use super::snapshot_format::{self, WholeSnapshot};
 use super::staging::{StagedTree, Staging};
 use super::state_hash::chain;
 use super::stores::{Home, Stores};
-use super::tree::keys_in;
+use super::tree::{Tables, keys_in};
 use super::view::LsmView;
 use bytes::Bytes;
 use floe_os::clock;
@@ -111,11 +111,15 @@ impl LsmStore {
         LsmView {
             active: self.active.lock().settled().clone(),
             sealed: self.sealed.clone(),
-            tables: self.home.tables().or_else(|| self.origin.as_ref()?.tables()),
+            tables: self.published_tables(),
             home: Arc::downgrade(&self.home),
             at,
             gaps,
         }
+    }
+
+    fn published_tables(&self) -> Option<Arc<Tables>> {
+        self.home.tables().or_else(|| self.origin.as_ref()?.tables())
     }
 
     /// Views of the memtables that the tables lack, from new to old. They take nothing of the budget.
@@ -299,6 +303,17 @@ impl StateMachine for LsmStore {
 
     fn view(&self) -> Option<Arc<dyn View>> {
         Some(Arc::new(self.current_view()))
+    }
+
+    fn row_now(&self, key: &[u8]) -> Option<Entry> {
+        let active = self.active.lock().settled().get(key);
+        let sealed = || self.sealed.iter().find_map(|it| it.memtable.get(key));
+        active.or_else(sealed).or_else(|| self.published_tables().map_or(Some(None), |it| it.get_now(key)))
+    }
+
+    fn version_now(&self, key: &[u8]) -> Option<Option<u64>> {
+        let active = self.active.lock().settled().version(key);
+        active.or_else(|| Some(self.row_now(key)?.map(|row| row.version)))
     }
 
     fn dump(&self) -> Box<dyn Dump> {

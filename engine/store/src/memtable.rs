@@ -128,9 +128,18 @@ impl Memtable {
     /// The entry for a key; `None` = the memtable doesn't know the key.
     #[inline]
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
-        let above = (!self.rows.is_empty() || !self.ranges.is_empty()).then(|| StoredKey::new(key));
-        let known = |key| self.rows.get(&key).cloned().or_else(|| self.ranges.covering(&key).map(|_| None));
-        above.and_then(known).or_else(|| self.hashed()?.get(key))
+        self.above_hashed(key).cloned().or_else(|| self.hashed()?.get(key))
+    }
+
+    /// The same without the value, which isn't copied.
+    pub(super) fn version(&self, key: &[u8]) -> Option<Option<u64>> {
+        let above = self.above_hashed(key).map(|entry| entry.as_ref().map(|row| row.version));
+        above.or_else(|| self.hashed()?.find(key).map(|row| (!row.is_deleted()).then(|| row.version())))
+    }
+
+    fn above_hashed(&self, key: &[u8]) -> Option<&Entry> {
+        let key = (!self.rows.is_empty() || !self.ranges.is_empty()).then(|| StoredKey::new(key))?;
+        self.rows.get(&key).or_else(|| self.ranges.covering(&key).map(|_| &None))
     }
 
     /// Shows the newest row of each key in `range`, in order, until `see` says false. Rows that a deleted range hides

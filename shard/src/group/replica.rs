@@ -10,6 +10,7 @@ use super::detach::Attached;
 use super::proposals::Proposals;
 use super::work::Work;
 use super::{Routes, SystemState};
+use crate::archive::Aligned;
 use crate::check::CHECK_VERSION;
 use crate::command::{COMMAND_VERSION, CommandHead};
 use crate::descriptor::{Descriptor, KeyRange};
@@ -24,7 +25,7 @@ use crate::session_table::Expiry;
 use crate::sink::Sink;
 use crate::snapshot::{Incoming, SaveState};
 use crate::split::SPLIT_VERSION;
-use crate::transaction::{STEP_VERSION, Step};
+use crate::transaction::STEP_VERSION;
 use bytes::Bytes;
 use floe_raft::{
     Bug, Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, Term, WriteId, if_planted,
@@ -445,8 +446,10 @@ impl Replica {
         let applied = if !is_routed_right {
             Applied::WrongEpoch
         } else if entry.version >= STEP_VERSION {
-            let Some(step) = Step::decode(payload) else { return Applied::Command(CommandResult::Malformed) };
-            self.apply_step(now, at, step, outbox)
+            let Some(applied) = self.apply_step(now, at, &Aligned::copy_of(payload), outbox) else {
+                return Applied::Command(CommandResult::Malformed);
+            };
+            applied
         } else if is_blocked() && !Bug::LocksTestedOnEntry.is_planted() {
             Applied::Locked
         } else {

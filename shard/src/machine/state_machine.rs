@@ -71,6 +71,18 @@ pub trait StateMachine: Send {
         None
     }
 
+    /// [`View::get_now`] of the current state. The durable store takes no view for that.
+    #[doc(hidden)]
+    fn row_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
+        self.view()?.get_now(key)
+    }
+
+    /// The same without the value.
+    #[doc(hidden)]
+    fn version_now(&self, key: &[u8]) -> Option<Option<u64>> {
+        Some(self.row_now(key)?.map(|row| row.version))
+    }
+
     /// A snapshot of the whole state, to be written on another thread. Taken quickly, and unchanged by later commands.
     #[doc(alias = "snapshot")]
     fn dump(&self) -> Box<dyn Dump>;

@@ -1,4 +1,4 @@
-//! How a replica applies a [`Step`].
+//! How a replica applies a step.
 //!
 //! Locks and the table's bound are tested here, and not only where an entry is proposed, because entries in flight
 //! don't see each other. Nothing changes before the conditions are evaluated, so an entry that waits for the disk
@@ -7,11 +7,12 @@
 use super::evaluate::{Evaluation, evaluate, evaluate_now};
 use super::leader_locks::LeaderLocks;
 use super::lock_table::{Prepared, Record};
-use super::part::{Change, Part};
+use super::part::{ArchivedPart, Change, Part, check_limits};
 use super::request::Recovery;
-use super::span::Span;
-use super::step::{Cleanup, Step, TransactionId};
+use super::span::{Access, Span};
+use super::step::{ArchivedStep, Cleanup, TransactionId};
 use super::watch::PATIENCE_MIN_NS;
+use crate::archive::owned;
 use crate::command::COMMAND_HEAD_BYTES;
 use crate::group::{Applied, Context};
 use crate::machine::CommandResult;
@@ -39,26 +40,43 @@ fn refused(refusal: Refusal) -> Applied {
 
 impl Applier<'_, '_> {
     /// The step has passed the range epoch and the session table.
-    pub(super) fn apply(&mut self, step: Step) -> Applied {
-        if !step.lies_in(&self.cx.descriptor.range) {
-            return Applied::Command(CommandResult::OutOfRange);
+    pub(super) fn apply(&mut self, step: &ArchivedStep) -> Option<Applied> {
+        let mut changes = Vec::new();
+        if let Some(part) = step.part() {
+            changes = owned(&part.changes);
+            check_limits(part.checks(), &changes).ok()?;
         }
-        let locks = &self.cx.system.locks;
-        if let Some(part) = step.part()
-            && part.spans().any(|(span, access)| locks.holder(span.borrowed(), access).is_some())
-        {
-            return if step.may_wait() { Applied::Locked } else { refused(Refusal::Locked { leader: None }) };
+        if !step.lies_in(&self.cx.descriptor.range) {
+            return Some(Applied::Command(CommandResult::OutOfRange));
+        }
+        let is_locked = |(span, access)| self.cx.system.locks.holder(span, access).is_some();
+        if step.part().is_some_and(|part| part.spans().any(is_locked)) {
+            return Some(if step.may_wait() {
+                Applied::Locked
+            } else {
+                refused(Refusal::Locked { leader: None })
+            });
         }
         let done = match step {
-            Step::Prepare { id, primary, time_to_live_ms, part } => self.evaluate(part).and_then(|part| {
-                let reads = read_locks(&part);
-                self.prepare(id, Prepared { primary, time_to_live_ms, reads, changes: part.changes })
-            }),
-            Step::Commit { others, part, .. } if others.is_empty() => self.write_part(part),
-            Step::Commit { id, primary, others, part } => self.commit(id, Record { primary, others }, part),
-            Step::Cleanup(cleanup) => self.clean_up(cleanup),
+            ArchivedStep::Prepare { id, primary, time_to_live_ms, part } => {
+                self.evaluate(part, changes).and_then(|changes| {
+                    let (reads, time_to_live_ms) = (read_locks(part), time_to_live_ms.into());
+                    self.prepare(
+                        owned(id),
+                        Prepared { primary: owned(primary), time_to_live_ms, reads, changes },
+                    )
+                })
+            }
+            ArchivedStep::Commit { others, part, .. } if others.is_empty() => self.write_part(part, changes),
+            ArchivedStep::Commit { id, primary, others, part } => self.commit(
+                owned(id),
+                Record { primary: owned(primary), others: owned(others) },
+                part,
+                changes,
+            ),
+            ArchivedStep::Cleanup(cleanup) => self.clean_up(owned(cleanup)),
         };
-        done.err().unwrap_or(Applied::Command(CommandResult::Written))
+        Some(done.err().unwrap_or(Applied::Command(CommandResult::Written)))
     }
 
     fn prepare(&mut self, id: TransactionId, part: Prepared) -> Result<(), Applied> {
@@ -70,12 +88,18 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    fn commit(&mut self, id: TransactionId, record: Record, part: Part) -> Result<(), Applied> {
+    fn commit(
+        &mut self,
+        id: TransactionId,
+        record: Record,
+        part: &ArchivedPart,
+        changes: Vec<Change>,
+    ) -> Result<(), Applied> {
         if self.cx.system.locks.is_barred(id) && !Bug::WatermarkIgnored.is_planted() {
             return Err(refused(Refusal::Aborted));
         }
         self.check_room(record.size())?;
-        self.write_part(part)?;
+        self.write_part(part, changes)?;
         if self.cx.raft.is_leader() {
             let Record { primary, others: spans } = record.clone();
             let recovery = Recovery { id, primary, spans, has_record: true, patience_ns: PATIENCE_MIN_NS };
@@ -119,28 +143,28 @@ impl Applier<'_, '_> {
         has_room.then_some(()).ok_or_else(|| refused(Refusal::Busy(BusyReason::LogMemory)))
     }
 
-    fn write_part(&mut self, part: Part) -> Result<(), Applied> {
-        self.evaluate(part).map(|part| self.write_changes(part.changes))
+    fn write_part(&mut self, part: &ArchivedPart, changes: Vec<Change>) -> Result<(), Applied> {
+        self.evaluate(part, changes).map(|changes| self.write_changes(changes))
     }
 
-    /// The part with puts for its additions, if its conditions hold.
-    fn evaluate(&mut self, mut part: Part) -> Result<Part, Applied> {
+    /// The part's effects with puts for its additions, if its conditions hold.
+    fn evaluate(&mut self, part: &ArchivedPart, mut changes: Vec<Change>) -> Result<Vec<Change>, Applied> {
         let of_job =
             self.pending.take().filter(|it| it.0 == self.at.index).and_then(|it| it.1.get().cloned());
-        let state = self.cx.view();
-        let Some(result) = of_job.or_else(|| evaluate_now(&part, &state)) else {
+        let Some(result) = of_job.or_else(|| evaluate_now(part, &changes, self.cx)) else {
+            let (part, state) = (Part { checks: owned(&part.checks), changes }, self.cx.view());
             let (job, result) = job(move || evaluate(&part, &state));
             *self.pending = Some(Pending(self.at.index, result));
             return Err(Applied::Awaits(job));
         };
         let mut sums = result.map_err(|at| Applied::Command(CommandResult::ConditionFailed(at)))?.into_iter();
-        for change in &mut part.changes {
+        for change in &mut changes {
             if let Change::Add(key, _) = change {
                 let sum = sums.next().expect("each addition has a sum");
                 *change = Change::Put(key.clone(), sum.to_string().as_str().into());
             }
         }
-        Ok(part)
+        Ok(changes)
     }
 
     /// Has the machine apply puts and deletes, as a plain command without conditions.
@@ -178,8 +202,8 @@ impl Applier<'_, '_> {
 }
 
 /// What a part has read, without the keys that one of its first effects locks anyway.
-fn read_locks(part: &Part) -> Vec<Span> {
-    let is_written = |span: &Span<_>| part.changes.iter().take(8).any(|change| change.span() == *span);
-    let spans = part.checks.iter().map(|check| check.span()).filter(|_| !Bug::ReadsNotLocked.is_planted());
-    spans.filter(|span| !is_written(span)).map(Span::cloned).collect()
+fn read_locks(part: &ArchivedPart) -> Vec<Span> {
+    let is_written = |span| part.spans().take(8).any(|it| it == (span, Access::Write));
+    let spans = part.checks().map(|check| check.span()).filter(|_| !Bug::ReadsNotLocked.is_planted());
+    spans.filter(|span| !is_written(*span)).map(|span| span.copied()).collect()
 }

@@ -1,11 +1,14 @@
-//! Evaluates a part's conditions, and works out its sums, in a view of the shard.
+//! Evaluates a part's conditions, and works out its sums. The core asks the state machine itself, and a job asks a
+//! view.
 //!
 //! A shard applies nothing while a job evaluates its next entry. So the job gets the result that the core would have
 //! got, and no row has to be kept for it.
 
-use super::part::{Change, Check, Part};
+use super::archived::CheckRef;
+use super::part::{ArchivedPart, Change, Check, Part};
 use super::small_bytes::SmallBytes;
 use crate::command::number;
+use crate::group::Context;
 use crate::machine::{QueryResult, StateView};
 use crate::query::{Query, Versioned};
 use floe_raft::Bug;
@@ -20,20 +23,25 @@ const PAGE_BYTES: u32 = 1 << 20;
 pub(super) type Evaluation = Result<Vec<i64>, u32>;
 
 /// The result, if it takes few rows and no wait.
-pub(super) fn evaluate_now(part: &Part, state: &StateView) -> Option<Evaluation> {
-    Evaluator { state, quick_rows: Some(QUICK_ROWS_MAX) }.evaluate(part).ok()
+pub(super) fn evaluate_now(part: &ArchivedPart, changes: &[Change], cx: &Context<'_>) -> Option<Evaluation> {
+    Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(part.checks(), changes).ok()
 }
 
 /// Whether one of the conditions is seen to fail, with few rows and no wait.
-pub(super) fn fails_now(checks: &[Check], state: &StateView) -> bool {
-    matches!(Evaluator { state, quick_rows: Some(QUICK_ROWS_MAX) }.first_failed(checks), Ok(Some(_)))
+pub(super) fn fails_now(checks: &[Check], cx: &Context<'_>) -> bool {
+    matches!(
+        Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(checks.iter().map(CheckRef::from), &[]),
+        Ok(Err(_))
+    )
 }
 
 /// The result. May wait for the disk.
 pub(super) fn evaluate(part: &Part, state: &StateView) -> Result<Evaluation, String> {
-    Evaluator { state, quick_rows: None }.evaluate(part).map_err(|error| match error {
-        ReadError::Io(why) => why,
-        ReadError::WouldBlock => unreachable!("a job may block"),
+    Evaluator::InJob(state).evaluate(part.checks.iter().map(CheckRef::from), &part.changes).map_err(|error| {
+        match error {
+            ReadError::Io(why) => why,
+            ReadError::WouldBlock => unreachable!("a job may block"),
+        }
     })
 }
 
@@ -42,56 +50,75 @@ enum ReadError {
     Io(String),
 }
 
-struct Evaluator<'a> {
-    state: &'a StateView,
-    /// The rows that a core may still read; `None` in a job.
-    quick_rows: Option<u32>,
+enum Evaluator<'a, 'b> {
+    /// With the rows that it may still read.
+    OnCore(&'a Context<'b>, u32),
+    InJob(&'a StateView),
 }
 
-impl Evaluator<'_> {
-    fn first_failed(&mut self, checks: &[Check]) -> Result<Option<u32>, ReadError> {
-        for (check, number) in checks.iter().zip(0..) {
-            let holds = match check {
-                Check::Equals(key, value) => self.get(key)?.is_some_and(|row| row.value == **value),
-                Check::Absent(key) => self.get(key)?.is_none(),
-                Check::Version(key, version) => self.get(key)?.is_some_and(|row| row.version == *version),
-                Check::Rows(range, count, version_max) => {
-                    self.has_rows(range.clone(), *count, *version_max)?
-                }
-                Check::Vouched(_) => true,
-            };
-            if !holds {
-                return Ok(Some(number));
+impl Evaluator<'_, '_> {
+    fn evaluate<'a>(
+        &mut self,
+        checks: impl ExactSizeIterator<Item = CheckRef<'a>>,
+        changes: &[Change],
+    ) -> Result<Evaluation, ReadError> {
+        let conditions = checks.len() as u32;
+        for (check, number) in checks.zip(0..) {
+            if !self.holds(check)? {
+                return Ok(Err(number));
             }
         }
-        Ok(None)
-    }
-
-    fn evaluate(&mut self, part: &Part) -> Result<Evaluation, ReadError> {
-        if let Some(number) = self.first_failed(&part.checks)? {
-            return Ok(Err(number));
-        }
         let mut counters = BTreeMap::new();
-        for change in &part.changes {
+        for change in changes {
             if let Change::Add(key, _) = change {
                 counters.insert(key, self.get(key)?.map_or(Some(0), |row| number(&row.value)));
             }
         }
-        Ok(sum_up(part, counters))
+        Ok(sum_up(changes, counters).map_err(|addition| conditions + addition))
     }
 
-    fn get(&mut self, key: &SmallBytes) -> Result<Option<Versioned>, ReadError> {
-        let Some(rows) = &mut self.quick_rows else { return self.state.view.get(key).map_err(ReadError::Io) };
-        *rows = rows.checked_sub(1).ok_or(ReadError::WouldBlock)?;
-        self.state.view.get_now(key).ok_or(ReadError::WouldBlock)
+    fn holds(&mut self, check: CheckRef<'_>) -> Result<bool, ReadError> {
+        Ok(match check {
+            CheckRef::Equals(key, value) => self.get(key)?.is_some_and(|row| row.value == value),
+            CheckRef::Absent(key) => self.version(key)?.is_none(),
+            CheckRef::Version(key, version) => self.version(key)? == Some(version),
+            CheckRef::Rows((start, end), count, newest) => {
+                self.has_rows((start.into(), end.into()), count, newest)?
+            }
+            CheckRef::Vouched(_) => true,
+        })
+    }
+
+    fn spend(&mut self, rows: u32) -> Result<&Self, ReadError> {
+        if let Self::OnCore(_, left) = self {
+            *left = left.checked_sub(rows).ok_or(ReadError::WouldBlock)?;
+        }
+        Ok(self)
+    }
+
+    fn get(&mut self, key: &[u8]) -> Result<Option<Versioned>, ReadError> {
+        match self.spend(1)? {
+            Self::OnCore(cx, _) => cx.machine.row_now(key).ok_or(ReadError::WouldBlock),
+            Self::InJob(state) => state.view.get(key).map_err(ReadError::Io),
+        }
+    }
+
+    fn version(&mut self, key: &[u8]) -> Result<Option<u64>, ReadError> {
+        match self.spend(1)? {
+            Self::OnCore(cx, _) => cx.machine.version_now(key).ok_or(ReadError::WouldBlock),
+            Self::InJob(_) => Ok(self.get(key)?.map(|row| row.version)),
+        }
     }
 
     fn scan(&mut self, start: &SmallBytes, end: &SmallBytes, limit: u32) -> Result<QueryResult, ReadError> {
-        let (StateView { view, range }, start, end) = (self.state, start.to_bytes(), end.to_bytes());
+        let (start, end) = (start.to_bytes(), end.to_bytes());
         let query = Query::Scan { start, end, limit, bytes_max: PAGE_BYTES, reverse: false, view: None };
-        let Some(rows) = &mut self.quick_rows else { return view.read(&query, range).map_err(ReadError::Io) };
-        *rows = rows.checked_sub(limit).ok_or(ReadError::WouldBlock)?;
-        view.read_now(&query, range).ok_or(ReadError::WouldBlock)
+        match self.spend(limit)? {
+            Self::OnCore(cx, _) => {
+                cx.view().view.read_now(&query, &cx.descriptor.range).ok_or(ReadError::WouldBlock)
+            }
+            Self::InJob(StateView { view, range }) => view.read(&query, range).map_err(ReadError::Io),
+        }
     }
 
     fn has_rows(
@@ -117,9 +144,9 @@ impl Evaluator<'_> {
 }
 
 /// Each addition sees the effects before it. A counter is `None` while it holds no number.
-fn sum_up<'a>(part: &'a Part, mut counters: BTreeMap<&'a SmallBytes, Option<i64>>) -> Evaluation {
+fn sum_up<'a>(changes: &'a [Change], mut counters: BTreeMap<&'a SmallBytes, Option<i64>>) -> Evaluation {
     let mut sums = Vec::new();
-    for change in &part.changes {
+    for change in changes {
         match change {
             Change::Put(key, value) => _ = counters.entry(key).and_modify(|it| *it = number(value)),
             Change::Delete(key) => _ = counters.entry(key).and_modify(|it| *it = Some(0)),
@@ -128,7 +155,7 @@ fn sum_up<'a>(part: &'a Part, mut counters: BTreeMap<&'a SmallBytes, Option<i64>
             }
             Change::Add(key, amount) => {
                 let sum = counters[key].and_then(|before| before.checked_add(*amount));
-                sums.push(sum.ok_or((part.checks.len() + sums.len()) as u32)?);
+                sums.push(sum.ok_or(sums.len() as u32)?);
                 counters.insert(key, sum);
             }
         }

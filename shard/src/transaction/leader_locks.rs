@@ -9,18 +9,20 @@
 //! | a command with a ticket | is refused | is refused | is refused for a lower ticket |
 //! | the `Claim` of a refused commit | waits | waits | waits for a lower ticket |
 
+use super::archived::Payload;
 use super::claims::{Claims, Place};
 use super::evaluate::fails_now;
 use super::history::History;
 use super::optimistic::OptimisticLocks;
-use super::part::{Part, Voucher};
+use super::part::{ArchivedPart, ArchivedVoucher};
 use super::pauses::Pauses;
 use super::request::{Claim, Ticket, Token};
 use super::span::{Access, Span};
-use super::step::{Decoded, STEP_VERSION, Step, TransactionId};
+use super::step::{ArchivedStep, STEP_VERSION, TransactionId};
 use super::tail::Tail;
 use super::waiting::{Blocked, Blocker, Waiting};
 use crate::LeaderReply;
+use crate::archive::owned;
 use crate::command::CommandHead;
 use crate::group::Context;
 use crate::request::{Refusal, RequestId};
@@ -148,7 +150,7 @@ impl LeaderLocks {
         });
         let mut reads = claim.reads.iter();
         if reads.any(|read| self.claims.ahead_of(place, read.span().borrowed(), Access::Read).is_some())
-            || fails_now(&claim.reads, &cx.view())
+            || fails_now(&claim.reads, cx)
         {
             cx.outbox.reply_conflict(id);
             return None;
@@ -177,29 +179,30 @@ impl LeaderLocks {
         {
             return Ok(true);
         }
-        let decoded = Decoded::new(command);
+        let mut room = None;
+        let payload = Payload::of(command, &mut room);
         let place = self.claims.commands.remove(&id).unwrap_or(Place::Arrived(cx.now));
-        if !decoded
+        if !payload
             .step()
-            .and_then(Step::part)
+            .and_then(ArchivedStep::part)
             .into_iter()
-            .flat_map(Part::vouchers)
+            .flat_map(ArchivedPart::vouchers)
             .all(|it| self.vouches(it, cx))
         {
             cx.outbox.reply_conflict(id);
             return Ok(false);
         }
-        match (self.blocker_of(&decoded, place, cx), place, decoded.step()) {
+        match (self.blocker_of(payload, place, cx), place, payload.step()) {
             (None, Place::Arrived(_), _) => {}
-            (None, Place::Ticket(ticket), Some(Step::Prepare { id, .. })) => {
-                _ = self.claims.parts.insert(*id, ticket)
+            (None, Place::Ticket(ticket), Some(ArchivedStep::Prepare { id, .. })) => {
+                _ = self.claims.parts.insert(owned(id), ticket)
             }
             (None, Place::Ticket(_), _) => _ = self.claims.commands.insert(id, place),
-            (Some(blocker), Place::Arrived(_), step) if step.is_none_or(Step::may_wait) => {
+            (Some(blocker), Place::Arrived(_), step) if step.is_none_or(ArchivedStep::may_wait) => {
                 cx.outbox.callers.block(command.len())?;
                 let mut reserved = Vec::new();
                 if !matches!(blocker, Blocker::Claim(_)) {
-                    decoded.visit(|span, access| reserved.push((span.copied(), access)));
+                    payload.visit(|span, access| reserved.push((span.copied(), access)));
                 }
                 // A copy, because the command may share a large buffer.
                 self.waiting.add(id, Blocked::Write(Bytes::copy_from_slice(command)), blocker, reserved);
@@ -212,16 +215,20 @@ impl LeaderLocks {
     }
 
     /// If the entry that is proposed next commits, so does the very log before it that is looked at here.
-    fn vouches(&mut self, Voucher { range: (start, end), shard, lock }: &Voucher, cx: &Context<'_>) -> bool {
-        let span = Span::Range(&start[..], &end[..]);
+    fn vouches(
+        &mut self,
+        ArchivedVoucher { range, shard, lock }: &ArchivedVoucher,
+        cx: &Context<'_>,
+    ) -> bool {
+        let span = Span::Range(&range.0[..], &range.1[..]);
         *shard == cx.descriptor.shard.0
-            && self.optimistic.is_whole(*lock, span)
+            && self.optimistic.is_whole(owned(lock), span)
             && (self.tail.writer(span, cx).is_none() || Bug::VouchIgnoresTail.is_planted())
     }
 
-    fn blocker_of(&self, command: &Decoded<'_>, place: Place, cx: &Context<'_>) -> Option<Blocker> {
+    fn blocker_of(&self, command: Payload<'_>, place: Place, cx: &Context<'_>) -> Option<Blocker> {
         let (locks, mut ahead, mut other) =
-            (matches!(command.step(), Some(Step::Prepare { .. })), None, None);
+            (matches!(command.step(), Some(ArchivedStep::Prepare { .. })), None, None);
         command.visit(|span, access| {
             ahead = ahead.max(self.claims.ahead_of(place, span, access));
             other = other

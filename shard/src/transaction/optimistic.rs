@@ -58,7 +58,7 @@ impl OptimisticLocks {
     /// Gives a reader without a lock one that covers nothing.
     pub(super) fn open(&mut self, now: Nanos, reader: u128, token: Token) -> Token {
         self.readers.insert(reader, token);
-        self.locks.insert(token, Lock { reader, used_at: now, spans: Vec::new() });
+        self.locks.insert(token, Lock { reader, used_at: now, spans: Vec::with_capacity(1) });
         self.bytes += ENTRY_BYTES;
         token
     }

@@ -52,12 +52,17 @@ impl Reads {
     }
 
     /// The pages, if they take few rows and no wait.
-    fn read_now(&self, StateView { view, range }: &StateView) -> Option<Vec<Page>> {
+    fn read_now(&self, cx: &Context<'_>) -> Option<Vec<Page>> {
         let limit = if self.limit == 0 { QUICK_ROWS_MAX } else { self.limit.min(QUICK_ROWS_MAX) };
         let is_whole = |found: &_| limit == self.limit || matches!(found, QueryResult::Rows(_, false));
         let pages = self.pages_by(|span| match span {
-            Span::Key(key) => view.get_now(key).map(QueryResult::Value).ok_or(()),
-            _ => view.read_now(&self.scan(span, limit), range).filter(is_whole).ok_or(()),
+            Span::Key(key) => cx.machine.row_now(key).map(QueryResult::Value).ok_or(()),
+            _ => cx
+                .view()
+                .view
+                .read_now(&self.scan(span, limit), &cx.descriptor.range)
+                .filter(is_whole)
+                .ok_or(()),
         });
         pages.ok()
     }
@@ -125,9 +130,8 @@ pub(super) fn serve(
     locks: &mut LeaderLocks,
     cx: &mut Context<'_>,
 ) -> Option<Wait> {
-    let state = cx.view();
     // A scan with a limit needs only what its page covers, so it doesn't meet those who write further on.
-    let peeked = reads.range().and_then(|_| reads.read_now(&state));
+    let peeked = reads.range().and_then(|_| reads.read_now(cx));
     let covered = peeked.as_ref().map(|pages| [(pages[0].covered.clone(), reads.spans[0].1)]);
     let spans = covered.as_ref().map_or(&reads.spans[..], |covered| covered);
     if let wait @ Some(_) = pass(reads, spans, peeked.is_none() && reads.range().is_some(), locks, cx) {
@@ -135,7 +139,7 @@ pub(super) fn serve(
     }
     cx.outbox.stats.reads += reads.spans.len() as u64;
     let lock = locks.open_read(reads.reader, cx);
-    let found = if reads.range().is_some() { peeked } else { reads.read_now(&state) };
+    let found = if reads.range().is_some() { peeked } else { reads.read_now(cx) };
     match reads.range().filter(|_| found.is_none()) {
         Some(range) => locks.optimistic.begin_page(asker.id, range.clone()),
         None => spans.iter().for_each(|(span, _)| locks.optimistic.cover(lock, span)),
@@ -145,7 +149,7 @@ pub(super) fn serve(
         let pages = date(pages, reads, locks, cx);
         reply(asker, lock, pages, cx.outbox);
     } else {
-        let asked = reads.clone();
+        let (asked, state) = (reads.clone(), cx.view());
         let (job, pages) = job(move || asked.read(&state));
         let waiter = Box::new(PageUnderWay { asker, reads: reads.clone(), lock, pages });
         cx.outbox.start_job(Waiter::Page(cx.descriptor.shard, waiter), job);

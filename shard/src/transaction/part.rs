@@ -1,5 +1,6 @@
 //! [`Part`]: conditions and effects of a transaction, all of them or those of one shard.
 
+use super::archived::CheckRef;
 use super::request::Token;
 use super::small_bytes::SmallBytes;
 use super::span::{Access, Span};
@@ -84,12 +85,7 @@ impl Check {
 
     /// What it counts for against [`TRANSACTION_BYTES_MAX`].
     pub fn size(&self) -> usize {
-        self.span().size()
-            + match self {
-                Self::Equals(_, value) => value.len(),
-                Self::Vouched(_) => size_of::<ArchivedVoucher>() + align_of::<ArchivedVoucher>(),
-                _ => 0,
-            }
+        CheckRef::from(self).size()
     }
 
     fn as_plain(&self) -> Option<Condition<'_>> {
@@ -155,26 +151,7 @@ impl Part {
     /// # Errors
     /// Names the limit that it breaks.
     pub fn check(&self) -> Result<(), CommandError> {
-        self.changes.iter().try_for_each(Change::check)?;
-        self.checks.iter().try_for_each(|check| match check.span() {
-            Span::Key(key) => check_key(key).map(drop),
-            // A page may end right behind a longest key.
-            Span::Range(start, end) if start.len().max(end.len()) > KEY_BYTES_MAX + 1 => {
-                Err(CommandError::KeyTooLong(start.len().max(end.len())))
-            }
-            span if !span.reaches(span.start()) => Err(CommandError::EmptyRange),
-            Span::Range(..) => Ok(()),
-        })?;
-        let count = |is: fn(&&Change) -> bool| self.changes.iter().filter(is).count();
-        let additions = count(|change| matches!(change, Change::Add(..)));
-        let ranges = count(|change| matches!(change, Change::DeleteRange(..)));
-        // Its effects become one plain command.
-        match self.size() + FIXED_BYTES {
-            size if size > TRANSACTION_BYTES_MAX => Err(CommandError::TransactionTooLarge(size)),
-            _ if additions > ADDITIONS_MAX => Err(CommandError::TooManyAdditions(additions)),
-            _ if ranges > RANGE_DELETES_MAX => Err(CommandError::TooManyRangeDeletes(ranges)),
-            _ => Ok(()),
-        }
+        check_limits(self.checks.iter().map(CheckRef::from), &self.changes)
     }
 
     /// Whether release 0.3 can't apply it.
@@ -218,5 +195,31 @@ impl Part {
         let conditions = self.checks.iter().map(Check::as_plain).collect::<Option<Vec<_>>>()?;
         let effects = self.changes.iter().map(Change::as_plain).collect::<Option<Vec<_>>>()?;
         encode_command(&Command { conditions: &conditions, effects: &effects }, range_epoch, &[]).ok()
+    }
+}
+
+pub(super) fn check_limits<'a>(
+    checks: impl Iterator<Item = CheckRef<'a>> + Clone,
+    changes: &[Change],
+) -> Result<(), CommandError> {
+    changes.iter().try_for_each(Change::check)?;
+    checks.clone().try_for_each(|check| match check.span() {
+        Span::Key(key) => check_key(key).map(drop),
+        // A page may end right behind a longest key.
+        Span::Range(start, end) if start.len().max(end.len()) > KEY_BYTES_MAX + 1 => {
+            Err(CommandError::KeyTooLong(start.len().max(end.len())))
+        }
+        span if !span.reaches(span.start()) => Err(CommandError::EmptyRange),
+        Span::Range(..) => Ok(()),
+    })?;
+    let count = |is: fn(&&Change) -> bool| changes.iter().filter(is).count();
+    let additions = count(|change| matches!(change, Change::Add(..)));
+    let ranges = count(|change| matches!(change, Change::DeleteRange(..)));
+    // Its effects become one plain command.
+    match checks.map(CheckRef::size).chain(changes.iter().map(Change::size)).sum::<usize>() + FIXED_BYTES {
+        size if size > TRANSACTION_BYTES_MAX => Err(CommandError::TransactionTooLarge(size)),
+        _ if additions > ADDITIONS_MAX => Err(CommandError::TooManyAdditions(additions)),
+        _ if ranges > RANGE_DELETES_MAX => Err(CommandError::TooManyRangeDeletes(ranges)),
+        _ => Ok(()),
     }
 }

@@ -10,7 +10,7 @@ use super::page::{self, Asker, PageUnderWay, Wait};
 use super::pauses::{Pause, Stage};
 use super::request::{Pages, Reads, Ticket, Token};
 use super::span::{Access, Span, batch_deletes, span_of, visit_batch};
-use super::step::{Step, TransactionId};
+use super::step::{ArchivedStep, TransactionId};
 use super::waiting::{Blocked, Blocker};
 use crate::group::{Applied, Context, PendingRead, Reading};
 use crate::outbox::{Event, Outbox};
@@ -92,7 +92,12 @@ impl Participant {
     }
 
     /// Applies a step. Also returns why the replica has to break down, if it has to.
-    pub(super) fn apply(&mut self, at: Mark, step: Step, cx: &mut Context<'_>) -> (Applied, Option<String>) {
+    pub(super) fn apply(
+        &mut self,
+        at: Mark,
+        step: &ArchivedStep,
+        cx: &mut Context<'_>,
+    ) -> (Option<Applied>, Option<String>) {
         let leader = self.leader.as_deref_mut();
         let mut applier = Applier { at, cx, leader, pending: &mut self.pending, failure: None };
         (applier.apply(step), applier.failure)

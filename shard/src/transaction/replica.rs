@@ -3,8 +3,10 @@
 //! Reads, validations and the ends of pauses come here as linearizable reads do: under a lease, or once a quorum has
 //! confirmed the term. Otherwise a deposed leader would vouch for keys that its successor has written.
 
+use super::Participant;
+use super::step::ArchivedStep;
 use super::waiting::Blocked;
-use super::{Participant, Step};
+use crate::archive::Aligned;
 use crate::group::{Applied, Context, Replica};
 use crate::outbox::Outbox;
 use crate::request::Refusal;
@@ -37,8 +39,16 @@ impl Replica {
         result
     }
 
-    /// Applies the step at `at`, which has passed the range epoch and the session table.
-    pub(crate) fn apply_step(&mut self, now: Nanos, at: Mark, step: Step, outbox: &mut Outbox) -> Applied {
+    /// Applies the step at `at`, which has passed the range epoch and the session table. `None` = it is malformed, or
+    /// breaks a limit.
+    pub(crate) fn apply_step(
+        &mut self,
+        now: Nanos,
+        at: Mark,
+        payload: &Aligned,
+        outbox: &mut Outbox,
+    ) -> Option<Applied> {
+        let step = ArchivedStep::within(payload)?;
         let (applied, failure) = self.with_participant(now, outbox, |it, cx| it.apply(at, step, cx));
         failure.into_iter().for_each(|why| self.break_down(why));
         applied

@@ -1,8 +1,9 @@
 //! [`SpanIndex`]: finds who has a span that overlaps a given one, in O(log spans).
 //!
-//! It is an interval tree on a treap. A clone shares all nodes, so a view can keep the locks of its moment. Spans are
-//! visited in their order, so no result depends on the tree's shape.
+//! The first single keys lie in a short list, and all other spans in an interval tree on a treap. A clone shares both,
+//! so a view can keep the locks of its moment.
 
+use super::few_keys::FewKeys;
 use super::span::{Access, Span};
 use floe_raft::mix;
 use std::cmp::Ordering;
@@ -25,6 +26,7 @@ struct Node<O> {
 /// Spans with their owners. A pair that was inserted twice has to be removed twice.
 #[derive(Clone, Debug)]
 pub(super) struct SpanIndex<O> {
+    few: Option<Arc<FewKeys<O>>>,
     root: Tree<O>,
     inserted: u64,
 }
@@ -36,13 +38,18 @@ impl<O: Copy + Ord> Default for SpanIndex<O> {
 }
 
 impl<O: Copy + Ord> SpanIndex<O> {
-    const EMPTY: Self = Self { root: None, inserted: 0 };
+    const EMPTY: Self = Self { few: None, root: None, inserted: 0 };
 
     pub(super) fn is_empty(&self) -> bool {
-        self.root.is_none()
+        self.few.is_none() && self.root.is_none()
     }
 
     pub(super) fn insert(&mut self, span: Span, owner: O) {
+        if self.few.as_ref().is_none_or(|few| few.has_room())
+            && let Span::Key(key) = span
+        {
+            return Arc::make_mut(self.few.get_or_insert_default()).push(key, owner);
+        }
         self.inserted += 1;
         let node =
             Node { span, owner, priority: mix(self.inserted), furthest: None, left: None, right: None };
@@ -50,17 +57,29 @@ impl<O: Copy + Ord> SpanIndex<O> {
     }
 
     pub(super) fn remove(&mut self, span: Span<&[u8]>, owner: O) {
-        remove(&mut self.root, span, owner);
+        if let (Span::Key(_), Some(few)) = (span, &mut self.few)
+            && let Some((at, _)) = few.find(span, |it| it == owner)
+        {
+            Arc::make_mut(few).remove(at);
+            self.few.take_if(|few| few.is_empty());
+        } else {
+            remove(&mut self.root, span, owner);
+        }
     }
 
-    /// The owner of the first span that overlaps this one.
+    fn find(&self, span: Span<&[u8]>, mut takes: impl FnMut(O) -> bool) -> Option<O> {
+        let listed = self.few.as_ref().and_then(|few| few.find(span, &mut takes));
+        listed.map(|(_, owner)| owner).or_else(|| find(&self.root, span, &mut takes))
+    }
+
+    /// The owner of the first span that is found to overlap this one.
     pub(super) fn first(&self, span: Span<&[u8]>) -> Option<O> {
-        find(&self.root, span, &mut |_| true)
+        self.find(span, |_| true)
     }
 
     /// Visits the owner of each span that overlaps this one.
     pub(super) fn visit(&self, span: Span<&[u8]>, mut visit: impl FnMut(O)) {
-        find(&self.root, span, &mut |owner| {
+        self.find(span, |owner| {
             visit(owner);
             false
         });
@@ -215,9 +234,10 @@ mod tests {
                 let (asked, mut found) = (random_span(!step), Vec::new());
                 index.visit(asked.borrowed(), |owner| found.push(owner));
                 let overlapping = list.iter().filter(|(span, _)| span.clip(&asked.to_range()).is_some());
-                let mut expected = Vec::from_iter(overlapping.map(|(span, owner)| (span.start(), *owner)));
+                let mut expected = Vec::from_iter(overlapping.map(|(_, owner)| *owner));
                 expected.sort();
-                assert_eq!(found, Vec::from_iter(expected.iter().map(|it| it.1)), "step {step}: {asked:?}");
+                found.sort();
+                assert_eq!(found, expected, "step {step}: {asked:?}");
             }
         }
     }

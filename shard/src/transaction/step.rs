@@ -10,10 +10,9 @@
 
 use super::part::{Change, Part};
 use super::small_bytes::SmallBytes;
-use super::span::{Access, Span, visit_batch};
+use super::span::Span;
 use crate::archive::{SHORT_BYTES, unpack_behind};
 use crate::command::{CommandHead, Stamp};
-use crate::descriptor::KeyRange;
 use bytes::Bytes;
 use rkyv::rancor::{Panic, ResultExt};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -81,56 +80,5 @@ impl Step {
     pub(crate) fn only_deletes(&self) -> bool {
         let mut changes = self.part().into_iter().flat_map(|part| &part.changes);
         changes.all(|change| matches!(change, Change::Delete(_) | Change::DeleteRange(..)))
-    }
-
-    /// Whether it waits for a lock or a pause. Only a step whose transaction holds no locks may.
-    pub(super) fn may_wait(&self) -> bool {
-        matches!(self, Self::Commit { others, .. } if others.is_empty())
-    }
-
-    /// Whether a shard with this range has all keys that it needs.
-    pub(super) fn lies_in(&self, range: &KeyRange) -> bool {
-        let has_primary = match self {
-            Self::Commit { primary, .. } | Self::Cleanup(Cleanup::CheckStatus { primary, .. }) => {
-                range.contains(primary)
-            }
-            Self::Prepare { .. } | Self::Cleanup(_) => true,
-        };
-        has_primary && self.part().is_none_or(|part| part.spans().all(|(span, _)| span.lies_in(range)))
-    }
-}
-
-/// A command of any version, decoded as far as its keys.
-pub(super) enum Decoded<'a> {
-    Step(Step),
-    /// The payload of a plain command.
-    Plain(&'a [u8]),
-}
-
-impl<'a> Decoded<'a> {
-    /// A malformed command touches no key.
-    pub(super) fn new(command: &'a [u8]) -> Self {
-        let payload = CommandHead::split(command).map_or(&[][..], |(_, payload)| payload);
-        match CommandHead::version_of(command) {
-            STEP_VERSION.. => Step::decode(payload).map_or(Self::Plain(&[]), Self::Step),
-            _ => Self::Plain(payload),
-        }
-    }
-
-    pub(super) fn step(&self) -> Option<&Step> {
-        if let Self::Step(step) = self { Some(step) } else { None }
-    }
-
-    /// Visits what it reads and writes.
-    pub(super) fn visit(&self, mut see: impl FnMut(Span<&[u8]>, Access)) {
-        match self {
-            Self::Plain(payload) => visit_batch(payload, see),
-            Self::Step(step) => {
-                step.part()
-                    .into_iter()
-                    .flat_map(Part::spans)
-                    .for_each(|(span, access)| see(span.borrowed(), access));
-            }
-        }
     }
 }

@@ -1,9 +1,9 @@
 //! [`Tail`]: what the entries in flight write. They are in the leader's log and not yet applied, so they have neither
-//! taken a lock nor broken one. An entry is decoded only if somebody asks, and then once.
+//! taken a lock nor broken one. An entry is looked at only if somebody asks, and then once.
 
+use super::archived::Payload;
 use super::span::{Access, Span};
 use super::span_index::SpanIndex;
-use super::step::Decoded;
 use crate::group::Context;
 use floe_raft::{EntryKind, Index};
 use std::collections::VecDeque;
@@ -14,18 +14,18 @@ pub(super) struct Tail {
     /// In the order of the log.
     writes: VecDeque<(Index, Span)>,
     index: SpanIndex<Index>,
-    decoded_to: Index,
+    indexed_to: Index,
 }
 
 impl Tail {
     /// An entry in flight that writes into the span.
     pub(super) fn writer(&mut self, span: Span<&[u8]>, cx: &Context<'_>) -> Option<Index> {
         self.drop_applied(cx.applied.index);
-        for at in self.decoded_to.max(cx.applied.index) + 1..=cx.raft.last_mark().index {
+        for at in self.indexed_to.max(cx.applied.index) + 1..=cx.raft.last_mark().index {
             let entry = cx.raft.entry(at).expect("an entry stays in memory until it is applied");
-            self.decoded_to = at;
+            self.indexed_to = at;
             if entry.kind == EntryKind::Command {
-                Decoded::new(&entry.data).visit(|span, access| {
+                Payload::of(&entry.data, &mut None).visit(|span, access| {
                     if access == Access::Write {
                         let span = span.copied();
                         self.index.insert(span.clone(), at);

@@ -192,7 +192,7 @@ impl Watched {
         participant.leader().into_iter().for_each(|leader| leader.expire(cx));
         let (now, leads, locks) = (cx.now, cx.is_leading, &cx.system.locks);
         self.look_at = now + LOOK_EVERY_NS;
-        let (before, mut overdue) = (std::mem::take(&mut self.ages), Vec::new());
+        let (mut ages, mut overdue) = (Vec::new(), Vec::new());
         let own = [Span::from(cx.descriptor.range.clone())];
         let parts =
             locks.parts().iter().map(|(id, it)| (id, &it.primary, &own[..], Some(it.time_to_live_ms)));
@@ -201,7 +201,7 @@ impl Watched {
             // A leader has asked for a record's recovery when it applied the commit.
             let of_record = if leads { PATIENCE_MIN_NS } else { 0 };
             let wait_ns = time_to_live_ms.map_or(of_record, |ms| Nanos::from(ms) * MS);
-            let mut age = before.get(&id).copied().unwrap_or(Age { since: now, due_at: now + wait_ns });
+            let mut age = self.ages.get(&id).copied().unwrap_or(Age { since: now, due_at: now + wait_ns });
             if leads && now >= age.due_at {
                 let patience_ns = (now - age.since).clamp(PATIENCE_MIN_NS, PATIENCE_MAX_NS);
                 let (primary, has_record) = (primary.clone(), time_to_live_ms.is_none());
@@ -210,8 +210,9 @@ impl Watched {
                 age.due_at = now + patience_ns;
             }
             overdue.extend((leads && time_to_live_ms.is_some() && now >= age.since + wait_ns).then_some(id));
-            self.ages.insert(id, age);
+            ages.push((id, age));
         }
+        self.ages = BTreeMap::from_iter(ages);
         overdue.into_iter().for_each(|id| participant.on_overdue(id, cx));
     }
 }

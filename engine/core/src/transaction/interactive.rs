@@ -134,7 +134,7 @@ impl Transaction {
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
         let key = checked_key(key.as_ref()).map_err(ReadError::from)?;
         if self.mode != Mode::Checked || self.shared.snapshot.is_some() || self.state()?.writes.hides(&key) {
-            return Ok(self.get_many([key]).await?.remove(0));
+            return Ok(Box::pin(self.get_many([key])).await?.remove(0));
         }
         let stored = self.note(self.shared.reader.get(key.clone(), self.deadline()).await)?;
         Ok(self.state()?.writes.value_of(&key, stored)?.map(|value| value.to_bytes()))

@@ -13,7 +13,6 @@
 use floe_raft::{Bug, Nanos};
 use floe_shard::Route;
 use floe_shard::transaction::{Span, Token};
-use std::collections::BTreeMap;
 
 /// An optimistic lock. A shard gives a new one when a write has broken the last.
 pub(super) type LockId = (Route, Token);
@@ -33,7 +32,8 @@ struct Lock {
 /// The times of one transaction's reads.
 #[derive(Default)]
 pub(super) struct Moment {
-    locks: BTreeMap<LockId, Lock>,
+    /// In the order of their ids.
+    locks: Vec<(LockId, Lock)>,
     /// The latest time from which on a read was true.
     true_from: Nanos,
     /// The reads that were answered before this time have a moment in common.
@@ -60,18 +60,19 @@ impl Moment {
         let (answered_at, mut has_broken) = (self.tick(now), false);
         let from = if Bug::AgeFromSend.is_planted() { sent_at } else { answered_at }.saturating_sub(age_ns);
         let until = if Bug::TrueUntilAnswer.is_planted() { answered_at } else { sent_at };
-        for ((route, _), other) in self.locks.iter_mut().filter(|(other, _)| **other != id) {
+        for ((route, _), other) in self.locks.iter_mut().filter(|(other, _)| *other != id) {
             other.needed_until = other.needed_until.max(from);
             has_broken |= *route == id.0;
         }
-        let new = || Lock {
-            true_until: 0,
-            needed_until: 0,
-            answered_at: 0,
-            validating: None,
-            first: first.clone(),
-        };
-        let own = self.locks.entry(id).or_insert_with(new);
+        let at = self.locks.binary_search_by_key(&id, |it| it.0).unwrap_or_else(|at| {
+            let first = first.clone();
+            self.locks.insert(
+                at,
+                (id, Lock { true_until: 0, needed_until: 0, answered_at: 0, validating: None, first }),
+            );
+            at
+        });
+        let own = &mut self.locks[at].1;
         // The lock was whole when this page was read. That says nothing of an answer that this one has passed.
         if own.answered_at < sent_at || Bug::OwnShardNotValidated.is_planted() {
             (own.true_until, own.needed_until) = (until, self.true_from);
@@ -85,7 +86,9 @@ impl Moment {
 
     /// Whether the reads that were answered before this tick may be handed out.
     pub(super) fn is_settled(&mut self, tick: Nanos) -> bool {
-        if tick > self.settled_before && self.locks.values().all(|lock| lock.true_until > lock.needed_until) {
+        if tick > self.settled_before
+            && self.locks.iter().all(|(_, lock)| lock.true_until > lock.needed_until)
+        {
             self.settled_before = self.last_tick;
         }
         tick <= self.settled_before
@@ -94,7 +97,7 @@ impl Moment {
     /// Returns the round's tick, and the locks that it has to find whole.
     pub(super) fn begin_round(&mut self, now: Nanos) -> (Nanos, Vec<LockId>) {
         let began = self.tick(now);
-        for lock in self.locks.values_mut() {
+        for (_, lock) in &mut self.locks {
             lock.validating = (lock.true_until <= lock.needed_until).then_some(began);
         }
         (began, self.locks.iter().filter(|(_, lock)| lock.validating.is_some()).map(|(id, _)| *id).collect())
@@ -102,7 +105,7 @@ impl Moment {
 
     /// The round has found all its locks whole.
     pub(super) fn end_round(&mut self, began: Nanos) {
-        for lock in self.locks.values_mut() {
+        for (_, lock) in &mut self.locks {
             lock.true_until = lock.true_until.max(lock.validating.take().unwrap_or(0));
         }
         let covered = if Bug::RoundCoversLateReads.is_planted() { self.last_tick } else { began };
@@ -111,11 +114,14 @@ impl Moment {
 
     /// Forgets locks that the commit has dropped by writing a key of theirs. They need no release.
     pub(super) fn forget_locks(&mut self, is_written: impl Fn(&[u8]) -> bool) {
-        self.locks.retain(|_, lock| !matches!(&lock.first, Span::Key(key) if is_written(key)));
+        self.locks.retain(|(_, lock)| !matches!(&lock.first, Span::Key(key) if is_written(key)));
     }
 
     pub(super) fn locked_shards(&self) -> impl Iterator<Item = Route> {
         let mut last = None;
-        self.locks.keys().map(|(route, _)| *route).filter(move |route| last.replace(*route) != Some(*route))
+        self.locks
+            .iter()
+            .map(|((route, _), _)| *route)
+            .filter(move |route| last.replace(*route) != Some(*route))
     }
 }

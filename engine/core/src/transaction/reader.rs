@@ -51,8 +51,19 @@ pub(super) struct State {
     pub(super) is_overtaken: bool,
     /// The round of validation that is under way.
     round: Option<Shared<()>>,
-    /// Gets that have begun, and aren't sent yet.
+    /// A get has begun, and is yet to see whether others have joined it.
+    is_gathering: bool,
+    /// Gets that have joined, and aren't sent yet.
     gathered: Option<(Vec<SmallBytes>, Shared<Values>)>,
+}
+
+impl State {
+    /// Returns the place of the key's value among those that are read together.
+    fn gather(&mut self, key: &SmallBytes) -> (usize, Shared<Values>) {
+        let (keys, shared) = self.gathered.get_or_insert_default();
+        keys.push(key.clone());
+        (keys.len() - 1, shared.clone())
+    }
 }
 
 /// A span that is still to be read, and the place of its page in the result.
@@ -80,18 +91,22 @@ impl Reader {
         key: SmallBytes,
         deadline: Nanos,
     ) -> Result<Option<SmallBytes>, TransactError> {
-        let (at, shared) = {
-            let mut state = self.state.lock();
-            let (keys, shared) = state.gathered.get_or_insert_default();
-            keys.push(key.clone());
-            (keys.len() - 1, shared.clone())
-        };
+        let is_first = !std::mem::replace(&mut self.state.lock().is_gathering, true);
+        let mut joined = (!is_first).then(|| self.state.lock().gather(&key));
         yield_now().await;
-        let unsent = self.state.lock().gathered.take_if(|(_, it)| Arc::ptr_eq(it, &shared));
-        if unsent.as_ref().is_none_or(|(keys, _)| keys.len() > 1) {
-            if let (Some((keys, shared)), this) = (unsent, self.clone()) {
-                spawn(async move { shared.keep(this.get_many(&keys, Mode::Checked, deadline).await) });
+        let unsent = {
+            let mut state = self.state.lock();
+            if is_first && state.gathered.is_some() {
+                joined = Some(state.gather(&key));
             }
+            state.is_gathering = false;
+            state.gathered.take()
+        };
+        if let Some((keys, shared)) = unsent {
+            let this = self.clone();
+            spawn(async move { shared.keep(this.get_many(&keys, Mode::Checked, deadline).await) });
+        }
+        if let Some((at, shared)) = joined {
             match shared.wait().await {
                 Ok(values) => return Ok(values[at].clone()),
                 Err(TransactError::Conflict) => return Err(TransactError::Conflict),
@@ -99,7 +114,8 @@ impl Reader {
                 Err(_) => {}
             }
         }
-        Ok(self.get_many(&[key], Mode::Checked, deadline).await?.remove(0))
+        let mut page = self.page(Span::Key(key), &Reads::default(), Mode::Checked, deadline).await?;
+        Ok(page.rows.pop().map(|(.., value)| value))
     }
 
     pub(super) async fn get_many(
@@ -114,7 +130,7 @@ impl Reader {
         self.read(wanted, &Reads::default(), mode, deadline, take).await.map(|()| values)
     }
 
-    /// Reads the first page of a range, as `how` says.
+    /// Reads a key, or the first page of a range, as `how` says.
     pub(super) async fn page(
         self: &Arc<Self>,
         range: Span,
@@ -192,7 +208,8 @@ impl Reader {
         let shard = shard_of(&map, last, how.reverse).filter(|it| it.epoch.range > 0)?;
         let count =
             wanted.iter().rev().take(keys_max).take_while(|(span, _)| span.lies_in(&shard.range)).count();
-        let (route, wanted) = (shard.route(), wanted.split_off(wanted.len() - count.max(1)));
+        let (route, left) = (shard.route(), wanted.len() - count.max(1));
+        let wanted = if left == 0 { std::mem::take(wanted) } else { wanted.split_off(left) };
         let (mut reads, mut state) = (how.clone(), self.state.lock());
         if mode == Mode::ForUpdate {
             state.place.join(port);
@@ -201,7 +218,7 @@ impl Reader {
             (reads.reader, reads.ticket) = (Some(self.id), state.place.ticket_for(route));
         }
         reads.begins_retry = std::mem::take(&mut state.place.is_uncounted_retry);
-        reads.spans.extend(wanted.iter().map(|(span, _)| {
+        reads.spans = Vec::from_iter(wanted.iter().map(|(span, _)| {
             let access = if mode == Mode::ForUpdate { Access::Write } else { state.place.access_to(span) };
             let own = || span.clip(&shard.range).expect("the shard has the range's first key").into();
             (if count > 0 { span.clone() } else { own() }, access)

@@ -265,8 +265,13 @@ impl HashedRows {
     /// The entry for a key; `None` = it has no row.
     #[inline]
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
+        self.find(key).map(Packed::entry)
+    }
+
+    #[inline]
+    pub(super) fn find(&self, key: &[u8]) -> Option<Packed<'_>> {
         let of_key = |newest| Some(self.shared.row(self.own(newest)?)).filter(|row| row.has_key(key));
-        self.shared.probe(hash_of(key), of_key).1.map(Packed::entry)
+        self.shared.probe(hash_of(key), of_key).1
     }
 
     /// The address of this copy's row of a key, given that of the key's newest row.

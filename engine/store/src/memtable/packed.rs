@@ -94,6 +94,10 @@ impl<'a> Packed<'a> {
         self.words[HEAD_WORDS..self.value_at()].iter().map(|word| word.load(Relaxed))
     }
 
+    pub(super) fn version(self) -> u64 {
+        self.words[1].load(Relaxed)
+    }
+
     pub(super) fn is_deleted(self) -> bool {
         self.value_len().is_none()
     }
@@ -125,8 +129,7 @@ impl<'a> Packed<'a> {
         buffer.resize(8 * self.words.len(), 0);
         let words = buffer.as_chunks_mut().0.iter_mut().zip(self.words);
         words.for_each(|(bytes, word)| *bytes = word.load(Relaxed).to_le_bytes());
-        let value =
-            self.value_len().map(|len| (self.words[1].load(Relaxed), &buffer[8 * self.value_at()..][..len]));
+        let value = self.value_len().map(|len| (self.version(), &buffer[8 * self.value_at()..][..len]));
         see(&buffer[8 * HEAD_WORDS..][..self.key_len()], value)
     }
 
@@ -138,7 +141,7 @@ impl<'a> Packed<'a> {
         if let Some(last) = words.get(whole.len()) {
             rest.copy_from_slice(&last.load(Relaxed).to_le_bytes()[..rest.len()]);
         }
-        Some(Versioned { version: self.words[1].load(Relaxed), value: value.into() })
+        Some(Versioned { version: self.version(), value: value.into() })
     }
 
     /// Writes the row, with another link, to the beginning of `place`.

@@ -1,0 +1,151 @@
+//! Reads a step in its archive. A leader finds a command's keys there, and each replica judges its conditions there.
+//! Only the effects are decoded, once, when the step is applied.
+
+use super::part::{ArchivedChange, ArchivedCheck, ArchivedPart, ArchivedVoucher, Check};
+use super::span::{Access, Span, visit_batch};
+use super::step::{ArchivedCleanup, ArchivedStep, STEP_VERSION};
+use crate::archive::Aligned;
+use crate::command::CommandHead;
+use crate::descriptor::KeyRange;
+use rkyv::rancor::Failure;
+
+/// A [`Check`] whose bytes lie in one, or in an archive.
+#[derive(Clone, Copy)]
+pub(super) enum CheckRef<'a> {
+    Equals(&'a [u8], &'a [u8]),
+    Absent(&'a [u8]),
+    Version(&'a [u8], u64),
+    Rows((&'a [u8], &'a [u8]), u32, u64),
+    Vouched((&'a [u8], &'a [u8])),
+}
+
+impl<'a> From<&'a Check> for CheckRef<'a> {
+    fn from(check: &'a Check) -> Self {
+        match check {
+            Check::Equals(key, value) => Self::Equals(key, value),
+            Check::Absent(key) => Self::Absent(key),
+            Check::Version(key, version) => Self::Version(key, *version),
+            Check::Rows((start, end), count, newest) => Self::Rows((start, end), *count, *newest),
+            Check::Vouched(it) => Self::Vouched((&it.range.0, &it.range.1)),
+        }
+    }
+}
+
+impl<'a> From<&'a ArchivedCheck> for CheckRef<'a> {
+    fn from(check: &'a ArchivedCheck) -> Self {
+        match check {
+            ArchivedCheck::Equals(key, value) => Self::Equals(key, value),
+            ArchivedCheck::Absent(key) => Self::Absent(key),
+            ArchivedCheck::Version(key, version) => Self::Version(key, version.into()),
+            ArchivedCheck::Rows(range, count, newest) => {
+                Self::Rows((&range.0, &range.1), count.into(), newest.into())
+            }
+            ArchivedCheck::Vouched(it) => Self::Vouched((&it.range.0, &it.range.1)),
+        }
+    }
+}
+
+impl<'a> CheckRef<'a> {
+    pub(super) fn span(self) -> Span<&'a [u8]> {
+        match self {
+            Self::Equals(key, _) | Self::Absent(key) | Self::Version(key, _) => Span::Key(key),
+            Self::Rows((start, end), ..) | Self::Vouched((start, end)) => Span::Range(start, end),
+        }
+    }
+
+    pub(super) fn size(self) -> usize {
+        self.span().size()
+            + match self {
+                Self::Equals(_, value) => value.len(),
+                Self::Vouched(_) => size_of::<ArchivedVoucher>() + align_of::<ArchivedVoucher>(),
+                _ => 0,
+            }
+    }
+}
+
+impl ArchivedPart {
+    pub(super) fn checks(&self) -> impl ExactSizeIterator<Item = CheckRef<'_>> + Clone {
+        self.checks.iter().map(CheckRef::from)
+    }
+
+    pub(super) fn vouchers(&self) -> impl Iterator<Item = &ArchivedVoucher> {
+        self.checks
+            .iter()
+            .filter_map(|it| if let ArchivedCheck::Vouched(it) = it { Some(&**it) } else { None })
+    }
+
+    /// All that it writes, and then all that it reads.
+    pub(super) fn spans(&self) -> impl Iterator<Item = (Span<&[u8]>, Access)> {
+        let writes = self.changes.iter().map(|change| match change {
+            ArchivedChange::Put(key, _) | ArchivedChange::Delete(key) | ArchivedChange::Add(key, _) => {
+                Span::Key(&key[..])
+            }
+            ArchivedChange::DeleteRange(start, end) => Span::Range(&start[..], &end[..]),
+        });
+        writes.map(|span| (span, Access::Write)).chain(self.checks().map(|it| (it.span(), Access::Read)))
+    }
+}
+
+impl ArchivedStep {
+    /// `None` if the payload is malformed.
+    pub(super) fn within(payload: &Aligned) -> Option<&Self> {
+        rkyv::access::<Self, Failure>(payload).ok()
+    }
+
+    pub(super) fn part(&self) -> Option<&ArchivedPart> {
+        match self {
+            Self::Prepare { part, .. } | Self::Commit { part, .. } => Some(part),
+            Self::Cleanup(_) => None,
+        }
+    }
+
+    /// Whether it waits for a lock or a pause. Only a step whose transaction holds no locks may.
+    pub(super) fn may_wait(&self) -> bool {
+        matches!(self, Self::Commit { others, .. } if others.is_empty())
+    }
+
+    /// Whether a shard with this range has all keys that it needs.
+    pub(super) fn lies_in(&self, range: &KeyRange) -> bool {
+        let has_primary = match self {
+            Self::Commit { primary, .. } | Self::Cleanup(ArchivedCleanup::CheckStatus { primary, .. }) => {
+                range.contains(primary)
+            }
+            Self::Prepare { .. } | Self::Cleanup(_) => true,
+        };
+        has_primary && self.part().is_none_or(|part| part.spans().all(|(span, _)| span.lies_in(range)))
+    }
+}
+
+/// The payload of a command of any version.
+#[derive(Clone, Copy)]
+pub(super) enum Payload<'a> {
+    Step(&'a ArchivedStep),
+    Plain(&'a [u8]),
+}
+
+impl<'a> Payload<'a> {
+    /// A step is copied into `room`. A malformed command touches no key.
+    pub(super) fn of(command: &'a [u8], room: &'a mut Option<Aligned>) -> Self {
+        let payload = CommandHead::split(command).map_or(&[][..], |(_, payload)| payload);
+        if CommandHead::version_of(command) < STEP_VERSION {
+            return Self::Plain(payload);
+        }
+        ArchivedStep::within(room.insert(Aligned::copy_of(payload))).map_or(Self::Plain(&[]), Self::Step)
+    }
+
+    pub(super) fn step(self) -> Option<&'a ArchivedStep> {
+        if let Self::Step(step) = self { Some(step) } else { None }
+    }
+
+    /// Visits what it reads and writes.
+    pub(super) fn visit(self, mut see: impl FnMut(Span<&[u8]>, Access)) {
+        match self {
+            Self::Plain(payload) => visit_batch(payload, see),
+            Self::Step(step) => step
+                .part()
+                .into_iter()
+                .flat_map(ArchivedPart::spans)
+                .for_each(|(span, access)| see(span, access)),
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! [`FewKeys`]: some keys with their owners, in no order. A key is sought among short hashes, which take a few cache
+//! lines. A tree would miss the cache at each level.
+
+use super::small_bytes::SmallBytes;
+use super::span::Span;
+
+const KEYS_MAX: usize = if cfg!(test) { 8 } else { 96 };
+
+#[derive(Clone, Debug)]
+pub(super) struct FewKeys<O> {
+    hashes: [u16; KEYS_MAX],
+    keys: Vec<(SmallBytes, O)>,
+}
+
+/// Keys mostly differ at their ends.
+fn hash_of(key: &[u8]) -> u16 {
+    key.iter().rev().take(16).fold(0, |hash, byte| hash.wrapping_mul(0x9E37).wrapping_add(u16::from(*byte)))
+}
+
+impl<O> Default for FewKeys<O> {
+    fn default() -> Self {
+        Self { hashes: [0; KEYS_MAX], keys: Vec::new() }
+    }
+}
+
+impl<O: Copy + Eq> FewKeys<O> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.keys.len() < KEYS_MAX
+    }
+
+    pub(super) fn push(&mut self, key: SmallBytes, owner: O) {
+        self.hashes[self.keys.len()] = hash_of(&key);
+        self.keys.push((key, owner));
+    }
+
+    pub(super) fn remove(&mut self, at: usize) {
+        self.keys.swap_remove(at);
+        self.hashes[at] = self.hashes[self.keys.len()];
+    }
+
+    /// The place and the owner of the first key in the span whose owner is taken.
+    pub(super) fn find(&self, span: Span<&[u8]>, mut takes: impl FnMut(O) -> bool) -> Option<(usize, O)> {
+        let (mut all, hash) = (self.keys.iter().zip(&self.hashes), hash_of(span.start()));
+        let at = match span {
+            Span::Key(sought) => {
+                all.position(|((key, owner), it)| *it == hash && **key == *sought && takes(*owner))
+            }
+            Span::Range(..) => {
+                all.position(|((key, owner), _)| span.overlaps(&Span::Key(key)) && takes(*owner))
+            }
+        }?;
+        Some((at, self.keys[at].1))
+    }
+}
