@@ -328,7 +328,7 @@ bugs! {
     WritesDuringPageMissed,
     /// A leader validates without confirming its term.
     ValidatedByOldLeader [hunted: false],
-    /// A read doesn't validate its own shard, although another one was under way.
+    /// A read doesn't validate the earlier locks in its own shard.
     OwnShardNotValidated,
     /// A range condition misses rows that were deleted.
     RangeNotCounted,

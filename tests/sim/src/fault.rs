@@ -493,7 +493,8 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn undo(&mut self, fault: &Fault) {
+    /// Ends a fault.
+    pub fn undo(&mut self, fault: &Fault) {
         let now = self.now();
         match fault {
             // What all opened meanwhile, others may have blocked since.

@@ -10,7 +10,7 @@
 //! a newer row                               =============| request ... answer      the first lock is validated
 //! ```
 
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Bug, Nanos, if_planted};
 use floe_shard::Route;
 use floe_shard::transaction::{Span, Token};
 
@@ -61,6 +61,7 @@ impl Moment {
         let from = if Bug::AgeFromSend.is_planted() { sent_at } else { answered_at }.saturating_sub(age_ns);
         let until = if Bug::TrueUntilAnswer.is_planted() { answered_at } else { sent_at };
         for ((route, _), other) in self.locks.iter_mut().filter(|(other, _)| *other != id) {
+            if_planted!(Bug::OwnShardNotValidated if *route == id.0 => continue);
             other.needed_until = other.needed_until.max(from);
             has_broken |= *route == id.0;
         }
@@ -74,7 +75,7 @@ impl Moment {
         });
         let own = &mut self.locks[at].1;
         // The lock was whole when this page was read. That says nothing of an answer that this one has passed.
-        if own.answered_at < sent_at || Bug::OwnShardNotValidated.is_planted() {
+        if own.answered_at < sent_at {
             (own.true_until, own.needed_until) = (until, self.true_from);
         } else {
             (own.true_until, own.needed_until) = (own.true_until.min(until), self.true_from.max(from));
@@ -123,5 +124,23 @@ impl Moment {
             .iter()
             .map(|((route, _), _)| *route)
             .filter(move |route| last.replace(*route) != Some(*route))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A job may still read the first page, whose lock then doesn't yet know that it is broken.
+    #[test]
+    fn new_rows_under_one_lock_need_a_round_only_if_their_reads_have_overlapped() {
+        let lock = (Route { shard: floe_shard::ShardId(1), range_epoch: 1 }, Token::default());
+        for (sent_at, is_settled) in [(15, false), (25, true)] {
+            let mut moment = Moment::default();
+            moment.add(lock, &Span::Key("a".into()), 10, 0, 20);
+            moment.add(lock, &Span::Key("b".into()), sent_at, 0, 30);
+            let tick = moment.tick(0);
+            assert_eq!(moment.is_settled(tick), is_settled);
+        }
     }
 }

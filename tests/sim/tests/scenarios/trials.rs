@@ -1,6 +1,8 @@
 //! Faults in an idle cluster. A seed runs one of them, if a shard is fit for it; here each is known to run.
 
 use crate::scenarios::{heal_and_judge, load, on_plans};
+use floe_sim::fault::Fault;
+use floe_sim::network::NetworkProfile;
 use floe_sim::plan::Plan;
 use floe_sim::trial::Trial;
 
@@ -16,4 +18,22 @@ fn idle_groups_get_over_every_trial() {
         }
         cluster.finish()
     });
+}
+
+#[test]
+fn a_leader_stays_deaf_although_a_fault_of_the_network_ends_after_healing() {
+    let network = NetworkProfile { chaos_ppm: 300_000, ..NetworkProfile::default() };
+    on_plans(
+        |seed| Plan { network: network.clone(), ..Plan::quiet(seed, 3) },
+        |cluster| {
+            cluster.heal();
+            load(cluster, 20)?;
+            heal_and_judge(cluster)?;
+            cluster.undo(&Fault::Network);
+            assert_eq!(cluster.network.profile.chaos_ppm, 0);
+            cluster.demand_quiet()?;
+            assert!(cluster.run_trial(Trial::DeafLeader)?);
+            cluster.finish()
+        },
+    );
 }
