@@ -42,7 +42,7 @@ pub use self::proactor::LogDisk;
 pub use crate::config::{Driver, DriverKind};
 use crate::mailbox::Mailbox;
 use crate::tls::Keyring;
-use crate::transport::{HelloIdentity, PeerStores};
+use crate::transport::{DialPool, HelloIdentity, PeerStores};
 use floe_core::metrics::CoreMetrics;
 use floe_core::seam::{Effects, Event};
 use floe_raft::Nanos;
@@ -79,6 +79,8 @@ pub struct CoreSetup {
     pub identity: Arc<OnceLock<HelloIdentity>>,
     /// The directory ids of the peers.
     pub stores: Arc<PeerStores>,
+    /// The node's threads that connect to peers.
+    pub dial_pool: Arc<DialPool>,
     /// The node's TLS, if it has any.
     pub keyring: Option<Arc<Keyring>>,
     /// Where events go, with the core's number.

@@ -325,6 +325,7 @@ impl Engine {
                 cache_misses: sum.store_cache_misses,
             } = janitor.figures();
         }
+        sum.clients = self.gateway.lock().as_ref().map_or(0, |gateway| gateway.clients() as u64);
         sum.descriptors_lacked = floe_os::open_files::lacked();
         sum
     }

@@ -113,6 +113,8 @@ pub use floe_core::placement::{
     RangePin, StuckOrder,
 };
 pub use floe_core::protocol::codec::{CoreStatus, MapInfo, NodeStatus, ReplicaStatus};
+#[doc(hidden)]
+pub use floe_core::protocol::control::figures::{CoreLoad, NodeFigures};
 pub use floe_core::protocol::control::{Notice, SettingSource, SettingStatus};
 pub use floe_core::protocol::transaction::{ContendedKey, HeldCheckpoints, LockedKey};
 pub use floe_core::seam::StartReport;

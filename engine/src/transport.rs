@@ -2,8 +2,8 @@
 //!
 //! One TCP connection per core pair. The node with the lower id connects ([`Dialer`]), the other one
 //! accepts ([`Acceptor`]); both exchange hellos with blocking calls on threads of their own, under a time
-//! limit, and hand the socket to its core ([`crate::mailbox::Control::Accepted`]). With equal core counts
-//! core i talks only to core i; otherwise every core of one node connects to every core of the other.
+//! limit, and hand the socket to its core ([`crate::mailbox::Control::Accepted`]). Only cores that can own
+//! the same shard are connected. A node of an older release with another number of cores gets the full mesh.
 //!
 //! With TLS a handshake comes first, and everything else travels in its records (`channel.rs`). One port takes both TLS
 //! and plain text, told apart by the first byte. The node in a hello must be the one that the sender's certificate
@@ -18,6 +18,7 @@
 mod acceptor;
 mod addresses;
 mod channel;
+mod dial_pool;
 mod dialer;
 pub mod gateway;
 mod handshakes;
@@ -28,8 +29,9 @@ mod tests;
 
 pub use acceptor::Acceptor;
 pub(crate) use channel::Channel;
+pub use dial_pool::{DialPool, Dialer};
 pub(crate) use dialer::connect;
-pub use dialer::{DialError, DialSetup, Dialer};
+pub use dialer::{DialError, DialSetup};
 pub use floe_core::protocol::hello::{
     HELLO_LEN, Hello, HelloError, HelloIdentity, HelloKind, HelloReply, REPLY_LEN, RefusalCode,
 };

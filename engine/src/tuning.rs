@@ -57,7 +57,10 @@ impl Tuner {
     /// Makes all changes, or none.
     pub(crate) fn tune(&self, changes: &[(&str, &str)]) -> Result<(), ConfigError> {
         let mut current = self.current.lock();
-        let tuned = current.tuned(changes)?;
+        let mut tuned = current.tuned(changes)?;
+        if tuned.config.clients_max != current.config.clients_max {
+            tuned.config.clients_max = crate::open_files::clients_served(&tuned.config);
+        }
         for setting in Settings::list() {
             let (from, to) = (setting.value(&current), setting.value(&tuned));
             if from != to {
@@ -84,6 +87,10 @@ impl Tuner {
 
     pub(crate) fn settings(&self) -> Settings {
         self.current.lock().clone()
+    }
+
+    pub(crate) fn clients_max(&self) -> usize {
+        self.current.lock().config.clients_max
     }
 
     pub(crate) fn timeout(&self) -> Duration {

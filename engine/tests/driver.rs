@@ -145,6 +145,7 @@ fn start(dir: &Path, options: Options, script: impl Script + Send + 'static) -> 
         peers: options.peers,
         identity: Arc::new(OnceLock::from(identity(options.node))),
         stores: stores.clone(),
+        dial_pool: Arc::default(),
         keyring: None,
         events: sender,
         metrics: metrics.clone(),

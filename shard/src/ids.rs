@@ -61,9 +61,29 @@ impl ShardId {
     }
 }
 
+/// Whether two cores, each with its node's number of cores, can own the same shard.
+#[doc(hidden)]
+pub fn may_share_shards((one, mut divisor): (u16, u16), (other, mut rest): (u16, u16)) -> bool {
+    while rest > 0 {
+        (divisor, rest) = (rest, divisor % rest);
+    }
+    one.abs_diff(other).is_multiple_of(divisor)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cores_may_share_shards_exactly_if_some_shard_lies_on_both() {
+        for (cores, other_cores) in [(1, 5), (4, 4), (4, 6), (8, 4), (7, 8)] {
+            for (one, other) in (0..cores).flat_map(|one| (0..other_cores).map(move |other| (one, other))) {
+                let is_shared =
+                    (0..2000).map(ShardId).any(|it| (it.core(cores), it.core(other_cores)) == (one, other));
+                assert_eq!(may_share_shards((one, cores), (other, other_cores)), is_shared);
+            }
+        }
+    }
 
     #[test]
     fn placement_on_cores_is_frozen() {

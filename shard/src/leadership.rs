@@ -150,6 +150,10 @@ impl Leadership {
         self.supports.connect(peer, now);
     }
 
+    pub(crate) fn take_round_trips(&mut self) -> impl Iterator<Item = (NodeId, Nanos)> {
+        self.supports.take_round_trips()
+    }
+
     pub(crate) fn on_peer_down(&mut self, peer: CoreAddr) {
         self.peers.down(peer);
         self.supports.disconnect(peer);

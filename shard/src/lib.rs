@@ -114,6 +114,8 @@ pub use command::{
 pub use config::{BatchLimits, DUMP_PULL_BYTES_MAX, SessionLimits, ShardConfig};
 pub use descriptor::{BadDescriptor, Descriptor, KeyRange, ReplicaPlace, ReplicaRole, ShardMap, pre_split};
 pub use group::FOUNDED_AT;
+#[doc(hidden)]
+pub use ids::may_share_shards;
 pub use ids::{CoreAddr, Epoch, NodeId, Route, ShardId};
 #[doc(hidden)]
 pub use leader_request::{LeaderReply, LeaderRequest};

@@ -1,6 +1,7 @@
 //! The figures that a core counts. Only the core writes them, and any thread may read them. No decision uses them.
 
 use crate::protocol::control::Notice;
+use crate::protocol::control::figures::CoreLoad;
 use crate::protocol::transaction::{ContendedKey, LockedKey};
 pub use floe_os::latency::Latency;
 use floe_os::latency::new_histogram;
@@ -71,6 +72,11 @@ macro_rules! numbers {
             /// Keys at which transactions have waited in line lately, and how often.
             #[doc(hidden)]
             pub contended_keys: Mutex<Vec<ContendedKey>>,
+            #[doc(hidden)]
+            pub load: Mutex<CoreLoad>,
+            /// For shards without a replica on this node: where the core forwards their requests to.
+            #[doc(hidden)]
+            pub forwards_to: Mutex<BTreeMap<ShardId, NodeId>>,
         }
 
         totals! { $($(#[doc = $doc])* $kind $name,)* $($(#[doc = $added_doc])* $added_kind $added,)* }
@@ -254,6 +260,8 @@ numbers! {
         gauge lock_table_bytes,
         /// Requests that wait for a lock, a claim, or a snapshot's pause.
         gauge requests_blocked,
+        /// Remote clients that count against `clients_max`.
+        gauge clients,
         /// Bytes of the tables that flushes have written.
         counter store_flushed_bytes,
         /// Bytes of the tables that compaction has written.

@@ -31,6 +31,8 @@ mod disk_watch;
 mod founding;
 mod gauges;
 mod inbox;
+mod load;
+mod members_found;
 mod outbox;
 mod ownership;
 mod placement;

@@ -33,3 +33,9 @@ pub fn random() -> u64 {
 pub fn wall_s() -> i64 {
     (wall() / 1_000_000_000) as i64
 }
+
+/// The processor time of this process so far.
+pub fn cpu_ns() -> Nanos {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+}

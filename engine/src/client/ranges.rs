@@ -32,7 +32,8 @@ impl Client {
     }
 
     /// Lets shards merge by themselves at these keys.
-    pub(crate) fn make_automatic(&self, keys: &[Vec<u8>]) -> Call<(), ClusterError> {
+    #[doc(hidden)]
+    pub fn make_automatic(&self, keys: &[Vec<u8>]) -> Call<(), ClusterError> {
         self.ask(MetaRequest::MakeAutomatic(keys.to_vec()), |reply| Ok(reply.into_meta().map(drop)?))
     }
 

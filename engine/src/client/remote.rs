@@ -283,7 +283,7 @@ impl Inner {
             }
             Listing::Leaders { leaders, split } => {
                 self.learn(&split)?;
-                self.table.lock().on_leaders(at, &leaders);
+                self.table.lock().on_leaders(at, &leaders, clock::now());
             }
             Listing::Status { .. } => return Err(MISFIT.into()),
         }
@@ -312,7 +312,7 @@ impl Inner {
     /// The map contradicts itself.
     fn on_map(&self, at: usize, info: MapInfo) -> Result<(), String> {
         let mut table = self.table.lock();
-        if let Some(map) = routes::map_of(&info, table.version)? {
+        if let Some(map) = map_pages::map_of(&info, table.version)? {
             (table.told, table.version) = (Arc::new(map), info.version);
             self.routing_table.learn(table.told.iter());
         }

@@ -12,6 +12,7 @@ const WRITE_BUFFER: &str = "store.write_buffer_bytes";
 const LOG_MEMORY: &str = "log_memory_bytes";
 const LOG: &str = "wal.bytes_max";
 const OPEN_FILES: &str = "store.open_files_max";
+const CLIENTS: &str = "clients_max";
 const COMPACTORS: &str = "store.compactors";
 
 /// What takes memory, and its part of [`PARTS`]. The rest is left for queues, threads and the allocator.
@@ -39,7 +40,7 @@ pub(crate) struct Budgets {
 
 impl Setting {
     pub(super) fn is_budget(&self) -> bool {
-        self.follows_memory() || [OPEN_FILES, COMPACTORS].contains(&self.name)
+        self.follows_memory() || [OPEN_FILES, CLIENTS, COMPACTORS].contains(&self.name)
     }
 
     fn follows_memory(&self) -> bool {
@@ -100,6 +101,7 @@ impl Settings {
             log.max(self.config.wal.bytes_max).max(self.config.wal.segment_bytes_max.saturating_mul(4)),
         );
         self.fit(OPEN_FILES, (machine.open_files.saturating_sub(8192) / 2).clamp(256, 65_536));
+        self.fit(CLIENTS, (machine.open_files.saturating_sub(1024) / 3).clamp(128, 65_536));
         self.fit(COMPACTORS, (machine.processors as u64 / 2).clamp(2, 32));
     }
 

@@ -406,6 +406,7 @@ mod tests {
                     settings.compaction,
                     rate,
                     settings.config.timeout,
+                    settings.config.clients_max,
                     settings.scrub_period
                 )
             )

@@ -98,8 +98,9 @@ table! {
     /// Requests under way per core. Further ones are refused as busy. More absorb longer bursts, but wait longer and
     /// take more memory.
     "requests_max": [config.requests_max], Count, 1..=1 << 24, AtStart;
-    /// Remote clients at once. Further ones are refused. Each takes a file descriptor.
-    "clients_max": [config.clients_max], Count, 0..=4096, AtStart;
+    /// Remote clients at once. Further ones are refused. Each takes a file descriptor. "auto" follows the limit of open
+    /// files.
+    "clients_max": [config.clients_max], Count, 0..=65_536, Live;
     /// Bytes that may wait to be sent to one core of another node. Frames beyond that are dropped and sent again.
     "send_queue_bytes_max": [config.send_queue_bytes_max], Bytes, 32 * MIB..=ANY, AtStart;
     /// Bytes of log after which a shard flushes its state. Less means shorter restarts, but more flushes. 0 = by need:

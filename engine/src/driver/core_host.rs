@@ -14,7 +14,7 @@ use crate::mailbox::load_shedder::{AdmissionController, Arrival};
 use crate::mailbox::{Control, Mailbox, PeerSocket, Post, Posting, TaskRunner, core_stopped};
 use crate::session::client_poller::PollerLoan;
 use crate::tls::Keyring;
-use crate::transport::{DialSetup, Dialer, HelloIdentity, PeerStores};
+use crate::transport::{DialPool, DialSetup, Dialer, HelloIdentity, PeerStores};
 use floe_core::metrics::CoreMetrics;
 use floe_core::op::{Op, Reply};
 use floe_core::seam::{Effects, Event, Input};
@@ -69,6 +69,7 @@ pub(super) struct CoreHost {
     pub(super) background: Background,
     /// Empty until the node has booted.
     dialers: BTreeMap<NodeId, Dialer>,
+    dial_pool: Arc<DialPool>,
     peers: Vec<(NodeId, String)>,
     identity: Arc<OnceLock<HelloIdentity>>,
     stores: Arc<PeerStores>,
@@ -103,6 +104,7 @@ impl CoreHost {
             events: setup.events,
             background,
             dialers: BTreeMap::new(),
+            dial_pool: setup.dial_pool,
             peers: setup.peers,
             identity: setup.identity,
             stores: setup.stores,
@@ -261,7 +263,7 @@ impl CoreHost {
             if self.dialers.contains_key(peer) {
                 continue;
             }
-            let dialer = Dialer::start(DialSetup {
+            let dialer = self.dial_pool.dial(DialSetup {
                 peer: *peer,
                 address: address.clone(),
                 core: self.me.core,

@@ -9,7 +9,7 @@ use crate::driver::CoreSetup;
 use crate::mailbox::{Control, Mailbox, TaskRunner};
 use crate::node_handle::readers::Readers;
 use crate::node_handle::{Cores, NodeHandle};
-use crate::transport::{HelloIdentity, PeerStores};
+use crate::transport::{DialPool, HelloIdentity, PeerStores};
 use floe_core::merge;
 use floe_core::metrics::CoreMetrics;
 use floe_core::placement::ClusterVersion;
@@ -35,6 +35,7 @@ pub(super) struct Parts {
     cells: Arc<ReadCells>,
     pub identity: Arc<OnceLock<HelloIdentity>>,
     pub stores: Arc<PeerStores>,
+    dial_pool: Arc<DialPool>,
     machines: MachineFactory,
     pub entry: Entry,
     pub disk: Arc<DiskSpace>,
@@ -60,6 +61,7 @@ impl Parts {
             stores: Arc::new(stores.with_cluster_state(entry.cluster_state.clone())),
             machines,
             disk: Arc::default(),
+            dial_pool: Arc::default(),
             tuning: settings.core_tuning(),
             entry,
         }
@@ -162,6 +164,7 @@ impl Parts {
             peers: self.entry.cluster_state.members().into_iter().collect(),
             identity: self.identity.clone(),
             stores: self.stores.clone(),
+            dial_pool: self.dial_pool.clone(),
             keyring: self.entry.keyring.clone(),
             events,
             metrics: self.metrics[at].clone(),

@@ -1,30 +1,18 @@
-//! The connecting side: one thread per core and peer node, asleep while its connections are up. Resolving a name
-//! blocks, so it happens on these threads and never on a core's.
+//! The connecting side of one connection. It blocks, so it never runs on a core: see `dial_pool.rs`.
 
 use super::channel::{Channel, ChannelError};
-use super::{
-    HELLO_TIMEOUT, Hello, HelloIdentity, HelloReply, PeerStores, RefusalCode, STACK_BYTES, addresses,
-};
+use super::{HELLO_TIMEOUT, Hello, HelloIdentity, HelloReply, PeerStores, RefusalCode, addresses};
 use crate::mailbox::{Control, Mailbox, PeerSocket};
 use crate::tls::{Certificate, Holder, Keyring};
 use floe_core::boot_record::cluster_text;
 use floe_core::protocol::incarnations::Objection;
 use floe_shard::NodeId;
-use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Pause between attempts of a node that is kept out until it is started with another directory. It goes on trying, so
-/// that its peers' logs go on saying why.
-const BACKOFF_EXCLUDED: Duration = Duration::from_secs(30);
-/// After a connection that lived for this long the back-off begins with the shortest one again.
-const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// How long a peer may be away before that is worth a warning: nodes start and stop one after the other.
 const AWAY_AFTER: Duration = Duration::from_secs(5);
 
@@ -46,51 +34,9 @@ pub struct DialSetup {
     pub mailbox: Arc<Mailbox>,
 }
 
-/// Keeps one core connected to the cores of one peer node that it should be connected to. Its thread ends
-/// soon after this is dropped.
-pub struct Dialer {
-    lost: Sender<u16>,
-}
-
-impl Dialer {
-    /// Starts the thread.
-    ///
-    /// # Errors
-    /// If the thread can't be started.
-    pub fn start(setup: DialSetup) -> io::Result<Self> {
-        let (lost, commands) = channel();
-        let name = format!("floe-{}-c{}-dial-{}", setup.own.node, setup.core, setup.peer);
-        let thread = std::thread::Builder::new().name(name).stack_size(STACK_BYTES);
-        thread.spawn(move || DialLoop::new(setup, commands).run())?;
-        Ok(Self { lost })
-    }
-
-    /// The connection to this core of the peer is gone: make a new one.
-    pub fn lost(&self, core: u16) {
-        // An error means that the thread has ended, as it does when the core stops.
-        let _ = self.lost.send(core);
-    }
-}
-
-/// One core of the peer's.
-struct Target {
-    /// When to try next; `None` while connected.
-    due: Option<Instant>,
-    backoff: Duration,
-    connected_at: Instant,
-}
-
-struct DialLoop {
-    setup: DialSetup,
-    commands: Receiver<u16>,
-    targets: BTreeMap<u16, Target>,
-    prng: u64,
-    complaints: Complaints,
-}
-
 /// What the log is told of attempts that fail.
 #[derive(Default)]
-struct Complaints {
+pub(super) struct Complaints {
     /// Since when all attempts have failed.
     since: Option<Instant>,
     /// What was said last, so that it is said once.
@@ -99,7 +45,7 @@ struct Complaints {
 
 impl Complaints {
     /// What the log is to be told of this error.
-    fn add(&mut self, error: &DialError, now: Instant) -> Option<&str> {
+    pub(super) fn add(&mut self, error: &DialError, now: Instant) -> Option<&str> {
         let since = *self.since.get_or_insert(now);
         if matches!(error, DialError::Io(..)) && now < since + AWAY_AFTER {
             return None;
@@ -142,107 +88,13 @@ impl DialError {
     }
 }
 
-impl DialLoop {
-    fn new(setup: DialSetup, commands: Receiver<u16>) -> Self {
-        let prng = setup.own.node.0 ^ setup.peer.0.rotate_left(24) ^ (u64::from(setup.core) << 48);
-        Self { setup, commands, targets: BTreeMap::new(), prng, complaints: Complaints::default() }
-    }
-
-    /// Runs until the core drops the other end of `commands`.
-    fn run(mut self) {
-        self.want(self.setup.core, Instant::now());
-        loop {
-            let now = Instant::now();
-            let due = self.targets.iter().filter_map(|(core, t)| Some((t.due?, *core))).min();
-            if let Some((_, core)) = due.filter(|(at, _)| *at <= now) {
-                let Ok(()) = self.dial(core) else { return };
-                continue;
-            }
-            match self.commands.recv_timeout(due.map_or(Duration::from_secs(3600), |(at, _)| at - now)) {
-                Ok(core) => self.on_lost(core),
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
-            }
-        }
-    }
-
-    fn want(&mut self, core: u16, due: Instant) {
-        let target = Target { due: Some(due), backoff: BACKOFF_MIN, connected_at: due };
-        self.targets.entry(core).or_insert(target);
-    }
-
-    fn on_lost(&mut self, core: u16) {
-        if let Some(target) = self.targets.get_mut(&core) {
-            if target.connected_at.elapsed() >= STABLE_AFTER {
-                target.backoff = BACKOFF_MIN;
-            }
-            self.retry_later(core);
-        }
-    }
-
-    /// Plans the next attempt after a random part of the back-off, at least half of it. The back-off then doubles.
-    fn retry_later(&mut self, core: u16) {
-        self.prng = self.prng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let is_excluded = self.setup.stores.is_older_copy();
-        if let Some(target) = self.targets.get_mut(&core) {
-            if is_excluded {
-                target.backoff = BACKOFF_EXCLUDED;
-            }
-            let half = target.backoff / 2;
-            let jitter = half.mul_f64((self.prng >> 40) as f64 / (1u64 << 24) as f64);
-            target.due = Some(Instant::now() + half + jitter);
-            target.backoff = (target.backoff * 2).min(BACKOFF_MAX);
-        }
-    }
-
-    /// One attempt. An error means that the core has stopped.
-    fn dial(&mut self, core: u16) -> Result<(), ()> {
-        let result = self.connect(core);
-        if let Err(TryRecvError::Disconnected) = self.commands.try_recv().map(|lost| self.on_lost(lost)) {
-            return Err(());
-        }
-        match result {
-            Ok(connection) => self.on_connected(core, connection),
-            Err(DialError::Refused(RefusalCode::NoSuchCore, _)) if core != 0 => {
-                // The peer has fewer cores: core 0 exists and tells how many.
-                self.targets.remove(&core);
-                self.want(0, Instant::now());
-            }
-            Err(error) => {
-                if let Some(reason) = self.complaints.add(&error, Instant::now()) {
-                    let DialSetup { peer, address, core, .. } = &self.setup;
-                    tracing::warn!(%peer, address, core, reason, "no connection; it is tried again");
-                }
-                self.retry_later(core);
-            }
-        }
-        Ok(())
-    }
-
-    fn on_connected(&mut self, core: u16, connection: PeerSocket) {
-        self.complaints = Complaints::default();
-        let now = Instant::now();
-        if connection.cores == self.setup.own.cores {
-            let own = self.setup.core;
-            self.targets.retain(|other, target| *other == own || target.due.is_none());
-            self.want(own, now);
-        } else {
-            self.targets.retain(|other, target| *other < connection.cores || target.due.is_none());
-            (0..connection.cores).for_each(|other| self.want(other, now));
-        }
-        if let Some(target) = self.targets.get_mut(&core) {
-            target.due = None;
-            target.connected_at = now;
-            self.setup.mailbox.control(Control::Accepted(connection));
-        }
-    }
-
+impl DialSetup {
     /// Exchanges hellos, checks that the right peer has answered, and tells it the verdict.
-    fn connect(&self, core: u16) -> Result<PeerSocket, DialError> {
-        let DialSetup { peer, ref address, ref stores, .. } = self.setup;
+    pub(super) fn connect(&self, core: u16) -> Result<PeerSocket, DialError> {
+        let Self { peer, ref address, ref stores, .. } = *self;
         stores.check_not_lost().map_err(|(_, why)| DialError::Wrong(why))?;
-        let own = stores.introduce(self.setup.own.hello(self.setup.core, core), peer);
-        let connected = connect(address, &own, self.setup.keyring.as_ref());
+        let own = stores.introduce(self.own.hello(self.core, core), peer);
+        let connected = connect(address, &own, self.keyring.as_ref());
         if let Err(DialError::Refused(code, text)) = &connected {
             stores.refused(peer, *code, text);
         }
@@ -259,14 +111,14 @@ impl DialLoop {
             super::peer_socket(&hello, channel).map_err(|error| DialError::Io("socket", error))
         });
         if stores.is_older_copy() {
-            self.setup.mailbox.control(Control::LeavePeers);
+            self.mailbox.control(Control::LeavePeers);
         }
         taken
     }
 
     fn check(&self, own: &Hello, hello: &Hello) -> Result<(), Objection> {
         let wrong = |text: String| Err((RefusalCode::Misfit, text));
-        if hello.node != self.setup.peer {
+        if hello.node != self.peer {
             return wrong(format!("{} answers at this address: check `members`", hello.node));
         }
         if hello.cluster != own.cluster {
@@ -283,7 +135,7 @@ impl DialLoop {
             let (min, max) = (hello.protocol_min, hello.protocol_max);
             return wrong(format!("{} speaks protocol versions {min} to {max}", hello.node));
         }
-        self.setup.stores.judge(own, hello)
+        self.stores.judge(own, hello)
     }
 }
 

@@ -71,7 +71,6 @@ pub struct Gateway {
     keyring: Option<Arc<Keyring>>,
     /// Whether commands are batches, whose keys can be read here.
     takes_batches: bool,
-    sessions_max: usize,
     sessions: Mutex<Sessions>,
     /// Threads for work that never waits, but takes time.
     helpers: Arc<Pool>,
@@ -114,7 +113,7 @@ impl Visit {
     fn may_have_rows(&mut self) -> bool {
         if self.is_spare
             && let mut sessions = self.gateway.sessions.lock()
-            && sessions.full.len() < self.gateway.sessions_max
+            && sessions.full.len() < self.gateway.tuner.clients_max()
         {
             sessions.spare.remove(&self.session.number);
             sessions.full.insert(self.session.number, Arc::clone(&self.session));
@@ -154,12 +153,15 @@ impl Gateway {
             metrics,
             tuner,
             keyring,
-            sessions_max: config.clients_max,
             sessions: Mutex::default(),
             helpers: Pool::new("floe-helper", HELPERS_PER_CORE * usize::from(config.cores), Priority::Normal),
             checkers: Pool::new("floe-check", 1 + usize::from(config.cores), Priority::Normal),
             clerks: Pool::new("floe-clerk", CLERKS, Priority::Normal),
         })
+    }
+
+    pub(crate) fn clients(&self) -> usize {
+        self.sessions.lock().full.len()
     }
 
     fn all_sessions(&self) -> Vec<Arc<Session>> {
@@ -175,12 +177,16 @@ impl Gateway {
         if !hello.has_control_frames() && !self.map_fits_a_frame() {
             return Err((RefusalCode::Version, listing::UPGRADE.into()));
         }
-        let has_room = !hello.for_rows || self.sessions.lock().full.len() < self.sessions_max;
+        let has_room = !hello.for_rows || self.sessions.lock().full.len() < self.tuner.clients_max();
         if has_room { Ok(()) } else { Err((RefusalCode::ManyClients, self.too_many())) }
     }
 
     fn too_many(&self) -> String {
-        format!("too many clients: node {} serves {}, its `clients_max`", self.node.0, self.sessions_max)
+        format!(
+            "too many clients: node {} serves {}, its `clients_max`",
+            self.node.0,
+            self.tuner.clients_max()
+        )
     }
 
     /// Has a client served after the hellos, until it goes.
@@ -197,7 +203,7 @@ impl Gateway {
         let (socket, cipher) = channel.hand_over().map_err(io)?;
         sys::watch_connection(socket.as_fd()).and_then(|()| socket.set_nonblocking(true)).map_err(io)?;
         let mut sessions = self.sessions.lock();
-        let is_spare = sessions.full.len() >= self.sessions_max;
+        let is_spare = sessions.full.len() >= self.tuner.clients_max();
         if sessions.is_closed {
             return Ok(());
         }

@@ -202,7 +202,7 @@ fn cores_of(mailbox: &Mailbox, count: usize) -> Vec<u16> {
 }
 
 #[test]
-fn a_core_connects_to_its_like_or_to_all_when_the_counts_differ() {
+fn a_core_connects_to_those_that_can_own_its_shards() {
     let (acceptor, mailboxes) = acceptor(3, &[1]);
     let (_like, to_like) = dial(&acceptor, 2, 3);
     assert_eq!(cores_of(&to_like, 1), [2]);
@@ -212,8 +212,27 @@ fn a_core_connects_to_its_like_or_to_all_when_the_counts_differ() {
     // Core 4 of 5: the acceptor has no core 4, and core 0 tells how many there are.
     let (_more, to_more) = dial(&acceptor, 4, 5);
     assert_eq!(cores_of(&to_more, 3), [0, 1, 2]);
+    let (_twice, to_twice) = dial(&acceptor, 4, 6);
+    assert_eq!(cores_of(&to_twice, 1), [1]);
     std::thread::sleep(Duration::from_millis(20));
-    assert!(to_like.take_control().is_none(), "one connection per core pair");
+    assert!(to_like.take_control().or(to_twice.take_control()).is_none(), "one connection per core pair");
+}
+
+#[test]
+fn a_peer_that_hangs_takes_one_thread_of_the_pool_for_all_cores() {
+    let ((acceptor, _mailboxes), hung) = (acceptor(1, &[1]), TcpListener::bind("127.0.0.1:0").unwrap());
+    let (pool, mailbox) = (Arc::<DialPool>::default(), Arc::new(Mailbox::new(1)));
+    let dial = |peer, address: String, core| {
+        let (own, stores, mailbox) = (identity(1, 64), acceptor.stores_of_1.clone(), mailbox.clone());
+        pool.dial(DialSetup { peer: NodeId(peer), address, core, own, stores, keyring: None, mailbox })
+            .unwrap()
+    };
+    let _waiting = Vec::from_iter((0..64).map(|core| dial(8, hung.local_addr().unwrap().to_string(), core)));
+    let _first = hung.accept().unwrap();
+    let _sound = dial(9, acceptor.address().to_string(), 0);
+    await_accepted(&mailbox);
+    hung.set_nonblocking(true).unwrap();
+    assert!(Vec::from_iter(hung.incoming().map_while(Result::ok)).len() < 5);
 }
 
 #[test]

@@ -109,7 +109,8 @@ impl Peers {
         self.lives.get(&core).map(|life| life.boot_epoch)
     }
 
-    /// Nodes with equal numbers of cores connect each core to its twin only; others connect every core to every core.
+    /// Nodes with equal numbers of cores connect each core to its twin only; with others it may be connected to any
+    /// core.
     pub(super) fn up(&mut self, node: NodeId, cores: u16) {
         assert!(cores > 0, "{node} says that it has no cores");
         self.cores_of.insert(node, cores);

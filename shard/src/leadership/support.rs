@@ -16,7 +16,7 @@
 //! 4. An answer promises no more than is durable, so the next boot waits the promise out (`lease.rs`, rule 4).
 
 use super::Fitness;
-use crate::ids::{CoreAddr, ShardId};
+use crate::ids::{CoreAddr, NodeId, ShardId};
 use floe_raft::{
     Bug, Config, GrantedSupport, LATE_MAX, Nanos, Planted, ReplicaId, Support, Term, if_planted, is_planted,
 };
@@ -124,6 +124,8 @@ struct Link {
     heard_at: Nanos,
     /// When it last answered on this connection; `None` = not for an election timeout.
     answered_at: Option<Nanos>,
+    /// The shortest one since it was last taken.
+    round_trip_ns: Option<Nanos>,
     giving: Option<Giving>,
     getting: Option<Getting>,
     is_heartbeat_due: bool,
@@ -245,6 +247,8 @@ impl Supports {
         let Some(link) = self.links.get_mut(&peer).filter(is_ours) else { return false };
         let is_back = link.answered_at.replace(now).is_none();
         link.heard_at = now;
+        link.round_trip_ns =
+            Some(now.saturating_sub(answer.sent_at).min(link.round_trip_ns.unwrap_or(Nanos::MAX)));
         if answer.sent_at >= link.repeated.1 {
             link.repeated = (Vec::new(), Nanos::MAX);
         }
@@ -351,6 +355,10 @@ impl Supports {
                 send(peer, SupportMessage { boot: self.boot, heartbeat, answer });
             }
         }
+    }
+
+    pub(super) fn take_round_trips(&mut self) -> impl Iterator<Item = (NodeId, Nanos)> {
+        self.links.iter_mut().filter_map(|(peer, link)| Some((peer.node, link.round_trip_ns.take()?)))
     }
 
     /// Lapses and epochs so far.

@@ -3,7 +3,7 @@
 use super::MultiRaft;
 use crate::config::SessionLimits;
 use crate::descriptor::{Descriptor, KeyRange};
-use crate::ids::{CoreAddr, ShardId};
+use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::leadership::Liveness;
 use crate::leadership::support::SupportMessage;
 use crate::machine::Compacting;
@@ -225,6 +225,18 @@ impl MultiRaft {
     pub fn set_wedged(&mut self, now: Nanos, wedged: bool) {
         self.advance_clock(now);
         self.leadership.set_wedged(wedged, &mut self.table);
+    }
+
+    /// The shortest round trip of a heartbeat to each peer core, since the last call.
+    #[doc(hidden)]
+    pub fn take_round_trips(&mut self) -> impl Iterator<Item = (NodeId, Nanos)> {
+        self.leadership.take_round_trips()
+    }
+
+    /// The busiest shards that were led here in the last window of samples, with their requests per second.
+    #[doc(hidden)]
+    pub fn hottest(&self) -> &[(ShardId, u64)] {
+        &self.splits.finder.hottest
     }
 
     /// Counters of support, and the lengths of the leaders' lists.

@@ -29,6 +29,8 @@ const KEPT: usize = 64;
 const BUSY_SAMPLES: u64 = 4 * KEPT as u64;
 /// Requests per second from which on a shard doesn't merge by itself, if no shard splits by load.
 const BUSY_RATE: u64 = 1000;
+/// Hot shards that a core names to operators.
+const HOTTEST_MAX: usize = 5;
 /// Keys among which the middle of a shard is chosen, roughly.
 const CANDIDATES: u64 = 4096;
 /// A machine without files is saved whole, so it splits at this part of the size.
@@ -65,6 +67,8 @@ pub(crate) struct Finder {
     findings: BTreeMap<ShardId, Finding>,
     /// The shards that had too many requests in the last window to merge.
     busy: BTreeSet<ShardId>,
+    /// The shards with the most requests in the last window, and how many per second.
+    pub(crate) hottest: Vec<(ShardId, u64)>,
     /// Why the rows of shards couldn't be read.
     failures: BTreeMap<ShardId, String>,
 }
@@ -146,7 +150,12 @@ impl Finder {
         if now < self.window_began + limits.window_ns {
             return;
         }
-        self.window_began = now;
+        let lasted_ms = ((now - std::mem::replace(&mut self.window_began, now)) / 1_000_000).max(1);
+        let rate =
+            |samples: &Samples| samples.count.saturating_mul(self.stride).saturating_mul(1000) / lasted_ms;
+        let mut hottest = Vec::from_iter(self.samples.iter().map(|(shard, it)| (*shard, rate(it))));
+        hottest.sort_by_key(|(_, rate)| std::cmp::Reverse(*rate));
+        self.hottest = hottest.iter().take(HOTTEST_MAX).copied().collect();
         self.findings
             .keys()
             .chain(self.samples.keys())

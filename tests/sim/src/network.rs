@@ -5,7 +5,7 @@
 //! connection is cut. With *chaos*, which TCP never does but Raft must tolerate, the parts of a frame that belong to
 //! Raft are also lost without a word, or arrive once more, late and out of order.
 //!
-//! Which cores connect: equal numbers if the nodes have equally many cores, else every pair. They do so only once one
+//! Cores connect if they can share a shard. They do so only once one
 //! has found the other's address (`addresses.rs`), and both have agreed (`hellos.rs`).
 
 use crate::clock::{MS, US};
@@ -482,7 +482,7 @@ fn side_of(pair: &Pair, node: NodeId) -> Option<usize> {
 /// The pairs of cores that connect.
 fn pairs((one, cores): (NodeId, u16), (other, other_cores): (NodeId, u16)) -> Vec<Pair> {
     let all = (0..cores).flat_map(|core| (0..other_cores).map(move |other_core| (core, other_core)));
-    all.filter(|(core, other_core)| cores != other_cores || core == other_core)
+    all.filter(|&(core, other_core)| floe_shard::may_share_shards((core, cores), (other_core, other_cores)))
         .map(|(core, other_core)| {
             pair_of(CoreAddr { node: one, core }, CoreAddr { node: other, core: other_core })
         })

@@ -35,6 +35,7 @@ mod identity;
 mod import_keys;
 mod large_answers;
 mod late_changes;
+mod load;
 mod log_space;
 mod loop_disk;
 mod lost_nodes;

@@ -1,6 +1,6 @@
 //! What remote clients cost a node, and that none of them holds up another one.
 
-use crate::fixture::{GUARD, Process, address, client_at, drivers, floe, temp_dir};
+use crate::fixture::{GUARD, Process, address, await_that, client_at, drivers, floe, temp_dir};
 use crate::remote::{cluster_with, greeted};
 use floe::{BusyReason, Consistency, NodeId, Query, ShardId};
 use floe_core::protocol::codec;
@@ -87,4 +87,14 @@ fn clients_are_served_with_each_driver_and_on_every_core() {
             }
         }
     }
+}
+
+#[test]
+fn the_number_of_clients_is_counted_and_its_bound_changes_while_the_node_runs() {
+    let cluster = cluster_with(1, |node| node.set("clients_max", 1));
+    let _first = cluster.connect().unwrap();
+    await_that("one is counted", || cluster.engine(1).metrics().clients == 1);
+    assert!(cluster.connect().is_err());
+    cluster.engine(1).tune(&[("clients_max", "2")]).unwrap();
+    cluster.connect().unwrap().put_blocking("second", "client").unwrap();
 }

@@ -8,6 +8,7 @@
 
 pub mod check;
 mod driver_kind;
+pub mod figures;
 pub mod listing;
 mod tls;
 
@@ -64,6 +65,8 @@ pub enum ControlRequest {
     Compact(CompactOrder),
     /// At which keys do transactions wait in line? Since protocol 7.
     ContendedKeys,
+    /// How busy is the node? Since protocol 7.
+    Figures,
 }
 
 impl ControlRequest {
@@ -75,7 +78,8 @@ impl ControlRequest {
             | Self::Losses(_)
             | Self::Check(..)
             | Self::Compact(_)
-            | Self::ContendedKeys => protocol >= crate::placement::PROTOCOL_0_4,
+            | Self::ContendedKeys
+            | Self::Figures => protocol >= crate::placement::PROTOCOL_0_4,
             _ => true,
         }
     }
@@ -115,6 +119,8 @@ pub enum ControlReply {
     Compact(Compacted),
     /// The most contended one comes first.
     ContendedKeys(Vec<ContendedKey>),
+    /// Its counts, and the load of its cores.
+    Figures(Box<figures::NodeFigures>),
 }
 
 #[doc(hidden)]

@@ -23,7 +23,12 @@ const BYTES_MAX: usize = 1 << 20;
 /// How long the nodes may take to hand their views to the callers.
 const SHARE_NS: Nanos = 1_000 * MS;
 
-type Asker = (Shards, Arc<Slot>);
+struct Asker {
+    shards: Shards,
+    /// How long the messages of its pauses may travel.
+    travel_ns: Nanos,
+    slot: Arc<Slot>,
+}
 
 /// The callers that wait for a snapshot at one node.
 pub(super) struct Sharing {
@@ -40,10 +45,10 @@ impl Sharing {
     }
 
     /// Is answered by the snapshot, or by why the attempt has failed.
-    pub(super) fn take(self: &Arc<Self>, shards: Shards) -> Wait {
+    pub(super) fn take(self: &Arc<Self>, shards: Shards, travel_ns: Nanos) -> Wait {
         let (slot, mut askers) = (Slot::new(), self.askers.lock());
         let is_idle = askers.is_none();
-        askers.get_or_insert_default().push_back((shards, slot.clone()));
+        askers.get_or_insert_default().push_back(Asker { shards, travel_ns, slot: slot.clone() });
         drop(askers);
         if is_idle {
             spawn(Arc::clone(self).serve());
@@ -54,7 +59,7 @@ impl Sharing {
     fn next_askers(&self) -> Option<Vec<Asker>> {
         let (mut all, mut bytes) = (self.askers.lock(), 0);
         all.take_if(|it| it.is_empty());
-        let fits = |(shards, _): &&Asker| {
+        let fits = |Asker { shards, .. }: &&Asker| {
             let before = bytes;
             bytes += shards.iter().flat_map(|(_, spans)| spans).map(Span::size).sum::<usize>();
             before < BYTES_MAX
@@ -66,20 +71,24 @@ impl Sharing {
     async fn serve(self: Arc<Self>) {
         while let Some(mut askers) = self.next_askers() {
             let (began, id) = (self.port.now(), self.port.random_id());
-            let views = first_attempt(&*self.port, union(&askers), id).await;
+            let travel_ns = askers.iter().map(|it| it.travel_ns).fold(0, Nanos::max);
+            let views = first_attempt(&*self.port, union(&askers), id, travel_ns).await;
             let rest_ns = REST_PER_PAUSE * (self.port.now() - began);
             let states = BTreeSet::from_iter(views.iter().flatten().map(|view| (view.shard, view.index)));
             let is_quiet = views.is_ok() && states.is_subset(&self.last.lock());
             *self.last.lock() = states;
             if Bug::JoinsRunningSnapshot.is_planted() {
                 askers.extend(
-                    self.askers.lock().as_mut().and_then(|late| late.pop_front_if(|it| it.0 == askers[0].0)),
+                    self.askers
+                        .lock()
+                        .as_mut()
+                        .and_then(|late| late.pop_front_if(|it| it.shards == askers[0].shards)),
                 );
             }
             match (views, &askers[..]) {
-                (Ok(views), [(_, only)]) => only.answer(Reply::Snapshot((id, views).into())),
+                (Ok(views), [only]) => only.slot.answer(Reply::Snapshot((id, views).into())),
                 (Ok(views), _) => spawn(share(self.port.clone(), id, views, askers)),
-                (Err(failure), _) => askers.iter().for_each(|(_, slot)| slot.answer(failure.clone())),
+                (Err(failure), _) => askers.iter().for_each(|it| it.slot.answer(failure.clone())),
             }
             if !is_quiet {
                 self.port.sleep(rest_ns).await;
@@ -90,7 +99,7 @@ impl Sharing {
 
 fn union(askers: &[Asker]) -> Shards {
     let mut all = BTreeMap::<_, BTreeSet<_>>::new();
-    for (route, spans) in askers.iter().flat_map(|(shards, _)| shards) {
+    for (route, spans) in askers.iter().flat_map(|it| &it.shards) {
         all.entry(*route).or_default().extend(spans.iter().cloned());
     }
     all.into_iter().map(|(route, spans)| (route, Vec::from_iter(spans))).collect()
@@ -100,7 +109,7 @@ fn union(askers: &[Asker]) -> Shards {
 async fn share(port: Arc<dyn Port>, common: u128, views: Vec<HeldView>, askers: Vec<Asker>) {
     let by_shard = BTreeMap::from_iter(views.iter().map(|view| (view.shard, view)));
     let (mut snapshots, mut shares) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
-    for (shards, slot) in askers {
+    for Asker { shards, slot, .. } in askers {
         let own = Vec::from_iter(
             shards.iter().filter_map(|(route, _)| by_shard.get(&route.shard.0).copied().cloned()),
         );

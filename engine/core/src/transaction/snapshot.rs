@@ -25,6 +25,8 @@ const PAUSE_PER_SHARD_NS: Nanos = 50_000;
 const PAUSE_NS_MAX: Nanos = 2_000 * MS;
 /// For a backup each shard adds this instead, since its view is a checkpoint.
 const PAUSE_PER_CHECKPOINT_NS: Nanos = 200_000;
+/// Where leaders are far, a pause may last this many times as long as the pings have taken.
+const PINGS_PER_PAUSE: u64 = 3;
 /// After an attempt that has failed, writers get this many times as long as it has paused them.
 const WRITERS_SHARE: u64 = 10;
 /// Requests under way at a time. They leave room for other callers under the default `requests_max`.
@@ -69,17 +71,18 @@ pub(super) async fn take(
     let (mut backoff, mut stretch) = (Backoff::default(), 1_u64);
     let mut leaders = Leaders { port, window: WINDOW_MAX };
     loop {
-        let shards = shards_of(port, &ranges)?;
+        let (shards, pinged_at) = (shards_of(port, &ranges)?, port.now());
         if ping(&mut leaders, &shards, deadline).await? {
+            let travel_ns = (PINGS_PER_PAUSE * (port.now() - pinged_at)).min(PAUSE_NS_MAX / 2);
             if let Some(sharing) = sharing.take() {
-                match sharing.take(shards).await {
+                match sharing.take(shards, travel_ns).await {
                     snapshot @ Reply::Snapshot(_) => return Ok(snapshot),
                     _ => continue,
                 }
             }
             let (began, id) = (port.now(), backup.unwrap_or_else(|| port.random_id()));
             let per_shard_ns = if backup.is_some() { PAUSE_PER_CHECKPOINT_NS } else { PAUSE_PER_SHARD_NS };
-            let first_ns = PAUSE_NS + per_shard_ns * shards.len() as u64;
+            let first_ns = PAUSE_NS.max(travel_ns) + per_shard_ns * shards.len() as u64;
             let limit_ns = first_ns.saturating_mul(stretch).min(PAUSE_NS_MAX.max(2 * first_ns));
             match attempt(&mut leaders, shards, id, backup.is_some(), limit_ns).await {
                 Err(failure) if failure.is_of_routing() => {}
@@ -169,8 +172,13 @@ async fn ping(leaders: &mut Leaders<'_>, shards: &[(Route, Vec<Span>)], deadline
 }
 
 /// One attempt with the shortest pauses.
-pub(super) async fn first_attempt(port: &dyn Port, shards: Shards, snapshot: u128) -> Outcome<Vec<HeldView>> {
-    let limit_ns = PAUSE_NS + PAUSE_PER_SHARD_NS * shards.len() as u64;
+pub(super) async fn first_attempt(
+    port: &dyn Port,
+    shards: Shards,
+    snapshot: u128,
+    travel_ns: Nanos,
+) -> Outcome<Vec<HeldView>> {
+    let limit_ns = PAUSE_NS.max(travel_ns) + PAUSE_PER_SHARD_NS * shards.len() as u64;
     attempt(&mut Leaders { port, window: WINDOW_MAX }, shards, snapshot, false, limit_ns).await
 }
 

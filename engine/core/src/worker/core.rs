@@ -7,6 +7,7 @@ use super::context::{Context, Shared};
 use super::disk_watch::{Change, DiskWatch};
 use super::founding::Founders;
 use super::inbox::{Inbox, receive};
+use super::load::LoadWatch;
 use super::outbox::Outbox;
 use super::promise::{DurablePromise, wanted_promise_ns};
 use super::requests::Origin;
@@ -68,6 +69,7 @@ pub struct Core {
     settled_at: Option<FrameSeq>,
     settling: Settling,
     disk_watch: DiskWatch,
+    load: LoadWatch,
     promise: DurablePromise,
     housekeeping_at: Nanos,
     /// When the views of snapshots across shards are charged next.
@@ -102,6 +104,7 @@ impl Core {
             settled_at: None,
             settling: Settling::new(record.clone()),
             disk_watch: DiskWatch::new(patience(config)),
+            load: LoadWatch::new(now),
             promise,
             housekeeping_at: now,
             views_at: now,
@@ -265,7 +268,7 @@ impl Core {
         let cx = &mut self.shared.at(now, effects);
         send(cx);
         self.router.count(&cx.config.metrics);
-        gauges::count(cx);
+        gauges::count(&mut self.load, cx);
         let Some(stopping) = &mut self.stopping else { return Ok(Progress::Running) };
         Ok(stopping.go_on(&mut self.router, self.snapshots.is_idle(), cx))
     }
@@ -403,6 +406,7 @@ impl Core {
         }
         backpressure::report_fitness(cx.config, cx.multi);
         gauges::count_stalled(cx);
+        self.load.maybe_publish(cx);
     }
 
     /// Once everything found or bootstrapped at start is durable in this core's stream, core 0 is told.

@@ -1,15 +1,17 @@
 //! Copies what a core's parts have counted into its metrics.
 
 use super::context::Context;
+use super::load::LoadWatch;
 use crate::metrics::set;
 use crate::seam::Event;
 use floe_shard::{NodeId, ShardId};
 use std::sync::atomic::Ordering;
 
-pub(super) fn count(cx: &mut Context) {
+pub(super) fn count(load: &mut LoadWatch, cx: &mut Context) {
     let metrics = &cx.config.metrics;
     let wal = cx.wal.stats();
     if !wal.write_latencies_ns.is_empty() {
+        load.on_log_writes(&wal.write_latencies_ns);
         metrics.wal_write_latency.record_all(wal.write_latencies_ns);
     }
     set(&metrics.wal_writes, wal.frames);

@@ -90,6 +90,7 @@ impl Inbox<'_> {
                     | ControlRequest::Checkpoints
                     | ControlRequest::LockedKeys
                     | ControlRequest::ContendedKeys
+                    | ControlRequest::Figures
                     | ControlRequest::Absent
                     | ControlRequest::Check(..)
                     | ControlRequest::Compact(_)

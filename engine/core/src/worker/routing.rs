@@ -8,6 +8,7 @@
 
 use super::brake::Brake;
 use super::context::Context;
+use super::members_found::MembersFound;
 use super::placement::{self, DriverSeat};
 use super::requests::{Origin, Pending, Place, Requests};
 use super::splits::CommandGate;
@@ -21,7 +22,7 @@ use bytes::Bytes;
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::request::{BusyReason, Refusal, RequestId, UnknownReason};
 use floe_shard::{Answer, Consistency, CoreAddr, NodeId, Route, ShardId, ViewId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// Meta requests that are taken beyond `requests_max`, so that a busy node doesn't count as silent.
 const META_BEYOND: usize = 256;
@@ -35,8 +36,7 @@ const SHORT_BYTES_MAX: usize = 512;
 pub(super) struct Router {
     requests: Requests,
     parked: Vec<RequestId>,
-    /// For shards without a replica on this node: a node where a replica was found.
-    members_found: BTreeMap<ShardId, NodeId>,
+    members_found: MembersFound,
     pub(super) seat: DriverSeat,
     /// What came of the agent's report.
     report_reply: Option<MetaResult>,
@@ -263,7 +263,7 @@ impl Router {
         if let Some(from) = from
             && pending.asked > 0
         {
-            note_member(&mut self.members_found, pending.op.shard(), from.node, &answer);
+            self.members_found.note(pending.op.shard(), from.node, &answer, &cx.config.metrics);
         }
         let (is_meta, is_read) = (pending.op.lane() == Lane::Meta, pending.op.is_read());
         let shard = pending.op.shard();
@@ -355,12 +355,12 @@ impl Router {
     /// Whether the cluster has such a shard.
     fn exists(&self, shard: ShardId, cx: &Context) -> bool {
         shard == ShardId::META
-            || self.members_found.contains_key(&shard)
+            || self.members_found.get(shard).is_some()
             || cx.config.cells.routing_table.map().get(shard).is_some()
     }
 
     /// Forwards a request for a shard that has no replica here: to the node where a replica was found last, else to all
-    /// other nodes in turn. Members change, and nodes without a replica aren't told.
+    /// other nodes in turn, the known members first. Members change, and nodes without a replica aren't told.
     fn seek(&mut self, id: RequestId, shard: ShardId, from: Option<CoreAddr>, cx: &mut Context) {
         let cluster_state = cx.config.cluster_state.as_ref().filter(|_| shard == ShardId::META);
         let is_too_old =
@@ -369,10 +369,13 @@ impl Router {
         // unknown outcome.
         let in_reach = |node: &NodeId| cx.connections.hears_of(*node, shard) && !is_too_old(node);
         let Some(pending) = self.requests.get_mut(id) else { return };
-        let next = match self.members_found.get(&shard).copied().filter(in_reach) {
+        let next = match self.members_found.get(shard).filter(in_reach) {
             Some(node) => Some(node),
             None => {
-                let all: Vec<_> = cx.connections.nodes().filter(in_reach).collect();
+                let mut all: Vec<_> = cx.connections.nodes().filter(in_reach).collect();
+                if let Some(known) = cx.config.cells.routing_table.map().get(shard) {
+                    all.sort_by_key(|node| known.replica_on(*node).is_none());
+                }
                 let turn = pending.asked % all.len().max(1);
                 // After all nodes were asked in vain the request waits a little: a replica may just be moving from node
                 // to node.
@@ -533,18 +536,6 @@ fn settle(pending: &Pending, mut answer: Reply, cx: &mut Context) -> Reply {
         }
     }
     cx.config.cells.views.hold_rest(cx.now, op.view(), answer)
-}
-
-/// Learns from a peer's answer which node has a replica of the shard.
-fn note_member(found: &mut BTreeMap<ShardId, NodeId>, shard: ShardId, from: NodeId, answer: &Reply) {
-    match answer {
-        Reply::Refused(Refusal::NotLeader { leader: Some(leader) }) => found.insert(shard, *leader),
-        // A node that knows no leader may be cut off from those that do.
-        Reply::Refused(Refusal::NoSuchShard { .. } | Refusal::NotLeader { leader: None }) => {
-            found.remove(&shard)
-        }
-        _ => found.insert(shard, from),
-    };
 }
 
 /// What the caller gets if a peer's answer doesn't fit the request. Nobody knows what the peer did with the request,

@@ -4,9 +4,9 @@ mod certs;
 mod resize;
 
 use crate::Failure;
-use crate::signals::{StopSignals, terminate};
 use crate::spawn;
 use clap::{Args, ValueEnum};
+use floe::cli::signals::{StopSignals, terminate};
 use floe::config_file;
 use floe::{Config, LsmSettings, Member, NodeId, Settings, Store, Tls};
 use std::collections::BTreeMap;

@@ -22,7 +22,6 @@ mod placement;
 mod ranges;
 mod recover;
 mod scrape;
-mod signals;
 mod spinner;
 mod status;
 mod tune;

@@ -1,8 +1,8 @@
 //! `floe node`: one node in a process of its own.
 
-use crate::signals::StopSignals;
 use crate::{output, spawn};
 use clap::Args;
+use floe::cli::signals::StopSignals;
 use floe::{Config, Engine, Settings, StartReport, config_file};
 use floe_core::boot_record::BootRecord;
 use std::path::{Path, PathBuf};
@@ -133,7 +133,7 @@ fn last_cores(dir: &Path) -> Option<u16> {
 /// Runs the node until it stops.
 pub fn run(args: &NodeArgs) -> Result<(), String> {
     let signals = StopSignals::block().map_err(no_signals)?;
-    crate::signals::ignore_hangup();
+    floe::cli::signals::ignore_hangup();
     output::spool()?;
     crate::logging::start();
     let settings = args.settings()?;
@@ -250,7 +250,7 @@ fn stop_with_stdin() -> Result<(), String> {
     spawn("floe-stdin", || {
         // An error means the same as the end: the process that started this one is gone.
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-        if let Err(error) = crate::signals::terminate(std::process::id()) {
+        if let Err(error) = floe::cli::signals::terminate(std::process::id()) {
             tracing::error!(%error, "can't send SIGTERM to this process");
         }
     })

@@ -2,6 +2,7 @@
 
 mod checkpoints;
 mod contention;
+mod load;
 pub mod overview;
 mod tls;
 
@@ -10,8 +11,8 @@ use crate::cluster::Cluster;
 use clap::Args;
 use floe::rows::escape;
 use floe::{
-    Balance, ClusterStatus, ClusterVersion, ContendedKey, DriverKind, HeldCheckpoints, LockedKey, MapInfo,
-    NodeStatus, Notice, ReplicaStatus, StuckOrder, TlsStatus,
+    Balance, ClusterStatus, ClusterVersion, ContendedKey, DriverKind, HeldCheckpoints, KeyRange, LockedKey,
+    MapInfo, NodeFigures, NodeStatus, Notice, ReplicaStatus, StuckOrder, TlsStatus,
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,6 +83,7 @@ pub struct Node {
     /// Keys that stay locked in the shards that it leads.
     locked: Vec<LockedKey>,
     contended: Vec<ContendedKey>,
+    figures: Option<NodeFigures>,
     checkpoints: Option<HeldCheckpoints>,
 }
 
@@ -115,6 +117,7 @@ pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Nod
             let contended =
                 status.as_ref().ok().and_then(|_| connector.ask_contended_keys(&address, limit).ok());
             let locked = status.as_ref().ok().and_then(|_| connector.ask_locked_keys(&address, limit).ok());
+            let figures = status.as_ref().ok().and_then(|_| connector.ask_figures(&address, limit).ok()?);
             let release = status.as_ref().ok().and_then(|_| connector.ask_release(&address, limit).ok());
             Node {
                 id,
@@ -125,6 +128,7 @@ pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Nod
                 driver,
                 release,
                 checkpoints,
+                figures,
                 locked: locked.unwrap_or_default(),
                 contended: contended.unwrap_or_default(),
             }
@@ -155,6 +159,7 @@ struct Shard {
 struct Picture {
     nodes: Vec<Node>,
     shards: Vec<Shard>,
+    ranges: BTreeMap<u64, KeyRange>,
     /// How many replicas a shard should have.
     replication: usize,
     /// What the meta shard says.
@@ -169,6 +174,11 @@ impl Picture {
         self.nodes.iter().flat_map(|node| &node.locked)
     }
 
+    fn load(&self) -> load::Load<'_> {
+        let nodes = self.nodes.iter().filter_map(|node| Some((node.id, node.figures.as_ref()?)));
+        load::Load { nodes: nodes.collect(), ranges: &self.ranges }
+    }
+
     fn take(args: &StatusArgs) -> Result<Self, String> {
         let (map, nodes) = ask_nodes(&args.cluster, args.cluster.limit().min(ASK_LIMIT))?;
         let mut replicas = BTreeMap::<u64, Vec<(u64, &ReplicaStatus)>>::new();
@@ -177,8 +187,11 @@ impl Picture {
                 replicas.entry(replica.shard).or_default().push((node.id, replica));
             }
         }
+        let mut ranges = BTreeMap::new();
         let shard = |bytes: &Vec<u8>| {
-            let id = floe::Descriptor::decode(bytes).map_err(|error| error.to_string())?.shard.0;
+            let floe::Descriptor { shard: floe::ShardId(id), range, .. } =
+                floe::Descriptor::decode(bytes).map_err(|error| error.to_string())?;
+            ranges.insert(id, range);
             Ok::<_, String>(shard(id, &replicas.remove(&id).unwrap_or_default(), &nodes))
         };
         let shards = map.shards.iter().map(shard).collect::<Result<_, _>>()?;
@@ -195,7 +208,7 @@ impl Picture {
         });
         let cluster = cluster.map_err(|error| error.to_string());
         let absent = connector.ask_absent_nodes(&asked.address, limit).unwrap_or_default();
-        Ok(Self { nodes, shards, replication: map.replication as usize, cluster, stuck, absent })
+        Ok(Self { nodes, shards, ranges, replication: map.replication as usize, cluster, stuck, absent })
     }
 
     fn verdict(&self) -> Result<(), String> {
@@ -309,6 +322,7 @@ impl Picture {
         let _ = writeln!(out, "\n{led} of {} shards have a leader", self.shards.len());
         out += &self.overview();
         out.extend(self.nodes.iter().filter_map(|node| Some(checkpoints::text(node.id, node.checkpoints?))));
+        out += &self.load().text();
         out.extend(contention::text(self.nodes.iter().flat_map(|node| &node.contended)));
         let spare = self.nodes.iter().filter(|node| !self.is_missed(node));
         for notice in spare.filter_map(|node| node.notice.as_ref()) {
@@ -411,8 +425,13 @@ impl Picture {
         });
         let described = |cluster| overview::json(cluster, &self.stuck);
         let cluster = self.cluster.as_ref().map_or_else(|reason| json!({ "reason": reason }), described);
-        json!({ "nodes": nodes.collect::<Vec<_>>(), "shards": shards.collect::<Vec<_>>(), "cluster": cluster,
-            "locked_keys": locked.collect::<Vec<_>>() })
+        json!({
+            "nodes": Value::from_iter(nodes),
+            "shards": Value::from_iter(shards),
+            "cluster": cluster,
+            "locked_keys": Value::from_iter(locked),
+            "load": self.load().json(),
+        })
     }
 }
 
@@ -495,6 +514,7 @@ mod tests {
     #[test]
     fn the_verdict_names_what_is_wrong_and_nothing_else() {
         let node = |id, status| Node {
+            figures: None,
             id,
             address: String::new(),
             status,
@@ -519,6 +539,7 @@ mod tests {
         };
         let nodes = vec![node(1, Ok(NodeStatus::default())), node(2, down()), node(4, down())];
         let mut picture = Picture {
+            ranges: BTreeMap::new(),
             absent: Vec::new(),
             nodes,
             shards: vec![shard(0), shard(1)],

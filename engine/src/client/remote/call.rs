@@ -8,7 +8,7 @@ use floe_core::protocol::codec::{PlainAnswer, PlainRequest};
 use floe_core::routing::slot::Slot;
 use floe_core::seam::Misrouted;
 use floe_raft::Nanos;
-use floe_shard::{Refusal, ShardId};
+use floe_shard::{Consistency, Refusal, ShardId};
 use std::sync::Arc;
 
 /// The most buffers that are kept for later calls, and the most bytes in each.
@@ -58,6 +58,15 @@ impl Call {
         match self {
             Self::Plain(call) => PlainRequest::size(&call.payload),
             Self::Op(request, _) => request.size(),
+        }
+    }
+
+    pub(super) fn is_stale_read(&self) -> bool {
+        match self {
+            Self::Plain(call) => {
+                matches!(call.request, PlainRequest::Get { consistency: Consistency::Stale { .. }, .. })
+            }
+            Self::Op(request, _) => matches!(request.consistency(), Some(Consistency::Stale { .. })),
         }
     }
 

@@ -11,6 +11,7 @@ use crate::tls::{Keyring, Tls, TlsStatus};
 use floe_core::placement::{ClusterStatus, ClusterVersion, MetaReply, MetaRequest, StuckOrder};
 use floe_core::protocol::codec::{Info, MapInfo, NodeStatus};
 use floe_core::protocol::control::check::{CheckReply, CheckStep};
+use floe_core::protocol::control::figures::NodeFigures;
 use floe_core::protocol::control::{
     CompactOrder, Compacted, ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune,
 };
@@ -113,6 +114,16 @@ impl Connector {
         match self.ask_node(endpoint, ControlRequest::ContendedKeys, limit)? {
             Ok(ControlReply::ContendedKeys(keys)) => Ok(keys),
             Err(ControlError::Unsupported) => Ok(Vec::new()),
+            _ => Err(no_answer(endpoint)),
+        }
+    }
+
+    /// Asks one node how busy it is. A node of an older release doesn't say.
+    #[doc(hidden)]
+    pub fn ask_figures(&self, endpoint: &str, limit: Duration) -> Result<Option<NodeFigures>, ConnectError> {
+        match self.ask_node(endpoint, ControlRequest::Figures, limit)? {
+            Ok(ControlReply::Figures(figures)) => Ok(Some(*figures)),
+            Err(ControlError::Unsupported) => Ok(None),
             _ => Err(no_answer(endpoint)),
         }
     }

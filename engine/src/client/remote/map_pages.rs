@@ -2,9 +2,10 @@
 //! that was asked for. It then replaces the shards that it overlaps.
 
 use super::link::MISFIT;
+use crate::MapInfo;
 use bytes::Bytes;
 use floe_core::protocol::control::listing::{Page, span_of};
-use floe_shard::Descriptor;
+use floe_shard::{Descriptor, KeyRange, ShardMap};
 
 /// How often pages are asked for again, because they no longer fit their successor.
 const SETBACKS_MAX: usize = 64;
@@ -42,6 +43,27 @@ impl MapPages {
             return Err("the shards change faster than they can be listed: ask again".into());
         }
         Ok(())
+    }
+}
+
+/// The shard map that an older node has sent whole. `None` if the node has left it out, because the client knows it
+/// already.
+///
+/// # Errors
+/// The shards don't cover every key, or can't be read.
+pub(super) fn map_of(info: &MapInfo, known: u64) -> Result<Option<ShardMap>, String> {
+    let is_known = info.shards.is_empty() && known > 0;
+    if info.nodes.len() != info.addresses.len() || !(is_known || info.shards.len() == info.leaders.len()) {
+        return Err("a map's columns differ in length".into());
+    }
+    if is_known {
+        return Ok(None);
+    }
+    let decode = |bytes: &Vec<u8>| Descriptor::decode(bytes).map_err(|error| error.to_string());
+    let shards = info.shards.iter().map(decode).collect::<Result<Vec<_>, _>>()?;
+    match span_of(&shards) == Some(KeyRange::all()) {
+        true => Ok(Some(ShardMap::new(shards))),
+        false => Err("a map's shards don't cover every key once".into()),
     }
 }
 

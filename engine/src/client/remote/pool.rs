@@ -10,12 +10,15 @@
 use floe_core::protocol::control::listing::Members;
 use floe_core::routing::routing_table::Position;
 use floe_raft::Nanos;
-use floe_shard::{NodeId, ShardId};
+use floe_shard::{NodeId, ReplicaPlace, ShardId};
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 
 /// After this long without an answer to a heartbeat, a node gets no new requests, and its reads go elsewhere.
 pub(super) const SILENT_AFTER_NS: Nanos = 1_000_000_000;
+
+/// A stale read goes to a leader that is nearer than this, since that has the newest rows.
+const FAR_NS: Nanos = 10_000_000;
 
 /// One connection, up or not.
 #[derive(Default)]
@@ -39,6 +42,8 @@ pub(super) struct Link {
     /// When a heartbeat was sent, while the answer is awaited.
     pub(super) asked_at: Option<Nanos>,
     pub(super) asked_last: Nanos,
+    /// Of the last two heartbeats. The shorter one counts.
+    round_trips: [Option<Nanos>; 2],
     /// The shards of the first requests that have left since the last heartbeat.
     pub(super) used: Vec<ShardId>,
     pub(super) page: PageState,
@@ -85,6 +90,16 @@ impl Link {
     /// Whether the link can take a request.
     pub(super) fn works(&self, now: Nanos) -> bool {
         self.is_up() && self.given_up.is_none() && !self.is_silent(now, SILENT_AFTER_NS)
+    }
+
+    pub(super) fn on_heartbeat_answer(&mut self, now: Nanos) {
+        if let Some(at) = self.asked_at.take() {
+            self.round_trips = [self.round_trips[1], Some(now.saturating_sub(at))];
+        }
+    }
+
+    fn round_trip(&self) -> Option<Nanos> {
+        Some(self.round_trips[0]?.min(self.round_trips[1]?))
     }
 
     /// Whether something waits to be sent.
@@ -204,6 +219,23 @@ impl Pool {
         self.wants_all |= member.is_none();
         self.links.iter_mut().filter(|link| is_best(link) && !link.is_gone).for_each(Link::want);
         chosen
+    }
+
+    /// The nearest replica, if the leader is far and that takes less than half as long. All are dialed to find out.
+    pub(super) fn much_nearer(&mut self, leader: NodeId, replicas: &[ReplicaPlace]) -> Option<NodeId> {
+        let far = self.links.iter().filter(|link| link.node == Some(leader)).find_map(Link::round_trip);
+        let (mut shortest, mut nearest) = (far.filter(|ns| *ns > FAR_NS)? / 2, None);
+        for link in self
+            .links
+            .iter_mut()
+            .filter(|link| !link.is_gone && replicas.iter().any(|it| link.node == Some(it.node)))
+        {
+            link.want();
+            if let Some(ns) = link.round_trip().filter(|ns| *ns < shortest) {
+                (shortest, nearest) = (ns, link.node);
+            }
+        }
+        nearest
     }
 
     /// Has every node dialed, because those that are connected don't know enough.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use floe_core::op::{Lane, Reply};
 use floe_core::placement::PROTOCOL_0_4;
 use floe_core::protocol::codec::{ClientMessage, Info, MapInfo, PlainAnswer, encode_info};
-use floe_core::protocol::control::listing::{LEADERS_MAX, Lookup, Members, span_of};
+use floe_core::protocol::control::listing::{LEADERS_MAX, Lookup, Members};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply};
 use floe_core::protocol::ops::{Message, check_protocol};
 use floe_core::protocol::transaction::TransactionMessage;
@@ -21,8 +21,8 @@ use floe_core::protocol::v5;
 use floe_core::routing::routing_table::Position;
 use floe_raft::Nanos;
 use floe_shard::peer::PeerMessage;
-use floe_shard::{Descriptor, KeyRange, NodeId, Refusal, ShardId, ShardMap, UnknownReason};
-use std::collections::BTreeSet;
+use floe_shard::{Descriptor, KeyRange, NodeId, Refusal, ReplicaPlace, ShardId, ShardMap, UnknownReason};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 const MS: Nanos = 1_000_000;
@@ -81,6 +81,8 @@ pub(super) struct Table {
     /// The cluster of the first node that answered; 0 before that.
     pub(super) cluster: u128,
     leaders: Leaders,
+    /// As they were when the range was looked up. A node that has lost its replica since then forwards.
+    replicas: BTreeMap<ShardId, Arc<[ReplicaPlace]>>,
     /// The whole map that an older node has told last.
     pub(super) told: Arc<ShardMap>,
     /// Its version; 0 = there is none.
@@ -125,7 +127,12 @@ impl Table {
         // A plain request names no view, and nodes of all protocols know it.
         let request = if let Call::Op(request, _) = &pending.call { Some(request) } else { None };
         let (view, shard) = (request.and_then(|request| request.view()), pending.call.shard());
-        let best = view.map(|view| view.node).or_else(|| self.leaders.get(shard?));
+        let best = view.map(|view| view.node).or_else(|| {
+            let leader = self.leaders.get(shard?)?;
+            let may_go_nearer = pending.call.is_stale_read() && pending.avoid.is_none();
+            let replicas = if may_go_nearer { self.replicas.get(&shard?) } else { None };
+            replicas.and_then(|all| self.links.much_nearer(leader, all)).or(Some(leader))
+        });
         let mut target = self.links.choose(self.now, best, pending.avoid);
         if best.is_none() && shard.is_some() {
             self.links.want_another();
@@ -351,6 +358,19 @@ impl Table {
                 self.has_parked = true;
                 return None;
             }
+            // A near replica lags, and the leader doesn't.
+            Reply::Refused(Refusal::TooStale { .. })
+                if pending.avoid.is_none()
+                    && pending
+                        .call
+                        .shard()
+                        .and_then(|it| self.leaders.get(it))
+                        .is_some_and(|it| Some(it) != self.links[at].node) =>
+            {
+                (pending.avoid, pending.place) = (Some(at), Place::Parked);
+                self.has_parked = true;
+                return None;
+            }
             Reply::Unknown(_) if !pending.call.changes_something() => {
                 (pending.avoid, pending.place) = (Some(at), Place::Parked);
                 self.has_parked = true;
@@ -472,14 +492,20 @@ impl Table {
     }
 
     /// Takes in the answer to a heartbeat. The node was sent these shards' requests, so it counts more than others.
-    pub(super) fn on_leaders(&mut self, at: usize, leaders: &[(u64, u64)]) {
-        self.links[at].asked_at = None;
-        leaders.iter().for_each(|&(shard, leader)| self.leaders.set(ShardId(shard), leader));
+    pub(super) fn on_leaders(&mut self, at: usize, leaders: &[(u64, u64)], now: Nanos) {
+        self.links[at].on_heartbeat_answer(now);
+        for &(shard, leader) in leaders {
+            // Only the supposed leader's ignorance says anything.
+            if leader > 0 || self.leaders.get(ShardId(shard)) == self.links[at].node {
+                self.leaders.set(ShardId(shard), leader);
+            }
+        }
     }
 
     /// Notes who leads the shards of a page. If the page's node doesn't know, a node with a replica stands in.
     pub(super) fn note_leaders<'a>(&mut self, shards: impl Iterator<Item = (&'a Descriptor, u64)>) {
         for (descriptor, leader) in shards.filter(|(descriptor, _)| descriptor.epoch.range > 0) {
+            self.replicas.insert(descriptor.shard, descriptor.replicas.clone());
             if leader > 0 {
                 self.leaders.set(descriptor.shard, leader);
             } else if let Some(place) = descriptor.replicas.first()
@@ -553,26 +579,6 @@ fn bad_answer(pending: &Pending) -> Reply {
         false => Reply::Refused(Refusal::Unavailable {
             reason: "the node's answer doesn't fit the request".into(),
         }),
-    }
-}
-
-/// The shard map that a node has sent. `None` if the node has left it out, because the client knows it already.
-///
-/// # Errors
-/// The shards don't cover every key, or can't be read.
-pub(super) fn map_of(info: &MapInfo, known: u64) -> Result<Option<ShardMap>, String> {
-    let is_known = info.shards.is_empty() && known > 0;
-    if info.nodes.len() != info.addresses.len() || !(is_known || info.shards.len() == info.leaders.len()) {
-        return Err("a map's columns differ in length".into());
-    }
-    if is_known {
-        return Ok(None);
-    }
-    let decode = |bytes: &Vec<u8>| Descriptor::decode(bytes).map_err(|error| error.to_string());
-    let shards = info.shards.iter().map(decode).collect::<Result<Vec<_>, _>>()?;
-    match span_of(&shards) == Some(KeyRange::all()) {
-        true => Ok(Some(ShardMap::new(shards))),
-        false => Err("a map's shards don't cover every key once".into()),
     }
 }
 

@@ -85,6 +85,7 @@ impl Visit {
             ControlRequest::Losses(losses) => {
                 Ok(ControlReply::Losses(gateway.compare_losses(*losses, permit).into()))
             }
+            ControlRequest::Figures => Ok(ControlReply::Figures(gateway.figures().into())),
             ControlRequest::Absent => Ok(ControlReply::Absent(gateway.absent())),
             ControlRequest::Check(id, step) => {
                 let cells = gateway.shared.cells.clone();
@@ -126,7 +127,8 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), String> {
         | ControlRequest::Absent
         | ControlRequest::Losses(_)
         | ControlRequest::LockedKeys
-        | ControlRequest::ContendedKeys => Ok(()),
+        | ControlRequest::ContendedKeys
+        | ControlRequest::Figures => Ok(()),
         // A node scrubs the shards that it leads.
         ControlRequest::Check(..) if permit.node().is_some() => Ok(()),
         ControlRequest::Check(..)

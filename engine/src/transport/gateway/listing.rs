@@ -63,6 +63,13 @@ impl Gateway {
         core.and_then(|core| *core.leaders.lock().get(&shard)?).map_or(0, |node| node.0)
     }
 
+    /// The leader of a shard with a replica here. For any other shard, the node that its requests are forwarded to.
+    fn best_node_for(&self, shard: ShardId) -> u64 {
+        let Some(core) = self.metrics.get(usize::from(shard.core(self.shared.cores))) else { return 0 };
+        let leader = core.leaders.lock().get(&shard).copied();
+        leader.unwrap_or_else(|| core.forwards_to.lock().get(&shard).copied()).map_or(0, |node| node.0)
+    }
+
     /// Takes shards while the page has `room`.
     fn fill<'a>(
         &self,
@@ -104,7 +111,7 @@ impl Gateway {
                 .filter(|it| it.epoch.range > epoch)
         };
         Listing::Leaders {
-            leaders: shards.iter().map(|&(shard, _)| (shard, self.leader_of(ShardId(shard)))).collect(),
+            leaders: shards.iter().map(|&(shard, _)| (shard, self.best_node_for(ShardId(shard)))).collect(),
             split: Page { shards: self.fill(&mut room, shards.iter().filter_map(newer)) },
         }
     }

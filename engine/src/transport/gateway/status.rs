@@ -5,9 +5,10 @@ use crate::mailbox::{Control, Mailbox};
 use crate::open_files;
 use crate::tls::TlsStatus;
 use floe_core::metrics;
-use floe_core::metrics::CoreMetrics;
+use floe_core::metrics::{CoreMetrics, Metrics};
 use floe_core::protocol::codec::{CoreStatus, NodeStatus, ReplicaStatus};
 use floe_core::protocol::control::Notice;
+use floe_core::protocol::control::figures::NodeFigures;
 use floe_os::clock;
 use floe_shard::{ReplicaPlace, ReplicaRole, ShardId, ShardStatus};
 use std::sync::Arc;
@@ -24,6 +25,25 @@ impl Gateway {
         let said = |why| format!("node {} takes no part: {why}", self.node.0);
         let kept_out = self.stores.exclusion(self.node).map(|why| Notice::new(true, said(why)));
         kept_out.or_else(|| self.cluster_notice()).or_else(|| metrics::notice(&self.metrics))
+    }
+
+    pub(super) fn figures(&self) -> NodeFigures {
+        let (sum, config) =
+            (Metrics::sum(self.metrics.iter().map(|core| &**core)), self.tuner.settings().config);
+        let log_writes =
+            sum.wal_write_latency.iter_recorded().map(|it| (it.value_iterated_to(), it.count_at_value()));
+        NodeFigures {
+            boot_epoch: self.boot_epoch,
+            counters: sum.counters().into_iter().map(|(name, _, value)| (name.into(), value)).collect(),
+            cpu_ns: clock::cpu_ns(),
+            resident_bytes: resident_bytes().unwrap_or(0),
+            log_writes: log_writes.collect(),
+            round_trip_ns_max: config
+                .election_timeout_min
+                .saturating_sub(config.heartbeat_interval)
+                .as_nanos() as u64,
+            cores: self.metrics.iter().map(|core| core.load.lock().clone()).collect(),
+        }
     }
 
     /// The node's TLS status, if it has TLS.
@@ -71,6 +91,11 @@ impl Gateway {
             shards,
         }
     }
+}
+
+fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    Some(status.split_once("VmRSS:")?.1.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
 /// What a full disk keeps a node's replicas from.

@@ -1,6 +1,6 @@
 //! Ctrl-C and SIGTERM during an export. The export ends behind a whole row, so that another one can go on there.
 
-use crate::signals::StopSignals;
+use floe::cli::signals::StopSignals;
 use floe_core::routing::task::block_on;
 use std::future::poll_fn;
 use std::pin::pin;

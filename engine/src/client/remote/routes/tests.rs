@@ -126,3 +126,33 @@ fn a_plain_request_overtakes_no_other_one() {
         ]
     ));
 }
+
+#[test]
+fn only_the_supposed_leader_can_erase_what_is_known_of_a_shard() {
+    let mut table = sent(plain(GET));
+    for (teller, left) in [(1, Some(NodeId(1))), (0, None)] {
+        table.on_leaders(teller, &[(1, 0)], 0);
+        assert_eq!(table.leaders.get(ShardId(1)), left);
+    }
+}
+
+#[test]
+fn a_stale_read_goes_to_a_much_nearer_replica_and_to_the_leader_if_that_lags() {
+    let mut table = sent(plain(GET));
+    table.note_leaders(floe_shard::pre_split(&[NodeId(1), NodeId(2)], 1, 2).iter().zip([1]));
+    for asked in [100 * SEC, 101 * SEC] {
+        table.tick(asked);
+        table.on_leaders(0, &[], asked + 150 * MS);
+        table.on_leaders(1, &[], asked + MS);
+    }
+    let consistency = Consistency::Stale { max: std::time::Duration::from_secs(1) };
+    table.start(plain(GET), Nanos::MAX);
+    table.start(plain(PlainRequest::Get { shard: ShardId(1), range_epoch: 1, consistency }), Nanos::MAX);
+    assert_eq!(places(&table)[1..], [Place::Queued(0), Place::Queued(1)]);
+    table.take_requests(1, 0);
+    assert!(
+        table.on_answer(1, table.on_link(1)[0], Reply::Refused(Refusal::TooStale { age: None })).is_none()
+    );
+    table.tick(102 * SEC);
+    assert_eq!(places(&table)[2], Place::Queued(0));
+}

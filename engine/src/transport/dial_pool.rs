@@ -1,0 +1,234 @@
+//! [`DialPool`]: the few threads that make all of a node's connections with peers, and when each is tried.
+//!
+//! An attempt on a node that hangs takes seconds. So a peer gets one attempt at a time until it has answered, and peers
+//! take turns. One thread stays while any core has a [`Dialer`], so a connection never depends on a new thread.
+
+use super::dialer::{Complaints, DialError, DialSetup};
+use super::{RefusalCode, STACK_BYTES};
+use crate::mailbox::{Control, PeerSocket};
+use floe_core::placement::PROTOCOL_0_4;
+use floe_os::clock;
+use floe_shard::{NodeId, may_share_shards};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const THREADS_MAX: usize = 8;
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Pause between attempts of a node that is kept out until it is started with another directory. It goes on trying, so
+/// that its peers' logs go on saying why.
+const BACKOFF_EXCLUDED: Duration = Duration::from_secs(30);
+/// After a connection that lived for this long the back-off begins with the shortest one again.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
+
+/// The connections that one node has to make.
+#[derive(Default)]
+pub struct DialPool {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+/// Keeps one core connected to those cores of one peer node that it needs, until this is dropped.
+pub struct Dialer {
+    pool: Arc<DialPool>,
+    peer: NodeId,
+    number: u64,
+}
+
+#[derive(Default)]
+struct State {
+    peers: BTreeMap<NodeId, Peer>,
+    dialers: u64,
+    threads: usize,
+    /// Threads that make no attempt.
+    free: usize,
+}
+
+#[derive(Default)]
+struct Peer {
+    /// By a dialer's number, and the peer's core.
+    targets: BTreeMap<TargetId, Target>,
+    /// When the targets are due that are neither connected nor being tried.
+    due: BTreeMap<TargetId, Instant>,
+    under_way: usize,
+    has_answered: bool,
+    tried_at: Option<Instant>,
+    complaints: Complaints,
+}
+
+type TargetId = (u64, u16);
+
+struct Target {
+    setup: Arc<DialSetup>,
+    backoff: Duration,
+    connected_at: Option<Instant>,
+}
+
+impl DialPool {
+    /// Begins to connect a core to a peer.
+    ///
+    /// # Errors
+    /// The first thread can't be started.
+    pub fn dial(self: &Arc<Self>, setup: DialSetup) -> io::Result<Dialer> {
+        let mut state = self.state.lock();
+        if state.threads == 0 {
+            self.add_thread(&mut state)?;
+        }
+        state.dialers += 1;
+        let (peer, number) = (setup.peer, state.dialers);
+        state.peers.entry(peer).or_default().want((number, setup.core), &Arc::new(setup));
+        self.changed.notify_all();
+        Ok(Dialer { pool: Arc::clone(self), peer, number })
+    }
+
+    fn add_thread(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
+        let pool = Arc::clone(self);
+        std::thread::Builder::new()
+            .name("floe-dial".into())
+            .stack_size(STACK_BYTES)
+            .spawn(move || pool.serve())?;
+        (state.threads, state.free) = (state.threads + 1, state.free + 1);
+        Ok(())
+    }
+
+    fn serve(self: Arc<Self>) {
+        let mut state = self.state.lock();
+        loop {
+            let now = Instant::now();
+            let next = state.peers.iter().filter_map(|(node, peer)| {
+                let (id, due) = peer.next()?;
+                Some((due.max(now), !peer.has_answered, peer.tried_at, *node, id))
+            });
+            match next.min() {
+                Some((due, .., node, id)) if due == now => self.attempt(node, id, &mut state),
+                _ if state.free > 1 || state.peers.values().all(|peer| peer.targets.is_empty()) => break,
+                Some((due, ..)) => _ = self.changed.wait_until(&mut state, due),
+                None => self.changed.wait(&mut state),
+            }
+        }
+        (state.threads, state.free) = (state.threads - 1, state.free - 1);
+    }
+
+    fn attempt(self: &Arc<Self>, node: NodeId, id: TargetId, state: &mut MutexGuard<'_, State>) {
+        let setup = state.peers.entry(node).or_default().begin(id);
+        state.free -= 1;
+        if state.free == 0 && state.threads < THREADS_MAX {
+            // Without it the other attempts only wait longer.
+            _ = self.add_thread(state);
+        }
+        let result = MutexGuard::unlocked(state, || setup.connect(id.1));
+        state.free += 1;
+        state.peers.entry(node).or_default().end(id, &setup, result);
+        self.changed.notify_all();
+    }
+}
+
+impl Peer {
+    fn next(&self) -> Option<(TargetId, Instant)> {
+        let due = (self.has_answered || self.under_way == 0).then_some(&self.due)?;
+        due.iter().map(|(id, at)| (*id, *at)).min_by_key(|(_, at)| *at)
+    }
+
+    fn want(&mut self, id: TargetId, setup: &Arc<DialSetup>) {
+        self.targets.entry(id).or_insert_with(|| {
+            self.due.insert(id, Instant::now());
+            Target { setup: Arc::clone(setup), backoff: BACKOFF_MIN, connected_at: None }
+        });
+    }
+
+    fn begin(&mut self, id: TargetId) -> Arc<DialSetup> {
+        self.due.remove(&id);
+        (self.under_way, self.tried_at) = (self.under_way + 1, Some(Instant::now()));
+        Arc::clone(&self.targets[&id].setup)
+    }
+
+    fn end(
+        &mut self,
+        id @ (number, core): TargetId,
+        setup: &Arc<DialSetup>,
+        result: Result<PeerSocket, DialError>,
+    ) {
+        self.under_way -= 1;
+        self.has_answered = !matches!(result, Err(DialError::Io(..)));
+        let Some(target) = self.targets.get_mut(&id) else { return };
+        match result {
+            Ok(connection @ PeerSocket { cores, version, .. }) => {
+                let is_meshed = version < PROTOCOL_0_4 && cores != setup.own.cores;
+                let is_needed =
+                    |other| is_meshed || may_share_shards((setup.core, setup.own.cores), (other, cores));
+                if is_needed(core) {
+                    target.connected_at = Some(Instant::now());
+                    setup.mailbox.control(Control::Accepted(connection));
+                } else {
+                    self.targets.remove(&id);
+                }
+                self.complaints = Complaints::default();
+                (0..cores)
+                    .filter(|other| is_needed(*other))
+                    .for_each(|other| self.want((number, other), setup));
+            }
+            // The peer has fewer cores. Core 0 exists, and tells how many.
+            Err(DialError::Refused(RefusalCode::NoSuchCore, _)) if core != 0 => {
+                self.targets.remove(&id);
+                self.want((number, 0), setup);
+            }
+            Err(error) => {
+                if let Some(reason) = self.complaints.add(&error, Instant::now()) {
+                    let DialSetup { peer, address, core, .. } = &**setup;
+                    tracing::warn!(%peer, address, core, reason, "no connection; it is tried again");
+                }
+                self.due.insert(id, target.next_try());
+            }
+        }
+    }
+}
+
+impl Target {
+    /// After a random part of the back-off, at least half of it. The back-off then doubles.
+    fn next_try(&mut self) -> Instant {
+        if self.connected_at.take().is_some_and(|at| at.elapsed() >= STABLE_AFTER) {
+            self.backoff = BACKOFF_MIN;
+        }
+        let backoff = if self.setup.stores.is_older_copy() { BACKOFF_EXCLUDED } else { self.backoff };
+        self.backoff = (2 * backoff).min(BACKOFF_MAX);
+        Instant::now() + backoff * (500 + (clock::random() % 500) as u32) / 1000
+    }
+}
+
+impl Dialer {
+    /// A dialer with a pool of its own.
+    ///
+    /// # Errors
+    /// As [`DialPool::dial`].
+    pub fn start(setup: DialSetup) -> io::Result<Self> {
+        Arc::<DialPool>::default().dial(setup)
+    }
+
+    /// The connection to this core of the peer is gone: make a new one.
+    pub fn lost(&self, core: u16) {
+        self.change(|peer| {
+            let id = (self.number, core);
+            if let Some(target) = peer.targets.get_mut(&id).filter(|it| it.connected_at.is_some()) {
+                peer.due.insert(id, target.next_try());
+                peer.has_answered = false;
+            }
+        });
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Peer)) {
+        change(self.pool.state.lock().peers.entry(self.peer).or_default());
+        self.pool.changed.notify_all();
+    }
+}
+
+impl Drop for Dialer {
+    fn drop(&mut self) {
+        self.change(|peer| {
+            peer.targets.retain(|(number, _), _| *number != self.number);
+            peer.due.retain(|(number, _), _| *number != self.number);
+        });
+    }
+}

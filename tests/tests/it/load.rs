@@ -1,0 +1,36 @@
+//! Where requests go among many nodes, and what `floe status` says of them.
+
+use crate::fixture::{eventually, holds, run_line, start_cluster};
+
+#[test]
+fn status_names_the_hot_shard_and_all_round_trips() {
+    let cluster = start_cluster(3, |it| it.boundaries(["h", "i"]));
+    eventually(|| {
+        Vec::from_iter((0..2000).map(|_| cluster.client(1).put("hot", "")))
+            .into_iter()
+            .for_each(|it| drop(it.wait()));
+        let status = serde_json::from_slice::<serde_json::Value>(
+            &run_line(cluster.address(1), "status --json").stdout,
+        );
+        holds(status.unwrap_or_default()["load"].take(), |load| {
+            let is_busy = |core: usize| load["cores"][core]["requests_per_second"].as_u64() > Some(0);
+            load["hot_shards"][0]["start"] == "h" && load["links"][2].is_object() && (0..3).any(is_busy)
+        })
+    });
+}
+
+#[test]
+fn a_client_with_one_endpoint_comes_to_ask_the_leaders_themselves() {
+    let cluster = start_cluster(6, |it| it.set("shards", 12).set("replication", 1));
+    let client = floe::Client::connect(&[cluster.address(1)]).unwrap();
+    let forwarded = || cluster.engines().map(|engine| engine.metrics().forwarded).sum::<u64>();
+    // A heartbeat's answer must not undo what the client knows, so this has to last for several.
+    eventually(|| {
+        let before = forwarded();
+        for _ in 0..15 {
+            client.get_many_blocking((0..=255).map(|key| [key])).map_err(|error| error.to_string())?;
+            std::thread::sleep(std::time::Duration::from_millis(100));
+        }
+        holds(forwarded() - before, |count| *count == 0)
+    });
+}
