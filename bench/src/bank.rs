@@ -6,12 +6,11 @@ mod accounts;
 use self::accounts::{Accounts, BRANCH, Work};
 use crate::error::BenchError;
 use crate::home::Home;
-use crate::kills::Kills;
+use crate::kills::{CpuTime, Kills};
 use crate::load::executor::{self, Timers};
 use crate::load::shift::Site;
 use crate::load::workload::Random;
 use crate::measure::latency::{Latency, histogram, latency, record};
-use crate::measure::usage;
 use crate::options::{Output, not_negative, positive};
 use crate::progress::Progress;
 use crate::report::{Head, write_json};
@@ -107,10 +106,12 @@ struct Audits {
 /// Runs the benchmark. Returns false if a sum was wrong.
 pub fn run(options: &BankOptions) -> Result<bool, BenchError> {
     let home = Home::new(options.output.dir.as_deref(), false)?;
-    let report =
-        options.kills.with_cluster(home.path(), options.shards, options.concurrency, |site, kill| {
-            measure(options, home.path(), site, || kill(options.seconds))
-        })?;
+    let report = options.kills.with_cluster(
+        home.path(),
+        options.shards,
+        options.concurrency,
+        |site, cpu_time, kill| measure(options, home.path(), site, cpu_time, || kill(options.seconds)),
+    )?;
     print(&report);
     write_json(&report, options.output.json.as_deref())?;
     let is_sound = report.by_transaction.wrong + report.by_snapshot.wrong == 0;
@@ -122,6 +123,7 @@ fn measure<'a>(
     options: &'a BankOptions,
     dir: &Path,
     site: &Site,
+    cpu_time: CpuTime<'_>,
     meanwhile: impl FnOnce() -> Result<(), BenchError>,
 ) -> Result<Report<'a>, BenchError> {
     let accounts = &Accounts {
@@ -135,7 +137,7 @@ fn measure<'a>(
     accounts.open(client).map_err(failed)?;
     let until = Instant::now() + Duration::from_secs_f64(options.seconds);
     let (load, by_transaction, mut by_snapshot) = thread::scope(|scope| {
-        let load = scope.spawn(|| transfer(options, accounts, site, until));
+        let load = scope.spawn(|| transfer(options, accounts, site, cpu_time, until));
         let mut random = Random::new(1);
         let branches =
             scope.spawn(move || audit(options, until, || accounts.audit_branch(client, &mut random)));
@@ -151,8 +153,14 @@ fn measure<'a>(
     Ok(Report { head: Head::new("bank", dir), options, load, by_transaction, by_snapshot })
 }
 
-fn transfer(options: &BankOptions, accounts: &Accounts, site: &Site, until: Instant) -> Load {
-    let (began, cpu) = (Instant::now(), usage::cpu_time());
+fn transfer(
+    options: &BankOptions,
+    accounts: &Accounts,
+    site: &Site,
+    cpu_time: CpuTime<'_>,
+    until: Instant,
+) -> Load {
+    let (began, cpu) = (Instant::now(), cpu_time());
     let tally = &RefCell::new((histogram(), histogram(), histogram(), 0, BTreeMap::new()));
     let bar = Progress::new("bank", options.seconds.ceil() as u64);
     let progress = &bar;
@@ -183,7 +191,7 @@ fn transfer(options: &BankOptions, accounts: &Accounts, site: &Site, until: Inst
     executor::run((0..options.concurrency).map(caller), &Timers::default());
     let (whole, commits, paused, conflicts, errors) = tally.borrow().clone();
     let [ops_per_second, ops_per_cpu_second] =
-        [began.elapsed(), usage::cpu_time() - cpu].map(|it| whole.len() as f64 / it.as_secs_f64());
+        [began.elapsed(), cpu_time() - cpu].map(|it| whole.len() as f64 / it.as_secs_f64());
     bar.finish(&format!("{} done", whole.len()));
     Load {
         ops_per_second,

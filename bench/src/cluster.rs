@@ -14,7 +14,7 @@ use self::sweep::Sweep;
 use crate::error::BenchError;
 use crate::home::Home;
 use crate::load::phase::{Job, Plan};
-use crate::load::testbed::Testbed;
+use crate::load::testbed::{Host, Testbed};
 use crate::load::ycsb::{Action, Distribution, Mix};
 use crate::measure::floor;
 use crate::measure::soak::{SAMPLES_MIN, Sample, Sampler, Soak};
@@ -23,7 +23,7 @@ use crate::report::page::Page;
 use crate::report::{Head, write_json};
 use crate::text::{micros, whole};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// What opening the cluster, closing it and opening it again take together, roughly.
 const START_SECONDS: f64 = 4.0;
@@ -39,6 +39,12 @@ pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
     options.setup.check_callers(options.concurrency)?;
     if let Some(every) = options.soak.filter(|every| options.seconds / every < SAMPLES_MIN as f64) {
         return Err(BenchError::TooFewSamples { every, seconds: options.seconds, least: SAMPLES_MIN });
+    }
+    let is_local = options.soak.is_some()
+        || options.phases.contains(&Workload::ColdGet)
+        || options.setup.shards.len() > 1;
+    if is_local && options.setup.running.are_named() {
+        return Err(BenchError::NeedsOwnNodes("--soak, cold-get or a sweep over --shards"));
     }
     eprintln!("{:>14}  {}", "measures", plan(options));
     let (mut reports, mut details) = (Vec::new(), Page::default());
@@ -69,13 +75,17 @@ fn measure(options: &ClusterOptions, page: &mut Page) -> Result<Report, BenchErr
     let home = Home::new(options.setup.output.dir.as_deref(), options.setup.keep)?;
     let mut report = new_report(options, home.path())?;
     let mut testbed = Testbed::open(&options.setup, home.path())?;
-    report.leaders_per_node = testbed.members.spread();
+    let options = &match &testbed.host {
+        Host::Running(visit) => ClusterOptions { setup: visit.describe(&options.setup), ..options.clone() },
+        Host::Own(..) => options.clone(),
+    };
+    report.leaders_per_node = testbed.host.nodes().spread();
     eprintln!("{:>14}  {:?} per node", "leaders", report.leaders_per_node);
     for &workload in &options.phases {
         report.phases.push(phase(&mut testbed, page, workload, options)?);
     }
-    report.after_reopen = Some(testbed.reopen()?);
-    home.close(options.setup.keep || !report.is_sound());
+    report.after_reopen = testbed.reopen()?;
+    home.close((options.setup.keep || !report.is_sound()) && !options.setup.running.are_named());
     Ok(report)
 }
 
@@ -90,13 +100,22 @@ fn plan(options: &ClusterOptions) -> String {
         "{} for {} s each, on {} nodes with {} shards, and reads every value back: about {whole:.0} s in all",
         phases.join(", "),
         options.seconds,
-        options.setup.nodes,
+        if options.setup.running.are_named() {
+            "the running".into()
+        } else {
+            options.setup.nodes.to_string()
+        },
         shards.join(", ")
     )
 }
 
 fn new_report(options: &ClusterOptions, dir: &Path) -> Result<Report, BenchError> {
     let head = Head::announce("cluster", dir, &options.setup);
+    let report =
+        Report { head, floor: None, leaders_per_node: Vec::new(), phases: Vec::new(), after_reopen: None };
+    if options.setup.running.are_named() {
+        return Ok(report);
+    }
     let floor = floor::measure(dir, usize::from(options.setup.nodes) * usize::from(options.setup.cores))?;
     let (disk_us, loopback_us) = (floor.disk_write_us.p50, floor.loopback_round_trip_us.p50);
     eprintln!(
@@ -106,7 +125,7 @@ fn new_report(options: &ClusterOptions, dir: &Path) -> Result<Report, BenchError
         floor.writers,
         micros(loopback_us)
     );
-    Ok(Report { head, floor, leaders_per_node: Vec::new(), phases: Vec::new(), after_reopen: None })
+    Ok(Report { floor: Some(floor), ..report })
 }
 
 /// Loads what is missing, runs the phase, and reads everything back.
@@ -119,10 +138,16 @@ fn phase(
     if workload != Workload::Put {
         testbed.load()?;
     }
+    if let Some(wait) =
+        options.start_at.and_then(|at| Duration::from_secs(at).checked_sub(UNIX_EPOCH.elapsed().ok()?))
+    {
+        eprintln!("{:>14}  {wait:.0?} for --start-at", "waits");
+        std::thread::sleep(wait);
+    }
     let job = job(workload, options.distribution);
     let rate = options.rate.filter(|_| options.mode == Mode::Open);
     let plan = Plan { rate, ..Plan::new(job, options.concurrency, options.warmup, options.seconds) };
-    let dirs = testbed.places.dirs().to_vec();
+    let dirs = if let Host::Own(places, _) = &testbed.host { places.dirs().to_vec() } else { Vec::new() };
     let mut sampler =
         options.soak.map(|every| Sampler::new(dirs.clone(), Duration::from_secs_f64(every), plan.warmup));
     let (mut tables, mut next_listing, mut next_drop) = (Vec::new(), Duration::ZERO, Duration::ZERO);
@@ -144,7 +169,7 @@ fn phase(
     });
     let soak = sampler.map(Sampler::finish).inspect(say_verdict);
     page.add_phase(&format!("{workload}, {} shards", options.setup.shards()), &outcome);
-    Ok(PhaseReport::new(workload, job, testbed.members.driver(), options, &outcome, soak))
+    Ok(PhaseReport::new(workload, job, testbed.host.nodes().driver(), options, &outcome, soak))
 }
 
 /// What callers do in a workload. `chosen` replaces the usual distribution of a workload of YCSB.

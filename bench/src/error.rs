@@ -59,6 +59,14 @@ pub enum BenchError {
     NothingDone { seconds: f64 },
     #[error("{path} is no JSON report of cluster, ycsb or overload: {reason}")]
     NoReport { path: String, reason: String },
+    #[error("--endpoints: {0}")]
+    Visit(String),
+    #[error("{0} needs nodes in this process: leave --endpoints out")]
+    NeedsOwnNodes(&'static str),
+    #[error(
+        "the runs' phases `{0}` didn't run at the same time: give all runs one phase, and the same --start-at"
+    )]
+    NotTogether(String),
     #[error("the runs have no phase in common")]
     NothingInCommon,
     #[error("the nodes' settings are refused: {0}")]

@@ -8,6 +8,7 @@
 use crate::error::BenchError;
 use crate::home::Home;
 use crate::load::members::{Activity, Members, Places};
+use crate::load::nodes::Nodes;
 use crate::load::testbed::open_members;
 use crate::measure::usage;
 use crate::options::{Output, positive, shard_count};

@@ -1,8 +1,12 @@
-//! `--kills`: a cluster of three nodes in this process, or of three processes that are killed in turn.
+//! A cluster for transactions: three nodes in this process, three processes that are killed in turn, or a running one.
 
 use crate::error::BenchError;
 use crate::load::members::{Members, Places};
+use crate::load::nodes::Nodes as _;
 use crate::load::shift::Site;
+use crate::load::visit::Visit;
+use crate::measure::usage;
+use crate::options::Endpoints;
 use crate::processes::{Floe, Nodes};
 use crate::setup::{Route, Setup, Store};
 use clap::Args;
@@ -18,16 +22,22 @@ const AWAY: Duration = Duration::from_secs(2);
 /// Does all kills within about so many seconds.
 pub type Kill<'a> = &'a mut dyn FnMut(f64) -> Result<(), BenchError>;
 
+/// Reads the processor time of this process, and of a running cluster.
+pub type CpuTime<'a> = &'a (dyn Fn() -> Duration + Sync);
+
 /// The options for kills.
 #[derive(Args, Clone, Debug, Default, Serialize)]
 pub struct Kills {
     /// Run the nodes as processes, and kill so many of them in turn. CPU time then lacks the nodes'
-    #[arg(long, default_value_t = 0)]
+    #[arg(long, default_value_t = 0, conflicts_with = "endpoints")]
     kills: u16,
     /// The command `floe`, for --kills [default: the one beside this program]
     #[arg(long, value_name = "PATH")]
     #[serde(skip)]
     floe: Option<PathBuf>,
+    #[command(flatten)]
+    #[serde(skip)]
+    running: Endpoints,
 }
 
 impl Kills {
@@ -37,13 +47,17 @@ impl Kills {
         dir: &Path,
         shards: u16,
         callers: u16,
-        measure: impl FnOnce(&Site, Kill<'_>) -> Result<T, BenchError>,
+        measure: impl FnOnce(&Site, CpuTime<'_>, Kill<'_>) -> Result<T, BenchError>,
     ) -> Result<T, BenchError> {
+        let setup = Setup { shards: vec![shards.into()], running: self.running.clone(), ..Setup::default() };
+        if setup.running.are_named() {
+            let (visit, site) = Visit::begin(&setup)?;
+            return measure(&site, &|| usage::cpu_time() + visit.counters().cpu, &mut |_| Ok(()));
+        }
         if self.kills == 0 {
-            let setup = Setup { shards: vec![shards.into()], ..Setup::default() };
             let places = Places::choose(dir, &setup)?;
             let members = Members::open(&places, &setup, |_, _| {})?;
-            let measured = measure(&members.site(&places, &setup)?, &mut |_| Ok(()));
+            let measured = measure(&members.site(&places, &setup)?, &usage::cpu_time, &mut |_| Ok(()));
             members.close();
             return measured;
         }
@@ -52,7 +66,7 @@ impl Kills {
         let client = nodes.client_of_fixed_shards()?;
         let clients = Vec::from_iter((0..callers.div_ceil(256)).map(|_| client.exactly_once()));
         let site = Site { clients, leaders: Vec::new(), route: Route::Any, payload: 0 };
-        measure(&site, &mut |seconds| self.kill_in_turn(seconds, &mut nodes))
+        measure(&site, &usage::cpu_time, &mut |seconds| self.kill_in_turn(seconds, &mut nodes))
     }
 
     fn kill_in_turn(&self, seconds: f64, nodes: &mut Nodes) -> Result<(), BenchError> {

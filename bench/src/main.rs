@@ -45,6 +45,7 @@ mod report;
 mod setup;
 mod split;
 mod store;
+mod sum;
 mod text;
 mod tpcc;
 mod traffic;
@@ -63,6 +64,7 @@ Examples:
   floe-bench cluster --mode open --rate 50000   latency at a given load, without coordinated omission
   floe-bench cluster --route any                two of three requests are forwarded to the leader
   floe-bench cluster --remote --clients 100     callers use clients that connect over TCP
+  floe-bench cluster --endpoints 10.0.0.1:7401  your running cluster, over your network
   floe-bench tables                             more data than the caches hold, also read from a cold disk
   floe-bench store --html store.html            ten million rows on one node, beside RocksDB
   floe-bench overload                           what ten times the peak load does to the cluster
@@ -112,6 +114,8 @@ enum Benchmark {
     Tune(Box<tune::TuneOptions>),
     /// Says what changed beyond the noise between runs of `cluster`, `ycsb` or `overload`
     Compare(compare::CompareOptions),
+    /// Merges the reports of load machines that have measured one running cluster together
+    Sum(sum::SumOptions),
     /// The consensus core alone: three replicas in memory, entries per CPU-second
     Raft(raft::RaftOptions),
     /// One node as a storage engine, on db_bench's workloads, and RocksDB beside it if db_bench is installed
@@ -161,6 +165,7 @@ fn main() -> ExitCode {
         }
         Benchmark::Overload(options) => overload::run(&options),
         Benchmark::Compare(options) => compare::run(&options),
+        Benchmark::Sum(options) => sum::run(&options),
         Benchmark::Tune(options) => tune::run(&options),
         Benchmark::Raft(options) => raft::run(&options),
         Benchmark::Store(options) => store::run(&options),

@@ -1,5 +1,6 @@
 //! Options and parsers of values that several benchmarks share.
 
+use crate::error::BenchError;
 use clap::Args;
 use std::path::PathBuf;
 
@@ -39,4 +40,38 @@ pub fn not_negative(text: &str) -> Result<f64, String> {
 
 pub fn positive(text: &str) -> Result<f64, String> {
     not_negative(text).ok().filter(|number| *number > 0.0).ok_or_else(|| "must be a number above 0".into())
+}
+
+/// The way to a cluster that runs already.
+#[derive(Args, Clone, Debug, Default)]
+pub struct Endpoints {
+    /// Measure the running cluster that has a node at one of these addresses. Only keys below a new prefix are written
+    #[arg(long, group = "over_tcp", value_delimiter = ',', value_name = "HOST:PORT,...")]
+    pub endpoints: Vec<String>,
+    /// How that prefix begins; a random number follows
+    #[arg(long, default_value = "floe-bench/", requires = "endpoints")]
+    pub prefix: String,
+    /// For --endpoints with TLS: the file with the cluster's CA
+    #[arg(long, env = "FLOE_CA", hide_env_values = true, value_name = "FILE")]
+    pub ca: Option<String>,
+    /// The file with a client's certificate
+    #[arg(long, env = "FLOE_CERT", hide_env_values = true, value_name = "FILE")]
+    pub cert: Option<String>,
+    /// The file with its private key
+    #[arg(long, env = "FLOE_KEY", hide_env_values = true, value_name = "FILE")]
+    pub key: Option<String>,
+}
+
+impl Endpoints {
+    pub fn are_named(&self) -> bool {
+        !self.endpoints.is_empty()
+    }
+
+    pub fn tls(&self) -> Result<Option<floe::Tls>, BenchError> {
+        match [&self.ca, &self.cert, &self.key].map(|file| file.as_deref().filter(|name| !name.is_empty())) {
+            [None, None, None] => Ok(None),
+            [Some(ca), Some(cert), Some(key)] => Ok(Some(floe::Tls::new(ca, cert, key))),
+            _ => Err(BenchError::Visit("TLS needs three files: --ca, --cert and --key".into())),
+        }
+    }
 }

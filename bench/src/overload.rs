@@ -7,7 +7,7 @@ use crate::error::BenchError;
 use crate::home::Home;
 use crate::load::phase::{Job, Plan, Point};
 use crate::load::tally::ErrorKind;
-use crate::load::testbed::{Check, Testbed};
+use crate::load::testbed::{Check, Host, Testbed};
 use crate::measure::latency::{Latency, latency};
 use crate::measure::parts::{self, Parts};
 use crate::options::{not_negative, positive};
@@ -100,7 +100,12 @@ pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
     );
     let home = Home::new(setup.output.dir.as_deref(), setup.keep)?;
     let head = Head::announce("overload", home.path(), setup);
+    if setup.running.are_named() {
+        return Err(BenchError::NeedsOwnNodes("overload"));
+    }
     let mut testbed = Testbed::open(setup, home.path())?;
+    let Host::Own(places, _) = &testbed.host else { unreachable!("no endpoints are named") };
+    let config = places.settings(0).config;
     let mut page = Page::default();
     let mut step = |name: &str, job, callers, seconds| {
         Step::measure(&mut testbed, &mut page, name, &Plan::new(job, callers, warmup, seconds))
@@ -122,8 +127,8 @@ pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
         search,
         peak_concurrency: callers,
         phases: [peak, high, over],
-        memory_settings_bytes: u64::from(setup.nodes) * memory_settings(&testbed.places.settings(0).config),
-        after_reopen: testbed.reopen()?,
+        memory_settings_bytes: u64::from(setup.nodes) * memory_settings(&config),
+        after_reopen: testbed.reopen()?.expect("the nodes are its own"),
     };
     let text = format!("{}\n{}", report.table(), report.summary());
     println!("\n{text}");
@@ -147,7 +152,7 @@ fn memory_settings(config: &Config) -> u64 {
 
 impl Step {
     fn measure(testbed: &mut Testbed<'_>, page: &mut Page, name: &str, plan: &Plan) -> Self {
-        let elections = testbed.members.activity().elections;
+        let elections = testbed.host.nodes().counters().leaderships;
         let outcome = testbed.measure(name, plan);
         page.add_phase(name, &outcome);
         let tally = &outcome.tally;
@@ -165,7 +170,7 @@ impl Step {
             latency_us: latency(&tally.puts),
             cpu_seconds: outcome.cpu.as_secs_f64(),
             cpu_seconds_by_part: outcome.parts,
-            elections: testbed.members.activity().elections - elections,
+            elections: testbed.host.nodes().counters().leaderships - elections,
             unknown: errors(ErrorKind::Unknown),
             refused: errors(ErrorKind::Refused),
             rss_bytes_max: outcome.rss_bytes_max,

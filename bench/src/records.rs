@@ -1,5 +1,6 @@
 //! A database's tables as keys and values. A row is one key, as in a SQL layer, and each table has a shard of its own.
 
+use crate::load::prefix;
 use crate::load::workload::Random;
 use floe::{Client, Error, Row, ScanOptions, WriteBatch};
 use std::collections::BTreeMap;
@@ -20,7 +21,11 @@ pub struct Table(pub u16, pub usize);
 impl Table {
     pub fn key(self, id: &[i64]) -> Vec<u8> {
         let middle = ((2 * self.0 + 1) * 128 / SHARDS) as u8;
-        [middle].into_iter().chain(id.iter().flat_map(|part| (*part as u32).to_be_bytes())).collect()
+        prefix::get()
+            .bytes()
+            .chain([middle])
+            .chain(id.iter().flat_map(|part| (*part as u32).to_be_bytes()))
+            .collect()
     }
 
     /// The rows whose keys begin with these numbers.
@@ -52,7 +57,11 @@ pub fn columns(value: &[u8]) -> Columns {
 }
 
 pub fn record(row: &Row) -> (Vec<i64>, Columns) {
-    let id = row.key[1..].as_chunks().0.iter().map(|part| i64::from(u32::from_be_bytes(*part)));
+    let id = row.key[prefix::get().len() + 1..]
+        .as_chunks()
+        .0
+        .iter()
+        .map(|part| i64::from(u32::from_be_bytes(*part)));
     (id.collect(), columns(&row.value.value))
 }
 

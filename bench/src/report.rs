@@ -5,6 +5,7 @@ pub mod change;
 pub mod page;
 pub mod plot;
 pub mod rate;
+pub mod share;
 
 use crate::error::BenchError;
 use crate::measure::machine::{self, Machine};
@@ -48,6 +49,9 @@ impl Head {
         let machine = &head.machine;
         let disk = &machine.disk;
         eprintln!("{:>14}  {}, {} cores, Linux {}", "machine", machine.cpu, machine.cores, machine.kernel);
+        if setup.running.are_named() {
+            return head;
+        }
         eprintln!("{:>14}  {} on {} ({})", "data", dir.display(), disk.device, disk.file_system);
         if disk.is_memory() {
             eprintln!(

@@ -1,7 +1,7 @@
 //! The options of every benchmark that puts load on a cluster.
 
 use crate::error::BenchError;
-use crate::options::{Output, new_file, positive, shard_count};
+use crate::options::{Endpoints, Output, new_file, positive, shard_count};
 use clap::{ArgAction, Parser, ValueEnum};
 use floe::Settings;
 use serde::Serialize;
@@ -16,12 +16,15 @@ const CLIENTS_SPARE: usize = 64;
 pub struct Setup {
     /// Nodes of the cluster
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=15))]
+    #[arg(conflicts_with = "endpoints")]
     pub nodes: u8,
     /// Replicas of each shard, at most one per node
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
+    #[arg(conflicts_with = "endpoints")]
     pub replicas: u8,
     /// Cores (threads with their own log) per node
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
+    #[arg(conflicts_with = "endpoints")]
     pub cores: u16,
     /// Shards that the key space is split into. `cluster` and `ycsb` take several numbers, with commas between them,
     /// and measure a new cluster for each
@@ -35,21 +38,25 @@ pub struct Setup {
     pub keys: u32,
     /// Driver that does the nodes' input and output
     #[arg(long, value_enum, default_value_t = Driver::Auto)]
+    #[arg(conflicts_with = "endpoints")]
     pub driver: Driver,
     /// State machine of the shards
     #[arg(long, value_enum, default_value_t = Store::Lsm)]
+    #[arg(conflicts_with = "endpoints")]
     pub store: Store,
     /// Where a request enters: leader = the node that leads the key's shard, any = round robin
     #[arg(long, value_enum, default_value_t = Route::Leader)]
+    #[arg(conflicts_with = "endpoints")]
     pub route: Route,
     /// Call through `Client::connect` over loopback TCP; the processor time of both sides is counted
-    #[arg(long, conflicts_with = "route")]
+    #[arg(long, group = "over_tcp", conflicts_with = "route")]
     pub remote: bool,
     /// Remote clients, each with connections of its own; a caller uses them in turn
-    #[arg(long, default_value_t = 1, requires = "remote", value_parser = clap::value_parser!(u16).range(1..=4000))]
+    #[arg(long, default_value_t = 1, requires = "over_tcp", value_parser = clap::value_parser!(u16).range(1..=4000))]
     pub clients: u16,
     /// Connect nodes and remote clients by mutual TLS, with a CA that is made for the run
     #[arg(long)]
+    #[arg(conflicts_with = "endpoints")]
     pub tls: bool,
     /// Threads that drive the callers [default: a quarter of the processors, at least 1]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256))]
@@ -59,15 +66,19 @@ pub struct Setup {
     pub timeout: f64,
     /// Microseconds for which an idle core looks for work before it sleeps
     #[arg(long, default_value_t = 0, value_name = "MICROSECONDS")]
+    #[arg(conflicts_with = "endpoints")]
     pub spin: u64,
     /// Bind each core's thread to a processor
     #[arg(long)]
+    #[arg(conflicts_with = "endpoints")]
     pub pin_cores: bool,
     /// Change a setting of all nodes; `floe config` lists the names. May be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = setting)]
     pub set: Vec<(String, String)>,
     #[command(flatten)]
     pub output: Output,
+    #[command(flatten)]
+    pub running: Endpoints,
     /// Write the figures and their plots to this file, as one self-contained page
     #[arg(long, value_name = "FILE", value_parser = new_file)]
     pub html: Option<PathBuf>,

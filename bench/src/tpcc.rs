@@ -7,11 +7,10 @@ use self::schema::{Booked, DISTRICTS, Size};
 use self::transactions::{Input, Kind, Stop};
 use crate::error::BenchError;
 use crate::home::Home;
-use crate::kills::Kills;
+use crate::kills::{CpuTime, Kills};
 use crate::load::executor::{self, Timers};
 use crate::load::workload::Random;
 use crate::measure::latency::{Latency, histogram, latency, record};
-use crate::measure::usage;
 use crate::options::{Output, new_file, positive};
 use crate::progress::Progress;
 use crate::records::SHARDS;
@@ -112,17 +111,20 @@ pub fn run(options: &TpccOptions) -> Result<bool, BenchError> {
     let (home, scale) = (Home::new(options.output.dir.as_deref(), false)?, i64::from(options.scale));
     let size = Size { warehouses: options.warehouses.into(), items: 1_000 * scale, customers: 30 * scale };
     let most = options.terminals.iter().copied().max().unwrap_or(1);
-    let (runs, broken_conditions) = options.kills.with_cluster(home.path(), SHARDS, most, |site, kill| {
-        size.fill(&site.clients[0])?;
-        let (serial, mut runs) = (AtomicI64::new(1), Vec::new());
-        for &terminals in &options.terminals {
-            runs.push(std::thread::scope(|scope| {
-                let run = scope.spawn(|| measure(size, &site.clients, terminals, options.seconds, &serial));
-                kill(options.seconds).map(|()| run.join().expect("terminals don't panic"))
-            })?);
-        }
-        Ok(size.broken_conditions(&site.clients[0], &booked(&runs)).map(|broken| (runs, broken))?)
-    })?;
+    let (runs, broken_conditions) =
+        options.kills.with_cluster(home.path(), SHARDS, most, |site, cpu_time, kill| {
+            size.fill(&site.clients[0])?;
+            let (serial, mut runs) = (AtomicI64::new(1), Vec::new());
+            for &terminals in &options.terminals {
+                runs.push(std::thread::scope(|scope| {
+                    let run = scope.spawn(|| {
+                        measure(size, &site.clients, cpu_time, terminals, options.seconds, &serial)
+                    });
+                    kill(options.seconds).map(|()| run.join().expect("terminals don't panic"))
+                })?);
+            }
+            Ok(size.broken_conditions(&site.clients[0], &booked(&runs)).map(|broken| (runs, broken))?)
+        })?;
     let report = Report { head: Head::new("tpcc", home.path()), options, runs, broken_conditions };
     let text = text(&report);
     print!("{text}");
@@ -134,8 +136,15 @@ pub fn run(options: &TpccOptions) -> Result<bool, BenchError> {
     Ok(is_sound)
 }
 
-fn measure(size: Size, clients: &[Client], terminals: u16, seconds: f64, serial: &AtomicI64) -> Run {
-    let (began, cpu, tallies) = (Instant::now(), usage::cpu_time(), RefCell::new(BTreeMap::new()));
+fn measure(
+    size: Size,
+    clients: &[Client],
+    cpu_time: CpuTime<'_>,
+    terminals: u16,
+    seconds: f64,
+    serial: &AtomicI64,
+) -> Run {
+    let (began, cpu, tallies) = (Instant::now(), cpu_time(), RefCell::new(BTreeMap::new()));
     let progress = Progress::new(format!("{terminals} terminals"), seconds.ceil() as u64);
     let terminal = async |number: u16| {
         let (client, w) =
@@ -162,7 +171,7 @@ fn measure(size: Size, clients: &[Client], terminals: u16, seconds: f64, serial:
     }
     let commits: u64 = kinds.values().map(|it| it.commits).sum();
     let [ops_per_second, ops_per_cpu_second] =
-        [began.elapsed(), usage::cpu_time() - cpu].map(|it| commits as f64 / it.as_secs_f64());
+        [began.elapsed(), cpu_time() - cpu].map(|it| commits as f64 / it.as_secs_f64());
     progress.finish(&format!("{commits} commits"));
     Run { terminals, ops_per_second, ops_per_cpu_second, latency_us: latency(&all_times), kinds }
 }

@@ -7,13 +7,16 @@
 mod findings;
 mod knobs;
 mod search;
+mod timeouts;
 
 use self::search::{Figures, Found, Goal};
+use self::timeouts::Timeouts;
 use crate::error::BenchError;
 use crate::home::Home;
+use crate::load::members::Members;
 use crate::load::phase::{Job, Plan};
 use crate::load::tally::ErrorKind;
-use crate::load::testbed::{Check, Testbed};
+use crate::load::testbed::{Check, Host, Testbed};
 use crate::measure::latency::latency;
 use crate::options::{new_file, positive};
 use crate::report::page::Page;
@@ -56,31 +59,45 @@ struct Report {
     head: Head,
     #[serde(flatten)]
     found: Found,
-    after_reopen: Check,
+    after_reopen: Option<Check>,
+    /// For a running cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    timeouts: Option<Timeouts>,
 }
 
 /// Runs the benchmark. Returns false if anything was lost or wrong; no settings are written then.
 pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
     let setup = &options.setup;
     setup.check_callers(options.concurrency)?;
-    let defaults = setup.settings()?;
-    let candidates = knobs::candidates(&defaults, &setup.set);
-    eprintln!("{:>14}  up to {} changes of settings in {} s", "measures", candidates.len(), options.seconds);
     let home = Home::new(setup.output.dir.as_deref(), setup.keep)?;
     let head = Head::announce("tune", home.path(), setup);
     let mut testbed = Testbed::open(setup, home.path())?;
+    let defaults =
+        if let Host::Running(visit) = &testbed.host { visit.own_settings()? } else { setup.settings()? };
+    let mut candidates = knobs::candidates(&defaults, &setup.set);
+    // A trial must cost a running cluster no election.
+    candidates.retain(|(name, _)| !setup.running.are_named() || !timeouts::NAMES.contains(name));
+    eprintln!("{:>14}  up to {} changes of settings in {} s", "measures", candidates.len(), options.seconds);
+    let before = testbed.host.nodes().counters();
     testbed.load()?;
     let (start, mut faults) = (Instant::now(), 0);
     let found = search::run(options.goal, &candidates, options.seconds, &mut |changes, seconds| {
         let at = format!("{:.0} of {} s", start.elapsed().as_secs_f64(), options.seconds);
         eprintln!("{at:>14}  {}", knobs::describe(changes));
-        trial(&mut testbed, &knobs::changed(&defaults, changes)?, options, seconds, &mut faults)
+        match &testbed.host {
+            Host::Own(_, members) => tune(members, &knobs::changed(&defaults, changes)?)?,
+            Host::Running(visit) => visit.tune(changes)?,
+        }
+        Ok(trial(&mut testbed, options, seconds, &mut faults))
     })?;
-    let report = Report { head, found, after_reopen: testbed.reopen()? };
-    let text = findings::text(&report.found);
+    let sync_ms = latency(&testbed.host.nodes().counters().since(&before).latency).p999 / 1e3;
+    let round_trip = if let Host::Running(visit) = &testbed.host { visit.longest_round_trip() } else { None };
+    let timeouts = round_trip.map(|it| Timeouts::fitting(it.as_secs_f64() * 1e3, sync_ms));
+    let report = Report { head, found, after_reopen: testbed.reopen()?, timeouts };
+    let text = findings::text(&report.found) + &String::from_iter(report.timeouts.iter().map(Timeouts::text));
     println!("\n{}\n{text}", findings::plot_as_text(&report.found));
-    let is_sound = faults + report.after_reopen.lost + report.after_reopen.wrong == 0;
-    home.close(setup.keep || !is_sound);
+    let is_sound = faults + report.after_reopen.map_or(0, |it| it.lost + it.wrong) == 0;
+    home.close((setup.keep || !is_sound) && !setup.running.are_named());
     if is_sound {
         let file = node_file(&defaults, &report.found.recommended)?;
         std::fs::write(&options.toml, file).map_err(BenchError::file(&options.toml))?;
@@ -97,30 +114,27 @@ pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
     Ok(is_sound)
 }
 
-/// Measures the workload under `settings`. Lost and wrong values are added to `faults`.
-fn trial(
-    testbed: &mut Testbed<'_>,
-    settings: &Settings,
-    options: &TuneOptions,
-    seconds: f64,
-    faults: &mut u64,
-) -> Result<Figures, BenchError> {
-    let start = Instant::now();
+fn tune(members: &Members, settings: &Settings) -> Result<(), BenchError> {
     let live = Settings::list().iter().filter(|setting| setting.is_live());
     let values: Vec<_> = live.map(|setting| (setting.name(), setting.value(settings))).collect();
-    testbed.members.tune(&values.iter().map(|(name, value)| (*name, value.as_str())).collect::<Vec<_>>())?;
+    members.tune(&values.iter().map(|(name, value)| (*name, value.as_str())).collect::<Vec<_>>())
+}
+
+/// Measures the workload. Lost and wrong values are added to `faults`.
+fn trial(testbed: &mut Testbed<'_>, options: &TuneOptions, seconds: f64, faults: &mut u64) -> Figures {
+    let start = Instant::now();
     let (job, warmup) = (Job::Work { reads_percent: options.reads }, WARMUP_PART * seconds);
     let outcome = testbed.measure("trial", &Plan::new(job, options.concurrency, warmup, seconds - warmup));
     let tally = &outcome.tally;
     *faults += tally.lost + tally.wrong;
     // A trial without any answer counts as one operation that took all of its time.
     let p99_us = if tally.ops() == 0 { seconds * 1e6 } else { latency(&tally.latencies()).p99 };
-    Ok(Figures {
+    Figures {
         ops_per_second: outcome.rate().max(1.0 / seconds),
         p99_us: p99_us.max(0.1),
         troubles: outcome.wal.elections() + tally.errors.get(&ErrorKind::Unknown).unwrap_or(&0),
         seconds: start.elapsed().as_secs_f64(),
-    })
+    }
 }
 
 /// The text of a configuration file with the recommended changes.

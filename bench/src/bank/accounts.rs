@@ -1,8 +1,9 @@
 //! The bank's accounts, and what callers and auditors do with them. Accounts 2n and 2n + 1 share a shard.
 
+use crate::load::prefix;
 use crate::load::workload::Random;
 use clap::ValueEnum;
-use floe::{Bytes, Client, Error, KeyRange, ScanOptions, WriteBatch};
+use floe::{Bytes, Client, Error, ScanOptions, WriteBatch};
 use floe_shard::command::number;
 use serde::Serialize;
 use std::cell::Cell;
@@ -45,7 +46,7 @@ impl Work {
     /// Returns the number of attempts, and when the last one began to commit.
     pub(super) async fn run(self, client: &Client, [from, to]: [Key; 2]) -> Result<(u64, Instant), Error> {
         let (attempts, begun) = (Cell::new(0), Instant::now());
-        let beside = |key: &[u8], name: &[u8]| [key, name].concat();
+        let beside = |key: &[u8], name: &[u8]| [prefix::get().as_bytes(), key, name].concat();
         let batch = || {
             let mut batch = WriteBatch::new();
             [from, to].iter().for_each(|key| {
@@ -59,9 +60,10 @@ impl Work {
                 return client
                     .transact(|tx| async move {
                         attempts.set(attempts.get() + 1);
+                        let (from, to) = (&*prefix::before(&from), &*prefix::before(&to));
                         let (one, other) = (balance(tx.get(from).await?), balance(tx.get(to).await?));
-                        tx.put(&from, (one - 1).to_string());
-                        tx.put(&to, (other + 1).to_string());
+                        tx.put(from.to_vec(), (one - 1).to_string());
+                        tx.put(to.to_vec(), (other + 1).to_string());
                         Ok((attempts.get(), Instant::now()))
                     })
                     .await;
@@ -88,8 +90,8 @@ impl Accounts {
 
     pub(super) fn open(&self, client: &Client) -> Result<(), Error> {
         for first in (0..self.count).step_by(1000) {
-            let puts =
-                (first..self.count.min(first + 1000)).map(|it| client.put(self.key(it), OPENING.to_string()));
+            let puts = (first..self.count.min(first + 1000))
+                .map(|it| client.put(prefix::before(&self.key(it)), OPENING.to_string()));
             Vec::from_iter(puts).into_iter().try_for_each(|put| put.wait().map(drop))?;
         }
         Ok(())
@@ -117,7 +119,7 @@ impl Accounts {
         let (first, begun) = (random.below(self.count / BRANCH) * BRANCH, Instant::now());
         let sum = client.transact_blocking(|tx| {
             (first..first + BRANCH)
-                .map(|it| tx.get_blocking(self.key(it)).map(balance))
+                .map(|it| tx.get_blocking(prefix::before(&self.key(it))).map(balance))
                 .sum::<Result<i64, _>>()
         })?;
         Ok((sum == OPENING * i64::from(BRANCH), begun.elapsed()))
@@ -127,11 +129,12 @@ impl Accounts {
     pub(super) fn audit_all(&self, client: &Client) -> Result<(bool, Duration), Error> {
         let (begun, mut sum) = (Instant::now(), 0);
         self.snapshot_edges.fetch_add(1, Relaxed);
-        let snapshot = client.snapshot_blocking(&[KeyRange::all()]);
+        let snapshot = client.snapshot_blocking(&[prefix::range()]);
         self.snapshot_edges.fetch_add(1, Relaxed);
-        let (mut pages, took) = (snapshot?.pages(ScanOptions::default()), begun.elapsed());
+        let (mut pages, took) = (snapshot?.pages(ScanOptions::prefix(prefix::get())), begun.elapsed());
         while let Some(rows) = pages.next_blocking() {
-            let accounts = rows?.into_iter().filter(|row| row.key.len() == size_of::<Key>());
+            let accounts =
+                rows?.into_iter().filter(|row| row.key.len() == prefix::get().len() + size_of::<Key>());
             sum += accounts.map(|row| balance(Some(row.value.value))).sum::<i64>();
         }
         Ok((sum == OPENING * i64::from(self.count), took))

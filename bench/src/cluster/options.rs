@@ -35,6 +35,9 @@ pub struct ClusterOptions {
     /// in the second half of a phase
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "10", value_parser = positive)]
     pub soak: Option<f64>,
+    /// Begin the first phase at this time, in seconds since 1970, together with other load machines: see `sum`
+    #[arg(long, requires = "endpoints", value_name = "TIME")]
+    pub start_at: Option<u64>,
     #[command(flatten)]
     pub setup: Setup,
 }

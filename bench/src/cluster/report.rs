@@ -1,7 +1,7 @@
 //! The report of `cluster` and `ycsb`: one JSON object, and a table with a column per phase.
 
 use super::options::{ClusterOptions, Mode, Workload};
-use crate::load::members::WalCounters;
+use crate::load::nodes::Counters;
 use crate::load::phase::{Job, Outcome, Point};
 use crate::load::tally::{ErrorKind, Tally};
 use crate::load::testbed::Check;
@@ -12,6 +12,7 @@ use crate::measure::latency::{Latency, latency};
 use crate::measure::parts::Parts;
 use crate::measure::soak::Soak;
 use crate::report::Head;
+use crate::report::share::Share;
 use crate::setup::{Route, Store};
 use crate::text::{micros, table_row, whole};
 use serde::Serialize;
@@ -24,7 +25,7 @@ pub struct Report {
     #[serde(flatten)]
     pub head: Head,
     /// What disk and loopback cost by themselves, in the same run.
-    pub floor: Floor,
+    pub floor: Option<Floor>,
     /// How many shards each node led at the start.
     pub leaders_per_node: Vec<usize>,
     /// The phases, in the order in which they ran.
@@ -46,7 +47,7 @@ pub struct PhaseReport {
     pub driver: String,
     /// State machine.
     pub store: Store,
-    /// Nodes, all in this process.
+    /// Nodes.
     pub nodes: u8,
     /// Replicas of each shard.
     pub replicas: u8,
@@ -133,6 +134,9 @@ pub struct PhaseReport {
     pub soak: Option<Soak>,
     /// Throughput over the measured part.
     pub timeline: Vec<Point>,
+    /// With `--endpoints`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub share: Option<Share>,
 }
 
 impl PhaseReport {
@@ -140,7 +144,7 @@ impl PhaseReport {
     pub fn new(
         workload: Workload,
         job: Job,
-        driver: floe::DriverKind,
+        driver: String,
         options: &ClusterOptions,
         outcome: &Outcome,
         soak: Option<Soak>,
@@ -152,7 +156,7 @@ impl PhaseReport {
             workload,
             distribution: if let Job::Ycsb(mix) = job { Some(mix.distribution) } else { None },
             durability: "synced",
-            driver: driver.to_string(),
+            driver,
             store: options.setup.store,
             nodes: options.setup.nodes,
             replicas: options.setup.replicas(),
@@ -201,6 +205,7 @@ impl PhaseReport {
             wrong: tally.wrong,
             soak,
             timeline: outcome.timeline.clone(),
+            share: options.setup.running.are_named().then(|| Share::of(outcome)),
         }
     }
 
@@ -215,7 +220,7 @@ fn ratio(count: u64, per: f64) -> Option<f64> {
     (per > 0.0).then(|| count as f64 / per)
 }
 
-fn bytes_per_user_byte(wal: &WalCounters, tally: &Tally, options: &ClusterOptions) -> Option<f64> {
+fn bytes_per_user_byte(wal: &Counters, tally: &Tally, options: &ClusterOptions) -> Option<f64> {
     ratio(wal.bytes, tally.puts_done as f64 * (KEY_LEN as f64 + f64::from(options.setup.payload)))
 }
 

@@ -17,7 +17,7 @@ pub struct Sweep<'a> {
     #[serde(flatten)]
     head: &'a Head,
     /// Measured before the first cluster started.
-    floor: &'a Floor,
+    floor: &'a Option<Floor>,
     clusters: Vec<Cluster<'a>>,
     /// The phases of one cluster after the other.
     phases: Vec<&'a PhaseReport>,

@@ -4,6 +4,7 @@
 //! known of them, at its end. While it lasts nobody else touches a caller's keys, so that each read can
 //! be judged at once.
 
+use crate::load::prefix;
 use crate::load::shift::Shift;
 use crate::load::tally::{ErrorKind, Operation};
 use crate::load::workload::{KeyState, Random, UnknownWrites, Verdict, key};
@@ -53,7 +54,7 @@ impl Caller {
     async fn get(&mut self, place: usize, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
         let state = &mut self.keys[place];
         let client = shift.site.client(state.shard, &mut self.turn);
-        match client.get(key(state.id)).await {
+        match client.get(prefix::before(&key(state.id))).await {
             Ok(value) => {
                 let before = *state;
                 let verdict = state.judge(value.as_deref(), shift.site.payload, &mut self.unknown);

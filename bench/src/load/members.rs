@@ -1,6 +1,7 @@
 //! The cluster's nodes, embedded in this process: each with its own directory, log and port.
 
 use crate::error::BenchError;
+use crate::load::nodes::{Counters, Nodes};
 use crate::load::shift::Site;
 use crate::progress::Progress;
 use crate::setup::{Route, Setup};
@@ -8,7 +9,6 @@ use floe::cli::authority::{Authority, DAY_S};
 use floe::remote::Connector;
 use floe::tls::Holder;
 use floe::{Client, Engine, Member, NodeId, Settings, ShardId, Tls};
-use hdrhistogram::Histogram;
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -142,43 +142,6 @@ pub fn fix_shards(client: &Client) -> Result<(), BenchError> {
     Ok(client.set_policy(policy).wait()?)
 }
 
-/// What the logs of all nodes did.
-pub struct WalCounters {
-    /// Synced writes.
-    pub writes: u64,
-    /// Their size in bytes.
-    pub bytes: u64,
-    /// Log entries in them.
-    pub entries: u64,
-    /// Nanoseconds per write.
-    pub latency: Histogram<u64>,
-    /// Nanoseconds per command that the durable store applied, of every eighth.
-    pub apply: Histogram<u64>,
-    /// Leaderships that began, hand-overs included.
-    leaderships: u64,
-    /// Elections that a leader asked for.
-    pub hand_overs: u64,
-}
-
-impl WalCounters {
-    /// What was added since `before`.
-    pub fn since(mut self, before: &Self) -> Self {
-        self.writes -= before.writes;
-        self.bytes -= before.bytes;
-        self.entries -= before.entries;
-        self.leaderships -= before.leaderships;
-        self.hand_overs -= before.hand_overs;
-        self.latency.subtract(&before.latency).expect("an earlier reading of the same histogram");
-        self.apply.subtract(&before.apply).expect("an earlier reading of the same histogram");
-        self
-    }
-
-    /// Elections that no leader asked for.
-    pub fn elections(&self) -> u64 {
-        self.leaderships.saturating_sub(self.hand_overs)
-    }
-}
-
 /// What all nodes have sent so far, and how often they woke up.
 #[derive(Clone, Copy)]
 pub struct Activity {
@@ -291,15 +254,6 @@ impl Members {
         Ok(site)
     }
 
-    /// Brings the site's table of leaders up to date. It looks at the shards only if a leader has changed, since its
-    /// processor time is measured along with that of the nodes.
-    pub fn refresh(&self, site: &Site) {
-        let changes = self.leader_changes();
-        if self.changes_seen.swap(changes, Ordering::Relaxed) != changes {
-            self.note_leaders(site);
-        }
-    }
-
     fn note_leaders(&self, site: &Site) {
         for (slot, leader) in site.leaders.iter().zip(self.leaders().into_values()) {
             if let Some(place) = leader.and_then(|place| u8::try_from(place).ok()) {
@@ -313,58 +267,9 @@ impl Members {
         Ok(self.engines.iter().try_for_each(|engine| engine.tune(changes))?)
     }
 
-    /// The driver that the nodes run on.
-    pub fn driver(&self) -> floe::DriverKind {
-        self.engines[0].driver()
-    }
-
-    /// How many shards each node leads.
-    pub fn spread(&self) -> Vec<usize> {
-        let mut spread = vec![0; self.engines.len()];
-        for place in self.leaders().into_values().flatten() {
-            spread[place] += 1;
-        }
-        spread
-    }
-
-    /// The place of the shard that owns `key`.
-    pub fn shard_of(&self, key: &[u8]) -> u32 {
-        let shard = self.engines[0].client().shard_of(key);
-        let place = self.shards.binary_search(&shard).expect("leaders() names every shard");
-        u32::try_from(place).expect("--shards is a u32")
-    }
-
     /// The shards, in the order of their numbers.
     pub fn shards(&self) -> &[ShardId] {
         &self.shards
-    }
-
-    /// What the logs did so far.
-    pub fn wal(&self) -> WalCounters {
-        let mut sum: Option<WalCounters> = None;
-        for metrics in self.engines.iter().map(Engine::metrics) {
-            let one = WalCounters {
-                writes: metrics.wal_writes,
-                bytes: metrics.wal_bytes,
-                entries: metrics.wal_entries,
-                latency: metrics.wal_write_latency,
-                apply: metrics.apply_latency,
-                leaderships: metrics.elections,
-                hand_overs: metrics.hand_overs,
-            };
-            let Some(sum) = &mut sum else {
-                sum = Some(one);
-                continue;
-            };
-            sum.writes += one.writes;
-            sum.bytes += one.bytes;
-            sum.entries += one.entries;
-            sum.leaderships += one.leaderships;
-            sum.hand_overs += one.hand_overs;
-            sum.latency.add(&one.latency).expect("all have the same bounds");
-            sum.apply.add(&one.apply).expect("all have the same bounds");
-        }
-        sum.expect("there is at least one node")
     }
 
     /// What the nodes have sent and done so far.
@@ -386,5 +291,45 @@ impl Members {
                 scope.spawn(move || engine.shutdown());
             }
         });
+    }
+}
+
+impl Nodes for Members {
+    fn counters(&self) -> Counters {
+        let mut sum = Counters::none();
+        for metrics in self.engines.iter().map(Engine::metrics) {
+            let all = metrics.counters();
+            sum.add(|name| all.iter().find(|it| it.0 == name).expect("nodes have that metric").2);
+            sum.latency += metrics.wal_write_latency;
+            sum.apply += metrics.apply_latency;
+        }
+        sum
+    }
+
+    fn driver(&self) -> String {
+        self.engines[0].driver().to_string()
+    }
+
+    fn spread(&self) -> Vec<usize> {
+        let mut spread = vec![0; self.engines.len()];
+        for place in self.leaders().into_values().flatten() {
+            spread[place] += 1;
+        }
+        spread
+    }
+
+    fn shard_of(&self, key: &[u8]) -> u32 {
+        let shard = self.engines[0].client().shard_of(key);
+        let place = self.shards.binary_search(&shard).expect("leaders() names every shard");
+        u32::try_from(place).expect("--shards is a u32")
+    }
+
+    /// It looks at the shards only if a leader has changed, since its
+    /// processor time is measured along with that of the nodes.
+    fn refresh(&self, site: &Site) {
+        let changes = self.leader_changes();
+        if self.changes_seen.swap(changes, Ordering::Relaxed) != changes {
+            self.note_leaders(site);
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Runs all callers for one phase, and measures around them.
 
 use crate::load::caller::Book;
-use crate::load::members::{Members, WalCounters};
+use crate::load::nodes::{Counters, Nodes};
 use crate::load::shift::{Pacer, Shift, Site, Window};
 use crate::load::tally::Tally;
 use crate::load::workload::key;
@@ -12,7 +12,7 @@ use crate::measure::usage;
 use serde::{Deserialize, Serialize};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// How often leaders are looked up and the progress is shown.
 const TICK: Duration = Duration::from_millis(50);
@@ -71,12 +71,13 @@ pub struct Outcome {
     pub tally: Tally,
     /// Real length of the measured part.
     pub elapsed: Duration,
-    /// Processor time of the whole process in the measured part.
+    pub began: SystemTime,
+    /// Processor time of this process and the nodes in the measured part.
     pub cpu: Duration,
     /// Bytes that the whole process had fetched from the disk in the measured part.
     pub disk_bytes: u64,
     /// The logs' counters for the measured part.
-    pub wal: WalCounters,
+    pub wal: Counters,
     /// Resident memory at its end.
     pub rss_bytes: u64,
     /// The most resident memory that was seen during the whole phase.
@@ -99,17 +100,17 @@ struct Gauges {
     at: Instant,
     cpu: Duration,
     disk_bytes: u64,
-    wal: WalCounters,
+    wal: Counters,
     threads: Threads,
 }
 
 impl Gauges {
-    fn read(members: &Members) -> Self {
+    fn read(nodes: &dyn Nodes) -> Self {
         Self {
             at: Instant::now(),
             cpu: usage::cpu_time(),
             disk_bytes: usage::disk_bytes(),
-            wal: members.wal(),
+            wal: nodes.counters(),
             threads: Threads::read(),
         }
     }
@@ -124,7 +125,7 @@ pub struct Phase<'a> {
     /// The cluster as callers see it.
     pub site: &'a Site,
     /// The nodes.
-    pub members: &'a Members,
+    pub nodes: &'a dyn Nodes,
     /// This function is told the time since the start and the steps done.
     pub progress: &'a mut dyn FnMut(Duration, u64),
 }
@@ -144,7 +145,7 @@ impl Phase<'_> {
                 self.drive(all, async |one, shift| one.work(reads_percent, shift).await)
             }),
             Job::Ycsb(mix) => {
-                let table = Table::new(mix, book, self.site.payload, self.members);
+                let table = Table::new(mix, book, self.site.payload, self.nodes);
                 let mut all: Vec<_> = (0..callers).map(|number| ycsb::Caller::new(number, &table)).collect();
                 let outcome = self.drive(&mut all, async |one, shift| one.work(shift).await);
                 *book = table.into_book();
@@ -226,7 +227,7 @@ impl Watch<'_, '_> {
         let Window { begin, end, .. } = self.window;
         self.wait(begin, is_finished);
         let mut last = (Instant::now(), self.steps());
-        let before = Gauges::read(self.phase.members);
+        let before = Gauges::read(self.phase.nodes);
         let every = TICK.max((end - begin) / POINTS_MAX);
         let mut timeline = Vec::new();
         while last.0 < end && !is_finished() {
@@ -237,20 +238,23 @@ impl Watch<'_, '_> {
             timeline.push(Point { seconds: (now.0 - begin).as_secs_f64(), ops_per_second });
             last = now;
         }
-        let after = Gauges::read(self.phase.members);
+        let after = Gauges::read(self.phase.nodes);
         while !is_finished() {
             self.tick(Instant::now() + TICK);
         }
-        let cpu = after.cpu - before.cpu;
+        let (cpu, wal) = (after.cpu - before.cpu, after.wal.since(&before.wal));
+        let mut parts = after.threads.since(&before.threads, cpu);
+        parts.extend((!wal.cpu.is_zero()).then_some((parts::NODES, wal.cpu.as_secs_f64())));
         Outcome {
             tally: Tally::default(),
             elapsed: after.at - before.at,
-            cpu,
+            began: SystemTime::now() - before.at.elapsed(),
+            cpu: cpu + wal.cpu,
             disk_bytes: after.disk_bytes - before.disk_bytes,
-            wal: after.wal.since(&before.wal),
-            rss_bytes: usage::rss_bytes(),
+            rss_bytes: usage::rss_bytes() + wal.rss_bytes,
+            wal,
             rss_bytes_max: self.rss_bytes_max,
-            parts: after.threads.since(&before.threads, cpu),
+            parts,
             timeline,
         }
     }
@@ -263,7 +267,7 @@ impl Watch<'_, '_> {
 
     fn tick(&mut self, until: Instant) {
         std::thread::sleep(TICK.min(until.saturating_duration_since(Instant::now())));
-        self.phase.members.refresh(self.phase.site);
+        self.phase.nodes.refresh(self.phase.site);
         self.rss_bytes_max = self.rss_bytes_max.max(usage::rss_bytes());
         let steps = self.steps();
         (self.phase.progress)(self.window.start.elapsed(), steps);

@@ -1,6 +1,7 @@
 //! One thread's part of a phase: when its operations begin, where they go, and how they are counted.
 
 use crate::load::executor::Timers;
+use crate::load::prefix;
 use crate::load::tally::{ErrorKind, Operation, Tally};
 use crate::load::workload::{KeyState, fill_value, key};
 use crate::measure::usage;
@@ -161,7 +162,7 @@ impl<'a> Shift<'a> {
     pub fn put(&self, state: &KeyState, turn: &mut usize) -> Call<u64, WriteError> {
         let mut value = self.value.borrow_mut();
         fill_value(state.id, state.issued, &mut value);
-        self.site.client(state.shard, turn).put(key(state.id), &*value)
+        self.site.client(state.shard, turn).put(prefix::before(&key(state.id)), &*value)
     }
 
     /// Counts a failed write, and returns its kind.

@@ -3,9 +3,11 @@
 use crate::error::BenchError;
 use crate::load::caller::Book;
 use crate::load::members::{Members, Places, fix_shards};
+use crate::load::nodes::Nodes;
 use crate::load::phase::{Job, Outcome, Phase, Plan};
 use crate::load::shift::Site;
 use crate::load::tally::Tally;
+use crate::load::visit::Visit;
 use crate::progress::Progress;
 use crate::setup::Setup;
 use crate::text::whole;
@@ -31,27 +33,48 @@ pub struct Check {
     pub wrong: u64,
 }
 
+/// Where the nodes are.
+pub enum Host {
+    Own(Box<Places>, Members),
+    Running(Box<Visit>),
+}
+
+impl Host {
+    pub fn nodes(&self) -> &dyn Nodes {
+        match self {
+            Self::Own(_, members) => members,
+            Self::Running(visit) => &**visit,
+        }
+    }
+}
+
 /// A running cluster and what is known of its keys.
 pub struct Testbed<'a> {
     options: &'a Setup,
-    /// The nodes' directories, addresses and settings.
-    pub places: Places,
-    /// The nodes.
-    pub members: Members,
+    pub host: Host,
     site: Site,
     book: Book,
 }
 
 impl<'a> Testbed<'a> {
-    /// Founds a cluster in `dir`, and waits for its leaders.
+    /// Founds a cluster in `dir`, and waits for its leaders. With `--endpoints` it visits that cluster instead.
     pub fn open(options: &'a Setup, dir: &Path) -> Result<Self, BenchError> {
+        if options.running.are_named() {
+            let (visit, site) = Visit::begin(options)?;
+            return Ok(Self {
+                options,
+                host: Host::Running(visit.into()),
+                site,
+                book: Book::new(options.keys, |_| 0),
+            });
+        }
         let places = Places::choose(dir, options)?;
         let (members, _) = open_members(&places, options, "opening")?;
         let site = members.site(&places, options)?;
         // The book of keys goes by the first shards.
         fix_shards(&site.clients[0])?;
         let book = Book::new(options.keys, |key| members.shard_of(key));
-        Ok(Self { options, places, members, site, book })
+        Ok(Self { options, host: Host::Own(places.into(), members), site, book })
     }
 
     /// Runs a phase, and reads every key back unless the phase has only gets.
@@ -78,6 +101,9 @@ impl<'a> Testbed<'a> {
             outcome.tally.add_checks(&self.verify(&format!("verify {label}")));
         }
         outcome.tally.say_samples();
+        if let Host::Running(visit) = &mut self.host {
+            visit.keeps_rows |= outcome.tally.lost + outcome.tally.wrong > 0;
+        }
         outcome
     }
 
@@ -123,18 +149,20 @@ impl<'a> Testbed<'a> {
 
     fn run(&mut self, plan: &Plan, progress: &mut dyn FnMut(Duration, u64)) -> Outcome {
         let threads = self.options.client_threads(plan.callers);
-        Phase { plan, threads, site: &self.site, members: &self.members, progress }.run(&mut self.book)
+        Phase { plan, threads, site: &self.site, nodes: self.host.nodes(), progress }.run(&mut self.book)
     }
 
     /// Ends the clients, then the nodes.
     pub fn close(self) {
         drop(self.site);
-        self.members.close();
+        if let Host::Own(_, members) = self.host {
+            members.close();
+        }
     }
 
-    /// Closes the cluster, opens it again and reads everything back.
-    pub fn reopen(self) -> Result<Check, BenchError> {
-        let Self { options, places, members, site, book } = self;
+    /// Closes the cluster, opens it again and reads everything back. A running cluster is only left.
+    pub fn reopen(self) -> Result<Option<Check>, BenchError> {
+        let Self { options, host: Host::Own(places, members), site, book } = self else { return Ok(None) };
         let shards = members.shards().to_vec();
         drop(site);
         members.close();
@@ -143,11 +171,11 @@ impl<'a> Testbed<'a> {
             return Err(BenchError::ShardsChanged);
         }
         let site = members.site(&places, options)?;
-        let mut again = Self { options, places, members, site, book };
+        let mut again = Self { options, host: Host::Own(places, members), site, book };
         let tally = again.verify("verify again");
         tally.say_samples();
         again.close();
-        Ok(Check { open_seconds, verified: tally.verified, lost: tally.lost, wrong: tally.wrong })
+        Ok(Some(Check { open_seconds, verified: tally.verified, lost: tally.lost, wrong: tally.wrong }))
     }
 }
 
@@ -183,7 +211,10 @@ mod tests {
         let setup = Setup { nodes: 1, shards: vec![2], keys: 300, ..Setup::default() };
         let dir = tempfile::tempdir().unwrap();
         let mut testbed = Testbed::open(&setup, dir.path()).unwrap();
-        assert!(testbed.members.leader_changes() > 0, "the shards have got leaders");
+        assert!(
+            matches!(&testbed.host, Host::Own(_, members) if members.leader_changes() > 0),
+            "the shards have got leaders"
+        );
         testbed.run(&Plan::new(Job::Load, 8, 0.0, 0.0), &mut |_, _| {});
         assert_eq!(testbed.book.unwritten(), 0);
         testbed.close();

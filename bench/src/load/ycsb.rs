@@ -4,10 +4,12 @@
 
 use crate::load::caller::Book;
 use crate::load::ledger::Ledger;
-use crate::load::members::Members;
+use crate::load::nodes::Nodes;
+use crate::load::prefix;
 use crate::load::shift::Shift;
 use crate::load::tally::{ErrorKind, Operation};
 use crate::load::workload::{KEY_LEN, Random, Verdict, key, mix};
+use bytes::Buf;
 use clap::ValueEnum;
 use floe::ScanOptions;
 use parking_lot::{Mutex, RwLock};
@@ -92,7 +94,7 @@ fn choose(distribution: Distribution, loaded: u32, keys: u32, random: &mut Rando
 /// What the callers of a phase share.
 pub struct Table<'a> {
     mix: Mix,
-    members: &'a Members,
+    nodes: &'a dyn Nodes,
     ledger: Ledger,
     loaded: u32,
     /// The inserts of all keys below this number have ended. Callers choose among these keys.
@@ -105,12 +107,12 @@ pub struct Table<'a> {
 
 impl<'a> Table<'a> {
     /// Begins with the keys of `book`, which all have a value.
-    pub fn new(mix: Mix, book: &Book, payload: usize, members: &'a Members) -> Self {
+    pub fn new(mix: Mix, book: &Book, payload: usize, nodes: &'a dyn Nodes) -> Self {
         let loaded = u32::try_from(book.len()).expect("a key's number is a u32");
         let sorted =
             (mix.first == Action::Scan).then(|| RwLock::new((0..loaded).map(|id| (key(id), id)).collect()));
         let ledger = Ledger::new(book, payload);
-        Self { mix, members, ledger, loaded, settled: loaded.into(), ahead: Mutex::default(), sorted }
+        Self { mix, nodes, ledger, loaded, settled: loaded.into(), ahead: Mutex::default(), sorted }
     }
 
     /// What is known of all keys at the phase's end.
@@ -149,7 +151,7 @@ impl<'a> Caller<'a> {
     }
 
     async fn operate(&mut self, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
-        let Table { mix, ledger, members, loaded, settled, .. } = self.table;
+        let Table { mix, ledger, nodes, loaded, settled, .. } = self.table;
         let id = choose(mix.distribution, *loaded, settled.load(Ordering::Acquire), &mut self.random);
         let action = if self.random.below(100) < mix.percent { mix.first } else { mix.second };
         match action {
@@ -161,7 +163,7 @@ impl<'a> Caller<'a> {
                 self.write(id, shift).await
             }
             Action::Insert => {
-                let id = ledger.add(|id| members.shard_of(&key(id)));
+                let id = ledger.add(|id| nodes.shard_of(&key(id)));
                 let outcome = self.write(id, shift).await;
                 self.table.end_insert(id, outcome.is_ok());
                 outcome
@@ -181,7 +183,7 @@ impl<'a> Caller<'a> {
 
     async fn read(&mut self, id: u32, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
         let (shard, before) = self.table.ledger.begin_read(id);
-        let call = shift.site.client(shard, &mut self.turn).get_versioned(key(id));
+        let call = shift.site.client(shard, &mut self.turn).get_versioned(prefix::before(&key(id)));
         let found = call.await.map_err(|error| shift.read_failed(&error))?;
         let verdict = self.table.ledger.end_read(id, before, found.as_ref());
         let order = found.map(|found| found.version);
@@ -197,9 +199,11 @@ impl<'a> Caller<'a> {
         let known = |(key, &id): (&[u8; KEY_LEN], &u32)| (*key, ledger.begin_read(id).1);
         let expected =
             shift.check_scan(|| Vec::from_iter(sorted.read().range(start..).take(limit).map(known)));
-        let options = ScanOptions { start: start.to_vec().into(), limit, ..ScanOptions::default() };
+        let options =
+            ScanOptions::range(prefix::before(&start).into_owned(), prefix::range().end).limit(limit);
         let call = shift.site.client(ledger.begin_read(id).0, &mut self.turn).scan(options);
-        let rows = call.await.map_err(|error| shift.read_failed(&error))?;
+        let mut rows = call.await.map_err(|error| shift.read_failed(&error))?;
+        rows.iter_mut().for_each(|row| row.key.advance(prefix::get().len().min(row.key.len())));
         let verdict = shift.check_scan(|| ledger.end_scan(&start, limit, &expected, &rows));
         let describe = || format!("a scan for {limit} rows from key {id}, which returned {}", rows.len());
         shift.tally.borrow_mut().verdict(verdict, describe);

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 /// The name of the threads that drive callers, and of their part.
 pub const CALLERS: &str = "callers";
+/// The part of nodes in other processes.
+pub const NODES: &str = "nodes";
 /// The part of all other threads, and of those that ended between two readings.
 const OTHER: &str = "other";
 /// The unit of times in `/proc`: Linux's `USER_HZ`.

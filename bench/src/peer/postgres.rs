@@ -30,7 +30,7 @@ pub(super) fn measure(dir: &Path, seconds: f64, accounts: u32) -> Result<Vec<Rat
     let branches = accounts.div_ceil(ACCOUNTS_PER_BRANCH);
     let theirs = postgres(dir, seconds.ceil(), branches)?;
     let ours =
-        Kills::default().with_cluster(dir, SHARDS, 1, |site, _| floe(&site.clients, seconds, branches))?;
+        Kills::default().with_cluster(dir, SHARDS, 1, |site, _, _| floe(&site.clients, seconds, branches))?;
     Ok(theirs.into_iter().zip(ours).flat_map(<[Rate; 2]>::from).collect())
 }
 

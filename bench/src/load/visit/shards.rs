@@ -1,0 +1,47 @@
+//! Divides a benchmark's prefix into shards, as a new cluster divides all keys.
+
+use super::{SET_UP_LIMIT, warn};
+use crate::load::prefix;
+use crate::progress::Progress;
+use floe::{Client, ClusterError, NodeId};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Boundaries that are asked for at a time.
+const AT_ONCE: usize = 256;
+
+/// Returns when the shards and their leaders have spread.
+pub(super) fn prepare(client: &Client, shards: u32) -> Result<(), ClusterError> {
+    if shards == 1 {
+        return Ok(());
+    }
+    let boundary =
+        |at| prefix::before(&(((u64::from(at) << 32) / u64::from(shards)) as u32).to_be_bytes()).to_vec();
+    let (admin, progress) = (client.admin(), Progress::new("splitting", shards.into()));
+    for (done, some) in Vec::from_iter((0..shards).map(boundary)).chunks(AT_ONCE).enumerate() {
+        progress.at((done * AT_ONCE) as u64, String::new);
+        admin.split_all_blocking(some).inspect_err(|_| warn("--shards 1 needs no split"))?;
+        client.make_automatic(some).wait()?;
+    }
+    let began = Instant::now();
+    while let status = admin.status().wait()?
+        && !status.is_settled
+    {
+        if began.elapsed() > SET_UP_LIMIT {
+            warn("replicas are still moving, which slows the benchmark");
+            break;
+        }
+        progress.at(shards.into(), || format!("{} moves", status.moves.len()));
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    let (own, mut leads) = (prefix::range(), BTreeMap::<u64, u32>::new());
+    for (shard, _) in admin.shards().into_iter().filter(|(_, range)| own.covers(range)) {
+        let voters = admin.explain(shard).wait()?.voters;
+        let Some(node) = voters.into_iter().min_by_key(|node| leads.get(node)) else { continue };
+        *leads.entry(node).or_default() += 1;
+        // The report shows who leads in the end.
+        _ = admin.transfer_leadership(shard, NodeId(node)).wait();
+    }
+    progress.finish(&format!("{shards} shards"));
+    Ok(())
+}
