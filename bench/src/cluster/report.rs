@@ -3,6 +3,7 @@
 use super::options::{ClusterOptions, Mode, Workload};
 use crate::load::nodes::Counters;
 use crate::load::phase::{Job, Outcome, Point};
+use crate::load::prefix;
 use crate::load::tally::{ErrorKind, Tally};
 use crate::load::testbed::Check;
 use crate::load::workload::KEY_LEN;
@@ -162,7 +163,7 @@ impl PhaseReport {
             replicas: options.setup.replicas(),
             cores: options.setup.cores,
             shards: options.setup.shards(),
-            key_bytes: KEY_LEN,
+            key_bytes: prefix::get().len() + KEY_LEN,
             payload_bytes: options.setup.payload,
             keys: options.setup.keys,
             concurrency: options.concurrency,
@@ -180,7 +181,8 @@ impl PhaseReport {
             cpu_seconds_by_part: outcome.parts.clone(),
             scan_check_cpu_seconds: checks,
             ops_per_cpu_second_without_scan_checks: ratio(ops, cpu_seconds - checks).filter(|_| checks > 0.0),
-            disk_bytes_per_op: ratio(outcome.disk_bytes, ops as f64),
+            disk_bytes_per_op: ratio(outcome.disk_bytes, ops as f64)
+                .filter(|_| !options.setup.running.are_named()),
             caller_disk_bytes: tally.disk_bytes,
             latency_us: latency(&tally.latencies()),
             put_latency_us: (!tally.puts.is_empty()).then(|| latency(&tally.puts)),
@@ -221,7 +223,10 @@ fn ratio(count: u64, per: f64) -> Option<f64> {
 }
 
 fn bytes_per_user_byte(wal: &Counters, tally: &Tally, options: &ClusterOptions) -> Option<f64> {
-    ratio(wal.bytes, tally.puts_done as f64 * (KEY_LEN as f64 + f64::from(options.setup.payload)))
+    ratio(
+        wal.bytes,
+        tally.puts_done as f64 * ((prefix::get().len() + KEY_LEN) as f64 + f64::from(options.setup.payload)),
+    )
 }
 
 impl Report {

@@ -90,7 +90,7 @@ impl Visit {
         let visit = Self { connector, client, status, nodes, figures, settings, fixed, keeps_rows };
         visit.ask_figures().map_err(failed)?;
         visit.tune(&[])?;
-        shards::prepare(&visit.client, shards)?;
+        shards::prepare(&visit.client, shards, visit.nodes.len())?;
         Ok((visit, Site { clients, leaders: Vec::new(), route: Route::Any, payload: setup.payload as usize }))
     }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 const AT_ONCE: usize = 256;
 
 /// Returns when the shards and their leaders have spread.
-pub(super) fn prepare(client: &Client, shards: u32) -> Result<(), ClusterError> {
+pub(super) fn prepare(client: &Client, shards: u32, nodes: usize) -> Result<(), ClusterError> {
     if shards == 1 {
         return Ok(());
     }
@@ -43,5 +43,8 @@ pub(super) fn prepare(client: &Client, shards: u32) -> Result<(), ClusterError> 
         _ = admin.transfer_leadership(shard, NodeId(node)).wait();
     }
     progress.finish(&format!("{shards} shards"));
+    if leads.len() < nodes.min(shards as usize - 1) {
+        warn(format!("only {} of {nodes} nodes lead these shards: see `floe balance`", leads.len()));
+    }
     Ok(())
 }
