@@ -164,7 +164,7 @@ fn report(options: &Options, seed: u64, property: &str, whole: &Case, smallest: 
     }
     let planted = if change.bug.is_some() { " --features planted" } else { "" };
     let flags = change.flags().join(" ");
-    println!("\nreplay: cargo run -p floe-tests{planted} --bin sim -- --seed {seed} {flags} --trace");
+    println!("\nreplay: cargo run -p floe-sim{planted} --bin sim -- --seed {seed} {flags} --trace");
     match detail {
         Some(detail) => println!("{property}: {detail}"),
         None => {
