@@ -63,6 +63,8 @@ impl Visit {
         let signals = StopSignals::block().map_err(failed)?;
         let connector =
             tls.as_ref().map(Connector::with_tls).transpose().map_err(failed)?.unwrap_or_default();
+        // Seen from this machine, a member's address may lead into another cluster.
+        let connector = connector.for_one_cluster();
         let settings = Arc::new(Mutex::new(Borrowed::new(connector.clone())));
         prefix::set(format!("{}{:08x}/", setup.running.prefix, RandomState::new().hash_one(0) as u32));
         leave_on(signals, settings.clone());
