@@ -8,8 +8,8 @@
 //! - Nobody waits for a higher ticket, so there is no deadlock.
 //! - Only a request's arrival renews a claim. So all claims of a dead client lapse together, however long its line is.
 
-use super::request::Ticket;
-use super::span::{Access, Span};
+use super::request::{READ_KEYS_MAX, Ticket};
+use super::span::{Access, Span, hull};
 use super::span_index::AccessIndex;
 use super::step::TransactionId;
 use crate::request::RequestId;
@@ -35,6 +35,10 @@ struct Call {
     since: Nanos,
     renewed_at: Nanos,
     spans: BTreeSet<(Span, Access)>,
+    /// It has taken too much memory, so it has one range for all its reads and one for all its writes.
+    is_coarse: bool,
+    /// It has ended. A request that its `Leave` has overtaken claims nothing.
+    has_left: bool,
 }
 
 /// The claims in one shard.
@@ -66,7 +70,7 @@ impl Claims {
     pub(super) fn renew(&mut self, now: Nanos, ticket: Ticket) {
         let call = self.calls.entry(ticket).or_insert_with(|| {
             self.bytes += ENTRY_BYTES;
-            Call { since: now, renewed_at: now, spans: BTreeSet::new() }
+            Call { since: now, renewed_at: now, spans: BTreeSet::new(), is_coarse: false, has_left: false }
         });
         call.renewed_at = now;
     }
@@ -77,11 +81,37 @@ impl Claims {
 
     /// Claims a span, unless the call has left meanwhile.
     pub(super) fn add(&mut self, ticket: Ticket, span: &Span, access: Access) {
-        let span = span.copied();
-        if self.calls.get_mut(&ticket).is_some_and(|call| call.spans.insert((span.clone(), access))) {
+        let Some(call) = self.calls.get_mut(&ticket).filter(|call| !call.has_left) else { return };
+        let former = call.is_coarse.then(|| call.spans.extract_if(.., |it| it.1 == access).next()).flatten();
+        let both = former.iter().map(|(former, _)| former).chain([span]);
+        let span = hull(both.map(Span::borrowed)).expect("there is a span");
+        let is_new = call.spans.insert((span.clone(), access));
+        former.iter().for_each(|(former, _)| self.unindex(ticket, former, access));
+        if is_new {
             self.bytes += ENTRY_BYTES + span.size();
             self.index.of(access).insert(span, ticket);
         }
+    }
+
+    /// Joins the claims of a call that has many. Returns whether it had.
+    pub(super) fn coarsen(&mut self, ticket: Ticket) -> bool {
+        let Some(call) = self.calls.get_mut(&ticket).filter(|it| it.spans.len() > READ_KEYS_MAX) else {
+            return false;
+        };
+        call.is_coarse = true;
+        let spans = std::mem::take(&mut call.spans);
+        spans.iter().for_each(|(span, access)| self.unindex(ticket, span, *access));
+        for access in [Access::Read, Access::Write] {
+            let all = hull(spans.iter().filter(|it| it.1 == access).map(|(span, _)| span.borrowed()));
+            all.iter().for_each(|all| self.add(ticket, all, access));
+        }
+        true
+    }
+
+    /// Remembers for a while that a call, whose claims are removed, has ended.
+    pub(super) fn on_left(&mut self, now: Nanos, ticket: Ticket) {
+        self.renew(now, ticket);
+        self.calls.entry(ticket).and_modify(|call| call.has_left = true);
     }
 
     /// Replaces the claims on a range by claims on a part of it. Returns whether there were any.

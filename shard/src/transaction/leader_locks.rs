@@ -261,10 +261,13 @@ impl LeaderLocks {
         }
     }
 
-    /// Keeps at most `bytes_max` of claims and optimistic locks. The last in line go, and the oldest locks.
+    /// Keeps at most `bytes_max` of claims and optimistic locks. The last in line go, and the oldest locks. Those
+    /// with many spans become ranges instead, or a large transaction would never commit.
     pub(super) fn shrink_to(&mut self, bytes_max: usize) {
         while let Some(last) = self.claims.last().filter(|_| self.claims.bytes() > bytes_max / 2) {
-            self.leave(last);
+            if !self.claims.coarsen(last) {
+                self.leave(last);
+            }
         }
         self.optimistic.shrink_to(bytes_max - self.claims.bytes());
     }

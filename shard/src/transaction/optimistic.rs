@@ -1,8 +1,8 @@
 //! [`OptimisticLocks`]: what transactions have read of a shard. Such a lock blocks nobody. A write to one of its keys
 //! drops it, so a lock that is still there shows that its reads are still true.
 
-use super::request::Token;
-use super::span::Span;
+use super::request::{READ_KEYS_MAX, Token};
+use super::span::{Span, hull};
 use super::span_index::SpanIndex;
 use crate::request::RequestId;
 use floe_raft::{Bug, Nanos};
@@ -108,10 +108,18 @@ impl OptimisticLocks {
         Vec::from_iter(unused.map(|(token, _)| *token)).into_iter().for_each(|token| self.remove(token));
     }
 
-    /// Drops the oldest locks, until the others take no more than this.
+    /// Drops the oldest locks, or joins their many spans, until all take no more than this.
     pub(super) fn shrink_to(&mut self, bytes: usize) {
-        while let Some((&token, _)) = self.locks.first_key_value().filter(|_| self.bytes > bytes) {
+        while let Some((&token, lock)) = self.locks.first_key_value().filter(|_| self.bytes > bytes) {
+            let all = (lock.spans.len() > READ_KEYS_MAX)
+                .then(|| hull(lock.spans.iter().map(Span::borrowed)))
+                .flatten();
+            let Lock { reader, used_at, .. } = *lock;
             self.remove(token);
+            if let Some(all) = all {
+                self.open(used_at, reader, token);
+                self.cover(token, &all);
+            }
         }
     }
 

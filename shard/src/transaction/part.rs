@@ -3,7 +3,7 @@
 use super::archived::CheckRef;
 use super::request::Token;
 use super::small_bytes::SmallBytes;
-use super::span::{Access, Span};
+use super::span::{Access, Span, hull};
 use crate::command::{
     ADDITIONS_MAX, BATCH_BYTES_MAX, Command, CommandError, Condition, Effect, FIXED_BYTES, KEY_BYTES_MAX,
     check_bounds, check_key, check_pair, encode_command, encode_put,
@@ -177,14 +177,7 @@ impl Part {
 
     /// The smallest span that has all its keys; `None` if it is empty.
     pub fn hull(&self) -> Option<Span> {
-        let spans = || self.spans().map(|(span, _)| span);
-        let first = spans().min_by(|one, other| one.start().cmp(other.start()))?.cloned();
-        let last = spans().max_by(|one, other| one.end().cmp(&other.end()))?.cloned();
-        Some(if first == last {
-            first
-        } else {
-            Span::Range(first.start().into(), last.to_range().end.into())
-        })
+        hull(self.spans().map(|(span, _)| span))
     }
 
     /// The command of version 1 that means the same, if there is one.

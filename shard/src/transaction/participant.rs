@@ -158,6 +158,7 @@ impl Participant {
         match request {
             LeaderRequest::Leave(ticket) => {
                 leader.leave(ticket);
+                leader.claims.on_left(cx.now, ticket);
                 cx.outbox.reply(id, LeaderReply::Done);
             }
             LeaderRequest::Validate { reader, lock } => match optimistic.renew(cx.now, reader) {

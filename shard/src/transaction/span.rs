@@ -103,6 +103,19 @@ impl Span {
     }
 }
 
+/// The least span that has all these.
+pub(super) fn hull<K: AsRef<[u8]> + Copy + Eq>(mut spans: impl Iterator<Item = Span<K>>) -> Option<Span> {
+    let (mut first, mut last) = spans.next().map(|span| (span, span))?;
+    for span in spans {
+        first = if span.start() < first.start() { span } else { first };
+        last = if span.end() > last.end() { span } else { last };
+    }
+    Some(match first == last {
+        true => first.copied(),
+        false => Span::Range(first.start().into(), last.copied().to_range().end.into()),
+    })
+}
+
 impl From<KeyRange> for Span {
     fn from(KeyRange { start, end }: KeyRange) -> Self {
         Self::Range(start.into(), end.into())

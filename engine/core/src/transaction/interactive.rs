@@ -199,7 +199,7 @@ impl Transaction {
     }
 
     /// Reads a value that the transaction is going to write. It takes a place in line at once, so the first attempt
-    /// mostly succeeds on a hot key, too. Later writers wait until the transaction ends, or has read nothing for a
+    /// mostly succeeds on a hot key, too. Later writers wait until the transaction ends, or has been idle for a
     /// second.
     ///
     /// # Errors
@@ -346,6 +346,7 @@ impl Transaction {
         if self.change(apply).is_err() {
             self.shared.state.lock().has_lost_write = true;
         }
+        self.shared.reader.maybe_renew();
     }
 
     fn port(&self) -> &dyn Port {

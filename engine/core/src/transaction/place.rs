@@ -7,7 +7,7 @@ use floe_shard::transaction::{Access, Change, Part, SmallBytes, Span, Ticket};
 use floe_shard::{LeaderRequest, Route, ShardMap};
 use std::collections::BTreeSet;
 
-/// How often a call that goes on reading renews its claims in all shards.
+/// How often a call that goes on reading or writing renews its claims in all shards.
 const RENEW_NS: Nanos = 250 * MS;
 
 /// A call's ticket, its claims, and what its earlier attempts wanted to write.
@@ -41,10 +41,12 @@ impl Place {
     }
 
     /// The requests that keep its claims, if they are due.
-    pub(super) fn renewals(&mut self, now: Nanos) -> Vec<(Route, LeaderRequest)> {
-        let due =
-            self.ticket.filter(|_| self.has_line && now >= *self.renew_at.get_or_insert(now + RENEW_NS));
-        let Some(ticket) = due else { return Vec::new() };
+    pub(super) fn renewals(&mut self, port: &dyn Port) -> Vec<(Route, LeaderRequest)> {
+        let Some(ticket) = self.ticket.filter(|_| self.has_line) else { return Vec::new() };
+        let now = port.now();
+        if now < *self.renew_at.get_or_insert(now + RENEW_NS) {
+            return Vec::new();
+        }
         self.renew_at = Some(now + RENEW_NS);
         self.claimed.iter().map(|route| (*route, LeaderRequest::Renew(ticket))).collect()
     }

@@ -224,9 +224,8 @@ impl Reader {
             (if count > 0 { span.clone() } else { own() }, access)
         }));
         let at = state.moment.tick(port.now());
-        let renewals = state.place.renewals(at);
         drop(state);
-        renewals.into_iter().for_each(|(route, request)| drop(port.ask_leader(route, request, deadline)));
+        self.maybe_renew();
         Some(Sent {
             route,
             wanted,
@@ -302,6 +301,15 @@ impl Reader {
         let round = state.round.take().expect("only its task ends a round");
         drop(state);
         round.keep(result);
+    }
+
+    /// Keeps the call's claims, if that is due.
+    pub(super) fn maybe_renew(&self) {
+        let port = &*self.caller.port;
+        let renewals = self.state.lock().place.renewals(port);
+        for (route, request) in renewals {
+            port.ask_leader(route, request, port.now() + UNAWAITED_NS);
+        }
     }
 
     /// Takes the call's place in line away from this attempt.

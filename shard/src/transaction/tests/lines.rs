@@ -98,3 +98,30 @@ fn a_voucher_has_version_4_and_fails_behind_a_put_in_flight() {
         assert_eq!(leader.value("a").is_none(), meets_put);
     }
 }
+
+/// Each such claim made the next attempt lose, which then left one, too.
+#[test]
+fn a_request_that_its_leave_has_overtaken_claims_nothing() {
+    let mut leader = Leader::new();
+    leader.send(LeaderRequest::Leave(ticket(1)));
+    assert!(leader.read(Some(1), all()).is_some() && leader.read(Some(2), all()).is_some());
+}
+
+#[test]
+fn a_call_that_reads_more_keys_than_memory_holds_keeps_its_claims_and_its_lock() {
+    let mut leader = Leader::new();
+    let key = |at: usize| format!("{at:05}{}", "x".repeat(16_000));
+    let locks = Vec::from_iter((0..20).map(|page| {
+        let spans =
+            (0..250).map(|at| (Span::Key(key(250 * page + at).as_str().into()), Access::Write)).collect();
+        let reads = Reads { reader: Some(1), ticket: Some(ticket(1)), spans, ..Reads::default() };
+        let Some(LeaderReply::Pages(found)) = leader.send(LeaderRequest::ReadMany(reads.into())) else {
+            panic!()
+        };
+        found.pages[0].lock
+    }));
+    assert!(leader.multi.lock_stats().optimistic_bytes <= 64 << 20);
+    assert_eq!(leader.send(LeaderRequest::Validate { reader: 1, lock: locks[0] }), Some(LeaderReply::Done));
+    assert!(leader.read(Some(2), Span::Key(key(0).as_str().into())).is_none());
+    assert!(is_written(leader.call(put("z", ""))));
+}
