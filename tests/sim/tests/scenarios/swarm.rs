@@ -100,3 +100,13 @@ fn spoiled_replicas_are_repaired_amid_other_faults() {
         assert!(failure.is_none(), "seed {seed}: {failure:?}");
     }
 }
+
+/// A claim that its call's `Leave` has overtaken must not make the next attempt lose.
+#[test]
+fn opposed_transactions_commit_though_their_requests_overtake_each_other() {
+    let mut plan = Plan::draw(1_798_554_764_194);
+    plan.make_transacting();
+    plan.add_merges();
+    let failure = run(plan).failure;
+    assert!(failure.is_none(), "{failure:#?}");
+}
