@@ -116,7 +116,8 @@ pub struct Config {
     /// than half of the shard's state is still kept for them. A large shard flushes when its log has reached half of
     /// its state, or this size. Default 128 MiB.
     pub log_bytes_max: usize,
-    /// Memory for the logs of all shards of this node; each core has an equal part. At half of it, replication to slow
+    /// Memory for the logs of all shards of this node; each core has an equal part, and borrows what the
+    /// others leave. At half of it, replication to slow
     /// followers is throttled, and the entries that only they need are dropped: they catch up by a snapshot. When it is
     /// used up, writes are refused as [`BusyReason::LogMemory`](crate::BusyReason). At least twice `flush_log_bytes`
     /// per core. Default 512 MiB.

@@ -439,7 +439,7 @@ impl Engine {
         if let Some(gateway) = gateway {
             gateway.close();
         }
-        self.shared.readers.close();
+        self.shared.readers.iter().for_each(|readers| readers.close());
         drop(self.shared.cells.checks.take_unused(u64::MAX));
         self.checkpoints.close();
         janitor.into_iter().for_each(Janitor::close);

@@ -162,6 +162,8 @@ struct Queue {
 pub struct Mailbox {
     /// Refuses writes while the core is overloaded.
     pub load_shedder: LoadShedder,
+    /// The writes that the core has taken and not answered, for the other cores to see.
+    pub(crate) in_worker: AtomicUsize,
     queue: Mutex<Queue>,
     capacity: usize,
     /// Requests in the queue. It changes only under the queue's lock, as `closed` does.
@@ -181,6 +183,7 @@ impl Mailbox {
     pub fn new(capacity: usize) -> Self {
         Self {
             load_shedder: LoadShedder::new(),
+            in_worker: AtomicUsize::new(0),
             queue: Mutex::default(),
             capacity,
             len: AtomicUsize::new(0),

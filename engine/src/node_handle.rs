@@ -31,7 +31,8 @@ pub(crate) struct NodeHandle {
     pub cores: u16,
     pub driver: DriverKind,
     pub cells: Arc<ReadCells>,
-    pub readers: Arc<Readers>,
+    /// One for each core.
+    pub readers: Vec<Arc<Readers>>,
     pub node: NodeId,
     pub cluster_state: Arc<ClusterState>,
     /// Is set when the node has booted.
@@ -99,7 +100,8 @@ impl NodeHandle {
         slot: Arc<Slot>,
     ) -> Result<(), Refusal> {
         self.check_nodes(&request)?;
-        let mailbox = &self.mailboxes[usize::from(request.shard().core(self.cores))];
+        let core = usize::from(request.shard().core(self.cores));
+        let mailbox = &self.mailboxes[core];
         if request.lane() == Lane::Coordination {
             let service = self.transactions.get().filter(|_| !mailbox.is_closed()).ok_or(Refusal::Stopped)?;
             if service.passes(&request) {
@@ -111,7 +113,7 @@ impl NodeHandle {
         }
         let post = Post { request, deadline, park_until, slot };
         match self.cells.state_for(&post.request, clock::now) {
-            Some(state) => self.readers.take(post, state, mailbox),
+            Some(state) => self.readers[core].take(post, state, mailbox),
             None => mailbox.post(post),
         }
     }

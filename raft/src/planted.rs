@@ -299,6 +299,8 @@ bugs! {
     AsksWhenDeaf,
     /// A bound replica doesn't call its leader when it is asked for a pre-vote.
     NoCall,
+    /// A link keeps its slow heartbeats when its cores begin to share a group.
+    SharedLinkStaysSlow,
     /// No pass plans elections when a support lapses.
     NoLapsePass,
     /// No pass lists leaders when a peer returns or has a new epoch.

@@ -9,7 +9,8 @@
 //! - `pauses`: a core that is about to apply a long entry asks for patience;
 //! - `peers`: which cores can be reached, and when each was last heard;
 //! - `fitness`: how well each core can do a leader's work;
-//! - `spreading`: leaders of a node that stops or is unfit go elsewhere, and afterwards spread again;
+//! - `hand_overs`: leaderships leave a node that stops, is unfit, or that the placement driver doesn't prefer;
+//! - `spreading`: evens leaders out where no placement driver does;
 //! - `stall`: a core whose disk doesn't answer gives up leading, if others do better;
 //! - `apply_stall`: a replica that can't apply what is committed leaves leading to others;
 //! - `older`: groups with a member on a node that takes no part in support.
@@ -22,6 +23,7 @@
 mod apply_stall;
 mod elections;
 mod fitness;
+mod hand_overs;
 mod heartbeat;
 mod lists;
 mod older;
@@ -34,6 +36,7 @@ mod stall;
 pub mod support;
 
 pub use fitness::Fitness;
+pub(crate) use hand_overs::{Successor, successors};
 pub(crate) use heartbeat::post;
 pub(crate) use peers::Peers;
 
@@ -43,6 +46,7 @@ use apply_stall::ApplyStalls;
 use elections::Elections;
 use fitness::Gauge;
 use floe_raft::{Entries, Nanos, ReplicaId};
+use hand_overs::HandOvers;
 use lists::Lists;
 use older::Older;
 use pauses::Pauses;
@@ -64,6 +68,8 @@ pub struct Liveness {
     pub settling: usize,
     /// The shortage that the core announces, if any.
     pub fitness: Fitness,
+    /// Its node doesn't stop, and its disk answers.
+    pub takes_hand_overs: bool,
 }
 
 /// What one core knows of its peers, its leaders and its elections.
@@ -81,6 +87,7 @@ pub(crate) struct Leadership {
     pub(crate) elections: Elections,
     pauses: Pauses,
     gauge: Gauge,
+    pub(crate) hand_overs: HandOvers,
     pub(crate) spreading: Spreading,
     pub(crate) apply_stalls: ApplyStalls,
     pub(crate) older: Older,
@@ -103,6 +110,7 @@ impl Leadership {
             elections: Elections::default(),
             pauses: Pauses::default(),
             gauge: Gauge::default(),
+            hand_overs: HandOvers::default(),
             spreading: Spreading::default(),
             apply_stalls: ApplyStalls::default(),
             older: Older::default(),
@@ -127,12 +135,19 @@ impl Leadership {
 
     pub(crate) fn liveness(&self) -> Liveness {
         let ((lapses, epochs), (retrying, settling)) = (self.supports.counts(), self.lists.lengths());
-        Liveness { lapses, epochs, retrying, settling, fitness: self.gauge.announced() }
+        Liveness {
+            lapses,
+            epochs,
+            retrying,
+            settling,
+            fitness: self.gauge.announced(),
+            takes_hand_overs: self.takes_hand_overs(),
+        }
     }
 
     /// Whether the core's next turn has something to send or to hand over.
     pub(crate) fn has_work(&self) -> bool {
-        self.older.is_heartbeat_due() || self.spreading.may_hand_over()
+        self.older.is_heartbeat_due() || self.hand_overs.may_hand_over()
     }
 
     // --- peers
@@ -210,7 +225,7 @@ impl Leadership {
 
     /// A node that stops, or whose disk stalls, takes no leadership. Whoever offers one gives up soon.
     pub(crate) fn takes_hand_overs(&self) -> bool {
-        !self.spreading.is_leaving() && self.stall.is_none()
+        !self.hand_overs.is_leaving() && self.stall.is_none()
     }
 
     /// Takes what keeps the core from writing at this moment. Called with each heartbeat.
@@ -220,8 +235,8 @@ impl Leadership {
 
     /// Sees what has come of hand-overs, and begins the next ones that wait.
     pub(crate) fn hand_over_next(&mut self, table: &mut Table) {
-        if self.spreading.is_handing_over() {
-            self.spreading.hand_over_next(&self.peers, table);
+        if self.hand_overs.is_handing_over() {
+            self.hand_overs.hand_over_next(&self.peers, table);
         }
     }
 

@@ -239,7 +239,7 @@ impl MultiRaft {
 
     fn finish_install(&mut self, slot: usize) {
         finish_install(slot, &mut self.table, &mut self.outbox);
-        self.repairs.on_installed(slot, &mut self.table, &mut self.outbox);
+        self.repairs.on_installed(slot, &self.leadership.peers, &mut self.table, &mut self.outbox);
         // A replica that was created empty may campaign from now on, even if the snapshot is from before a split.
         self.leadership.maybe_let_lead(slot, &mut self.table);
     }
@@ -261,7 +261,7 @@ impl MultiRaft {
         if table[slot].save.is_saving(generation) {
             snapshots.schedule.on_saved(slot, ok.as_ref().ok().copied(), table, outbox);
             if ok.is_err() {
-                self.repairs.on_save_failed(slot, generation, table, outbox);
+                self.repairs.on_save_failed(slot, generation, &self.leadership.peers, table, outbox);
             } else if table[slot].machine.strain() > 0
                 && table[slot].machine.pressure() > crate::Pressure::None
             {
@@ -280,7 +280,7 @@ impl MultiRaft {
     pub fn job_done(&mut self, token: u64, done: Result<JobDone, String>) {
         let Self { table, outbox, .. } = self;
         if done.is_err() {
-            self.repairs.examine_all(table, outbox);
+            self.repairs.examine_all(&self.leadership.peers, table, outbox);
         }
         match outbox.finish_job(token) {
             Waiter::Command(shard, replica) => {

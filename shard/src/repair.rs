@@ -21,6 +21,7 @@
 //!   the shard's members.
 //! - The old files go only when the record of the new snapshot is durable.
 
+use crate::leadership::{Peers, Successor, successors};
 use std::collections::{BTreeMap, BTreeSet};
 
 use floe_raft::{Index, Nanos, ReplicaId, RoleKind};
@@ -112,6 +113,7 @@ impl Repairs {
         slot: usize,
         reason: String,
         is_lost: bool,
+        peers: &Peers,
         table: &mut Table,
         outbox: &mut Outbox,
     ) {
@@ -121,24 +123,24 @@ impl Repairs {
         }
         let new = || Box::new(Damage { reason, led_at, ..Damage::default() });
         replica.work.damage.get_or_insert_with(new).is_lost |= is_lost;
-        self.advance(slot, table, outbox);
+        self.advance(slot, peers, table, outbox);
         table.touch(slot);
     }
 
     /// Asks one replica's machine for damage.
-    pub(crate) fn examine(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn examine(&mut self, slot: usize, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
         if let Some(reason) = table[slot].machine.damage() {
-            self.note(slot, reason, false, table, outbox);
+            self.note(slot, reason, false, peers, table, outbox);
         }
     }
 
     /// Asks all machines, if one of the node's has found damage since the last call.
-    pub(crate) fn examine_all(&mut self, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn examine_all(&mut self, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
         let first = table.range(..).find(|(_, replica)| replica.shard != ShardId::META);
         let count = first.map_or(0, |(_, replica)| replica.machine.damage_count());
         if std::mem::replace(&mut self.count_seen, count) != count {
             for slot in Vec::from_iter(table.range(..).map(|(slot, _)| slot)) {
-                self.examine(slot, table, outbox);
+                self.examine(slot, peers, table, outbox);
             }
         }
     }
@@ -149,6 +151,7 @@ impl Repairs {
         &mut self,
         slot: usize,
         generation: u64,
+        peers: &Peers,
         table: &mut Table,
         outbox: &mut Outbox,
     ) {
@@ -159,15 +162,16 @@ impl Repairs {
             (replica.work.is_unborn, replica.base.generation) = (false, generation);
             replica.write_reset(Some(OnDurable::Boot));
         }
-        self.note(slot, reason, is_lost, table, outbox);
+        self.note(slot, reason, is_lost, peers, table, outbox);
     }
 
     /// Takes the next step of each repair. O(damaged replicas).
-    pub(crate) fn advance_all(&mut self, table: &mut Table, outbox: &mut Outbox) {
-        self.slots.clone().into_iter().for_each(|slot| self.advance(slot, table, outbox));
+    pub(crate) fn advance_all(&mut self, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
+        self.slots.clone().into_iter().for_each(|slot| self.advance(slot, peers, table, outbox));
     }
 
-    fn advance(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+    fn advance(&mut self, slot: usize, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
+        let able = successors(slot, peers, table);
         let (now, (replica, config)) = (table.now(), table.with_config(slot));
         let Some(mut damage) = replica.work.damage.take() else { return };
         let timeout = config.raft.election_timeout_max_ns;
@@ -182,7 +186,7 @@ impl Repairs {
         let before = (replica.raft.deadline(), damage.awaits_snapshot);
         replica.raft.set_damaged(now, true, may_lead);
         damage.is_last_resort = match replica.is_leading() {
-            true => !damage.maybe_abdicate(now, timeout, replica),
+            true => !damage.maybe_abdicate(now, timeout, &able, replica),
             false => is_unled,
         };
         let source = damage.source_of_repair(replica).filter(|_| !is_unled);
@@ -233,14 +237,20 @@ impl Repairs {
     }
 
     /// A leader's snapshot has replaced the replica's state, durably.
-    pub(crate) fn on_installed(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn on_installed(
+        &mut self,
+        slot: usize,
+        peers: &Peers,
+        table: &mut Table,
+        outbox: &mut Outbox,
+    ) {
         let (now, replica) = (table.now(), &mut table[slot]);
         if self.slots.remove(&slot) {
             replica.work.damage = None;
             replica.raft.set_damaged(now, false, true);
             self.events.push(RepairEvent::Repaired(replica.shard));
         }
-        self.examine(slot, table, outbox);
+        self.examine(slot, peers, table, outbox);
     }
 
     /// The replica was destroyed.
@@ -261,13 +271,18 @@ fn unable_until(now: Nanos, election_timeout: Nanos) -> Nanos {
 
 impl Damage {
     /// Offers the leadership to the next voter that may be sound. Returns false if none is left.
-    fn maybe_abdicate(&mut self, now: Nanos, timeout: Nanos, replica: &mut Replica) -> bool {
+    fn maybe_abdicate(
+        &mut self,
+        now: Nanos,
+        timeout: Nanos,
+        able: &[Successor],
+        replica: &mut Replica,
+    ) -> bool {
         if replica.raft.transfer_target().is_some() {
             return true;
         }
         let is_untried = |id: &ReplicaId| !self.unable.contains_key(id) && !self.offered.contains_key(id);
-        let able = replica.other_voters().filter(|&id| replica.routes.to(id).is_some()).filter(is_untried);
-        let Some(to) = able.max_by_key(|&id| replica.raft.matched(id)) else { return false };
+        let Some(to) = able.iter().map(|it| it.id).find(is_untried) else { return false };
         self.offered.insert(to, unable_until(now, timeout));
         replica.raft.transfer_leadership(now, to).is_ok()
     }

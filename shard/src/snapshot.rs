@@ -61,7 +61,7 @@ use crate::machine::FilePlace;
 use crate::outbox::Outbox;
 use crate::peer::PeerMessage;
 use crate::table::Table;
-use floe_raft::ReplicaId;
+use floe_raft::{Nanos, ReplicaId};
 use log_budget::LogBudget;
 use receiver::{Offer, Receiver};
 use schedule::Schedule;
@@ -95,7 +95,7 @@ impl Snapshots {
     pub(crate) fn on_message(
         &mut self,
         slot: usize,
-        peer: CoreAddr,
+        (peer, round_trip_ns): (CoreAddr, Nanos),
         message: PeerMessage,
         table: &mut Table,
         outbox: &mut Outbox,
@@ -105,7 +105,7 @@ impl Snapshots {
             PeerMessage::DumpOffer { from, term, generation, mark, len, .. }
                 if table[slot].routes.to(from) == Some(peer) =>
             {
-                let offer = Offer { from, term, generation, mark, len };
+                let offer = Offer { from, term, generation, mark, len, round_trip_ns };
                 self.receiver.on_offer(slot, offer, table, outbox);
             }
             PeerMessage::DumpPull { from, generation, offset, len, .. } => {

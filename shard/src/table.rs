@@ -60,6 +60,11 @@ pub(crate) struct Table {
     free: Vec<usize>,
     /// How many replicas are [`Lifecycle::Booting`].
     booting: usize,
+    /// At least the cores to which a replica has a route.
+    partners: BTreeSet<CoreAddr>,
+    /// Routes have changed since those were counted.
+    has_stale_partners: bool,
+    has_new_partner: bool,
     interner: Interner,
 
     queue: ReadyQueue,
@@ -284,6 +289,7 @@ impl Table {
         self[slot].machine.destroy();
         (self[slot].machine, self[slot].system) = (Box::new(MemoryStore::new()), Default::default());
         self.throttled.remove(&slot);
+        self.has_stale_partners = true;
         self.free.push(slot);
     }
 
@@ -291,6 +297,26 @@ impl Table {
     pub(crate) fn refresh_routes(&mut self, slot: usize, peers: &Peers) {
         self.replicas[slot].refresh_routes(peers);
         self.interner.share(&mut self.replicas[slot]);
+        for (_, core) in self.replicas[slot].routes.iter() {
+            self.has_new_partner |= self.partners.insert(*core);
+        }
+        self.has_stale_partners = true;
+    }
+
+    /// The cores with which this one shares a group, if a new one is among them.
+    pub(crate) fn take_new_partners(&mut self) -> Option<&BTreeSet<CoreAddr>> {
+        std::mem::take(&mut self.has_new_partner).then_some(&self.partners)
+    }
+
+    /// The cores with which this one shares a group. O(replicas) if routes have changed.
+    pub(crate) fn count_partners(&mut self) -> &BTreeSet<CoreAddr> {
+        if std::mem::take(&mut self.has_stale_partners) {
+            let mut partners = BTreeSet::new();
+            partners
+                .extend(self.range(..).flat_map(|(_, replica)| replica.routes.iter().map(|(_, core)| *core)));
+            self.partners = partners;
+        }
+        &self.partners
     }
 
     pub(crate) fn drop_routes_to(&mut self, peer: CoreAddr) {

@@ -15,6 +15,7 @@
 //! - `meta_request`: what nodes and operators ask.
 //! - `placement_driver`: answers meta requests, and changes the registry.
 //! - `planner`: finds moves that repair, drain and spread, among the shards that `sweep` picks.
+//! - `leaders`, `slowness`: which node should lead which shard.
 //! - `splits`, `range_pin`: which shards split next, and rules for ranges.
 //! - `merges`, `kept`: which shards merge next, and the boundaries that stay.
 //! - `recovery`: the way back from a lost majority, also of the meta shard.
@@ -43,6 +44,7 @@
 mod cluster_state;
 mod directory;
 mod kept;
+mod leaders;
 mod merges;
 mod meta_request;
 mod placement_driver;
@@ -50,6 +52,7 @@ mod planner;
 mod range_pin;
 pub mod recovery;
 mod registry;
+pub mod slowness;
 mod splits;
 mod stalls;
 mod status;
@@ -62,6 +65,7 @@ pub(crate) use cluster_state::Missed;
 pub use cluster_state::{ClusterState, ClusterStateSetup};
 pub(crate) use directory::{DIRECTORY_END, DIRECTORY_START};
 pub(crate) use kept::KEPT_PREFIX;
+pub use leaders::Load;
 pub use merges::MergeOrder;
 pub use meta_request::{Change, MetaReply, MetaRequest, NodeInfo, Report, ShardReport, pack, unpack};
 pub(crate) use placement_driver::PlacementDriver;

@@ -24,6 +24,7 @@ mod backpressure;
 pub mod boot;
 mod brake;
 mod checks;
+pub mod commons;
 mod connections;
 mod context;
 pub mod core;
@@ -106,6 +107,8 @@ pub struct WorkerConfig {
     pub cells: Arc<ReadCells>,
     /// The core's metrics.
     pub metrics: Arc<CoreMetrics>,
+    /// What the node's cores share.
+    pub commons: Arc<commons::Commons>,
     /// How full the node's disk is.
     pub disk: Arc<DiskSpace>,
     /// How often a call of this thread has found no file descriptor. A restore that fails for that shows no damage.

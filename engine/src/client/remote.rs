@@ -29,6 +29,7 @@ mod call;
 mod connector;
 mod identity;
 mod io_thread;
+mod lane;
 mod leaders;
 mod link;
 mod lookups;
@@ -51,10 +52,8 @@ pub use plain::{
 };
 
 use self::call::{Call, PlainCall, deliver};
-use self::io_thread::IoThread;
 use self::link::MISFIT;
 use self::lookups::Waiter;
-use self::pool::SILENT_AFTER_NS;
 use self::routes::Table;
 use crate::dispatch::RequestSink;
 use crate::mailbox::completions::Completion;
@@ -67,32 +66,27 @@ use floe_core::routing::slot::{Slot, Wait};
 use floe_os::clock;
 use floe_os::sys::poll::Bell;
 use floe_raft::Nanos;
-use floe_shard::request::{BusyReason, Refusal};
-use floe_shard::{Descriptor, KeyRange};
+use floe_shard::request::Refusal;
+use floe_shard::{Descriptor, KeyRange, ShardId};
+use lane::Lane;
 use parking_lot::{Condvar, Mutex};
 use std::net::ToSocketAddrs;
 use std::sync::{Arc, OnceLock};
-use std::thread;
-use std::time::Duration;
-
-/// Most requests under way; further ones are refused as busy.
-const REQUESTS_MAX: usize = slab::LEN_MAX;
-/// Most bytes of requests under way.
-const REQUEST_BYTES_MAX: usize = 256 << 20;
-/// How long [`Remote::connect`] waits for the first node.
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 
 /// The connections of a client. Dropping it ends them; what was not answered yet has an unknown outcome.
-pub(crate) struct Remote(Arc<Inner>);
+pub(crate) struct Remote {
+    /// The first one also looks ranges up.
+    lanes: Vec<Lane>,
+}
 
-/// What callers' threads and the I/O thread share.
+/// What callers' threads and a lane's I/O thread share.
 struct Inner {
     table: Mutex<Table>,
     /// Wakes the I/O thread.
     bell: Bell,
     /// Wakes the thread that waits for the first ranges.
     changed: Condvar,
-    routing_table: RoutingTable,
+    routing_table: Arc<RoutingTable>,
     /// Whether the client comes to read and write rows. A node that serves as many clients as it may refuses such a
     /// client.
     for_rows: bool,
@@ -102,65 +96,23 @@ struct Inner {
 }
 
 impl Remote {
-    /// Connects. Returns when a node has told the first ranges.
+    /// Connects. Returns when a node has told each lane the first ranges.
     fn connect(
         connector: Connector,
         endpoints: &[impl AsRef<str>],
         for_rows: bool,
     ) -> Result<Self, ConnectError> {
-        if endpoints.is_empty() {
-            return Err(ConnectError::NoEndpoints);
-        }
-        let mut table = Table::default();
-        endpoints.iter().for_each(|endpoint| table.links.add_endpoint(endpoint.as_ref().into()));
-        let inner = Arc::new(Inner {
-            table: Mutex::new(table),
-            bell: Bell::new().map_err(ConnectError::Thread)?,
-            changed: Condvar::new(),
-            routing_table: RoutingTable::blank(),
-            for_rows,
-            connector: connector.for_one_cluster(),
-            discord: OnceLock::new(),
-        });
-        // From here on, an error drops `remote`, which ends the thread.
-        let remote = Self(inner);
-        let inner = Arc::clone(&remote.0);
-        let thread = thread::Builder::new().name("floe-client".into()).spawn(move || IoThread::run(inner));
-        thread.map_err(ConnectError::Thread)?;
-        let began = clock::now();
-        if remote.await_map(began + SILENT_AFTER_NS).is_err() {
-            remote.dial_all_addresses();
-            remote.await_map(began + CONNECT_LIMIT.as_nanos() as Nanos)?;
-        }
-        Ok(remote)
+        let (count, routing_table) =
+            (if for_rows { connector.lanes.max(1) } else { 1 }, Arc::new(RoutingTable::blank()));
+        let connector = connector.for_one_cluster();
+        let lanes =
+            (0..count).map(|_| Lane::connect(connector.clone(), routing_table.clone(), endpoints, for_rows));
+        Ok(Self { lanes: lanes.collect::<Result<_, _>>()? })
     }
 
-    /// A node may answer a hello and then hang. If an endpoint's name stands for others, too, they are asked as well.
-    fn dial_all_addresses(&self) {
-        let table = self.0.table.lock();
-        let silent =
-            Vec::from_iter(table.links.iter().filter(|link| link.is_up()).map(|it| it.address.clone()));
-        drop(table);
-        let resolved = silent.iter().filter_map(|name| name.to_socket_addrs().ok());
-        for address in resolved.filter(|all| all.len() > 1).flatten() {
-            self.0.table.lock().links.add_endpoint(address.to_string());
-            self.0.bell.ring();
-        }
-    }
-
-    fn await_map(&self, until: Nanos) -> Result<(), ConnectError> {
-        let mut table = self.0.table.lock();
-        while !table.has_ranges {
-            if let Some(clusters) = self.0.discord.get() {
-                return Err(ConnectError::SeveralClusters(clusters.clone()));
-            }
-            let left = until.saturating_sub(clock::now());
-            if left == 0 || table.links.iter().all(|link| link.failure.is_some()) {
-                return Err(ConnectError::NoNode(table.links.failures()));
-            }
-            self.0.changed.wait_for(&mut table, Duration::from_nanos(left));
-        }
-        Ok(())
+    /// A shard stays in one lane, so its writes keep their order.
+    fn lane_of(&self, shard: ShardId) -> &Lane {
+        if let [only] = &self.lanes[..] { only } else { &self.lanes[shard.0 as usize % self.lanes.len()] }
     }
 
     /// Begins a plain call. `append` writes its key or command into an empty buffer, under the table's lock. It writes
@@ -172,7 +124,7 @@ impl Remote {
         bytes: usize,
         append: impl FnOnce(&mut Vec<u8>),
     ) -> Result<Completion, Refusal> {
-        self.admit(OP_BYTES + bytes, |table| {
+        self.lane_of(request.shard()).admit(OP_BYTES + bytes, |table| {
             let mut payload = table.spare_buffers.take();
             append(&mut payload);
             let completion = table.places.next(deadline, || Arc::<Self>::downgrade(self));
@@ -182,25 +134,6 @@ impl Remote {
         })
     }
 
-    /// Adds a call of `size` bytes to the table, if there is room for it, and has the I/O thread look.
-    fn admit<T>(&self, size: usize, add: impl FnOnce(&mut Table) -> T) -> Result<T, Refusal> {
-        let mut table = self.0.table.lock();
-        if table.requests.len() + table.lookups.len() >= REQUESTS_MAX {
-            return Err(Refusal::Busy(BusyReason::Requests));
-        }
-        let held = table.bytes + table.lookups.bytes();
-        if held > 0 && held + size > REQUEST_BYTES_MAX {
-            return Err(Refusal::Busy(BusyReason::Transport));
-        }
-        let added = add(&mut table);
-        let was_asleep = std::mem::take(&mut table.is_asleep);
-        drop(table);
-        if was_asleep {
-            self.0.bell.ring();
-        }
-        Ok(added)
-    }
-
     /// Waits on this thread until a node has told the range of a key.
     pub(crate) fn await_range_of(&self, key: &[u8], deadline: Nanos) {
         self.await_ranges(Position::At(Bytes::copy_from_slice(key)), false, deadline);
@@ -208,7 +141,7 @@ impl Remote {
 
     /// Waits on this thread until nodes have told all ranges anew. Returns at once if no node is connected.
     pub(crate) fn await_all_ranges(&self, deadline: Nanos) {
-        let is_connected = self.0.table.lock().links.iter().any(|link| link.is_up());
+        let is_connected = self.lanes[0].0.table.lock().links.iter().any(|link| link.is_up());
         if is_connected {
             self.await_ranges(Position::At(Bytes::new()), true, deadline);
         }
@@ -218,19 +151,19 @@ impl Remote {
     fn await_ranges(&self, position: Position, is_sweep: bool, deadline: Nanos) {
         let wait = Wait { slot: Slot::new(), deadline };
         let waiter = Waiter { position, is_sweep, bytes: 0, deadline, slot: wait.slot.clone() };
-        if self.admit(0, |table| table.look_up(waiter)).is_ok() {
+        if self.lanes[0].admit(0, |table| table.look_up(waiter)).is_ok() {
             wait.wait();
         }
     }
 
     /// The connector that reaches this client's cluster, with its certificate.
     pub(super) fn connector(&self) -> Connector {
-        self.0.connector.clone()
+        self.lanes[0].0.connector.clone()
     }
 
     /// Whether an older node is connected, which keeps the client's map whole.
     pub(crate) fn is_told_all_shards(&self) -> bool {
-        let table = self.0.table.lock();
+        let table = self.lanes[0].0.table.lock();
         table.version > 0 && table.links.iter().any(|link| link.is_up() && !link.has_pages)
     }
 }
@@ -239,12 +172,13 @@ impl RequestSink for Remote {
     const LOOKS_UP: bool = true;
 
     fn routing_table(&self) -> &RoutingTable {
-        &self.0.routing_table
+        &self.lanes[0].0.routing_table
     }
 
     /// Queues a request for the node that suits it. The answer goes into the slot.
     fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
-        self.admit(request.size(), |table| table.start(Call::Op(Box::new(request), slot), deadline))
+        self.lane_of(request.shard())
+            .admit(request.size(), |table| table.start(Call::Op(Box::new(request), slot), deadline))
     }
 
     fn look_up(
@@ -254,18 +188,8 @@ impl RequestSink for Remote {
         deadline: Nanos,
         slot: Arc<Slot>,
     ) -> Result<(), Refusal> {
-        self.admit(bytes, |table| table.look_up(Waiter { position, is_sweep: false, bytes, deadline, slot }))
-    }
-}
-
-impl Drop for Remote {
-    fn drop(&mut self) {
-        let mut table = self.0.table.lock();
-        table.closed = true;
-        let left = table.take_all();
-        drop(table);
-        self.0.bell.ring();
-        deliver(left);
+        self.lanes[0]
+            .admit(bytes, |table| table.look_up(Waiter { position, is_sweep: false, bytes, deadline, slot }))
     }
 }
 

@@ -318,7 +318,7 @@ mod tests {
             mailboxes,
             cores: 1,
             driver: crate::config::DriverKind::Ring,
-            readers: crate::node_handle::readers::Readers::new(&cells, 10),
+            readers: vec![crate::node_handle::readers::Readers::new(&cells, 10, 1)],
             cells,
             node: NodeId(1),
             cluster_state: cluster_state(),

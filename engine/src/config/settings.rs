@@ -7,6 +7,7 @@ use super::tls::TlsSettings;
 use super::value::{Value, nanos};
 use super::{Config, DriverKind, LsmSettings, Store, Unit, WalSettings};
 use floe_core::tuning::CoreTuning;
+use floe_core::worker::commons::SEGMENTS_PER_LOG;
 use floe_raft::ConfigError;
 use floe_store::Compaction;
 use std::ops::RangeInclusive;
@@ -219,8 +220,15 @@ impl Settings {
         shard.core_log_bytes_max = config.log_memory_bytes / usize::from(config.cores);
         shard.quiet_after_ns = nanos(config.quiet_after);
         let part = config.wal.bytes_max / u64::from(config.cores);
-        core.wal =
-            WalSettings { bytes_max: part.max(4 * config.wal.segment_bytes_max), ..config.wal.clone() };
+        // One core keeps the sizes that were set.
+        let fitting =
+            if config.cores > 1 { 1 << (part / SEGMENTS_PER_LOG).max(1 << 20).ilog2() } else { u64::MAX };
+        let segment_bytes_min = config.wal.segment_bytes_min.min(fitting);
+        core.wal = WalSettings {
+            bytes_max: part.max(4 * segment_bytes_min),
+            segment_bytes_min,
+            ..config.wal.clone()
+        };
         core
     }
 

@@ -176,6 +176,11 @@ impl CoreHost {
 
     fn pace(&mut self, now: Nanos) {
         let in_worker = self.admission.in_worker(self.under_way(), self.backlog.len());
+        self.mailbox.in_worker.store(in_worker, Ordering::Relaxed);
+        let others = self.siblings.iter().filter(|other| !Arc::ptr_eq(other, &self.mailbox));
+        self.pacer.maybe_count_others(now, || {
+            others.map(|it| it.in_worker.load(Ordering::Relaxed) + it.len()).sum()
+        });
         self.mailbox.let_writes_wait(self.pacer.decide(now, in_worker, self.mailbox.len()));
     }
 

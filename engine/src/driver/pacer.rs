@@ -5,6 +5,9 @@
 //! the earlier ones. So new writes wait until they are as many as those under way, and their callers don't wake the
 //! core meanwhile.
 //!
+//! A node's load is divided among its cores, so each of many has few writes. If the node has many, such a core takes
+//! no new ones until its last batch is done.
+//!
 //! Under a light load nothing waits. Reads, heartbeats and votes never do. To wait only for the log's write in flight
 //! gains nothing: the appends of other leaders keep the log busy anyway.
 
@@ -13,6 +16,9 @@ use floe_raft::Nanos;
 /// With no more writes than this under way, the time of each matters more than the size of a batch.
 const UNPACED_MAX: usize = 64;
 
+/// How often a core adds up the writes of its node.
+const COUNT_EVERY_NS: Nanos = 1_000_000;
+
 /// Decides whether a core's writes wait.
 pub(super) struct Pacer {
     /// See [`CoreTuning::write_wait_ns_max`](floe_core::tuning::CoreTuning::write_wait_ns_max).
@@ -20,17 +26,28 @@ pub(super) struct Pacer {
     /// When the core last took requests.
     taken_at: Nanos,
     waits: bool,
+    /// The writes under way at the other cores, and when to count them again.
+    elsewhere: usize,
+    count_at: Nanos,
 }
 
 impl Pacer {
     pub(super) fn new(wait_ns_max: Nanos) -> Self {
-        Self { wait_ns_max, taken_at: 0, waits: false }
+        Self { wait_ns_max, taken_at: 0, waits: false, elsewhere: 0, count_at: 0 }
     }
 
     /// Decides whether writes wait, given how many the worker has and how many are in the mailbox.
     pub(super) fn decide(&mut self, now: Nanos, in_worker: usize, in_mailbox: usize) -> bool {
-        self.waits = in_worker > in_mailbox.max(UNPACED_MAX) && now < self.taken_at + self.wait_ns_max;
+        let is_one_of_many = self.elsewhere > UNPACED_MAX && in_worker > 0 && in_mailbox <= UNPACED_MAX;
+        self.waits = (in_worker > in_mailbox.max(UNPACED_MAX) || is_one_of_many)
+            && now < self.taken_at + self.wait_ns_max;
         self.waits
+    }
+
+    pub(super) fn maybe_count_others(&mut self, now: Nanos, count: impl FnOnce() -> usize) {
+        if now >= self.count_at {
+            (self.elsewhere, self.count_at) = (count(), now + COUNT_EVERY_NS);
+        }
     }
 
     pub(super) fn on_taken(&mut self, now: Nanos) {
@@ -66,6 +83,13 @@ mod tests {
             assert!(!pacer.decide(now, in_worker, in_mailbox), "{now}, {in_worker}, {in_mailbox}");
             assert_eq!(pacer.deadline(), Nanos::MAX);
         }
+    }
+
+    #[test]
+    fn on_a_busy_node_writes_wait_behind_few_and_a_lone_one_does_not() {
+        let mut pacer = Pacer::new(10);
+        pacer.maybe_count_others(0, || 65);
+        assert_eq!([(1, 64), (1, 65), (0, 1)].map(|it| pacer.decide(0, it.0, it.1)), [true, false, false]);
     }
 
     #[test]

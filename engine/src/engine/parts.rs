@@ -18,6 +18,7 @@ use floe_core::seam::{BackgroundTask, Event, StartReport};
 use floe_core::transaction::Service;
 use floe_core::tuning::CoreTuning;
 use floe_core::views::read_cell::ReadCells;
+use floe_core::worker::commons::Commons;
 use floe_core::worker::{MachineFactory, Worker, WorkerConfig};
 use floe_os::space::DiskSpace;
 use floe_os::space::Needs;
@@ -35,6 +36,7 @@ pub(super) struct Parts {
     cells: Arc<ReadCells>,
     pub identity: Arc<OnceLock<HelloIdentity>>,
     pub stores: Arc<PeerStores>,
+    commons: Arc<Commons>,
     dial_pool: Arc<DialPool>,
     machines: MachineFactory,
     pub entry: Entry,
@@ -61,6 +63,7 @@ impl Parts {
             stores: Arc::new(stores.with_cluster_state(entry.cluster_state.clone())),
             machines,
             disk: Arc::default(),
+            commons: Arc::default(),
             dial_pool: Arc::default(),
             tuning: settings.core_tuning(),
             entry,
@@ -74,7 +77,9 @@ impl Parts {
             cores: config.cores,
             driver,
             cells: self.cells.clone(),
-            readers: Readers::new(&self.cells, config.requests_max),
+            readers: (0..config.cores)
+                .map(|_| Readers::new(&self.cells, config.requests_max, config.cores))
+                .collect(),
             node: config.node,
             cluster_state: self.entry.cluster_state.clone(),
             transactions: OnceLock::new(),
@@ -140,6 +145,7 @@ impl Parts {
             cells: self.cells.clone(),
             metrics: self.metrics[usize::from(me.core)].clone(),
             disk: self.disk.clone(),
+            commons: self.commons.clone(),
             descriptors_lacked: floe_os::open_files::lacked_here,
             cluster_state: Some(self.entry.cluster_state.clone()),
         }

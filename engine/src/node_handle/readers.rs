@@ -25,10 +25,12 @@ use std::time::Duration;
 
 /// Reads at the disk at once. At 100 µs each, these are more than the processors of a node can ask for.
 const THREADS_MAX: usize = 64;
+/// The cores share those, but each may have so many.
+const CORE_THREADS_MIN: usize = 16;
 /// How often the watchdog looks at the deadlines.
 const WATCH_EVERY: Duration = Duration::from_millis(10);
 
-/// The threads that read for a node's callers, local and remote.
+/// The threads that read one core's shards for callers, local and remote.
 pub(crate) struct Readers {
     cells: Arc<ReadCells>,
     threads: Arc<Pool>,
@@ -67,10 +69,14 @@ impl Drop for Place {
 
 impl Readers {
     /// Readers that take up to `reads_max` reads at a time. No thread runs until the first one.
-    pub(crate) fn new(cells: &Arc<ReadCells>, reads_max: usize) -> Arc<Self> {
+    pub(crate) fn new(cells: &Arc<ReadCells>, reads_max: usize, cores: u16) -> Arc<Self> {
         Arc::new(Self {
             cells: cells.clone(),
-            threads: Pool::new("floe-read", THREADS_MAX, Priority::Normal),
+            threads: Pool::new(
+                "floe-read",
+                CORE_THREADS_MIN.max(THREADS_MAX / usize::from(cores)),
+                Priority::Normal,
+            ),
             watchdog: Pool::new("floe-read-watch", 1, Priority::Normal),
             reads_max,
             reads: Mutex::default(),
@@ -199,7 +205,7 @@ mod tests {
 
     impl Node {
         fn new(reads_max: usize, get: impl Fn() -> Result<(), String> + Send + Sync + 'static) -> Self {
-            let readers = Readers::new(&ReadCells::new(NodeId(1), 1, &[]), reads_max);
+            let readers = Readers::new(&ReadCells::new(NodeId(1), 1, &[]), reads_max, 1);
             let state = StateView { view: Arc::new(Slow(get)), range: KeyRange::all() };
             Self { readers, mailbox: Arc::new(Mailbox::new(1)), state }
         }

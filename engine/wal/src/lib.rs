@@ -88,6 +88,7 @@ mod bases;
 mod bounds;
 pub mod disk;
 pub mod frame;
+mod gap;
 mod gather;
 mod layout;
 mod ops;
@@ -106,6 +107,7 @@ mod survey;
 mod tests;
 mod writer;
 
+pub use gap::DiskQueue;
 pub use gather::{COPY_BYTES_MAX, Gather};
 pub use layout::salt;
 pub use recovered::{Recovered, RecoveredSegments, RecoveryError, WITHOUT_IT};

@@ -40,6 +40,7 @@ pub(super) struct Supply {
     first_id: u64,
     boot_start: StreamEnd,
     bytes_last: u64,
+    pub grows_to: u64,
     /// Files with lower ids were made under a larger `segment_bytes_max`.
     shrunk_at: u64,
     /// Ascending ids, all above that of the segment in use.
@@ -99,6 +100,7 @@ impl Supply {
             first_id: next_id,
             boot_start,
             bytes_last: 0,
+            grows_to: u64::MAX,
             shrunk_at: 0,
             ready: VecDeque::new(),
             pool: left.unused.clone(),
@@ -202,7 +204,7 @@ impl Supply {
         let is_awaited = self.ready.is_empty() && self.frame_waiting > 0;
         // A short segment is ready sooner, and a frame waits for it.
         let is_short = is_awaited || self.at_rest || self.saves_room;
-        let wanted = if is_short { 0 } else { self.bytes_last * 2 };
+        let wanted = if is_short { 0 } else { self.grows_to.min(self.bytes_last * 2) };
         let usual = wanted.clamp(self.config.segment_bytes_min, self.config.segment_bytes_max);
         let usual = if self.is_light { usual.min(LIGHT_BYTES) } else { usual };
         let needed = if self.ready.is_empty() { needed } else { 0 };

@@ -22,10 +22,12 @@ use super::stats::{WalFailure, WalStats};
 use super::supply::{Position, Supply};
 use super::{FrameSeq, StreamEnd, WalConfig, salt};
 use crate::disk::{DiskCall, DiskCalls, DiskErrorKind, DiskPath, DiskResult};
+use crate::gap::{DiskQueue, Gap};
 use crate::{Gather, WalSettings};
 use floe_raft::{Nanos, Planted, if_planted, is_planted};
 use floe_shard::ShardId;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 mod append;
 mod freeing;
@@ -82,8 +84,7 @@ pub struct Wal {
     config: WalConfig,
     /// The K that this boot's segments state. The next boot skips so many sequences.
     frames_in_flight_max: u32,
-    /// See [`CoreTuning::frame_gap_ns`].
-    gap_ns: Nanos,
+    gap: Gap,
     /// When the gap ends that the open frame waits for.
     gap_ends_at: Option<Nanos>,
     ops: Ops,
@@ -148,7 +149,7 @@ impl Wal {
         let left = recovered.map(|found| found.segments.clone()).unwrap_or_default();
         let mut wal = Wal {
             frames_in_flight_max: config.frames_in_flight,
-            gap_ns: 0,
+            gap: Gap::default(),
             gap_ends_at: None,
             ops: Ops::default(),
             supply: Supply::new(config.clone(), next_id, end, &left),
@@ -196,8 +197,18 @@ impl Wal {
         self.config.frame_bytes_max = settings.frame_bytes_max;
         self.config.segment_bytes_min = settings.segment_bytes_min;
         self.config.seal_idle_ns = seal_after_ns;
-        self.gap_ns = frame_gap_ns;
+        self.gap.ns = frame_gap_ns;
         self.supply.tune(settings);
+    }
+
+    /// Says, before the first frame, that so many logs write to this one's disk.
+    pub fn share_disk(&mut self, queue: Arc<DiskQueue>, logs: u16) {
+        self.gap.disk = (queue, logs);
+    }
+
+    /// New segments grow to no more than this, as far as their least size allows.
+    pub fn limit_segments(&mut self, bytes: u64) {
+        self.supply.grows_to = bytes;
     }
 
     /// Issues frames as far as K and the segments allow. Call it at the end of every turn.
@@ -218,8 +229,7 @@ impl Wal {
                 break;
             }
             let is_small = self.waiting.is_empty() && frame.body_bytes < SMALL_FRAME_BYTES;
-            let gap_ends_at = self.in_flight.back().map(|last| last.issued_at + self.gap_ns);
-            self.gap_ends_at = gap_ends_at.filter(|&at| is_small && now < at);
+            self.gap_ends_at = Some(self.gap.ends_at(now)).filter(|&at| is_small && now < at);
             if self.gap_ends_at.is_some() {
                 break;
             }
@@ -291,6 +301,7 @@ impl Wal {
         let (path, offset) = (current.file.path.clone(), current.offset);
         let data = Box::new(FrameRecipe { header, salt: current.salt, offset, body: frame.body });
         current.offset += frame_bytes;
+        self.gap.on_issued(now);
         self.active_at = now;
         self.ops.issue(Purpose::Frame(frame.seq), DiskCall::Write { path, offset, data }, calls);
     }
@@ -374,14 +385,16 @@ impl Wal {
         let frame = &mut self.in_flight[at];
         assert!(frame.seq == seq && !frame.done, "frame {seq} is done once, found {}", frame.seq);
         frame.done = true;
+        let took_ns = now.saturating_sub(frame.issued_at);
         if self.stats.write_latencies_ns.len() < LATENCIES_MAX {
-            self.stats.write_latencies_ns.push(now.saturating_sub(frame.issued_at));
+            self.stats.write_latencies_ns.push(took_ns);
         }
         self.active_at = now;
         while self.in_flight.front().is_some_and(|frame| frame.done) {
             let frame = self.in_flight.pop_front().expect("it was looked at");
             self.on_durable(frame);
         }
+        self.gap.on_written(now, took_ns, self.in_flight.is_empty());
     }
 
     fn on_durable(&mut self, frame: InFlight) {
@@ -413,11 +426,16 @@ impl Wal {
     /// Does what is due at this time: a seal, or another attempt after the disk was full.
     pub fn tick(&mut self, now: Nanos, calls: &mut DiskCalls) {
         let idle = self.in_flight.is_empty() && self.waiting.is_empty() && self.open.is_none();
-        let due = self.sealing || now >= self.active_at.saturating_add(self.config.seal_idle_ns);
+        let due = self.sealing || now >= self.seal_at();
         if idle && due && !self.sealed || idle && self.may_shrink(now) {
             self.push(Item::Seal, None);
         }
         self.submit(now, calls);
+    }
+
+    /// A stretched gap is no idle time.
+    fn seal_at(&self) -> Nanos {
+        (self.active_at + 2 * self.gap.stretch_ns).saturating_add(self.config.seal_idle_ns)
     }
 
     /// Whether the log is at rest: no entry has come for 15 s.
@@ -446,8 +464,8 @@ impl Wal {
             return Nanos::MAX;
         }
         let unsealed = !self.sealed && self.in_flight.is_empty() && !self.blocked;
-        let seal = self.active_at.saturating_add(self.config.seal_idle_ns);
-        self.supply.deadline().min(if unsealed { seal } else { self.gap_ends_at.unwrap_or(Nanos::MAX) })
+        let seal = self.seal_at();
+        self.supply.deadline().min(self.gap_ends_at.or(unsealed.then_some(seal)).unwrap_or(Nanos::MAX))
     }
 
     /// A clean shutdown: seals the stream as soon as all that was appended is durable. Go on with

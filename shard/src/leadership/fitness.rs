@@ -1,6 +1,6 @@
 //! [`Fitness`]: how well a core can do a leader's work. Each core announces its own in its heartbeats.
 //!
-//! A core that keeps refusing writes hands its leaderships to fitter ones (`spreading.rs`). Nothing moves to and fro:
+//! A core that keeps refusing writes hands its leaderships to fitter ones (`hand_overs.rs`). Nothing moves to and fro:
 //!
 //! - A leadership goes only to a core that is strictly fitter, so it stays where it is if all are equally full.
 //! - A core announces a shortage a second before it acts on it, so cores that fill up together know that of each other.

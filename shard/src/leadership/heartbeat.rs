@@ -15,6 +15,9 @@ use crate::status::Stats;
 use crate::table::Table;
 use floe_raft::{Body, Message, Nanos, Planted, is_planted};
 
+/// A core without replicas, whose links are all slow, sleeps so much longer than a heartbeat interval.
+const EMPTY_REST_NS: Nanos = 100_000_000;
+
 /// Sends one message of a group. Heartbeats and their answers become rows of one [`Beat`] in `out`.
 pub(crate) fn post(
     peer: CoreAddr,
@@ -49,7 +52,10 @@ impl Leadership {
     /// When something is due next, apart from the replicas' timers and elections.
     pub(crate) fn deadline(&self, table: &Table) -> Nanos {
         let (now, config) = (table.now(), &table.config().raft);
-        self.heartbeat_at.min(self.older.silence_at(&self.peers, config)).min(self.pass_at(now, config))
+        let rest_ns = if table.len() == 0 && self.supports.are_all_slow() { EMPTY_REST_NS } else { 0 };
+        (self.heartbeat_at + rest_ns)
+            .min(self.older.silence_at(&self.peers, config))
+            .min(self.pass_at(now, config))
     }
 
     /// Notices peers that have fallen silent, and queues the elections of replicas whose timers have run out.
@@ -99,7 +105,7 @@ impl Leadership {
     /// An interval has passed: peers get heartbeats, and so do the groups on the lists.
     pub(crate) fn heartbeat(&mut self, table: &mut Table, outbox: &mut Outbox) {
         self.heartbeat_at = table.now() + table.config().raft.heartbeat_interval_ns;
-        self.supports.on_interval(table.now(), &table.config().raft);
+        self.supports.on_interval(table);
         self.supports.announce_pause(self.pauses.longest_ahead(table));
         if !self.is_wedged && self.stall.as_mut().is_some_and(|stall| stall.gives_up(&self.lists, table)) {
             self.set_wedged(true, table);
@@ -116,12 +122,14 @@ impl Leadership {
         self.elections.shrink();
         // Whether a stalled log ends leaderships is for `stall.rs` to say.
         let shortage = self.gauge.lasting_shortage().filter(|_| self.stall.is_none() && self.leading > 0);
-        self.spreading.shed(shortage, &self.peers, table);
-        self.spreading.spread(self.stall.is_some(), &self.peers, &self.supports, table);
+        self.hand_overs.shed(shortage, &self.peers, table);
+        self.spreading.spread(self.stall.is_some(), &mut self.hand_overs, &self.peers, &self.supports, table);
     }
 
     /// Hands out the heartbeats and answers for cores that take part in support.
-    pub(crate) fn take_support(&mut self, table: &Table, send: impl FnMut(CoreAddr, SupportMessage)) {
+    pub(crate) fn take_support(&mut self, table: &mut Table, send: impl FnMut(CoreAddr, SupportMessage)) {
+        let now = table.now();
+        table.take_new_partners().into_iter().flatten().for_each(|&peer| self.supports.on_partner(now, peer));
         let fitness = if self.takes_hand_overs() { self.gauge.announced() } else { Fitness::Unavailable };
         self.supports.take_messages(table.now(), !self.is_wedged, fitness, &table.config().raft, send);
     }
@@ -158,7 +166,9 @@ impl Leadership {
             self.spreading.on_unrest(table.now());
         }
         if is_new_boot
-            || before.is_some_and(|it| table.now() >= self.peers.silent_at(it.heard_at, &table.config().raft))
+            || !self.supports.is_slow(core)
+                && before
+                    .is_some_and(|it| table.now() >= self.peers.silent_at(it.heard_at, &table.config().raft))
         {
             self.is_pass_due = true;
             self.older.wake_for(core, &self.peers, table);

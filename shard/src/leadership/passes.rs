@@ -52,7 +52,7 @@ impl Leadership {
         if led != leads {
             self.leading = if leads { self.leading + 1 } else { self.leading - 1 };
             if leads {
-                self.spreading.on_elected();
+                self.hand_overs.on_elected();
             }
             if let Some(stall) = self.stall.as_mut().filter(|_| leads) {
                 stall.on_elected(slot);

@@ -14,9 +14,12 @@
 //!    restarted, or is deaf, would hold its followers for ever.
 //! 3. A release is repeated until a heartbeat that carried it is answered.
 //! 4. An answer promises no more than is durable, so the next boot waits the promise out (`lease.rs`, rule 4).
+//! 5. A link is *slow* while both cores say that they share no group. It then has one heartbeat per second, which asks
+//!    for nothing. Either core ends that with a heartbeat at once, ahead of the group's first message.
 
 use super::Fitness;
 use crate::ids::{CoreAddr, NodeId, ShardId};
+use crate::table::Table;
 use floe_raft::{
     Bug, Config, GrantedSupport, LATE_MAX, Nanos, Planted, ReplicaId, Support, Term, if_planted, is_planted,
 };
@@ -26,6 +29,8 @@ use std::sync::Arc;
 
 /// The most releases in one heartbeat.
 pub const RELEASES_MAX: usize = 1024;
+/// The time between the heartbeats of a slow link.
+const SLOW_INTERVAL_NS: Nanos = 1_000_000_000;
 /// The longest pause that a peer is given.
 const PAUSE_NS_MAX: Nanos = 3_000_000_000;
 
@@ -56,6 +61,8 @@ pub struct Heartbeat {
     pub sent_at: Nanos,
     /// Whether the sender asks for support.
     pub asks: bool,
+    /// No replica of the sender has a member on the receiver. Nodes up to protocol 6 never say so.
+    pub shares_nothing: bool,
     /// How well the sender can do a leader's work.
     pub fitness: Fitness,
     /// The next heartbeat may be so much later than usual: see `pauses.rs`.
@@ -126,6 +133,10 @@ struct Link {
     answered_at: Option<Nanos>,
     /// The shortest one since it was last taken.
     round_trip_ns: Option<Nanos>,
+    /// The one that was taken last.
+    usual_round_trip_ns: Option<Nanos>,
+    /// What this core says, and what the peer has said last.
+    shares_nothing: [bool; 2],
     giving: Option<Giving>,
     getting: Option<Getting>,
     is_heartbeat_due: bool,
@@ -143,6 +154,8 @@ pub(crate) struct Supports {
     /// Support for former boots of peers, until it has lapsed.
     former: Vec<Giving>,
     has_messages: bool,
+    /// When slow links have their next heartbeat.
+    slow_at: Nanos,
     /// The pause that heartbeats announce.
     pause_ns: u32,
     /// How often a support that this core gave has lapsed.
@@ -158,6 +171,7 @@ impl Supports {
             links: BTreeMap::new(),
             former: Vec::new(),
             has_messages: false,
+            slow_at: 0,
             pause_ns: 0,
             lapses: 0,
             epochs: 0,
@@ -168,6 +182,7 @@ impl Supports {
     pub(super) fn connect(&mut self, peer: CoreAddr, now: Nanos) {
         let link = self.links.entry(peer).or_default();
         (link.is_connected, link.heard_at, link.is_heartbeat_due) = (true, now, true);
+        link.shares_nothing = [false; 2];
         self.has_messages = true;
     }
 
@@ -179,11 +194,44 @@ impl Supports {
     }
 
     /// An interval has passed.
-    pub(super) fn on_interval(&mut self, now: Nanos, config: &Config) {
-        for link in self.links.values_mut().filter(|link| link.is_connected) {
-            link.answered_at.take_if(|at| now.saturating_sub(*at) >= config.election_timeout_max_ns);
+    pub(super) fn on_interval(&mut self, table: &mut Table) {
+        let (now, timeout_ns) = (table.now(), table.config().raft.election_timeout_max_ns);
+        let partners = (now >= self.slow_at).then(|| table.count_partners());
+        for (peer, link) in self.links.iter_mut().filter(|(_, link)| link.is_connected) {
+            if link.is_slow() && partners.is_none() {
+                continue;
+            }
+            let is_slow = link.is_slow();
+            link.answered_at.take_if(|at| !is_slow && now.saturating_sub(*at) >= timeout_ns);
+            let owes_nothing = link.releases.is_empty() && link.repeated.0.is_empty();
+            link.shares_nothing[0] |= owes_nothing && partners.is_some_and(|all| !all.contains(peer));
             (link.is_heartbeat_due, self.has_messages) = (true, true);
         }
+        self.slow_at = partners.map_or(self.slow_at, |_| now + SLOW_INTERVAL_NS);
+    }
+
+    /// This core shares a group with the peer.
+    pub(super) fn on_partner(&mut self, now: Nanos, peer: CoreAddr) {
+        if_planted!(Bug::SharedLinkStaysSlow => return);
+        if let Some(link) = self.links.get_mut(&peer).filter(|link| link.shares_nothing[0]) {
+            (link.shares_nothing[0], link.heard_at, link.is_heartbeat_due) = (false, now, true);
+            self.has_messages = true;
+        }
+    }
+
+    pub(super) fn is_slow(&self, peer: CoreAddr) -> bool {
+        self.links.get(&peer).is_some_and(Link::is_slow)
+    }
+
+    pub(super) fn are_all_slow(&self) -> bool {
+        self.links.values().all(|link| link.is_slow() || !link.is_connected)
+    }
+
+    /// The shortest recent round trip to a peer; 0 = none is known.
+    pub(crate) fn round_trip_ns(&self, peer: CoreAddr) -> Nanos {
+        let known =
+            self.links.get(&peer).into_iter().flat_map(|it| [it.round_trip_ns, it.usual_round_trip_ns]);
+        known.flatten().min().unwrap_or(0)
     }
 
     /// Heartbeats announce this pause from now on. A longer one than before is announced at once.
@@ -211,6 +259,8 @@ impl Supports {
         config: &Config,
     ) -> bool {
         let Some(link) = self.links.get_mut(&peer).filter(|link| link.is_connected) else { return false };
+        link.is_heartbeat_due |= link.is_slow() && !heartbeat.shares_nothing;
+        link.shares_nothing[1] = heartbeat.shares_nothing;
         let former = link.giving.take_if(|it| it.boot != boot && !is_planted(Planted::LeaderRestartIgnored));
         self.former.extend(former.filter(|former| former.given.is_running()));
         let giving = link.giving.get_or_insert_with(|| Giving {
@@ -297,7 +347,10 @@ impl Supports {
         let lapsed = Vec::from_iter(over.map(|giving| Arc::clone(&giving.given)));
         lapsed.iter().for_each(|given| given.set_running(false));
         self.former.retain(|former| former.given.is_running());
-        self.lapses += lapsed.len() as u64;
+        let unneeded =
+            self.links.values().filter(|link| link.is_slow()).filter_map(|link| link.giving.as_ref());
+        let unneeded = unneeded.filter(|it| lapsed.iter().any(|given| Arc::ptr_eq(given, &it.given))).count();
+        self.lapses += (lapsed.len() - unneeded) as u64;
         lapsed
     }
 
@@ -347,7 +400,7 @@ impl Supports {
         for (&peer, link) in self.links.iter_mut().filter(|(_, link)| link.is_connected) {
             let is_heard =
                 now.saturating_sub(link.heard_at) < config.election_timeout_max_ns || link.has_paused(now);
-            let asks = may_ask && (is_heard || Bug::AsksWhenDeaf.is_planted());
+            let asks = may_ask && !link.is_slow() && (is_heard || Bug::AsksWhenDeaf.is_planted());
             let heartbeat = std::mem::take(&mut link.is_heartbeat_due)
                 .then(|| link.heartbeat(now, asks, fitness, self.pause_ns));
             let answer = link.answer.take();
@@ -358,7 +411,10 @@ impl Supports {
     }
 
     pub(super) fn take_round_trips(&mut self) -> impl Iterator<Item = (NodeId, Nanos)> {
-        self.links.iter_mut().filter_map(|(peer, link)| Some((peer.node, link.round_trip_ns.take()?)))
+        self.links.iter_mut().filter_map(|(peer, link)| {
+            link.usual_round_trip_ns = link.round_trip_ns.take();
+            Some((peer.node, link.usual_round_trip_ns?))
+        })
     }
 
     /// Lapses and epochs so far.
@@ -368,6 +424,10 @@ impl Supports {
 }
 
 impl Link {
+    fn is_slow(&self) -> bool {
+        self.shares_nothing == [true; 2]
+    }
+
     fn has_paused(&self, now: Nanos) -> bool {
         self.giving.as_ref().is_some_and(|giving| now < giving.paused_until)
     }
@@ -377,6 +437,13 @@ impl Link {
             let next = std::iter::from_fn(|| self.releases.pop_first()).take(RELEASES_MAX);
             self.repeated = (next.map(|(_, release)| release).collect(), now);
         }
-        Heartbeat { sent_at: now, asks, fitness, pause_ns, releases: self.repeated.0.clone() }
+        Heartbeat {
+            sent_at: now,
+            asks,
+            shares_nothing: self.shares_nothing[0],
+            fitness,
+            pause_ns,
+            releases: self.repeated.0.clone(),
+        }
     }
 }

@@ -178,7 +178,7 @@ impl MultiRaft {
     /// Hands out heartbeats and answers. Call it after [`MultiRaft::collect`], once the turn's views are published.
     #[doc(hidden)]
     pub fn take_support(&mut self, send: impl FnMut(CoreAddr, SupportMessage)) {
-        self.leadership.take_support(&self.table, send);
+        self.leadership.take_support(&mut self.table, send);
     }
 
     /// A part of a long frame has come in from a core of another node. That core lives, and what it says to its
@@ -200,12 +200,19 @@ impl MultiRaft {
     /// that is done, as far as it can be.
     pub fn retire(&mut self, now: Nanos) {
         self.advance_clock(now);
-        self.leadership.spreading.retire(&self.table);
+        self.leadership.hand_overs.retire(&self.table);
+    }
+
+    /// A placement driver names the leaders from now on. These shards go to these nodes, if that costs writers no wait.
+    #[doc(hidden)]
+    pub fn prefer_leaders(&mut self, preferred: impl Iterator<Item = (ShardId, NodeId)>) {
+        self.leadership.spreading.is_off = true;
+        self.leadership.hand_overs.preferred.extend(preferred);
     }
 
     /// Whether all leaderships were handed over, or given up.
     pub fn has_retired(&self) -> bool {
-        !self.leadership.spreading.is_handing_over()
+        !self.leadership.hand_overs.is_handing_over()
     }
 
     /// Says whether the log's disk is stalled. If it is, and other nodes do better for `patience_ns`, the core gives up
@@ -293,6 +300,12 @@ impl MultiRaft {
     /// Bytes of the logs in memory of all shards of this core.
     pub fn log_bytes(&self) -> usize {
         self.snapshots.log_budget.bytes()
+    }
+
+    /// The logs may take so much beyond [`crate::ShardConfig::core_log_bytes_max`], which other cores don't need.
+    #[doc(hidden)]
+    pub fn lend_log_memory(&mut self, bytes: usize) {
+        self.snapshots.log_budget.borrowed = bytes;
     }
 
     /// The WAL wants its oldest segment free, and these shards pin it. Each is written anew with the log since its last

@@ -69,7 +69,8 @@ impl MultiRaft {
             | PeerMessage::DumpPull { shard, from, to, .. }
             | PeerMessage::DumpChunk { shard, from, to, .. } => {
                 if let Some(slot) = self.addressee(sender, shard, from, to) {
-                    self.snapshots.on_message(slot, sender, message, &mut self.table, &mut self.outbox);
+                    let peer = (sender, self.leadership.supports().round_trip_ns(sender));
+                    self.snapshots.on_message(slot, peer, message, &mut self.table, &mut self.outbox);
                 }
             }
             PeerMessage::Placement { shard, from, to, descriptor } => {

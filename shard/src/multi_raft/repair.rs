@@ -25,21 +25,28 @@ impl MultiRaft {
     pub fn note_damage(&mut self, shard: ShardId, reason: String) {
         if let Some(slot) = self.table.running(shard) {
             let is_lost = self.table[slot].other_voters().next().is_some();
-            self.repairs.note(slot, reason, is_lost, &mut self.table, &mut self.outbox);
+            self.repairs.note(
+                slot,
+                reason,
+                is_lost,
+                &self.leadership.peers,
+                &mut self.table,
+                &mut self.outbox,
+            );
         }
     }
 
     /// The replica that was just restored has its log, but not the state below it.
     pub fn note_lost_state(&mut self, shard: ShardId, reason: String) {
         let slot = self.table.slot(shard).expect("the replica was just restored");
-        self.repairs.note(slot, reason, true, &mut self.table, &mut self.outbox);
+        self.repairs.note(slot, reason, true, &self.leadership.peers, &mut self.table, &mut self.outbox);
     }
 
     /// Finds damaged replicas and goes on with their repairs. Call it several times per election timeout.
     pub fn look_after_repairs(&mut self, now: Nanos) -> Vec<RepairEvent> {
         self.advance_clock(now);
-        self.repairs.examine_all(&mut self.table, &mut self.outbox);
-        self.repairs.advance_all(&mut self.table, &mut self.outbox);
+        self.repairs.examine_all(&self.leadership.peers, &mut self.table, &mut self.outbox);
+        self.repairs.advance_all(&self.leadership.peers, &mut self.table, &mut self.outbox);
         self.admission.is_memory_short = self.pressure() > Pressure::None;
         self.table.throttled().into_iter().for_each(|slot| self.update_throttle(slot));
         std::mem::take(&mut self.repairs.events)

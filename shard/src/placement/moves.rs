@@ -19,7 +19,7 @@ use super::Placement;
 use crate::descriptor::{Descriptor, ReplicaRole};
 use crate::group::AskedChange;
 use crate::ids::{NodeId, ShardId};
-use crate::leadership::{Fitness, Peers};
+use crate::leadership::{Peers, successors};
 use crate::request::{MemberChange, Seat};
 use crate::table::Table;
 use floe_raft::{Bug, Planted, is_planted};
@@ -120,15 +120,14 @@ impl Placement {
     }
 }
 
-/// Hands the leadership to the fittest voter that is ready, if there is one. Shards differ in which one they choose.
+/// Hands the leadership to the best voter that is ready, if there is one.
 fn step_aside(slot: usize, peers: &Peers, table: &mut Table) {
-    let replica = &table[slot];
-    let fitness = |id: &_| replica.routes.to(*id).map_or(Fitness::Unavailable, |core| peers.fitness(core));
-    let ready = replica.raft.membership().voters.iter().filter(|&&id| replica.raft.is_ready(id));
-    let best = ready.clone().map(fitness).min();
-    let ready = Vec::from_iter(ready.copied().filter(|id| Some(fitness(id)) == best));
-    let (now, raft) = (table.now(), &mut table[slot].raft);
-    if ready.get(slot % ready.len().max(1)).is_some_and(|&to| raft.transfer_leadership(now, to).is_ok()) {
+    let (all, now, raft) = (successors(slot, peers, table), table.now(), &mut table[slot].raft);
+    if all
+        .iter()
+        .find(|it| raft.is_ready(it.id))
+        .is_some_and(|to| raft.transfer_leadership(now, to.id).is_ok())
+    {
         table.touch(slot);
     }
 }

@@ -7,6 +7,7 @@
 use super::Place;
 use super::file::{SnapshotFile, SnapshotReader};
 use super::file_pulls::FilePulls;
+use super::sender::READS_MAX;
 use crate::group::SystemState;
 use crate::ids::ShardId;
 use crate::machine::{Dump, DumpHead, Job, JobDone, Stage, StateMachine};
@@ -15,8 +16,8 @@ use floe_raft::{Mark, Nanos};
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
 
-/// Chunks pulled at a time.
-const PULLS_IN_FLIGHT: u64 = 2;
+/// Chunks pulled at a time from a near leader.
+const PULLS_IN_FLIGHT: usize = 2;
 
 pub(super) struct Download {
     offered: (ShardId, Mark),
@@ -163,15 +164,16 @@ impl Download {
         None
     }
 
-    /// Offset and length of the chunk to ask for next, if the window has room.
-    pub(super) fn next_pull(&mut self, chunk_bytes: u64) -> Option<(Place, u64)> {
-        if self.pulled < self.len && self.pulled - self.done_to() < PULLS_IN_FLIGHT * chunk_bytes {
+    /// Offset and length of the chunk to ask for next, if the window has room. A far leader gets `more` pulls.
+    pub(super) fn next_pull(&mut self, chunk_bytes: u64, more: usize) -> Option<(Place, u64)> {
+        let window = READS_MAX.min(PULLS_IN_FLIGHT + more) as u64;
+        if self.pulled < self.len && self.pulled - self.done_to() < window * chunk_bytes {
             let len = chunk_bytes.min(self.len - self.pulled);
             self.pulled += len;
             return Some((Place::Snapshot(self.pulled - len), len));
         }
         let Target::Files(staging) = &mut self.target else { return None };
-        staging.files.next_pull(chunk_bytes).map(|(place, len)| (Place::File(place), len))
+        staging.files.next_pull(chunk_bytes, more).map(|(place, len)| (Place::File(place), len))
     }
 
     /// Adds a chunk. One that came too early waits, and a duplicate is dropped. `None` = it isn't what was offered.

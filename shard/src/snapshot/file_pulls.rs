@@ -1,12 +1,13 @@
 //! [`FilePulls`]: the chunks of a manifest's files that a follower has yet to pull, or to stage.
 
+use super::file_reads::WAITING_MAX;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
 use crate::machine::FilePlace;
 
-/// Pulls without an answer. Appends share their connection, and wait behind them.
+/// Pulls without an answer of a near leader. Appends share their connection, and wait behind them.
 const UNANSWERED_MAX: usize = 3;
 /// Chunks that are pulled while a job stages those before them.
 const UNSTAGED_MAX: usize = 8;
@@ -34,9 +35,10 @@ impl FilePulls {
     }
 
     /// The chunk to ask for next, if the window has room.
-    pub(super) fn next_pull(&mut self, chunk_bytes: u64) -> Option<(FilePlace, u64)> {
+    pub(super) fn next_pull(&mut self, chunk_bytes: u64, more: usize) -> Option<(FilePlace, u64)> {
+        let more = more.min(WAITING_MAX - UNANSWERED_MAX);
         let unanswered = self.pulled.iter().filter(|pull| pull.data.is_none()).count();
-        if unanswered >= UNANSWERED_MAX || self.pulled.len() >= UNSTAGED_MAX {
+        if unanswered >= UNANSWERED_MAX + more || self.pulled.len() >= UNSTAGED_MAX + more {
             return None;
         }
         let (next, end) = self.unpulled.front_mut()?;

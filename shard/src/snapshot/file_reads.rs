@@ -13,7 +13,7 @@ use crate::machine::{Dump, Export, FilePlace};
 use crate::outbox::{Outbox, Waiter};
 
 /// Pulls that wait. Further ones are dropped.
-const WAITING_MAX: usize = 8;
+pub(super) const WAITING_MAX: usize = 8;
 
 /// The body of a snapshot that is a manifest.
 pub(super) struct Manifest(pub(super) Arc<dyn Export>);

@@ -1,4 +1,4 @@
-//! One budget for the logs in memory of all shards of a core. A node's budget is divided among its cores.
+//! One budget for the logs in memory of all shards of a core. It is its part of the node's, and what it borrows.
 //!
 //! A log is kept in memory at least until every follower has it. One slow follower per shard could thus fill
 //! the memory of a node with many shards, though each shard is within its own bound. When memory runs short, it is
@@ -30,6 +30,8 @@ use std::cmp::Reverse;
 pub(crate) struct LogBudget {
     /// Bytes of the logs of all replicas, as of their last turns.
     bytes: usize,
+    /// What the core may use beyond its own part.
+    pub(crate) borrowed: usize,
     is_pressed: bool,
     is_full: bool,
     refuses_appends: bool,
@@ -67,7 +69,7 @@ impl LogBudget {
 
     /// Sets the levels by the count. O(shards of this core) when memory begins or ceases to be short.
     pub(crate) fn update_levels(&mut self, table: &mut Table) {
-        let max = table.config().core_log_bytes_max;
+        let max = table.config().core_log_bytes_max + self.borrowed;
         let is_above = |was, level: usize| self.bytes >= if was { level / 4 * 3 } else { level };
         (self.is_full, self.is_pressed) = (is_above(self.is_full, max), is_above(self.is_pressed, max / 2));
         table.set_pressed(self.is_pressed);
@@ -78,7 +80,7 @@ impl LogBudget {
         if !self.is_pressed && !self.refuses_appends {
             return;
         }
-        let max = table.config().core_log_bytes_max;
+        let max = table.config().core_log_bytes_max + self.borrowed;
         let aim = max / 8 * 3;
         self.drop_for_laggards(aim, table);
         if self.bytes >= max / 4 * 3 {

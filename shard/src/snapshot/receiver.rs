@@ -19,6 +19,8 @@ use std::num::NonZeroU64;
 
 /// Snapshots that one core receives at a time.
 const INCOMING_MAX: usize = 2;
+/// The window has one more pull for each such part of the round trip: 40 MiB/s with the default chunks.
+const ROUND_TRIP_NS_PER_PULL: Nanos = 25_000_000;
 
 /// What a leader says of a snapshot that it offers.
 #[derive(Clone, Copy)]
@@ -29,6 +31,8 @@ pub(super) struct Offer {
     pub(super) generation: u64,
     pub(super) mark: Mark,
     pub(super) len: u64,
+    /// Measured here.
+    pub(super) round_trip_ns: Nanos,
 }
 
 impl Offer {
@@ -172,7 +176,8 @@ impl Receiver {
 
     fn pull(&self, replica: &mut Replica, outbox: &mut Outbox) {
         while let Some((offer, download)) = replica.incoming.download()
-            && let Some((place, len)) = download.next_pull(self.chunk_bytes)
+            && let Some((place, len)) =
+                download.next_pull(self.chunk_bytes, (offer.round_trip_ns / ROUND_TRIP_NS_PER_PULL) as usize)
         {
             offer.pull(replica, place, len as u32, outbox);
         }

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Chunks being read for one follower. Further pulls are dropped, and the follower asks again.
-const READS_MAX: usize = 4;
+pub(super) const READS_MAX: usize = 4;
 /// For how long an export waits for a transfer that was cut.
 const KEPT_NS: Nanos = 600_000_000_000;
 

@@ -20,6 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const LAPSE_NS: Nanos = 1_000_000_000;
 /// After this long a request that waits is sent back, so that its call shows that it lives.
 const RENEW_NS: Nanos = LAPSE_NS / 4;
+/// More claims of one call become ranges. To drop very many in one turn would cost the core its leaderships.
+const SPANS_MAX: usize = 4096;
 /// What a call, or one of its spans, takes besides its keys.
 const ENTRY_BYTES: usize = 320;
 
@@ -35,7 +37,7 @@ struct Call {
     since: Nanos,
     renewed_at: Nanos,
     spans: BTreeSet<(Span, Access)>,
-    /// It has taken too much memory, so it has one range for all its reads and one for all its writes.
+    /// It has had too many claims, so it has one range for all its reads and one for all its writes.
     is_coarse: bool,
     /// It has ended. A request that its `Leave` has overtaken claims nothing.
     has_left: bool,
@@ -86,10 +88,14 @@ impl Claims {
         let both = former.iter().map(|(former, _)| former).chain([span]);
         let span = hull(both.map(Span::borrowed)).expect("there is a span");
         let is_new = call.spans.insert((span.clone(), access));
+        let has_too_many = call.spans.len() > SPANS_MAX;
         former.iter().for_each(|(former, _)| self.unindex(ticket, former, access));
         if is_new {
             self.bytes += ENTRY_BYTES + span.size();
             self.index.of(access).insert(span, ticket);
+        }
+        if has_too_many {
+            self.coarsen(ticket);
         }
     }
 

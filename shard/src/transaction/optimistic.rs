@@ -65,6 +65,12 @@ impl OptimisticLocks {
 
     pub(super) fn cover(&mut self, token: Token, span: &Span) {
         let Some(lock) = self.locks.get_mut(&token) else { return };
+        if lock.spans.len() > READ_KEYS_MAX
+            && matches!(span, Span::Key(_))
+            && self.index.find(span.borrowed(), |it| it == token).is_some()
+        {
+            return;
+        }
         let span = span.copied();
         self.bytes += ENTRY_BYTES + span.size();
         self.index.insert(span.clone(), token);

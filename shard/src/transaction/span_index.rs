@@ -67,7 +67,8 @@ impl<O: Copy + Ord> SpanIndex<O> {
         }
     }
 
-    fn find(&self, span: Span<&[u8]>, mut takes: impl FnMut(O) -> bool) -> Option<O> {
+    /// The first owner of an overlapping span that `takes` accepts.
+    pub(super) fn find(&self, span: Span<&[u8]>, mut takes: impl FnMut(O) -> bool) -> Option<O> {
         let listed = self.few.as_ref().and_then(|few| few.find(span, &mut takes));
         listed.map(|(_, owner)| owner).or_else(|| find(&self.root, span, &mut takes))
     }

@@ -381,7 +381,14 @@ fn support_is_that_of_the_core_that_answered() {
     multi.take_support(|_, message| boot = Some(message.boot));
     let (boot, heartbeat) = (
         boot.unwrap(),
-        Some(Heartbeat { sent_at: 0, asks: true, fitness: Fitness::Fit, pause_ns: 0, releases: Vec::new() }),
+        Some(Heartbeat {
+            sent_at: 0,
+            asks: true,
+            shares_nothing: false,
+            fitness: Fitness::Fit,
+            pause_ns: 0,
+            releases: Vec::new(),
+        }),
     );
     let answer = Some(support::HeartbeatAnswer { to: boot, sent_at: now, epoch: 0, promise_ns: 0 });
     multi.receive_support(now, second, SupportMessage { boot, heartbeat, answer });

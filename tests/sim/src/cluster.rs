@@ -124,7 +124,8 @@ impl Cluster {
             Node::new(id, cores, Disk::new(random.fork(), plan.disk.clone()), random.fork())
         });
         let nodes = nodes.collect();
-        let network = Network::new(random.fork(), plan.network.clone());
+        let mut network = Network::new(random.fork(), plan.network.clone());
+        network.draw_distances(&ids, plan.distance_ns_max);
         let mut clients = Clients::new(random.fork(), plan.load.clone(), &shards);
         clients.meet_splits = plan.splits;
         clients.durability.reached = plan.load.transacts.then(Default::default);
@@ -392,7 +393,7 @@ impl Cluster {
     /// Carries out what a core wants done.
     pub(crate) fn carry_out(&mut self, node: usize, core: u16) {
         let now = self.queue.now();
-        let Node { id, incarnation, ref mut process, ref mut disk, .. } = self.nodes[node];
+        let Node { id, incarnation, ref mut process, ref mut disk, ref mut writes, .. } = self.nodes[node];
         let Some(process) = process else { return };
         let state = &mut process.cores[usize::from(core)];
         let mut effects = std::mem::take(&mut state.effects);
@@ -401,6 +402,7 @@ impl Cluster {
             let number = crate::disk::op_number(op);
             self.trace.core(now, me, &[3, number], || format!("-> {op:?} {call:?}"));
             let delay = if self.faults_on { self.splits.delay_ns(now, node, &call) } else { 0 };
+            let delay = delay + writes.wait_ns(now, &call, self.plan.write_every_ns);
             let (ticket, latency) = disk.issue(core, op, call);
             self.queue.after(delay + latency, Event::Disk(node, ticket));
         }

@@ -132,6 +132,8 @@ pub struct Network {
     blocked: BTreeMap<(NodeId, NodeId), u32>,
     /// What is added to the latency of frames that aren't urgent, by direction: from, to.
     pub slow_lines: BTreeMap<(NodeId, NodeId), Nanos>,
+    /// What is added to the latency of all frames between two nodes. The lower one comes first.
+    pub distances: BTreeMap<[NodeId; 2], Nanos>,
     /// How often all directions were opened at once.
     pub openings: u64,
     /// To be put into the queue of events: when and what.
@@ -161,10 +163,18 @@ impl Network {
             links: BTreeMap::new(),
             blocked: BTreeMap::new(),
             slow_lines: BTreeMap::new(),
+            distances: BTreeMap::new(),
             openings: 0,
             later: Vec::new(),
             deliveries: Vec::new(),
             sent: Sent::default(),
+        }
+    }
+
+    pub(crate) fn draw_distances(&mut self, nodes: &[NodeId], ns_max: Nanos) {
+        for (at, &one) in nodes.iter().enumerate().filter(|_| ns_max > 0) {
+            self.distances
+                .extend(nodes[at + 1..].iter().map(|&other| ([one, other], self.random.below(ns_max))));
         }
     }
 
@@ -409,7 +419,10 @@ impl Network {
         let NetworkProfile { latency_ns: usual, delay_ns, byte_ns, .. } = self.profile;
         let slow_ns = self.slow_lines.get(&(pair[1 - side].node, pair[side].node)).unwrap_or(&0);
         let delay_ns = delay_ns + if is_urgent { 0 } else { self.profile.ordinary_delay_ns + slow_ns };
-        let latency = delay_ns + usual / 2 + self.random.skewed(usual);
+        let latency = self.distances.get(&pair.map(|end| end.node)).unwrap_or(&0)
+            + delay_ns
+            + usual / 2
+            + self.random.skewed(usual);
         let link = self.links.get_mut(&pair).expect("frames travel on links");
         let queued = link.busy_until[side].saturating_sub(now);
         let ahead = if is_urgent { queued.min(NOT_OVERTAKEN_BYTES * byte_ns) } else { queued };

@@ -21,6 +21,7 @@ use floe_core::worker::{Worker, WorkerConfig};
 use floe_os::space::DiskSpace;
 use floe_raft::Nanos;
 use floe_shard::{CoreAddr, Descriptor, NodeId, RequestId, ShardConfig, ShardId};
+use floe_wal::disk::DiskCall;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -64,6 +65,22 @@ pub struct Process {
     pub disk_errors_before: u64,
 }
 
+/// The writes of a disk that takes only so many per second.
+#[derive(Default)]
+pub struct Writes {
+    /// How many there were.
+    pub count: u64,
+    free_at: Nanos,
+}
+
+impl Writes {
+    pub(crate) fn wait_ns(&mut self, now: Nanos, call: &DiskCall, every_ns: Nanos) -> Nanos {
+        let DiskCall::Write { .. } = call else { return 0 };
+        (self.count, self.free_at) = (self.count + 1, self.free_at.max(now) + every_ns);
+        self.free_at - now
+    }
+}
+
 /// One node.
 pub struct Node {
     /// Its id.
@@ -74,6 +91,8 @@ pub struct Node {
     pub cores_next: u16,
     /// Its disk.
     pub disk: Disk,
+    /// The queue before it.
+    pub writes: Writes,
     /// What its cores are told of the disk's free space.
     pub disk_space: Arc<DiskSpace>,
     /// Its clock, a new one with each process.
@@ -105,6 +124,7 @@ impl Node {
             address: first_address(id),
             cores_next: cores,
             disk,
+            writes: Writes::default(),
             disk_space: Arc::default(),
             clock: NodeClock::new(0, SEC, 0),
             incarnation: 0,
@@ -226,7 +246,7 @@ impl Process {
         let other = if plan.retunes { (*tuned * 2 / 3).max(least) } else { *tuned };
         *tuned = *node.random.pick(&[*tuned, other]);
         let cells = ReadCells::new(node.id, node.incarnation, shards);
-        let founding = plan.founding();
+        let (founding, commons) = (plan.founding(), Arc::default());
         let cluster_state = node.new_cluster_state(plan, &founding);
         let uuid = if cluster_state.is_some() { node.papers.store(node.id) } else { uuid };
         let machines = if plan.load.counts {
@@ -250,6 +270,7 @@ impl Process {
                 cells: cells.clone(),
                 metrics: Arc::new(CoreMetrics::default()),
                 disk: node.disk_space.clone(),
+                commons: Arc::clone(&commons),
                 descriptors_lacked: || 0,
                 cluster_state: cluster_state.clone(),
             };

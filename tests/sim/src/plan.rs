@@ -233,6 +233,10 @@ pub struct Plan {
     pub fault_for_ns: Nanos,
     /// How the network is when nothing is wrong.
     pub network: NetworkProfile,
+    /// Each pair of nodes has a delay of its own, up to this one.
+    pub distance_ns_max: Nanos,
+    /// A disk begins a write no more often than this.
+    pub write_every_ns: Nanos,
     /// How disks are when nothing is wrong.
     pub disk: DiskProfile,
     /// Bound of the clocks' drift.
@@ -355,8 +359,17 @@ impl Plan {
             10 => self.make_elastic(),
             9 => self.meta = Meta::Idle,
             8 => self.strain_support(),
+            7 if seed % 2 == 1 => self.widen(),
             _ => {}
         }
+    }
+
+    /// More nodes than most shards need, with many and unequal cores, and a distance between each pair.
+    fn widen(&mut self) {
+        let mut random = Random::new(self.seed ^ 0x71DE);
+        let (nodes, cores) = *random.pick(&[(3, [4, 8, 16]), (7, [1, 2, 4]), (9, [1, 1, 2])]);
+        self.cores = (0..self.cores.len().max(nodes)).map(|_| *random.pick(&cores)).collect();
+        (self.distance_ns_max, self.meta) = (*random.pick(&[MS, 4 * MS]), Meta::Idle);
     }
 
     /// Replaces the faults by those that strain support between cores. Every third seed gets five voters, of which a
@@ -473,6 +486,8 @@ impl Plan {
             fault_every_ns: 200 * MS,
             fault_for_ns: 200 * MS,
             network: NetworkProfile::default(),
+            distance_ns_max: 0,
+            write_every_ns: 0,
             disk: DiskProfile::default(),
             // Two clocks, one as much too fast as the other is too slow, are as far apart as leases allow for.
             drift_ppm_max: 5_000,

@@ -262,7 +262,12 @@ impl Cluster {
             all_live && states.len() == nodes.len() && states.iter().all(|(_, state)| *state == states[0].1)
         };
         let shards: Vec<ShardId> = self.shards.iter().map(|shard| shard.shard).collect();
-        if self.run_until(IDLE_NS_MAX, |cluster| shards.iter().all(|shard| equal(cluster, *shard)))? {
+        let mut left = shards.clone();
+        let are_equal = |cluster: &mut Self| {
+            while left.pop_if(|shard| equal(cluster, *shard)).is_some() {}
+            left.is_empty() && shards.iter().all(|shard| equal(cluster, *shard))
+        };
+        if self.run_until(IDLE_NS_MAX, are_equal)? {
             return Ok(());
         }
         let unequal = shards.iter().filter(|shard| !equal(self, **shard));

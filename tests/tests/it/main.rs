@@ -42,6 +42,7 @@ mod lost_nodes;
 mod lost_store;
 mod machines;
 mod many_clients;
+mod many_cores;
 mod may_stop;
 mod merges;
 mod names;

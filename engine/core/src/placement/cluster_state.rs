@@ -72,6 +72,8 @@ pub struct Pins {
     pub untold: BTreeMap<ShardId, ShardReport>,
     /// From each core: when it last looked at its replicas, and how many it had.
     pub cores: BTreeMap<u16, (Nanos, u64)>,
+    /// To the cores: who should lead shards that are led here.
+    pub preferred: BTreeMap<ShardId, NodeId>,
     /// To the cores: descriptors that may have removed replicas of this node.
     pub newer: BTreeMap<ShardId, Descriptor>,
     /// The nodes that the meta shard's core is connected to.

@@ -4,6 +4,7 @@
 //! [`MetaRequest::ChangeAt`] or a [`MetaRequest::SplitAt`] has no effect once the registry has changed. Each accepted
 //! change raises the registry's version, even one that finds nothing to do.
 
+use super::Load;
 use super::range_pin::RangePin;
 use super::registry::{Policy, Registry};
 use super::status::{ClusterStatus, Explanation, MoveStatus, StuckOrder};
@@ -103,6 +104,8 @@ pub enum MetaRequest {
     AutomaticAmong(Vec<Vec<u8>>),
     /// The boundaries at these keys count as if the cluster had made them. Needs cluster version 0.4.
     MakeAutomatic(Vec<Vec<u8>>),
+    /// A node tells its load. Needs cluster version 0.4.
+    Load(Load),
 }
 
 impl MetaRequest {
@@ -112,6 +115,7 @@ impl MetaRequest {
         match self {
             Self::AutomaticAmong(_)
             | Self::MakeAutomatic(_)
+            | Self::Load(_)
             | Self::Change(Change::FinishUpgrade)
             | Self::ChangeAt(_, Change::FinishUpgrade) => protocol >= PROTOCOL_0_4,
             _ => true,
@@ -195,6 +199,8 @@ pub enum MetaReply {
     Shard(u64),
     /// To [`MetaRequest::AutomaticAmong`] and [`MetaRequest::MakeAutomatic`]: shards may merge at these of the keys.
     Automatic(Vec<Vec<u8>>),
+    /// To [`MetaRequest::Load`]: shards of the node, each with the node that should lead it.
+    Leaders(Vec<(u64, u64)>),
 }
 
 pub fn pack(value: &impl for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Panic>>) -> Bytes {

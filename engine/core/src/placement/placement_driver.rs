@@ -5,6 +5,7 @@
 //! change counts as done only once it is in the committed registry.
 
 use super::directory::{Directory, Listing};
+use super::leaders::Leaders;
 use super::merges::{MergeOrder, Merges, Setting};
 use super::meta_request::{Change, MetaReply, MetaRequest, NodeInfo, Report};
 use super::planner::{Health, MOVE_RECORDS_MAX, Planner, REST_NS};
@@ -58,6 +59,7 @@ pub(crate) struct PlacementDriver {
     stalls: Stalls,
     sweep: Sweep,
     merges: Merges,
+    leaders: Leaders,
     /// Whether the shards' machine has files.
     pub(crate) has_files: bool,
     /// The releases of the other nodes.
@@ -103,6 +105,9 @@ impl PlacementDriver {
         draft.keep_cuts(&mut self.directory);
         Ok(match meta_request {
             MetaRequest::Report(report) => self.hear(now, report, draft)?,
+            MetaRequest::Load(load) => {
+                MetaReply::Leaders(self.leaders.advise(now / self.interval_ns, load, draft, &self.directory))
+            }
             MetaRequest::Change(Change::Cancel(_)) => {
                 return Err("the meta shard's leader has just changed: cancel the order again".into());
             }
@@ -245,7 +250,7 @@ impl PlacementDriver {
     fn plan_splits(&self, now: Nanos, draft: &mut Registry) {
         let is_led = |shard: &Listing| shard.leader.is_some_and(|node| self.is_heard(now, node));
         let is_stuck = |shard| self.stalls.has(now, self.interval_ns, Order::Split(shard));
-        draft.plan_splits(&self.directory, is_led, is_stuck);
+        draft.plan_splits(&self.directory, is_led, is_stuck, |node| self.leaders.cores_of(node));
     }
 
     /// The cluster's status, and the moves that may begin now.

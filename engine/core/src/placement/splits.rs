@@ -9,12 +9,13 @@
 //! parent to raise its range epoch without a split. The parent's log decides which of the two happens. Either way the
 //! child's id is never given again.
 
+use super::ClusterVersion;
 use super::directory::{Directory, Listing};
 use super::meta_request::MetaReply;
 use super::range_pin::RangePin;
 use super::registry::{Balance, MemberState, Registry, SplitRecord};
 use crate::key_text::escape;
-use floe_shard::{Descriptor, KEY_BYTES_MAX, KeyRange};
+use floe_shard::{Descriptor, KEY_BYTES_MAX, KeyRange, ShardId};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
 
@@ -23,6 +24,10 @@ const ORDERS_MAX: usize = 16;
 /// Orders in the registry, with those that are held up, and the bytes of their keys after which none is added.
 const ORDER_RECORDS_MAX: usize = 1024;
 const ORDER_BYTES_MAX: usize = 1 << 20;
+/// Up to so many shards, a split passes over ids to find an empty core, and over so many at most. A recovery skips more
+/// ids than both together can use.
+const EVENED_MAX: u64 = 1024;
+const SKIPPED_MAX: u64 = 32;
 /// What cuts may take of the registry, and what pins may.
 const CUT_BYTES_MAX: usize = 256 << 10;
 const PIN_BYTES_MAX: usize = 64 << 10;
@@ -114,6 +119,9 @@ impl Registry {
 
     pub(super) fn pin(&mut self, pin: &RangePin, directory: &Directory) -> Result<(), String> {
         pin.validate()?;
+        if pin.leader.is_some() && self.cluster_version() < ClusterVersion::V0_4 {
+            return Err("preferred leaders need cluster version 0.4: run `floe upgrade finish`".into());
+        }
         let open = |order: &SplitRecord| {
             let parent = directory.get(order.shard).filter(|_| !pin.may_split);
             parent.map(|it| &it.descriptor).filter(|it| it.epoch.range <= order.range_epoch)
@@ -184,6 +192,7 @@ impl Registry {
         directory: &Directory,
         is_led: impl Fn(&Listing) -> bool,
         is_stuck: impl Fn(u64) -> bool,
+        cores_of: impl Fn(u64) -> Option<u16>,
     ) {
         self.splits.retain(|order| !order.is_over(directory));
         self.cuts.retain(|key| !directory.is_boundary(key));
@@ -209,8 +218,22 @@ impl Registry {
                 self.policy.balance = Balance::Full;
             }
             self.splits.push(SplitRecord { shard, range_epoch, child: self.next_shard, key });
-            self.next_shard += 1;
+            let cores = directory.get(shard).and_then(|parent| parent.nodes().filter_map(&cores_of).max());
+            self.next_shard = self.id_on_emptiest_core(directory, cores.unwrap_or(1));
         }
+    }
+
+    /// The first id after `next_shard` whose core has the fewest shards. Many shards are even enough by chance.
+    fn id_on_emptiest_core(&self, directory: &Directory, cores: u16) -> u64 {
+        let (first, core_of) = (self.next_shard + 1, |id| usize::from(ShardId(id).core(cores)));
+        if directory.count() > EVENED_MAX {
+            return first;
+        }
+        let mut counts = vec![0; cores.into()];
+        let unborn =
+            self.splits.iter().map(|order| order.child).filter(|&child| directory.get(child).is_none());
+        directory.ids_from(1).chain(unborn).for_each(|id| counts[core_of(id)] += 1);
+        (first..first + SKIPPED_MAX).min_by_key(|&id| counts[core_of(id)]).unwrap_or(first)
     }
 
     fn key_to_split_at(&self, shard: &Listing) -> Option<Vec<u8>> {

@@ -27,7 +27,7 @@ pub struct ClusterStatus {
     pub pins: Vec<RangePin>,
     /// The number of shards, without the meta shard.
     pub shards: u64,
-    /// The id that the next new shard gets. That of a cancelled split stays unused.
+    /// The id that the next new shard gets. Some stay unused: that of a cancelled split, and those of crowded cores.
     pub next_shard: u64,
     /// Shards that have fewer than [`Policy::replication`] voters on live nodes. In a cluster of more than 2,048
     /// shards, counting them takes some seconds.

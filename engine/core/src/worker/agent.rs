@@ -3,17 +3,18 @@
 //! to the placement driver.
 
 use super::context::Context;
+use super::load;
 use super::ownership::{maybe_give_way, maybe_survey};
 use super::requests::Origin;
 use super::routing::Router;
 use super::splits::{RangePoller, look_at_missed};
 use crate::op::Op;
-use crate::placement::{ClusterState, MetaReply, MetaRequest, Report, ShardReport};
+use crate::placement::{ClusterState, ClusterVersion, MetaReply, MetaRequest, Report, ShardReport};
 use crate::protocol::control::{ControlError, MetaResult};
 use floe_os::space::Fill;
 use floe_raft::Nanos;
 use floe_shard::ownership::Service;
-use floe_shard::{Descriptor, Epoch, KeyRange, ShardId, SplitLimits};
+use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ShardId, SplitLimits};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Shards in one report, and the bytes after which it takes no further one.
@@ -40,6 +41,8 @@ pub(crate) struct Agent {
     told: BTreeMap<ShardId, (Epoch, u64, u64, u8, [bool; 2])>,
     placement_term: u64,
     report_at: Nanos,
+    /// When the node's load is due. It follows a report that was heard.
+    load_at: Nanos,
     /// The shards in the report that is under way.
     reporting: Option<Vec<(ShardId, ShardReport)>>,
     /// That report had no room for all news.
@@ -65,7 +68,11 @@ impl Agent {
         cluster_state.into_iter().for_each(|it| maybe_survey(it, cx));
         let Some(cluster_state) = cluster_state.filter(|_| takes_part) else { return };
         if let Some(reply) = router.take_report_reply() {
+            let is_heard = matches!(reply, Ok(MetaReply::Heard { .. }));
             self.take_reply(reply, cluster_state, cx);
+            if is_heard {
+                self.maybe_tell_load(cluster_state, router, cx);
+            }
         }
         self.follow_cluster_state(cluster_state, cx);
         router.expect_merges(self.has_merges);
@@ -83,6 +90,9 @@ impl Agent {
         let mut pins = cluster_state.pins();
         pins.founders = pins.founders.take().or_else(|| cx.multi.meta_founders());
         let newer: Vec<_> = pins.newer.extract_if(.., |shard, _| cx.config.owns(*shard)).collect();
+        if pins.registry.as_ref().is_some_and(|it| it.cluster_version() >= ClusterVersion::V0_4) {
+            cx.multi.prefer_leaders(pins.preferred.extract_if(.., |shard, _| cx.config.owns(*shard)));
+        }
         let (registry, has_older) =
             (pins.registry.clone(), pins.older().any(|node| cx.connections.reaches(node)));
         drop(pins);
@@ -210,8 +220,22 @@ impl Agent {
         router.admit(Origin::Agent, cx.now + interval, cx.now + interval / 20, op, cx);
     }
 
+    fn maybe_tell_load(&mut self, cluster_state: &ClusterState, router: &mut Router, cx: &mut Context) {
+        if cx.now >= self.load_at && cluster_state.cluster_version() >= ClusterVersion::V0_4 {
+            let (interval, boot_epoch) =
+                (cluster_state.setup.interval_ns, cluster_state.pins().node_info.boot_epoch);
+            (self.load_at, self.reporting) = (cx.now + interval, Some(Vec::new()));
+            let op = Op::Meta(MetaRequest::Load(load::of_node(boot_epoch, cx)).into());
+            router.admit(Origin::Agent, cx.now + interval, cx.now + interval / 20, op, cx);
+        }
+    }
+
     fn take_reply(&mut self, reply: MetaResult, cluster_state: &ClusterState, cx: &mut Context) {
         let (shards, mut pins) = (self.reporting.take().unwrap_or_default(), cluster_state.pins());
+        if let Ok(MetaReply::Leaders(named)) = reply {
+            return pins.preferred =
+                named.into_iter().map(|(shard, node)| (ShardId(shard), NodeId(node))).collect();
+        }
         if let Err(ControlError::Refused(why)) = &reply
             && self.refusal.replace(why.clone()).as_ref() != Some(why)
         {

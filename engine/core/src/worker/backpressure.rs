@@ -30,10 +30,15 @@ pub(crate) fn lacks_segments(config: &WorkerConfig, wal: &Wal) -> bool {
 }
 
 /// Tells the replicas which proposals to refuse. Cheap: once per turn.
-pub(crate) fn refuse_proposals(config: &WorkerConfig, wal: &mut Wal, multi: &mut MultiRaft) {
+pub(crate) fn refuse_proposals(
+    log_bytes_max: u64,
+    config: &WorkerConfig,
+    wal: &mut Wal,
+    multi: &mut MultiRaft,
+) {
     let disk = config.disk.fill();
     let memory_is_full = multi.pressure() == Pressure::Full;
-    let log_is_long = wal.bytes_in_use() > config.wal.bytes_max.saturating_mul(4);
+    let log_is_long = wal.bytes_in_use() > log_bytes_max.saturating_mul(4);
     let reasons = [
         (lacks_segments(config, wal), BusyReason::DiskFull),
         (memory_is_full, BusyReason::WriteBuffer),
@@ -68,12 +73,14 @@ pub(crate) struct Backpressure {
     round_at: Nanos,
     round: Option<Round>,
     /// If the log has more bytes than this, the shards that keep its oldest segment are flushed or copied forward.
-    log_bytes_max: u64,
+    pub(super) log_bytes_max: u64,
+    /// The same for a log at rest.
+    resting_bytes_max: u64,
 }
 
 impl Backpressure {
     pub(crate) fn new(now: Nanos, log_bytes_max: u64) -> Self {
-        Self { flush_at: now, round_at: now, round: None, log_bytes_max }
+        Self { flush_at: now, round_at: now, round: None, log_bytes_max, resting_bytes_max: u64::MAX }
     }
 
     /// The settings have changed. The next round works out how long the log may be.
@@ -97,8 +104,8 @@ impl Backpressure {
         self.sweep(now, config, wal, multi);
         let log_bytes_max = match () {
             () if lacks_segments(config, wal) => 0,
-            () if is_short => 2 * config.wal.segment_bytes_max,
-            () => self.log_bytes_max,
+            () if is_short => (2 * config.wal.segment_bytes_max).min(config.wal.bytes_max / 2),
+            () => self.log_bytes_max.min(self.resting_bytes_max),
         };
         multi.free_bases(&wal.bases_due(log_bytes_max));
         multi.maybe_flush_deleted();
@@ -121,7 +128,7 @@ impl Backpressure {
             self.round_at = now + ROUND_NS;
             self.round.get_or_insert_default();
             if !wal.is_at_rest(now) {
-                self.log_bytes_max = bytes_max;
+                self.resting_bytes_max = u64::MAX;
             }
         }
         let Some(mut round) = self.round.take() else { return };
@@ -134,7 +141,8 @@ impl Backpressure {
             self.round = Some(round);
         } else if wal.is_at_rest(now) {
             // At rest the log may have twice the size of its shards' states at most.
-            self.log_bytes_max = (2 * round.bytes).clamp((4 * segment_bytes_min).min(bytes_max), bytes_max);
+            self.resting_bytes_max =
+                (2 * round.bytes).clamp((4 * segment_bytes_min).min(bytes_max), bytes_max);
         }
     }
 }

@@ -120,6 +120,11 @@ impl Connections {
         self.up.get(&peer).is_some_and(|connection| connection.unsaid_looks >= self.looks_max / 4)
     }
 
+    /// By how many looks a core may be late, and still show its peers in time that it lives.
+    pub(crate) fn looks_to_spare(&self) -> u64 {
+        (self.looks_max / 8).min(4)
+    }
+
     /// Counts a look at each connection, and returns the overdue ones. Called regularly.
     pub(crate) fn look(&mut self) -> Overdue {
         let mut found = Overdue::default();

@@ -2,6 +2,7 @@
 
 use super::agent::Agent;
 use super::backpressure::{self, Backpressure, lacks_segments};
+use super::commons::Claims;
 use super::connections::{self, Connections};
 use super::context::{Context, Shared};
 use super::disk_watch::{Change, DiskWatch};
@@ -70,6 +71,7 @@ pub struct Core {
     settling: Settling,
     disk_watch: DiskWatch,
     load: LoadWatch,
+    claims: Claims,
     promise: DurablePromise,
     housekeeping_at: Nanos,
     /// When the views of snapshots across shards are charged next.
@@ -105,6 +107,7 @@ impl Core {
             settling: Settling::new(record.clone()),
             disk_watch: DiskWatch::new(patience(config)),
             load: LoadWatch::new(now),
+            claims: Claims::default(),
             promise,
             housekeeping_at: now,
             views_at: now,
@@ -300,7 +303,7 @@ impl Core {
             .deadline()
             .min(self.shared.wal.deadline())
             .min(self.router.deadline())
-            .min(self.housekeeping_at)
+            .min(self.housekeeping_at + self.may_sleep() * HOUSEKEEPING_NS)
             .min(self.stopping.as_ref().map_or(Nanos::MAX, Stopping::deadline))
             .min(self.disk_watch.deadline(self.shared.wal.waiting_since()))
     }
@@ -342,7 +345,7 @@ impl Core {
     fn collect(&mut self, now: Nanos, effects: &mut Effects) {
         let (cx, output) = (&mut self.shared.at(now, effects), &mut self.output);
         output.turned.clear();
-        backpressure::refuse_proposals(cx.config, cx.wal, cx.multi);
+        backpressure::refuse_proposals(self.backpressure.log_bytes_max, cx.config, cx.wal, cx.multi);
         cx.multi.collect_into(now, output, &mut Encoding { wal: cx.wal, outbox: cx.outbox });
         output.turned.iter().for_each(|&shard| cx.config.cells.refresh(shard, cx.multi));
         splits::pass_splits_on(&self.founders, cx);
@@ -384,10 +387,25 @@ impl Core {
         }
     }
 
+    /// How many rounds of housekeeping the core may sleep through. Two cores have duties for the whole node.
+    fn may_sleep(&self) -> u64 {
+        let Shared { config, multi, connections, .. } = &self.shared;
+        let is_empty =
+            multi.replica_count() == 0 && self.router.requests().is_empty() && self.founders.is_decided();
+        if is_empty && config.me.core > 0 && !config.owns(ShardId::META) {
+            connections.looks_to_spare()
+        } else {
+            0
+        }
+    }
+
     fn housekeep(&mut self, now: Nanos, effects: &mut Effects) {
+        let may_sleep = self.may_sleep();
         let cx = &mut self.shared.at(now, effects);
+        let slept = ((now - self.housekeeping_at) / HOUSEKEEPING_NS).min(may_sleep);
         self.housekeeping_at = now + HOUSEKEEPING_NS;
-        look_after_connections(cx);
+        (0..=slept).for_each(|_| look_after_connections(cx));
+        self.backpressure.log_bytes_max = self.claims.renew(cx);
         self.founders.look_after_founding(cx);
         self.router.unpark_all(cx);
         let takes_part = self.founders.is_decided() && self.stopping.is_none() && !self.disk_watch.is_stuck();

@@ -1,11 +1,15 @@
-//! [`LoadWatch`]: measures a core's load in windows of a few seconds, for operators. No decision uses it.
+//! [`LoadWatch`]: measures a core's load in windows of a few seconds, for operators and the placement driver.
 
 use super::context::Context;
+use crate::placement::Load;
+use crate::placement::slowness::Times;
 use crate::protocol::control::figures::CoreLoad;
 use floe_raft::Nanos;
+use floe_shard::Fitness;
 
 const SECOND: Nanos = 1_000_000_000;
-const WINDOW_NS: Nanos = 5 * SECOND;
+/// A window lasts for so many intervals between reports.
+const WINDOW: u64 = 5;
 /// Fewer writes say nothing of a disk.
 const WRITES_MIN: u64 = 10;
 
@@ -32,16 +36,41 @@ impl LoadWatch {
     }
 
     pub(super) fn maybe_publish(&mut self, cx: &mut Context) {
-        let lasted @ WINDOW_NS.. = cx.now.saturating_sub(self.began) else { return };
+        let lasted = cx.now.saturating_sub(self.began);
+        if lasted < WINDOW * cx.config.cluster_state.as_ref().map_or(SECOND, |it| it.setup.interval_ns) {
+            return;
+        }
         let (metrics, stats) = (&cx.config.metrics, cx.multi.stats());
         let (busy_ns, requests) = (metrics.turn_lengths.read().sum_ns, stats.proposals + stats.reads);
-        *metrics.load.lock() = CoreLoad {
+        let load = CoreLoad {
             busy_percent: (100 * (busy_ns - self.busy_ns) / lasted).min(100) as u8,
             requests_per_second: (requests - self.requests) * SECOND / lasted,
             log_write_ns: (self.writes >= WRITES_MIN).then(|| self.write_ns / self.writes),
             round_trips: cx.multi.take_round_trips().map(|(node, ns)| (node.0, ns)).collect(),
             hot_shards: cx.multi.hottest().iter().map(|(shard, rate)| (shard.0, *rate)).collect(),
         };
+        let liveness = cx.multi.liveness();
+        let is_fit = liveness.takes_hand_overs && liveness.fitness == Fitness::Fit;
+        cx.config.commons.loads.lock().insert(cx.config.me.core, (load.clone(), is_fit));
+        *metrics.load.lock() = load;
         *self = Self { busy_ns, requests, ..Self::new(cx.now) };
+    }
+}
+
+/// Sums up the last windows of all cores.
+pub(super) fn of_node(boot_epoch: u64, cx: &Context) -> Load {
+    let (all, rate) = (cx.config.commons.loads.lock(), |rate: u64| u32::try_from(rate).unwrap_or(u32::MAX));
+    let cores = || all.values().map(|(load, _)| load);
+    let mut round_trips = Vec::from_iter(cores().flat_map(|it| &it.round_trips));
+    round_trips.sort_unstable();
+    round_trips.dedup_by_key(|(peer, _)| *peer);
+    Load {
+        node: cx.config.me.node.0,
+        boot_epoch,
+        cores: cx.config.cores,
+        is_fit: all.values().all(|(_, is_fit)| *is_fit),
+        times: Times::of(round_trips.iter().map(|(_, ns)| *ns), cores().filter_map(|it| it.log_write_ns)),
+        requests_per_second: rate(cores().map(|it| it.requests_per_second).sum()),
+        busiest: cores().flat_map(|it| &it.hot_shards).map(|&(shard, it)| (shard, rate(it))).collect(),
     }
 }

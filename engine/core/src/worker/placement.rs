@@ -25,7 +25,7 @@ const RANGE_EPOCH: u64 = 1;
 
 /// A report may go to a leader whose leadership no read has confirmed.
 pub(super) fn needs_no_read(request: &MetaRequest, multi: &MultiRaft) -> bool {
-    leads(multi) && matches!(request, MetaRequest::Report(_))
+    leads(multi) && matches!(request, MetaRequest::Report(_) | MetaRequest::Load(_))
 }
 
 /// The read's answer shows that the placement driver is here, or says where it is.
@@ -113,7 +113,7 @@ impl DriverSeat {
         if may_write {
             placement_driver.store_directory(|rows| write(cx.now, multi, rows));
         }
-        (!has_changed || matches!(meta_request, MetaRequest::Report(_)))
+        (!has_changed || matches!(meta_request, MetaRequest::Report(_) | MetaRequest::Load(_)))
             .then_some(reply)
             .filter(|reply| *reply != Ok(MetaReply::NotYet))
     }

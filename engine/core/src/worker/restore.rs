@@ -28,6 +28,7 @@ pub(super) fn open(
     let stream = record.current().first + u32::from(config.me.core);
     let wal_config = wal_config(&config.wal, record, stream);
     let mut wal = Wal::new(wal_config, found.own.as_ref(), now, &mut effects.disk);
+    wal.share_disk(config.commons.disk_queue.clone(), config.cores);
     // What `config` lacks comes with the first `Input::Tune`.
     wal.tune(&config.wal, CoreTuning::default().seal_after_ns, 0);
     let mut multi = MultiRaft::new(config.me, config.shard.clone(), record.boot_epoch, seed);

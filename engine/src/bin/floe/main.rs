@@ -32,6 +32,10 @@ use clap::{CommandFactory, Parser, Subcommand};
 use std::io::Write;
 use std::process::ExitCode;
 
+/// Requests are allocated on one thread and freed on another, which the system's allocator does slowly.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Why a command ends early.
 pub enum Failure {
     /// Exit status 1: the command ran, and its answer is no. There is no such key, a node is down, a line is no row.

@@ -76,8 +76,11 @@ pub struct PinArgs {
     /// Only nodes with all these labels get replicas. May be given several times.
     #[arg(long, requires = "start", value_delimiter = ',', value_name = "NAME=VALUE,...")]
     label: Vec<String>,
+    /// Voters on nodes with this label lead, as long as one of them can.
+    #[arg(long, requires = "start", value_name = "NAME=VALUE")]
+    leader: Option<String>,
     /// Remove the pin that begins at this key. Its boundaries stay.
-    #[arg(long, requires = "start", conflicts_with_all = ["no_split", "replication", "label"])]
+    #[arg(long, requires = "start", conflicts_with_all = ["no_split", "replication", "label", "leader"])]
     remove: bool,
     /// Print JSON.
     #[arg(long)]
@@ -153,6 +156,7 @@ pub fn pin(args: PinArgs) -> Result<(), Failure> {
             (pin.may_split, pin.replication) = (!args.no_split, args.replication);
             // As the setting `labels` reads them.
             pin.labels = args.label.iter().map(|label| label.trim().into()).collect();
+            pin.leader = args.leader.map(|label| label.trim().into());
             client.pin(pin).wait()?;
         }
         None => {}

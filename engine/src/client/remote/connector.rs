@@ -29,6 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Connector {
     pub(crate) keyring: Option<Arc<Keyring>>,
     pub(super) expected: Expected,
+    pub(super) lanes: usize,
 }
 
 impl Connector {
@@ -38,6 +39,13 @@ impl Connector {
     /// The files can't be used.
     pub fn with_tls(files: &Tls) -> Result<Self, ConnectError> {
         Ok(Self { keyring: Some(Arc::new(Keyring::of_client(files)?)), ..Self::default() })
+    }
+
+    /// Gives each client so many lanes, 1 to 64. A lane has a thread, and a connection to each node, which one of that
+    /// node's cores reads. Each shard stays in one lane. More than one pay off when the first keeps a processor busy.
+    #[must_use]
+    pub fn with_lanes(self, lanes: usize) -> Self {
+        Self { lanes: lanes.clamp(1, 64), ..self }
     }
 
     /// Makes a client: see [`Client::connect`].

@@ -1,4 +1,4 @@
-//! The one thread of a remote client. It sends what callers have queued, takes in the answers of all nodes, and watches
+//! The thread of a client's lane. It sends what callers have queued, takes in the answers of all nodes, and watches
 //! the clock. It waits in one place only, for all of that at once.
 //!
 //! A caller wakes the thread only if it sleeps. While many requests are under way, the thread lets a short time pass

@@ -10,6 +10,8 @@ use floe_shard::{Epoch, KEY_BYTES_MAX, NodeId, ShardId};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::Duration;
 
 const GUARD: Duration = Duration::from_secs(60);
 const IN_THIRD: &[u8] = b"\x90";

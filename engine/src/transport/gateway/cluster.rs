@@ -59,7 +59,9 @@ impl Gateway {
                 let (node_infos, copy) = cluster_state.show();
                 Some(Ok(MetaReply::Swap(node_infos, copy)))
             }
-            MetaRequest::Report(_) => Some(Err(ControlError::Refused("only nodes report".into()))),
+            MetaRequest::Report(_) | MetaRequest::Load(_) => {
+                Some(Err(ControlError::Refused("only nodes report".into())))
+            }
             _ => {
                 let pins = cluster_state.pins();
                 let is_unborn =

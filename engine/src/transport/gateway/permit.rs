@@ -197,6 +197,7 @@ impl Permit {
             }
             MetaRequest::Swap(..)
             | MetaRequest::Report(_)
+            | MetaRequest::Load(_)
             | MetaRequest::Ranges(_)
             | MetaRequest::Change(Change::Join(..))
             | MetaRequest::ChangeAt(_, Change::Join(..)) => {

@@ -21,8 +21,9 @@ struct WireSupport {
 struct WireHeartbeat {
     sent_at: u64,
     asks: bool,
-    /// It lies in what was padding in protocol 6, whose nodes ignore it, and write 0.
+    /// This and the next lie in what was padding in protocol 6, whose nodes ignore them, and write 0.
     fitness: u8,
+    shares_nothing: bool,
     pause_ns: u32,
     releases: Vec<WireRelease>,
 }
@@ -49,6 +50,7 @@ pub fn encode_support(message: &SupportMessage) -> OutFrame {
     let heartbeat = |it: &Heartbeat| WireHeartbeat {
         sent_at: it.sent_at,
         asks: it.asks,
+        shares_nothing: it.shares_nothing,
         fitness: it.fitness as u8,
         pause_ns: it.pause_ns,
         releases: it.releases.iter().copied().map(release).collect(),
@@ -72,13 +74,14 @@ pub fn decode_support(body: &[u8]) -> Result<SupportMessage, CodecError> {
     let release = |WireRelease { shard, from, to, term }| {
         Ok::<_, CodecError>(Release { shard: ShardId(shard), from: replica(from)?, to: replica(to)?, term })
     };
-    let heartbeat = |WireHeartbeat { sent_at, asks, fitness, pause_ns, releases }| {
+    let heartbeat = |WireHeartbeat { sent_at, asks, fitness, shares_nothing, pause_ns, releases }| {
         if releases.len() > RELEASES_MAX {
             return Err(CodecError::Inconsistent("a heartbeat has too many releases"));
         }
         Ok(Heartbeat {
             sent_at,
             asks,
+            shares_nothing,
             fitness: match fitness {
                 0 => Fitness::Fit,
                 1 => Fitness::Congested,
@@ -112,6 +115,7 @@ mod tests {
                 sent_at: 7,
                 asks: true,
                 fitness: Fitness::DiskShort,
+                shares_nothing: false,
                 pause_ns: 13,
                 releases,
             }),

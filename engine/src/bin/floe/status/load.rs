@@ -2,26 +2,17 @@
 
 use floe::{KeyRange, NodeFigures};
 use floe_core::key_text::escape;
+use floe_core::placement::slowness::{SLOW_NS, Slowness, Times, slow_nodes};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 const NAMED_MAX: usize = 5;
-/// A node is slow if it takes so many times as long as the others, and longer than the second.
-const SLOW_TIMES: u64 = 5;
-const SLOW_NS: u64 = 20_000_000;
 
 /// The figures of the nodes that have told any.
 pub struct Load<'a> {
     pub nodes: BTreeMap<u64, &'a NodeFigures>,
     pub ranges: &'a BTreeMap<u64, KeyRange>,
-}
-
-/// Of two, the lower one.
-fn median(values: impl Iterator<Item = u64>) -> Option<u64> {
-    let mut values = Vec::from_iter(values);
-    values.sort_unstable();
-    values.get(values.len().saturating_sub(1) / 2).copied()
 }
 
 fn ms(ns: u64) -> String {
@@ -57,26 +48,13 @@ impl Load<'_> {
 
     fn warnings(&self) -> Vec<String> {
         let (links, mut warnings) = (self.links(), Vec::new());
-        for node in self.nodes.keys() {
-            let trips =
-                |is_own| median(links.iter().filter(|it| it.0.contains(node) == is_own).map(|it| *it.1));
-            let writes = |is_own| {
-                let cores =
-                    self.nodes.iter().filter(|it| (it.0 == node) == is_own).flat_map(|it| &it.1.cores);
-                median(cores.filter_map(|core| core.log_write_ns))
-            };
-            for (what, times) in
-                [("round trips", [true, false].map(trips)), ("log writes", [true, false].map(writes))]
-            {
-                if let [Some(own), Some(others)] = times
-                    && own > SLOW_NS.max(others.saturating_mul(SLOW_TIMES))
-                {
-                    let [own, others] = [own, others].map(ms);
-                    warnings.push(format!(
-                        "node {node} is slow: its {what} take {own}, and the others' {others}"
-                    ));
-                }
-            }
+        let times = self.nodes.iter().map(|(node, figures)| {
+            let trips = links.iter().filter(|it| it.0.contains(node)).map(|it| *it.1);
+            (*node, Times::of(trips, figures.cores.iter().filter_map(|core| core.log_write_ns)))
+        });
+        for Slowness { node, what, own_ns, usual_ns } in slow_nodes(&times.collect()) {
+            let [own, others] = [own_ns, usual_ns].map(ms);
+            warnings.push(format!("node {node} is slow: its {what} take {own}, and the others' {others}"));
         }
         let allowed = self.nodes.values().map(|it| it.round_trip_ns_max).min().unwrap_or(u64::MAX);
         if let Some(longest) = links.into_values().max().filter(|ns| *ns > allowed) {
@@ -154,7 +132,7 @@ mod tests {
         assert!(warnings([(1, 60), (1, 70), (19, 100)]).is_empty());
         assert_eq!(
             warnings([(1, 1), (100, 1), (2, 90)]),
-            ["node 2 is slow: its log writes take 100.0 ms, and the others' 1.0 ms"]
+            ["node 2 is slow: its log writes take 100.0 ms, and the others' 2.0 ms"]
         );
         let far = warnings([(50, 1), (50, 400), (50, 400)]);
         assert!(

@@ -106,10 +106,10 @@ pub fn policy_json(policy: &Policy) -> Value {
 }
 
 pub fn pin_json(pin: &RangePin) -> Value {
-    let RangePin { start, end, may_split, replication, labels, .. } = pin;
+    let RangePin { start, end, may_split, replication, labels, leader, .. } = pin;
     json!({
         "start": escape(start), "end": escape(end), "may_split": may_split, "replication": replication,
-        "labels": labels,
+        "labels": labels, "leader": leader,
     })
 }
 

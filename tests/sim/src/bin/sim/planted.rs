@@ -21,6 +21,7 @@ const ELASTIC: &[Bug] = &[
     Bug::Released(Planted::MetaTombstoneIgnored),
     Bug::Released(Planted::JoinedTwice),
     Bug::LearnerLeftBehind,
+    Bug::SharedLinkStaysSlow,
     Bug::IdentityByAddress,
     Bug::OriginNotChecked,
     Bug::ForeignRegistryTaken,

@@ -1,0 +1,55 @@
+//! Which nodes are much slower than the others. The placement driver and `floe status` judge alike.
+
+use floe_raft::Nanos;
+use rkyv::{Archive, Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// A node is slow if it takes so many times as long as the others, and longer than [`SLOW_NS`].
+const SLOW_TIMES: u64 = 5;
+pub const SLOW_NS: Nanos = 20_000_000;
+
+/// A node's usual times. The archived layout is part of protocol 7.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Times {
+    round_trip_ns: Option<Nanos>,
+    log_write_ns: Option<Nanos>,
+}
+
+impl Times {
+    /// The medians over a node's links and over its cores. Of two, the lower one counts.
+    pub fn of(round_trips: impl Iterator<Item = Nanos>, log_writes: impl Iterator<Item = Nanos>) -> Self {
+        let median = |mut all: Vec<Nanos>| {
+            all.sort_unstable();
+            all.get(all.len().saturating_sub(1) / 2).copied()
+        };
+        Self { round_trip_ns: median(round_trips.collect()), log_write_ns: median(log_writes.collect()) }
+    }
+}
+
+/// What takes a node too long.
+pub struct Slowness {
+    pub node: u64,
+    pub what: &'static str,
+    pub own_ns: Nanos,
+    pub usual_ns: Nanos,
+}
+
+/// The slowest comes first.
+pub fn slow_nodes(nodes: &BTreeMap<u64, Times>) -> Vec<Slowness> {
+    let all = || nodes.values();
+    let usual = Times::of(all().filter_map(|it| it.round_trip_ns), all().filter_map(|it| it.log_write_ns));
+    let mut slow = Vec::from_iter(nodes.iter().filter_map(|(&node, own)| {
+        let judge = |what, own: Option<Nanos>, usual: Option<Nanos>| {
+            let it = Slowness { node, what, own_ns: own?, usual_ns: usual? };
+            (it.own_ns > SLOW_NS.max(it.usual_ns.saturating_mul(SLOW_TIMES))).then_some(it)
+        };
+        judge("round trips", own.round_trip_ns, usual.round_trip_ns).or(judge(
+            "log writes",
+            own.log_write_ns,
+            usual.log_write_ns,
+        ))
+    }));
+    slow.sort_by_key(|it| Reverse(it.own_ns));
+    slow
+}

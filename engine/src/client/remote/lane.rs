@@ -1,0 +1,121 @@
+//! [`Lane`]: one table of requests, with its own thread and its own connection to each node.
+
+use super::call::deliver;
+use super::io_thread::IoThread;
+use super::pool::SILENT_AFTER_NS;
+use super::routes::Table;
+use super::{ConnectError, Connector, Inner, slab};
+use floe_core::routing::routing_table::RoutingTable;
+use floe_os::clock;
+use floe_os::sys::poll::Bell;
+use floe_raft::Nanos;
+use floe_shard::request::{BusyReason, Refusal};
+use parking_lot::{Condvar, Mutex};
+use std::net::ToSocketAddrs;
+use std::sync::{Arc, OnceLock};
+use std::thread;
+use std::time::Duration;
+
+/// Most requests under way; further ones are refused as busy.
+const REQUESTS_MAX: usize = slab::LEN_MAX;
+/// Most bytes of requests under way.
+const REQUEST_BYTES_MAX: usize = 256 << 20;
+/// How long [`Lane::connect`] waits for the first node.
+const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+
+/// Dropping it ends the thread and the connections.
+pub(super) struct Lane(pub(super) Arc<Inner>);
+
+impl Lane {
+    /// Connects. Returns when a node has told the first ranges.
+    pub(super) fn connect(
+        connector: Connector,
+        routing_table: Arc<RoutingTable>,
+        endpoints: &[impl AsRef<str>],
+        for_rows: bool,
+    ) -> Result<Self, ConnectError> {
+        if endpoints.is_empty() {
+            return Err(ConnectError::NoEndpoints);
+        }
+        let mut table = Table::default();
+        endpoints.iter().for_each(|endpoint| table.links.add_endpoint(endpoint.as_ref().into()));
+        let inner = Arc::new(Inner {
+            table: Mutex::new(table),
+            bell: Bell::new().map_err(ConnectError::Thread)?,
+            changed: Condvar::new(),
+            routing_table,
+            for_rows,
+            connector,
+            discord: OnceLock::new(),
+        });
+        // From here on, an error drops `lane`, which ends the thread.
+        let lane = Self(inner);
+        let inner = Arc::clone(&lane.0);
+        let thread = thread::Builder::new().name("floe-client".into()).spawn(move || IoThread::run(inner));
+        thread.map_err(ConnectError::Thread)?;
+        let began = clock::now();
+        if lane.await_map(began + SILENT_AFTER_NS).is_err() {
+            lane.dial_all_addresses();
+            lane.await_map(began + CONNECT_LIMIT.as_nanos() as Nanos)?;
+        }
+        Ok(lane)
+    }
+
+    /// A node may answer a hello and then hang. If an endpoint's name stands for others, too, they are asked as well.
+    fn dial_all_addresses(&self) {
+        let table = self.0.table.lock();
+        let silent =
+            Vec::from_iter(table.links.iter().filter(|link| link.is_up()).map(|it| it.address.clone()));
+        drop(table);
+        let resolved = silent.iter().filter_map(|name| name.to_socket_addrs().ok());
+        for address in resolved.filter(|all| all.len() > 1).flatten() {
+            self.0.table.lock().links.add_endpoint(address.to_string());
+            self.0.bell.ring();
+        }
+    }
+
+    fn await_map(&self, until: Nanos) -> Result<(), ConnectError> {
+        let mut table = self.0.table.lock();
+        while !table.has_ranges {
+            if let Some(clusters) = self.0.discord.get() {
+                return Err(ConnectError::SeveralClusters(clusters.clone()));
+            }
+            let left = until.saturating_sub(clock::now());
+            if left == 0 || table.links.iter().all(|link| link.failure.is_some()) {
+                return Err(ConnectError::NoNode(table.links.failures()));
+            }
+            self.0.changed.wait_for(&mut table, Duration::from_nanos(left));
+        }
+        Ok(())
+    }
+
+    /// Adds a call of `size` bytes to the table, if there is room for it, and has the I/O thread look.
+    pub(super) fn admit<T>(&self, size: usize, add: impl FnOnce(&mut Table) -> T) -> Result<T, Refusal> {
+        let mut table = self.0.table.lock();
+        if table.requests.len() + table.lookups.len() >= REQUESTS_MAX {
+            return Err(Refusal::Busy(BusyReason::Requests));
+        }
+        let held = table.bytes + table.lookups.bytes();
+        if held > 0 && held + size > REQUEST_BYTES_MAX {
+            return Err(Refusal::Busy(BusyReason::Transport));
+        }
+        let added = add(&mut table);
+        let was_asleep = std::mem::take(&mut table.is_asleep);
+        drop(table);
+        if was_asleep {
+            self.0.bell.ring();
+        }
+        Ok(added)
+    }
+}
+
+impl Drop for Lane {
+    fn drop(&mut self) {
+        let mut table = self.0.table.lock();
+        table.closed = true;
+        let left = table.take_all();
+        drop(table);
+        self.0.bell.ring();
+        deliver(left);
+    }
+}

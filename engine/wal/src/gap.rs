@@ -1,0 +1,70 @@
+//! [`Gap`]: how long a small frame waits for the one before it.
+//!
+//! Many cores can flood one disk with small writes, although each has only one in flight. So a log whose writes queue
+//! behind those of others *stretches* its gap, and keeps it after the last write is done, too. A lone writer meets no
+//! others, and a disk that works in parallel gets no slower. Neither is delayed.
+
+use floe_raft::Nanos;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+
+/// A write has queued if it took so many times as long as the fastest, and so many other logs are still writing.
+const QUEUED_TIMES: Nanos = 2;
+const OTHERS_MIN: usize = 2;
+const STRETCH_NS_MAX: Nanos = 40_000_000;
+/// A stretch ends when no write of the node has queued for this long.
+const CALM_NS: Nanos = 200_000_000;
+
+/// What the logs on one disk know of each other.
+#[derive(Default)]
+pub struct DiskQueue {
+    /// Logs with a write in flight.
+    writing: AtomicUsize,
+    queued_at: AtomicU64,
+}
+
+#[derive(Default)]
+pub(crate) struct Gap {
+    /// The setting `wal.frame_gap`.
+    pub ns: Nanos,
+    /// The disk, and how many logs it has.
+    pub disk: (Arc<DiskQueue>, u16),
+    is_writing: bool,
+    issued_at: Nanos,
+    fastest_ns: Option<Nanos>,
+    pub stretch_ns: Nanos,
+}
+
+impl Gap {
+    /// When the next small frame may be issued.
+    pub fn ends_at(&mut self, now: Nanos) -> Nanos {
+        if self.stretch_ns > 0 && now >= self.disk.0.queued_at.load(Relaxed) + CALM_NS {
+            self.stretch_ns = 0;
+        }
+        self.issued_at + self.stretch_ns.max(if self.is_writing { self.ns } else { 0 })
+    }
+
+    pub fn on_issued(&mut self, now: Nanos) {
+        self.issued_at = now;
+        if !std::mem::replace(&mut self.is_writing, true) {
+            self.disk.0.writing.fetch_add(1, Relaxed);
+        }
+    }
+
+    pub fn on_written(&mut self, now: Nanos, took_ns: Nanos, is_last: bool) {
+        let (disk, logs) = &self.disk;
+        let others = disk.writing.fetch_sub(is_last.into(), Relaxed) - 1;
+        self.is_writing = !is_last;
+        // The disk may have become slower for good.
+        let fastest_ns =
+            *self.fastest_ns.insert(self.fastest_ns.map_or(took_ns, |ns| took_ns.min(ns + ns / 1024)));
+        if others >= OTHERS_MIN && took_ns > QUEUED_TIMES * fastest_ns {
+            let longest = (self.ns * Nanos::from(*logs) / 2).min(STRETCH_NS_MAX);
+            self.stretch_ns = longest.min(self.stretch_ns + longest / 8);
+            disk.queued_at.store(now, Relaxed);
+        } else {
+            self.stretch_ns -= self.stretch_ns.div_ceil(64);
+        }
+    }
+}

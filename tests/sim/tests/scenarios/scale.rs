@@ -1,0 +1,157 @@
+//! Many cores, many nodes, and far ones. The simulator's nodes report 3.3 times as often as real ones, so its 9 s stand
+//! for 30 s of placement.
+
+use crate::scenarios::heal_and_judge;
+use floe_core::placement::{Change, RangePin};
+use floe_raft::Nanos;
+use floe_shard::NodeId;
+use floe_sim::checker::Violation;
+use floe_sim::clock::{MS, SEC, US};
+use floe_sim::cluster::{Cluster, PROBES};
+use floe_sim::disk::Crash;
+use floe_sim::plan::{Meta, Plan};
+
+type Outcome = Result<(), Violation>;
+
+/// Node n lies in the zone n % 3.
+fn plan(nodes: usize, cores: u16, shards: u32) -> Plan {
+    Plan { cores: vec![cores; nodes], shards, meta: Meta::Idle, retunes: false, ..Plan::quiet(3, nodes) }
+}
+
+fn patient(mut plan: Plan) -> Plan {
+    let raft = &mut plan.shard.raft;
+    (raft.heartbeat_interval_ns, raft.election_timeout_min_ns, raft.election_timeout_max_ns) =
+        (150 * MS, 750 * MS, 1500 * MS);
+    plan
+}
+
+fn started(plan: Plan) -> Result<Cluster, Violation> {
+    let mut cluster = Cluster::new(plan);
+    cluster.run_for(4 * SEC).map(|()| cluster)
+}
+
+fn led(cluster: &Cluster) -> Vec<usize> {
+    let mut led = vec![0; cluster.plan.cores.len()];
+    cluster.shards.iter().filter_map(|it| cluster.leader(it.shard)).for_each(|node| led[node] += 1);
+    led
+}
+
+fn distance(cluster: &mut Cluster, last: u64, round_trip_ns: Nanos) {
+    cluster.network.distances.extend((1..last).map(|other| ([other, last].map(NodeId), round_trip_ns / 2)));
+}
+
+#[test]
+fn a_restarted_node_of_64_cores_gets_its_third_and_then_nothing_moves() -> Outcome {
+    let cluster = &mut started(patient(plan(3, 64, 48)))?;
+    cluster.restart_cleanly(2, 100 * MS);
+    cluster.run_for(9 * SEC)?;
+    let elections = cluster.safety.elections;
+    cluster.run_for(4 * SEC)?;
+    assert_eq!((led(cluster), cluster.safety.elections), (vec![16; 3], elections));
+    Ok(())
+}
+
+#[test]
+fn preferred_leaders_are_replaced_at_once_and_come_back() -> Outcome {
+    let cluster = &mut started(plan(3, 2, 12))?;
+    cluster.ask_for(Change::Pin(RangePin::range("", "").leader("zone=2")));
+    cluster.run_for(3 * SEC)?;
+    assert_eq!(led(cluster), [0, 12, 0]);
+    cluster.crash_node(1, Crash::Process, SEC);
+    cluster.run_for(900 * MS)?;
+    assert_eq!(led(cluster).iter().sum::<usize>(), 12);
+    cluster.run_for(9 * SEC)?;
+    assert_eq!(led(cluster), [0, 12, 0]);
+    heal_and_judge(cluster).map(drop)
+}
+
+#[test]
+fn a_far_node_leads_nothing_until_it_is_near_again() -> Outcome {
+    let cluster = &mut started(patient(plan(3, 1, 12)))?;
+    for (round_trip_ns, expected) in [(250 * MS, [6, 6, 0]), (0, [4; 3])] {
+        distance(cluster, 3, round_trip_ns);
+        cluster.run_for(9 * SEC)?;
+        assert_eq!(led(cluster), expected);
+    }
+    Ok(())
+}
+
+#[test]
+fn four_hot_shards_of_one_node_get_four_leaders() -> Outcome {
+    let mut plan = Plan { replication: 6, ..plan(6, 1, 24) };
+    plan.load.keys = 24;
+    let cluster = &mut started(plan)?;
+    let leaders =
+        |cluster: &Cluster| [0, 6, 12, 18].map(|at| cluster.leader(cluster.shards[at].shard).unwrap());
+    assert_eq!(leaders(cluster), [0; 4]);
+    for call in 0..20_000 {
+        let (client, now) = (PROBES + call, cluster.now());
+        let put = cluster.clients.put(now, client, call % 4 * 6);
+        cluster.ask(client, 1, put);
+        cluster.run_for(600 * US)?;
+    }
+    assert_eq!(std::collections::BTreeSet::from(leaders(cluster)).len(), 4, "{:?}", leaders(cluster));
+    Ok(())
+}
+
+#[test]
+fn cores_that_share_no_group_say_little_and_stay_connected() -> Outcome {
+    let cluster = &mut started(plan(25, 4, 25))?;
+    let (frames, connections) = (cluster.network.sent.frames, cluster.network.connections_made());
+    cluster.run_for(3 * SEC)?;
+    // At the full rate each core sends each of 24 others a heartbeat and an answer in each of 100 intervals.
+    let frames = cluster.network.sent.frames - frames;
+    println!("{frames} frames");
+    assert!(frames < 100 * 24 * 2 * 100 / 5 && cluster.network.connections_made() == connections);
+    cluster.demand_idle_leases()
+}
+
+#[test]
+fn the_logs_of_64_cores_leave_room_on_a_slow_disk_and_delay_no_lone_write() -> Outcome {
+    let mut plan = Plan { write_every_ns: SEC / 3000, meta: Meta::Absent, ..patient(plan(3, 64, 384)) };
+    (plan.load.clients, plan.load.keys, plan.wal.segment_bytes_min, plan.wal.segment_bytes_max) =
+        (0, 384, 1 << 20, 1 << 20);
+    let cluster = &mut started(plan)?;
+    (0..3).for_each(|node| cluster.tune(node, |it| it.frame_gap_ns = MS));
+    let mut calls = PROBES..;
+    let mut put = |cluster: &mut Cluster| {
+        let (client, now) = (calls.next().unwrap(), cluster.now());
+        let put = cluster.clients.put(now, client, (floe_raft::mix(client.into()) % 384) as u32);
+        cluster.ask(client, 0, put);
+        client
+    };
+    let mut writes = 0;
+    for _ in 0..2 {
+        let (before, began) = (cluster.node(0).writes.count, cluster.now());
+        (0..10_000).try_for_each(|_| (put(cluster), cluster.run_for(100 * US)).1)?;
+        writes = (cluster.node(0).writes.count - before) * SEC / (cluster.now() - began);
+    }
+    println!("{writes} writes per second");
+    assert!(writes < 2400);
+    cluster.run_for(SEC)?;
+    let began = cluster.now();
+    for _ in 0..100 {
+        let client = put(cluster);
+        cluster.run_until(SEC, |cluster| cluster.outcome(client).is_some())?;
+    }
+    assert!(cluster.now() - began < 200 * MS, "{} ns", cluster.now() - began);
+    Ok(())
+}
+
+#[test]
+#[ignore = "takes minutes: .ci/nightly runs it"]
+fn a_hundred_nodes_with_ten_thousand_shards_lose_a_zone_and_get_it_back() -> Outcome {
+    let mut plan = Plan { distance_ns_max: 2 * MS, ..patient(plan(100, 1, 10_000)) };
+    (plan.load.keys, plan.load.think_ns) = (200, 100 * MS);
+    let cluster = &mut started(plan)?;
+    cluster.start_clients();
+    cluster.run_for(2 * SEC)?;
+    (2..100).step_by(3).for_each(|node| cluster.crash_node(node, Crash::Power, 8 * SEC));
+    cluster.run_for(6 * SEC)?;
+    let written = cluster.clients.counts.written;
+    cluster.run_for(SEC)?;
+    assert!(led(cluster).iter().sum::<usize>() == 10_000 && cluster.clients.counts.written > written + 10);
+    cluster.run_for(16 * SEC)?;
+    assert!(led(cluster).iter().all(|led| (90..=110).contains(led)), "{:?}", led(cluster));
+    cluster.look_at_all().and_then(|()| cluster.finish())
+}
