@@ -30,6 +30,8 @@ mod rows;
 pub mod scan;
 pub(crate) mod size;
 mod transaction;
+mod ttl;
+pub mod watch;
 
 mod superseded;
 

@@ -95,6 +95,8 @@ pub use client::compact::CompactReport;
 pub use client::remote::{self, ConnectError};
 pub use client::scan::{Pages, ScanOptions};
 pub use client::size::RangeSize;
+#[doc(inline)]
+pub use client::watch;
 pub use client::{
     Admin, Call, Client, Executed, KeyBounds, Receipt, Scan, ScanIter, ScanStream, Snapshot, Transaction,
 };
@@ -108,6 +110,7 @@ pub use error::{
 };
 pub use floe_core::metrics::{self, Metrics};
 pub use floe_core::placement::recovery::{LostShard, RecoveryOptions, RecoveryPlan};
+pub use floe_core::placement::ttl::TtlRule;
 pub use floe_core::placement::{
     Balance, ClusterNode, ClusterStatus, ClusterVersion, Explanation, MoveStatus, NodeState, Order, Policy,
     RangePin, StuckOrder,

@@ -88,6 +88,8 @@ pub(crate) struct Ticket {
     /// The request changes nothing, so it may be refused after it was served.
     only_reads: bool,
     is_keys_only: bool,
+    /// It is a poll that parks, which only its core bounds.
+    parks: bool,
     lane: Lane,
 }
 
@@ -99,6 +101,7 @@ impl Ticket {
             bytes: PlainRequest::size(payload),
             only_reads: is_get,
             is_keys_only: false,
+            parks: false,
             lane: Lane::Shard,
         }
     }
@@ -144,7 +147,10 @@ impl State {
         has_room
     }
 
-    fn count_in(&mut self, Ticket { bytes, .. }: Ticket) -> Result<(), BusyReason> {
+    fn count_in(&mut self, Ticket { bytes, parks, .. }: Ticket) -> Result<(), BusyReason> {
+        if parks {
+            return Ok(());
+        }
         if self.requests >= REQUESTS_MAX {
             return Err(BusyReason::Requests);
         }
@@ -157,8 +163,10 @@ impl State {
     }
 
     fn count_out(&mut self, ticket: Ticket) {
-        self.requests -= 1;
-        self.request_bytes -= ticket.bytes;
+        if !ticket.parks {
+            self.requests -= 1;
+            self.request_bytes -= ticket.bytes;
+        }
     }
 
     fn takes_more(&self) -> bool {
@@ -189,13 +197,21 @@ impl Session {
             bytes: request.size(),
             only_reads: request.is_read() || matches!(request, Op::Leader(..)),
             is_keys_only: matches!(request, Op::Read { is_keys_only: true, .. }),
+            parks: request.parks(),
             lane: request.lane(),
         })
     }
 
     /// Counts a control request in, or says why not.
     pub(crate) fn begin_control(&self, id: u64, bytes: usize) -> Result<Ticket, Refusal> {
-        self.count_in(Ticket { id, bytes, only_reads: false, is_keys_only: false, lane: Lane::Shard })
+        self.count_in(Ticket {
+            id,
+            bytes,
+            only_reads: false,
+            is_keys_only: false,
+            parks: false,
+            lane: Lane::Shard,
+        })
     }
 
     fn count_in(&self, ticket: Ticket) -> Result<Ticket, Refusal> {

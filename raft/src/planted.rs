@@ -410,6 +410,34 @@ bugs! {
     WatermarkLowered,
     /// A survivor that lags behind a split keeps its whole range.
     ParentKeepsRange [hunted: false],
+    /// What a transaction's step writes isn't recorded.
+    ResolveNotRecorded,
+    /// A buffer's floor stays when its oldest entries go.
+    EvictionKeepsFloor,
+    /// Followers record no plain writes.
+    OnlyLeaderRecords,
+    /// A watch's page gets the version of writes that are still in flight.
+    PageVersionTakenLate,
+    /// A parked poll stays when its shard's range changes.
+    PollOutlivesSplit,
+    /// A poll brings all pieces what the oldest one lacks.
+    PiecesShareVersion,
+    /// A watch always loads the lowest keys that it lacks.
+    PagesFromLowestKey,
+    /// A watch is told all of a range delete.
+    RangeDeleteNotClipped,
+    /// A mark gets the time of the tick before its version came in.
+    MarkStampedEarly,
+    /// Marks fall due by a clock that isn't committed.
+    DueBeforeTick,
+    /// A sweep deletes rows that were written since it has read them.
+    DeleteUnconditional,
+    /// A mark goes although its sweep has failed.
+    MarkDroppedEarly,
+    /// Absorbed keys get the floor of their new shard.
+    MergeKeepsFloor,
+    /// A sweep goes on to its shard's end.
+    MarkKeptByShard,
 }
 
 impl Bug {

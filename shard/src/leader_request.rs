@@ -1,9 +1,10 @@
-//! What a shard's leader is asked besides reads and writes: by transactions, snapshots, merges and restores. All but
+//! What a shard's leader is asked besides reads and writes: by transactions, snapshots, watches, merges and restores. All but
 //! `Propose` may be repeated. Their archived layouts are part of the protocol, so a new variant comes last.
 
 // The derive makes types for the variants' fields without carrying the docs over.
 #![allow(missing_docs)]
 
+use crate::changes::{ChangesReply, ChangesRequest};
 use crate::command::CommandHead;
 use crate::descriptor::KeyRange;
 use crate::group::Replica;
@@ -53,6 +54,8 @@ pub enum LeaderRequest {
     Leave(Ticket),
     /// Keeps a call's claims while it reads in other shards.
     Renew(Ticket),
+    /// Of a watch, or of expiry. If the shard has to begin recording first, it is merely done, and is asked again.
+    Changes(ChangesRequest),
 }
 
 impl LeaderRequest {
@@ -60,9 +63,11 @@ impl LeaderRequest {
     pub(crate) fn needs_confirming(&self) -> bool {
         match self {
             Self::Validate { .. } => !Bug::ValidatedByOldLeader.is_planted(),
-            Self::Read { .. } | Self::ReadMany(_) | Self::Ping | Self::Merge(MergeRequest::MayAbsorb(..)) => {
-                true
-            }
+            Self::Read { .. }
+            | Self::ReadMany(_)
+            | Self::Changes(_)
+            | Self::Ping
+            | Self::Merge(MergeRequest::MayAbsorb(..)) => true,
             Self::Resume { keeps_view, .. } => *keeps_view,
             Self::Release { .. }
             | Self::Pause { .. }
@@ -88,6 +93,7 @@ impl LeaderRequest {
                 | Self::Propose(..)
                 | Self::Leave(_)
                 | Self::Renew(_)
+                | Self::Changes(_)
                 | Self::Cleanup(Cleanup::CommitAll(_))
         )
     }
@@ -140,6 +146,8 @@ pub enum LeaderReply {
     Turn { highest_ticket: u64 },
     /// The request has waited for a while, and keeps its place if it comes again.
     AskAgain,
+    /// To `Changes`.
+    Changes(Box<ChangesReply>),
 }
 
 // Release 0.3 reads both within larger archives.
@@ -149,6 +157,7 @@ impl LeaderReply {
     /// What its pages count for in byte budgets.
     pub fn row_bytes(&self) -> usize {
         match self {
+            Self::Changes(reply) => reply.found.size(),
             Self::Page(page) => page.size(),
             Self::Pages(found) => found.pages.iter().map(Page::size).sum(),
             _ => 0,
@@ -167,6 +176,7 @@ impl Replica {
     ) -> Result<(), Refusal> {
         self.check_leads()?;
         match request {
+            LeaderRequest::Changes(request) => self.serve_changes(now, id, request, outbox)?,
             LeaderRequest::Merge(request) => self.serve_merge(now, id, request, outbox)?,
             LeaderRequest::RaiseVersions(floor) if floor > VERSION_FLOOR_MAX => {
                 return Err(Refusal::BadCommand { reason: format!("versions can't be raised to {floor}") });

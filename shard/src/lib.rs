@@ -69,6 +69,8 @@
 
 #[doc(hidden)]
 pub mod archive;
+#[doc(hidden)]
+pub mod changes;
 mod check;
 pub mod command;
 mod config;

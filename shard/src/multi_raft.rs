@@ -20,6 +20,7 @@ mod replicas;
 mod submit;
 mod turn;
 
+use crate::changes::{Found, Recorders};
 use crate::config::{BatchLimits, ShardConfig};
 use crate::group::{Fetching, OWN_WRITE, OnDurable};
 use crate::ids::{CoreAddr, NodeId, ShardId};
@@ -36,6 +37,7 @@ use crate::split::{self, Splits};
 use crate::table::{PREFETCHED_MAX, Table};
 use crate::transaction::Watch;
 use floe_raft::{Nanos, ReplicaId, WriteId};
+use std::sync::Arc;
 use submit::Admission;
 use turn::Turn;
 
@@ -51,6 +53,7 @@ pub struct MultiRaft {
     placement: Placement,
     sessions: Sessions,
     transactions: Watch,
+    recorders: Recorders,
     admission: Admission,
     turn: Turn,
 }
@@ -73,6 +76,7 @@ impl MultiRaft {
             placement: Placement::new(me),
             sessions: Sessions::default(),
             transactions: Watch::default(),
+            recorders: Recorders::default(),
             admission: Admission::default(),
             turn: Turn::new(boot_epoch),
         }
@@ -140,6 +144,7 @@ impl MultiRaft {
         self.leadership.hold_elections(&mut self.table, &mut self.outbox.stats);
         self.sessions.expire(&mut self.table);
         self.transactions.tick(&mut self.table);
+        self.recorders.tick(&mut self.table);
     }
 
     /// An interval has passed. A core that has given up leading does no more than send its heartbeats.
@@ -181,6 +186,7 @@ impl MultiRaft {
             .deadline()
             .min(self.sessions.deadline())
             .min(self.transactions.deadline())
+            .min(self.recorders.deadline())
             .min(self.leadership.deadline(&self.table))
     }
 
@@ -324,6 +330,10 @@ impl MultiRaft {
             }
             Waiter::Size(id, size) => match size.get() {
                 Some(&(bytes, rows)) => outbox.reply(id, crate::LeaderReply::Size { bytes, rows }),
+                None => outbox.answer_read(id, done, |it| it.into_own_answer()),
+            },
+            Waiter::Rows(id, version, page) => match Arc::unwrap_or_clone(page).into_inner() {
+                Some(page) => outbox.reply_changes(id, version, Found::Page(page)),
                 None => outbox.answer_read(id, done, |it| it.into_own_answer()),
             },
             Waiter::Nobody => {}

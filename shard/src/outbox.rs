@@ -9,6 +9,7 @@ mod read_budget;
 pub(crate) use read_budget::DeferredRead;
 
 use crate::LeaderReply;
+use crate::changes::{ChangesReply, Found};
 use crate::check::CheckedState;
 use crate::descriptor::Descriptor;
 use crate::ids::{CoreAddr, ShardId};
@@ -20,7 +21,7 @@ use crate::released::job::JobResult;
 use crate::request::{Answer, Query, Refusal, RequestId};
 use crate::sink::Sink;
 use crate::status::Stats;
-use crate::transaction::{Contention, PageUnderWay, Recovery, Resumed};
+use crate::transaction::{Contention, Page, PageUnderWay, Recovery, Resumed};
 use bytes::Bytes;
 use callers::Callers;
 use floe_raft::ReplicaId;
@@ -64,6 +65,8 @@ pub(crate) enum Waiter {
     Merge(ShardId, Awaited),
     /// A caller has asked for the bytes and the rows of a range.
     Size(RequestId, JobResult<(u64, u64)>),
+    /// A watch or a sweep has asked for a page, which is of this version.
+    Rows(RequestId, u64, JobResult<Page>),
     /// The job only frees memory.
     Nobody,
 }
@@ -81,6 +84,10 @@ pub(crate) struct Outbox {
     /// Requests of transactions that have found an earlier read changed.
     pub(crate) conflicts: u64,
     pub(crate) contention: Contention,
+    /// The cluster's identity; 0 = it isn't known yet.
+    pub(crate) origin: u128,
+    /// Polls that have found a gap.
+    pub(crate) gaps: u64,
     /// What snapshots for followers and from leaders may take of the disk; `None` = any amount.
     pub(crate) disk_room: Option<u64>,
     /// The last shard whose snapshot was too large for that, and its size.
@@ -117,6 +124,12 @@ impl Outbox {
 
     pub(crate) fn reply(&mut self, id: RequestId, reply: LeaderReply) {
         self.events.push(Event::Reply(id, reply));
+    }
+
+    pub(crate) fn reply_changes(&mut self, id: RequestId, version: u64, found: Found) {
+        self.gaps += u64::from(matches!(found, Found::Gap(_)));
+        self.read_budget.spend(found.size());
+        self.reply(id, LeaderReply::Changes(ChangesReply { origin: self.origin, version, found }.into()));
     }
 
     pub(crate) fn reply_conflict(&mut self, id: RequestId) {
@@ -167,7 +180,7 @@ impl Outbox {
         let job = (self.last_job, job);
         match waiter {
             Waiter::Chunk(..) => self.next.stagings.push(job),
-            Waiter::Read { .. } | Waiter::Query(_) | Waiter::Page(..) => {
+            Waiter::Read { .. } | Waiter::Query(_) | Waiter::Page(..) | Waiter::Rows(..) => {
                 self.next.jobs.extend(self.read_budget.admit_job(job))
             }
             _ => self.next.jobs.push(job),
@@ -178,7 +191,7 @@ impl Outbox {
 
     pub(crate) fn finish_job(&mut self, token: u64) -> Waiter {
         let waiter = self.jobs.remove(&token).unwrap_or_else(|| panic!("job {token} was never asked for"));
-        if let Waiter::Read { .. } | Waiter::Query(_) | Waiter::Page(..) = waiter {
+        if let Waiter::Read { .. } | Waiter::Query(_) | Waiter::Page(..) | Waiter::Rows(..) = waiter {
             self.next.jobs.extend(self.read_budget.on_job_done());
         }
         waiter

@@ -70,6 +70,7 @@ pub(crate) use participant::Participant;
 pub use request::{Checkpoint, Claim, Page, Pages, READ_KEYS_MAX, Reads, Recovery, Resumed, Ticket, Token};
 pub use small_bytes::SmallBytes;
 pub use span::{Access, Span};
+pub(crate) use span_index::SpanIndex;
 pub use step::{Cleanup, STEP_VERSION, Step, TransactionId};
 pub(crate) use watch::Watch;
 pub use watch::{LockStats, OverdueLock};

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | [`worker`] | one core: start, turns, routing of requests, stop |
 //! | [`seam`] | a core's inputs and effects |
+//! | [`watch`] | a consumer's side of a watch |
+//! | [`expiry`] | marks and sweeps the rows that the placement driver's rules let expire |
 //! | [`transaction`] | transactions, batches across shards and snapshots, for callers and coordinators |
 //! | [`merge`] | carries out the merges that the placement driver orders |
 //! | [`views`] | the states that a core publishes or holds for readers |
@@ -20,6 +22,7 @@
 pub mod boot_record;
 pub mod bounds;
 pub mod error;
+pub mod expiry;
 pub mod key_text;
 pub mod merge;
 pub mod metrics;
@@ -32,4 +35,5 @@ pub mod seam;
 pub mod transaction;
 pub mod tuning;
 pub mod views;
+pub mod watch;
 pub mod worker;

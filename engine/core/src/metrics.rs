@@ -252,6 +252,14 @@ numbers! {
         gauge snapshots_held,
         /// Bytes of replaced or flushed rows that those views keep in memory, by estimate.
         gauge snapshot_view_bytes,
+        /// Bytes of recent changes that replicas keep for watches.
+        gauge watch_buffer_bytes,
+        /// Times that a watch was told of lost changes, by the shards that are led here.
+        counter watch_gaps,
+        /// Expired rows that this node has had deleted, as the meta shard's leader.
+        counter ttl_deleted_rows,
+        /// For how long the oldest rows have been waiting for their sweep. Only the meta shard's leader knows it.
+        highest ttl_overdue_seconds,
         /// Parts of transactions that hold locks in the shards that are led here.
         gauge prepared_parts,
         /// The age of the oldest lock in the shards that are led here, in steps of about 100 ms.

@@ -12,6 +12,7 @@ pub use transaction::{HeldView, HolderRequest, Line, Transact};
 
 use crate::placement::MetaRequest;
 use bytes::Bytes;
+use floe_shard::changes::{ChangesRequest, Patience};
 use floe_shard::transaction::Span;
 use floe_shard::{
     Answer, BusyReason, CommandHead, Consistency, LeaderReply, LeaderRequest, MemberChange, NodeId, Query,
@@ -158,6 +159,21 @@ impl Op {
     #[inline]
     pub fn frees(&self) -> bool {
         matches!(self, Self::Leader(_, request) if request.frees())
+    }
+
+    /// Whether it is a poll that may wait for long. Those have a bound of their own, and count in no other.
+    #[inline]
+    pub fn parks(&self) -> bool {
+        matches!(self, Self::Leader(_, it) if matches!(**it, LeaderRequest::Changes(ChangesRequest::Poll { patience: Patience::Write, .. })))
+    }
+
+    /// Whether it is of a watch or of expiry.
+    pub fn needs_finished_upgrade(&self) -> bool {
+        match self {
+            Self::Leader(_, request) => matches!(**request, LeaderRequest::Changes(_)),
+            Self::Meta(request) => matches!(**request, MetaRequest::Ttls | MetaRequest::SetTtl(..)),
+            _ => false,
+        }
     }
 
     /// The view that a scan goes on in. The node that holds it serves the op, whoever leads.

@@ -19,6 +19,7 @@
 //! - `splits`, `range_pin`: which shards split next, and rules for ranges.
 //! - `merges`, `kept`: which shards merge next, and the boundaries that stay.
 //! - `recovery`: the way back from a lost majority, also of the meta shard.
+//! - `ttl`: the ranges whose rows expire.
 //! - `version`: which release's formats the cluster may write.
 //! - `stalls`: which orders make no progress.
 //! - `status`: what operators see.
@@ -59,6 +60,7 @@ mod status;
 mod sweep;
 #[cfg(test)]
 mod tests;
+pub mod ttl;
 mod version;
 
 pub(crate) use cluster_state::Missed;

@@ -197,6 +197,8 @@ pub enum BackgroundTask {
     Recover(Vec<Recovery>),
     /// A merge is to begin.
     Merge(Arc<MergeOrder>),
+    /// Shards are to be asked or swept.
+    Expiry(crate::expiry::ExpiryTask),
     /// A frozen shard is to go to its left neighbour.
     Absorb(Frozen),
     /// This backup's checkpoint with this number is to be made durable.

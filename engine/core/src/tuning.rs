@@ -1,6 +1,7 @@
 //! The settings of one core. They cross the seam as `Input::Tune`.
 
 use floe_raft::Nanos;
+use floe_shard::changes::WatchLimits;
 use floe_shard::{BatchLimits, SessionLimits, ShardConfig};
 use floe_wal::WalSettings;
 
@@ -17,6 +18,8 @@ pub struct CoreTuning {
     pub limits: BatchLimits,
     /// Bounds on the results of exactly-once writes.
     pub sessions: SessionLimits,
+    /// Bounds on what is kept for watches. `buffer_bytes` is that of the whole node.
+    pub watch: WatchLimits,
     /// The log's settings. `bytes_max` is this core's part of the node's bound.
     pub wal: WalSettings,
     /// The log is sealed after this time without a write.
@@ -35,6 +38,7 @@ impl Default for CoreTuning {
             shard: ShardConfig::default(),
             limits: BatchLimits::default(),
             sessions: SessionLimits::default(),
+            watch: WatchLimits::default(),
             wal: WalSettings::default(),
             seal_after_ns: 10_000_000,
             frame_gap_ns: 1_000_000,

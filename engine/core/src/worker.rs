@@ -29,6 +29,7 @@ mod connections;
 mod context;
 pub mod core;
 mod disk_watch;
+mod expiry;
 mod founding;
 mod gauges;
 mod inbox;

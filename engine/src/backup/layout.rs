@@ -113,6 +113,24 @@ pub(super) fn release_automatic(
     Ok(())
 }
 
+/// Sets the source's rules of expiry, as far as they lie within `range`. They come last, so all rows get a full TTL.
+pub(super) fn set_ttls(
+    client: &Client,
+    manifest: &Manifest,
+    range: &KeyRange,
+    reporter: &mut Reporter<'_>,
+) -> Result<(), BackupError> {
+    for (keys, ttl) in &manifest.ttls {
+        let Some(keys) = Span::from(keys.clone()).clip(range) else { continue };
+        if let Some(why) =
+            refusal_of(reporter.retry(|| client.admin().set_ttl_blocking(keys.clone(), Some(*ttl))))?
+        {
+            reporter.warn(format!("the TTL of {ttl:?} in {} isn't restored: {why}", super::keys_of(&keys)));
+        }
+    }
+    Ok(())
+}
+
 fn refusal_of(result: Result<(), BackupError>) -> Result<Option<String>, BackupError> {
     match result {
         Err(BackupError::Cluster(ClusterError::Refused(why) | ClusterError::Denied(why))) => Ok(Some(why)),

@@ -95,6 +95,7 @@ pub fn restore(
     if is_upgraded {
         layout::release_automatic(client, &manifest, &range, &mut reporter)?;
     }
+    layout::set_ttls(client, &manifest, &range, &mut reporter)?;
     Ok(reporter.progress)
 }
 

@@ -7,6 +7,8 @@
 //! moment     seconds since 1970                                 *
 //! splitting  split size  split load  merge after                *
 //! pin        start  end  may split  replication  labels...
+//! leader     label                                              * of the pin before it
+//! ttl        start  end  nanoseconds                            *
 //! automatic  key                                                * a boundary that the cluster had made by itself
 //! shard      shard  start  end  log index  node  checkpoint     the n-th of these is in the n-th file
 //! file       rows  bytes  CRC-64/NVME  highest version *        one for each shard, in their order
@@ -29,6 +31,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const HEAD: &str = "floe backup ";
 pub(super) const MANIFEST: &str = "manifest";
@@ -96,6 +99,7 @@ pub struct Manifest {
     pub(super) taken_at: Option<u64>,
     pub(super) splitting: Option<Splitting>,
     pub(super) pins: Vec<RangePin>,
+    pub(super) ttls: Vec<(KeyRange, Duration)>,
     pub(super) automatic: BTreeSet<Vec<u8>>,
     /// The checkpoints, each with its keys within `range`.
     pub(super) shards: Vec<HeldView>,
@@ -113,6 +117,7 @@ impl Manifest {
             taken_at,
             splitting,
             pins,
+            ttls: Vec::new(),
             automatic,
             shards,
             files,
@@ -189,7 +194,11 @@ impl Manifest {
         it.format = Format::of(text)?;
         for line in lines {
             match line[..] {
-                ["moment" | "splitting" | "automatic", ..] if it.format == Format::Plain => return None,
+                ["moment" | "splitting" | "automatic" | "leader" | "ttl", ..]
+                    if it.format == Format::Plain =>
+                {
+                    return None;
+                }
                 ["moment", seconds] => it.taken_at = Some(number(seconds)?),
                 ["splitting", bytes, load, seconds] => {
                     it.splitting = Some(Splitting {
@@ -197,6 +206,10 @@ impl Manifest {
                         split_load: load.parse().ok()?,
                         merge_after_seconds: seconds.parse().ok()?,
                     });
+                }
+                ["leader", label] => it.pins.last_mut()?.leader = Some(String::from_utf8(key(label)?).ok()?),
+                ["ttl", start, end, ns] => {
+                    it.ttls.push((range(start, end)?, Duration::from_nanos(number(ns)?)))
                 }
                 ["automatic", boundary] => _ = it.automatic.insert(key(boundary)?),
                 ["pin", start, end, may_split, replication, ref labels @ ..] => {
@@ -257,12 +270,18 @@ impl Manifest {
         if let Some(Splitting { split_bytes, split_load, merge_after_seconds }) = self.splitting {
             text += &format!("splitting\t{split_bytes}\t{split_load}\t{merge_after_seconds}\n");
         }
-        for RangePin { start, end, may_split, replication, labels, .. } in &self.pins {
+        for RangePin { start, end, may_split, replication, labels, leader, .. } in &self.pins {
             let labels =
                 String::from_iter(labels.iter().map(|label| format!("\t{}", escape(label.as_bytes()))));
             text +=
                 &format!("pin\t{}\t{may_split}\t{}{labels}\n", range(start, end), replication.unwrap_or(0));
+            text.extend(leader.iter().map(|label| format!("leader\t{}\n", escape(label.as_bytes()))));
         }
+        text.extend(
+            self.ttls
+                .iter()
+                .map(|(it, ttl)| format!("ttl\t{}\t{}\n", range(&it.start, &it.end), ttl.as_nanos())),
+        );
         text.extend(self.automatic.iter().map(|key| format!("automatic\t{}\n", escape(key))));
         for HeldView { shard, span, index, node, number } in &self.shards {
             let KeyRange { start, end } = span.to_range();

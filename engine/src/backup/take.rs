@@ -60,6 +60,11 @@ pub(super) fn take_checkpoints(
     (manifest.format, manifest.pins) = (Format::Plain, cluster.pins);
     if cluster.version >= ClusterVersion::V0_4 {
         (manifest.format, manifest.splitting) = (Format::Compressed, Some(Splitting::of(&cluster.policy)));
+        manifest.ttls = reporter
+            .retry(|| client.admin().ttls_blocking())?
+            .into_iter()
+            .map(|it| (it.range, it.ttl))
+            .collect();
         manifest.automatic = layout::automatic_boundaries(client, &shards, reporter)?;
     }
     manifest.shards = shards;

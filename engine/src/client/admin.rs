@@ -44,7 +44,7 @@ use std::sync::{Arc, mpsc};
 /// ```
 #[derive(Clone, Debug)]
 pub struct Admin {
-    client: Client,
+    pub(super) client: Client,
 }
 
 /// The parts of a node that its embedded clients need to change settings.

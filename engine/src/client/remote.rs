@@ -61,6 +61,7 @@ use bytes::Bytes;
 use floe_core::op::{OP_BYTES, Op};
 use floe_core::protocol::codec::{MapInfo, PlainRequest};
 use floe_core::protocol::control::listing::{Listing, Page, span_of};
+use floe_core::protocol::ops::check_protocol;
 use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
 use floe_os::clock;
@@ -91,6 +92,8 @@ struct Inner {
     /// client.
     for_rows: bool,
     connector: Connector,
+    /// Each poll that is parked holds a clone. Those are no load that frames should gather for.
+    polls: Arc<()>,
     /// The endpoints' clusters, if none of them could be chosen.
     discord: OnceLock<Vec<(String, String)>>,
 }
@@ -177,8 +180,24 @@ impl RequestSink for Remote {
 
     /// Queues a request for the node that suits it. The answer goes into the slot.
     fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
-        self.lane_of(request.shard())
-            .admit(request.size(), |table| table.start(Call::Op(Box::new(request), slot), deadline))
+        let lane = self.lane_of(request.shard());
+        if request.needs_finished_upgrade() {
+            // One older node shows that no other would serve it either.
+            let table = lane.0.table.lock();
+            let mut connected = table
+                .links
+                .iter()
+                .filter(|link| link.is_up())
+                .filter_map(|link| Some((link.node?, link.protocol)));
+            connected
+                .try_for_each(|(node, protocol)| check_protocol(&request, node, protocol))
+                .map_err(|reason| Refusal::Disabled { reason })?;
+        }
+        let slot = match request.parks().then(|| lane.0.polls.clone()) {
+            Some(counted) => Slot::calling(Box::new(move |reply| (drop(counted), slot.answer(reply)).1)),
+            None => slot,
+        };
+        lane.admit(request.size(), |table| table.start(Call::Op(Box::new(request), slot), deadline))
     }
 
     fn look_up(

@@ -36,6 +36,9 @@ fn next(asked: MetaRequest, reply: &MetaResult, routing_table: Option<&RoutingTa
     use MetaRequest::{Change, ChangeAt, Split, SplitAt};
     match (asked, reply) {
         (ChangeAt(_, change), Ok(MetaReply::Version(version))) => Some(ChangeAt(Some(*version), change)),
+        (MetaRequest::SetTtl(_, span, ttl), Ok(MetaReply::Version(version))) => {
+            Some(MetaRequest::SetTtl(Some(*version), span, ttl))
+        }
         (SplitAt(_, keys), Ok(MetaReply::Version(version))) => Some(SplitAt(Some(*version), keys)),
         (SplitAt(_, keys) | Split(keys), Ok(MetaReply::Ranges(done, shards))) => {
             routing_table.inspect(|routing_table| routing_table.learn_encoded(shards));

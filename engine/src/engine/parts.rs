@@ -97,6 +97,7 @@ impl Parts {
         let files = self.checkpoints.clone();
         let runner: TaskRunner = Arc::new(move |task| match task {
             BackgroundTask::Recover(recoveries) => service.recover(recoveries),
+            BackgroundTask::Expiry(task) => spawn(task.run(cores.clone())),
             BackgroundTask::Merge(order) => spawn(merge::freeze(cores.clone(), order)),
             BackgroundTask::Absorb(frozen) => spawn(merge::absorb(cores.clone(), frozen)),
             BackgroundTask::SaveCheckpoint(backup, number, checkpoint) => {

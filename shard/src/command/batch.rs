@@ -7,6 +7,8 @@
 //! archive | indexes among the effects, ascending, u32 each | their count u32 | 0xFFFFFFFF
 //! ```
 
+use crate::changes::Written;
+use crate::transaction::Span;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -103,6 +105,25 @@ impl Batch<'_> {
             let EffectView::Put { key, value } = self.command.effects.get().get(place)? else { return None };
             Some((place, key.get(), i64::from_le_bytes(value.get().try_into().ok()?)))
         })
+    }
+
+    /// Visits what the batch has written. `sums` is the machine's reply to it.
+    pub(crate) fn visit_writes(&self, sums: &[u8], mut visit: impl FnMut(Written<'_>)) {
+        let mut sums = self.additions().zip(sums.as_chunks().0).peekable();
+        for (place, effect) in self.command.effects.iter().enumerate() {
+            let sum = sums
+                .next_if(|((at, ..), _)| *at == place)
+                .map(|(_, sum)| i64::from_le_bytes(*sum).to_string());
+            visit(match effect {
+                EffectView::Put { key, value } => {
+                    Written::Put(key.get(), sum.as_ref().map_or(value.get(), String::as_bytes))
+                }
+                EffectView::Delete { key } => Written::Delete(Span::Key(key.get())),
+                EffectView::DeleteRange { start, end } => {
+                    Written::Delete(Span::Range(start.get(), end.get()))
+                }
+            });
+        }
     }
 
     /// The keys whose rows [`Batch::judge`] needs: those of the conditions, then those of the additions.

@@ -14,6 +14,7 @@ pub(crate) struct Context<'a> {
     pub(crate) is_leading: bool,
     pub(crate) applied: Mark,
     pub(crate) applied_by: Nanos,
+    pub(crate) last_write: &'a mut u64,
     pub(crate) descriptor: &'a Descriptor,
     pub(crate) machine: &'a mut dyn StateMachine,
     pub(crate) system: &'a mut Lazy<SystemState>,
@@ -27,9 +28,23 @@ impl<'a> Context<'a> {
         outbox: &'a mut Outbox,
     ) -> (Self, &'a mut Lazy<Work>) {
         let (is_leading, applied, applied_by) = (replica.is_leading(), replica.applied, replica.applied_by);
-        let Replica { raft, descriptor, machine, system, work, .. } = replica;
+        let Replica { raft, descriptor, machine, system, work, last_write, .. } = replica;
         let machine = &mut **machine;
-        (Self { now, raft, is_leading, applied, applied_by, descriptor, machine, system, outbox }, work)
+        (
+            Self {
+                now,
+                raft,
+                is_leading,
+                applied,
+                applied_by,
+                last_write,
+                descriptor,
+                machine,
+                system,
+                outbox,
+            },
+            work,
+        )
     }
 
     /// The state of a machine that takes transactions.

@@ -28,7 +28,10 @@ impl Reading {
         match self {
             Self::Query(_) | Self::Own { .. } => true,
             Self::Leader(request) => {
-                matches!(**request, LeaderRequest::Read { .. } | LeaderRequest::ReadMany(_))
+                matches!(
+                    **request,
+                    LeaderRequest::Read { .. } | LeaderRequest::ReadMany(_) | LeaderRequest::Changes(_)
+                )
             }
         }
     }

@@ -11,6 +11,7 @@ use super::proposals::Proposals;
 use super::work::Work;
 use super::{Routes, SystemState};
 use crate::archive::Aligned;
+use crate::changes::note_write;
 use crate::check::CHECK_VERSION;
 use crate::command::{COMMAND_VERSION, CommandHead};
 use crate::descriptor::{Descriptor, KeyRange};
@@ -107,6 +108,8 @@ pub(crate) struct Replica {
     pub(crate) applied: Mark,
     /// A time by which a leader had applied and published that; `MAX` = none is known.
     pub(crate) applied_by: Nanos,
+    /// No row was written or deleted above this version.
+    pub(crate) last_write: u64,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) base: Base,
     own_write_next: u64,
@@ -161,6 +164,7 @@ impl Replica {
             head_starts: if lowest_voter == Some(state.replica) { HEAD_STARTS } else { 0 },
             applied: state.flushed,
             applied_by: Nanos::MAX,
+            last_write: state.flushed.index,
             base: Base {
                 home_epoch: state.home_epoch,
                 flushed: state.flushed,
@@ -417,6 +421,7 @@ impl Replica {
                 let next = Descriptor::decode(&entry.data).ok().filter(|it| it.may_replace(&self.descriptor));
                 next.into_iter().for_each(|next| self.change_descriptor(next));
             }
+            EntryKind::Admin if entry.version == CHECK_VERSION => self.maybe_switch_recording(entry),
             EntryKind::Admin => {
                 let Some(expiry) = Expiry::of(entry) else { return };
                 self.system.sessions.expire(entry.mark.index, expiry);
@@ -455,6 +460,10 @@ impl Replica {
         } else {
             let applied = execute(&mut *self.machine, at, payload, &self.descriptor.range);
             let is_written = matches!(applied, Applied::Command(CommandResult::Written));
+            if is_written && (self.leads || !Bug::OnlyLeaderRecords.is_planted()) {
+                self.last_write = version;
+                note_write(&mut self.system, &*self.machine, version, payload);
+            }
             if is_written && self.work.participant.has_leader_locks() {
                 self.work.participant.on_written(version, payload);
             }

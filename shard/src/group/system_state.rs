@@ -1,6 +1,7 @@
 //! [`SystemState`]: the replicated state that the state machine knows nothing of. It is saved with the rows, at one
 //! mark. `released/results.rs` encodes it.
 
+use crate::changes::Buffer;
 use crate::descriptor::KeyRange;
 use crate::ownership::Ownership;
 use crate::session_table::SessionTable;
@@ -12,11 +13,17 @@ pub(crate) struct SystemState {
     pub(crate) sessions: SessionTable,
     pub(crate) locks: Lazy<LockTable>,
     pub(crate) ownership: Ownership,
+    /// Is there while the shard records. Only that is replicated, and the buffer is this replica's own.
+    pub(crate) recording: Option<Box<Buffer>>,
 }
 
 impl SystemState {
-    pub(crate) const EMPTY: Self =
-        Self { sessions: SessionTable::EMPTY, locks: Lazy::NONE, ownership: Ownership::FIRST };
+    pub(crate) const EMPTY: Self = Self {
+        sessions: SessionTable::EMPTY,
+        locks: Lazy::NONE,
+        ownership: Ownership::FIRST,
+        recording: None,
+    };
 
     /// Keeps what belongs to one side of a split. Each side keeps all sessions.
     pub(crate) fn narrow(&mut self, range: &KeyRange, ownership: Ownership) {
@@ -26,13 +33,19 @@ impl SystemState {
 
     /// A cheap summary, equal on all replicas at one mark; 0 if it is empty.
     pub(crate) fn summary(&self) -> u64 {
-        self.sessions.summary() ^ self.locks.summary() ^ self.ownership.version_offset.rotate_left(8)
+        u64::from(self.recording.is_some())
+            ^ self.sessions.summary()
+            ^ self.locks.summary()
+            ^ self.ownership.version_offset.rotate_left(8)
     }
 }
 
 impl PartialEq for SystemState {
     fn eq(&self, other: &Self) -> bool {
-        self.sessions == other.sessions && self.ownership == other.ownership && *self.locks == *other.locks
+        self.recording.is_some() == other.recording.is_some()
+            && self.sessions == other.sessions
+            && self.ownership == other.ownership
+            && *self.locks == *other.locks
     }
 }
 

@@ -5,6 +5,7 @@ use super::members::{AskedChange, Farewell};
 use super::reads::Reads;
 use super::replica::OnDurable;
 use super::requests::Held;
+use crate::changes::ParkedPolls;
 use crate::output::LogWrite;
 use crate::ownership::Merge;
 use crate::placement::Move;
@@ -51,6 +52,7 @@ pub(crate) struct Work {
     /// Removed replicas that are still to be told so by whoever leads.
     pub(crate) farewells: Vec<Farewell>,
     pub(crate) participant: Participant,
+    pub(crate) polls: Option<Box<ParkedPolls>>,
 }
 
 /// The job that brings what a replica's next command needs.
@@ -82,6 +84,7 @@ impl Part for Work {
             outgoing: Outgoing::IDLE,
             farewells: Vec::new(),
             participant: Participant::IDLE,
+            polls: None,
         };
         &EMPTY
     }
@@ -104,5 +107,6 @@ impl Part for Work {
             && self.outgoing.is_idle()
             && self.farewells.is_empty()
             && self.participant.is_idle()
+            && self.polls.is_none()
     }
 }

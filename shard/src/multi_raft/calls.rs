@@ -489,6 +489,26 @@ impl MultiRaft {
         self.sessions.bytes()
     }
 
+    // --- watches
+
+    /// Takes the cluster's identity, without which no watch is served.
+    #[doc(hidden)]
+    pub fn set_origin(&mut self, origin: u128) {
+        self.outbox.origin = origin;
+    }
+
+    /// Replaces this core's limits.
+    #[doc(hidden)]
+    pub fn limit_watches(&mut self, limits: crate::changes::WatchLimits) {
+        self.recorders.limits = limits;
+    }
+
+    /// What the buffers take, and how many gaps were reported.
+    #[doc(hidden)]
+    pub fn watch_stats(&self) -> (u64, u64) {
+        (self.recorders.bytes, self.outbox.gaps)
+    }
+
     // --- transactions
 
     /// So many requests may wait for locks and pauses from now on; at first none may.

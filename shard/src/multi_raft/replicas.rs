@@ -72,7 +72,7 @@ impl MultiRaft {
     #[doc(alias = "restore_sessions")]
     pub fn restore_results(&mut self, shard: ShardId, results: Results) {
         let slot = self.table.slot(shard).expect("the replica was just restored");
-        *self.table[slot].system = results.0;
+        self.table[slot].set_system(results.0, false);
     }
 
     /// Creates the replica that an order of its leader asks for ([`crate::Output::creates`]). The replica holds
@@ -109,7 +109,8 @@ impl MultiRaft {
         self.advance_clock(now);
         let slot = self.add(state, descriptor, machine, Origin::Split);
         let replica = &mut self.table[slot];
-        (replica.work.is_unborn, replica.head_starts, *replica.system) = (true, head_starts, system);
+        (replica.work.is_unborn, replica.head_starts) = (true, head_starts);
+        replica.set_system(system, true);
         self.table.begin_boot(slot);
         self.table.watch(slot);
         self.leadership.elections.add_starter(slot);
@@ -239,5 +240,6 @@ impl MultiRaft {
         self.repairs.forget(slot);
         self.transactions.forget(slot);
         self.table.remove(slot);
+        self.recorders.count(slot, &self.table);
     }
 }

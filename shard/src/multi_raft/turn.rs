@@ -131,6 +131,7 @@ impl MultiRaft {
         self.note_role(slot);
         if !self.table[slot].takes_part() {
             self.transactions.after_turn(slot, &mut self.table, &mut self.outbox);
+            self.recorders.after_turn(slot, &mut self.table, &mut self.outbox);
             return self.leadership.note_progress(slot, &mut self.table);
         }
         if !self.table[slot].raft.is_quiet() {
@@ -219,6 +220,7 @@ impl MultiRaft {
         }
         self.sessions.count(slot, table);
         self.transactions.after_turn(slot, table, &mut self.outbox);
+        self.recorders.after_turn(slot, table, &mut self.outbox);
         self.leadership.note_progress(slot, table);
         let replica = &mut table[slot];
         let has_more = replica.raft.has_ready()

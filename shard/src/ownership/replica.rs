@@ -99,6 +99,7 @@ impl Release {
         let Some(descriptors) = self.descriptors(&replica.descriptor) else { return };
         let mut ownership = Ownership { service: Service::Serving, ..replica.system.ownership };
         ownership.raise_versions(at.index, self.version);
+        replica.forget_changes(ownership.versioned(at).index);
         let ownerships =
             self.pieces.iter().map(|piece| Ownership { end_epoch: piece.end_epoch, ..ownership });
         splits.divide(replica, at, descriptors.into_iter().zip(ownerships).collect());
@@ -119,6 +120,7 @@ fn absorb(replica: &mut Replica, at: Mark, snapshot: &Bytes) -> Result<(), Strin
     own.sessions.absorb(at.index, theirs.sessions);
     own.locks.absorb(&theirs.locks);
     replica.machine.merge(own.ownership.versioned(at), &right.range, &rows).map_err(|why| why.to_string())?;
+    replica.on_absorbed(&right.range.start, replica.system.ownership.versioned(at).index);
     replica.change_descriptor(replica.descriptor.merged_with(&right));
     Ok(())
 }

@@ -6,6 +6,7 @@
 //! ```text
 //! with a lock table: 28 zeros | its length u32 | 0xFFFFFFFE | the lock table | the session table
 //! with an ownership: version offset u64 | end epoch u64 | service u64 | 8 zeros | 0xFFFFFFFD | the rest
+//! while it records:  32 zeros | 0xFFFFFFFC | the rest
 //! ```
 
 use crate::command::Stamp;
@@ -19,9 +20,10 @@ use bytes::{BufMut, Bytes};
 use floe_raft::{Index, Part};
 
 /// No encoded state is longer.
-pub(crate) const ENCODED_BYTES_MAX: usize = SESSIONS_BYTES_MAX + 2 * HEAD_BYTES + LOCKS_ENCODED_BYTES_MAX;
+pub(crate) const ENCODED_BYTES_MAX: usize = SESSIONS_BYTES_MAX + 3 * HEAD_BYTES + LOCKS_ENCODED_BYTES_MAX;
 const LOCKS_TAG: u32 = u32::MAX - 1;
 const OWNERSHIP_TAG: u32 = u32::MAX - 2;
+const RECORDING_TAG: u32 = u32::MAX - 3;
 
 /// A shard's session table: the results of its exactly-once writes.
 #[doc(alias = "session table")]
@@ -87,7 +89,11 @@ impl Results {
     /// The table that the bytes encode; `None` if they are no table.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (mut cursor, mut state) = (Cursor::new(bytes), SystemState::EMPTY);
-        if tag(bytes) == Some(OWNERSHIP_TAG) {
+        if tag(bytes) == Some(RECORDING_TAG) {
+            let (zeros, _) = (cursor.array()?, cursor.u32()?);
+            state.recording = Some((zeros == [0; 32]).then(Box::default)?);
+        }
+        if tag(cursor.rest()) == Some(OWNERSHIP_TAG) {
             let (version_offset, end_epoch) = (cursor.u64()?, cursor.u64()?);
             let service = *[Service::Serving, Service::Frozen, Service::Held].get(cursor.u64()? as usize)?;
             let (zeros, _) = (cursor.u64()?, cursor.u32()?);
@@ -107,6 +113,10 @@ impl Results {
 impl SystemState {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = Vec::new();
+        if self.recording.is_some() {
+            out.put_bytes(0, 32);
+            out.put_u32_le(RECORDING_TAG);
+        }
         if self.ownership != Ownership::FIRST {
             let Ownership { version_offset, end_epoch, service } = self.ownership;
             out.put_slice(
@@ -130,7 +140,8 @@ impl SystemState {
 
 /// Whether an encoded state has more than sessions that never expire.
 pub(crate) fn is_extended(encoded: &[u8]) -> bool {
-    SessionTable::is_expiring(encoded) || matches!(tag(encoded), Some(LOCKS_TAG | OWNERSHIP_TAG))
+    SessionTable::is_expiring(encoded)
+        || matches!(tag(encoded), Some(LOCKS_TAG | OWNERSHIP_TAG | RECORDING_TAG))
 }
 
 fn tag(encoded: &[u8]) -> Option<u32> {

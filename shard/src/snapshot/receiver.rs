@@ -246,7 +246,7 @@ impl Receiver {
         let descriptor = head.descriptor.encode();
         // What waited to be applied, and the job it waited for, belong to the state that is gone.
         (replica.applied, replica.apply_to, replica.work.fetching) = (mark, mark.index, None);
-        *replica.system = system;
+        replica.set_system(system, false);
         // A leader sends a snapshot from after a split only once that is finished.
         replica.work.splitting = None;
         replica.change_descriptor(head.descriptor);

@@ -13,6 +13,7 @@ use super::span::{Access, Span};
 use super::step::{ArchivedStep, Cleanup, TransactionId};
 use super::watch::PATIENCE_MIN_NS;
 use crate::archive::owned;
+use crate::changes::note_write;
 use crate::command::COMMAND_HEAD_BYTES;
 use crate::group::{Applied, Context};
 use crate::machine::CommandResult;
@@ -187,8 +188,13 @@ impl Applier<'_, '_> {
             return;
         }
         let command = Part { checks: Vec::new(), changes }.encode_plain(0);
-        let result = command.map(|command| self.cx.machine.apply(at, &command[COMMAND_HEAD_BYTES..], range));
-        if result != Some(CommandResult::Written) {
+        let payload = command.as_ref().map(|command| &command[COMMAND_HEAD_BYTES..]);
+        let result = payload.map(|payload| self.cx.machine.apply(at, payload, range));
+        if let (Some(payload), Some(CommandResult::Written)) = (payload, &result) {
+            *self.cx.last_write = at.index;
+            if_planted!(Bug::ResolveNotRecorded => return);
+            note_write(self.cx.system, self.cx.machine, at.index, payload);
+        } else {
             self.failure =
                 Some(format!("entry {at} commits a transaction, but the state machine says {result:?}"));
         }

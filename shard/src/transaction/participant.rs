@@ -12,6 +12,7 @@ use super::request::{Pages, Reads, Ticket, Token};
 use super::span::{Access, Span, batch_deletes, span_of, visit_batch};
 use super::step::{ArchivedStep, TransactionId};
 use super::waiting::{Blocked, Blocker};
+use crate::changes::Patience;
 use crate::group::{Applied, Context, PendingRead, Reading};
 use crate::outbox::{Event, Outbox};
 use crate::request::{Answer, Consistency, Refusal, RequestId};
@@ -234,6 +235,15 @@ impl Participant {
             _ if !cx.raft.is_leader() && Bug::FollowerIgnoresLocks.is_planted() => return Ok(Some(read)),
             Reading::Query(query) => span_of(query),
             Reading::Own { key, .. } => Span::Key(&key[..]),
+            Reading::Leader(request)
+                if let LeaderRequest::Changes(request) = &**request
+                    && request.patience() == Some(Patience::Locks)
+                    && let Some(locked) = request
+                        .spans()
+                        .find(|it| cx.system.locks.holder(it.borrowed(), Access::Read).is_some()) =>
+            {
+                locked.borrowed()
+            }
             Reading::Leader(_) => return Ok(Some(read)),
         };
         let Some(holder) = cx.system.locks.holder(span, Access::Read) else { return Ok(Some(read)) };

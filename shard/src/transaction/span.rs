@@ -32,7 +32,7 @@ impl<K: AsRef<[u8]>> Span<K> {
     }
 
     /// Whether it has this key or a higher one.
-    pub(super) fn reaches(&self, key: &[u8]) -> bool {
+    pub(crate) fn reaches(&self, key: &[u8]) -> bool {
         self.end() >= (false, key, true)
     }
 
@@ -54,7 +54,7 @@ impl<K: AsRef<[u8]>> Span<K> {
         range.contains(self.start()) && (range.end.is_empty() || !self.reaches(&range.end))
     }
 
-    pub(super) fn borrowed(&self) -> Span<&[u8]> {
+    pub(crate) fn borrowed(&self) -> Span<&[u8]> {
         match self {
             Self::Key(key) => Span::Key(key.as_ref()),
             Self::Range(start, end) => Span::Range(start.as_ref(), end.as_ref()),
@@ -62,7 +62,7 @@ impl<K: AsRef<[u8]>> Span<K> {
     }
 
     /// A copy that keeps no larger buffer alive.
-    pub(super) fn copied(&self) -> Span {
+    pub(crate) fn copied(&self) -> Span {
         match self.borrowed() {
             Span::Key(key) => Span::Key(SmallBytes::from(key)),
             Span::Range(start, end) => Span::Range(SmallBytes::from(start), SmallBytes::from(end)),

@@ -25,7 +25,7 @@ struct Node<O> {
 
 /// Spans with their owners. A pair that was inserted twice has to be removed twice.
 #[derive(Clone, Debug)]
-pub(super) struct SpanIndex<O> {
+pub(crate) struct SpanIndex<O> {
     few: Option<Arc<FewKeys<O>>>,
     root: Tree<O>,
     inserted: u64,
@@ -44,7 +44,7 @@ impl<O: Copy + Ord> SpanIndex<O> {
         self.few.is_none() && self.root.is_none()
     }
 
-    pub(super) fn insert(&mut self, span: Span, owner: O) {
+    pub(crate) fn insert(&mut self, span: Span, owner: O) {
         if self.few.as_ref().is_none_or(|few| few.has_room())
             && let Span::Key(key) = span
         {
@@ -56,7 +56,7 @@ impl<O: Copy + Ord> SpanIndex<O> {
         insert(&mut self.root, node);
     }
 
-    pub(super) fn remove(&mut self, span: Span<&[u8]>, owner: O) {
+    pub(crate) fn remove(&mut self, span: Span<&[u8]>, owner: O) {
         if let (Span::Key(_), Some(few)) = (span, &mut self.few)
             && let Some((at, _)) = few.find(span, |it| it == owner)
         {
@@ -79,7 +79,7 @@ impl<O: Copy + Ord> SpanIndex<O> {
     }
 
     /// Visits the owner of each span that overlaps this one.
-    pub(super) fn visit(&self, span: Span<&[u8]>, mut visit: impl FnMut(O)) {
+    pub(crate) fn visit(&self, span: Span<&[u8]>, mut visit: impl FnMut(O)) {
         self.find(span, |owner| {
             visit(owner);
             false

@@ -118,6 +118,7 @@ impl Cluster {
                 self.found.overdue_parts += all.iter().filter(|it| !it.has_record).count() as u64;
                 coordinator.resolver.recover(all);
             }
+            BackgroundTask::Expiry(task) => spawn(task.run(port)),
             BackgroundTask::Merge(order) => spawn(merge::freeze(port, order)),
             BackgroundTask::Absorb(frozen) => {
                 // As from a leader that was cut off for long.

@@ -43,6 +43,7 @@ impl Reply {
             }
             Self::Refused(Refusal::Unavailable { reason }) => ControlError::Unavailable(reason),
             Self::Refused(Refusal::Stopped) => ControlError::Unavailable(NODE_STOPPED.into()),
+            Self::Refused(Refusal::Disabled { reason }) => ControlError::Refused(reason),
             Self::Refused(Refusal::Denied { reason }) => ControlError::Denied(reason),
             Self::Refused(Refusal::Busy(reason)) => ControlError::Unanswered(reason.to_string()),
             _ => ControlError::Unanswered(ControlError::NO_LEADER.into()),

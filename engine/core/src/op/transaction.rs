@@ -64,6 +64,7 @@ pub(super) fn size_of_leader_request(request: &LeaderRequest) -> usize {
         LeaderRequest::Claim(claim) => {
             claim.spans.iter().map(|(span, _)| span.size()).chain(claim.reads.iter().map(Check::size)).sum()
         }
+        LeaderRequest::Changes(request) => request.spans().map(Span::size).sum(),
         LeaderRequest::Propose(_, command) => command.len(),
         _ => 0,
     }

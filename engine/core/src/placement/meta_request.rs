@@ -8,9 +8,11 @@ use super::Load;
 use super::range_pin::RangePin;
 use super::registry::{Policy, Registry};
 use super::status::{ClusterStatus, Explanation, MoveStatus, StuckOrder};
+use super::ttl::Rule;
 use crate::placement::PROTOCOL_0_4;
 use bytes::Bytes;
 use floe_shard::archive::{pack_behind, unpack_behind};
+use floe_shard::transaction::Span;
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
 use rkyv::rancor::{Failure, Panic};
@@ -106,6 +108,11 @@ pub enum MetaRequest {
     MakeAutomatic(Vec<Vec<u8>>),
     /// A node tells its load. Needs cluster version 0.4.
     Load(Load),
+    /// Which rows expire?
+    Ttls,
+    /// A range is to have this TTL in nanoseconds, or none, if the rules still have this version. `None` only asks for
+    /// the version. Needs cluster version 0.4.
+    SetTtl(Option<u64>, Span, Option<u64>),
 }
 
 impl MetaRequest {
@@ -116,6 +123,8 @@ impl MetaRequest {
             Self::AutomaticAmong(_)
             | Self::MakeAutomatic(_)
             | Self::Load(_)
+            | Self::Ttls
+            | Self::SetTtl(..)
             | Self::Change(Change::FinishUpgrade)
             | Self::ChangeAt(_, Change::FinishUpgrade) => protocol >= PROTOCOL_0_4,
             _ => true,
@@ -201,6 +210,8 @@ pub enum MetaReply {
     Automatic(Vec<Vec<u8>>),
     /// To [`MetaRequest::Load`]: shards of the node, each with the node that should lead it.
     Leaders(Vec<(u64, u64)>),
+    /// The rules, each with how long it is overdue, and those that a recovery has removed.
+    Ttls(Vec<(Rule, u64)>, Vec<Rule>),
 }
 
 pub fn pack(value: &impl for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Panic>>) -> Bytes {

@@ -142,8 +142,8 @@ impl PlacementDriver {
             MetaRequest::AutomaticAmong(keys) => draft.automatic_among(keys, &self.directory),
             MetaRequest::MakeAutomatic(keys) => draft.make_automatic(keys, &mut self.directory),
             MetaRequest::Stuck => MetaReply::Stuck(self.stalls.stuck(now, self.interval_ns)),
-            MetaRequest::Swap(..) | MetaRequest::Ranges(_) => {
-                return Err("nodes ask that among themselves".into());
+            MetaRequest::Swap(..) | MetaRequest::Ranges(_) | MetaRequest::Ttls | MetaRequest::SetTtl(..) => {
+                return Err("that isn't for the placement driver".into());
             }
         })
     }
@@ -167,6 +167,10 @@ impl PlacementDriver {
     /// Takes in the key of a stored row of a kept boundary.
     pub fn load_kept(&mut self, row_key: &[u8]) {
         self.directory.kept.load(row_key);
+    }
+
+    pub fn leader_at(&self, key: &[u8]) -> Option<u64> {
+        self.directory.owner_of(key)?.leader
     }
 
     /// The merges that are to begin.

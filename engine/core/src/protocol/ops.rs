@@ -107,13 +107,15 @@ fn answer_of(reply: Reply) -> Answer {
 
 /// Says why a node with this protocol can't be sent the op.
 pub fn check_protocol(op: &Op, NodeId(node): NodeId, version: u16) -> Result<(), String> {
+    let unfinished =
+        || format!("node {node} runs an older release: upgrade it, then run `floe upgrade finish`");
     let release = match op {
         Op::Query { .. } if version < 6 => "an older release, which has no queries",
         Op::Write { command, .. } if version < 4 && CommandHead::version_of(command) > 1 => {
             "an older release, which has no replies, additions or exactly-once writes"
         }
-        Op::Meta(request) if !request.fits(version) => "an older release",
-        _ if version < PROTOCOL_0_4 && op.for_0_3().is_none() => "an older release",
+        Op::Meta(request) if !request.fits(version) => return Err(unfinished()),
+        _ if version < PROTOCOL_0_4 && op.for_0_3().is_none() => return Err(unfinished()),
         _ if version < CONTROL_VERSION && op.lane() == Lane::Coordination => "a release without transactions",
         _ => return Ok(()),
     };

@@ -81,6 +81,7 @@ impl Agent {
             let founders = cluster_state.pins().founders.take();
             founders.into_iter().for_each(|founders| cx.multi.maybe_found_meta(cx.now, founders));
             router.seat.maybe_vacate(cx.multi);
+            router.seat.look_after_expiry(cx);
             self.maybe_report(cluster_state, router, cx);
             self.ranges.maybe_ask(cluster_state, self.has_merges, cx);
         }
@@ -101,6 +102,7 @@ impl Agent {
             Some(registry) => {
                 cx.multi.note_meta_alive();
                 self.has_merges = registry.has_merges;
+                cx.multi.set_origin(registry.origin);
                 let moving = registry.moves().map(|order| order.shard).collect();
                 let before = std::mem::replace(&mut self.moving, moving);
                 before.difference(&self.moving).for_each(|&shard| cx.multi.withdraw_move(shard));

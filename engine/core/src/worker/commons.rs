@@ -1,10 +1,11 @@
 //! [`Commons`]: what the cores of a node have in common, and how one core takes its share.
 //!
-//! Each core owns an equal part of the log's memory and of its disk space, so none ever waits for another. It may
+//! Each core owns an equal part of the log's memory, of its disk space and of the watches' buffers, so none ever waits for another. It may
 //! *borrow* what the others leave. When they need their parts, its limit falls, and it flushes or drops the rest.
 
 use super::context::Context;
 use crate::protocol::control::figures::CoreLoad;
+use floe_shard::changes::WatchLimits;
 use floe_wal::DiskQueue;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ pub struct Commons {
     /// The sums of the cores' claims.
     log_memory: AtomicU64,
     log_space: AtomicU64,
+    watch_buffers: AtomicU64,
     pub(super) disk_queue: Arc<DiskQueue>,
     /// What each core has measured last, and whether it was fit.
     pub(super) loads: Mutex<BTreeMap<u16, (CoreLoad, bool)>>,
@@ -31,6 +33,9 @@ pub struct Commons {
 pub(super) struct Claims {
     log_memory: u64,
     log_space: u64,
+    watch_buffers: u64,
+    /// The node's settings.
+    pub(super) watch: WatchLimits,
 }
 
 impl Claims {
@@ -48,6 +53,9 @@ impl Claims {
             };
             part.saturating_add((part / 2).saturating_mul(cores - 1).saturating_sub(all - before))
         };
+        let (used, part) = (cx.multi.watch_stats().0, self.watch.buffer_bytes as u64 / cores);
+        let buffer_bytes = limit(&commons.watch_buffers, &mut self.watch_buffers, used, part) as usize;
+        cx.multi.limit_watches(WatchLimits { buffer_bytes, ..self.watch });
         // Memory counts as short from half of the limit on.
         let (used, part) = (2 * cx.multi.log_bytes() as u64, cx.config.shard.core_log_bytes_max as u64);
         cx.multi

@@ -241,6 +241,7 @@ impl Core {
         self.shared.connections.set_timeout(shard.raft.election_timeout_max_ns, HOUSEKEEPING_NS);
         self.disk_watch.set_patience(patience(&self.shared.config));
         self.backpressure.on_tune(now);
+        self.claims.watch = tuning.watch;
     }
 
     /// Does everything that the inputs since the last turn ask for.

@@ -25,6 +25,9 @@ pub(super) fn count(load: &mut LoadWatch, cx: &mut Context) {
     }
     set(&metrics.log_memory_bytes, cx.multi.log_bytes() as u64);
     set(&metrics.session_bytes, cx.multi.session_bytes() as u64);
+    let (buffer_bytes, gaps) = cx.multi.watch_stats();
+    set(&metrics.watch_buffer_bytes, buffer_bytes);
+    set(&metrics.watch_gaps, gaps);
     let shard = cx.multi.stats();
     set(&metrics.proposals, shard.proposals);
     set(&metrics.commits, shard.commits);

@@ -7,12 +7,16 @@
 //! A report is answered without such a read, so that the meta shard can stay quiet. A deposed placement driver can only
 //! tell a node what was committed once, and nothing that it proposes is committed.
 
+use super::WorkerConfig;
 use super::context::Context;
+use super::expiry::{ExpirySeat, rules_in};
 use super::requests::NOBODY;
+use crate::expiry::RULES_KEY;
 use crate::key_text::escape;
+use crate::metrics::set;
 use crate::placement::{
-    Change, ClusterState, DIRECTORY_END, DIRECTORY_START, KEPT_PREFIX, MetaReply, MetaRequest,
-    PlacementDriver, Registry,
+    Change, ClusterState, ClusterVersion, DIRECTORY_END, DIRECTORY_START, KEPT_PREFIX, MetaReply,
+    MetaRequest, PlacementDriver, Registry,
 };
 use crate::seam::BackgroundTask;
 use floe_raft::Nanos;
@@ -40,15 +44,24 @@ fn leads(multi: &MultiRaft) -> bool {
 
 /// Holds the placement driver while this core leads the meta shard.
 #[derive(Default)]
-pub(super) struct DriverSeat(Option<PlacementDriver>);
+pub(super) struct DriverSeat(Option<(PlacementDriver, ExpirySeat)>);
 
 impl DriverSeat {
     pub(super) fn maybe_vacate(&mut self, multi: &MultiRaft) {
         self.0.take_if(|_| !leads(multi));
     }
 
+    pub(super) fn look_after_expiry(&mut self, cx: &mut Context) {
+        match (&mut self.0, &cx.config.cluster_state) {
+            (Some((driver, expiry)), Some(cluster)) => {
+                expiry.look_after(driver, cluster.setup.interval_ns, cx)
+            }
+            _ => set(&cx.config.metrics.ttl_overdue_seconds, 0),
+        }
+    }
+
     pub(super) fn take_merges(&mut self) -> impl Iterator<Item = BackgroundTask> {
-        self.0.iter_mut().flat_map(|it| it.take_merges()).map(BackgroundTask::Merge)
+        self.0.iter_mut().flat_map(|(driver, _)| driver.take_merges()).map(BackgroundTask::Merge)
     }
 
     /// `None` = ask again in a moment.
@@ -68,23 +81,22 @@ impl DriverSeat {
                 Err(why) => return Some(Err(why)),
             };
         cluster_state.offer(registry.clone());
-        self.0.take_if(|placement_driver| placement_driver.term != status.term);
-        let (me, interval_ns) = (cx.config.me.node.0, cluster_state.setup.interval_ns);
+        self.0.take_if(|(placement_driver, _)| placement_driver.term != status.term);
         if self.0.is_none() {
-            let kept = rows(&state, KeyRange::prefix(KEPT_PREFIX.into()));
-            let (stored, kept) = match directory(&state).and_then(|stored| Ok((stored, kept?))) {
-                Ok(stored) => stored,
-                Err(why) => return Some(Err(format!("the meta shard's directory can't be read: {why}"))),
-            };
-            // Nobody else knows the ranges of shards whose nodes are all down.
-            cx.config.cells.routing_table.learn(&stored);
-            let new =
-                self.0.insert(PlacementDriver::new(cx.now, me, status.term, interval_ns, stored.into_iter()));
-            kept.iter().for_each(|row| new.load_kept(&row.key));
-            new.has_files = cluster_state.setup.has_files;
-            new.finishes_alone = cluster_state.setup.finishes_alone;
+            match take_seat(cx.now, status.term, &state, cluster_state, cx.config) {
+                Ok(seated) => self.0 = Some(seated),
+                Err(why) => return Some(Err(format!("the meta shard's rows can't be read: {why}"))),
+            }
         }
-        let placement_driver = self.0.as_mut()?;
+        let (placement_driver, expiry) = self.0.as_mut()?;
+        if let MetaRequest::Ttls | MetaRequest::SetTtl(..) = meta_request {
+            // A new cluster gets its version with the founders' first reports.
+            let is_known = registry.cluster_version() >= ClusterVersion::V0_4
+                || placement_driver.is_informed(cx.now, &registry);
+            return is_known
+                .then(|| expiry.reply(meta_request, registry.cluster_version(), placement_driver, cx))?
+                .transpose();
+        }
         placement_driver.releases = cluster_state.releases();
         let needs_reports = matches!(
             meta_request,
@@ -119,6 +131,22 @@ impl DriverSeat {
     }
 }
 
+fn take_seat(
+    now: Nanos,
+    term: u64,
+    state: &StateView,
+    cluster_state: &ClusterState,
+    config: &WorkerConfig,
+) -> Result<(PlacementDriver, ExpirySeat), String> {
+    let (stored, setup) = (directory(state)?, &cluster_state.setup);
+    // Nobody else knows the ranges of shards whose nodes are all down.
+    config.cells.routing_table.learn(&stored);
+    let mut driver = PlacementDriver::new(now, config.me.node.0, term, setup.interval_ns, stored.into_iter());
+    rows(state, KeyRange::prefix(KEPT_PREFIX.into()))?.iter().for_each(|row| driver.load_kept(&row.key));
+    (driver.has_files, driver.finishes_alone) = (setup.has_files, setup.finishes_alone);
+    Ok((driver, ExpirySeat::new(now, state)?))
+}
+
 /// The registry and the version of its row. `None` = it is yet to be written, or to be amended for a recovery. That is
 /// proposed if there is a `writer`.
 fn committed_registry(
@@ -144,6 +172,11 @@ fn committed_registry(
                 return Ok(Some((registry, row.version)));
             };
             condition.if_version(REGISTRY_KEY, row.version);
+            // The version jumps if the meta shard itself was recovered.
+            if let Some(rules) = rules_in(state)?.filter(|_| amended.version > registry.version) {
+                condition.put(RULES_KEY, rules.recovered().encode());
+            }
+
             amended
         }
     };
@@ -153,7 +186,7 @@ fn committed_registry(
     Ok(None)
 }
 
-fn rows(state: &StateView, KeyRange { start, end }: KeyRange) -> Result<Vec<Row>, String> {
+pub(super) fn rows(state: &StateView, KeyRange { start, end }: KeyRange) -> Result<Vec<Row>, String> {
     let query = Query::Scan { start, end, limit: 0, bytes_max: u32::MAX - 1, reverse: false, view: None };
     let Answer::Rows { rows, .. } = state.read(&query)? else { return Err("a scan brought no rows".into()) };
     Ok(rows)
@@ -182,7 +215,7 @@ fn write_registry(
 }
 
 /// Proposes a write. Once it has entered the log, it is committed or this term ends.
-fn write(now: Nanos, multi: &mut MultiRaft, batch: &WriteBatch) -> Result<(), String> {
+pub(super) fn write(now: Nanos, multi: &mut MultiRaft, batch: &WriteBatch) -> Result<(), String> {
     let command = floe_shard::encode(batch, RANGE_EPOCH).map_err(|error| error.to_string())?;
     let submitted = multi.submit_write(now, NOBODY, ShardId::META, command);
     submitted.map_err(|answer| match answer {

@@ -66,12 +66,15 @@ pub struct Requests {
     slots: Vec<(u32, Option<Pending>)>,
     free: Vec<u32>,
     earliest: Nanos,
+    /// How many of them [park](Op::parks), and what those take.
+    pub(super) polls: usize,
+    pub(super) poll_bytes: usize,
 }
 
 impl Requests {
     /// An empty table.
     pub fn new() -> Self {
-        Self { slots: Vec::new(), free: Vec::new(), earliest: Nanos::MAX }
+        Self { slots: Vec::new(), free: Vec::new(), earliest: Nanos::MAX, polls: 0, poll_bytes: 0 }
     }
 
     /// How many are under way.
@@ -87,6 +90,9 @@ impl Requests {
     /// Adds a request.
     pub fn insert(&mut self, pending: Pending) -> RequestId {
         self.earliest = self.earliest.min(pending.deadline);
+        if pending.op.parks() {
+            (self.polls, self.poll_bytes) = (self.polls + 1, self.poll_bytes + poll_bytes(&pending.op));
+        }
         let Some(at) = self.free.pop() else {
             let at = u32::try_from(self.slots.len()).expect("requests_max is far below 2^32");
             self.slots.push((0, Some(pending)));
@@ -118,7 +124,10 @@ impl Requests {
 
     /// Takes the request out.
     pub fn remove(&mut self, request: RequestId) -> Option<Pending> {
-        self.get_mut(request)?;
+        let op = &self.get(request)?.op;
+        if op.parks() {
+            (self.polls, self.poll_bytes) = (self.polls - 1, self.poll_bytes - poll_bytes(op));
+        }
         let (at, _) = parts(request);
         let (usage, slot) = &mut self.slots[at as usize];
 
@@ -159,6 +168,11 @@ impl Default for Requests {
     fn default() -> Self {
         Self::new()
     }
+}
+
+/// What a parked poll takes here, at its replica and in its session, roughly.
+fn poll_bytes(op: &Op) -> usize {
+    4 * op.size()
 }
 
 fn id(at: u32, usage: u32) -> RequestId {

@@ -26,6 +26,8 @@ use std::collections::BTreeSet;
 
 /// Meta requests that are taken beyond `requests_max`, so that a busy node doesn't count as silent.
 const META_BEYOND: usize = 256;
+/// What the parked polls of a node may take.
+const POLL_BYTES_MAX: usize = 64 << 20;
 /// A request is prefetched this many answers before its own.
 const ANSWERS_AHEAD: usize = 4;
 /// A request up to this size is forwarded without a reservation.
@@ -54,9 +56,16 @@ impl Router {
         &self.requests
     }
 
+    fn under_way(&self) -> usize {
+        self.requests.len() - self.requests.polls + self.brake.len()
+    }
+
     pub(super) fn close(&mut self, cx: &mut Context) {
         self.is_closed = true;
         self.release_delayed(Nanos::MAX, cx);
+        for id in Vec::from_iter(self.requests.iter().filter(|(_, it)| it.op.parks()).map(|(id, _)| id)) {
+            self.finish(id, Reply::Refused(Refusal::NotLeader { leader: None }), cx);
+        }
     }
 
     pub(super) fn deadline(&self) -> Nanos {
@@ -81,7 +90,7 @@ impl Router {
         if !self.latencies.is_empty() {
             metrics.request_latency.record_all(self.latencies.drain(..));
         }
-        set(&metrics.requests_pending, (self.requests.len() + self.brake.len()) as u64);
+        set(&metrics.requests_pending, self.under_way() as u64);
     }
 
     /// The peer has refused all requests that it hasn't answered.
@@ -121,7 +130,7 @@ impl Router {
         let beyond = match &op {
             Op::Meta(_) => META_BEYOND,
             // The locks and the pauses that they free bound these.
-            op if op.frees() => usize::MAX,
+            op if op.frees() || op.parks() => usize::MAX,
             _ => 0,
         };
         let refusal = if self.is_closed {
@@ -137,7 +146,9 @@ impl Router {
             })
         } else if deadline <= cx.now {
             Some(Refusal::DeadlinePassed)
-        } else if (self.requests.len() + self.brake.len()).saturating_sub(beyond) >= cx.config.requests_max {
+        } else if self.under_way().saturating_sub(beyond) >= cx.config.requests_max
+            || op.parks() && self.requests.poll_bytes >= POLL_BYTES_MAX / usize::from(cx.config.cores)
+        {
             Some(Refusal::Busy(BusyReason::Requests))
         } else if cx.wal.queued_bytes() > cx.config.wal.queued_bytes_max && op.command().is_some() {
             Some(Refusal::Busy(BusyReason::UncommittedBytes))

@@ -6,7 +6,7 @@ use clap::Args;
 use floe::{Bytes, KeyRange};
 
 use crate::Failure;
-use crate::bytes::Form;
+use crate::bytes::{Form, Keys};
 use crate::cluster::Cluster;
 use crate::spinner::Spinner;
 
@@ -24,28 +24,11 @@ pub struct CompactArgs {
     #[command(flatten)]
     cluster: Cluster,
     #[command(flatten)]
-    form: Form,
-    /// The range of the keys that begin with this.
-    #[arg(long, conflicts_with_all = ["start", "end"], allow_negative_numbers = true)]
-    prefix: Option<OsString>,
-    /// The first key of the range.
-    #[arg(long, allow_negative_numbers = true)]
-    start: Option<OsString>,
-    /// The first key after the range.
-    #[arg(long, allow_negative_numbers = true)]
-    end: Option<OsString>,
+    keys: Keys,
 }
 
 pub fn run(args: CompactArgs) -> Result<(), Failure> {
-    let key =
-        |text: Option<OsString>| text.map_or(Ok(Bytes::new()), |text| args.form.key(text).map(Bytes::from));
-    let range = match args.prefix {
-        Some(_) => KeyRange::prefix(key(args.prefix)?),
-        None => KeyRange { start: key(args.start)?, end: key(args.end)? },
-    };
-    if !range.contains(&range.start) {
-        return Err("--end must lie above --start".into());
-    }
+    let range = args.keys.range()?;
     let (admin, mut spinner) = (args.cluster.administer()?.admin(), Spinner::new());
     let report = admin.compact_blocking(range, move |so_far| spinner.show(so_far))?;
     crate::print(&format!("{report}\n"))?;

@@ -1,17 +1,16 @@
 //! `floe export`: all rows of a cluster, or a range of them, as lines.
 
-mod interrupt;
 mod output;
 
 use crate::Failure;
 use crate::bytes::key;
 use crate::cluster::Cluster;
 use crate::formats::Format;
+use crate::interrupt::Interrupt;
 use clap::Args;
 use floe::rows::{self, escape};
 use floe::{Client, Consistency, KeyRange, Pages, ReadError, Row, ScanOptions};
 use indicatif::ProgressBar;
-use interrupt::Interrupt;
 use output::{Left, Output};
 use std::ffi::OsString;
 use std::path::PathBuf;

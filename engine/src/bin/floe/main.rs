@@ -13,6 +13,7 @@ mod compact;
 mod export;
 mod formats;
 mod import;
+mod interrupt;
 mod local;
 mod logging;
 mod may_stop;
@@ -24,9 +25,11 @@ mod recover;
 mod scrape;
 mod spinner;
 mod status;
+mod ttl;
 mod tune;
 mod upgrade;
 mod wal;
+mod watch;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use std::io::Write;
@@ -90,6 +93,8 @@ enum Command {
     Delete(cluster::DeleteArgs),
     Add(cluster::AddArgs),
     Scan(cluster::ScanArgs),
+    Watch(watch::WatchArgs),
+    Ttl(ttl::TtlArgs),
     Import(import::ImportArgs),
     Export(export::ExportArgs),
     Backup(backup::BackupArgs),
@@ -156,6 +161,8 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Delete(args) => cluster::delete(args)?,
         Command::Add(args) => cluster::add(args)?,
         Command::Scan(args) => cluster::scan(args)?,
+        Command::Watch(args) => watch::run(args)?,
+        Command::Ttl(args) => ttl::run(args)?,
         Command::Import(args) => import::run(args)?,
         Command::Export(args) => export::run(args)?,
         Command::Backup(args) => backup::backup(&args)?,

@@ -64,6 +64,9 @@ pub fn run(args: &RecoverArgs) -> Result<(), Failure> {
     crate::output::tell(
         "The shards are recovered, with one voter each. Let new nodes join: repair then adds the others\n",
     );
+    if let Ok(client) = connector.connect_to_administer(endpoints) {
+        crate::ttl::tell_removed(&client.admin());
+    }
     let missing = Vec::from_iter(left.missing.iter().map(|range| args.missing(range)));
     if missing.is_empty() { Ok(()) } else { Err(Failure::No(missing.join("\n      "))) }
 }

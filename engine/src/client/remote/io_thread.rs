@@ -328,8 +328,10 @@ impl IoThread {
                 let mut table = self.inner.table.lock();
                 let mut outgoing = table.take_requests(at, now);
                 outgoing.encoded.extend(table.take_questions(at, &self.inner.routing_table.map()));
-                if outgoing.message_count() > 0 && table.requests.len() >= GATHER_FROM {
-                    self.send_at = now + (table.requests.len() as Nanos * GATHER_EACH_NS).min(GATHER_MAX_NS);
+                let under_way =
+                    (table.requests.len() + 1).saturating_sub(Arc::strong_count(&self.inner.polls));
+                if outgoing.message_count() > 0 && under_way >= GATHER_FROM {
+                    self.send_at = now + (under_way as Nanos * GATHER_EACH_NS).min(GATHER_MAX_NS);
                 }
                 drop(table);
                 wire.writer.push(outgoing);

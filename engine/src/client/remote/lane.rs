@@ -46,6 +46,7 @@ impl Lane {
             routing_table,
             for_rows,
             connector,
+            polls: Arc::default(),
             discord: OnceLock::new(),
         });
         // From here on, an error drops `lane`, which ends the thread.

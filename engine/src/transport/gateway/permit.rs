@@ -91,6 +91,9 @@ impl Permit {
                 LeaderRequest::ReadMany(reads) => {
                     reads.spans.iter().try_for_each(|(span, _)| self.check_span(Right::Read, span))
                 }
+                LeaderRequest::Changes(request) => {
+                    request.spans().try_for_each(|span| self.check_span(Right::Read, span))
+                }
                 LeaderRequest::Size(start, end) => {
                     self.check_span(Right::Read, &Span::Range(start[..].into(), end[..].into()))
                 }
@@ -185,7 +188,11 @@ impl Permit {
     /// Says what is missing for a meta request.
     pub(super) fn check_meta(&self, request: &MetaRequest) -> Result<(), String> {
         match request {
-            MetaRequest::Status | MetaRequest::Explain(_) | MetaRequest::Plan | MetaRequest::Stuck => Ok(()),
+            MetaRequest::Status
+            | MetaRequest::Explain(_)
+            | MetaRequest::Plan
+            | MetaRequest::Stuck
+            | MetaRequest::Ttls => Ok(()),
             MetaRequest::Split(keys) | MetaRequest::SplitAt(_, keys) => {
                 keys.iter().try_for_each(|key| self.check_key(Right::Admin, key))
             }
@@ -207,6 +214,7 @@ impl Permit {
             | MetaRequest::ChangeAt(..)
             | MetaRequest::Merge(..)
             | MetaRequest::AutomaticAmong(_)
+            | MetaRequest::SetTtl(..)
             | MetaRequest::MakeAutomatic(_) => self.check_admin(),
         }
     }

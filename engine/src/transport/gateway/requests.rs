@@ -201,6 +201,7 @@ impl Visit {
         use LeaderRequest::{Leave, RaiseVersions, Read, ReadMany, Release, Renew, Size, Validate};
         match &request {
             Op::Write { command, .. } => refuse_step(command)?,
+            Op::Leader(_, it) if matches!(&**it, LeaderRequest::Changes(it) if it.patience().is_some()) => {}
             Op::Holder(_, HolderRequest::Share(..)) => {
                 return Err(Refusal::BadCommand { reason: FOR_NODES.into() });
             }

@@ -1,4 +1,4 @@
-//! Ctrl-C and SIGTERM during an export. The export ends behind a whole row, so that another one can go on there.
+//! Ctrl-C and SIGTERM during an export or a watch. It ends behind a whole line, so that another one can go on there.
 
 use floe::cli::signals::StopSignals;
 use floe_core::routing::task::block_on;

@@ -1,0 +1,238 @@
+//! [`Expiry`]: how the meta shard's leader lets rows expire, although no row has a time.
+//!
+//! Each tenth of a TTL it asks the shards for the version of their last write. If that has risen it becomes a *mark*: a
+//! span, a version, and a time that was taken afterwards. While there are marks, one batch per interval, the *tick*,
+//! advances a clock and saves the new ones. When a mark is a TTL old, a *sweep* deletes its rows up to its version.
+//!
+//! ```text
+//! "ttl/rules"                                  the rules and the clock
+//! "ttl/mark/" time u64, number u32, big-endian   a mark
+//! ```
+//!
+//! Invariants:
+//! - The clock advances by 99 % of the time since this leader has read or set it. So no wall clock makes a row early.
+//! - Only a committed clock makes a mark due. So a deposed leader deletes only what was due before its rule was removed.
+//! - A mark goes only when all its span is swept, when a newer due mark covers it, or with its rule.
+
+mod tasks;
+
+pub use tasks::ExpiryTask;
+
+use crate::placement::ttl::{Rule, Rules};
+use bytes::Bytes;
+use floe_raft::{Bug, Nanos};
+use floe_shard::archive::{pack_behind, unpack_behind};
+use floe_shard::transaction::Span;
+use floe_shard::{Row, ShardMap, WriteBatch};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
+use tasks::{Survey, Sweep};
+
+pub(crate) const RULES_KEY: &[u8] = b"ttl/rules";
+pub(crate) const MARKS_PREFIX: &[u8] = b"ttl/mark/";
+/// Sweeps at a time, of the shards that one node leads.
+const SWEEPS_MAX: usize = 2;
+/// A tick saves no further mark beyond this, and deletes so many.
+const TICK_BYTES: usize = 1 << 20;
+const TICK_DELETES: usize = 16_384;
+/// A little more than ten per TTL make up for the slow clock.
+const SURVEYS_PER_TTL: Nanos = 12;
+
+/// A rule's id, a span, and a version.
+type Finding = (u64, Span, u64);
+
+struct Mark {
+    row: Bytes,
+    version: u64,
+    time: Nanos,
+    /// The time of the oldest mark that it has replaced.
+    waits_since: Nanos,
+    /// What is left to sweep.
+    rest: Span,
+    failed_at: Nanos,
+}
+
+/// What is known of one rule in one span.
+#[derive(Default)]
+struct Track {
+    /// The oldest comes first.
+    marks: VecDeque<Mark>,
+    /// The newest version that was heard of, and when to ask again.
+    version: u64,
+    ask_at: Nanos,
+}
+
+/// The state of expiry in one term of the meta shard.
+#[derive(Default)]
+pub(crate) struct Expiry {
+    /// As they are committed.
+    pub rules: Rules,
+    /// The clock as this leader has read or set it last, and when that was.
+    clock: (Nanos, Nanos),
+    tracks: BTreeMap<(u64, Span), Track>,
+    unsaved: Vec<Finding>,
+    /// The rows of marks that are gone.
+    dropped: Vec<Bytes>,
+    /// By rule.
+    survey_at: BTreeMap<u64, Nanos>,
+    surveys: Vec<(u64, Nanos, Arc<Survey>)>,
+    /// Tracks with a due mark, by the node that leads. The next one comes last.
+    due: BTreeMap<Option<u64>, Vec<(u64, Span)>>,
+    sweeps: BTreeMap<(u64, Span), (Option<u64>, Arc<Sweep>)>,
+    /// By rule.
+    pub overdue_ns: BTreeMap<u64, Nanos>,
+}
+
+impl Expiry {
+    pub fn new(now: Nanos, rules: Rules, marks: Vec<Row>) -> Self {
+        let mut expiry = Self { clock: (rules.clock, now), rules, ..Self::default() };
+        for Row { key, value } in marks {
+            match unpack_behind(b"", &value.value) {
+                Some((finding, time)) => expiry.add_mark(key, finding, time),
+                None => expiry.dropped.push(key),
+            }
+        }
+        expiry
+    }
+
+    fn add_mark(&mut self, row: Bytes, (rule, span, version): Finding, time: Nanos) {
+        let track = self.tracks.entry((rule, span.clone())).or_default();
+        track.version = track.version.max(version);
+        track.marks.push_back(Mark { row, version, time, waits_since: time, rest: span, failed_at: 0 });
+    }
+
+    fn clock_at(&self, now: Nanos) -> Nanos {
+        self.clock.0 + (now - self.clock.1) / 100 * 99
+    }
+
+    /// Takes the committed row. Sweeps under other rules end after their batch.
+    pub fn on_committed(&mut self, rules: Rules) {
+        if rules.version != self.rules.version {
+            (self.sweeps, self.survey_at, self.surveys) = Default::default();
+            self.tracks.values_mut().for_each(|track| track.ask_at = 0);
+        }
+        self.rules = rules;
+    }
+
+    /// Finds the marks that are due, and drops those that aren't needed. O(tracks).
+    pub fn review(&mut self, now: Nanos, leader_at: impl Fn(&[u8]) -> Option<u64>) {
+        let ttls = BTreeMap::from_iter(self.rules.all.iter().map(|rule| (rule.id, rule.ttl_ns)));
+        let clock = if Bug::DueBeforeTick.is_planted() { self.clock_at(now) } else { self.rules.clock };
+        let mut due = Vec::new();
+        (self.due, self.overdue_ns) = Default::default();
+        self.tracks.retain(|id, Track { marks, ask_at, .. }| {
+            let Some(&ttl_ns) = ttls.get(&id.0) else {
+                self.dropped.extend(marks.drain(..).map(|mark| mark.row));
+                return false;
+            };
+            let (is_due, is_swept) =
+                (|mark: &&Mark| clock.saturating_sub(mark.time) >= ttl_ns, self.sweeps.contains_key(id));
+            while !is_swept
+                && marks.get(1).filter(is_due).is_some()
+                && let Some(covered) = marks.pop_front()
+            {
+                (marks[0].waits_since, marks[0].failed_at) = (covered.waits_since, covered.failed_at);
+                self.dropped.push(covered.row);
+            }
+            if let Some(oldest) = marks.front().filter(is_due) {
+                let (overdue_ns, most) =
+                    (clock - oldest.waits_since - ttl_ns, self.overdue_ns.entry(id.0).or_default());
+                *most = overdue_ns.max(*most);
+                // One that has failed goes behind the others, or two stuck shards would hold up their whole node.
+                due.extend(
+                    (!is_swept).then(|| (std::cmp::Reverse(oldest.failed_at), overdue_ns, id.clone())),
+                );
+            }
+            !marks.is_empty() || now < ask_at.saturating_add(ttl_ns.saturating_mul(4))
+        });
+        due.sort_unstable();
+        due.into_iter().for_each(|(.., id)| self.due.entry(leader_at(id.1.start())).or_default().push(id));
+    }
+
+    /// Has `write` propose a tick, if there are marks. It says whether the batch has entered the log.
+    pub fn maybe_tick(&mut self, now: Nanos, write: impl FnOnce(&mut WriteBatch) -> bool) {
+        if self.unsaved.len() + self.dropped.len() == 0 && self.tracks.values().all(|it| it.marks.is_empty())
+        {
+            return;
+        }
+        let (clock, mut batch, mut rows, mut bytes) = (self.clock_at(now), WriteBatch::new(), Vec::new(), 0);
+        let time = if Bug::MarkStampedEarly.is_planted() { self.rules.clock } else { clock };
+        for (finding, number) in self.unsaved.iter().zip(0_u32..) {
+            let row = Bytes::from([MARKS_PREFIX, &clock.to_be_bytes(), &number.to_be_bytes()].concat());
+            let value = pack_behind(b"", &(finding.clone(), time));
+            bytes += value.len();
+            batch.put(row.clone(), value);
+            rows.push(row);
+            if bytes > TICK_BYTES {
+                break;
+            }
+        }
+        let kept = self.dropped.len().saturating_sub(TICK_DELETES);
+        self.dropped[kept..].iter().for_each(|row| _ = batch.delete(row.clone()));
+        if write(batch.put(RULES_KEY, Rules { clock, ..self.rules.clone() }.encode())) {
+            self.clock = (clock, now);
+            self.dropped.truncate(kept);
+            let saved = Vec::from_iter(self.unsaved.drain(..rows.len()));
+            rows.into_iter().zip(saved).for_each(|(row, finding)| self.add_mark(row, finding, time));
+        }
+    }
+
+    /// Asks the shards whose time has come. One that doesn't answer is asked again with the next call.
+    pub fn survey(&mut self, now: Nanos, map: &ShardMap, mut start: impl FnMut(ExpiryTask)) {
+        for Rule { id, span, ttl_ns } in &self.rules.all {
+            if self.survey_at.get(id).is_some_and(|at| now < *at) {
+                continue;
+            }
+            let (mut next_at, mut shards) = (Nanos::MAX, Vec::new());
+            for shard in map.covering(&span.to_range()) {
+                let Some(own) = span.clip(&shard.range).map(Span::from) else { continue };
+                let ask_at = self.tracks.get(&(*id, own.clone())).map_or(0, |track| track.ask_at);
+                shards.extend((ask_at <= now).then(|| (shard.route(), own)));
+                next_at = next_at.min(ask_at);
+            }
+            self.survey_at.insert(*id, next_at);
+            if !shards.is_empty() && self.surveys.iter().all(|(rule, ..)| rule != id) {
+                let survey = Arc::new(Survey { shards, found: OnceLock::new() });
+                self.surveys.push((*id, now + ttl_ns / SURVEYS_PER_TTL, survey.clone()));
+                start(ExpiryTask::Survey(survey));
+            }
+        }
+    }
+
+    /// Takes in what tasks have brought, and begins the next sweeps. Returns how many rows were deleted.
+    pub fn follow_tasks(&mut self, now: Nanos, mut start: impl FnMut(ExpiryTask)) -> u64 {
+        for (rule, ask_at, survey) in self.surveys.extract_if(.., |(.., it)| it.found.get().is_some()) {
+            for (span, version) in survey.found.get().into_iter().flatten() {
+                let track = self.tracks.entry((rule, span.clone())).or_default();
+                self.unsaved.extend((*version > track.version).then(|| (rule, span.clone(), *version)));
+                (track.version, track.ask_at) = (track.version.max(*version), ask_at);
+            }
+        }
+        let mut deleted = 0;
+        self.sweeps.retain(|id, (_, sweep)| {
+            let rest = sweep.rest.get();
+            deleted += sweep.deleted.swap(0, Relaxed);
+            let marks = &mut self.tracks.get_mut(id).expect("a track stays while it is swept").marks;
+            match rest {
+                Some(Some(rest)) if !Bug::MarkDroppedEarly.is_planted() => {
+                    (marks[0].rest, marks[0].failed_at) = (rest.clone(), now)
+                }
+                Some(_) => self.dropped.extend(marks.pop_front().map(|mark| mark.row)),
+                None => {}
+            }
+            rest.is_none()
+        });
+        for (&node, due) in &mut self.due {
+            while self.sweeps.values().filter(|it| it.0 == node).count() < SWEEPS_MAX
+                && let Some(id) = due.pop()
+            {
+                let Mark { rest, version, .. } = &self.tracks[&id].marks[0];
+                let sweep = Arc::new(Sweep::default());
+                start(ExpiryTask::Sweep(rest.clone(), *version, Arc::downgrade(&sweep)));
+                self.sweeps.insert(id, (node, sweep));
+            }
+        }
+        deleted
+    }
+}

@@ -1,0 +1,110 @@
+//! The rules of expiry. They are one row of the meta shard, together with the clock that ages their marks. The archived
+//! layouts are a format on disk, and part of protocol 7.
+
+use crate::key_text::escape;
+use bytes::Bytes;
+use floe_raft::Nanos;
+use floe_shard::KeyRange;
+use floe_shard::archive::{pack_behind, unpack_behind};
+use floe_shard::transaction::Span;
+use rkyv::{Archive, Deserialize, Serialize};
+use std::fmt;
+use std::time::Duration;
+
+const MAGIC: &[u8] = b"floettl1";
+const RULES_BYTES_MAX: usize = 64 << 10;
+const TTL_NS_MIN: Nanos = 1_000_000_000;
+pub const EMPTY_RANGE: &str = "the range is empty: its end must lie above its start";
+
+/// A range whose rows expire: see `Admin::set_ttl`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TtlRule {
+    /// The keys.
+    pub range: KeyRange,
+    /// A row is deleted this long after its last write, or somewhat later.
+    pub ttl: Duration,
+    /// For how long the oldest expired rows have been waiting for their sweep.
+    pub overdue: Duration,
+}
+
+impl fmt::Display for TtlRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (KeyRange { start, end }, seconds) = (&self.range, self.ttl.as_secs_f64());
+        let units = [(86_400.0, 'd'), (3600.0, 'h'), (60.0, 'm')];
+        let (each, unit) = units.into_iter().find(|(each, _)| seconds % each == 0.0).unwrap_or((1.0, 's'));
+        write!(f, "\"{}\"..\"{}\" after {}{unit}", escape(start), escape(end), seconds / each)
+    }
+}
+
+/// A [`TtlRule`] as it is stored.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Rule {
+    /// Its marks name it by this. It stays when the TTL changes.
+    pub(crate) id: u64,
+    pub(crate) span: Span,
+    pub(crate) ttl_ns: Nanos,
+}
+
+impl Rule {
+    pub fn shown(&self, overdue_ns: Nanos) -> TtlRule {
+        TtlRule {
+            range: self.span.to_range(),
+            ttl: Duration::from_nanos(self.ttl_ns),
+            overdue: Duration::from_nanos(overdue_ns),
+        }
+    }
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Rules {
+    /// Rises with each request that is accepted, which voids the copies of all earlier ones.
+    pub version: u64,
+    /// It never runs faster than true time.
+    pub clock: Nanos,
+    /// In the order of their keys.
+    pub all: Vec<Rule>,
+    /// What a recovery has removed, until the next change.
+    pub removed: Vec<Rule>,
+}
+
+impl Rules {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        unpack_behind(MAGIC, bytes)
+    }
+
+    pub fn encode(&self) -> Bytes {
+        pack_behind(MAGIC, self)
+    }
+
+    /// The next version, in which a range has this TTL or none.
+    pub fn with(&self, span: &Span, ttl_ns: Option<Nanos>) -> Result<Self, String> {
+        let mut next = Self { version: self.version + 1, removed: Vec::new(), ..self.clone() };
+        let id =
+            next.all.extract_if(.., |rule| rule.span == *span).next().map_or(next.version, |rule| rule.id);
+        if !span.overlaps(span) {
+            return Err(EMPTY_RANGE.into());
+        }
+        if let Some(other) = next.all.iter().find(|other| other.span.overlaps(span)) {
+            return Err(format!(
+                "the range overlaps the rule {}, which has to be removed by its own range",
+                other.shown(0)
+            ));
+        }
+        next.all.extend(ttl_ns.map(|ttl_ns| Rule { id, span: span.clone(), ttl_ns }));
+        next.all.sort_by(|one, other| one.span.start().cmp(other.span.start()));
+        match ttl_ns {
+            Some(..TTL_NS_MIN) => Err("a TTL must be at least 1 s".into()),
+            _ if next.encode().len() > RULES_BYTES_MAX => {
+                Err(format!("all rules together may take {RULES_BYTES_MAX} bytes: remove some"))
+            }
+            _ => Ok(next),
+        }
+    }
+
+    /// After a recovery of the meta shard, which may have lost a removal.
+    pub fn recovered(mut self) -> Self {
+        self.removed.append(&mut self.all);
+        Self { version: self.version + (1 << 32), ..self }
+    }
+}

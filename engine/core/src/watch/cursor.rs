@@ -1,0 +1,130 @@
+//! [`Cursor`], and its text. All in it is hexadecimal. A piece without a version has yet to be loaded.
+//!
+//! ```text
+//! floe1.origin.end.start-version.start-version.CRC-64 of all before its dot
+//! ```
+
+use bytes::Bytes;
+use floe_os::sys::crc64;
+use floe_shard::KeyRange;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::str::FromStr;
+
+const MAGIC: &str = "floe1.";
+
+/// How far a watch is. Save its text together with your state, and give it to `Watch::resume`. It outlasts restarts,
+/// splits and moves. Its size grows with the number of shards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Cursor {
+    /// The cluster's identity; 0 before the first reply.
+    pub(super) origin: u128,
+    pub(super) range: KeyRange,
+    /// By first key. Each reaches to the next, and neighbours differ.
+    pieces: BTreeMap<Bytes, Option<u64>>,
+}
+
+/// Why a text is no [`Cursor`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the cursor {0}; watch without it, which loads all rows anew")]
+#[non_exhaustive]
+pub struct BadCursor(&'static str);
+
+fn bounds(range: &KeyRange) -> (std::ops::Bound<&Bytes>, std::ops::Bound<&Bytes>) {
+    (Included(&range.start), if range.end.is_empty() { Unbounded } else { Excluded(&range.end) })
+}
+
+impl Cursor {
+    pub(super) fn new(range: KeyRange) -> Self {
+        Self { origin: 0, pieces: [(range.start.clone(), None)].into(), range }
+    }
+
+    fn at(&self, key: &Bytes) -> Option<u64> {
+        *self.pieces.range::<Bytes, _>(..=key).next_back()?.1
+    }
+
+    /// The pieces of a part of the range.
+    pub(super) fn within(&self, range: &KeyRange) -> Vec<(KeyRange, Option<u64>)> {
+        let (mut all, mut last) = (Vec::new(), (range.clone(), self.at(&range.start)));
+        for (start, version) in self.pieces.range::<Bytes, _>(bounds(range)).filter(|it| *it.0 > range.start)
+        {
+            let next = (
+                KeyRange { start: start.clone(), end: std::mem::replace(&mut last.0.end, start.clone()) },
+                *version,
+            );
+            all.push(std::mem::replace(&mut last, next));
+        }
+        all.push(last);
+        all
+    }
+
+    pub(super) fn set(&mut self, range: &KeyRange, version: Option<u64>) {
+        if range.end != self.range.end {
+            match self.at(&range.end) {
+                after if after == version => self.pieces.remove(&range.end),
+                after => self.pieces.insert(range.end.clone(), after),
+            };
+        }
+        self.pieces.extract_if(bounds(range), |_, _| true).for_each(drop);
+        if range.start == self.range.start || self.at(&range.start) != version {
+            self.pieces.insert(range.start.clone(), version);
+        }
+    }
+
+    /// Moves the loaded pieces of a range forward. Returns whether any has moved.
+    pub(super) fn raise(&mut self, range: &KeyRange, version: u64) -> bool {
+        let mut lower = self.within(range);
+        lower.retain(|(_, own)| own.is_some_and(|own| own < version));
+        lower.iter().for_each(|(piece, _)| self.set(piece, Some(version)));
+        !lower.is_empty()
+    }
+
+    fn parse(body: &str) -> Option<Self> {
+        let key = |text: &str| -> Option<Bytes> {
+            (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
+        };
+        let mut fields = body.strip_prefix(MAGIC)?.split('.');
+        let (origin, end) = (u128::from_str_radix(fields.next()?, 16).ok()?, key(fields.next()?)?);
+        let piece = |text: &str| {
+            text.split_once('-')
+                .and_then(|(start, version)| Some((key(start)?, u64::from_str_radix(version, 16).ok())))
+        };
+        let pieces: BTreeMap<_, _> = fields.map(piece).collect::<Option<_>>()?;
+        let range = KeyRange { start: pieces.keys().next()?.clone(), end };
+        let fits =
+            pieces.iter().all(|(start, version)| range.contains(start) && (origin > 0 || version.is_none()));
+        fits.then_some(Self { origin, range, pieces })
+    }
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut body = format!("{MAGIC}{:x}.{:x}", self.origin, self.range.end);
+        for (start, version) in &self.pieces {
+            body +=
+                &version.map_or_else(|| format!(".{start:x}-"), |version| format!(".{start:x}-{version:x}"));
+        }
+        write!(f, "{body}.{:016x}", crc64(body.as_bytes()))
+    }
+}
+
+impl FromStr for Cursor {
+    type Err = BadCursor;
+
+    /// White space around the text is ignored, and so is a byte order mark.
+    fn from_str(text: &str) -> Result<Self, BadCursor> {
+        match text.trim_start_matches('\u{feff}').trim() {
+            "" => Err(BadCursor("is empty")),
+            text if !text.starts_with(MAGIC) => {
+                Err(BadCursor("doesn't begin with `floe1.`, so it is damaged or of a later release"))
+            }
+            // Writing it again checks the checksum, and the order of the pieces.
+            text => text
+                .rsplit_once('.')
+                .and_then(|(body, _)| Self::parse(body))
+                .filter(|it| it.to_string() == text)
+                .ok_or(BadCursor("is damaged")),
+        }
+    }
+}

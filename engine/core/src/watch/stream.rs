@@ -1,0 +1,425 @@
+//! [`WatchStream`]: sends the requests of a watch's feeds, and turns their replies into events.
+//!
+//! Invariants: the feeds cover the range. A reply is looked at only when all events of the one before are yielded, and
+//! its feed asks again only after its own. So the one cursor is both what the consumer has and what is asked for.
+
+use super::feed::Feed;
+use super::{Change, Cursor, Event, Watch};
+use crate::error::{ReadError, read_failure};
+use crate::op::Reply;
+use crate::routing::port::MS;
+use crate::routing::routing_table::Position;
+use crate::routing::slot::Wait;
+use crate::routing::task::spawn;
+use crate::transaction::Caller;
+use bytes::{Buf, Bytes};
+use floe_raft::Nanos;
+use floe_shard::changes::{
+    ChangesReply, Found, PARKED_NS_MAX, Patience, Records, SHORT_REPLY_BYTES, Written,
+};
+use floe_shard::transaction::{Page, Span};
+use floe_shard::{BusyReason, KeyRange, LeaderReply, LeaderRequest, Refusal, Row, Versioned};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+/// Requests under way that may bring a long reply.
+const LONG_MAX: usize = 8;
+const SECOND: Nanos = 1000 * MS;
+/// Within this time every node hears that an upgrade is finished.
+const NEWS_NS: Nanos = 2 * SECOND;
+
+type Item = Result<Event, ReadError>;
+/// A feed's first key and its number.
+type FeedId = (Bytes, u64);
+
+enum Awaited {
+    Reply { feed: FeedId, range: KeyRange, parks: bool },
+    Pause(FeedId),
+    Progress,
+}
+
+#[derive(Default)]
+struct Inbox {
+    arrived: VecDeque<(Awaited, Reply)>,
+    waker: Option<Waker>,
+}
+
+/// A poll's reply whose records are being yielded.
+struct Batch {
+    feed: FeedId,
+    range: KeyRange,
+    records: Bytes,
+    yielded: u64,
+    through: u64,
+}
+
+/// The events of a [`Watch`]. It asks for nothing unless it is polled.
+///
+/// A shard that misses the client's deadline yields an error that [is retryable](ReadError::is_retryable), and the
+/// stream goes on. Any other error ends it.
+pub struct WatchStream {
+    caller: Caller,
+    with_rows: bool,
+    cursor: Cursor,
+    is_resumed: bool,
+    feeds: BTreeMap<Bytes, Feed>,
+    feeds_made: u64,
+    /// The first keys of the feeds that hold `CaughtUp` back; `None` after that event.
+    behind: Option<BTreeSet<Bytes>>,
+    /// Feeds whose next request parks, and the others.
+    to_park: Vec<FeedId>,
+    to_ask: VecDeque<FeedId>,
+    long_under_way: usize,
+    inbox: Arc<Mutex<Inbox>>,
+    batch: Option<Batch>,
+    /// A timer for the next `Progress` runs.
+    has_moved: bool,
+    /// No retryable error is yielded before this time.
+    patient_until: Nanos,
+    /// It has ended, with this error if that is yet to be yielded.
+    end: Option<Option<ReadError>>,
+}
+
+impl WatchStream {
+    pub(super) fn new(Watch { caller, range, cursor, with_rows }: Watch) -> Self {
+        let refusal = match (&range, &cursor) {
+            (None, _) => Some("the range to watch is empty: its end must lie above its start".into()),
+            (Some(range), Some(Cursor { range: other @ KeyRange { start, end }, .. })) if range != other => {
+                Some(format!(
+                    "the cursor is of another range, \"{}\"..\"{}\"",
+                    start.escape_ascii(),
+                    end.escape_ascii()
+                ))
+            }
+            _ => None,
+        };
+        let (feeds, to_park, to_ask, inbox) = Default::default();
+        let cursor = cursor.unwrap_or_else(|| Cursor::new(range.unwrap_or_else(KeyRange::all)));
+        let mut stream = Self {
+            caller,
+            with_rows,
+            is_resumed: cursor.origin > 0,
+            cursor,
+            feeds,
+            feeds_made: 0,
+            behind: Some(BTreeSet::new()),
+            to_park,
+            to_ask,
+            long_under_way: 0,
+            inbox,
+            batch: None,
+            has_moved: false,
+            patient_until: 0,
+            end: refusal.map(|why| Some(ReadError::Refused(why))),
+        };
+        stream.add_feed(stream.cursor.range.clone());
+        stream
+    }
+
+    /// The next event. Dropping the future loses none.
+    pub async fn next(&mut self) -> Option<Result<Event, ReadError>> {
+        std::future::poll_fn(|context| self.poll(context)).await
+    }
+
+    /// The place right behind the events that were yielded. O(shards).
+    pub fn cursor(&self) -> Cursor {
+        let mut cursor = self.cursor.clone();
+        self.batch.iter().for_each(|batch| _ = cursor.raise(&batch.range, batch.yielded));
+        cursor
+    }
+
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Item>> {
+        loop {
+            if let Some(end) = &mut self.end {
+                return Poll::Ready(end.take().map(Err));
+            }
+            if let item @ Some(_) = self.next_at_hand() {
+                return Poll::Ready(item);
+            }
+            self.send_all();
+            if self.behind.take_if(|behind| behind.is_empty()).is_some() {
+                self.on_moved();
+                return Poll::Ready(Some(Ok(Event::CaughtUp)));
+            }
+            let mut inbox = self.inbox.lock();
+            let Some((awaited, reply)) = inbox.arrived.pop_front() else {
+                inbox.waker = Some(context.waker().clone());
+                return Poll::Pending;
+            };
+            drop(inbox);
+            if let item @ Some(_) = self.on_arrived(awaited, reply) {
+                return Poll::Ready(item);
+            }
+        }
+    }
+
+    /// The next record of the reply that is being yielded.
+    pub(super) fn next_at_hand(&mut self) -> Option<Item> {
+        let batch = self.batch.as_mut()?;
+        let (mut rest, own) = (Records(&batch.records), |bytes| batch.records.slice_ref(bytes));
+        let Some((version, record)) = rest.next() else {
+            let Batch { feed, range, through, .. } = self.batch.take()?;
+            if self.cursor.raise(&range, through) {
+                self.on_moved();
+            }
+            self.queue(feed);
+            return None;
+        };
+        let changes = Vec::from_iter(record.map(|change| match change {
+            Written::Put(key, value) => Change::Put { key: own(key), value: own(value) },
+            Written::Delete(Span::Key(key)) => Change::Delete { key: own(key) },
+            Written::Delete(Span::Range(start, end)) => {
+                Change::DeleteRange { range: KeyRange { start: own(start), end: own(end) } }
+            }
+        }));
+        batch.records.advance(batch.records.len() - rest.0.len());
+        batch.yielded = version;
+        Some(Ok(Event::Changes { version, changes }))
+    }
+
+    /// A new stream without rows begins with `CaughtUp`.
+    fn is_silent(&self) -> bool {
+        !self.with_rows && !self.is_resumed && self.behind.is_some()
+    }
+
+    fn on_moved(&mut self) {
+        if !self.is_silent() && !std::mem::replace(&mut self.has_moved, true) {
+            self.expect(Awaited::Progress, self.caller.port.sleep(SECOND));
+        }
+    }
+
+    fn expect(&self, awaited: Awaited, wait: Wait) {
+        let inbox = Arc::downgrade(&self.inbox);
+        spawn(async move {
+            let (reply, Some(inbox)) = (wait.await, inbox.upgrade()) else { return };
+            inbox.lock().arrived.push_back((awaited, reply));
+            let waker = inbox.lock().waker.take();
+            waker.into_iter().for_each(Waker::wake);
+        });
+    }
+
+    // --- requests
+
+    fn feed(&mut self, (start, number): &FeedId) -> Option<&mut Feed> {
+        self.feeds.get_mut(start).filter(|feed| feed.number == *number)
+    }
+
+    fn add_feed(&mut self, range: KeyRange) {
+        self.feeds_made += 1;
+        let (start, is_fresh) = (range.start.clone(), !self.is_resumed || self.behind.is_none());
+        self.feeds.insert(start.clone(), Feed::new(range, self.feeds_made, is_fresh));
+        self.queue((start, self.feeds_made));
+    }
+
+    /// The feed has nothing under way any more.
+    fn queue(&mut self, id: FeedId) {
+        let Some(feed) = self.feeds.get(&id.0).filter(|feed| feed.number == id.1) else { return };
+        let is_behind = feed.is_behind(&self.cursor);
+        if let Some(behind) = &mut self.behind {
+            _ = if is_behind { behind.insert(id.0.clone()) } else { behind.remove(&id.0) };
+        }
+        if feed.may_park && !is_behind { self.to_park.push(id) } else { self.to_ask.push_back(id) }
+    }
+
+    fn send_all(&mut self) {
+        loop {
+            if !self.is_silent()
+                && let Some(id) = self.to_park.pop()
+            {
+                self.send(id, true);
+            } else if let Some(id) = self.to_ask.pop_front_if(|_| self.long_under_way < LONG_MAX) {
+                self.send(id, false);
+            } else {
+                return;
+            }
+        }
+    }
+
+    fn send(&mut self, id: FeedId, parks: bool) {
+        let Some(feed) = self.feeds.get(&id.0).filter(|feed| feed.number == id.1) else { return };
+        let (port, map) = (&*self.caller.port, self.caller.port.routing_table().map());
+        let shard = map.locate(&id.0).expect("the map covers every key");
+        let range =
+            Span::from(shard.range.clone()).clip(&self.cursor.range).expect("both have the feed's first key");
+        if shard.epoch.range > 0 && range != feed.range || !range.covers(&feed.range) {
+            return self.reshape(range);
+        }
+        let patience = match self.behind {
+            _ if parks => Patience::Write,
+            Some(_) => Patience::Locks,
+            None => Patience::None,
+        };
+        let (range, request) = feed.request(&self.cursor, self.with_rows, patience);
+        let deadline = self.caller.deadline().saturating_add(if parks { PARKED_NS_MAX } else { 0 });
+        let wait = match shard.epoch.range {
+            0 => port.look_up(Position::At(id.0.clone()), self.caller.deadline()),
+            _ => port.ask_leader(shard.route(), LeaderRequest::Changes(request), deadline),
+        };
+        self.long_under_way += usize::from(!parks);
+        self.expect(Awaited::Reply { feed: id, range, parks }, wait);
+    }
+
+    /// Gives a shard one feed. Whatever its keys had under way is ignored from now on.
+    fn reshape(&mut self, range: KeyRange) {
+        let first = self
+            .feeds
+            .range::<Bytes, _>(..=&range.start)
+            .next_back()
+            .expect("feeds cover the range")
+            .0
+            .clone();
+        let mut end = first.clone();
+        while let Some(former) = self.feeds.remove(&end) {
+            self.behind.iter_mut().for_each(|behind| _ = behind.remove(&end));
+            end = former.range.end;
+            if end.is_empty() || !range.contains(&end) {
+                break;
+            }
+        }
+        let below = (first != range.start).then(|| KeyRange { start: first, end: range.start.clone() });
+        let above = (end != range.end).then(|| KeyRange { start: range.end.clone(), end });
+        below.into_iter().chain([range]).chain(above).for_each(|range| self.add_feed(range));
+    }
+
+    // --- replies
+
+    fn on_arrived(&mut self, awaited: Awaited, reply: Reply) -> Option<Item> {
+        match (awaited, reply) {
+            (Awaited::Progress, _) => std::mem::take(&mut self.has_moved).then_some(Ok(Event::Progress)),
+            (Awaited::Pause(feed), _) => {
+                self.queue(feed);
+                None
+            }
+            (Awaited::Reply { feed, range, parks }, reply) => {
+                self.long_under_way -= usize::from(!parks);
+                match reply.outcome().map(Reply::of_leader) {
+                    Ok(Ok(LeaderReply::Changes(reply))) => self.on_reply(feed, range, *reply),
+                    // The shard has begun to record, or the map has learned its range.
+                    Ok(_) => {
+                        self.on_failure(feed, parks, Reply::Refused(Refusal::NotLeader { leader: None }))
+                    }
+                    Err(failure) => self.on_failure(feed, parks, failure),
+                }
+            }
+        }
+    }
+
+    fn on_reply(
+        &mut self,
+        id: FeedId,
+        asked: KeyRange,
+        ChangesReply { origin, version, found }: ChangesReply,
+    ) -> Option<Item> {
+        if ![0, origin].contains(&self.cursor.origin) {
+            return self
+                .fail(ReadError::Refused("the cursor is of another cluster: watch without it".into()));
+        } else if !fits(&found, &asked) {
+            return self.on_failure(id, false, Reply::MISFIT);
+        }
+        let (with_rows, feed) =
+            (self.with_rows, self.feeds.get_mut(&id.0).filter(|feed| feed.number == id.1)?);
+        (self.cursor.origin, feed.failing, feed.polls_next) = (origin, None, matches!(found, Found::Page(_)));
+        let (range, version, event) = match found {
+            Found::Page(Page { covered, rows, .. }) => {
+                let range = covered.to_range();
+                feed.load_from = range.end.clone();
+                let rows = rows.into_iter().map(|(key, version, value)| Row {
+                    key: key.to_bytes(),
+                    value: Versioned { version, value: value.to_bytes() },
+                });
+                let event = with_rows.then(|| Event::Rows { range: range.clone(), rows: rows.collect() });
+                (range, Some(version), event.or(feed.lost.take().map(|range| Event::Gap { range })))
+            }
+            Found::Gap(span) if with_rows => {
+                (span.to_range(), None, Some(Event::Gap { range: span.to_range() }))
+            }
+            Found::Gap(span) => {
+                feed.lost = Some(span.to_range());
+                self.queue(id);
+                return None;
+            }
+            found => {
+                let (records, has_more) = if let Found::Records { records, has_more } = found {
+                    (records, has_more)
+                } else {
+                    Default::default()
+                };
+                feed.is_fresh |= !has_more && asked == feed.range;
+                feed.may_park = !has_more && records.len() < SHORT_REPLY_BYTES / 2;
+                self.batch = Some(Batch { feed: id, range: asked, records, yielded: 0, through: version });
+                return None;
+            }
+        };
+        self.cursor.set(&range, version);
+        self.on_moved();
+        self.queue(id);
+        event.map(Ok)
+    }
+
+    fn on_failure(&mut self, id: FeedId, has_parked: bool, failure: Reply) -> Option<Item> {
+        let (port, timeout_ns, now) =
+            (self.caller.port.clone(), self.caller.timeout_ns, self.caller.port.now());
+        let feed = self.feed(&id)?;
+        let (since, tries) = feed.failing.unwrap_or((now, 0));
+        let has_no_place = has_parked && failure == Reply::busy(BusyReason::Requests);
+        (feed.failing, feed.may_park) = (Some((since, tries + 1)), feed.may_park && !has_no_place);
+        let error = match port.mend_route(&Position::At(id.0.clone()), failure, self.caller.deadline()) {
+            Err(Reply::Refused(Refusal::Disabled { .. })) if now < since + NEWS_NS.min(timeout_ns) => None,
+            Err(Reply::Refused(Refusal::Disabled { reason })) => {
+                Some(ReadError::Refused(format!("watches need `floe upgrade finish`: {reason}")))
+            }
+            mended => mended.err().map(read_failure),
+        };
+        if let Some(error) = error.clone().filter(|error| !error.is_retryable()) {
+            return self.fail(error);
+        }
+        match tries {
+            _ if has_no_place => self.expect(Awaited::Pause(id), port.sleep(SECOND)),
+            0 => self.queue(id),
+            _ => self.expect(Awaited::Pause(id), port.sleep(MS << (tries / 2).min(8))),
+        }
+        let is_late = error == Some(ReadError::TimedOut) || now - since >= timeout_ns;
+        (is_late && now >= self.patient_until).then(|| {
+            self.patient_until = now.saturating_add(timeout_ns);
+            Err(error.unwrap_or(ReadError::TimedOut))
+        })
+    }
+
+    fn fail(&mut self, error: ReadError) -> Option<Item> {
+        self.end = Some(None);
+        Some(Err(error))
+    }
+}
+
+/// Whether a working node could have replied this.
+fn fits(found: &Found, asked: &KeyRange) -> bool {
+    match found {
+        Found::Nothing => true,
+        Found::Gap(span) | Found::Page(Page { covered: span, .. }) => {
+            span.overlaps(span) && span.lies_in(asked)
+        }
+        Found::Records { records, .. } => {
+            let mut rest = Records(records);
+            rest.all(|(_, mut record)| record.by_ref().count() > 0 && record.0.is_empty())
+                && rest.0.is_empty()
+        }
+    }
+}
+
+impl futures_core::Stream for WatchStream {
+    type Item = Result<Event, ReadError>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.get_mut().poll(context)
+    }
+}
+
+impl fmt::Debug for WatchStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WatchStream").field("range", &self.cursor.range).finish_non_exhaustive()
+    }
+}

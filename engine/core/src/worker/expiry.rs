@@ -1,0 +1,117 @@
+//! [`ExpirySeat`]: runs [`Expiry`] on the rows of the meta shard, while this core leads that.
+
+use super::context::Context;
+use super::placement::{rows, write};
+use crate::expiry::{Expiry, MARKS_PREFIX, RULES_KEY};
+use crate::metrics::{add, set};
+use crate::placement::ttl::Rules;
+use crate::placement::{ClusterVersion, MetaReply, MetaRequest, PlacementDriver};
+use crate::seam::BackgroundTask;
+use floe_raft::{Bug, Nanos};
+use floe_shard::{KeyRange, ShardId, StateView, WriteBatch};
+
+pub(super) struct ExpirySeat {
+    expiry: Expiry,
+    /// The version of the rules' row, if there is one.
+    row_version: Option<u64>,
+    tick_at: Nanos,
+    survey_at: Nanos,
+}
+
+/// The committed rules.
+pub(super) fn rules_in(state: &StateView) -> Result<Option<Rules>, String> {
+    let later = "a later release wrote the rules of expiry: upgrade the meta shard's leader";
+    state.view.get(RULES_KEY)?.map(|row| Rules::decode(&row.value).ok_or(later.into())).transpose()
+}
+
+impl ExpirySeat {
+    pub fn new(now: Nanos, state: &StateView) -> Result<Self, String> {
+        let expiry = Expiry::new(
+            now,
+            rules_in(state)?.unwrap_or_default(),
+            rows(state, KeyRange::prefix(MARKS_PREFIX.into()))?,
+        );
+        Ok(Self { expiry, row_version: None, tick_at: now, survey_at: now })
+    }
+
+    /// Follows the rules' row. Returns whether no write is under way, so that the next one's condition holds. `None` =
+    /// the driver's term is over.
+    fn read(&mut self, driver: &PlacementDriver, cx: &Context) -> Option<bool> {
+        let status = cx.multi.status(ShardId::META).filter(|it| it.is_leader && it.term == driver.term)?;
+        let row = cx.multi.view(ShardId::META)?.view.get(RULES_KEY).ok()?;
+        if let Some(row) =
+            row.filter(|row| Some(row.version) != self.row_version || Bug::DueBeforeTick.is_planted())
+        {
+            self.expiry.on_committed(Rules::decode(&row.value)?);
+            self.expiry.review(cx.now, |key| driver.leader_at(key));
+            self.row_version = Some(row.version);
+        }
+        Some(status.applied == status.last)
+    }
+
+    /// Called regularly.
+    pub fn look_after(&mut self, driver: &PlacementDriver, interval_ns: Nanos, cx: &mut Context) {
+        let Some(may_write) = self.read(driver, cx) else { return };
+        let (metrics, mut start) =
+            (&cx.config.metrics, |task| cx.effects.tasks.push(BackgroundTask::Expiry(task)));
+        add(&metrics.ttl_deleted_rows, self.expiry.follow_tasks(cx.now, &mut start));
+        set(
+            &metrics.ttl_overdue_seconds,
+            self.expiry.overdue_ns.values().max().map_or(0, |ns| ns / 1_000_000_000),
+        );
+        if cx.now >= self.survey_at {
+            // The tick follows when most shards have answered.
+            (self.survey_at, self.tick_at) =
+                (cx.now + interval_ns, self.tick_at.min(cx.now + interval_ns / 4));
+            self.expiry.survey(cx.now, &cx.config.cells.routing_table.map(), start);
+        }
+        if cx.now >= self.tick_at && may_write {
+            self.tick_at = Nanos::MAX;
+            self.expiry.maybe_tick(cx.now, |batch| write_if(self.row_version, batch, cx).is_ok());
+        }
+    }
+
+    /// Answers a request about the rules. `None` = ask again in a moment.
+    pub fn reply(
+        &mut self,
+        request: &MetaRequest,
+        version: ClusterVersion,
+        driver: &PlacementDriver,
+        cx: &mut Context,
+    ) -> Result<Option<MetaReply>, String> {
+        let (Some(may_write), Expiry { rules, overdue_ns, .. }) = (self.read(driver, cx), &self.expiry)
+        else {
+            return Ok(None);
+        };
+        if let MetaRequest::SetTtl(seen, span, ttl_ns) = request {
+            if version < ClusterVersion::V0_4 {
+                return Err(
+                    "expiry needs cluster version 0.4: upgrade all nodes, then run `floe upgrade finish`"
+                        .into(),
+                );
+            }
+            cx.config.cluster_state.iter().try_for_each(|it| {
+                it.check_machine().map_err(|_| "only the rows of the built-in stores expire")
+            })?;
+            let next = rules.with(span, *ttl_ns)?;
+            if *seen == Some(rules.version) {
+                if may_write {
+                    write_if(self.row_version, WriteBatch::new().put(RULES_KEY, next.encode()), cx)?;
+                }
+                return Ok(None);
+            } else if seen.is_none() || next.all != rules.all {
+                return Ok(Some(MetaReply::Version(rules.version)));
+            }
+        }
+        let all = rules.all.iter().map(|rule| (rule.clone(), overdue_ns.get(&rule.id).copied().unwrap_or(0)));
+        Ok(Some(MetaReply::Ttls(all.collect(), rules.removed.clone())))
+    }
+}
+
+fn write_if(row_version: Option<u64>, batch: &mut WriteBatch, cx: &mut Context) -> Result<(), String> {
+    let batch = match row_version {
+        Some(version) => batch.if_version(RULES_KEY, version),
+        None => batch.if_absent(RULES_KEY),
+    };
+    write(cx.now, cx.multi, batch)
+}

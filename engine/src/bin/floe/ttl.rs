@@ -1,0 +1,107 @@
+//! `floe ttl`: lets the rows of a range expire.
+
+use crate::Failure;
+use crate::bytes::Form;
+use crate::cluster::Cluster;
+use clap::{ArgGroup, Args};
+use floe::rows::escape;
+use floe::{Admin, Client, KeyRange, TtlRule};
+use serde_json::json;
+use std::ffi::OsString;
+use std::time::Duration;
+
+/// Has the rows of a range deleted some time after their last write. Lists all such rules.
+///
+/// No row goes early. It may stay for a tenth of the time and a few seconds longer. Rows that are there already count
+/// from now.
+#[derive(Args)]
+#[command(group = ArgGroup::new("change").args(["duration", "remove"]).requires("prefix"))]
+#[command(after_help = "Example:\n  floe ttl --endpoints 127.0.0.1:7401 sessions/ 30m")]
+pub struct TtlArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    #[command(flatten)]
+    form: Form,
+    /// What the range's keys begin with; with --end, its first key.
+    #[arg(allow_negative_numbers = true, requires = "change")]
+    prefix: Option<OsString>,
+    /// A number and a unit: s, m, h or d.
+    #[arg(value_parser = duration)]
+    duration: Option<Duration>,
+    /// The first key after the range.
+    #[arg(long, requires = "prefix", allow_negative_numbers = true, value_name = "KEY")]
+    end: Option<OsString>,
+    /// Set a new or shorter rule although the range has rows.
+    #[arg(long, requires = "duration")]
+    accept_loss: bool,
+    /// Remove the rule of this range.
+    #[arg(long)]
+    remove: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    let units = [('s', 1.0), ('m', 60.0), ('h', 3600.0), ('d', 86_400.0)];
+    let seconds =
+        units.into_iter().find_map(|(unit, each)| Some(text.strip_suffix(unit)?.parse::<f64>().ok()? * each));
+    let valid = seconds.filter(|it| *it >= 1.0).and_then(|it| Duration::try_from_secs_f64(it).ok());
+    valid.ok_or("write at least 1 s as a number and a unit, such as 90s, 30m, 12h or 7d".into())
+}
+
+pub fn run(args: TtlArgs) -> Result<(), Failure> {
+    let [start, end] = [args.prefix, args.end].map(|key| key.map(|key| args.form.key(key)).transpose());
+    let range = match (start?, end?) {
+        (Some(start), Some(end)) if end <= start => {
+            return Err("the range is empty: --end must lie above its first key".into());
+        }
+        (Some(start), Some(end)) => Some(KeyRange { start: start.into(), end: end.into() }),
+        (prefix, _) => prefix.map(|prefix| KeyRange::prefix(prefix.into())),
+    };
+    let client = args.cluster.administer()?;
+    tell_removed(&client.admin());
+    range.into_iter().try_for_each(|range| change(&client, range, args.duration, args.accept_loss))?;
+    let as_json = |TtlRule { range, ttl, overdue, .. }: &TtlRule| {
+        let [start, end] = [&range.start, &range.end].map(|key| escape(key));
+        json!({ "start": start, "end": end, "ttl_seconds": ttl.as_secs_f64(), "overdue_seconds": overdue.as_secs() })
+    };
+    let as_text = |rule: &TtlRule| match rule.overdue.as_secs() {
+        0 => format!("expires: {rule}\n"),
+        seconds => format!("expires: {rule}, {seconds} s overdue\n"),
+    };
+    crate::print(&match client.admin().ttls_blocking()? {
+        rules if args.json => format!("{}\n", json!({ "rules": Vec::from_iter(rules.iter().map(as_json)) })),
+        rules if rules.is_empty() => "no rows expire\n".into(),
+        rules => rules.iter().map(as_text).collect(),
+    })
+}
+
+fn change(
+    client: &Client,
+    range: KeyRange,
+    ttl: Option<Duration>,
+    accepts_loss: bool,
+) -> Result<(), Failure> {
+    let former = client.admin().ttls_blocking()?.into_iter().find(|rule| rule.range == range);
+    let is_stricter = ttl.is_some_and(|ttl| former.as_ref().is_none_or(|former| ttl < former.ttl));
+    if ttl.is_none() && former.is_none() {
+        return Err(Failure::No("no rule has this range; `floe ttl` lists them".into()));
+    } else if is_stricter
+        && !accepts_loss
+        && let Some(row) = client.scan_range(range.clone()).limit(1).into_iter().next()
+    {
+        let key = escape(&row.map_err(|error| error.to_string())?.key);
+        return Err(Failure::No(format!(
+            "the range has rows, such as \"{key}\", which would be deleted: add --accept-loss"
+        )));
+    }
+    Ok(client.admin().set_ttl_blocking(range, ttl)?)
+}
+
+/// Names the rules that a recovery has removed. An older cluster has none, and can't be asked.
+pub fn tell_removed(admin: &Admin) {
+    for rule in admin.removed_ttls().wait().unwrap_or_default() {
+        eprintln!("the recovery of the meta shard has removed the rule {rule}; `floe ttl` sets it again");
+    }
+}

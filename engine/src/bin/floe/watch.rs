@@ -1,0 +1,106 @@
+//! `floe watch`: prints a range's rows, and then its changes.
+
+use crate::Failure;
+use crate::bytes::Keys;
+use crate::cluster::{Cluster, seconds};
+use crate::interrupt::Interrupt;
+use clap::Args;
+use floe::watch::{Change, Cursor, Event};
+use floe::{Bytes, KeyRange, Row};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Prints the rows of a range, and then every change, as one JSON object per line.
+///
+/// The events are `rows`, `changes`, `gap`, `caught_up` and `cursor`. Bytes that aren't text go into `key_hex`,
+/// `value_hex`, `start_hex` or `end_hex`. A `cursor` line also ends the output after Ctrl-C, SIGTERM or --once. Save its
+/// text together with your state, and go on with --resume.
+#[derive(Args)]
+#[command(after_help = "Example:\n  floe watch --endpoints 127.0.0.1:7401 --prefix orders/")]
+pub struct WatchArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    #[command(flatten)]
+    keys: Keys,
+    /// Go on from the cursor in this file. The command never writes it.
+    #[arg(long, value_name = "FILE")]
+    resume: Option<PathBuf>,
+    /// Print no rows.
+    #[arg(long)]
+    changes_only: bool,
+    /// End at `caught_up`.
+    #[arg(long)]
+    once: bool,
+    /// Fail when a shard has been silent for this long.
+    #[arg(long, default_value = "60", value_parser = seconds, value_name = "SECONDS")]
+    patience: f64,
+}
+
+pub fn run(args: WatchArgs) -> Result<(), Failure> {
+    let (range, cursor) = (args.keys.range()?, args.resume.as_deref().map(read_cursor).transpose()?);
+    let interrupt = Interrupt::catch().map_err(|error| format!("signals can't be caught: {error}"))?;
+    let mut watch = args.cluster.client()?.with_timeout(Duration::from_secs_f64(args.patience)).watch(range);
+    if let Some(cursor) = cursor {
+        watch = watch.resume(cursor);
+    }
+    let mut stream = if args.changes_only { watch.changes_only() } else { watch }.stream();
+    let say = |fields: String| crate::print(&format!("{{\"event\":{fields}}}\n"));
+    let of_cursor = |cursor: Cursor| format!("\"cursor\",\"cursor\":\"{cursor}\"");
+    while let Ok(Some(event)) = interrupt.wait(stream.next()) {
+        let event = event.map_err(|error| match error.is_retryable() {
+            true => format!("a shard was silent for {} s: {error}; see `floe status`", args.patience),
+            false => error.to_string(),
+        })?;
+        say(match &event {
+            Event::Rows { range, rows } => {
+                format!("\"rows\",{},\"rows\":{}", of_range(range), list(rows, of_row))
+            }
+            Event::Changes { version, changes } => {
+                format!("\"changes\",\"version\":{version},\"changes\":{}", list(changes, of_change))
+            }
+            Event::Gap { range } => format!("\"gap\",{}", of_range(range)),
+            Event::CaughtUp => "\"caught_up\"".into(),
+            _ => of_cursor(stream.cursor()),
+        })?;
+        if args.once && event == Event::CaughtUp {
+            break;
+        }
+    }
+    say(of_cursor(stream.cursor()))
+}
+
+fn read_cursor(path: &Path) -> Result<Cursor, String> {
+    let text = std::fs::read(path)
+        .map_err(|error| format!("{}: {error}; the first watch takes no --resume", path.display()))?;
+    String::from_utf8_lossy(&text).parse().map_err(|error| format!("{}: {error}", path.display()))
+}
+
+fn field(name: &str, bytes: &Bytes) -> String {
+    match str::from_utf8(bytes) {
+        Ok(text) => format!("\"{name}\":{}", serde_json::Value::from(text)),
+        Err(_) => format!("\"{name}_hex\":\"{bytes:x}\""),
+    }
+}
+
+fn list<T>(all: &[T], fields: fn(&T) -> String) -> String {
+    format!("[{}]", Vec::from_iter(all.iter().map(|it| format!("{{{}}}", fields(it)))).join(","))
+}
+
+fn of_range(KeyRange { start, end }: &KeyRange) -> String {
+    format!("{},{}", field("start", start), field("end", end))
+}
+
+fn of_row(Row { key, value }: &Row) -> String {
+    format!("{},{},\"version\":{}", field("key", key), field("value", &value.value), value.version)
+}
+
+fn of_change(change: &Change) -> String {
+    match change {
+        Change::Put { key, value } => {
+            format!("\"op\":\"put\",{},{}", field("key", key), field("value", value))
+        }
+        Change::Delete { key } => format!("\"op\":\"delete\",{}", field("key", key)),
+        Change::DeleteRange { range } => format!("\"op\":\"delete_range\",{}", of_range(range)),
+        other => unreachable!("the command is of the library's release, which has no {other:?}"),
+    }
+}

@@ -1,0 +1,88 @@
+//! What log entries have written, as a buffer keeps it and as a poll's reply carries it. It is part of protocol 7.
+//!
+//! ```text
+//! record:  version u64 | length u32 | changes
+//! change:  kind u8 | length u32 | length u32 | key or start | value or end
+//! ```
+
+use crate::cursor::Cursor;
+use crate::transaction::Span;
+
+const HEAD_BYTES: usize = 12;
+
+/// One change.
+#[derive(Clone, Copy)]
+pub enum Written<'a> {
+    /// A key and its value.
+    Put(&'a [u8], &'a [u8]),
+    /// A key, or a range.
+    Delete(Span<&'a [u8]>),
+}
+
+impl<'a> Written<'a> {
+    pub(super) fn span(self) -> Span<&'a [u8]> {
+        match self {
+            Self::Put(key, _) => Span::Key(key),
+            Self::Delete(span) => span,
+        }
+    }
+
+    pub(super) fn append_to(self, out: &mut Vec<u8>) {
+        let (kind, first, second) = match self {
+            Self::Put(key, value) => (0, key, value),
+            Self::Delete(Span::Key(key)) => (1, key, &[][..]),
+            Self::Delete(Span::Range(start, end)) => (2, start, end),
+        };
+        out.push(kind);
+        out.extend_from_slice([first, second].map(|it| (it.len() as u32).to_le_bytes()).as_flattened());
+        out.extend_from_slice(first);
+        out.extend_from_slice(second);
+    }
+}
+
+/// Appends a record of the changes that `fill` appends, if there are any.
+pub(super) fn append_record(out: &mut Vec<u8>, version: u64, fill: impl FnOnce(&mut Vec<u8>)) {
+    let at = out.len();
+    out.extend_from_slice(&version.to_le_bytes());
+    out.extend_from_slice(&[0; 4]);
+    fill(out);
+    match out.len() - at - HEAD_BYTES {
+        0 => out.truncate(at),
+        len => out[at + 8..at + HEAD_BYTES].copy_from_slice(&(len as u32).to_le_bytes()),
+    }
+}
+
+/// The changes of one entry that aren't read yet. Bytes stay only if they are malformed.
+pub struct Record<'a>(pub &'a [u8]);
+
+impl<'a> Iterator for Record<'a> {
+    type Item = Written<'a>;
+
+    fn next(&mut self) -> Option<Written<'a>> {
+        let mut cursor = Cursor::new(self.0);
+        let ([kind], first, second) = (cursor.array()?, cursor.len32()?, cursor.len32()?);
+        let change = match (kind, cursor.take(first)?, cursor.take(second)?) {
+            (0, key, value) => Written::Put(key, value),
+            (1, key, _) => Written::Delete(Span::Key(key)),
+            (2, start, end) => Written::Delete(Span::Range(start, end)),
+            _ => return None,
+        };
+        self.0 = cursor.rest();
+        Some(change)
+    }
+}
+
+/// The same for records, which come with their versions.
+pub struct Records<'a>(pub &'a [u8]);
+
+impl<'a> Iterator for Records<'a> {
+    type Item = (u64, Record<'a>);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let mut cursor = Cursor::new(self.0);
+        let (version, len) = (cursor.u64()?, cursor.len32()?);
+        let record = Record(cursor.take(len)?);
+        self.0 = cursor.rest();
+        Some((version, record))
+    }
+}

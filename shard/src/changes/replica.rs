@@ -1,0 +1,185 @@
+//! How a replica records its writes, and serves a [`ChangesRequest`].
+//!
+//! The log entry that begins or ends recording is of kind `Admin`, version 5, as a check's is.
+//!
+//! ```text
+//! kind 1 u8 | whether to record u8
+//! ```
+
+use super::records::Written;
+use super::request::{ChangesRequest, Found, PIECES_MAX, Patience};
+use super::{Buffer, ParkedPolls};
+use crate::check::CHECK_VERSION;
+use crate::command::{as_plain, with_batch};
+use crate::group::{Replica, SystemState};
+use crate::outbox::{Outbox, Waiter};
+use crate::released::job::job;
+use crate::transaction::{Page, Span, Token};
+use crate::{KeyRange, LeaderReply, Query, Refusal, RequestId, StateMachine};
+use bytes::Bytes;
+use floe_raft::{Bug, Entry, EntryKind, Lazy, Nanos, if_planted};
+
+const STOP: &[u8] = &[1, 0];
+const RECORD: &[u8] = &[1, 1];
+/// It is odd, so a page may end early among deleted rows.
+const PAGE_BYTES: u32 = (1 << 20) - 1;
+
+/// The machine has just written a plain command with this payload.
+#[inline]
+pub(crate) fn note_write(
+    system: &mut Lazy<SystemState>,
+    machine: &dyn StateMachine,
+    version: u64,
+    payload: &[u8],
+) {
+    // Only a mutable look allocates the state.
+    if system.recording.is_some()
+        && let Some(buffer) = &mut system.recording
+    {
+        buffer.add(version, payload.len(), |out| match as_plain(payload) {
+            Some((key, Some(value))) => Written::Put(key, value).append_to(out),
+            Some((key, None)) => Written::Delete(Span::Key(key)).append_to(out),
+            None => with_batch(payload, |batch| batch.visit_writes(&machine.reply(), |it| it.append_to(out)))
+                .expect("the machine has read it"),
+        });
+    }
+}
+
+impl Replica {
+    fn version(&self) -> u64 {
+        self.system.ownership.versioned(self.applied).index
+    }
+
+    /// The replica has got its state from a snapshot or from a parent, and not by writes.
+    pub(crate) fn set_system(&mut self, system: SystemState, keeps_buffer: bool) {
+        *self.system = system;
+        self.last_write = self.version();
+        if !keeps_buffer {
+            self.forget_changes(self.last_write);
+        }
+    }
+
+    /// Nothing is known of the changes up to this version.
+    pub(crate) fn forget_changes(&mut self, version: u64) {
+        self.last_write = version;
+        self.system.recording.iter_mut().for_each(|buffer| **buffer = Buffer::above(version));
+    }
+
+    /// A merge has brought the keys from `start` on.
+    pub(crate) fn on_absorbed(&mut self, start: &[u8], version: u64) {
+        self.last_write = version;
+        if_planted!(Bug::MergeKeepsFloor => return);
+        self.system.recording.iter_mut().for_each(|buffer| buffer.on_absorbed(start, version));
+    }
+
+    pub(crate) fn maybe_switch_recording(&mut self, entry: &Entry) {
+        match &entry.data[..] {
+            RECORD => _ = self.system.recording.get_or_insert(Buffer::above(self.last_write).into()),
+            STOP => self.system.recording = None,
+            _ => {}
+        }
+    }
+
+    /// Serves a request whose term is confirmed, and that has passed the range epoch and the locks.
+    pub(crate) fn serve_changes(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        request: ChangesRequest,
+        outbox: &mut Outbox,
+    ) -> Result<(), Refusal> {
+        if !request.spans().all(|span| span.lies_in(&self.descriptor.range)) {
+            return Err(self.descriptor.out_of_range());
+        }
+        if request.spans().count() > PIECES_MAX
+            || !request.spans().is_sorted_by(|low, high| !low.reaches(high.start()))
+        {
+            return Err(Refusal::BadCommand {
+                reason: format!("a poll has up to {PIECES_MAX} pieces, in order"),
+            });
+        }
+        if request.patience().is_some() {
+            let is_recording = self.system.recording.is_some();
+            if outbox.origin == 0 || !is_recording && self.has_unapplied(CHECK_VERSION) {
+                outbox.reply(id, LeaderReply::AskAgain);
+                return Ok(());
+            } else if !is_recording {
+                return self.propose(now, id, EntryKind::Admin, CHECK_VERSION, RECORD.into());
+            }
+            self.check_tenure(now, outbox);
+            self.work.polls.iter_mut().for_each(|polls| polls.used_at = now);
+        }
+        let version = self.version();
+        match request {
+            ChangesRequest::LastWrite => outbox.reply_changes(id, self.last_write, Found::Nothing),
+            ChangesRequest::Expired { span, through } => self.read_page(id, span, Some(through), outbox),
+            ChangesRequest::Load { span, with_rows: true, .. } => self.read_page(id, span, None, outbox),
+            ChangesRequest::Load { span, .. } => {
+                outbox.reply_changes(
+                    id,
+                    version,
+                    Found::Page(Page { lock: Token::default(), covered: span, rows: Vec::new() }),
+                );
+            }
+            ChangesRequest::Poll { pieces, patience } => {
+                let buffer = self.system.recording.as_ref().expect("the shard records");
+                match (buffer.read(&pieces, patience, version), &mut self.work.polls) {
+                    ((_, Found::Nothing), Some(polls)) if patience == Patience::Write => {
+                        polls.park(now, id, pieces, version, outbox)
+                    }
+                    ((version, found), _) => outbox.reply_changes(id, version, found),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The page's view and its version are taken in one step.
+    fn read_page(&self, id: RequestId, span: Span, expired: Option<u64>, outbox: &mut Outbox) {
+        let (state, KeyRange { start, end }) =
+            (self.view().expect("the built-in stores have views"), span.to_range());
+        let scan = Query::Scan { start, end, limit: 0, bytes_max: PAGE_BYTES, reverse: false, view: None };
+        let (job, page) = job(move || {
+            let mut page = Page::new(span, false, state.view.read(&scan, &state.range)?);
+            if let Some(through) = expired {
+                page.rows.retain(|(_, version, _)| *version <= through);
+                page.rows.iter_mut().for_each(|(.., value)| *value = "".into());
+            }
+            Ok(page)
+        });
+        let mut version = self.version();
+        if_planted!(Bug::PageVersionTakenLate => version = self.system.ownership.versioned(self.raft.last_mark()).index);
+        outbox.start_job(Waiter::Rows(id, version, page), job);
+    }
+
+    /// A leader that serves and records has polls, and no other replica has.
+    fn check_tenure(&mut self, now: Nanos, outbox: &mut Outbox) {
+        let serves =
+            self.is_leading() && self.system.ownership.is_serving() && self.system.recording.is_some();
+        let epoch = if Bug::PollOutlivesSplit.is_planted() { 0 } else { self.descriptor.epoch.range };
+        let tenure = serves.then(|| (self.raft.term(), epoch));
+        if self.work.polls.as_ref().map(|polls| polls.tenure) != tenure {
+            self.work.polls.iter_mut().for_each(|polls| polls.end(outbox));
+            self.work.polls = tenure.map(|tenure| ParkedPolls::new(now, tenure).into());
+        }
+    }
+
+    /// The replica's turn ends. Returns when it needs the next one.
+    pub(super) fn look_after_polls(
+        &mut self,
+        now: Nanos,
+        keep_for_ns: Nanos,
+        outbox: &mut Outbox,
+    ) -> Option<Nanos> {
+        self.check_tenure(now, outbox);
+        let version = self.work.polls.is_some().then(|| self.version())?;
+        let polls = self.work.polls.as_mut()?;
+        polls.advance(now, self.system.recording.as_ref()?, version, outbox);
+        if polls.deadline().is_none() && now >= polls.used_at.saturating_add(keep_for_ns) {
+            polls.used_at = now;
+            // If it is refused, it is proposed again after the same time.
+            _ = self.raft.propose(now, EntryKind::Admin, CHECK_VERSION, Bytes::from(STOP));
+        }
+        polls.deadline().or(Some(polls.used_at.saturating_add(keep_for_ns)))
+    }
+}
