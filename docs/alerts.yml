@@ -65,6 +65,16 @@ groups:
         for: 5m
         annotations:
           summary: "{{ $labels.instance }} gets no answer from the meta shard, which repairs and moves replicas"
+      - alert: FloeExpiryOverdue
+        expr: floe_ttl_overdue_seconds > 600
+        for: 5m
+        annotations:
+          summary: "Expired rows have stayed for over ten minutes; `floe ttl` names their range"
+      - alert: FloeWatchesLoseChanges
+        expr: rate(floe_watch_gaps_total[5m]) > 0
+        for: 30m
+        annotations:
+          summary: "Consumers on {{ $labels.instance }} don't keep up: speed them up, or raise watch.buffer_bytes"
       - alert: FloeCertificateExpires
         expr: floe_tls_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
         annotations:

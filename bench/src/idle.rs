@@ -16,6 +16,7 @@ use crate::report::{Head, write_json};
 use crate::setup::Setup;
 use crate::text::whole;
 use clap::Args;
+use floe::watch::Event;
 use serde::Serialize;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -38,6 +39,9 @@ pub struct IdleOptions {
     /// Seconds measured for each number of shards
     #[arg(long, default_value = "10", value_parser = positive)]
     seconds: f64,
+    /// Watch all keys meanwhile. Each shard is asked once in 10 s
+    #[arg(long)]
+    watch: bool,
     #[command(flatten)]
     output: Output,
 }
@@ -80,6 +84,16 @@ pub fn run(options: &IdleOptions) -> Result<bool, BenchError> {
         let places = Places::choose(home.path(), &cluster)?;
         let (members, _) = open_members(&places, &cluster, "opening")?;
         await_quiet(&members);
+        if options.watch {
+            let mut events = members.site(&places, &cluster)?.clients[0].watch(..).into_iter();
+            events
+                .find(|it| !matches!(it, Ok(Event::Rows { .. } | Event::Progress)))
+                .transpose()
+                .map_err(floe::Error::from)?;
+            // The stream ends with the nodes.
+            std::thread::spawn(|| events.map_while(Result::ok).count());
+            await_quiet(&members);
+        }
         let mut one = measure(&members, &cluster, Duration::from_secs_f64(options.seconds));
         one.rss_bytes_per_replica = figures.first().and_then(|first| per_replica(first, &one));
         members.close();

@@ -50,6 +50,7 @@ mod text;
 mod tpcc;
 mod traffic;
 mod tune;
+mod watch;
 
 use crate::error::{BenchError, EXIT_FAILED, EXIT_NOT_INSTALLED, EXIT_UNSOUND};
 use clap::{Parser, Subcommand};
@@ -138,6 +139,8 @@ enum Benchmark {
     Tpcc(tpcc::TpccOptions),
     /// Inserts of new keys into one shard, with and without `if_absent`
     Inserts(inserts::InsertOptions),
+    /// What watches cost, how soon their events come, and how fast rows expire
+    Watch(watch::WatchOptions),
     /// Shards in which nothing happens: processor time, frames and memory of three nodes in this process
     Idle(idle::IdleOptions),
     /// The least processor time that the put job needs: a bare program that replicates, syncs and applies
@@ -178,6 +181,7 @@ fn main() -> ExitCode {
         Benchmark::Bank(options) => bank::run(&options),
         Benchmark::Tpcc(options) => tpcc::run(&options),
         Benchmark::Inserts(options) => inserts::run(&options),
+        Benchmark::Watch(options) => watch::run(&options),
         Benchmark::Idle(options) => idle::run(&options),
         Benchmark::PutFloor(options) => put_floor::run(&options),
         Benchmark::Peer(options) => peer::run(&options),

@@ -346,6 +346,7 @@ fn splits_counters_transfers_and_inserts_are_measured_and_verified() {
         ),
         ("tpcc --warehouses 2 --scale 1 --terminals 8 --seconds 3 --kills 1", "conditions hold"),
         ("inserts --rows 100", "\n0 conditions"),
+        ("watch --seconds 0.2 --keys 500 --concurrency 8 --shards 3", "\n0 values"),
     ] {
         let (ok, text) = run(&Vec::from_iter(line.split(' ')));
         assert!(ok && text.contains(says), "{text}");

@@ -420,20 +420,20 @@ bugs! {
     PageVersionTakenLate,
     /// A parked poll stays when its shard's range changes.
     PollOutlivesSplit,
-    /// A poll brings all pieces what the oldest one lacks.
-    PiecesShareVersion,
     /// A watch always loads the lowest keys that it lacks.
-    PagesFromLowestKey,
+    PagesFromLowestKey [hunted: false],
     /// A watch is told all of a range delete.
     RangeDeleteNotClipped,
     /// A mark gets the time of the tick before its version came in.
     MarkStampedEarly,
     /// Marks fall due by a clock that isn't committed.
-    DueBeforeTick,
+    DueBeforeTick [hunted: false],
     /// A sweep deletes rows that were written since it has read them.
     DeleteUnconditional,
     /// A mark goes although its sweep has failed.
-    MarkDroppedEarly,
+    MarkDroppedEarly [hunted: false],
+    /// A poll brings all pieces what the oldest one lacks.
+    PiecesShareVersion,
     /// Absorbed keys get the floor of their new shard.
     MergeKeepsFloor,
     /// A sweep goes on to its shard's end.

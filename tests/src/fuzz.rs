@@ -7,6 +7,7 @@
 
 pub mod backup_manifest;
 pub mod csv;
+pub mod cursor;
 pub mod peers;
 pub mod table_manifest;
 pub mod transaction;
@@ -58,6 +59,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "peers", run: peers::run, examples: peers::examples },
     Target { name: "transaction", run: transaction::run, examples: transaction::examples },
     Target { name: "csv", run: csv::run, examples: csv::examples },
+    Target { name: "cursor", run: cursor::run, examples: cursor::examples },
     Target { name: "command", run: command, examples: commands },
     Target { name: "settings", run: settings, examples: all_settings },
     Target { name: "rows", run: rows, examples: all_rows },

@@ -77,6 +77,10 @@ impl<'a> Testbed<'a> {
         Ok(Self { options, host: Host::Own(places.into(), members), site, book })
     }
 
+    pub fn client(&self) -> &floe::Client {
+        &self.site.clients[0]
+    }
+
     /// Runs a phase, and reads every key back unless the phase has only gets.
     pub fn measure(&mut self, label: &str, plan: &Plan) -> Outcome {
         self.measure_with(label, plan, |_, _| None)

@@ -11,10 +11,13 @@
 //!
 //! Invariants:
 //! - The clock advances by 99 % of the time since this leader has read or set it. So no wall clock makes a row early.
-//! - Only a committed clock makes a mark due. So a deposed leader deletes only what was due before its rule was removed.
+//! - Only a committed clock makes a mark due. So a deposed leader deletes only what was due before its rule was
+//!   removed.
 //! - A mark goes only when all its span is swept, when a newer due mark covers it, or with its rule.
 
 mod tasks;
+#[cfg(test)]
+mod tests;
 
 pub use tasks::ExpiryTask;
 

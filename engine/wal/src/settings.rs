@@ -17,9 +17,8 @@ pub struct WalSettings {
     /// Zeroed segments kept ready.
     pub spares: u32,
     /// Bytes of a node's segments in use. Beyond it, shards that pin old segments are flushed, or their entries are
-    /// copied to a newer segment. Each core has an equal part of it, and borrows what the others leave. Its segments have an eighth of that.
-    /// At four times its
-    /// part, a core refuses writes as [`floe_shard::BusyReason::LogSpace`]. A restart reads all segments in use.
+    /// copied to a newer segment. Each core has an equal part of it, and borrows what the others leave. At four times
+    /// what it has, a core refuses writes as [`floe_shard::BusyReason::LogSpace`]. A restart reads all segments in use.
     /// Up to five more segments per core are kept ready. Default 512 MiB.
     pub bytes_max: u64,
     /// Bytes that may wait for the log before new requests are refused.

@@ -1,10 +1,11 @@
 //! [`ParkedPolls`]: the polls that wait at a leader for a write to their keys. A write costs only those that it wakes.
 //!
-//! Invariant: a parked poll has all changes up to `seen`. So when the tenure ends it is answered with that version, and
-//! doesn't fall below the floor of a leader that has just got its snapshot.
+//! Invariant: a parked poll has all changes up to `seen`. It is told so before a hand-over, or it might fall below the
+//! floor of a successor that has just got its snapshot.
 
 use super::Buffer;
 use super::request::{Found, Patience, Piece};
+use crate::LeaderReply;
 use crate::outbox::Outbox;
 use crate::request::RequestId;
 use crate::transaction::SpanIndex;
@@ -65,7 +66,10 @@ impl ParkedPolls {
     /// Answers the polls whose keys were written, and those whose time is over.
     pub(super) fn advance(&mut self, now: Nanos, buffer: &Buffer, newest: u64, outbox: &mut Outbox) {
         if buffer.floor > self.seen || self.polls.is_empty() {
-            return self.end(outbox);
+            while !self.polls.is_empty() {
+                self.end_oldest(outbox);
+            }
+            return;
         }
         let mut woken = BTreeSet::new();
         for change in buffer.records_above(self.seen).flat_map(|(_, record)| record) {
@@ -89,10 +93,16 @@ impl ParkedPolls {
         }
     }
 
-    pub(super) fn end(&mut self, outbox: &mut Outbox) {
-        while !self.polls.is_empty() {
+    /// Answers the polls whose consumers don't know how far they are.
+    pub(super) fn before_hand_over(&mut self, outbox: &mut Outbox) {
+        while self.polls.values().next().is_some_and(|oldest| oldest.version < self.seen) {
             self.end_oldest(outbox);
         }
+    }
+
+    /// The tenure has ended, so no reply names a version.
+    pub(super) fn refuse_all(self, outbox: &mut Outbox) {
+        self.polls.into_values().for_each(|poll| outbox.reply(poll.id, LeaderReply::AskAgain));
     }
 
     fn end_oldest(&mut self, outbox: &mut Outbox) {

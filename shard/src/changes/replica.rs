@@ -159,7 +159,7 @@ impl Replica {
         let epoch = if Bug::PollOutlivesSplit.is_planted() { 0 } else { self.descriptor.epoch.range };
         let tenure = serves.then(|| (self.raft.term(), epoch));
         if self.work.polls.as_ref().map(|polls| polls.tenure) != tenure {
-            self.work.polls.iter_mut().for_each(|polls| polls.end(outbox));
+            self.work.polls.take().into_iter().for_each(|polls| polls.refuse_all(outbox));
             self.work.polls = tenure.map(|tenure| ParkedPolls::new(now, tenure).into());
         }
     }
@@ -175,6 +175,9 @@ impl Replica {
         let version = self.work.polls.is_some().then(|| self.version())?;
         let polls = self.work.polls.as_mut()?;
         polls.advance(now, self.system.recording.as_ref()?, version, outbox);
+        if self.raft.transfer_target().is_some() {
+            polls.before_hand_over(outbox);
+        }
         if polls.deadline().is_none() && now >= polls.used_at.saturating_add(keep_for_ns) {
             polls.used_at = now;
             // If it is refused, it is proposed again after the same time.

@@ -3,6 +3,7 @@
 
 pub mod durability;
 pub mod intent;
+pub mod mirrors;
 pub mod moves;
 pub mod raft_safety;
 pub mod ranges;

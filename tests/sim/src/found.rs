@@ -57,6 +57,10 @@ pub struct Found {
     pub snapshots: u64,
     /// Times that a leader has asked what became of a part.
     pub overdue_parts: u64,
+    /// Events of watches that were checked.
+    pub events: u64,
+    /// Rows that have expired.
+    pub expired_rows: u64,
 }
 
 impl std::ops::AddAssign for Found {
@@ -84,6 +88,8 @@ impl std::ops::AddAssign for Found {
         self.commits += other.commits;
         self.snapshots += other.snapshots;
         self.overdue_parts += other.overdue_parts;
+        self.events += other.events;
+        self.expired_rows += other.expired_rows;
         self.cancelled_splits += other.cancelled_splits;
         self.second_copies += other.second_copies;
         self.expiries += other.expiries;

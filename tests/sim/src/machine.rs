@@ -16,6 +16,7 @@ mod stage;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use files::Applied;
 pub use files::Files;
 pub use shelf::Shelf;
 

@@ -274,9 +274,7 @@ impl Process {
                 descriptors_lacked: || 0,
                 cluster_state: cluster_state.clone(),
             };
-            let (shard, wal, sessions) = (config.shard.clone(), plan.wal.clone(), plan.sessions);
-            // Only the limits of sessions differ from what a core starts with.
-            let tuning = CoreTuning { shard, wal, sessions, frame_gap_ns: 0, ..CoreTuning::default() };
+            let tuning = CoreTuning { frame_gap_ns: 0, ..plan.tuning(config.shard.clone()) };
             let mut effects = Effects::default();
             let worker = Worker::new(config, node.random.next_u64(), node.clock.local(now), &mut effects);
             Core {

@@ -9,6 +9,7 @@ use crate::disk::DiskProfile;
 use crate::network::NetworkProfile;
 use floe_checker::random::Random;
 use floe_core::boot_record::Founding;
+use floe_core::tuning::CoreTuning;
 use floe_raft::Nanos;
 use floe_shard::{NodeId, SessionLimits, ShardConfig};
 use floe_wal::WalSettings;
@@ -533,6 +534,21 @@ impl Plan {
     /// Whether a node is one of several founders. These are listed in `members`, so their addresses are fixed.
     pub(crate) fn lists(&self, node: NodeId) -> bool {
         self.cores.len() > 1 && node.0 <= self.cores.len() as u64
+    }
+
+    /// Whether consumers watch ranges, and rows expire.
+    pub(crate) fn watches(&self) -> bool {
+        self.load.transacts && self.seed % 3 == 1
+    }
+
+    /// The settings of a running core. Buffers of watches overflow often, rarely or never.
+    pub(crate) fn tuning(&self, shard: ShardConfig) -> CoreTuning {
+        let mut tuning =
+            CoreTuning { shard, wal: self.wal.clone(), sessions: self.sessions, ..CoreTuning::default() };
+        let (mut random, watch) = (Random::new(self.seed ^ 0x3A7C), &mut tuning.watch);
+        watch.buffer_bytes = *random.pick(&[2 << 10, 32 << 10, watch.buffer_bytes]);
+        watch.keep_for_ns = *random.pick(&[200 * MS, watch.keep_for_ns]);
+        tuning
     }
 
     /// Whether the run must meet a number of faults; not if some of them were taken away.

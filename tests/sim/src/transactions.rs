@@ -1,8 +1,11 @@
 //! Transactions in the simulator. The engine's own coordinator and its client's `Transaction` run here, over ports
 //! whose time and requests are the simulator's (`port.rs`). `workload.rs` has what they do. `calls.rs` has those that
 //! wait in line, and `races.rs` those that aim at one rule. Their keys lie between those of the other clients.
+//! Watches and expiry use the same ports: `consumers.rs` and `expiry.rs`.
 
 mod calls;
+mod consumers;
+mod expiry;
 mod port;
 mod races;
 mod workload;
@@ -12,6 +15,7 @@ use crate::checker::Violation;
 use crate::client::{Call, ClientId};
 use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event, Traffic};
+use crate::machine::Applied;
 use crate::plan::Plan;
 use bytes::Bytes;
 use floe_core::merge;
@@ -44,7 +48,9 @@ pub(crate) struct Transactions {
 }
 
 impl Transactions {
-    pub(crate) fn new(plan: &Plan, foreign_keys: Vec<Bytes>) -> Self {
+    pub(crate) fn new(plan: &Plan, mut foreign_keys: Vec<Bytes>) -> Self {
+        foreign_keys.extend(expiry::keys().filter(|_| plan.watches()));
+        foreign_keys.sort();
         Self { world: plan.load.transacts.then(|| World::new(plan.seed, foreign_keys)), ..Self::default() }
     }
 
@@ -68,6 +74,7 @@ impl Cluster {
         }
         self.found.commits = shared.checker.moment() as u64;
         self.found.snapshots = shared.snapshots;
+        (self.found.events, self.found.expired_rows) = (shared.events, shared.expired_rows);
         shared.checker.violation.take().into_iter().for_each(|violation| self.break_promise(violation));
     }
 
@@ -101,8 +108,12 @@ impl Cluster {
     pub(crate) fn follow_transactions(&mut self, node: usize, tasks: Vec<BackgroundTask>) {
         let applied = self.nodes[node].disk.machine_files.take_applied();
         self.with_world(|cluster, world| {
-            for (shard, index, puts) in applied {
-                cluster.clients.durability.reached.get_or_insert_default().insert((shard, index));
+            for Applied { shard, version: index, puts, range, rows } in applied {
+                let is_first =
+                    cluster.clients.durability.reached.get_or_insert_default().insert((shard, index));
+                if is_first && cluster.plan.watches() && !cluster.disaster.has_begun {
+                    world.lock().on_written(cluster.now(), index, &range, &*rows);
+                }
                 puts.into_iter()
                     .for_each(|(writer, key)| world.lock().checker.on_applied(writer, key, index));
             }
@@ -191,8 +202,12 @@ impl Cluster {
     }
 
     pub(crate) fn start_transactions(&mut self) {
-        self.with_world(|_, world| {
-            (0..CLIENTS).for_each(|client| world.after(client * MS, Self::next_operation))
+        self.with_world(|cluster, world| {
+            (0..CLIENTS).for_each(|client| world.after(client * MS, Self::next_operation));
+            if cluster.plan.watches() && !cluster.disaster.has_begun {
+                (0..consumers::CONSUMERS).for_each(|it| world.after(MS, move |cluster| cluster.consume(it)));
+                expiry::keys().for_each(|key| world.after(cluster.random.below(SEC), |it| it.renew_row(key)));
+            }
         });
     }
 
@@ -228,6 +243,12 @@ impl Cluster {
     pub(crate) fn demand_ends_of_transactions(&mut self) -> Result<(), Violation> {
         if self.transactions.world.is_none() {
             return Ok(());
+        }
+        if self.plan.watches() && !self.disaster.has_begun {
+            self.demand_expiry()?;
+            self.demand_no_locks()?;
+            // The last polls end, and with them the recording, which wakes quiet groups.
+            self.run_for(floe_shard::changes::PARKED_NS_MAX + SEC)?;
         }
         self.demand_no_locks()?;
         for client in 0..2 {

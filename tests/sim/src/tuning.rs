@@ -15,8 +15,7 @@ impl Cluster {
     /// Gives a running node the plan's settings, with a change.
     pub fn tune(&mut self, node: usize, change: impl FnOnce(&mut CoreTuning)) {
         let Some(process) = &self.nodes[node].process else { return };
-        let (shard, wal) = (self.plan.shard.clone(), self.plan.wal.clone());
-        let mut tuning = CoreTuning { shard, wal, sessions: self.plan.sessions, ..CoreTuning::default() };
+        let mut tuning = self.plan.tuning(self.plan.shard.clone());
         tuning.shard.cores = process.cores.len() as u16;
         change(&mut tuning);
         let tuning = Arc::new(tuning);
@@ -65,6 +64,7 @@ fn draw(random: &mut Random, tuning: &mut CoreTuning) {
         frame_gap_ns,
         turn_requests_max: _,
         write_wait_ns_max: _,
+        watch: _,
     } = tuning;
     let raft = &mut shard.raft;
     let thirds = *random.pick(&[1, 3, 3, 6]);

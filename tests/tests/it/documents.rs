@@ -54,6 +54,7 @@ fn examples_do_what_they_say_and_are_shown_as_they_are() {
     }
     assert_eq!(run("embed"), "ice/berg towers\nice/floe drifts\n");
     assert_eq!(run("cluster"), "read on node 3: Some(\"world\")\n");
+    assert_eq!(run("cache"), "{b\"prices/cod\": b\"7\"}\n{b\"prices/krill\": b\"2\"}\n");
     assert_eq!(run("custom"), "visits: 3\nweight: 60\n");
     let code = std::fs::read_to_string(workspace().join("engine/examples/embed.rs")).unwrap();
     let shown = std::fs::read_to_string(workspace().join("docs/src/embedding.md")).unwrap();

@@ -53,6 +53,7 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
     };
     let (kept, missing): (Vec<_>, Vec<_>) =
         floe_shard::pre_split(&[floe::NodeId(1)], 8, 1).into_iter().partition(is_kept);
+    said(&nodes[1].address, "ttl logs/ 1d");
     rows().for_each(|key| _ = client.put_blocking(key, "before").unwrap());
     await_applied(&nodes);
     let versions = std::thread::scope(|scope| {
@@ -95,6 +96,8 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
             .all(|(key, version)| client.exactly_once().put_blocking(key, "after").unwrap() > version)
     );
 
+    let rules = outcome(&nodes, "ttl").1;
+    assert!(rules.contains("no rows expire") && rules.contains("has removed the rule \"logs/\""), "{rules}");
     // The bar outlasts a crash, and a lost node that comes back harms nothing.
     nodes.kill(&[1]);
     [1, lost[0]].into_iter().for_each(|node| nodes[node].start());

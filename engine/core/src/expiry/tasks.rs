@@ -4,7 +4,7 @@
 use crate::op::{Op, Outcome, Reply};
 use crate::routing::port::{MS, Port, UNAWAITED_NS};
 use crate::routing::routing_table::Position;
-use floe_raft::{Bug, if_planted};
+use floe_raft::if_planted;
 use floe_shard::changes::{ChangesReply, ChangesRequest, Found};
 use floe_shard::transaction::{SmallBytes, Span};
 use floe_shard::{Descriptor, KeyRange, LeaderReply, LeaderRequest, Route, WriteBatch};

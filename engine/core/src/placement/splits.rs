@@ -24,10 +24,10 @@ const ORDERS_MAX: usize = 16;
 /// Orders in the registry, with those that are held up, and the bytes of their keys after which none is added.
 const ORDER_RECORDS_MAX: usize = 1024;
 const ORDER_BYTES_MAX: usize = 1 << 20;
-/// Up to so many shards, a split passes over ids to find an empty core, and over so many at most. A recovery skips more
-/// ids than both together can use.
+/// Up to so many shards, a split passes over ids to find an empty core.
 const EVENED_MAX: u64 = 1024;
-const SKIPPED_MAX: u64 = 32;
+/// It passes over none from here on, so that a recovery skips more ids than all splits have.
+const SKIPPED_BELOW: u64 = 1 << 15;
 /// What cuts may take of the registry, and what pins may.
 const CUT_BYTES_MAX: usize = 256 << 10;
 const PIN_BYTES_MAX: usize = 64 << 10;
@@ -233,7 +233,8 @@ impl Registry {
         let unborn =
             self.splits.iter().map(|order| order.child).filter(|&child| directory.get(child).is_none());
         directory.ids_from(1).chain(unborn).for_each(|id| counts[core_of(id)] += 1);
-        (first..first + SKIPPED_MAX).min_by_key(|&id| counts[core_of(id)]).unwrap_or(first)
+        let fewest = counts.iter().min();
+        (first..SKIPPED_BELOW).find(|&id| counts.get(core_of(id)) == fewest).unwrap_or(first)
     }
 
     fn key_to_split_at(&self, shard: &Listing) -> Option<Vec<u8>> {

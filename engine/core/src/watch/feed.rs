@@ -18,7 +18,8 @@ pub(super) struct Feed {
     pub may_park: bool,
     /// A gap that is yielded once its keys have a new position, in a watch without rows.
     pub lost: Option<KeyRange>,
-    /// The end of the last page. Loading goes on from there and wraps round, or a slow consumer never sees the last keys.
+    /// The end of the last page. Loading goes on from there and wraps round, or a slow consumer never sees the last
+    /// keys.
     pub load_from: Bytes,
     pub polls_next: bool,
     /// Since when its requests fail, and how often they have.
@@ -69,5 +70,30 @@ impl Feed {
                 (KeyRange { start: self.range.start.clone(), end }, ChangesRequest::Poll { pieces, patience })
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn after_a_gap_loading_goes_on_from_the_last_page_and_wraps_round() {
+        let feed = Feed { load_from: "m".into(), polls_next: false, ..Feed::new(KeyRange::all(), 1, true) };
+        let mut cursor = Cursor::new(KeyRange::all());
+        for (start, end) in [("m", ""), ("", "m")] {
+            let range = feed.request(&cursor, true, Patience::None).0;
+            assert_eq!(range, KeyRange { start: start.into(), end: end.into() });
+            cursor.set(&range, Some(7));
+        }
+    }
+
+    #[test]
+    #[cfg(feature = "planted")]
+    fn its_planted_bug_fails_that_test() {
+        Bug::plant(Some(Bug::PagesFromLowestKey));
+        assert!(
+            std::panic::catch_unwind(after_a_gap_loading_goes_on_from_the_last_page_and_wraps_round).is_err()
+        );
     }
 }

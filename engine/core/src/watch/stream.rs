@@ -298,7 +298,7 @@ impl WatchStream {
                 self.long_under_way -= usize::from(!parks);
                 match reply.outcome().map(Reply::of_leader) {
                     Ok(Ok(LeaderReply::Changes(reply))) => self.on_reply(feed, range, *reply),
-                    // The shard has begun to record, or the map has learned its range.
+                    // The shard has begun to record, its leader's tenure has ended, or the map has learned its range.
                     Ok(_) => {
                         self.on_failure(feed, parks, Reply::Refused(Refusal::NotLeader { leader: None }))
                     }

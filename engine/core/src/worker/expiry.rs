@@ -7,7 +7,7 @@ use crate::metrics::{add, set};
 use crate::placement::ttl::Rules;
 use crate::placement::{ClusterVersion, MetaReply, MetaRequest, PlacementDriver};
 use crate::seam::BackgroundTask;
-use floe_raft::{Bug, Nanos};
+use floe_raft::Nanos;
 use floe_shard::{KeyRange, ShardId, StateView, WriteBatch};
 
 pub(super) struct ExpirySeat {
@@ -39,9 +39,7 @@ impl ExpirySeat {
     fn read(&mut self, driver: &PlacementDriver, cx: &Context) -> Option<bool> {
         let status = cx.multi.status(ShardId::META).filter(|it| it.is_leader && it.term == driver.term)?;
         let row = cx.multi.view(ShardId::META)?.view.get(RULES_KEY).ok()?;
-        if let Some(row) =
-            row.filter(|row| Some(row.version) != self.row_version || Bug::DueBeforeTick.is_planted())
-        {
+        if let Some(row) = row.filter(|row| Some(row.version) != self.row_version) {
             self.expiry.on_committed(Rules::decode(&row.value)?);
             self.expiry.review(cx.now, |key| driver.leader_at(key));
             self.row_version = Some(row.version);

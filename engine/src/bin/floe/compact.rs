@@ -1,12 +1,10 @@
 //! `floe compact`: merges the tables of a range now.
 
-use std::ffi::OsString;
 
 use clap::Args;
-use floe::{Bytes, KeyRange};
 
 use crate::Failure;
-use crate::bytes::{Form, Keys};
+use crate::bytes::Keys;
 use crate::cluster::Cluster;
 use crate::spinner::Spinner;
 

@@ -70,11 +70,11 @@ pub fn run(args: TtlArgs) -> Result<(), Failure> {
         0 => format!("expires: {rule}\n"),
         seconds => format!("expires: {rule}, {seconds} s overdue\n"),
     };
-    crate::print(&match client.admin().ttls_blocking()? {
+    Ok(crate::print(&match client.admin().ttls_blocking()? {
         rules if args.json => format!("{}\n", json!({ "rules": Vec::from_iter(rules.iter().map(as_json)) })),
         rules if rules.is_empty() => "no rows expire\n".into(),
         rules => rules.iter().map(as_text).collect(),
-    })
+    })?)
 }
 
 fn change(

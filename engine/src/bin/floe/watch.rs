@@ -13,8 +13,8 @@ use std::time::Duration;
 /// Prints the rows of a range, and then every change, as one JSON object per line.
 ///
 /// The events are `rows`, `changes`, `gap`, `caught_up` and `cursor`. Bytes that aren't text go into `key_hex`,
-/// `value_hex`, `start_hex` or `end_hex`. A `cursor` line also ends the output after Ctrl-C, SIGTERM or --once. Save its
-/// text together with your state, and go on with --resume.
+/// `value_hex`, `start_hex` or `end_hex`. A `cursor` line also ends the output after Ctrl-C, SIGTERM or --once. Save
+/// its text together with your state, and go on with --resume.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe watch --endpoints 127.0.0.1:7401 --prefix orders/")]
 pub struct WatchArgs {
@@ -66,7 +66,7 @@ pub fn run(args: WatchArgs) -> Result<(), Failure> {
             break;
         }
     }
-    say(of_cursor(stream.cursor()))
+    Ok(say(of_cursor(stream.cursor()))?)
 }
 
 fn read_cursor(path: &Path) -> Result<Cursor, String> {

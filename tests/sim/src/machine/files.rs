@@ -9,7 +9,7 @@
 
 use floe_checker::random::Random;
 use floe_raft::Index;
-use floe_shard::{DumpHead, MemoryStore, Pressure, ShardId};
+use floe_shard::{DumpHead, KeyRange, MemoryStore, Pressure, ShardId, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -47,8 +47,17 @@ struct Trees {
 
 pub(super) type StagedFiles = BTreeMap<u64, Vec<u8>>;
 
-/// For the checker of transactions: where a command has reached a machine, and the writer and key of each put.
-type Applied = (ShardId, Index, Vec<(usize, bytes::Bytes)>);
+/// For the checkers of transactions and watches: a command has reached a machine.
+#[derive(Clone)]
+pub(crate) struct Applied {
+    pub shard: ShardId,
+    pub version: Index,
+    /// The writer and the key of each put.
+    pub puts: Vec<(usize, bytes::Bytes)>,
+    pub range: KeyRange,
+    /// As they are afterwards.
+    pub rows: Arc<dyn View>,
+}
 
 /// All files of a node's state machines.
 #[derive(Default)]

@@ -8,7 +8,7 @@
 //! State hash: of the rows, and of which commands have led to them.
 
 use super::checkpoint::Checkpoint;
-use super::files::{Flushed, Opened};
+use super::files::{Applied, Flushed, Opened};
 use super::stage::{Staged, Staging};
 use crate::checker::transactions::writer_of;
 use bytes::Bytes;
@@ -248,9 +248,14 @@ impl StateMachine for Shelf {
             failed => failed,
         };
         let puts = if result == CommandResult::Written { marked_puts(payload) } else { Vec::new() };
-        self.files.note_applied((self.shard, at.index, puts));
+        let (range, rows) = (range.clone(), rows_of(&self.rows));
+        self.files.note_applied(Applied { shard: self.shard, version: at.index, puts, range, rows });
         self.note_applied(at, payload, result);
         result
+    }
+
+    fn reply(&self) -> Bytes {
+        self.rows.reply()
     }
 
     fn fetch(&mut self) -> Job {

@@ -76,7 +76,7 @@ impl Script {
     }
 }
 
-fn fail(port: &SimPort, property: &'static str, detail: String) {
+pub(super) fn fail(port: &SimPort, property: &'static str, detail: String) {
     port.world.lock().checker.violation.get_or_insert(Violation::new(property, detail));
 }
 

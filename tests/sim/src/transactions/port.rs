@@ -3,6 +3,7 @@
 //! While faults are on, a request may be late, also beyond a part's time to live, and so may a reply. A client's
 //! connection may break at any moment of a commit.
 
+use crate::checker::mirrors::{Mirror, RowHistory};
 use crate::checker::transactions::CommittedState;
 use crate::client::Call;
 use crate::clock::{MS, SEC, US};
@@ -18,7 +19,7 @@ use floe_core::views::read_cell::ReadCells;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Recovery, STEP_VERSION, Step, Ticket};
 use floe_shard::{CommandHead, Refusal, UnknownReason};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -45,6 +46,11 @@ pub(super) struct Shared {
     pub(super) jobs: Vec<(Nanos, Job)>,
     pub(super) checker: CommittedState,
     pub(super) snapshots: u64,
+    pub(super) history: RowHistory,
+    /// Of the consumers that have no stream at the moment.
+    pub(super) mirrors: BTreeMap<usize, Mirror>,
+    pub(super) events: u64,
+    pub(super) expired_rows: u64,
 }
 
 impl World {
@@ -60,6 +66,10 @@ impl World {
             jobs: Vec::new(),
             checker,
             snapshots: 0,
+            history: RowHistory::default(),
+            mirrors: BTreeMap::new(),
+            events: 0,
+            expired_rows: 0,
         })))
     }
 

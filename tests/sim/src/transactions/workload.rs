@@ -79,11 +79,11 @@ fn own(rows: Vec<Row>) -> Rows {
     rows.into_iter().filter(|row| row.key.ends_with(b"tx")).map(|row| (row.key, row.value.value)).collect()
 }
 
-fn found(key: SmallBytes, value: Option<Bytes>) -> (KeyRange, Rows) {
+pub(super) fn found(key: SmallBytes, value: Option<Bytes>) -> (KeyRange, Rows) {
     (Span::Key(key.clone()).to_range(), value.map(|value| (key.to_bytes(), value)).into_iter().collect())
 }
 
-fn scan(KeyRange { start, end }: KeyRange, view: Option<ViewId>) -> Query {
+pub(super) fn scan(KeyRange { start, end }: KeyRange, view: Option<ViewId>) -> Query {
     Query::Scan { start, end, limit: 0, bytes_max: u32::MAX - 1, reverse: false, view }
 }
 
@@ -175,7 +175,7 @@ impl SimPort {
         self.world.lock().random.below(bound)
     }
 
-    fn moment(&self) -> usize {
+    pub(super) fn moment(&self) -> usize {
         self.world.lock().checker.moment()
     }
 

@@ -70,6 +70,7 @@ fn seeds_with_transactions_commit_recover_and_repeat_exactly() {
         found += first.found;
     }
     assert!(found.commits > 50 && found.snapshots > 0 && found.overdue_parts > 0, "{found:?}");
+    assert!(found.events > 50 && found.expired_rows > 0, "{found:?}");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use super::{Ca, connect};
 use crate::fixture::Tally;
 use floe::machine::Machines;
+use floe::watch::Event;
 use floe::{Engine, KeyRange, ScanOptions, WriteError};
 use floe_core::views::held_views::VIEWS_MAX;
 use std::sync::Arc;
@@ -32,4 +33,19 @@ fn the_first_command_and_the_first_query_after_a_split_find_their_shard() {
     assert_eq!(writer.execute_blocking("b/1", "b/1").unwrap().reply, "1");
     assert_eq!(reader.query_blocking("b/1", "").unwrap(), "1");
     assert!(matches!(stray.execute_blocking("a/1", "a/1"), Err(WriteError::Denied(_))));
+}
+
+#[test]
+fn a_role_watches_only_its_prefix_and_sets_no_ttl() {
+    let ca = Ca::new();
+    let engine = ca.cluster(1).remove(0);
+    let client = connect(&engine, &ca.client("shop", Some("write:shop/")));
+    engine.client().split_blocking("shop/5").unwrap();
+    let mut events = client.watch_prefix("shop/").into_iter().map(Result::unwrap);
+    assert!(events.any(|event| event == Event::CaughtUp));
+    client.put_blocking("shop/7", "").unwrap();
+    assert!(events.any(|event| matches!(event, Event::Changes { .. })));
+    assert!(matches!(client.watch_prefix("shop").into_iter().next(), Some(Err(floe::ReadError::Denied(_)))));
+    let refused = client.admin().set_ttl_blocking("shop/".."shop0", Some(crate::fixture::GUARD)).unwrap_err();
+    assert!(refused.to_string().contains("admin"), "{refused}");
 }

@@ -19,6 +19,13 @@ fn value(row: i64) -> String {
     format!("{row} ").repeat(100)
 }
 
+fn refuses_watches_and_expiry(cluster: &Processes) {
+    for command in [&["watch", "--once"][..], &["ttl", "logs/", "1d"]] {
+        let said = cluster.fails(command);
+        assert!(said.contains("`floe upgrade finish`"), "{said}");
+    }
+}
+
 /// Puts rows into two shards and counts them in a third, until `stop` is closed. Returns their number.
 fn load(client: &Client, stop: &Receiver<()>) -> i64 {
     let mut rows = 0;
@@ -46,6 +53,7 @@ fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
     let mut cluster = grown(dir.path(), former, "--set boundaries=b,m", options);
     let (addresses, client) = (cluster.addresses(), cluster.client().exactly_once());
     await_rest(&client, 3);
+    refuses_watches_and_expiry(&cluster);
     let ((running, stop), writer) = (channel(), client.clone());
     let writer = std::thread::spawn(move || load(&writer, &stop));
     for (round, release) in [floe as fn() -> Command, former, floe].into_iter().enumerate() {
@@ -70,10 +78,12 @@ fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
     let says = |part| eventually(|| holds(status(), |it| String::from_utf8_lossy(&it.stdout).contains(part)));
     says("cluster version: 0.3\n");
     says("nodes on release 0.4: 1, 2, 3\nall nodes run release 0.4: `floe upgrade finish`");
+    refuses_watches_and_expiry(&cluster);
     assert_eq!(said(&addresses[1], "upgrade finish"), "the cluster's version is 0.4\n");
     eventually(|| {
         holds(std::fs::read(cluster[1].data.join("cluster.floe")).unwrap(), |it| it.starts_with(b"floemet4"))
     });
+    ["watch --once", "ttl logs/ 1d"].into_iter().for_each(|line| _ = said(&addresses[0], line));
     let joined = cluster.add_joining(options).command(former()).output().unwrap();
     assert!(String::from_utf8_lossy(&joined.stderr).contains("runs release 0.3: upgrade it"), "{joined:?}");
     drop(running);

@@ -49,9 +49,11 @@ const SPLITS: &[Bug] = &[
 /// Bugs that the faults of support between cores show much sooner.
 const SUPPORT: &[Bug] = &[Bug::OldAnswerCounts, Bug::NoCall];
 /// Bugs that need `--transactions`.
-const TRANSACTIONS: RangeInclusive<Bug> = Bug::LocksTestedOnEntry..=Bug::VouchAnyLock;
+const TRANSACTIONS: [RangeInclusive<Bug>; 2] =
+    [Bug::LocksTestedOnEntry..=Bug::VouchAnyLock, Bug::ResolveNotRecorded..=Bug::MarkDroppedEarly];
 /// Bugs that need `--merges`.
-const MERGES: RangeInclusive<Bug> = Bug::FrozenShardThaws..=Bug::ParentKeepsRange;
+const MERGES: [RangeInclusive<Bug>; 2] =
+    [Bug::FrozenShardThaws..=Bug::ParentKeepsRange, Bug::PiecesShareVersion..=Bug::MarkKeptByShard];
 
 /// Prints a table: bug, seeds needed, how many of them reached the bug, and who found it. Fails if one isn't found.
 pub fn run_planted(options: &Options) -> ExitCode {
@@ -74,8 +76,8 @@ pub fn run_planted(options: &Options) -> ExitCode {
             bug: Some(bug),
             elastic: ELASTIC.contains(&bug),
             splits: SPLITS.contains(&bug),
-            transactions: TRANSACTIONS.contains(&bug),
-            merges: MERGES.contains(&bug),
+            transactions: TRANSACTIONS.iter().any(|bugs| bugs.contains(&bug)),
+            merges: MERGES.iter().any(|bugs| bugs.contains(&bug)),
             support: SUPPORT.contains(&bug),
             ..options.change.clone()
         };

@@ -1,0 +1,220 @@
+//! `floe-bench watch`: what watches cost the main job's puts, how soon events come, and how fast rows expire.
+
+use crate::error::BenchError;
+use crate::home::Home;
+use crate::load::executor::{self, Timers};
+use crate::load::phase::{Job, Plan};
+use crate::load::testbed::Testbed;
+use crate::measure::latency::{self, Latency};
+use crate::measure::usage;
+use crate::options::{Output, positive, shard_count};
+use crate::report::{Head, write_json};
+use crate::setup::Setup;
+use crate::text::{micros, whole};
+use clap::{Args, value_parser};
+use floe::watch::{Change, Event, WatchIter};
+use floe::{Client, Error};
+use serde::Serialize;
+use std::time::{Duration, Instant};
+
+/// The key of single puts. The callers have none as short.
+const KEY: &str = "watched";
+/// Expiry has failed if rows stay for so long.
+const PATIENCE: Duration = Duration::from_secs(600);
+
+/// The options of `watch`.
+#[derive(Args, Clone, Debug)]
+pub struct WatchOptions {
+    /// Length of each phase of puts
+    #[arg(long, default_value = "10", value_parser = positive)]
+    seconds: f64,
+    /// Shards
+    #[arg(long, default_value_t = 48, value_parser = shard_count())]
+    shards: u32,
+    /// Rows, with values of 128 bytes
+    #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1..))]
+    keys: u32,
+    /// Callers that put, and then watchers of one key
+    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u32).range(1..))]
+    concurrency: u32,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    head: Head,
+    /// Unwatched, beside a consumer that has stopped, and beside one that takes all.
+    puts_per_cpu_second: [f64; 3],
+    /// That the last one has met.
+    gaps: u64,
+    /// Of a scan, and of a watch's first rows.
+    rows_per_second: [f64; 2],
+    /// From a put's answer to its event.
+    delay_us: Latency,
+    /// Processor time per event, where all watchers have one key.
+    event_cpu_us: f64,
+    expired_per_cpu_second: f64,
+}
+
+#[derive(Default)]
+struct Seen {
+    rows: u64,
+    changes: u64,
+    gaps: u64,
+}
+
+impl Seen {
+    fn take_until(&mut self, events: &mut WatchIter, is_last: fn(&Event) -> bool) -> Result<(), Error> {
+        for event in events {
+            match event? {
+                event if is_last(&event) => break,
+                Event::Rows { rows, .. } => self.rows += rows.len() as u64,
+                Event::Changes { changes, .. } => self.changes += changes.len() as u64,
+                event => self.gaps += u64::from(matches!(event, Event::Gap { .. })),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_caught_up(event: &Event) -> bool {
+    *event == Event::CaughtUp
+}
+
+fn is_of_key(event: &Event) -> bool {
+    matches!(event, Event::Changes { changes, .. } if matches!(&changes[0], Change::Put { key, .. } if key == KEY))
+}
+
+/// Runs the benchmark. Returns false if a value, a row or an event is missing.
+pub fn run(options: &WatchOptions) -> Result<bool, BenchError> {
+    let &WatchOptions { seconds, shards, keys, concurrency, .. } = options;
+    if keys < concurrency {
+        return Err(BenchError::TooFewKeys { keys, concurrency });
+    }
+    let (home, setup) = (
+        Home::new(options.output.dir.as_deref(), false)?,
+        Setup { shards: vec![shards], keys, ..Setup::default() },
+    );
+    let (mut testbed, mut missing) = (Testbed::open(&setup, home.path())?, 0);
+    testbed.load()?;
+    let (client, plan) = (
+        &testbed.client().exactly_once(),
+        Plan::new(Job::Work { reads_percent: 0 }, concurrency, seconds / 10.0, seconds),
+    );
+    let mut puts = |label| {
+        let outcome = testbed.measure(label, &plan);
+        missing += outcome.tally.lost + outcome.tally.wrong;
+        (outcome.tally.ops() as f64 / outcome.cpu.as_secs_f64(), outcome.tally.ops())
+    };
+    let unwatched = puts("unwatched").0;
+    let stopped = changes_of(client, "").map(|_consumer| puts("stopped consumer").0)?;
+    let ((consumed, count), Seen { changes, gaps, .. }) = beside_consumer(client, || puts("consumer"))?;
+    missing += if gaps == 0 { count.saturating_sub(changes) } else { 0 };
+    let report = Report {
+        head: Head::new("watch", home.path()),
+        puts_per_cpu_second: [unwatched, stopped, consumed],
+        gaps,
+        rows_per_second: first_rows(client, &mut missing)?,
+        delay_us: delay(client, (seconds * 100.0).ceil() as u32)?,
+        event_cpu_us: one_key(client, concurrency, (seconds * 10.0).ceil() as u32)?,
+        expired_per_cpu_second: f64::from(keys) / expire(client)?.as_secs_f64(),
+    };
+    testbed.close();
+    let ([scanned, loaded], delay) = (report.rows_per_second.map(whole), report.delay_us);
+    println!("puts per CPU second: {} unwatched", whole(unwatched));
+    println!("  {:.2} of that beside a consumer that has stopped", stopped / unwatched);
+    println!("  {:.2} beside one that takes all, with {gaps} gaps", consumed / unwatched);
+    println!("first rows per second: {loaded}, and {scanned} of a scan");
+    println!("from a put's answer to its event: p50 {}, p99 {}", micros(delay.p50), micros(delay.p99));
+    println!("{concurrency} watchers of one key: {} of CPU time per event", micros(report.event_cpu_us));
+    println!("expired rows per CPU second: {}", whole(report.expired_per_cpu_second));
+    println!("{missing} values, rows or events are missing");
+    write_json(&report, options.output.json.as_deref())?;
+    home.close(missing > 0);
+    Ok(missing == 0)
+}
+
+fn changes_of(client: &Client, prefix: &str) -> Result<WatchIter, Error> {
+    let mut events = client.watch_prefix(prefix).changes_only().into_iter();
+    Seen::default().take_until(&mut events, is_caught_up).map(|()| events)
+}
+
+fn beside_consumer<T>(client: &Client, work: impl FnOnce() -> T) -> Result<(T, Seen), Error> {
+    let (mut events, mut seen, own) = (changes_of(client, "")?, Seen::default(), client.clone());
+    let consumer = std::thread::spawn(move || {
+        seen.take_until(&mut events, is_of_key)?;
+        // The other shards may have more.
+        let mut rest = own.watch(..).changes_only().resume(events.cursor()).into_iter();
+        seen.take_until(&mut rest, is_caught_up).map(|()| seen)
+    });
+    let done = work();
+    // A gap may swallow this put.
+    while !consumer.is_finished() {
+        client.put_blocking(KEY, "")?;
+    }
+    Ok((done, consumer.join().expect("the consumer doesn't panic")?))
+}
+
+fn first_rows(client: &Client, missing: &mut u64) -> Result<[f64; 2], Error> {
+    let (mut seen, mut rows, mut times) = (Seen::default(), 0, [Duration::ZERO; 2]);
+    for _ in 0..5 {
+        let began = Instant::now();
+        client.scan_range(..).into_iter().try_for_each(|row| row.map(|_| rows += 1))?;
+        let scanned = Instant::now();
+        seen.take_until(&mut client.watch(..).into_iter(), is_caught_up)?;
+        times = [times[0] + (scanned - began), times[1] + scanned.elapsed()];
+    }
+    *missing += seen.rows.abs_diff(rows);
+    Ok(times.map(|time| rows as f64 / time.as_secs_f64()))
+}
+
+/// The next poll leaves only after the put's answer here, so a consumer that waits has its event sooner.
+fn delay(client: &Client, puts: u32) -> Result<Latency, Error> {
+    let (mut events, mut delays) = (changes_of(client, KEY)?, latency::histogram());
+    for _ in 0..puts {
+        let answered = client.put_blocking(KEY, "").map(|_| Instant::now())?;
+        Seen::default().take_until(&mut events, is_of_key)?;
+        latency::record(&mut delays, answered);
+    }
+    Ok(latency::latency(&delays))
+}
+
+/// Each put follows when all watchers have the event of the one before.
+fn one_key(client: &Client, watchers: u32, puts: u32) -> Result<f64, Error> {
+    let (cursor, before) = (&changes_of(client, KEY)?.cursor(), usage::cpu_time());
+    let mut streams =
+        Vec::from_iter((0..watchers).map(|_| client.watch_prefix(KEY).resume(cursor.clone()).stream()));
+    let failure = &std::cell::Cell::new(Ok(()));
+    for _ in 0..puts {
+        let put = client.put(KEY, "");
+        executor::run(
+            streams.iter_mut().map(async |stream| {
+                let is_other = |event: &Event| !is_of_key(event) && !matches!(event, Event::Gap { .. });
+                while let Some(event) = stream.next().await
+                    && event.map_err(|it| failure.set(Err(it))).is_ok_and(|it| is_other(&it))
+                {
+                }
+            }),
+            &Timers::default(),
+        );
+        put.wait()?;
+        failure.replace(Ok(()))?;
+    }
+    Ok((usage::cpu_time() - before).as_secs_f64() * 1e6 / f64::from(watchers) / f64::from(puts))
+}
+
+/// The processor time in which all rows expire, from tables.
+fn expire(client: &Client) -> Result<Duration, BenchError> {
+    client.admin().compact_blocking(.., |_| {}).map_err(Error::from)?;
+    let (began, before) = (Instant::now(), usage::cpu_time());
+    client.admin().set_ttl_blocking(.., Some(Duration::from_secs(1)))?;
+    while client.scan_range(..).limit(1).into_iter().next().is_some() {
+        if began.elapsed() > PATIENCE {
+            return Err(BenchError::Command { said: format!("rows haven't expired after {PATIENCE:?}") });
+        }
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    Ok(usage::cpu_time() - before)
+}

@@ -1,0 +1,49 @@
+use super::*;
+use floe_shard::KeyRange;
+
+const TTL_NS: Nanos = 10_000_000_000;
+
+/// One rule, with a mark of the time 0.
+fn marked() -> Expiry {
+    let span = Span::from(KeyRange::all());
+    let mut expiry = Expiry::new(0, Rules::default().with(&span, Some(TTL_NS)).unwrap(), Vec::new());
+    expiry.unsaved.push((1, span, 7));
+    expiry.maybe_tick(0, |_| true);
+    expiry
+}
+
+/// The sweep that begins, when this clock is committed and far more time has passed.
+fn sweep_at(expiry: &mut Expiry, clock: Nanos) -> Option<(Span, Arc<Sweep>)> {
+    let mut task = None;
+    expiry.on_committed(Rules { clock, ..expiry.rules.clone() });
+    expiry.review(3 * TTL_NS, |_| None);
+    expiry.follow_tasks(3 * TTL_NS, |begun| task = Some(begun));
+    let ExpiryTask::Sweep(span, 7, sweep) = task? else { panic!("it is another task") };
+    Some((span, sweep.upgrade()?))
+}
+
+#[test]
+fn only_a_committed_clock_makes_a_mark_due() {
+    let mut expiry = marked();
+    assert!(sweep_at(&mut expiry, TTL_NS - 1).is_none() && sweep_at(&mut expiry, TTL_NS).is_some());
+}
+
+#[test]
+fn a_mark_stays_until_all_its_span_is_swept() {
+    let (mut expiry, rest) = (marked(), Span::Range("m".into(), "".into()));
+    for (asked, left) in [(KeyRange::all().into(), Some(rest.clone())), (rest, None)] {
+        let (span, sweep) = sweep_at(&mut expiry, TTL_NS).unwrap();
+        assert_eq!((span, sweep.rest.set(left), expiry.dropped.len()), (asked, Ok(()), 0));
+        expiry.follow_tasks(TTL_NS, drop);
+    }
+    assert!(sweep_at(&mut expiry, TTL_NS).is_none() && expiry.dropped.len() == 1);
+}
+
+#[test]
+#[cfg(feature = "planted")]
+fn planted_bugs_fail_their_tests() {
+    Bug::plant(Some(Bug::DueBeforeTick));
+    assert!(std::panic::catch_unwind(only_a_committed_clock_makes_a_mark_due).is_err());
+    Bug::plant(Some(Bug::MarkDroppedEarly));
+    assert!(std::panic::catch_unwind(a_mark_stays_until_all_its_span_is_swept).is_err());
+}

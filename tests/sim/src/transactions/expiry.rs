@@ -1,0 +1,86 @@
+//! A few rows that expire. Each is written again at about the time of its sweep. Their range is split, and merged with
+//! its neighbours. No row may go early, and after healing all have to go.
+
+use super::port::{Shared, SimPort};
+use crate::checker::Violation;
+use crate::clock::{MS, SEC};
+use crate::cluster::{Cluster, Traffic};
+use crate::elastic::OPERATOR;
+use bytes::Bytes;
+use floe_core::op::Op;
+use floe_core::placement::MetaRequest;
+use floe_core::routing::port::Port;
+use floe_raft::Nanos;
+use floe_shard::{KeyRange, QueryResult, View};
+use std::sync::Arc;
+
+const TTL_NS: Nanos = SEC;
+const PREFIX: &[u8] = b"\x80\x00u";
+
+pub(super) fn keys() -> impl Iterator<Item = Bytes> {
+    (0..8).map(|at| [PREFIX, &[at]].concat().into())
+}
+
+impl Shared {
+    /// A machine is the first to have this version of a range.
+    pub(super) fn on_written(&mut self, now: Nanos, version: u64, range: &KeyRange, view: &dyn View) {
+        let Ok(QueryResult::Rows(rows, _)) = view.read(&super::workload::scan(range.clone(), None), range)
+        else {
+            unreachable!("the rows are in memory")
+        };
+        for (key, age_ns) in self
+            .history
+            .on_written(now, version, range, &rows)
+            .into_iter()
+            .filter(|it| it.0.starts_with(PREFIX))
+        {
+            self.expired_rows += 1;
+            if age_ns < TTL_NS {
+                self.checker
+                    .violation
+                    .get_or_insert(Violation::new("never early", format!("{key:?} goes after {age_ns} ns")));
+            }
+        }
+    }
+}
+
+impl Cluster {
+    /// Asks once, whatever comes of it. The rule is the first change of all rules, and its removal the second.
+    fn ask_for_rule(&mut self, ttl_ns: Option<Nanos>) {
+        let (version, span) = (ttl_ns.is_none().into(), KeyRange::prefix(PREFIX.into()).into());
+        self.ask_placement_driver(OPERATOR, MetaRequest::SetTtl(Some(version), span, ttl_ns));
+    }
+
+    pub(super) fn renew_row(&mut self, key: Bytes) {
+        if self.traffic != Traffic::Load {
+            return;
+        }
+        self.ask_for_rule(Some(TTL_NS));
+        if self.random.percent(4) {
+            self.split_again(key.to_vec());
+        }
+        let (pause, again) = (TTL_NS + self.random.below(TTL_NS), key.clone());
+        let put = move |port: Arc<SimPort>| async move {
+            let route = port.routing_table().map().locate(&key).expect("the map covers every key").route();
+            let command = floe_shard::encode_put(route.range_epoch, &key, b"expires").expect("it is small");
+            port.send(Op::Write { shard: route.shard, command }, port.now() + SEC).await;
+        };
+        self.operate(put, move |world| world.after(pause, |cluster| cluster.renew_row(again)));
+    }
+
+    /// Demands that all rows go. Then removes the rule, so that the cluster comes to rest.
+    pub(super) fn demand_expiry(&mut self) -> Result<(), Violation> {
+        let (world, end) = (self.transactions.world.clone().expect("the run has one"), self.now() + 30 * SEC);
+        while let Some(key) = keys().find(|key| world.lock().history.row_at(key, u64::MAX).is_some()) {
+            if self.now() > end {
+                return Err(Violation::new("expiry", format!("{key:?} stays")));
+            }
+            self.ask_for_rule(Some(TTL_NS));
+            self.run_for(200 * MS)?;
+        }
+        (0..5).try_for_each(|_| {
+            self.ask_for_rule(None);
+            self.run_for(200 * MS)
+        })
+    }
+}

@@ -1,0 +1,221 @@
+//! Consumers follow ranges of real nodes.
+
+use crate::fixture::*;
+use floe::watch::{Change, Cursor, Event, Watch, WatchIter};
+use floe::{Bytes, Client, KeyRange, NodeId, ReadError, WriteBatch};
+use floe_checker::random::Random;
+use std::collections::BTreeMap;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+#[derive(Default)]
+struct Mirror {
+    rows: BTreeMap<Bytes, Bytes>,
+    cursor: Option<String>,
+    gaps: Vec<KeyRange>,
+    changes: usize,
+}
+
+impl Mirror {
+    /// Follows one stream, from the saved cursor on.
+    fn follow(&mut self, client: &Client, mut is_last: impl FnMut(&Event) -> bool) {
+        let mut events = self
+            .cursor
+            .iter()
+            .map(|it| it.parse().unwrap())
+            .fold(client.watch("b".."y"), Watch::resume)
+            .into_iter();
+        for event in events.by_ref().map(Result::unwrap) {
+            let ends = is_last(&event);
+            match event {
+                Event::Rows { range, rows } => {
+                    self.rows.retain(|key, _| !range.contains(key));
+                    self.rows.extend(rows.into_iter().map(|row| (row.key, row.value.value)));
+                }
+                Event::Changes { changes, .. } => changes.into_iter().for_each(|it| self.apply(it)),
+                Event::Gap { range } => self.gaps.push(range),
+                _ => {}
+            }
+            if ends {
+                break;
+            }
+        }
+        self.cursor = Some(events.cursor().to_string());
+    }
+
+    fn apply(&mut self, change: Change) {
+        self.changes += 1;
+        match change {
+            Change::Put { key, value } => _ = self.rows.insert(key, value),
+            Change::Delete { key } => _ = self.rows.remove(&key),
+            Change::DeleteRange { range } => self.rows.retain(|key, _| !range.contains(key)),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn catch_up(&mut self, client: &Client) {
+        self.follow(client, |event| *event == Event::CaughtUp);
+        let rows = client.scan_range("b".."y").into_iter().map(Result::unwrap);
+        assert!(rows.map(|row| (row.key, row.value.value)).eq(self.rows.clone()));
+    }
+}
+
+pub fn next(events: &mut WatchIter) -> Event {
+    events.map(Result::unwrap).find(|event| *event != Event::Progress).unwrap()
+}
+
+fn write_any(client: &Client, random: &mut Random) {
+    let [one, other] =
+        [(); 2].map(|()| format!("{}{:02}", char::from(b'a' + random.below(26) as u8), random.below(50)));
+    let (value, mut batch) = (random.below(1000).to_string(), WriteBatch::new());
+    match random.below(20) {
+        0 => batch.delete_range(one.clone(), format!("{}~", &one[..1])),
+        1..4 => batch.delete(one),
+        4..8 => batch.add(one, 3),
+        8..12 => batch.put(one, value).add(other, 1),
+        12 => batch.if_absent(one.clone()).put(one, value),
+        _ => batch.put(one, value),
+    };
+    _ = client.write_across_blocking(&batch).unwrap();
+}
+
+#[test]
+fn a_mirror_outlasts_kills_splits_moves_and_merges_and_equals_an_export() {
+    let dir = temp_dir();
+    let mut nodes = Processes::start(dir.path(), 3, "cores = 1");
+    let (client, mut mirror) = (&nodes.client().exactly_once(), Mirror::default());
+    await_rest(client, 3);
+    nodes.says(&["balance", "--mode", "off"]);
+    mirror.catch_up(client);
+    std::thread::scope(|scope| {
+        let ((_running, stop), (consuming, consumed), mirror) =
+            (channel::<()>(), channel::<()>(), &mut mirror);
+        scope.spawn(move || {
+            let mut random = Random::new(1);
+            while consumed.recv_timeout(Duration::from_millis(1)) == Err(RecvTimeoutError::Timeout) {
+                write_any(client, &mut random);
+            }
+        });
+        scope.spawn(move || {
+            let (_consuming, mut random) = (consuming, Random::new(2));
+            while stop.recv_timeout(Duration::ZERO) == Err(RecvTimeoutError::Timeout) {
+                mirror.follow(client, |_| random.percent(2));
+            }
+        });
+        for (node, key) in [(1, "g"), (2, "n"), (3, "t")] {
+            client.admin().split_blocking(key).unwrap();
+            nodes[node].start();
+            await_rest(client, 3);
+        }
+        nodes.add_joining("--set cores=2").start();
+        await_rest(client, 4);
+        let shard = client.admin().shards()[1].0;
+        nodes.says(&["move", &shard.0.to_string(), "--from", "1", "--to", "4"]);
+        eventually(|| client.admin().transfer_leadership(shard, NodeId(4)).wait());
+        client.admin().merge_blocking("t").unwrap();
+    });
+    mirror.catch_up(client);
+    assert!(mirror.changes > 100 && mirror.gaps.iter().map(|it| &it.start).eq(["t"]), "{:?}", mirror.gaps);
+    let lines =
+        mirror.rows.iter().map(|(key, value)| format!("{}\t{}\n", key.escape_ascii(), value.escape_ascii()));
+    assert_eq!(nodes.says(&["export", "--start", "b", "--end", "y"]), String::from_iter(lines));
+}
+
+#[test]
+fn a_consumer_that_stops_gets_a_gap_and_holds_no_memory() {
+    side_by_side(["lsm", "memory"], |store| {
+        let cluster = start_cluster(1, |it| it.set("store.kind", store).set("watch.buffer_bytes", "1MiB"));
+        let (client, mut mirror) = (cluster.client(1), Mirror::default());
+        let mut bare = client.watch("b".."y").changes_only().into_iter();
+        assert_eq!(next(&mut bare), Event::CaughtUp);
+        mirror.catch_up(&client);
+        (0..100).for_each(|key| _ = client.put_blocking([b'c', key], vec![key; 50_000]).unwrap());
+        let metrics = || cluster.engine(1).metrics();
+        eventually(|| holds(metrics().watch_buffer_bytes, |bytes| (1 << 19..=1 << 20).contains(bytes)));
+        mirror.catch_up(&client);
+        assert_eq!(mirror.gaps.len(), 1);
+        assert_eq!(next(&mut bare), Event::Gap { range: mirror.gaps[0].clone() });
+        client.add_blocking("d", 5).and_then(|_| client.add_blocking("d", 2)).unwrap();
+        for sum in ["5", "7"].map(|sum| Change::Put { key: "d".into(), value: sum.into() }) {
+            assert!(matches!(next(&mut bare), Event::Changes { changes, .. } if changes == [sum]));
+        }
+        client.admin().tune_blocking(NodeId(1), &[("watch.keep_for", "1s")]).unwrap();
+        eventually(|| holds(metrics(), |it| (it.watch_buffer_bytes, it.watch_gaps) == (0, 2)));
+    });
+}
+
+#[test]
+fn a_thousand_parked_watchers_take_no_writers_place_and_all_get_their_event() {
+    let cluster = start_cluster(1, |it| it.set("requests_max", 64));
+    for client in [cluster.client(1), cluster.connect().unwrap()] {
+        let streams = Vec::from_iter((0..1000).map(|_| {
+            let mut stream = client.watch_prefix("key").changes_only().stream();
+            assert_eq!(block_on(stream.next()), Some(Ok(Event::CaughtUp)));
+            _ = std::pin::pin!(stream.next()).poll(&mut Context::from_waker(Waker::noop()));
+            stream
+        }));
+        let put = client.put_blocking("key", "").unwrap();
+        for mut stream in streams {
+            let event = std::iter::from_fn(|| block_on(stream.next())).find(|it| *it != Ok(Event::Progress));
+            assert!(matches!(event, Some(Ok(Event::Changes { version, .. })) if version == put), "{event:?}");
+        }
+    }
+}
+
+#[test]
+fn a_cursor_outlasts_a_restart_and_any_other_is_refused_by_name() {
+    let ([mut cluster, other], mut mirror) = ([(); 2].map(|()| start_cluster(1, |it| it)), Mirror::default());
+    mirror.catch_up(&cluster.client(1));
+    cluster.client(1).put_blocking("c", "").unwrap();
+    cluster.restart(1).unwrap();
+    mirror.catch_up(&cluster.client(1));
+    let text = mirror.cursor.unwrap();
+    for (at, end, why) in
+        [(&other, "y", "another cluster"), (&cluster, "z", "another range"), (&cluster, "", "is empty")]
+    {
+        let all = Vec::from_iter(at.client(1).watch("b"..end).resume(text.parse().unwrap()));
+        assert!(matches!(&all[..], [Err(ReadError::Refused(said))] if said.contains(why)), "{all:?}");
+    }
+    assert!((0..text.len()).all(|at| [&text[..at], &text[at + 1..]].concat().parse::<Cursor>().is_err()));
+}
+
+#[test]
+fn a_stream_says_that_its_shard_is_silent_and_goes_on() {
+    let mut cluster = start_cluster(1, |it| it);
+    let mut events = cluster.connect().unwrap().with_timeout(Duration::from_secs(1)).watch(..).into_iter();
+    assert!(events.any(|event| event == Ok(Event::CaughtUp)));
+    cluster.stop(1);
+    assert!(events.find_map(Result::err).unwrap().is_retryable());
+    cluster.restart(1).unwrap();
+    cluster.client(1).put_blocking("back", "").unwrap();
+    assert!(events.take(60).any(|event| format!("{event:?}").contains("back")));
+}
+
+#[test]
+fn the_command_prints_events_and_resumes_from_its_last_line() {
+    let (cluster, dir) = (start_cluster(1, |it| it), temp_dir());
+    let (client, address, file) = (cluster.client(1), cluster.address(1), dir.path().join("cursor"));
+    let version = client.put_blocking("a\"", [0xff]).unwrap();
+    let first = said(address, "watch --prefix a --once");
+    let rows = format!(
+        r#"{{"event":"rows","start":"a","end":"b","rows":[{{"key":"a\"","value_hex":"ff","version":{version}}}]}}"#
+    );
+    assert!(first.contains(&rows) && first.contains(r#"{"event":"caught_up"}"#), "{first}");
+    std::fs::write(&file, first.rsplit('"').nth(1).unwrap()).unwrap();
+    client
+        .write_blocking(WriteBatch::new().delete("a1").delete_range("0", "z").put("a2", ""))
+        .unwrap()
+        .written()
+        .unwrap();
+    let words = ["watch", "--prefix", "a", "--resume", file.to_str().unwrap()];
+    let mut watch = Process::start(floe().args(words).args(["--endpoints", address]));
+    watch.await_line(
+        r#"[{"op":"delete","key":"a1"},{"op":"delete_range","start":"a","end":"b"},{"op":"put","#,
+    );
+    watch.signal("TERM");
+    let (rest, status) = watch.rest();
+    assert!(status.success() && rest.lines().last().unwrap().starts_with(r#"{"event":"cursor""#), "{rest}");
+    std::fs::write(&file, "floe1.0").unwrap();
+    assert!(fails(address, &words).contains("cursor: the cursor is damaged"));
+}
