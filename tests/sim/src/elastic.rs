@@ -194,7 +194,10 @@ impl Cluster {
         let id = NodeId(self.nodes.len() as u64 + 1);
         let node_info =
             NodeInfo { store: store_of(id, 0), address: first_address(id), ..NodeInfo::default() };
-        self.ask_placement_driver(JOINER, MetaRequest::Change(Change::Join(node_info, String::new())));
+        self.ask_placement_driver(
+            JOINER,
+            MetaRequest::Change(Change::Join(node_info, self.plan.machine_kind())),
+        );
     }
 
     /// Takes what came of a meta request, if anything. A newcomer may crash before it has noted its number, and then

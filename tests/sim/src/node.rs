@@ -180,7 +180,7 @@ impl Node {
                 ..NodeInfo::default()
             },
             listed: listed.map(|&node| (node, first_address(node))).collect(),
-            machine: String::new(),
+            machine: plan.machine_kind(),
             can_split: true,
             can_merge: true,
             has_files: true,

@@ -541,6 +541,11 @@ impl Plan {
         self.load.transacts && self.seed % 3 == 1
     }
 
+    /// What the nodes call their machine. Only the rows of a built-in store expire.
+    pub(crate) fn machine_kind(&self) -> String {
+        if self.watches() { floe_shard::kinds::LSM_KIND.into() } else { String::new() }
+    }
+
     /// The settings of a running core. Buffers of watches overflow often, rarely or never.
     pub(crate) fn tuning(&self, shard: ShardConfig) -> CoreTuning {
         let mut tuning =

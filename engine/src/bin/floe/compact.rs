@@ -1,6 +1,5 @@
 //! `floe compact`: merges the tables of a range now.
 
-
 use clap::Args;
 
 use crate::Failure;
