@@ -1,5 +1,5 @@
-//! What a shard's leader is asked besides reads and writes: by transactions, snapshots, watches, merges and restores. All but
-//! `Propose` may be repeated. Their archived layouts are part of the protocol, so a new variant comes last.
+//! What a shard's leader is asked besides reads and writes: by transactions, snapshots, watches, merges and restores.
+//! All but `Propose` may be repeated. Their archived layouts are part of the protocol, so a new variant comes last.
 
 // The derive makes types for the variants' fields without carrying the docs over.
 #![allow(missing_docs)]

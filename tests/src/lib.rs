@@ -22,6 +22,9 @@ mod pages {
     #[doc = include_str!("../../docs/src/transactions.md")]
     struct Transactions;
 
+    #[doc = include_str!("../../docs/src/watches.md")]
+    struct Watches;
+
     #[doc = include_str!("../../docs/src/tuning.md")]
     struct Tuning;
 }

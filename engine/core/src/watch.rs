@@ -1,5 +1,5 @@
-//! A consumer's side of a watch. It pulls, through a [`Port`](crate::routing::port::Port), so no node keeps anything for
-//! it. `shard/src/changes.rs` has the other side.
+//! A consumer's side of a watch. It pulls, through a [`Port`](crate::routing::port::Port), so no node keeps anything
+//! for it. `shard/src/changes.rs` has the other side.
 //!
 //! - `cursor`: what the consumer has, as of the events that it was given.
 //! - `feed`: what one shard is asked next.

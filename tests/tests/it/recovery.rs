@@ -1,6 +1,6 @@
 //! Processes lose their majority under load, and are recovered by the commands of recovery.md.
 
-use crate::fixture::{Processes, await_cluster, await_rest, client_at, run_line, said, temp_dir};
+use crate::fixture::{Processes, await_cluster, await_rest, client_at, holds, run_line, said, temp_dir};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Output;
@@ -96,8 +96,7 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
             .all(|(key, version)| client.exactly_once().put_blocking(key, "after").unwrap() > version)
     );
 
-    let rules = outcome(&nodes, "ttl").1;
-    assert!(rules.contains("no rows expire") && rules.contains("has removed the rule \"logs/\""), "{rules}");
+    holds(outcome(&nodes, "ttl").1, |it| it.starts_with("no rows expire") && it.contains("logs/")).unwrap();
     // The bar outlasts a crash, and a lost node that comes back harms nothing.
     nodes.kill(&[1]);
     [1, lost[0]].into_iter().for_each(|node| nodes[node].start());

@@ -119,7 +119,10 @@ fn a_mirror_outlasts_kills_splits_moves_and_merges_and_equals_an_export() {
     assert!(mirror.changes > 100 && mirror.gaps.iter().map(|it| &it.start).eq(["t"]), "{:?}", mirror.gaps);
     let lines =
         mirror.rows.iter().map(|(key, value)| format!("{}\t{}\n", key.escape_ascii(), value.escape_ascii()));
-    assert_eq!(nodes.says(&["export", "--start", "b", "--end", "y"]), String::from_iter(lines));
+    assert_eq!(
+        nodes.says(&["export", "--format", "tsv", "--start", "b", "--end", "y"]),
+        String::from_iter(lines)
+    );
 }
 
 #[test]
@@ -186,7 +189,7 @@ fn a_stream_says_that_its_shard_is_silent_and_goes_on() {
     let mut events = cluster.connect().unwrap().with_timeout(Duration::from_secs(1)).watch(..).into_iter();
     assert!(events.any(|event| event == Ok(Event::CaughtUp)));
     cluster.stop(1);
-    assert!(events.find_map(Result::err).unwrap().is_retryable());
+    holds(events.find_map(Result::err).unwrap(), ReadError::is_retryable).unwrap();
     cluster.restart(1).unwrap();
     cluster.client(1).put_blocking("back", "").unwrap();
     assert!(events.take(60).any(|event| format!("{event:?}").contains("back")));

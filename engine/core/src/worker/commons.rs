@@ -1,7 +1,8 @@
 //! [`Commons`]: what the cores of a node have in common, and how one core takes its share.
 //!
-//! Each core owns an equal part of the log's memory, of its disk space and of the watches' buffers, so none ever waits for another. It may
-//! *borrow* what the others leave. When they need their parts, its limit falls, and it flushes or drops the rest.
+//! Each core owns an equal part of the log's memory, of its disk space and of the watches' buffers, so none ever waits
+//! for another. It may *borrow* what the others leave. When they need their parts, its limit falls, and it flushes or
+//! drops the rest.
 
 use super::context::Context;
 use crate::protocol::control::figures::CoreLoad;

@@ -10,7 +10,7 @@ use super::slab::Slab;
 use crate::mailbox::completions::Places;
 use crate::session::frames::Outgoing;
 use bytes::Bytes;
-use floe_core::op::{Lane, Reply};
+use floe_core::op::{Lane, NODE_STOPPED, Reply};
 use floe_core::placement::PROTOCOL_0_4;
 use floe_core::protocol::codec::{ClientMessage, Info, MapInfo, PlainAnswer, encode_info};
 use floe_core::protocol::control::listing::{LEADERS_MAX, Lookup, Members};
@@ -352,7 +352,13 @@ impl Table {
             Reply::Refused(refusal @ (Refusal::Unavailable { .. } | Refusal::NotLeader { .. })) => {
                 pending.avoid = Some(at);
                 // `NotLeader` isn't kept: if no node finds a leader, the request ends as timed out.
-                pending.refusal = matches!(refusal, Refusal::Unavailable { .. }).then(|| Box::new(refusal));
+                pending.refusal = match refusal {
+                    // That text says that no retry helps, which holds only for a client inside the node.
+                    Refusal::Unavailable { reason } if reason == NODE_STOPPED => {
+                        Some(Refusal::Unavailable { reason: "the node has shut down".into() }.into())
+                    }
+                    other => matches!(other, Refusal::Unavailable { .. }).then(|| other.into()),
+                };
                 // The request is parked first. If this is the only node, it would otherwise be asked without a pause.
                 pending.place = Place::Parked;
                 self.has_parked = true;
