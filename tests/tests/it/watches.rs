@@ -219,6 +219,10 @@ fn the_command_prints_events_and_resumes_from_its_last_line() {
     watch.signal("TERM");
     let (rest, status) = watch.rest();
     assert!(status.success() && rest.lines().last().unwrap().starts_with(r#"{"event":"cursor""#), "{rest}");
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut unheard = floe().args(["watch", "--endpoints", address]).stdout(writer).spawn().unwrap();
+    await_that("it ends with its reader", || unheard.try_wait().unwrap().is_some());
     std::fs::write(&file, "floe1.0").unwrap();
     assert!(fails(address, &words).contains("cursor: the cursor is damaged"));
 }

@@ -44,7 +44,7 @@ pub fn run(args: WatchArgs) -> Result<(), Failure> {
         watch = watch.resume(cursor);
     }
     let mut stream = if args.changes_only { watch.changes_only() } else { watch }.stream();
-    let say = |fields: String| crate::print(&format!("{{\"event\":{fields}}}\n"));
+    let say = |fields: String| crate::show(format!("{{\"event\":{fields}}}\n").as_bytes());
     let of_cursor = |cursor: Cursor| format!("\"cursor\",\"cursor\":\"{cursor}\"");
     while let Ok(Some(event)) = interrupt.wait(stream.next()) {
         let event = event.map_err(|error| match error.is_retryable() {
@@ -66,7 +66,7 @@ pub fn run(args: WatchArgs) -> Result<(), Failure> {
             break;
         }
     }
-    Ok(say(of_cursor(stream.cursor()))?)
+    say(of_cursor(stream.cursor()))
 }
 
 fn read_cursor(path: &Path) -> Result<Cursor, String> {
