@@ -1,4 +1,4 @@
-//! [`Expiry`]: how the meta shard's leader lets rows expire, although no row has a time.
+//! `Expiry`: how the meta shard's leader lets rows expire, although no row has a time.
 //!
 //! Each tenth of a TTL it asks the shards for the version of their last write. If that has risen it becomes a *mark*: a
 //! span, a version, and a time that was taken afterwards. While there are marks, one batch per interval, the *tick*,

@@ -71,7 +71,6 @@ use floe_shard::request::Refusal;
 use floe_shard::{Descriptor, KeyRange, ShardId};
 use lane::Lane;
 use parking_lot::{Condvar, Mutex};
-use std::net::ToSocketAddrs;
 use std::sync::{Arc, OnceLock};
 
 /// The connections of a client. Dropping it ends them; what was not answered yet has an unknown outcome.
