@@ -13,7 +13,7 @@ const fn job(name: &'static str, seconds: u32, line: &'static str) -> Job {
 }
 
 /// The jobs, in the order of a round. Those that are compared with each other run side by side in time.
-pub const JOBS: [Job; 27] = [
+pub const JOBS: [Job; 24] = [
     job("floor", 6, "put-floor --seconds 4"),
     job("puts", 37, "cluster --phases put --seconds 30"),
     job("gets", 16, "cluster --phases get,mixed --seconds 4"),
@@ -33,9 +33,6 @@ pub const JOBS: [Job; 27] = [
     job("idle", 28, "idle --shards 1,10000 --seconds 4"),
     job("bank", 10, "bank --seconds 8 --audit-every 0"),
     job("bank-one-caller", 3, "bank --accounts 10000 --concurrency 1 --seconds 2 --audit-every 0"),
-    job("tpcc", 22, "tpcc --seconds 5"),
-    job("watch", 30, "watch --seconds 5"),
-    job("idle-watch", 25, "idle --shards 10000 --seconds 10 --watch"),
     job("overload", 20, "overload --concurrency 4096 --seconds 3"),
     job("split", 15, "split --splits 30 --megabytes 50"),
     job("merge", 17, "merge --shards 100"),
@@ -53,8 +50,6 @@ impl Job {
             "peer" => "--seconds 0.1 --keys 1000",
             "idle" => "--seconds 0.3 --shards 1,3",
             "bank" => "--seconds 0.2 --accounts 100 --concurrency 2 --shards 5",
-            "tpcc" => "--seconds 0.3 --scale 1 --terminals 1,2,3",
-            "watch" => "--seconds 0.2 --keys 500 --concurrency 8 --shards 3",
             "import" => "--rows 1000 --shards 3",
             "merge" => "--shards 2 --rate 100",
             "elastic" => "--megabytes 1 --shards 3 --quiet 1 --move-megabytes 2",

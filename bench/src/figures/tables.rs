@@ -93,13 +93,12 @@ pub const HEADLINE: Table = Table {
         ),
         row("**remote gets** of 14 MB; 1,024 callers of one client, over loopback TCP", "remote", SECOND),
         row("**transactions** that read and write two rows in two shards; 1,024 callers", "bank", ""),
-        row("**TPC-C's transactions** on the hot rows of one warehouse; 64 terminals", "tpcc", "/runs/2"),
         row("**10,000 shards**: puts as above, all shards in use", "shards", FIRST),
     ],
 };
 
 /// The tables of the page on performance.
-pub const TABLES: [Table; 17] = [
+pub const TABLES: [Table; 15] = [
     Table {
         name: "puts",
         title: "Puts",
@@ -202,38 +201,6 @@ pub const TABLES: [Table; 17] = [
         rows: &[
             row("transfers, 1,024 callers", "bank", ""),
             row("transfers, one caller", "bank-one-caller", ""),
-        ],
-    },
-    Table {
-        name: "tpcc",
-        title: "TPC-C's transactions",
-        columns: RATES,
-        rows: &[
-            row("one terminal", "tpcc", "/runs/0"),
-            row("10 terminals", "tpcc", "/runs/1"),
-            row("64 terminals", "tpcc", "/runs/2"),
-        ],
-    },
-    Table {
-        name: "watches",
-        title: "Watches and expiry",
-        columns: ONE_FIGURE,
-        rows: &[
-            row("puts per CPU second, unwatched", "watch", "/puts_per_cpu_second/0"),
-            row("beside a consumer that has stopped", "watch", "/puts_per_cpu_second/1"),
-            row("beside a consumer that takes all", "watch", "/puts_per_cpu_second/2"),
-            row("that consumer's gaps", "watch", "/gaps"),
-            Row("from a put's answer to its event, p50", "watch", "/delay_us/p50", micros),
-            Row("CPU time per event, 1,024 watchers of one key", "watch", "/event_cpu_us", micros),
-            row("a watch's first rows per second", "watch", "/rows_per_second/1"),
-            row("a scan's rows per second", "watch", "/rows_per_second/0"),
-            Row(
-                "share of one processor, 10,000 idle shards with a watch",
-                "idle-watch",
-                "/figures/0/cpu_percent",
-                percent,
-            ),
-            row("expired rows per CPU second, from tables", "watch", "/expired_per_cpu_second"),
         ],
     },
     Table {

@@ -6,7 +6,7 @@ use crate::clock::MS;
 use floe_core::routing::port::Port;
 use floe_raft::Nanos;
 use floe_shard::KeyRange;
-use floe_shard::transaction::{Change, SmallBytes};
+use floe_shard::transaction::{Change, SmallBytes, Span};
 use std::sync::Arc;
 
 pub(super) async fn any(port: Arc<SimPort>) {
@@ -22,7 +22,10 @@ pub(super) async fn in_quiet(port: Arc<SimPort>) {
     for pause_ns in [20 * MS, 20 * MS, 2_000 * MS] {
         reads_around_commit(port.clone(), pause_ns).await;
     }
-    commit_during_round(port).await;
+    commit_during_round(port.clone()).await;
+    for _ in 0..12 {
+        commit_during_page(port.clone()).await;
+    }
 }
 
 /// Keys that are no counters.
@@ -50,6 +53,16 @@ async fn reads_around_commit(port: Arc<SimPort>, pause_ns_max: Nanos) {
     drop(attempt.get_many(&keys[..1]).await);
     committed.await;
     port.sleep(port.below(pause_ns_max)).await;
+    drop(attempt.get_many(&keys[1..]).await);
+}
+
+/// A commit may be applied while a job reads the page of one of its keys. The other key is read afterwards.
+async fn commit_during_page(port: Arc<SimPort>) {
+    let (keys, attempt) = (any_keys(&port), Attempt::begin(&port));
+    let committed = start(commit(port.clone(), keys.clone()));
+    port.sleep(port.below((MS / 4) << port.below(5))).await;
+    drop(attempt.read(Span::Range(keys[0].clone(), keys[0].successor().successor()), 0, false).await);
+    committed.await;
     drop(attempt.get_many(&keys[1..]).await);
 }
 
