@@ -229,7 +229,10 @@ impl MultiRaft {
     }
 
     fn own_persisted(&mut self, slot: usize, write: WriteId) {
-        while let Some((_, what)) = self.table[slot].work.own_writes.pop_front_if(|(own, _)| *own <= write) {
+        // These numbers have 32 bits, and wrap round.
+        let is_durable = |own: WriteId| write.0.wrapping_sub(own.0) as i32 >= 0;
+        while let Some((_, what)) = self.table[slot].work.own_writes.pop_front_if(|(own, _)| is_durable(*own))
+        {
             match what {
                 OnDurable::Boot => self.finish_boot(slot),
                 OnDurable::Remove(generation) => {

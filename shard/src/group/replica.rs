@@ -112,11 +112,12 @@ pub(crate) struct Replica {
     pub(crate) last_write: u64,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) base: Base,
-    own_write_next: u64,
+    /// It wraps round.
+    own_write_next: u32,
     /// Proposals whose fate isn't known.
     pub(crate) proposals: Lazy<Proposals>,
     /// Bytes proposed since the last turn.
-    pub(crate) turn_bytes: usize,
+    pub(crate) turn_bytes: u32,
     pub(crate) work: Lazy<Work>,
     pub(crate) routes: Routes,
     /// It led at its last turn.
@@ -354,8 +355,8 @@ impl Replica {
     pub(crate) fn write_own(&mut self, record: LogWrite, on_durable: Option<OnDurable>) {
         self.work.own_records.push(record);
         if let Some(what) = on_durable {
-            self.work.own_writes.push_back((WriteId(OWN_WRITE | self.own_write_next), what));
-            self.own_write_next += 1;
+            self.work.own_writes.push_back((WriteId(OWN_WRITE | u64::from(self.own_write_next)), what));
+            self.own_write_next = self.own_write_next.wrapping_add(1);
         }
     }
 

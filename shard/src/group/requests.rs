@@ -103,7 +103,7 @@ impl Replica {
     }
 
     fn fits_turn(&self, command: &[u8], bytes_max: usize) -> bool {
-        (self.turn_bytes == 0 || self.turn_bytes + command.len() <= bytes_max)
+        (self.turn_bytes == 0 || self.turn_bytes as usize + command.len() <= bytes_max)
             && !self.work.merge.holds_writers()
     }
 
@@ -120,7 +120,7 @@ impl Replica {
                 return Ok(());
             }
         }
-        self.turn_bytes += command.len();
+        self.turn_bytes = self.turn_bytes.saturating_add(command.len() as u32);
         self.propose(now, id, EntryKind::Command, version, command)?;
         outbox.stats.proposals += 1;
         Ok(())
