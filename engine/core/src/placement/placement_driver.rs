@@ -33,6 +33,7 @@ const NODE_INFO_BYTES_MAX: usize = 700;
 #[derive(Clone, Copy, Default)]
 struct Notes {
     heard_at: Option<Nanos>,
+    boot_epoch: u64,
     room: u64,
     replicas: u64,
     lacks_meta_since: Option<Nanos>,
@@ -115,7 +116,7 @@ impl PlacementDriver {
                 self.change(now, change, draft).map(|()| MetaReply::Changed(draft.clone()))?
             }
             MetaRequest::ChangeAt(version, change) => self.change_at(now, *version, change, draft)?,
-            MetaRequest::Status => MetaReply::Status(self.survey(now, draft).0),
+            MetaRequest::Status => MetaReply::Status(self.status(now, draft)),
             MetaRequest::Explain(shard) => {
                 MetaReply::Explanation(self.planner(now, draft).explain(self.listing(*shard)?))
             }
@@ -266,6 +267,14 @@ impl PlacementDriver {
         surveyed
     }
 
+    /// A node is up from its first report on, but its new address shows only once that start is committed.
+    fn status(&mut self, now: Nanos, committed: &Registry) -> ClusterStatus {
+        let mut status = self.survey(now, committed).0;
+        let mut heard = committed.members().map(|it| &it.node_info).filter(|it| self.is_heard(now, it.node));
+        status.is_settled &= heard.all(|it| it.boot_epoch >= self.notes(it.node).boot_epoch);
+        status
+    }
+
     fn note_stalls(&mut self, now: Nanos, registry: &Registry) {
         let write = self.write_error.take().map(|why| Waiting {
             order: Order::MetaWrite,
@@ -294,7 +303,7 @@ impl PlacementDriver {
         let votes = self.directory.get(0).is_some_and(|meta| meta.voters().any(|voter| voter == node));
         let notes = self.notes.entry(node).or_default();
         (notes.heard_at, notes.room, notes.replicas) = (Some(now), report.room, report.replicas);
-        notes.lacks_merge = !report.can_merge;
+        (notes.lacks_merge, notes.boot_epoch) = (!report.can_merge, boot_epoch);
         notes.lacks_meta_since =
             notes.lacks_meta_since.or(Some(now)).filter(|_| votes && !report.has_meta_replica);
         let pause = self.interval_ns / if draft.is_busy() || !self.merges.is_idle() { 20 } else { 2 };
