@@ -205,7 +205,9 @@ impl Expiry {
 
     /// Takes in what tasks have brought, and begins the next sweeps. Returns how many rows were deleted.
     pub fn follow_tasks(&mut self, now: Nanos, mut start: impl FnMut(ExpiryTask)) -> u64 {
-        for (rule, ask_at, survey) in self.surveys.extract_if(.., |(.., it)| it.found.get().is_some()) {
+        // A node that is still starting drops tasks. Those have failed, and are begun again.
+        let is_over = |survey: &Arc<Survey>| survey.found.get().is_some() || Arc::strong_count(survey) == 1;
+        for (rule, ask_at, survey) in self.surveys.extract_if(.., |(.., it)| is_over(it)) {
             for (span, version) in survey.found.get().into_iter().flatten() {
                 let track = self.tracks.entry((rule, span.clone())).or_default();
                 self.unsaved.extend((*version > track.version).then(|| (rule, span.clone(), *version)));
@@ -214,7 +216,7 @@ impl Expiry {
         }
         let mut deleted = 0;
         self.sweeps.retain(|id, (_, sweep)| {
-            let rest = sweep.rest.get();
+            let (has_task, rest) = (Arc::weak_count(sweep) > 0, sweep.rest.get());
             deleted += sweep.deleted.swap(0, Relaxed);
             let marks = &mut self.tracks.get_mut(id).expect("a track stays while it is swept").marks;
             match rest {
@@ -224,7 +226,7 @@ impl Expiry {
                 Some(_) => self.dropped.extend(marks.pop_front().map(|mark| mark.row)),
                 None => {}
             }
-            rest.is_none()
+            rest.is_none() && has_task
         });
         for (&node, due) in &mut self.due {
             while self.sweeps.values().filter(|it| it.0 == node).count() < SWEEPS_MAX

@@ -40,6 +40,18 @@ fn a_mark_stays_until_all_its_span_is_swept() {
 }
 
 #[test]
+fn tasks_that_are_dropped_are_begun_again() {
+    let (mut expiry, mut surveys) = (marked(), 0);
+    let map = ShardMap::new(floe_shard::pre_split(&[floe_shard::NodeId(1)], 1, 1));
+    for _ in 0..2 {
+        assert!(sweep_at(&mut expiry, TTL_NS).is_some());
+        expiry.survey(0, &map, |_| surveys += 1);
+        expiry.follow_tasks(0, drop);
+    }
+    assert_eq!(surveys, 2);
+}
+
+#[test]
 #[cfg(feature = "planted")]
 fn planted_bugs_fail_their_tests() {
     Bug::plant(Some(Bug::DueBeforeTick));
