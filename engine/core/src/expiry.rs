@@ -205,7 +205,7 @@ impl Expiry {
 
     /// Takes in what tasks have brought, and begins the next sweeps. Returns how many rows were deleted.
     pub fn follow_tasks(&mut self, now: Nanos, mut start: impl FnMut(ExpiryTask)) -> u64 {
-        // A node that is still starting drops tasks. Those have failed, and are begun again.
+        // A task that was dropped has failed, and is begun again.
         let is_over = |survey: &Arc<Survey>| survey.found.get().is_some() || Arc::strong_count(survey) == 1;
         for (rule, ask_at, survey) in self.surveys.extract_if(.., |(.., it)| is_over(it)) {
             for (span, version) in survey.found.get().into_iter().flatten() {
