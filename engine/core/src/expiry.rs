@@ -79,12 +79,14 @@ pub(crate) struct Expiry {
     dropped: Vec<Bytes>,
     /// By rule.
     survey_at: BTreeMap<u64, Nanos>,
-    surveys: Vec<(u64, Nanos, Arc<Survey>)>,
+    surveys: BTreeMap<u64, (Nanos, Arc<Survey>)>,
+    /// Since when each survey of a rule has missed a shard. Its rows get no mark meanwhile.
+    unheard_since: BTreeMap<u64, Nanos>,
     /// Tracks with a due mark, by the node that leads. The next one comes last.
     due: BTreeMap<Option<u64>, Vec<(u64, Span)>>,
     sweeps: BTreeMap<(u64, Span), (Option<u64>, Arc<Sweep>)>,
     /// By rule.
-    pub overdue_ns: BTreeMap<u64, Nanos>,
+    overdue_ns: BTreeMap<u64, Nanos>,
 }
 
 impl Expiry {
@@ -112,7 +114,7 @@ impl Expiry {
     /// Takes the committed row. Sweeps under other rules end after their batch.
     pub fn on_committed(&mut self, rules: Rules) {
         if rules.version != self.rules.version {
-            (self.sweeps, self.survey_at, self.surveys) = Default::default();
+            (self.sweeps, self.survey_at, self.surveys, self.unheard_since) = Default::default();
             self.tracks.values_mut().for_each(|track| track.ask_at = 0);
         }
         self.rules = rules;
@@ -151,6 +153,12 @@ impl Expiry {
         });
         due.sort_unstable();
         due.into_iter().for_each(|(.., id)| self.due.entry(leader_at(id.1.start())).or_default().push(id));
+    }
+
+    /// By how much the rows of a rule are late, because a shard can't be swept or doesn't answer.
+    pub fn overdue_ns(&self, now: Nanos, rule: &Rule) -> Nanos {
+        let unheard_ns = self.unheard_since.get(&rule.id).map_or(0, |since| now - since);
+        unheard_ns.max(self.overdue_ns.get(&rule.id).copied().unwrap_or(0))
     }
 
     /// Has `write` propose a tick, if there are marks. It says whether the batch has entered the log.
@@ -195,9 +203,9 @@ impl Expiry {
                 next_at = next_at.min(ask_at);
             }
             self.survey_at.insert(*id, next_at);
-            if !shards.is_empty() && self.surveys.iter().all(|(rule, ..)| rule != id) {
+            if !shards.is_empty() && !self.surveys.contains_key(id) {
                 let survey = Arc::new(Survey { shards, found: OnceLock::new() });
-                self.surveys.push((*id, now + ttl_ns / SURVEYS_PER_TTL, survey.clone()));
+                self.surveys.insert(*id, (now + ttl_ns / SURVEYS_PER_TTL, survey.clone()));
                 start(ExpiryTask::Survey(survey));
             }
         }
@@ -207,7 +215,11 @@ impl Expiry {
     pub fn follow_tasks(&mut self, now: Nanos, mut start: impl FnMut(ExpiryTask)) -> u64 {
         // A task that was dropped has failed, and is begun again.
         let is_over = |survey: &Arc<Survey>| survey.found.get().is_some() || Arc::strong_count(survey) == 1;
-        for (rule, ask_at, survey) in self.surveys.extract_if(.., |(.., it)| is_over(it)) {
+        for (rule, (ask_at, survey)) in self.surveys.extract_if(.., |_, (_, it)| is_over(it)) {
+            match survey.found.get().is_some_and(|found| found.len() == survey.shards.len()) {
+                true => _ = self.unheard_since.remove(&rule),
+                false => _ = self.unheard_since.entry(rule).or_insert(now),
+            }
             for (span, version) in survey.found.get().into_iter().flatten() {
                 let track = self.tracks.entry((rule, span.clone())).or_default();
                 self.unsaved.extend((*version > track.version).then(|| (rule, span.clone(), *version)));

@@ -52,6 +52,19 @@ fn tasks_that_are_dropped_are_begun_again() {
 }
 
 #[test]
+fn a_rule_is_overdue_while_a_shard_does_not_answer() {
+    let (mut expiry, map) = (marked(), ShardMap::new(floe_shard::pre_split(&[floe_shard::NodeId(1)], 1, 1)));
+    for (now, answers, overdue_ns) in [(10, 0, 0), (50, 0, 40), (60, 1, 0)] {
+        expiry.survey(now, &map, |task| {
+            let ExpiryTask::Survey(survey) = task else { panic!("it is another task") };
+            survey.found.set(vec![(KeyRange::all().into(), 7); answers]).unwrap();
+        });
+        expiry.follow_tasks(now, drop);
+        assert_eq!(expiry.overdue_ns(now, &expiry.rules.all[0]), overdue_ns);
+    }
+}
+
+#[test]
 #[cfg(feature = "planted")]
 fn planted_bugs_fail_their_tests() {
     Bug::plant(Some(Bug::DueBeforeTick));

@@ -53,10 +53,8 @@ impl ExpirySeat {
         let (metrics, mut start) =
             (&cx.config.metrics, |task| cx.effects.tasks.push(BackgroundTask::Expiry(task)));
         add(&metrics.ttl_deleted_rows, self.expiry.follow_tasks(cx.now, &mut start));
-        set(
-            &metrics.ttl_overdue_seconds,
-            self.expiry.overdue_ns.values().max().map_or(0, |ns| ns / 1_000_000_000),
-        );
+        let overdue_ns = self.expiry.rules.all.iter().map(|rule| self.expiry.overdue_ns(cx.now, rule)).max();
+        set(&metrics.ttl_overdue_seconds, overdue_ns.unwrap_or(0) / 1_000_000_000);
         if cx.now >= self.survey_at {
             // The tick follows when most shards have answered.
             (self.survey_at, self.tick_at) =
@@ -77,8 +75,7 @@ impl ExpirySeat {
         driver: &PlacementDriver,
         cx: &mut Context,
     ) -> Result<Option<MetaReply>, String> {
-        let (Some(may_write), Expiry { rules, overdue_ns, .. }) = (self.read(driver, cx), &self.expiry)
-        else {
+        let (Some(may_write), rules) = (self.read(driver, cx), &self.expiry.rules) else {
             return Ok(None);
         };
         if let MetaRequest::SetTtl(seen, span, ttl_ns) = request {
@@ -101,7 +98,7 @@ impl ExpirySeat {
                 return Ok(Some(MetaReply::Version(rules.version)));
             }
         }
-        let all = rules.all.iter().map(|rule| (rule.clone(), overdue_ns.get(&rule.id).copied().unwrap_or(0)));
+        let all = rules.all.iter().map(|rule| (rule.clone(), self.expiry.overdue_ns(cx.now, rule)));
         Ok(Some(MetaReply::Ttls(all.collect(), rules.removed.clone())))
     }
 }
