@@ -36,7 +36,7 @@ const NOTICE_EVERY: Duration = Duration::from_millis(500);
 )]
 pub struct NodeArgs {
     /// The node's configuration file; `floe config` prints one with the defaults. Options override the file.
-    #[arg(long, value_name = "FILE", required_unless_present_any = ["new", "join"])]
+    #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Found a cluster alone. Once others have joined, start this node with --join, too.
     #[arg(long, conflicts_with = "join")]
@@ -82,7 +82,10 @@ impl NodeArgs {
         let mut settings = match &self.config {
             Some(file) if names_cluster => config_file::read_partial(file)?,
             Some(file) => config_file::read_settings(file)?,
-            None => of_new_node(),
+            None if names_cluster => of_new_node(),
+            None => {
+                return Err("name the node's cluster with --new, --join HOST:PORT or --config FILE".into());
+            }
         };
         if self.new && !settings.config.members.iter().all(|member| member.node == settings.config.node) {
             return Err("--new founds a cluster alone, but the configuration names other nodes".into());
