@@ -327,8 +327,12 @@ fn write(path: &Path, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
 }
 
 fn create_empty(path: &Path) -> Result<File, DiskError> {
-    path.parent().map_or(Ok(()), make_dirs)?;
-    File::create(path).map_err(|error| disk_error("creating", path, &error))
+    let mut file = File::create(path);
+    if file.is_err() {
+        path.parent().map_or(Ok(()), make_dirs)?;
+        file = File::create(path);
+    }
+    file.map_err(|error| disk_error("creating", path, &error))
 }
 
 fn save(path: &Path, file: File, data: Box<dyn Dump>, is_passing: bool) -> Result<u64, DiskError> {

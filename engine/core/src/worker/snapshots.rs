@@ -1,8 +1,8 @@
 //! Saves, reads and removes the snapshots of state machines: `dump/s<shard>-r<replica>-g<generation>`. Also runs the
 //! jobs in which state machines use files of their own.
 //!
-//! A snapshot is saved under a temporary name, renamed, and its directory synced; only then may a WAL
-//! record name it. A file that no record names is a stray and is removed at start.
+//! A snapshot is saved, and its directory synced; only then may a WAL record name it. A file that no record names is
+//! never read, and is removed at start. So a snapshot needs no temporary name.
 
 use bytes::Bytes;
 use floe_raft::{ReplicaId, if_planted};
@@ -25,7 +25,7 @@ pub fn snapshot_name(shard: ShardId, replica: ReplicaId, generation: u64) -> Str
     format!("s{:016x}-r{:x}-g{generation:x}", shard.0, replica.get())
 }
 
-/// Which shard a file in the directory belongs to; also for temporary names.
+/// Which shard a file in the directory belongs to; also for the temporary names of earlier releases.
 pub fn snapshot_shard(name: &str) -> Option<ShardId> {
     let id = name.strip_prefix('s')?.get(..16)?;
     u64::from_str_radix(id, 16).ok().map(ShardId)
@@ -34,8 +34,7 @@ pub fn snapshot_shard(name: &str) -> Option<ShardId> {
 #[derive(Clone, Copy)]
 enum Step {
     Save,
-    /// The snapshot was saved with this many bytes, and is being renamed.
-    Rename(u64),
+    /// The snapshot was saved with this many bytes, and its name is being synced.
     Sync(u64),
 }
 
@@ -57,7 +56,7 @@ impl Snapshots {
     /// Begins to save a snapshot.
     pub fn save(&mut self, save: DumpSave, calls: &mut DiskCalls) {
         let DumpSave { shard, replica, generation, data, is_long } = save;
-        let path = temporary(shard, replica, generation);
+        let path = snapshot_path(shard, replica, generation);
         let op = Op::Save { shard, replica, generation, step: Step::Save };
         self.issue(op, DiskCall::Save { path, data, is_long }, calls);
     }
@@ -85,23 +84,19 @@ impl Snapshots {
         match self.ops.remove(&number).expect("a completion names a call in flight") {
             Op::Save { shard, replica, generation, step } => {
                 let mut report = |saved| multi.dump_saved(shard, replica, generation, saved);
-                let path = temporary(shard, replica, generation);
                 let (step, call) = match (step, result) {
                     (_, Err(error)) => {
                         tracing::warn!(%shard, generation, %error, "a snapshot could not be saved; it will be tried again");
                         // The file is removed, since the disk may be full, and the next attempt uses another name.
+                        let path = snapshot_path(shard, replica, generation);
                         self.issue(Op::Remove, DiskCall::Remove { path }, calls);
                         return report(Err(error.to_string()));
                     }
                     (Step::Save, Ok(DiskDone::Saved(len))) => {
-                        let to = snapshot_path(shard, replica, generation);
-                        (Step::Rename(len), DiskCall::Rename { from: path, to })
-                    }
-                    (Step::Save, Ok(other)) => panic!("saving a snapshot was answered by {other:?}"),
-                    (Step::Rename(len), _) => {
                         if_planted!(Planted::DumpNameNotSynced => return report(Ok(len)));
                         (Step::Sync(len), DiskCall::SyncDir { dir: SNAPSHOT_DIR.into() })
                     }
+                    (Step::Save, Ok(other)) => panic!("saving a snapshot was answered by {other:?}"),
                     (Step::Sync(len), _) => return report(Ok(len)),
                 };
                 self.issue(Op::Save { shard, replica, generation, step }, call, calls);
@@ -136,10 +131,6 @@ impl Snapshots {
         self.ops.insert(self.next, op);
         calls.push((OpId { owner: OpOwner::Store, number: self.next }, call));
     }
-}
-
-fn temporary(shard: ShardId, replica: ReplicaId, generation: u64) -> DiskPath {
-    format!("{SNAPSHOT_DIR}/{}.new", snapshot_name(shard, replica, generation)).into()
 }
 
 fn read_bytes(result: DiskResult, len: usize) -> Result<Bytes, String> {

@@ -416,9 +416,9 @@ fn what_a_full_disk_cut_off_is_removed() {
         cluster.run_for(2 * SEC)?;
         for node in 0..3 {
             let files = cluster.node(node).disk.listing();
-            let cut_off =
-                files.iter().filter(|(path, _)| path.starts_with("dump/") && path.ends_with(".new"));
-            assert_eq!(cut_off.count(), 0, "{files:?}");
+            let snapshots = files.iter().filter(|(path, _)| path.starts_with("dump/"));
+            let replicas = Vec::from_iter(snapshots.filter_map(|(path, _)| Some(path.rsplit_once("-g")?.0)));
+            assert!(replicas.is_sorted_by(|one, next| one < next), "a replica has two snapshots: {files:?}");
         }
         Ok(())
     });
