@@ -22,6 +22,8 @@ const RECENT: usize = 16;
 pub enum Damage {
     /// A few bits flip.
     BitRot,
+    /// The same, but only in a snapshot. Beside a damaged log, no start gets as far as to read one.
+    SnapshotRot,
     /// A write that was acknowledged left what had been there before.
     LostWrite,
     /// A write that was acknowledged went to another place: that one is spoiled too.
@@ -138,6 +140,7 @@ impl Disk {
                 8..10 => self.rot_header(),
                 _ => self.rot_frame(),
             },
+            Damage::SnapshotRot => self.rot_file(|path| path.starts_with("dump/")),
             Damage::LostWrite => self.lose_frame().map(|(_, frame, _)| frame.inode),
             Damage::Misdirected => self.misdirect_frame(),
         }?;

@@ -89,8 +89,7 @@ impl Cluster {
             let port = Arc::new(SimPort::of_coordinator(world, cluster, node));
             let coordinator =
                 Coordinator::new(port.clone(), start.store_uuid, start.boot_epoch, Arc::default());
-            // In every fourth run a node asks as release 0.3 does, for a while after each start.
-            let (upgraded, is_mixed) = (coordinator.clone(), cluster.plan.seed % 4 == 3);
+            let (upgraded, is_mixed) = (coordinator.clone(), world.lock().is_mixed);
             world.after(if is_mixed { cluster.random.below(4 * SEC) } else { 0 }, move |_| {
                 upgraded.on_upgraded()
             });

@@ -64,7 +64,7 @@ async fn follow(port: Arc<SimPort>, consumer: usize, is_last: bool) {
             }
             Err(error) if error.is_retryable() => {}
             // Some runs have nodes that hear late of the upgrade.
-            Err(error) if error.to_string().contains("hasn't heard of") => {}
+            Err(error) if port.world.lock().is_mixed && error.to_string().contains("hasn't heard of") => {}
             Err(error) => fail(&port, "watch ends", error.to_string()),
         }
         if port.below(30) == 0 {

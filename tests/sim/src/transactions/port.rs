@@ -37,6 +37,8 @@ pub(super) struct World(Arc<Mutex<Shared>>);
 pub(super) struct Shared {
     now: Nanos,
     faults_on: bool,
+    /// In every fourth run a node asks as release 0.3 does, for a while after each start.
+    pub(super) is_mixed: bool,
     pub(super) random: Random,
     /// How many keys the run has: with few, all transactions meet.
     pub(super) keys: u64,
@@ -60,6 +62,7 @@ impl World {
         Self(Arc::new(Mutex::new(Shared {
             now: 0,
             faults_on: false,
+            is_mixed: seed % 4 == 3,
             random,
             keys,
             foreign_keys,

@@ -111,3 +111,12 @@ fn opposed_transactions_commit_though_their_requests_overtake_each_other() {
     let failure = run(plan).failure;
     assert!(failure.is_none(), "{failure:#?}");
 }
+
+/// A node that is still starting drops the tasks of its cores.
+#[test]
+fn rows_expire_though_a_task_of_expiry_is_dropped() {
+    let mut plan = Plan::draw(1_798_596_019_015);
+    plan.make_transacting();
+    let failure = run(plan).failure;
+    assert!(failure.is_none(), "{failure:#?}");
+}

@@ -6,8 +6,10 @@ use crate::change::Change;
 use crate::runs::{Finished, run_all};
 use floe_raft::Planted;
 use floe_sim::plan::Bug;
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::process::ExitCode;
+use std::sync::Mutex;
 use std::time::Instant;
 
 /// What fails when a run gets nowhere, or when the checker doesn't: none of the planted bugs is of that kind.
@@ -70,19 +72,9 @@ pub fn run_planted(options: &Options) -> ExitCode {
     };
     println!("{:<24} {:>8} {:>8} {:>10}  found by", "planted bug", "seeds", "reached", "seconds");
     let mut missed = 0;
-    for bug in Bug::all().filter(|&bug| options.change.bug.is_none_or(|only| only == bug)) {
-        let started = Instant::now();
-        let change = Change {
-            bug: Some(bug),
-            elastic: ELASTIC.contains(&bug),
-            splits: SPLITS.contains(&bug),
-            transactions: TRANSACTIONS.iter().any(|bugs| bugs.contains(&bug)),
-            merges: MERGES.iter().any(|bugs| bugs.contains(&bug)),
-            support: SUPPORT.contains(&bug),
-            ..options.change.clone()
-        };
-        let again =
-            seed_in(&before, bug).map(|seed| find_again(&change, seed)).filter(|it| it.found.is_some());
+    let bugs = Vec::from_iter(Bug::all().filter(|&bug| options.change.bug.is_none_or(|only| only == bug)));
+    for (&bug, again) in bugs.iter().zip(find_again(options, &bugs, &before)) {
+        let (started, change) = (Instant::now(), change_for(bug, options));
         let Hunt { seeds, reached, found } = again.unwrap_or_else(|| search(options, &change));
         missed += u32::from(found.is_none());
         let found = found.map_or("NOT FOUND".into(), |(seed, property)| format!("{property} (seed {seed})"));
@@ -93,6 +85,18 @@ pub fn run_planted(options: &Options) -> ExitCode {
         );
     }
     if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn change_for(bug: Bug, options: &Options) -> Change {
+    Change {
+        bug: Some(bug),
+        elastic: ELASTIC.contains(&bug),
+        splits: SPLITS.contains(&bug),
+        transactions: TRANSACTIONS.iter().any(|bugs| bugs.contains(&bug)),
+        merges: MERGES.iter().any(|bugs| bugs.contains(&bug)),
+        support: SUPPORT.contains(&bug),
+        ..options.change.clone()
+    }
 }
 
 /// The seed that a table of this hunt has for a bug.
@@ -126,11 +130,21 @@ impl Hunt {
     }
 }
 
-/// Runs a seed with the bug and without it, side by side.
-fn find_again(change: &Change, seed: u64) -> Hunt {
-    let planted = run_all(1, vec![change.plan(seed)]);
-    let passes = passes_without(change, seed);
-    Hunt::of(planted.into_iter().take(1), |_| passes)
+/// Tries each bug with its seed of an earlier hunt, several at a time.
+fn find_again(options: &Options, bugs: &[Bug], before: &str) -> Vec<Option<Hunt>> {
+    let mut hunts = Vec::from_iter(bugs.iter().map(|_| None));
+    let rest = Mutex::new(bugs.iter().zip(&mut hunts));
+    let next = || rest.lock().expect("nothing panics under it").next();
+    let work = || {
+        while let Some((&bug, hunt)) = next() {
+            let (change, Some(seed)) = (change_for(bug, options), seed_in(before, bug)) else { continue };
+            let runs = run_all(1, vec![change.plan(seed)]).into_iter().take(1);
+            *hunt =
+                Some(Hunt::of(runs, |seed| passes_without(&change, seed))).filter(|it| it.found.is_some());
+        }
+    };
+    std::thread::scope(|scope| (0..options.jobs).for_each(|_| _ = scope.spawn(work)));
+    hunts
 }
 
 fn search(options: &Options, change: &Change) -> Hunt {
@@ -143,8 +157,16 @@ fn broken_in(finished: &Finished) -> Option<String> {
     finished.failure().map(|(property, _)| property).filter(|property| !WEAK.contains(&&**property))
 }
 
-/// A seed that fails anyway says nothing of the bug.
+/// A seed that fails anyway says nothing of the bug. Many bugs are found by the same seeds, and each runs only once.
 fn passes_without(change: &Change, seed: u64) -> bool {
+    static PASSED: Mutex<BTreeSet<(u64, [bool; 5])>> = Mutex::new(BTreeSet::new());
+    let passed = || PASSED.lock().expect("nothing panics under it");
+    let run = (seed, [change.elastic, change.splits, change.transactions, change.merges, change.support]);
+    if passed().contains(&run) {
+        return true;
+    }
     let plan = Change { bug: None, ..change.clone() }.plan(seed);
-    run_all(1, vec![plan]).recv().is_ok_and(|finished| finished.failure().is_none())
+    let passes = run_all(1, vec![plan]).recv().is_ok_and(|finished| finished.failure().is_none());
+    passed().extend(passes.then_some(run));
+    passes
 }
