@@ -134,7 +134,7 @@ impl Client {
 
     fn at_shard_of<T>(&self, key: &[u8], look: impl FnOnce(&Descriptor) -> T) -> T {
         let map = self.routing_table().map();
-        look(map.locate(key).expect("the map covers every key, and empty keys lie in the first shard"))
+        look(map.last_from(key).expect("the map covers every key, and empty keys lie in the first shard"))
     }
 
     /// The shard that owns a key, and the epoch of its range.

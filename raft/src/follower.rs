@@ -170,7 +170,7 @@ impl Raft {
         prev: Mark,
         commit: Index,
         held_by_all: Index,
-        entries: Vec<Entry>,
+        entries: &mut Vec<Entry>,
         stamp: LeaderStamp,
     ) {
         if self.follow(from, stamp).is_none() {
@@ -190,7 +190,7 @@ impl Raft {
             let stamp = self.follower_stamp(stamp.sent_at_ns);
             return self.send(from, Body::AppendRejected { prev, hint, stamp });
         }
-        let entries = self.within_room(entries, commit);
+        self.cut_to_room(entries, commit);
         let matched = prev.index + entries.len() as u64;
         self.take_entries(entries);
         self.note_match(matched);
@@ -207,8 +207,8 @@ impl Raft {
         self.full = full;
     }
 
-    /// The entries to accept. While the disk is full, they end before the first new one that may be refused.
-    fn within_room(&self, mut entries: Vec<Entry>, commit: Index) -> Vec<Entry> {
+    /// While the disk is full, cuts the entries off before the first new one that may be refused.
+    fn cut_to_room(&self, entries: &mut Vec<Entry>, commit: Index) {
         let is_new = |entry: &Entry| {
             let Mark { term, index } = entry.mark;
             index > self.log.base().index && self.log.term_at(index) != Some(term)
@@ -219,18 +219,17 @@ impl Raft {
         {
             entries.truncate(first);
         }
-        entries
     }
 
     /// Appends what the log doesn't hold yet, replacing whatever conflicts.
-    fn take_entries(&mut self, mut entries: Vec<Entry>) {
+    fn take_entries(&mut self, entries: &mut Vec<Entry>) {
         let held = entries.iter().take_while(|entry| self.holds(entry.mark)).count();
         entries.drain(..held);
         let Some(Mark { term, index }) = entries.first().map(|entry| entry.mark) else { return };
         if let Some(held) = self.log.term_at(index) {
             self.cut_conflict(index, held, term);
         }
-        for entry in &entries {
+        for entry in &*entries {
             self.members.note(entry);
         }
         self.log.extend(entries);

@@ -156,6 +156,7 @@ mod ready;
 mod restored;
 mod short_queue;
 mod status;
+mod step;
 mod support;
 mod timer;
 mod tuning;

@@ -27,10 +27,10 @@ pub(crate) struct Log {
 
 impl Log {
     /// A log that starts after `base` with these entries.
-    pub(crate) fn new(base: Mark, entries: Vec<Entry>) -> Self {
+    pub(crate) fn new(base: Mark, mut entries: Vec<Entry>) -> Self {
         let buffer = VecDeque::with_capacity(entries.len());
         let mut log = Self { base, entries: buffer, bytes: 0 };
-        log.extend(entries);
+        log.extend(&mut entries);
         log
     }
 
@@ -87,14 +87,14 @@ impl Log {
         self.entries.iter().rev().take(2).chain(self.entries.front()).for_each(prefetch);
     }
 
-    /// Appends entries in order.
-    pub(crate) fn extend(&mut self, entries: Vec<Entry>) {
+    /// Moves these entries to its end.
+    pub(crate) fn extend(&mut self, entries: &mut Vec<Entry>) {
         let mut last = self.last_mark();
-        for entry in &entries {
+        for entry in &*entries {
             self.note(last, entry);
             last = entry.mark;
         }
-        self.entries.extend(entries);
+        self.entries.extend(entries.drain(..));
     }
 
     /// Appends one entry.

@@ -1,8 +1,7 @@
 //! Brings a replica into the processor's cache.
 //!
 //! Among thousands of groups, stepping a replica is mostly waiting for memory, one pointer after the other. A caller
-//! that knows its next replicas asks for the first level of all of them, then for the second, and so on. The processor
-//! then fetches many cache lines at once.
+//! that knows its next replicas asks for one level after the other, while it steps the replicas before them.
 
 use crate::raft::{Raft, Role};
 use crate::types::Index;
@@ -55,11 +54,17 @@ impl Raft {
         last
     }
 
-    /// Prefetches the next command to apply. Returns whether there is one.
+    /// Whether the next `ready` has entries to apply. It follows no pointer.
     #[doc(hidden)]
     #[inline]
-    pub fn prefetch_committed(&self) -> bool {
-        let next = self.log.slice(self.applying + 1, self.may_apply_to(), usize::MAX).next();
-        next.inspect(|entry| prefetch(&entry.data[..])).is_some()
+    pub fn will_apply(&self) -> bool {
+        self.applying < self.may_apply_to()
+    }
+
+    /// Whether it has entries to write.
+    #[doc(hidden)]
+    #[inline]
+    pub fn will_write(&self) -> bool {
+        self.writes.handed() < self.log.last_index()
     }
 }

@@ -136,7 +136,8 @@ impl Raft {
     /// [`Raft::step`] for a message from a core that takes part in support. `given` is for the boot of that core which
     /// sent the message. `support` is from that very core, if it has answered a heartbeat.
     ///
-    /// Returns whether the sender is newly confirmed, so that the lease may rest on it.
+    /// Returns whether the sender is newly confirmed, so that the lease may rest on it. Entries that the log takes
+    /// leave the message.
     ///
     /// # Errors
     /// As [`Raft::step`].
@@ -144,15 +145,15 @@ impl Raft {
     pub fn step_supported(
         &mut self,
         now: Nanos,
-        message: Message,
+        message: &mut Message,
         given: &Arc<GrantedSupport>,
         support: Option<&Arc<Support>>,
     ) -> Result<bool, Nonsense> {
-        let Message { from, to, term, .. } = message;
+        let Message { from, to, term, .. } = *message;
         let leads =
             matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. });
         let echo_ns = echo_of(&message.body);
-        self.step(now, message)?;
+        self.step_in_place(now, message)?;
         if to != self.id || term != self.term {
             return Ok(false);
         }

@@ -49,7 +49,7 @@ impl Tied {
         body: Body,
         support: Option<&Arc<Support>>,
     ) -> bool {
-        let message = Message { from: id(from), to: self.raft.id(), term, body };
+        let message = &mut Message { from: id(from), to: self.raft.id(), term, body };
         self.raft.step_supported(now, message, &self.given, support).unwrap()
     }
 

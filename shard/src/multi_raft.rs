@@ -34,7 +34,7 @@ use crate::repair::Repairs;
 use crate::sessions::Sessions;
 use crate::snapshot::{RETRY_AFTER_NS, Snapshots, finish_install, with_outgoing};
 use crate::split::{self, Splits};
-use crate::table::{PREFETCHED_MAX, Table};
+use crate::table::Table;
 use crate::transaction::Watch;
 use floe_raft::{Nanos, ReplicaId, WriteId};
 use std::sync::Arc;
@@ -205,14 +205,12 @@ impl MultiRaft {
 
     /// These writes, and everything before them, are durable.
     pub fn persisted(&mut self, tokens: &[PersistToken]) {
-        for tokens in tokens.chunks(PREFETCHED_MAX) {
-            self.table.prefetch(tokens.iter().map(|token| token.shard), false);
-            for &PersistToken { shard, write } in tokens {
-                match self.table.slot(shard) {
-                    Some(slot) if write.0 & OWN_WRITE != 0 => self.own_persisted(slot, write),
-                    Some(slot) => self.raft_persisted(slot, write),
-                    None => {}
-                }
+        for (at, &PersistToken { shard, write }) in tokens.iter().enumerate() {
+            self.table.prefetch(at == 0, false, |ahead| Some(tokens.get(at + ahead)?.shard));
+            match self.table.slot(shard) {
+                Some(slot) if write.0 & OWN_WRITE != 0 => self.own_persisted(slot, write),
+                Some(slot) => self.raft_persisted(slot, write),
+                None => {}
             }
         }
     }

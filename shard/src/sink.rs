@@ -19,8 +19,8 @@ pub trait Sink {
     /// Appends a [`LogWrite::Entries`]. There is at least one entry.
     fn write_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>);
 
-    /// Says that a record of this shard may follow soon.
-    fn prefetch(&self, _shard: ShardId) {}
+    /// Says that a record of this shard may follow soon. `depth` counts the pointers to follow: first 1, then 2.
+    fn prefetch(&self, _shard: ShardId, _depth: u8) {}
 
     /// Sends a message.
     fn send(&mut self, peer: CoreAddr, message: PeerMessage);

@@ -15,7 +15,6 @@ mod slots;
 mod timers;
 
 pub(crate) use lap::Lap;
-pub(crate) use prefetch::PREFETCHED_MAX;
 pub(crate) use ready_queue::ReadyQueue;
 
 use crate::config::{BatchLimits, ShardConfig};

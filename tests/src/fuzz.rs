@@ -126,7 +126,22 @@ fn frames() -> Vec<Vec<u8>> {
     let nodes = MapInfo { nodes: vec![1], addresses: vec!["host:1".into()], ..MapInfo::default() };
     let infos = [Info::AskMap { known: 3 }, Info::Map(nodes), Info::Status(NodeStatus::default())];
     let infos = infos.iter().map(|info| encode_info(info).expect("it is small"));
-    infos.chain([on_the_wire(&batch)]).chain(control_frames()).collect()
+    infos.chain([on_the_wire(&batch), short_rows()]).chain(control_frames()).collect()
+}
+
+fn short_rows() -> Vec<u8> {
+    use floe_raft::{Body, Message};
+    let (id, stamp) = (floe_raft::ReplicaId::new(1).expect("it isn't 0"), Default::default());
+    let append =
+        Body::Append { prev: Mark::new(2, 9), commit: 8, held_by_all: 7, entries: Vec::new(), stamp };
+    let bodies =
+        [append, Body::AppendAccepted { matched: 9, stamp: Default::default() }].into_iter().cycle().take(12);
+    let messages = bodies.map(|body| PeerMessage::Raft {
+        shard: ShardId(1),
+        epoch: Default::default(),
+        message: Message { from: id, to: id, term: 2, body },
+    });
+    codec::encode_for_peer(&PeerBatch { messages: messages.collect(), ..PeerBatch::default() }).parts.concat()
 }
 
 fn control_frames() -> [Vec<u8>; 2] {

@@ -53,7 +53,7 @@ mod transactions;
 
 use crate::boot_record::{BootRecord, Founding};
 use crate::metrics::{CoreMetrics, add};
-use crate::op::Reply;
+use crate::op::{Op, Reply};
 use crate::placement::ClusterState;
 use crate::seam::{CoreMessage, Effects, Event, Failure, Input};
 use crate::tuning::CoreTuning;
@@ -71,9 +71,6 @@ use floe_wal::WalSettings;
 use floe_wal::disk::{DiskPath, OpOwner};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-
-/// Inputs whose replicas are brought into the processor's cache together, one level of pointers at a time.
-const INPUTS_AHEAD: usize = 32;
 
 /// Makes an empty state machine for a shard.
 pub type MachineFactory = Arc<dyn Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync>;
@@ -185,16 +182,19 @@ impl Worker {
     /// One turn: takes all inputs, and adds what is to be done to the effects.
     pub fn step(&mut self, now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects) {
         add(&self.config.metrics.turns, 1);
-        let mut inputs = inputs.drain(..);
-        while inputs.len() > 0 {
-            if let Phase::Running(running) = &mut self.phase {
-                let ahead = inputs.as_slice().iter().take(INPUTS_AHEAD);
-                running.shared.multi.prefetch(ahead.filter_map(Input::shard));
+        let (mut inputs, mut follows_request) = (inputs.drain(..), false);
+        while let Some(input) = inputs.next() {
+            let is_request = input.shard().is_some();
+            if let Some(multi) = self.multi().filter(|_| is_request) {
+                multi.prefetch(!follows_request, |ahead| inputs.as_slice().get(ahead)?.shard());
             }
-            for input in inputs.by_ref().take(INPUTS_AHEAD) {
-                if let Err(failure) = self.take(now, input, effects) {
-                    self.fail(now, failure, effects);
-                }
+            // Another thread has written the command, and it will be copied three times.
+            if let [_, Input::Request { request: Op::Write { command, .. }, .. }, ..] = inputs.as_slice() {
+                floe_raft::prefetch(&command[..]);
+            }
+            follows_request = is_request;
+            if let Err(failure) = self.take(now, input, effects) {
+                self.fail(now, failure, effects);
             }
         }
         if let Phase::Running(running) = &mut self.phase {

@@ -54,10 +54,12 @@ impl Bases {
         Some(&mut base?.bounds)
     }
 
-    /// Prefetches the shard's bounds.
-    pub fn prefetch(&self, shard: ShardId) {
-        if let Some(Some(base)) = place(shard).and_then(|at| self.table.get(at)) {
-            floe_raft::prefetch(&base.bounds);
+    /// Prefetches the shard's place in the table at depth 1, and its bounds at depth 2.
+    pub fn prefetch(&self, shard: ShardId, depth: u8) {
+        match place(shard).and_then(|at| self.table.get(at)) {
+            Some(place) if depth == 1 => floe_raft::prefetch(place),
+            Some(Some(base)) => floe_raft::prefetch(&base.bounds),
+            _ => {}
         }
     }
 

@@ -3,9 +3,9 @@
 use crate::{Membership, Message, Nanos, Nonsense, Raft, ReplicaId, quorum};
 
 /// The replica answers in its predecessor's name.
-pub(crate) fn step_as(raft: &mut Raft, now: Nanos, message: Message) -> Result<(), Nonsense> {
+pub(crate) fn step_as(raft: &mut Raft, now: Nanos, message: &mut Message) -> Result<(), Nonsense> {
     let me = std::mem::replace(&mut raft.id, message.to);
-    let outcome = raft.step(now, message);
+    let outcome = raft.step_in_place(now, message);
     raft.id = me;
     outcome
 }

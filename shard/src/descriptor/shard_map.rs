@@ -94,7 +94,8 @@ impl ShardMap {
     }
 
     /// The last shard that begins at `key` or below it.
-    fn last_from(&self, key: &[u8]) -> Option<&Descriptor> {
+    #[doc(hidden)]
+    pub fn last_from(&self, key: &[u8]) -> Option<&Descriptor> {
         self.shards.last_before(head(key), |start| start <= key)
     }
 

@@ -118,14 +118,19 @@ impl Leadership {
 
     /// Serves both lists. Called with each heartbeat.
     pub(super) fn serve_lists(&mut self, table: &mut Table, outbox: &mut Outbox) {
-        for _ in 0..self.lists.retry.len() {
-            let Some(slot) = self.lists.retry.pop() else { break };
-            if self.lists.marks[slot].waits || !self.lists.settle.contains(slot) {
-                self.retry(slot, table, outbox);
-            }
+        // Most groups have long been answered. Those that are left are looked at together.
+        let Lists { retry, settle, marks, .. } = &mut self.lists;
+        let due = Vec::from_iter(
+            std::iter::from_fn(|| retry.pop()).filter(|&slot| marks[slot].waits || !settle.contains(slot)),
+        );
+        for (at, &slot) in due.iter().enumerate() {
+            table.prefetch_slots(at == 0, |ahead| due.get(at + ahead).copied());
+            self.retry(slot, table, outbox);
         }
         let config = table.config();
         for _ in 0..self.lists.settle_share(config.raft.heartbeat_interval_ns, config.quiet_after_ns) {
+            let Lists { settle, marks, .. } = &self.lists;
+            table.prefetch_slots(false, |ahead| settle.get(ahead).filter(|&slot| !marks[slot].is_flowing));
             let Some(slot) = self.lists.settle.pop() else { break };
             if std::mem::take(&mut self.lists.marks[slot].is_flowing) || self.lists.marks[slot].waits {
                 self.lists.settle.push(slot);

@@ -95,10 +95,12 @@ impl MultiRaft {
         Some(StateView { view: replica.system.locks.guard(view), range })
     }
 
-    /// Says which replicas get requests next; only the first 32 count. It changes nothing but the time that those take.
+    /// Call it before each request of a run. `shard_at` names the shard of the request that is so many further on. It
+    /// changes nothing but the time that those take.
     #[doc(hidden)]
-    pub fn prefetch(&self, shards: impl Iterator<Item = ShardId>) {
-        self.table.prefetch(shards, true);
+    #[inline]
+    pub fn prefetch(&self, is_first: bool, shard_at: impl Fn(usize) -> Option<ShardId>) {
+        self.table.prefetch(is_first, true, shard_at);
     }
 
     /// Makes the replica here campaign now. It never bypasses leader stickiness.

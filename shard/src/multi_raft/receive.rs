@@ -8,30 +8,34 @@ use crate::ids::{CoreAddr, ShardId};
 use crate::leadership::support::{Release, SupportMessage};
 use crate::output::{Fault, RefusedMessage};
 use crate::peer::{Beat, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
-use crate::table::PREFETCHED_MAX;
 use floe_raft::{Body, Message, Nanos, Nonsense, ReplicaId, if_planted};
 
 impl MultiRaft {
     /// Takes everything that one core of another node sent in one turn. Forwarded requests and their answers are
     /// ignored: the worker has seen to them.
-    pub fn receive(&mut self, now: Nanos, sender: CoreAddr, batch: PeerBatch) {
+    pub fn receive(&mut self, now: Nanos, sender: CoreAddr, mut batch: PeerBatch) {
+        self.receive_in_place(now, sender, &mut batch);
+    }
+
+    /// [`MultiRaft::receive`], which leaves the batch's vectors to the caller. What is still in them means nothing.
+    #[doc(hidden)]
+    pub fn receive_in_place(&mut self, now: Nanos, sender: CoreAddr, batch: &mut PeerBatch) {
         self.advance_clock(now);
-        if let Some(heartbeat) = batch.beat {
+        if let Some(heartbeat) = batch.beat.take() {
             self.receive_heartbeats(sender, heartbeat);
         }
-        for row in batch.beat_reply.into_iter().flat_map(|reply| reply.groups) {
-            let GroupBeatReply { shard, from, to, term, read_round, stamp } = row;
+        let rows = batch.beat_reply.as_ref().map_or(&[][..], |reply| &reply.groups);
+        for (at, &GroupBeatReply { shard, from, to, term, read_round, stamp }) in rows.iter().enumerate() {
+            self.table.prefetch(at == 0, false, |ahead| Some(rows.get(at + ahead)?.shard));
             let body = Body::HeartbeatReply { read_round, stamp };
-            self.step(sender, shard, Message { from, to, term, body });
+            self.step(sender, shard, &mut Message { from, to, term, body });
         }
-        let mut messages = batch.messages.into_iter();
-        while messages.len() > 0 {
-            let next = messages.as_slice().iter().take(PREFETCHED_MAX).filter_map(|message| match message {
+        for at in 0..batch.messages.len() {
+            self.table.prefetch(at == 0, false, |ahead| match batch.messages.get(at + ahead)? {
                 PeerMessage::Raft { shard, .. } => Some(*shard),
                 _ => None,
             });
-            self.table.prefetch(next, false);
-            messages.by_ref().take(PREFETCHED_MAX).for_each(|message| self.receive_one(sender, message));
+            self.receive_one(sender, &mut batch.messages[at]);
         }
     }
 
@@ -50,32 +54,34 @@ impl MultiRaft {
 
     fn receive_heartbeats(&mut self, sender: CoreAddr, Beat { boot_epoch, groups, quiet }: Beat) {
         self.leadership.hear(sender, boot_epoch, &mut self.table);
-        for GroupBeat { shard, from, to, term, commit, read_round, stamp } in groups {
+        for (at, &GroupBeat { shard, from, to, term, commit, read_round, stamp }) in groups.iter().enumerate()
+        {
+            self.table.prefetch(at == 0, false, |ahead| Some(groups.get(at + ahead)?.shard));
             let body = Body::Heartbeat { commit, read_round, stamp };
-            self.step(sender, shard, Message { from, to, term, body });
+            self.step(sender, shard, &mut Message { from, to, term, body });
         }
         for GroupQuiet { shard, from, to, term, last } in quiet {
-            self.step(sender, shard, Message { from, to, term, body: Body::Quiesce { last } });
+            self.step(sender, shard, &mut Message { from, to, term, body: Body::Quiesce { last } });
             if let Some(slot) = self.table.running(shard) {
                 self.leadership.on_quiesce(slot, sender, boot_epoch, &mut self.table);
             }
         }
     }
 
-    fn receive_one(&mut self, sender: CoreAddr, message: PeerMessage) {
-        match message {
-            PeerMessage::Raft { shard, message, .. } => self.step(sender, shard, message),
+    fn receive_one(&mut self, sender: CoreAddr, message: &mut PeerMessage) {
+        match *message {
+            PeerMessage::Raft { shard, ref mut message, .. } => self.step(sender, shard, message),
             PeerMessage::DumpOffer { shard, from, to, .. }
             | PeerMessage::DumpPull { shard, from, to, .. }
             | PeerMessage::DumpChunk { shard, from, to, .. } => {
                 if let Some(slot) = self.addressee(sender, shard, from, to) {
                     let peer = (sender, self.leadership.supports().round_trip_ns(sender));
-                    self.snapshots.on_message(slot, peer, message, &mut self.table, &mut self.outbox);
+                    self.snapshots.on_message(slot, peer, message.clone(), &mut self.table, &mut self.outbox);
                 }
             }
-            PeerMessage::Placement { shard, from, to, descriptor } => {
+            PeerMessage::Placement { shard, from, to, ref descriptor } => {
                 if self.may_speak_for(sender, shard, from) && descriptor.shard == shard {
-                    self.on_placement(sender, from, to, *descriptor);
+                    self.on_placement(sender, from, to, (**descriptor).clone());
                 }
             }
             PeerMessage::Request { .. } | PeerMessage::Answer { .. } => {}
@@ -96,7 +102,7 @@ impl MultiRaft {
 
     /// Hands a message to the group's Raft. `InstallSnapshot` is none that a peer sends: a replica tells its own Raft
     /// of a snapshot that it has pulled.
-    fn step(&mut self, peer: CoreAddr, shard: ShardId, message: Message) {
+    fn step(&mut self, peer: CoreAddr, shard: ShardId, message: &mut Message) {
         let is_hand_over = matches!(message.body, Body::TimeoutNow);
         let is_unwanted = is_hand_over && !self.leadership.takes_hand_overs();
         if is_unwanted || matches!(message.body, Body::InstallSnapshot { .. }) {
@@ -104,7 +110,7 @@ impl MultiRaft {
         }
         let from = message.from;
         if matches!(message.body, Body::HeartbeatReply { stamp, .. } if stamp.echo_ns == 0) {
-            self.leadership.on_call(peer, shard, &message, &mut self.table);
+            self.leadership.on_call(peer, shard, message, &mut self.table);
         }
         if let Some(slot) = self.table.running(shard)
             && self.may_speak_for(peer, shard, from)
@@ -138,10 +144,15 @@ impl MultiRaft {
     }
 
     /// Returns whether the lease may have changed, so that readers must be told in a turn.
-    fn step_raft(&mut self, slot: usize, mut peer: CoreAddr, message: Message) -> Result<bool, Nonsense> {
+    fn step_raft(
+        &mut self,
+        slot: usize,
+        mut peer: CoreAddr,
+        message: &mut Message,
+    ) -> Result<bool, Nonsense> {
         let (now, replica, supports) = (self.table.now(), &mut self.table[slot], self.leadership.supports());
         let Some(given) = supports.given(peer) else {
-            return replica.raft.step(now, message).map(|()| true);
+            return replica.raft.step_in_place(now, message).map(|()| true);
         };
         if_planted!(Bug::SupportByRoute => peer = replica.routes.to(message.from).unwrap_or(peer));
         replica.raft.step_supported(now, message, given, supports.support(peer))

@@ -15,7 +15,6 @@ use crate::ownership::OwnershipEntry;
 use crate::peer::PeerMessage;
 use crate::sink::Sink;
 use crate::snapshot::end_transfers;
-use crate::table::PREFETCHED_MAX;
 use floe_raft::{EntryKind, Index, Message, Nanos, Ready, SnapshotInstall, WriteId, if_planted};
 use std::ops::Range;
 
@@ -61,9 +60,7 @@ impl MultiRaft {
             if self.turn.applied_bytes >= self.table.config().turn_apply_bytes_max {
                 break;
             }
-            if turns.is_multiple_of(PREFETCHED_MAX) {
-                self.table.prefetch_queued(|shard| sink.prefetch(shard));
-            }
+            self.table.prefetch_queued(turns == 0, sink);
             if let Some(slot) = self.table.pop_ready() {
                 self.step_replica(slot, &mut ready, out, sink);
             }
@@ -106,7 +103,8 @@ impl MultiRaft {
     }
 
     fn send_acks(&mut self, sink: &mut dyn Sink) {
-        for slot in self.turn.acking.drain(..) {
+        for (at, &slot) in self.turn.acking.iter().enumerate() {
+            self.table.prefetch_slots(at == 0, |ahead| self.turn.acking.get(at + ahead).copied());
             let (is_queued, replica) = (self.table.queue().contains(slot), &mut self.table[slot]);
             if !is_queued
                 && replica.takes_part()
@@ -117,6 +115,7 @@ impl MultiRaft {
                 sink.send(addr, PeerMessage::Raft { shard, epoch, message });
             }
         }
+        self.turn.acking.clear();
     }
 
     fn step_replica(&mut self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {

@@ -1,5 +1,8 @@
-//! Brings the replicas that are stepped next into the processor's cache, level by level (`raft/src/prefetch.rs`).
-//! Among thousands of groups a put is mostly cache misses.
+//! Brings the replicas that are stepped next into the processor's cache (`raft/src/prefetch.rs`). Among thousands of
+//! groups a put is mostly cache misses.
+//!
+//! A loop over replicas calls this before each item. The replica that is furthest ahead gets its first [`Level`], a
+//! nearer one its second, and so on. So memory arrives while the processor works.
 //!
 //! Each cache line costs time even so. So an input gets Raft's memory only, and a turn gets the state machine only if
 //! it has something to apply.
@@ -7,55 +10,127 @@
 use super::Table;
 use crate::group::Replica;
 use crate::ids::ShardId;
+use crate::sink::Sink;
 use floe_raft::prefetch;
 
 /// Fewer replicas than this stay in the cache anyway.
 const REPLICAS_MIN: usize = 256;
-/// Replicas that are fetched together. More would push each other out of the cache before they are stepped.
-pub(crate) const PREFETCHED_MAX: usize = 32;
+
+/// What is fetched of a replica, and how many items ahead. Each level holds the pointers to the next one.
+#[derive(Clone, Copy)]
+enum Level {
+    Slot = 10,
+    Pointer = 8,
+    Replica = 6,
+    Parts = 4,
+    Leaves = 2,
+}
+
+/// Calls `fetch` with the distance of each item that a level is due for. Before a loop's first item, that is also each
+/// nearer one.
+#[inline(always)]
+fn for_each_due(is_first: bool, mut fetch: impl FnMut(Level, usize) -> Option<()>) {
+    for level in [Level::Slot, Level::Pointer, Level::Replica, Level::Parts, Level::Leaves] {
+        if is_first {
+            (0..level as usize).try_for_each(|ahead| fetch(level, ahead));
+        }
+        fetch(level, level as usize);
+    }
+}
 
 impl Table {
-    /// Prefetches the first of these replicas for an input. A request also needs the key range.
-    pub(crate) fn prefetch(&self, shards: impl Iterator<Item = ShardId>, with_range: bool) {
+    /// Prefetches for a loop over inputs. `shard_at` takes the distance from the current one. A request also needs the
+    /// key range.
+    #[inline]
+    pub(crate) fn prefetch(
+        &self,
+        is_first: bool,
+        for_requests: bool,
+        shard_at: impl Fn(usize) -> Option<ShardId>,
+    ) {
         if self.replicas.len() < REPLICAS_MIN {
             return;
         }
-        let (slots, len) = batch(shards.take(PREFETCHED_MAX).filter_map(|shard| self.slot(shard)));
-        let replicas = || slots[..len].iter().map(|&slot| &self[slot]);
-        replicas().for_each(prefetch);
-        replicas().for_each(|replica| {
-            replica.raft.prefetch(1);
-            prefetch(&*replica.proposals);
-            if with_range {
-                prefetch_range(replica);
-            }
-        });
-        replicas().for_each(|replica| replica.raft.prefetch(2));
+        for_each_due(
+            is_first,
+            #[inline(always)]
+            |level, ahead| {
+                let shard = shard_at(ahead)?;
+                match level {
+                    Level::Slot => self.slots.prefetch(shard),
+                    _ => self.fetch(self.slot(shard)?, level),
+                }
+                if let (Level::Parts, true) = (level, for_requests) {
+                    prefetch_for_command(self.get(shard)?);
+                }
+                Some(())
+            },
+        );
     }
 
-    /// Prefetches the replicas that get the next turns, and tells `expect` their shards.
-    pub(crate) fn prefetch_queued(&mut self, expect: impl Fn(ShardId)) {
+    /// The same for a loop over slots.
+    #[inline]
+    pub(crate) fn prefetch_slots(&self, is_first: bool, slot_at: impl Fn(usize) -> Option<usize>) {
+        if self.replicas.len() >= REPLICAS_MIN {
+            for_each_due(
+                is_first,
+                #[inline(always)]
+                |level, ahead| slot_at(ahead).map(|slot| self.fetch(slot, level)),
+            );
+        }
+    }
+
+    /// The same for the replicas that get the next turns.
+    pub(crate) fn prefetch_queued(&mut self, is_first: bool, sink: &dyn Sink) {
         if self.replicas.len() < REPLICAS_MIN {
             return;
         }
-        let queued = self.queue.iter().take(PREFETCHED_MAX).inspect(|&slot| expect(self[slot].shard));
-        let applying = queued.filter(|&slot| self[slot].raft.prefetch_committed());
-        let (slots, len) = batch(applying.inspect(|&slot| {
-            prefetch(&*self[slot].machine);
-            prefetch_range(&self[slot]);
-        }));
-        slots[..len].iter().for_each(|&slot| self[slot].machine.prefetch());
+        for_each_due(
+            is_first,
+            #[inline(always)]
+            |level, ahead| {
+                let slot = self.queue.get(ahead)?;
+                self.fetch(slot, level);
+                let replica = &mut self[slot];
+                match level {
+                    Level::Parts if replica.raft.will_write() => sink.prefetch(replica.shard, 1),
+                    Level::Leaves if replica.raft.will_write() => sink.prefetch(replica.shard, 2),
+                    _ => {}
+                }
+                match level {
+                    Level::Parts if replica.raft.will_apply() => {
+                        prefetch(&*replica.machine);
+                        prefetch_for_command(replica);
+                    }
+                    Level::Leaves if replica.raft.will_apply() => {
+                        let next = replica.raft.entry(replica.applied.index + 1);
+                        next.into_iter().for_each(|entry| prefetch(&entry.data[..]));
+                        replica.machine.prefetch();
+                    }
+                    _ => {}
+                }
+                Some(())
+            },
+        );
+    }
+
+    #[inline(always)]
+    fn fetch(&self, slot: usize, level: Level) {
+        match level {
+            Level::Slot => {}
+            Level::Pointer => {
+                prefetch(&self.replicas[slot]);
+                self.queue.prefetch(slot);
+            }
+            Level::Replica => prefetch(&self[slot]),
+            Level::Parts => self[slot].raft.prefetch(1),
+            Level::Leaves => self[slot].raft.prefetch(2),
+        }
     }
 }
 
-fn prefetch_range(replica: &Replica) {
+fn prefetch_for_command(replica: &Replica) {
+    prefetch(&*replica.proposals);
     prefetch(&replica.descriptor.range.start[..]);
     prefetch(&replica.descriptor.range.end[..]);
-}
-
-/// Collects slots without an allocation, and counts them.
-fn batch(slots: impl Iterator<Item = usize>) -> ([usize; PREFETCHED_MAX], usize) {
-    let (mut batch, mut len) = ([0; PREFETCHED_MAX], 0);
-    slots.for_each(|slot| (batch[len], len) = (slot, len + 1));
-    (batch, len)
 }

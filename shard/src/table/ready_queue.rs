@@ -25,6 +25,15 @@ impl ReadyQueue {
         self.queued.get(slot) == Some(&true)
     }
 
+    /// The slot with so many others before it.
+    pub(crate) fn get(&self, ahead: usize) -> Option<usize> {
+        self.order.get(ahead).copied()
+    }
+
+    pub(super) fn prefetch(&self, slot: usize) {
+        self.queued.get(slot).into_iter().for_each(floe_raft::prefetch);
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = usize> {
         self.order.iter().copied()
     }

@@ -23,6 +23,10 @@ impl Slots {
         self.indexed.get(shard.0 as usize).copied().filter(|&slot| slot != usize::MAX)
     }
 
+    pub(super) fn prefetch(&self, shard: ShardId) {
+        self.indexed.get(shard.0 as usize).into_iter().for_each(floe_raft::prefetch);
+    }
+
     pub(super) fn range(&self, shards: impl RangeBounds<ShardId>) -> impl Iterator<Item = (ShardId, usize)> {
         self.ordered.range(shards).map(|(&shard, &slot)| (shard, slot))
     }

@@ -54,8 +54,10 @@ mod wire;
 
 pub(crate) use archive::{decode_archive, encode_archive};
 pub use decode::client::{ClientBatch, ClientMessage, decode_client_batch};
-pub use decode::{busy_reason, decode, unknown_reason};
-pub use encode::{Encoder, encode};
+pub(crate) use decode::peer::Decoder;
+pub use decode::peer::decode;
+pub use decode::{busy_reason, unknown_reason};
+pub use encode::{Encoder, encode, encode_for_peer};
 pub use floe_wal::COPY_BYTES_MAX;
 pub use info::{CoreStatus, Info, MapInfo, NodeStatus, ReplicaStatus, decode_info, encode_info};
 pub use pieces::{PIECE_BYTES, PIECES_VERSION, PeerHead, cut, parse_peer_header};
@@ -74,8 +76,8 @@ pub const FRAME_BYTES_MAX: usize = 24 << 20;
 /// The newest protocol version that this build speaks. From version 2 on, long frames between cores are cut into
 /// pieces. From version 3 on, nodes have a meta shard. From version 4 on, shards split, and commands may have version
 /// 2. Version 5 has the refusals that come with TLS. Version 6 has control frames, support between cores, queries
-/// of own state machines, and hellos that name the cluster's identity. Version 7 has the cluster version, and further
-/// control requests.
+/// of own state machines, and hellos that name the cluster's identity. Version 7 has the cluster version, short rows,
+/// and further control requests.
 pub const PROTOCOL_VERSION: u16 = PROTOCOL_0_4;
 /// Oldest version that this build speaks.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;

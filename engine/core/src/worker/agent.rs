@@ -22,6 +22,8 @@ const SHARDS_MAX: usize = 1024;
 const REPORT_BYTES_MAX: usize = 1 << 20;
 /// Replicas that one turn looks at.
 const LOOKS_MAX: usize = 2048;
+/// While more replicas than that change between two looks, a size is news only if it has changed by so much.
+const SIZE_NEWS_BYTES_MIN: u64 = 64 << 10;
 /// Intervals between reports over which a shard's load is measured.
 const LOAD_WINDOW: u64 = 10;
 
@@ -156,6 +158,7 @@ impl Agent {
     /// What the placement driver is yet to be told of these shards.
     fn news_of(&mut self, shards: &[ShardId], cx: &mut Context) -> Vec<(ShardId, ShardReport)> {
         let mut news = Vec::new();
+        let is_crowded = self.looked.is_some_and(|(_, shards)| shards > LOOKS_MAX as u64);
         for &shard in shards {
             let Some(glance) = cx.multi.glance(shard) else {
                 self.told.remove(&shard);
@@ -164,7 +167,15 @@ impl Agent {
             self.unled.extend(
                 (!glance.knows_leader || cx.multi.service(shard) != Some(Service::Serving)).then_some(shard),
             );
-            let (bytes, percent, is_busy) = (glance.bytes, glance.percent, cx.multi.is_busy(shard));
+            let (percent, is_busy) = (glance.percent, cx.multi.is_busy(shard));
+            let bytes = match self.told.get(&shard) {
+                Some(&(_, _, told, ..))
+                    if is_crowded && told.abs_diff(glance.bytes) < SIZE_NEWS_BYTES_MIN =>
+                {
+                    told
+                }
+                _ => glance.bytes,
+            };
             // A split needs room before it frees any.
             let split_at =
                 glance.split_at.filter(|_| cx.config.disk.fill() == Fill::Roomy).map(<[u8]>::to_vec);

@@ -79,6 +79,7 @@ pub struct Core {
     backpressure: Backpressure,
     stopping: Option<Stopping>,
     output: Output,
+    decoder: codec::Decoder,
 }
 
 impl Core {
@@ -114,6 +115,7 @@ impl Core {
             backpressure: Backpressure::new(now, config.wal.bytes_max),
             stopping: None,
             output: Output::default(),
+            decoder: codec::Decoder::default(),
         })
     }
 
@@ -131,8 +133,9 @@ impl Core {
                 router.admit(Origin::Local(id), deadline, park_until, request, cx);
             }
             Input::Frame { from, body } => {
-                if let Some(batch) = receive(from, codec::decode(body), cx) {
-                    inbox.on_batch(from, batch, cx);
+                if let Some(mut batch) = receive(from, self.decoder.decode(&body), cx) {
+                    inbox.on_batch(from, &mut batch, cx);
+                    self.decoder.recycle(batch);
                 }
             }
             Input::Support { from, body } => {
@@ -211,6 +214,7 @@ impl Core {
     /// A connection is up.
     pub fn peer_up(&mut self, now: Nanos, peer: CoreAddr, cores: u16, version: u16) {
         self.shared.connections.up(peer, cores, version);
+        self.shared.outbox.on_peer_up(peer, version);
         match version >= codec::SUPPORT_VERSION {
             true => self.shared.multi.supporting_peer_up(now, peer, cores),
             false => self.shared.multi.peer_up(now, peer.node, cores),

@@ -24,7 +24,7 @@ pub(super) struct Inbox<'a> {
 }
 
 impl Inbox<'_> {
-    pub(super) fn on_batch(&mut self, from: CoreAddr, mut batch: PeerBatch, cx: &mut Context) {
+    pub(super) fn on_batch(&mut self, from: CoreAddr, batch: &mut PeerBatch, cx: &mut Context) {
         let is_older = !cx.connections.has_control_frames(from);
         let is_for_worker =
             |message: &mut _| matches!(message, PeerMessage::Request { .. } | PeerMessage::Answer { .. });
@@ -52,7 +52,7 @@ impl Inbox<'_> {
             }
         }
         if !batch.is_empty() {
-            cx.multi.receive(cx.now, from, batch);
+            cx.multi.receive_in_place(cx.now, from, batch);
         }
     }
 

@@ -22,6 +22,8 @@ const SPARE_MAX: usize = 8;
 pub(crate) struct Outbox {
     waiting: BTreeMap<CoreAddr, Waiting>,
     spare: Vec<Encoder>,
+    /// The protocol versions of the connected peers.
+    versions: BTreeMap<CoreAddr, u16>,
 }
 
 /// What waits for one peer.
@@ -81,7 +83,13 @@ impl Outbox {
     }
 
     fn of(&mut self, peer: CoreAddr) -> &mut Waiting {
-        let begin = || Waiting { encoder: self.spare.pop().unwrap_or_default(), ..Waiting::default() };
+        let begin = || {
+            let version = self.versions.get(&peer).copied().unwrap_or(codec::PROTOCOL_VERSION_MIN);
+            Waiting {
+                encoder: self.spare.pop().unwrap_or_default().for_version(version),
+                ..Waiting::default()
+            }
+        };
         self.waiting.entry(peer).or_insert_with(begin)
     }
 
@@ -137,9 +145,14 @@ impl Outbox {
         batch.messages.into_iter().for_each(|message| waiting.push(message));
     }
 
+    pub(crate) fn on_peer_up(&mut self, peer: CoreAddr, version: u16) {
+        self.versions.insert(peer, version);
+    }
+
     /// Drops everything for a peer.
     pub(crate) fn forget(&mut self, peer: CoreAddr) {
         self.waiting.remove(&peer);
+        self.versions.remove(&peer);
     }
 
     /// Drops a farewell that hasn't left yet.

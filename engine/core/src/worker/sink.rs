@@ -20,8 +20,8 @@ impl Sink for Encoding<'_> {
         self.wal.append_entries(shard, replica, entries);
     }
 
-    fn prefetch(&self, shard: ShardId) {
-        self.wal.prefetch(shard);
+    fn prefetch(&self, shard: ShardId, depth: u8) {
+        self.wal.prefetch(shard, depth);
     }
 
     fn send(&mut self, peer: CoreAddr, message: PeerMessage) {

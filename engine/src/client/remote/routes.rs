@@ -293,7 +293,11 @@ impl Table {
     /// Takes in the answers of a frame. Returns what callers get.
     pub(super) fn on_answers(&mut self, at: usize, messages: Vec<ClientMessage>) -> Vec<Done> {
         let mut done = Vec::with_capacity(messages.len());
-        for message in messages {
+        let mut messages = messages.into_iter();
+        while let Some(message) = messages.next() {
+            if let [_, _, _, ClientMessage::Answer { id, .. }, ..] = messages.as_slice() {
+                self.requests.prefetch(*id);
+            }
             match message {
                 ClientMessage::Answer { id, answer } if self.is_success(at, id, &answer) => {
                     if let Some(Pending { call: Call::Plain(call), .. }) = self.remove(id) {

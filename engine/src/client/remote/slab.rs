@@ -49,10 +49,15 @@ impl<T> Slab<T> {
             self.places.push(None);
             u16::try_from(self.places.len() - 1).expect("the caller keeps within the bound")
         });
+        self.free.last().into_iter().for_each(|&next| self.prefetch(next.into()));
         self.inserted += 1;
         let id = self.inserted << PLACE_BITS | u64::from(place);
         self.places[usize::from(place)] = Some((id, value));
         id
+    }
+
+    pub(super) fn prefetch(&self, id: u64) {
+        self.places.get(usize::from(place_of(id))).into_iter().for_each(floe_raft::prefetch);
     }
 
     pub(super) fn get(&self, id: u64) -> Option<&T> {

@@ -64,6 +64,9 @@ impl Active {
         }
         self.waiting_bytes += row_bytes(key.len(), bytes.map_or(0, <[u8]>::len));
         let Some(batch) = &mut self.batch else {
+            if self.unsorted.capacity() == 0 && self.filled_at.is_some() {
+                self.unsorted.reserve_exact(UNSORTED_SLOW);
+            }
             return self.unsorted.push((StoredKey::new(key), bytes.and_then(|bytes| value(version, bytes))));
         };
         batch.push(key, version, bytes);

@@ -54,8 +54,8 @@ impl Wal {
     }
 
     /// Says that a record of this shard may be appended soon. It changes nothing but the time that this takes.
-    pub fn prefetch(&self, shard: ShardId) {
-        self.bases.prefetch(shard);
+    pub fn prefetch(&self, shard: ShardId, depth: u8) {
+        self.bases.prefetch(shard, depth);
     }
 
     fn check(

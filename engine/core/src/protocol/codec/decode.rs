@@ -2,13 +2,14 @@
 //! rkyv's part of these checks takes about 94 ns for a message of 100 entries.
 
 pub(super) mod client;
+pub(super) mod peer;
 
 use super::wire::*;
 use super::{CodecError, PROLOGUE_LEN, u32_at};
 use bytes::Bytes;
 use floe_raft::{Body, Entry, EntryKind, FollowerStamp, LeaderStamp, Mark, Membership, Message, ReplicaId};
 use floe_shard::descriptor::{Descriptor, KeyRange, ReplicaPlace, ReplicaRole};
-use floe_shard::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
+use floe_shard::peer::PeerMessage;
 use floe_shard::request::{
     Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, Request, Rest, Row,
     Seat, UnknownReason, Versioned, ViewId,
@@ -19,14 +20,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 type Result<T> = std::result::Result<T, CodecError>;
-
-/// Decodes a body whose checksum was checked. Payloads are slices of `body`, aligned to 8.
-///
-/// # Errors
-/// Names the first thing that is wrong; the connection it came from should be closed.
-pub fn decode(body: Bytes) -> Result<PeerBatch> {
-    Columns::of(&body)?.batch()
-}
 
 /// How far the decoder has read the columns and the payloads.
 struct Columns<'a> {
@@ -39,6 +32,8 @@ struct Columns<'a> {
     version_at: usize,
     place_at: usize,
     member_at: usize,
+    /// Empty vectors for the entries of appends.
+    spare: Vec<Vec<Entry>>,
 }
 
 /// Takes the next `count` items of a column, and moves `at` behind them.
@@ -85,19 +80,7 @@ impl<'a> Columns<'a> {
             version_at: 0,
             place_at: 0,
             member_at: 0,
-        })
-    }
-
-    fn batch(mut self) -> Result<PeerBatch> {
-        let mut messages = Vec::with_capacity(self.meta.messages.len());
-        for row in self.meta.messages.iter() {
-            messages.push(self.message(row)?);
-        }
-        self.check_used_up()?;
-        Ok(PeerBatch {
-            beat: self.meta.beat.as_ref().map(beat).transpose()?,
-            beat_reply: self.meta.beat_reply.as_ref().map(beat_reply).transpose()?,
-            messages,
+            spare: Vec::new(),
         })
     }
 
@@ -175,6 +158,7 @@ impl<'a> Columns<'a> {
                 let descriptor = Box::new(self.descriptor(descriptor)?);
                 PeerMessage::Placement { shard, from, to, descriptor }
             }
+            Row::ShortRows(_) => return Err(CodecError::Inconsistent("only cores exchange short rows")),
             Row::Answer { id, answer } => {
                 PeerMessage::Answer { id: id.to_native(), answer: self.answer(answer)? }
             }
@@ -250,7 +234,8 @@ impl<'a> Columns<'a> {
         if prev.index.checked_add(count as u64).is_none() {
             return Err(CodecError::Inconsistent("an entry's index overflows"));
         }
-        let mut entries = Vec::with_capacity(count);
+        let mut entries = self.spare.pop().unwrap_or_default();
+        entries.reserve_exact(count);
         let mut last = prev.term;
         for (run_term, run) in terms.iter().zip(counts) {
             let (run_term, run) = (run_term.to_native(), run.to_native() as usize);
@@ -495,72 +480,4 @@ pub fn unknown_reason(number: u8) -> Result<UnknownReason> {
         4 => Ok(UnknownReason::BadAnswer),
         _ => Err(unknown("reason of an unknown outcome", number)),
     }
-}
-
-fn beat(wire: &ArchivedWireBeat) -> Result<Beat> {
-    let columns =
-        [&wire.from, &wire.to, &wire.terms, &wire.commits, &wire.read_rounds, &wire.sent_at_ns, &wire.echoes];
-    let rows = wire.shards.len();
-    if columns.iter().any(|column| column.len() != rows) {
-        return Err(CodecError::Inconsistent("columns of a heartbeat differ in length"));
-    }
-    let mut groups = Vec::with_capacity(rows);
-    for at in 0..rows {
-        groups.push(GroupBeat {
-            shard: ShardId(wire.shards[at].to_native()),
-            from: replica(wire.from[at])?,
-            to: replica(wire.to[at])?,
-            term: wire.terms[at].to_native(),
-            commit: wire.commits[at].to_native(),
-            read_round: wire.read_rounds[at].to_native(),
-            stamp: LeaderStamp {
-                sent_at_ns: wire.sent_at_ns[at].to_native(),
-                echo: wire.echoes[at].to_native(),
-            },
-        });
-    }
-    Ok(Beat { boot_epoch: wire.boot_epoch.to_native(), groups, quiet: quiet(&wire.quiet)? })
-}
-
-fn quiet(wire: &ArchivedWireQuiet) -> Result<Vec<GroupQuiet>> {
-    let rows = wire.shards.len();
-    let columns = [&wire.from, &wire.to, &wire.terms, &wire.last_terms, &wire.last_indices];
-    if columns.iter().any(|column| column.len() != rows) {
-        return Err(CodecError::Inconsistent("columns of quiet groups differ in length"));
-    }
-    let row = |at: usize| {
-        Ok(GroupQuiet {
-            shard: ShardId(wire.shards[at].to_native()),
-            from: replica(wire.from[at])?,
-            to: replica(wire.to[at])?,
-            term: wire.terms[at].to_native(),
-            last: Mark::new(wire.last_terms[at].to_native(), wire.last_indices[at].to_native()),
-        })
-    };
-    (0..rows).map(row).collect()
-}
-
-fn beat_reply(wire: &ArchivedWireBeatReply) -> Result<BeatReply> {
-    let columns =
-        [&wire.from, &wire.to, &wire.terms, &wire.read_rounds, &wire.echo_ns, &wire.promise_ns, &wire.stamps];
-    let rows = wire.shards.len();
-    if columns.iter().any(|column| column.len() != rows) {
-        return Err(CodecError::Inconsistent("columns of a heartbeat's answer differ in length"));
-    }
-    let mut groups = Vec::with_capacity(rows);
-    for at in 0..rows {
-        groups.push(GroupBeatReply {
-            shard: ShardId(wire.shards[at].to_native()),
-            from: replica(wire.from[at])?,
-            to: replica(wire.to[at])?,
-            term: wire.terms[at].to_native(),
-            read_round: wire.read_rounds[at].to_native(),
-            stamp: FollowerStamp {
-                echo_ns: wire.echo_ns[at].to_native(),
-                promise_ns: wire.promise_ns[at].to_native(),
-                stamp: wire.stamps[at].to_native(),
-            },
-        });
-    }
-    Ok(BeatReply { boot_epoch: wire.boot_epoch.to_native(), groups })
 }

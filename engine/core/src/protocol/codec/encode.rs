@@ -5,7 +5,7 @@
 
 use super::archive::frame_head;
 use super::wire::*;
-use super::{COPY_BYTES_MAX, FRAME_BYTES_MAX, FrameKind, PROLOGUE_LEN};
+use super::{COPY_BYTES_MAX, FRAME_BYTES_MAX, FrameKind, PROLOGUE_LEN, PROTOCOL_0_4};
 use crate::protocol::codec::OutFrame;
 use bytes::Bytes;
 use floe_raft::{Body, Entries, FollowerStamp, LeaderStamp, LentAppend, Mark, Membership, ReplicaId};
@@ -29,6 +29,13 @@ pub fn encode(batch: &PeerBatch) -> OutFrame {
     encoder.finish()
 }
 
+/// [`encode`] as a core does it for a peer of this build.
+pub fn encode_for_peer(batch: &PeerBatch) -> OutFrame {
+    let mut encoder = Encoder::default().for_version(super::PROTOCOL_VERSION);
+    encoder.push_batch(batch);
+    encoder.finish()
+}
+
 /// Bytes of a frame's body that its messages and heartbeats may take.
 const ROOM_BYTES: usize = FRAME_BYTES_MAX - PROLOGUE_LEN - ROOT_BYTES;
 /// After a frame with more metadata than this, an encoder gives back the memory of its columns.
@@ -38,6 +45,10 @@ const BEAT_ROW_BYTES: usize = 64;
 /// The most metadata that an entry takes: kind, version, length and a term run of its own, rounded up for alignment.
 const ENTRY_BYTES: usize = 24;
 const ITEM_BYTES: usize = 32;
+/// A run of short rows takes a long one itself. So only a frame with so many rows begins one.
+const LONG_ROWS_FIRST: usize = 8;
+/// A frame's first run has room for so many.
+const SHORT_ROWS_EXPECTED: usize = 128;
 
 /// An upper bound of a message's encoded bytes.
 fn message_bytes(message: &PeerMessage) -> usize {
@@ -102,9 +113,18 @@ pub struct Encoder {
     planned_bytes: usize,
     /// The frames that were full.
     ended: OutFrame,
+    /// The receiver knows [`ShortRow`]s.
+    may_shorten: bool,
+    /// How many the open frame has.
+    short_rows: usize,
 }
 
 impl Encoder {
+    /// Makes it encode for a receiver with this protocol version. By default, every version can read its frames.
+    pub(crate) fn for_version(self, version: u16) -> Self {
+        Self { may_shorten: version >= PROTOCOL_0_4, ..self }
+    }
+
     /// Whether nothing was added since the last [`Encoder::finish`].
     pub(crate) fn is_empty(&self) -> bool {
         self.planned_bytes == 0 && self.ended.parts.is_empty()
@@ -129,7 +149,7 @@ impl Encoder {
     pub(crate) fn push(&mut self, message: &PeerMessage) {
         if self.make_room(message_bytes(message)) {
             let row = self.message(message);
-            self.meta.messages.push(row);
+            self.push_row(row);
         }
     }
 
@@ -138,8 +158,24 @@ impl Encoder {
         let LentAppend { from, to, term, prev, commit, held_by_all, entries, stamp, .. } = append;
         if self.make_room(ROW_BYTES + ITEM_BYTES + entries_bytes(entries)) {
             let body = self.append(prev, commit, held_by_all, entries, stamp);
-            self.meta.messages.push(raft_row(route(shard, from, to), epoch, term, body));
+            self.push_row(raft_row(route(shard, from, to), epoch, term, body));
         }
+    }
+
+    #[inline]
+    fn push_row(&mut self, row: WireMessage) {
+        let rows = &mut self.meta.messages;
+        let may_shorten =
+            self.may_shorten && rows.len() >= LONG_ROWS_FIRST && self.planned_bytes + ROW_BYTES <= ROOM_BYTES;
+        let Some(short) = may_shorten.then(|| ShortRow::of(&row)).flatten() else { return rows.push(row) };
+        self.short_rows += 1;
+        if let Some(WireMessage::ShortRows(run)) = rows.last_mut() {
+            return run.push(short);
+        }
+        let mut run = Vec::with_capacity(if self.short_rows == 1 { SHORT_ROWS_EXPECTED } else { 1 });
+        run.push(short);
+        rows.push(WireMessage::ShortRows(run));
+        self.planned_bytes += ROW_BYTES;
     }
 
     /// Returns all that was added, as one frame or several. The encoder is empty then.
@@ -163,7 +199,8 @@ impl Encoder {
 
     fn end_frame(&mut self) {
         let meta = &self.meta;
-        let rows = meta.messages.len() * ROW_BYTES + ROOT_BYTES;
+        let rows =
+            meta.messages.len() * ROW_BYTES + self.short_rows * size_of::<ArchivedShortRow>() + ROOT_BYTES;
         let columns = meta.lens.len() * 8 + meta.run_terms.len() * 12 + meta.entry_kinds.len() * 2;
         let capacity = rows + columns + 256 + self.payloads.copied_len().min(COPY_BYTES_MAX);
         let payload_len = narrow(meta.lens.iter().map(|&len| padded(len as usize)).sum());
@@ -175,7 +212,7 @@ impl Encoder {
             false => self.meta.clear(),
         }
         self.payloads.move_behind(head, &mut self.ended.parts);
-        self.planned_bytes = 0;
+        (self.planned_bytes, self.short_rows) = (0, 0);
     }
 
     #[inline]

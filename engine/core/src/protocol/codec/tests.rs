@@ -287,6 +287,57 @@ impl Prng {
         }
     }
 
+    /// A number that fits into so many bits, or now and then the first one that doesn't.
+    fn around(&mut self, bits: u32) -> u64 {
+        match self.below(40) {
+            0 => 1 << bits,
+            1 => (1 << bits) - 1,
+            _ => 1 + self.below(9),
+        }
+    }
+
+    /// An append or an acknowledgement as busy groups send them.
+    fn steady_message(&mut self) -> PeerMessage {
+        let (term, index) = (self.around(32), self.below(1 << 40));
+        let body = if self.flag() {
+            let prev = Mark::new(term - u64::from(self.below(20) == 0), index);
+            let entry = |n| Entry {
+                mark: Mark::new(term, index + n),
+                kind: EntryKind::Command,
+                version: 1,
+                data: "put".into(),
+            };
+            let (commit, held_by_all) = (index + self.around(31), index.saturating_sub(self.around(31) + 1));
+            Body::Append {
+                prev,
+                commit,
+                held_by_all,
+                entries: (1..=self.below(3)).map(entry).collect(),
+                stamp: self.leader_stamp(),
+            }
+        } else {
+            Body::AppendAccepted {
+                matched: index,
+                stamp: FollowerStamp { promise_ns: self.around(32), ..self.follower_stamp() },
+            }
+        };
+        let [from, to] = [(); 2].map(|()| ReplicaId::new(self.around(16)).unwrap());
+        let epoch = Epoch { range: self.around(32), membership: self.around(32) };
+        PeerMessage::Raft {
+            shard: ShardId(self.around(32)),
+            epoch,
+            message: Message { from, to, term, body },
+        }
+    }
+
+    fn busy_batch(&mut self) -> PeerBatch {
+        let mut batch = self.batch();
+        batch
+            .messages
+            .extend((0..60).map(|at| if at == 30 { self.message() } else { self.steady_message() }));
+        batch
+    }
+
     fn beat(&mut self) -> Beat {
         let group = |p: &mut Self| GroupBeat {
             shard: p.shard(),
@@ -374,6 +425,27 @@ fn every_batch_comes_back_exactly() {
 }
 
 #[test]
+fn short_rows_come_back_exactly_from_a_reused_decoder() {
+    let (mut decoder, mut saved) = (Decoder::default(), 0);
+    for seed in 1..=300 {
+        let batch = Prng::new(seed).busy_batch();
+        let wire = flat(&encode_for_peer(&batch));
+        saved += encode(&batch).len() as i64 - wire.len() as i64;
+        let decoded = decoder.decode(&aligned(&wire[HEADER_LEN..])).unwrap();
+        assert_eq!(decoded, batch, "seed {seed}");
+        decoder.recycle(decoded);
+    }
+    assert!(saved > 300 * 1000, "{saved} bytes");
+}
+
+#[test]
+fn an_older_peer_gets_no_short_rows() {
+    let (batch, mut encoder) = (Prng::new(1).busy_batch(), Encoder::default().for_version(6));
+    encoder.push_batch(&batch);
+    assert_eq!(flat(&encoder.finish()), flat(&encode(&batch)));
+}
+
+#[test]
 fn a_reused_encoder_makes_the_same_bytes_as_a_new_one() {
     let mut encoder = Encoder::default();
     for seed in 1..=300 {
@@ -429,9 +501,10 @@ fn every_flipped_bit_and_every_cut_is_noticed() {
 /// The checksum is no defence against a peer that computes it over nonsense.
 #[test]
 fn bodies_with_nonsense_under_a_right_checksum_never_panic() {
-    for seed in 1..=300 {
+    for seed in 1..=400 {
         let mut prng = Prng::new(seed);
-        let wire = flat(&encode(&prng.batch()));
+        let wire =
+            flat(&if seed <= 300 { encode(&prng.batch()) } else { encode_for_peer(&prng.busy_batch()) });
         let body = &wire[HEADER_LEN..];
         let meta = u32_at(body, 0) as usize + PROLOGUE_LEN;
         for _ in 0..200 {

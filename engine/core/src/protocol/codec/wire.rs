@@ -124,6 +124,76 @@ pub(super) enum WireMessage {
     Request { id: u64, origin: u64, remaining_ns: u64, request: WireRequest },
     Answer { id: u64, answer: WireAnswer },
     Placement { route: WireRoute, descriptor: WireDescriptor },
+    ShortRows(Vec<ShortRow>),
+}
+
+/// An append or an acknowledgement whose numbers are small; from protocol 7 on. Among thousands of groups each put
+/// takes four such messages, and their long rows would be most of the traffic.
+#[derive(Archive, Serialize)]
+pub(super) struct ShortRow {
+    /// An append's `prev.index`, or an acknowledgement's `matched`.
+    pub(super) index: u64,
+    /// A time of the leader's: `sent_at_ns` or `echo_ns`.
+    pub(super) leader_ns: u64,
+    /// The follower's stamp, or its echo.
+    pub(super) stamp: u64,
+    pub(super) shard: u32,
+    pub(super) epoch_range: u32,
+    pub(super) epoch_membership: u32,
+    pub(super) term: u32,
+    pub(super) from: u16,
+    pub(super) to: u16,
+    pub(super) body: ShortBody,
+}
+
+#[derive(Archive, Serialize)]
+pub(super) enum ShortBody {
+    /// `prev` and all entries are of the row's term. `commit` and `held_by_all` count from the row's index.
+    Append {
+        entries: u16,
+        commit: i32,
+        held_by_all: i32,
+    },
+    Accepted {
+        promise_ns: u32,
+    },
+}
+
+impl ShortRow {
+    /// The short form of a row, if it has one.
+    #[inline]
+    pub(super) fn of(row: &WireMessage) -> Option<Self> {
+        let WireMessage::Raft { route, epoch_range, epoch_membership, term, ref body } = *row else {
+            return None;
+        };
+        let (index, leader_ns, stamp, body) = match *body {
+            WireBody::Append { prev, commit, held_by_all, entries, runs: 0 | 1, stamp }
+                if prev.term == term =>
+            {
+                let offset = |index: u64| i32::try_from(index.wrapping_sub(prev.index).cast_signed()).ok();
+                let (entries, commit, held_by_all) =
+                    (entries.try_into().ok()?, offset(commit)?, offset(held_by_all)?);
+                (prev.index, stamp.sent_at_ns, stamp.echo, ShortBody::Append { entries, commit, held_by_all })
+            }
+            WireBody::AppendAccepted { matched, stamp } => {
+                let promise_ns = stamp.promise_ns.try_into().ok()?;
+                (matched, stamp.echo_ns, stamp.stamp, ShortBody::Accepted { promise_ns })
+            }
+            _ => return None,
+        };
+        Some(Self {
+            index,
+            leader_ns,
+            stamp,
+            shard: route.shard.try_into().ok()?,
+            epoch_range: epoch_range.try_into().ok()?,
+            epoch_membership: epoch_membership.try_into().ok()?,
+            term: term.try_into().ok()?,
+            from: route.from.try_into().ok()?,
+            to: route.to.try_into().ok()?,
+            body,
+        })
+    }
 }
 
 #[derive(Archive, Serialize)]
@@ -334,6 +404,7 @@ pin! {
     ArchivedWireRoute = 24, 8;
     ArchivedWireMessage = 120, 8;
     ArchivedWireBody = 64, 8;
+    ArchivedShortRow = 56, 8;
     ArchivedWireConsistency = 16, 8;
     ArchivedWireRequest = 72, 8;
     ArchivedWireView = 16, 8;
