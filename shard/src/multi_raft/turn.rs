@@ -129,6 +129,10 @@ impl MultiRaft {
         }
         self.note_role(slot);
         if !self.table[slot].takes_part() {
+            if self.table[slot].work.merge.is_under_way() {
+                // Each heartbeat would give it a turn for that, even once it is destroyed.
+                self.table[slot].work.merge = Default::default();
+            }
             self.transactions.after_turn(slot, &mut self.table, &mut self.outbox);
             self.recorders.after_turn(slot, &mut self.table, &mut self.outbox);
             return self.leadership.note_progress(slot, &mut self.table);

@@ -8,7 +8,7 @@ use crate::cluster::{Cluster, Traffic};
 use crate::elastic::OPERATOR;
 use bytes::Bytes;
 use floe_core::op::Op;
-use floe_core::placement::MetaRequest;
+use floe_core::placement::{Change, MetaRequest};
 use floe_core::routing::port::Port;
 use floe_raft::Nanos;
 use floe_shard::{KeyRange, QueryResult, View};
@@ -74,6 +74,12 @@ impl Cluster {
         while let Some(key) = keys().find(|key| world.lock().history.row_at(key, u64::MAX).is_some()) {
             if self.now() > end {
                 return Err(Violation::new("expiry", format!("{key:?} stays")));
+            }
+            if self.now() + 20 * SEC > end {
+                // A new cluster that lost a founder in its first moments gets its version once that node is drained.
+                let lost =
+                    self.nodes.iter().filter(|node| node.is_condemned).map(|node| Change::Drain(node.id.0));
+                Vec::from_iter(lost).into_iter().for_each(|drain| self.ask_for(drain));
             }
             self.ask_for_rule(Some(TTL_NS));
             self.run_for(200 * MS)?;

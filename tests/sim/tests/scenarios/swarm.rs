@@ -105,11 +105,7 @@ fn spoiled_replicas_are_repaired_amid_other_faults() {
 /// A claim that its call's `Leave` has overtaken must not make the next attempt lose.
 #[test]
 fn opposed_transactions_commit_though_their_requests_overtake_each_other() {
-    let mut plan = Plan::draw(1_798_554_764_194);
-    plan.make_transacting();
-    plan.add_merges();
-    let failure = run(plan).failure;
-    assert!(failure.is_none(), "{failure:#?}");
+    passes_with_merges(1_798_554_764_194);
 }
 
 /// A node that is still starting drops the tasks of its cores.
@@ -117,6 +113,24 @@ fn opposed_transactions_commit_though_their_requests_overtake_each_other() {
 fn rows_expire_though_a_task_of_expiry_is_dropped() {
     let mut plan = Plan::draw(1_798_596_019_015);
     plan.make_transacting();
+    let failure = run(plan).failure;
+    assert!(failure.is_none(), "{failure:#?}");
+}
+
+#[test]
+fn a_replica_that_is_removed_amid_a_merge_takes_no_more_turns() {
+    passes_with_merges(1_798_603_341_334);
+}
+
+#[test]
+fn rows_expire_in_a_cluster_that_lost_a_founder_at_once() {
+    passes_with_merges(1_798_603_341_121);
+}
+
+fn passes_with_merges(seed: u64) {
+    let mut plan = Plan::draw(seed);
+    plan.make_transacting();
+    plan.add_merges();
     let failure = run(plan).failure;
     assert!(failure.is_none(), "{failure:#?}");
 }
