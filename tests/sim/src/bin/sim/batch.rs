@@ -4,16 +4,22 @@ use crate::Options;
 use crate::runs::{Finished, run_all};
 use floe_sim::cluster::Found;
 use floe_sim::coverage;
-use floe_sim::coverage::Coverage;
+use floe_sim::coverage::{Coverage, Role};
+use floe_sim::plan::{FaultKind, Plan};
 use floe_sim::run::{FAULTS_MIN, Report};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
+/// Further seeds that run between two looks at the coverage, and among how many they are sought.
+const TOP_UP_SEEDS: u64 = 20;
+const TOP_UP_AMONG: usize = 10_000;
+
 /// Sums over many runs.
 #[derive(Default)]
 struct Totals {
+    count: u64,
     failures: BTreeMap<u64, String>,
     time_ns: u64,
     steps: u64,
@@ -25,6 +31,55 @@ struct Totals {
 }
 
 impl Totals {
+    fn run(&mut self, options: &Options, plans: Vec<Plan>, started: Instant) {
+        let first = self.count + 1;
+        self.count += plans.len() as u64;
+        for (done, finished) in (first..=self.count).zip(run_all(options.jobs, plans)) {
+            let failure = finished.failure();
+            if options.hashes {
+                println!("{}", hash_line(&finished));
+            } else if let Some((property, detail)) = &failure {
+                println!("seed {} FAILED: {property}: {detail}", finished.seed);
+            }
+            self.failures.extend(failure.map(|(property, _)| (finished.seed, property)));
+            if let Ok(report) = &finished.report {
+                self.add(report);
+            }
+            if self.count > 1 && (done % 10 == 0 || done == self.count) {
+                progress(done, self.count, self.failures.len(), started);
+            }
+        }
+    }
+
+    /// While some fault has met some role too seldom, runs later seeds that have this fault: at most as many again.
+    /// Returns the pairs that are still rare.
+    fn top_up(
+        &mut self,
+        options: &Options,
+        least: u64,
+        next_seed: u64,
+        started: Instant,
+    ) -> Vec<(FaultKind, Role)> {
+        let (change, count_max) = (&options.change, 2 * self.count);
+        let has_changes = change.elastic || change.splits || change.transactions || change.merges;
+        let mut later = (next_seed..u64::MAX).map(|seed| change.plan(seed));
+        loop {
+            let mut rare = self.faults.rarer_than(least);
+            rare.retain(|(kind, _)| !has_changes || kind.strikes_amid_changes());
+            let Some(&(kind, role)) = rare.first() else { return rare };
+            let helps = |plan: &Plan| {
+                plan.faults.iter().any(|it| it.0 == kind)
+                    && (role != Role::Candidate || plan.aims_at_candidates)
+            };
+            let wanted = TOP_UP_SEEDS.min(count_max - self.count) as usize;
+            let plans = Vec::from_iter(later.by_ref().take(TOP_UP_AMONG).filter(helps).take(wanted));
+            if plans.is_empty() {
+                return rare;
+            }
+            self.run(options, plans, started);
+        }
+    }
+
     fn add(&mut self, report: &Report) {
         self.time_ns += report.time_ns;
         self.steps += report.steps;
@@ -39,14 +94,14 @@ impl Totals {
         self.time_ns as f64 / 1e9
     }
 
-    fn print(&self, count: u64, elapsed: f64, cpu: f64) {
-        let Self { operations, steps, few_faults, found, busy, faults, .. } = self;
+    fn print(&self, elapsed: f64, cpu: f64) {
+        let Self { count, operations, steps, few_faults, found, busy, faults, .. } = self;
         let simulated = self.simulated_seconds();
         println!("{count} seeds, {operations} operations, {steps} steps, {simulated:.0} simulated s");
         println!(
             "{elapsed:.1} s, {cpu:.1} CPU s: {:.1} simulated s and {:.2} seeds per CPU s",
             simulated / cpu,
-            count as f64 / cpu
+            *count as f64 / cpu
         );
         println!("{found:?}; {busy} times busy; runs with fewer than {FAULTS_MIN} faults: {few_faults}");
         print!("{faults}");
@@ -56,12 +111,12 @@ impl Totals {
     }
 
     /// The same for programs.
-    fn json(&self, (from, to): (u64, u64), elapsed: f64, cpu: f64) -> serde_json::Value {
+    fn json(&self, from: u64, elapsed: f64, cpu: f64) -> serde_json::Value {
         serde_json::json!({
             "commit": crate::commit(),
             "first": from,
-            "seeds": to - from,
-            "passed": to - from - self.failures.len() as u64,
+            "seeds": self.count,
+            "passed": self.count - self.failures.len() as u64,
             "failed": self.failures.iter().collect::<Vec<_>>(),
             "simulated_seconds": self.simulated_seconds(),
             "cpu_seconds": cpu,
@@ -79,42 +134,21 @@ impl Totals {
 
 /// Runs the seeds from the first to before the last.
 pub fn run_seeds(options: &Options, (from, to): (u64, u64)) -> ExitCode {
-    let started = Instant::now();
-    let count = to - from;
-    let results = run_all(options.jobs, (from..to).map(|seed| options.change.plan(seed)).collect());
-    let mut totals = Totals::default();
-    for (done, finished) in (1..=count).zip(results) {
-        let failure = finished.failure();
-        if options.hashes {
-            println!("{}", hash_line(&finished));
-        } else if let Some((property, detail)) = &failure {
-            println!("seed {} FAILED: {property}: {detail}", finished.seed);
-        }
-        totals.failures.extend(failure.map(|(property, _)| (finished.seed, property)));
-        if let Ok(report) = &finished.report {
-            totals.add(report);
-        }
-        if count > 1 && (done % 10 == 0 || done == count) {
-            progress(done, count, totals.failures.len(), started);
-        }
-    }
+    let (started, mut totals) = (Instant::now(), Totals::default());
+    totals.run(options, (from..to).map(|seed| options.change.plan(seed)).collect(), started);
     if options.hashes {
         return if totals.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
+    let least = options.coverage.unwrap_or(u64::from(to - from >= coverage::BATCH_MIN));
+    let rare = totals.top_up(options, least, to, started);
     eprintln!();
     let (elapsed, cpu) = (started.elapsed().as_secs_f64(), cpu_seconds());
-    totals.print(count, elapsed, cpu);
+    totals.print(elapsed, cpu);
     if let Some(path) = &options.json
-        && let Err(error) = write_json(path, &totals.json((from, to), elapsed, cpu))
+        && let Err(error) = write_json(path, &totals.json(from, elapsed, cpu))
     {
         eprintln!("{}: {error}", path.display());
         return ExitCode::FAILURE;
-    }
-    let least = options.coverage.unwrap_or(u64::from(count >= coverage::BATCH_MIN));
-    let mut rare = totals.faults.rarer_than(least);
-    if options.change.elastic || options.change.splits || options.change.transactions || options.change.merges
-    {
-        rare.retain(|(kind, _)| kind.strikes_amid_changes());
     }
     if !rare.is_empty() {
         println!("met less than {least} times: {rare:?}");

@@ -57,7 +57,7 @@ struct Options {
     #[arg(long, conflicts_with_all = ["seed", "hashes", "json"])]
     twice: bool,
     /// Fail if a kind of fault met some role (leader, follower, candidate, learner) less often, though it can. By
-    /// default once for a batch of 200 seeds or more.
+    /// default once for a batch of 200 seeds or more. Up to as many later seeds with such faults are run first.
     #[arg(long)]
     coverage: Option<u64>,
     /// Plant each known bug and see after how many seeds it is found (feature `planted`).
