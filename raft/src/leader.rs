@@ -495,6 +495,9 @@ impl Raft {
     ) {
         let base = self.log.base();
         let agree = self.log.last_not_above(hint.index, hint.term);
+        self.with_leader(|leader, _, _| {
+            leader.peer(from).map(|peer| peer.maybe_forget(prev.index, stamp.echo_ns))
+        });
         let Some(peer) = self.heard(from, stamp).filter(|peer| peer.rejection_is_current(prev.index)) else {
             return;
         };

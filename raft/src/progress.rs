@@ -5,7 +5,7 @@
 //!   waiting, within a window in messages and in bytes.
 //! - *Snapshot*: the next entry is no longer in the log; a transfer runs in the layer above.
 //!
-//! Invariant: `matched < next`; `matched` never falls within a term.
+//! Invariant: `matched < next`; `matched` never falls within a term, unless the follower's disk has lost entries.
 
 use crate::config::Config;
 use crate::freshness::Stamps;
@@ -215,6 +215,14 @@ impl Progress {
         }
         self.full_until = Some(if advanced { now } else { now.saturating_add(pause) });
         advanced
+    }
+
+    /// The follower has rejected an append at `prev_index`, which left at `sent_at`. If it had acknowledged that entry
+    /// before, it has lost the end of its log. Nothing is known of it then, as for a new leader.
+    pub(crate) fn maybe_forget(&mut self, prev_index: Index, sent_at: Nanos) {
+        if prev_index == self.matched && sent_at > self.answered_at {
+            self.matched = 0;
+        }
     }
 
     /// Whether a rejection of an append at `prev_index` is about what is believed now: not one that

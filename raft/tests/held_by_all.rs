@@ -65,3 +65,23 @@ fn a_new_leader_takes_nothing_for_granted() {
     assert!(group[1].is_leader());
     assert_eq!(held(&group)[..2], [0; 2], "the third is silent");
 }
+
+/// Its disk has lost the newest segment of the log.
+#[test]
+fn a_follower_that_has_lost_what_it_acknowledged_is_fed_again() {
+    let mut group = led_by_the_first();
+    let restored = floe_raft::Restored {
+        hard_state: group[2].hard_state(),
+        snapshot: Default::default(),
+        membership: group[2].membership().clone(),
+        entries: group[2].entries(1, 1, usize::MAX),
+        applied: 0,
+    };
+    put(&mut group[0]);
+    settle(&mut group, 3);
+    assert_eq!(group[0].matched(replica(3)), 2);
+    group[2] = Raft::new(replica(3), floe_raft::Config::default(), restored, 0, 1);
+    group[0].propose(1, EntryKind::Command, 0, Bytes::new()).expect("it leads");
+    settle(&mut group, 3);
+    assert_eq!(group[0].matched(replica(3)), 3);
+}
