@@ -65,7 +65,8 @@ impl Move {
             (_, None) if is_planted(Planted::MoveWithoutEpoch) => Some(Step::Add(to)),
             (1, Some(ReplicaRole::Learner)) if self.is_given_up => Some(Step::Remove(to)),
             (1, Some(ReplicaRole::Learner)) => Some(Step::Promote(to)),
-            (2, Some(ReplicaRole::Voter)) => removal,
+            // With more voters somebody else has brought `to` in, perhaps before the move was ordered.
+            (2, Some(ReplicaRole::Voter)) => removal.filter(|_| descriptor.membership().voters.len() == 2),
             // Another change came in between, but the newcomer mustn't stay a learner for ever.
             (2, Some(ReplicaRole::Learner)) if !Bug::LearnerLeftBehind.is_planted() => Some(Step::Remove(to)),
             _ => None,
@@ -129,5 +130,27 @@ fn step_aside(slot: usize, peers: &Peers, table: &mut Table) {
         .is_some_and(|to| raft.transfer_leadership(now, to.id).is_ok())
     {
         table.touch(slot);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_move_to_a_voter_that_somebody_else_has_added_removes_nobody() {
+        let order = Move {
+            shard: ShardId(1),
+            epoch: 1,
+            from: Some(NodeId(1)),
+            to: Some(NodeId(2)),
+            is_given_up: false,
+        };
+        let is_over = |voters| {
+            let mut descriptor = crate::pre_split(&[1, 2, 3].map(NodeId), 1, voters).remove(0);
+            descriptor.epoch.membership = 3;
+            order.is_over(&descriptor)
+        };
+        assert_eq!([2, 3].map(is_over), [false, true]);
     }
 }
