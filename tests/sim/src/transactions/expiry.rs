@@ -8,7 +8,7 @@ use crate::cluster::{Cluster, Traffic};
 use crate::elastic::OPERATOR;
 use bytes::Bytes;
 use floe_core::op::Op;
-use floe_core::placement::{Change, MetaRequest};
+use floe_core::placement::{Change, ClusterVersion, MetaRequest};
 use floe_core::routing::port::Port;
 use floe_raft::Nanos;
 use floe_shard::{KeyRange, QueryResult, View};
@@ -75,7 +75,8 @@ impl Cluster {
             if self.now() > end {
                 return Err(Violation::new("expiry", format!("{key:?} stays")));
             }
-            if self.now() + 20 * SEC > end {
+            let mut states = self.nodes.iter().filter_map(|node| node.cluster_state());
+            if self.now() + 20 * SEC > end && states.all(|it| it.cluster_version() < ClusterVersion::V0_4) {
                 // A new cluster that lost a founder in its first moments gets its version once that node is drained.
                 let lost =
                     self.nodes.iter().filter(|node| node.is_condemned).map(|node| Change::Drain(node.id.0));
