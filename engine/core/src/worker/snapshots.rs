@@ -2,7 +2,7 @@
 //! jobs in which state machines use files of their own.
 //!
 //! A snapshot is saved, and its directory synced; only then may a WAL record name it. A file that no record names is
-//! never read, and is removed at start. So a snapshot needs no temporary name.
+//! never restored, and is removed at start. So a snapshot needs no temporary name.
 
 use bytes::Bytes;
 use floe_raft::{ReplicaId, if_planted};
@@ -87,9 +87,6 @@ impl Snapshots {
                 let (step, call) = match (step, result) {
                     (_, Err(error)) => {
                         tracing::warn!(%shard, generation, %error, "a snapshot could not be saved; it will be tried again");
-                        // The file is removed, since the disk may be full, and the next attempt uses another name.
-                        let path = snapshot_path(shard, replica, generation);
-                        self.issue(Op::Remove, DiskCall::Remove { path }, calls);
                         return report(Err(error.to_string()));
                     }
                     (Step::Save, Ok(DiskDone::Saved(len))) => {

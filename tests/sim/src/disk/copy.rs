@@ -16,7 +16,7 @@ pub struct DiskCopy {
 
 impl Disk {
     /// What a file holds.
-    pub(crate) fn content(&self, path: &str) -> Option<Bytes> {
+    pub fn content(&self, path: &str) -> Option<Bytes> {
         let file = self.files.get(self.names.get(path)?)?;
         Some(file.live.read(0, file.live.len as usize))
     }

@@ -417,6 +417,10 @@ fn what_a_full_disk_cut_off_is_removed() {
         for node in 0..3 {
             let files = cluster.node(node).disk.listing();
             let snapshots = files.iter().filter(|(path, _)| path.starts_with("dump/"));
+            for (path, _) in snapshots.clone() {
+                let content = cluster.node(node).disk.content(path).expect("it is listed");
+                assert!(floe_shard::open_dump(&content).is_ok(), "{path} is cut off");
+            }
             let replicas = Vec::from_iter(snapshots.filter_map(|(path, _)| Some(path.rsplit_once("-g")?.0)));
             assert!(replicas.is_sorted_by(|one, next| one < next), "a replica has two snapshots: {files:?}");
         }
