@@ -43,6 +43,8 @@ pub enum Event {
     Frozen(Box<Frozen>),
     /// A replica has applied the entry of a check.
     Checked(Box<CheckedState>),
+    /// This shard's follower on that core lacks entries which it had acknowledged.
+    EntriesLost(ShardId, CoreAddr),
 }
 
 /// Who waits for a job.

@@ -6,6 +6,7 @@
 use super::MultiRaft;
 use crate::ids::{CoreAddr, ShardId};
 use crate::leadership::support::{Release, SupportMessage};
+use crate::outbox::Event;
 use crate::output::{Fault, RefusedMessage};
 use crate::peer::{Beat, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
 use floe_raft::{Body, Message, Nanos, Nonsense, ReplicaId, if_planted};
@@ -131,12 +132,17 @@ impl MultiRaft {
             if matches!(message.body, Body::PreVoteReply { granted: false }) {
                 self.leadership.elections.on_settled(slot);
             }
+            let is_rejection = matches!(message.body, Body::AppendRejected { .. });
+            let had_matched = is_rejection && self.table[slot].raft.matched(from) > 0;
             match self.step_raft(slot, peer, message) {
                 Ok(true) => self.table.touch(slot),
                 Ok(false) => self.touch_if_ready(slot),
                 Err(nonsense) => {
                     self.outbox.refuse(RefusedMessage { peer, shard, from, why: Fault::Nonsense(nonsense) })
                 }
+            }
+            if had_matched && self.table[slot].raft.is_leader() && self.table[slot].raft.matched(from) == 0 {
+                self.outbox.events.push(Event::EntriesLost(shard, peer));
             }
             self.outbox.stats.hand_overs += u64::from(is_hand_over && self.table[slot].raft.is_candidate());
             if_planted!(Bug::ReleaseBeforePublish => self.leadership.release_early(&self.table[slot]));

@@ -33,6 +33,8 @@ pub struct Node {
     pub snapshots_stuck: bool,
     pub answers: BTreeMap<RequestId, Answer>,
     pub frozen: Vec<ownership::Frozen>,
+    /// The followers that have lost acknowledged entries.
+    pub forgetful: Vec<CoreAddr>,
     pub heartbeats_sent: u64,
     /// Messages of groups and rows of heartbeats.
     pub words_sent: u64,
@@ -321,6 +323,7 @@ impl Node {
             snapshots_stuck: false,
             answers: BTreeMap::new(),
             frozen: Vec::new(),
+            forgetful: Vec::new(),
             heartbeats_sent: 0,
             words_sent: 0,
             messages_per_turn: 0,
@@ -373,8 +376,10 @@ impl Node {
             let applied = self.multi.stats().applied;
             self.multi.collect(now, &mut out);
             for event in self.multi.take_events() {
-                if let Event::Frozen(frozen) = event {
-                    self.frozen.push(*frozen);
+                match event {
+                    Event::Frozen(frozen) => self.frozen.push(*frozen),
+                    Event::EntriesLost(_, peer) => self.forgetful.push(peer),
+                    _ => {}
                 }
             }
             self.applied_per_turn = self.applied_per_turn.max(self.multi.stats().applied - applied);

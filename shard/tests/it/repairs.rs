@@ -91,3 +91,24 @@ fn a_leader_whose_snapshot_has_rotted_saves_a_new_one() {
     cluster.run_until("it has caught up", |cluster| cluster.nodes[laggard].multi.stats().installs > 0);
     assert!(cluster.nodes[laggard].multi.stats().bad_dumps > 0);
 }
+
+#[test]
+fn a_follower_is_reported_only_if_it_has_lost_what_it_acknowledged() {
+    for has_lost in [false, true] {
+        let mut cluster = one_shard();
+        let leader = cluster.await_leader(S1);
+        let follower = (leader + 1) % 3;
+        cluster.run(20);
+        let earlier = cluster.nodes[follower].disk.clone();
+        fill(&mut cluster, leader, 5);
+        cluster.run(20);
+        if has_lost {
+            cluster.nodes[follower].disk = earlier;
+        }
+        cluster.restart(follower, false);
+        fill(&mut cluster, leader, 5);
+        cluster.run(1000);
+        cluster.assert_equal_states(S1);
+        assert_eq!(cluster.nodes[leader].forgetful, Vec::from_iter(has_lost.then(|| addr(follower))));
+    }
+}
