@@ -19,6 +19,8 @@ use std::time::{Duration, Instant};
 
 /// The key of single puts. The callers have none as short.
 const KEY: &str = "watched";
+/// The phases of puts take turns of this length at most, since a machine's speed drifts by more than a watch costs.
+const TURN_SECONDS: f64 = 2.0;
 /// Expiry has failed if rows stay for so long.
 const PATIENCE: Duration = Duration::from_secs(600);
 
@@ -97,24 +99,18 @@ pub fn run(options: &WatchOptions) -> Result<bool, BenchError> {
         Home::new(options.output.dir.as_deref(), false)?,
         Setup { shards: vec![shards], keys, ..Setup::default() },
     );
-    let (mut testbed, mut missing) = (Testbed::open(&setup, home.path())?, 0);
-    testbed.load()?;
-    let (client, plan) = (
-        &testbed.client().exactly_once(),
-        Plan::new(Job::Work { reads_percent: 0 }, concurrency, seconds / 10.0, seconds),
-    );
-    let mut puts = |label| {
-        let outcome = testbed.measure(label, &plan);
-        missing += outcome.tally.lost + outcome.tally.wrong;
-        (outcome.tally.ops() as f64 / outcome.cpu.as_secs_f64(), outcome.tally.ops())
+    let open = |name| {
+        let dir = home.path().join(name);
+        std::fs::create_dir(&dir).map_err(BenchError::file(&dir))?;
+        Testbed::open(&setup, &dir).and_then(|mut testbed| testbed.load().map(|()| testbed))
     };
-    let unwatched = puts("unwatched").0;
-    let stopped = changes_of(client, "").map(|_consumer| puts("stopped consumer").0)?;
-    let ((consumed, count), Seen { changes, gaps, .. }) = beside_consumer(client, || puts("consumer"))?;
-    missing += if gaps == 0 { count.saturating_sub(changes) } else { 0 };
+    let (mut unwatched, mut testbed, mut missing) = (open("unwatched")?, open("watched")?, 0);
+    let (puts_per_cpu_second, gaps) = put_in_turns(&mut unwatched, &mut testbed, options, &mut missing)?;
+    unwatched.close();
+    let (client, [unwatched, stopped, consumed]) = (&testbed.client().exactly_once(), puts_per_cpu_second);
     let report = Report {
         head: Head::new("watch", home.path()),
-        puts_per_cpu_second: [unwatched, stopped, consumed],
+        puts_per_cpu_second,
         gaps,
         rows_per_second: first_rows(client, &mut missing)?,
         delay_us: delay(client, (seconds * 100.0).ceil() as u32)?,
@@ -134,6 +130,33 @@ pub fn run(options: &WatchOptions) -> Result<bool, BenchError> {
     write_json(&report, options.output.json.as_deref())?;
     home.close(missing > 0);
     Ok(missing == 0)
+}
+
+/// Returns the three rates of puts, and the consumer's gaps. A shard goes on recording after a watch, so the unwatched
+/// puts have a cluster of their own.
+fn put_in_turns(
+    unwatched: &mut Testbed,
+    watched: &mut Testbed,
+    options: &WatchOptions,
+    missing: &mut u64,
+) -> Result<([f64; 3], u64), Error> {
+    let turns = (options.seconds / TURN_SECONDS).ceil();
+    let (client, seconds) = (&watched.client().exactly_once(), options.seconds / turns);
+    let plan = Plan::new(Job::Work { reads_percent: 0 }, options.concurrency, seconds / 10.0, seconds);
+    let (mut sums, mut gaps) = ([(0, Duration::ZERO); 3], 0);
+    for _ in 0..turns as u64 {
+        let alone = unwatched.measure("unwatched", &plan);
+        let stopped = changes_of(client, "").map(|_consumer| watched.measure("stopped", &plan))?;
+        let (consumed, seen) = beside_consumer(client, || watched.measure("consumer", &plan))?;
+        gaps += seen.gaps;
+        *missing += if seen.gaps == 0 { consumed.tally.ops().saturating_sub(seen.changes) } else { 0 };
+        for ((puts, cpu), outcome) in sums.iter_mut().zip([alone, stopped, consumed]) {
+            *missing += outcome.tally.lost + outcome.tally.wrong;
+            *puts += outcome.tally.ops();
+            *cpu += outcome.cpu;
+        }
+    }
+    Ok((sums.map(|(puts, cpu)| puts as f64 / cpu.as_secs_f64()), gaps))
 }
 
 fn changes_of(client: &Client, prefix: &str) -> Result<WatchIter, Error> {
