@@ -19,12 +19,13 @@
 //! - A repair never takes `applied` back.
 //! - A lost state is never read, applied to, or sent. Its replica never campaigns: without its snapshot it may not know
 //!   the shard's members.
+//! - A replica that awaits its repair doesn't become the only voter, since the others would then destroy their states.
 //! - The old files go only when the record of the new snapshot is durable.
 
 use crate::leadership::{Peers, Successor, successors};
 use std::collections::{BTreeMap, BTreeSet};
 
-use floe_raft::{Index, Nanos, ReplicaId, RoleKind};
+use floe_raft::{Body, EntryKind, Index, Membership, Nanos, ReplicaId, RoleKind};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::group::{Fetching, OnDurable, Replica};
@@ -317,6 +318,14 @@ impl Replica {
     #[inline]
     pub(crate) fn awaits_repair(&self) -> bool {
         self.work.damage.as_ref().is_some_and(|damage| damage.is_lost || damage.awaits_snapshot)
+    }
+
+    /// Whether the message is an append that makes it the only voter. That can't be committed without it.
+    #[cold]
+    pub(crate) fn is_left_alone_by(&self, body: &Body) -> bool {
+        let Body::Append { entries, commit, .. } = body else { return false };
+        let changes = entries.iter().filter(|it| it.kind == EntryKind::Membership && it.mark.index > *commit);
+        changes.filter_map(|it| Membership::decode(&it.data)).any(|(next, _)| next.voters == [self.id])
     }
 
     /// What operators are told of its damage.

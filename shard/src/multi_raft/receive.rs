@@ -125,6 +125,10 @@ impl MultiRaft {
                 self.table[slot].head_starts = 0;
             }
             let replica = &mut self.table[slot];
+            if replica.awaits_repair() && replica.is_left_alone_by(&message.body) {
+                // The leader sends it again, like one that was lost.
+                return;
+            }
             if from != replica.id {
                 replica.routes.learn(from, peer, &replica.descriptor);
             }

@@ -2,7 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "what fails in a helper is a failed test")]
 
-use crate::cluster::{Cluster, addr, get};
+use crate::cluster::{Cluster, addr, get, value_of};
+use crate::members::{has_replica, seat};
 use crate::{S1, fill, one_shard, others, small_logs};
 use floe_shard::*;
 
@@ -110,5 +111,23 @@ fn a_follower_is_reported_only_if_it_has_lost_what_it_acknowledged() {
         cluster.run(1000);
         cluster.assert_equal_states(S1);
         assert_eq!(cluster.nodes[leader].forgetful, Vec::from_iter(has_lost.then(|| addr(follower))));
+    }
+}
+
+#[test]
+fn the_last_sound_voters_leave_only_after_the_repair() {
+    for mut cluster in [one_shard(), Cluster::supporting(3, 1)] {
+        let leader = cluster.await_leader(S1);
+        let [damaged, other] = others(leader);
+        cluster.put(leader, S1, b"key", b"value");
+        cluster.nodes[damaged].multi.note_damage(S1, "its rows differ".into());
+        let changes = vec![seat(leader, Seat::Vacant), seat(other, Seat::Vacant)];
+        cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
+        // The leader hears nothing of the damage meanwhile.
+        cluster.run(2000);
+        assert!(has_replica(&cluster, leader) && has_replica(&cluster, other));
+        run(&mut cluster, 5000);
+        assert!(!has_replica(&cluster, leader) && !has_replica(&cluster, other));
+        assert_eq!(value_of(&cluster.get(damaged, S1, b"key")), Some(&b"value"[..]));
     }
 }
