@@ -256,6 +256,12 @@ impl Disk {
         Some((core, op, result))
     }
 
+    /// Takes back the errors that are planned, or were drawn for calls in flight.
+    pub(crate) fn cancel_errors(&mut self) {
+        self.fails_at = None;
+        self.in_flight.values_mut().for_each(|call| call.fault = None);
+    }
+
     /// Calls that a stuck disk held back, to be completed now that it isn't any more.
     pub fn take_held(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.held)

@@ -543,7 +543,7 @@ impl Cluster {
         for node in 0..self.nodes.len() {
             self.nodes[node].disk.profile = self.plan.disk.clone();
             self.nodes[node].disk_space.set(Fill::Roomy, 0);
-            self.nodes[node].disk.fails_at = None;
+            self.nodes[node].disk.cancel_errors();
             self.release_held(node);
             if self.nodes[node].disk.is_damaged() || self.has_broken(node) || self.is_beyond_repair(node) {
                 self.end_node(node, Crash::Process);

@@ -102,6 +102,21 @@ fn spoiled_replicas_are_repaired_amid_other_faults() {
     }
 }
 
+#[test]
+fn a_shard_shrinks_to_its_spoiled_voter() {
+    passes_with_spoiling(1_798_626_384_475);
+}
+
+#[test]
+fn no_disk_error_ends_a_node_after_healing() {
+    passes_with_spoiling(1_798_626_384_808);
+}
+
+fn passes_with_spoiling(seed: u64) {
+    let failure = run(Plan { spoils_states: true, ..Plan::draw(seed) }).failure;
+    assert!(failure.is_none(), "{failure:#?}");
+}
+
 /// A claim that its call's `Leave` has overtaken must not make the next attempt lose.
 #[test]
 fn opposed_transactions_commit_though_their_requests_overtake_each_other() {
