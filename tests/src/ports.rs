@@ -4,9 +4,8 @@
 //! node listens on it. So these lie below the range from which the kernel chooses (32768 and up by
 //! default), and no two callers in one process get the same one.
 
-use std::io;
-use std::net::{Shutdown, TcpListener, TcpStream};
-use std::os::fd::OwnedFd;
+use std::net::TcpListener;
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 const FIRST: u16 = 10_000;
@@ -24,15 +23,15 @@ pub fn free_ports(count: usize) -> Vec<u16> {
     let candidates = std::iter::repeat_with(|| start.wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed)))
         .map(|number| FIRST + (number % u32::from(COUNT)) as u16)
         .take(usize::from(COUNT));
-    let free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).and_then(stop_listening).is_ok();
+    let free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).map(stop_listening).is_ok();
     let ports: Vec<_> = candidates.filter(free).take(count).collect();
     assert_eq!(ports.len(), count, "too few free ports from {FIRST} to {}", FIRST + COUNT);
     ports
 }
 
 /// To close it isn't enough: a process that another thread is starting has a copy of each descriptor for a moment.
-fn stop_listening(listener: TcpListener) -> io::Result<()> {
-    TcpStream::from(OwnedFd::from(listener)).shutdown(Shutdown::Both)
+fn stop_listening(listener: TcpListener) {
+    floe_os::sys::shutdown(listener.as_fd());
 }
 
 #[cfg(test)]

@@ -58,7 +58,7 @@ pub fn send_parts<'a>(socket: BorrowedFd<'_>, parts: impl Iterator<Item = &'a By
     Ok(rustix::net::sendmsg(socket, &slots, &mut SendAncillaryBuffer::default(), flags)?)
 }
 
-/// Shuts a connection down in both directions. Whoever waits on the socket wakes up.
+/// Shuts a connection down in both directions, or frees a listener's port. Whoever waits on the socket wakes up.
 pub fn shutdown(socket: BorrowedFd<'_>) {
     // An error means that the connection is already gone.
     let _ = rustix::net::shutdown(socket, Shutdown::Both);

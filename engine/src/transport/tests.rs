@@ -299,3 +299,12 @@ fn a_postscript_comes_back_exactly_and_damage_is_noticed() {
         assert!(plain.with_postscript(&damaged).is_err(), "bit {bit}");
     }
 }
+
+#[test]
+fn a_port_is_freed_though_a_copy_of_its_socket_lives() {
+    let socket = TcpListener::bind("127.0.0.1:0").unwrap();
+    let copy = socket.try_clone().unwrap();
+    copy.set_nonblocking(true).unwrap();
+    drop(Listener::from(socket));
+    assert_eq!(copy.accept().unwrap_err().kind(), std::io::ErrorKind::InvalidInput, "it still listens");
+}
