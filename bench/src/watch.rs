@@ -143,7 +143,12 @@ fn put_in_turns(
     let turns = (options.seconds / TURN_SECONDS).ceil();
     let (client, seconds) = (&watched.client().exactly_once(), options.seconds / turns);
     let plan = Plan::new(Job::Work { reads_percent: 0 }, options.concurrency, seconds / 10.0, seconds);
-    let (mut sums, mut gaps) = ([(0, Duration::ZERO); 3], 0);
+    // One consumer must keep up for a whole phase: a slow one could last a turn on the buffers.
+    let whole = Plan::new(Job::Work { reads_percent: 0 }, options.concurrency, 0.0, options.seconds);
+    let (_, Seen { mut gaps, .. }) = beside_consumer(client, || watched.measure("one consumer", &whole))?;
+    // Both clusters are equally worn afterwards.
+    unwatched.measure("no consumer", &whole);
+    let mut sums = [(0, Duration::ZERO); 3];
     for _ in 0..turns as u64 {
         let alone = unwatched.measure("unwatched", &plan);
         let stopped = changes_of(client, "").map(|_consumer| watched.measure("stopped", &plan))?;
