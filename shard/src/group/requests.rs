@@ -5,7 +5,7 @@ use super::reads::{Confirmed, PendingRead, Reading};
 use super::replica::{Applied, LACKS_SESSIONS, Replica};
 use crate::command::CommandHead;
 use crate::config::ShardConfig;
-use crate::ids::NodeId;
+use crate::ids::{NodeId, ShardId};
 use crate::machine::{BadPayload, QueryResult, StateView};
 use crate::outbox::{DeferredRead, Outbox, Waiter};
 use crate::output::Output;
@@ -74,7 +74,9 @@ impl Replica {
         config: &ShardConfig,
         outbox: &mut Outbox,
     ) -> Result<(), Refusal> {
-        if self.fits_turn(&command, config.turn_bytes_max) && self.work.held.is_empty() {
+        let fits = self.fits_turn(&command, config.turn_bytes_max) && self.work.held.is_empty();
+        // The placement driver awaits no answer, so it wouldn't learn that a held write was refused later.
+        if fits || self.shard == ShardId::META {
             return self.propose_command(now, (id, command), outbox);
         }
         if self.work.held_bytes + command.len() > config.raft.uncommitted_bytes_max {

@@ -142,6 +142,15 @@ fn rows_expire_in_a_cluster_that_lost_a_founder_at_once() {
     passes_with_merges(1_798_603_341_121);
 }
 
+/// The next placement driver would list a voter that an evicted node has lost, and the node would create it anew.
+#[test]
+fn rows_of_the_directory_are_stored_though_a_turn_is_full() {
+    let mut plan = Plan::draw(1_798_633_076_456);
+    plan.make_splitting();
+    let failure = run(plan).failure;
+    assert!(failure.is_none(), "{failure:#?}");
+}
+
 fn passes_with_merges(seed: u64) {
     let mut plan = Plan::draw(seed);
     plan.make_transacting();
