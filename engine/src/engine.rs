@@ -27,7 +27,7 @@ use crate::node_handle::NodeHandle;
 use crate::open_files;
 use crate::tls::{Keyring, TlsStatus};
 use crate::transport::gateway::Gateway;
-use crate::transport::{Acceptor, HelloIdentity, Listener, PeerProber, PeerStores};
+use crate::transport::{Acceptor, HelloIdentity, PeerProber, PeerStores};
 use crate::tuning::Tuner;
 use floe_core::metrics::{CoreMetrics, Metrics};
 use floe_core::placement::ClusterStatus;
@@ -156,7 +156,7 @@ impl Engine {
         let empty = machines(ShardId(1));
         let kind = empty.kind_name();
         let noted = machine_kind::check_machine(&config.dir, &*empty).map_err(Failure::Boot)?;
-        let entry = entry::enter(&mut settings, listener.as_ref().map(|it| &it.0), &*empty, keyring)?;
+        let entry = entry::enter(&mut settings, listener.as_ref(), &*empty, keyring)?;
         drop(empty);
         fit::report(&settings, entry.cluster_state.members().len().saturating_sub(1));
         let (config, parts) = (&settings.config, Parts::new(&settings, machines, stores, entry));
@@ -201,7 +201,7 @@ impl Engine {
     }
 
     /// Connects the node with others, and lets others connect to it. Its identity is durable by now.
-    fn connect(&mut self, config: &Config, listener: Option<Listener>, parts: Parts) -> io::Result<()> {
+    fn connect(&mut self, config: &Config, listener: Option<TcpListener>, parts: Parts) -> io::Result<()> {
         let Parts { identity, mailboxes, metrics: cores, stores, .. } = parts;
         let (tuner, keyring) = (self.local.tuner.clone(), self.keyring());
         let own = HelloIdentity {
@@ -502,7 +502,7 @@ fn own_machines(settings: &Settings) -> Result<(MachineFactory, Option<Janitor>)
     Ok((Arc::new(move |shard| Box::new(LsmStore::new(shard, &stores))), Some(janitor)))
 }
 
-fn listen(config: &Config, keyring: Option<&Keyring>) -> Result<Option<Listener>, OpenError> {
+fn listen(config: &Config, keyring: Option<&Keyring>) -> Result<Option<TcpListener>, OpenError> {
     let Some(address) = config.listen_address() else { return Ok(None) };
     let listener = TcpListener::bind(address)
         .map_err(|source| OpenError::Listen { address: address.to_owned(), source })?;
@@ -512,5 +512,5 @@ fn listen(config: &Config, keyring: Option<&Keyring>) -> Result<Option<Listener>
             if keyring.is_some() { "tls.required = true ends" } else { "tls.ca, tls.cert and tls.key end" };
         tracing::warn!("anybody who reaches {address} may read, write and delete everything: {remedy} that");
     }
-    Ok(Some(listener.into()))
+    Ok(Some(listener))
 }

@@ -17,7 +17,7 @@ use crate::engine::{Engine, EngineBuilder};
 use crate::error::{ClusterError, OpenError};
 use floe_raft::ConfigError;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -190,7 +190,7 @@ impl Cluster {
         let node = &mut self.nodes[index];
         node.engine = None;
         let builder = configure(node.builder.clone());
-        (node.engine, node.builder) = (Some(builder.clone().open()?), builder);
+        (node.engine, node.builder) = (Some(open(&builder)?), builder);
         Ok(())
     }
 
@@ -214,6 +214,20 @@ impl Cluster {
         assert!((1..=count as u64).contains(&node), "there is no node {node}: the nodes are 1 to {count}");
         node as usize - 1
     }
+}
+
+/// Opens a node. A child process that another test is starting may still have the listener of a start that has failed,
+/// so a port that is in use is tried again for a few seconds.
+fn open(builder: &EngineBuilder) -> Result<Engine, OpenError> {
+    for _ in 0..500 {
+        match builder.clone().open() {
+            Err(OpenError::Listen { source, .. }) if source.kind() == ErrorKind::AddrInUse => {
+                std::thread::sleep(PAUSE);
+            }
+            opened => return opened,
+        }
+    }
+    builder.clone().open()
 }
 
 /// Waits until a node has its replicas, and the meta shard answers it.

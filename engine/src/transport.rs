@@ -27,7 +27,7 @@ mod peer_stores;
 #[cfg(test)]
 mod tests;
 
-pub use acceptor::{Acceptor, Listener};
+pub use acceptor::Acceptor;
 pub(crate) use channel::Channel;
 pub use dial_pool::{DialPool, Dialer};
 pub(crate) use dialer::connect;

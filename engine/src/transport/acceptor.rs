@@ -27,22 +27,6 @@ use std::time::{Duration, Instant};
 const REFRESH_EVERY: Duration = Duration::from_millis(500);
 const STOP_POLL: Duration = Duration::from_millis(100);
 
-/// Frees its port when dropped. To close the socket isn't enough: a process that the program is starting has a copy of
-/// it for a moment.
-pub struct Listener(pub(crate) TcpListener);
-
-impl From<TcpListener> for Listener {
-    fn from(socket: TcpListener) -> Self {
-        Self(socket)
-    }
-}
-
-impl Drop for Listener {
-    fn drop(&mut self) {
-        sys::shutdown(self.0.as_fd());
-    }
-}
-
 /// Accepts connections for all cores of a node. Stops when dropped.
 pub struct Acceptor {
     shared: Arc<AcceptorState>,
@@ -70,7 +54,7 @@ impl Acceptor {
     /// # Errors
     /// If the thread can't be started.
     pub fn start(
-        listener: impl Into<Listener>,
+        listener: TcpListener,
         own: HelloIdentity,
         known: Vec<NodeId>,
         mailboxes: Vec<Arc<Mailbox>>,
@@ -78,10 +62,9 @@ impl Acceptor {
         stores: Arc<PeerStores>,
         keyring: Option<Arc<Keyring>>,
     ) -> io::Result<Self> {
-        let listener: Listener = listener.into();
-        listener.0.set_nonblocking(true)?;
-        sys::bound_segments(listener.0.as_fd())?;
-        let address = listener.0.local_addr()?;
+        listener.set_nonblocking(true)?;
+        sys::bound_segments(listener.as_fd())?;
+        let address = listener.local_addr()?;
         let shared = Arc::new(AcceptorState {
             known,
             mailboxes,
@@ -94,7 +77,11 @@ impl Acceptor {
         });
         let thread = std::thread::Builder::new().name(format!("floe-{}-accept", shared.own.node)).spawn({
             let shared = Arc::clone(&shared);
-            move || accept_loop(&listener, &shared)
+            move || {
+                accept_loop(&listener, &shared);
+                // To close it isn't enough: a process that is being started has a copy of it for a moment.
+                sys::shutdown(listener.as_fd());
+            }
         })?;
         Ok(Self { shared, address, thread: Some(thread) })
     }
@@ -121,7 +108,7 @@ impl Drop for Acceptor {
     }
 }
 
-fn accept_loop(Listener(listener): &Listener, shared: &Arc<AcceptorState>) {
+fn accept_loop(listener: &TcpListener, shared: &Arc<AcceptorState>) {
     let mut refresh_at = Instant::now();
     while !shared.stop.load(Ordering::Acquire) {
         if let Some(keyring) = shared.keyring.as_ref().filter(|_| Instant::now() >= refresh_at) {

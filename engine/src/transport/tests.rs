@@ -302,9 +302,8 @@ fn a_postscript_comes_back_exactly_and_damage_is_noticed() {
 
 #[test]
 fn a_port_is_freed_though_a_copy_of_its_socket_lives() {
-    let socket = TcpListener::bind("127.0.0.1:0").unwrap();
-    let copy = socket.try_clone().unwrap();
-    copy.set_nonblocking(true).unwrap();
-    drop(Listener::from(socket));
+    let (listener, dir) = (TcpListener::bind("127.0.0.1:0").unwrap(), tempfile::tempdir().unwrap());
+    let (copy, stores) = (listener.try_clone().unwrap(), Arc::new(PeerStores::open(dir.path()).unwrap()));
+    Acceptor::start(listener, identity(9, 1), Vec::new(), Vec::new(), None, stores, None).unwrap().stop();
     assert_eq!(copy.accept().unwrap_err().kind(), std::io::ErrorKind::InvalidInput, "it still listens");
 }
