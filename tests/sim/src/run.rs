@@ -25,7 +25,7 @@ const LOAD_NS_MAX: Nanos = 600 * SEC;
 /// How long restarts and connections may take after healing.
 const START_NS_MAX: Nanos = 60 * SEC;
 /// How long clients wait at the most, and then some.
-const IDLE_NS_MAX: Nanos = 10 * SEC;
+pub(crate) const IDLE_NS_MAX: Nanos = 10 * SEC;
 /// What leaders may have on its way to one node at the most, roughly.
 const BACKLOG_BYTES: u64 = 32 << 20;
 /// Fresh writes must succeed within so many election timeouts.

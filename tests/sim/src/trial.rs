@@ -6,7 +6,8 @@ use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, index};
 use crate::fault::Fault;
 use crate::plan::Meta;
-use crate::run::LIVENESS_TIMEOUTS;
+use crate::run::{IDLE_NS_MAX, LIVENESS_TIMEOUTS};
+use floe_core::op::Lane;
 use floe_raft::{Nanos, Raft};
 use floe_shard::{MemberChange, ReplicaRole, Seat, ShardId};
 
@@ -71,7 +72,16 @@ impl Cluster {
         // Few clusters have enough voters for a held minority.
         let is_large = self.plan.replication > 3 && self.random.percent(30);
         let trial = if is_large { Trial::HeldMinority } else { *self.random.pick(&Trial::ALL) };
+        // A read whose forwarded copy was lost would be sent again in the lapse, and its leader would miss the quorum.
+        if trial == Trial::Lapse && !self.run_until(IDLE_NS_MAX, |cluster| !cluster.owes_answers())? {
+            return Err(Violation::new("one answer", "a request is still open in a quiet cluster"));
+        }
         self.run_trial(trial).map(|_| ())
+    }
+
+    fn owes_answers(&self) -> bool {
+        let cores = self.nodes.iter().flat_map(|node| &node.process).flat_map(|process| &process.cores);
+        cores.flat_map(|core| core.clients.values()).any(|(_, lane)| *lane == Lane::Shard)
     }
 
     /// Runs a trial on some shard of a quiet cluster, ends its fault, and demands that the cluster is quiet again.

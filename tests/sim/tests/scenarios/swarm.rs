@@ -151,6 +151,12 @@ fn rows_of_the_directory_are_stored_though_a_turn_is_full() {
     assert!(failure.is_none(), "{failure:#?}");
 }
 
+#[test]
+fn a_lapse_is_tried_only_when_no_read_is_open() {
+    let failure = run(Plan::draw(1_798_636_198_436)).failure;
+    assert!(failure.is_none(), "{failure:#?}");
+}
+
 fn passes_with_merges(seed: u64) {
     let mut plan = Plan::draw(seed);
     plan.make_transacting();
