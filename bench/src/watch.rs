@@ -145,22 +145,30 @@ fn put_in_turns(
     let plan = Plan::new(Job::Work { reads_percent: 0 }, options.concurrency, seconds / 10.0, seconds);
     // One consumer must keep up for a whole phase: a slow one could last a turn on the buffers.
     let whole = Plan::new(Job::Work { reads_percent: 0 }, options.concurrency, 0.0, options.seconds);
-    let (_, Seen { mut gaps, .. }) = beside_consumer(client, || watched.measure("one consumer", &whole))?;
+    let (mut gaps, mut unseen) = (0, 0);
+    let mut measure = |testbed: &mut Testbed, name, plan: &Plan| {
+        let outcome = testbed.measure(name, plan);
+        *missing += outcome.tally.lost + outcome.tally.wrong;
+        (outcome.tally.ops(), outcome.cpu)
+    };
+    let mut count_events = |((puts, cpu), seen): ((u64, Duration), Seen)| {
+        gaps += seen.gaps;
+        unseen += if seen.gaps == 0 { puts.saturating_sub(seen.changes) } else { 0 };
+        (puts, cpu)
+    };
+    count_events(beside_consumer(client, || measure(watched, "one consumer", &whole))?);
     // Both clusters are equally worn afterwards.
-    unwatched.measure("no consumer", &whole);
+    measure(unwatched, "no consumer", &whole);
     let mut sums = [(0, Duration::ZERO); 3];
     for _ in 0..turns as u64 {
-        let alone = unwatched.measure("unwatched", &plan);
-        let stopped = changes_of(client, "").map(|_consumer| watched.measure("stopped", &plan))?;
-        let (consumed, seen) = beside_consumer(client, || watched.measure("consumer", &plan))?;
-        gaps += seen.gaps;
-        *missing += if seen.gaps == 0 { consumed.tally.ops().saturating_sub(seen.changes) } else { 0 };
-        for ((puts, cpu), outcome) in sums.iter_mut().zip([alone, stopped, consumed]) {
-            *missing += outcome.tally.lost + outcome.tally.wrong;
-            *puts += outcome.tally.ops();
-            *cpu += outcome.cpu;
+        let alone = measure(unwatched, "unwatched", &plan);
+        let stopped = changes_of(client, "").map(|_consumer| measure(watched, "stopped", &plan))?;
+        let consumed = count_events(beside_consumer(client, || measure(watched, "consumer", &plan))?);
+        for (sum, (puts, cpu)) in sums.iter_mut().zip([alone, stopped, consumed]) {
+            *sum = (sum.0 + puts, sum.1 + cpu);
         }
     }
+    *missing += unseen;
     Ok((sums.map(|(puts, cpu)| puts as f64 / cpu.as_secs_f64()), gaps))
 }
 
