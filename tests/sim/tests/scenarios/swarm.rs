@@ -15,6 +15,11 @@ fn budget() -> u64 {
     std::env::var("FLOE_SIM_SEEDS").ok().and_then(|count| count.parse().ok()).unwrap_or(20)
 }
 
+fn passes(plan: Plan) {
+    let Report { seed, failure, .. } = run(plan);
+    assert!(failure.is_none(), "seed {seed}: {failure:#?}");
+}
+
 fn all_pass(seeds: impl Iterator<Item = u64>) {
     let failed: Vec<Report> = seeds.map(run_seed).filter(|report| report.failure.is_some()).collect();
     let failures: Vec<_> = failed.iter().map(|report| (report.seed, &report.failure)).collect();
@@ -97,8 +102,7 @@ fn spoiled_replicas_are_repaired_amid_other_faults() {
     for seed in 0..budget() {
         let mut plan = Plan::draw(seed);
         (plan.load.operations, plan.spoils_states) = (700, true);
-        let failure = run(plan).failure;
-        assert!(failure.is_none(), "seed {seed}: {failure:?}");
+        passes(plan);
     }
 }
 
@@ -113,8 +117,7 @@ fn no_disk_error_ends_a_node_after_healing() {
 }
 
 fn passes_with_spoiling(seed: u64) {
-    let failure = run(Plan { spoils_states: true, ..Plan::draw(seed) }).failure;
-    assert!(failure.is_none(), "{failure:#?}");
+    passes(Plan { spoils_states: true, ..Plan::draw(seed) });
 }
 
 /// A claim that its call's `Leave` has overtaken must not make the next attempt lose.
@@ -128,8 +131,7 @@ fn opposed_transactions_commit_though_their_requests_overtake_each_other() {
 fn rows_expire_though_a_task_of_expiry_is_dropped() {
     let mut plan = Plan::draw(1_798_596_019_015);
     plan.make_transacting();
-    let failure = run(plan).failure;
-    assert!(failure.is_none(), "{failure:#?}");
+    passes(plan);
 }
 
 #[test]
@@ -147,20 +149,17 @@ fn rows_expire_in_a_cluster_that_lost_a_founder_at_once() {
 fn rows_of_the_directory_are_stored_though_a_turn_is_full() {
     let mut plan = Plan::draw(1_798_633_076_456);
     plan.make_splitting();
-    let failure = run(plan).failure;
-    assert!(failure.is_none(), "{failure:#?}");
+    passes(plan);
 }
 
 #[test]
 fn a_lapse_is_tried_only_when_no_read_is_open() {
-    let failure = run(Plan::draw(1_798_636_198_436)).failure;
-    assert!(failure.is_none(), "{failure:#?}");
+    passes(Plan::draw(1_798_636_198_436));
 }
 
 fn passes_with_merges(seed: u64) {
     let mut plan = Plan::draw(seed);
     plan.make_transacting();
     plan.add_merges();
-    let failure = run(plan).failure;
-    assert!(failure.is_none(), "{failure:#?}");
+    passes(plan);
 }
