@@ -1,6 +1,7 @@
 //! Processes lose their majority under load, and are recovered by the commands of recovery.md.
 
 use crate::fixture::{Processes, await_cluster, await_rest, client_at, holds, run_line, said, temp_dir};
+use crate::watches::Mirror;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Output;
@@ -142,6 +143,28 @@ fn three_of_five_nodes_are_lost() {
 #[test]
 fn one_of_two_nodes_is_lost() {
     lose_and_recover(2, &[2], |_| {});
+}
+
+#[test]
+fn a_mirror_gives_up_what_a_recovery_has_lost() {
+    let (dir, mut mirror) = (temp_dir(), Mirror::default());
+    let (mut nodes, client) = grown(dir.path(), 3, 3);
+    client.put_blocking("kept", "1").unwrap();
+    mirror.catch_up(&client);
+    await_applied(&nodes);
+    nodes.kill(&[1]);
+    let client = client_at(&nodes[2].address);
+    client.exactly_once().put_blocking("lost", "2").unwrap();
+    mirror.catch_up(&client);
+    assert_eq!(mirror.gaps, []);
+
+    nodes.kill(&[2, 3]);
+    nodes[1].start();
+    said(&nodes[1].address, "recover --lost 2,3 --accept-loss");
+    let client = client_at(&nodes[1].address);
+    assert_eq!(client.get_blocking("lost").unwrap(), None);
+    mirror.catch_up(&client);
+    assert!(mirror.gaps.iter().any(|it| it.contains(b"lost")), "{:?}", mirror.gaps);
 }
 
 #[test]

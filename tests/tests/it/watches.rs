@@ -9,11 +9,12 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+/// A consumer's copy of the keys from `b` to `y`.
 #[derive(Default)]
-struct Mirror {
+pub struct Mirror {
     rows: BTreeMap<Bytes, Bytes>,
     cursor: Option<String>,
-    gaps: Vec<KeyRange>,
+    pub gaps: Vec<KeyRange>,
     changes: usize,
 }
 
@@ -54,7 +55,8 @@ impl Mirror {
         }
     }
 
-    fn catch_up(&mut self, client: &Client) {
+    /// Panics unless the mirror then equals a scan.
+    pub fn catch_up(&mut self, client: &Client) {
         self.follow(client, |event| *event == Event::CaughtUp);
         let rows = client.scan_range("b".."y").into_iter().map(Result::unwrap);
         assert!(rows.map(|row| (row.key, row.value.value)).eq(self.rows.clone()));
