@@ -9,7 +9,7 @@ use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Found, PROBES, Traffic, index};
 use crate::coverage::Coverage;
 use crate::node::Process;
-use crate::plan::Plan;
+use crate::plan::{Meta, Plan};
 use floe_checker::linearizability::{BUDGET, Verdict, check_keys};
 use floe_raft::{Index, Mark, Nanos};
 use floe_shard::{MultiRaft, NodeId, ReplicaPlace, ShardId};
@@ -303,12 +303,19 @@ impl Cluster {
         })
     }
 
-    /// Of all but learners that were removed and don't know it: they ask for no votes, so nobody tells them.
+    /// Of all but the removed replicas that nobody has to tell. A learner asks for no votes. A voter whose peers have
+    /// all left can only be told by the placement driver, which a run without a meta shard lacks.
     pub(crate) fn states(&self, shard: ShardId) -> Vec<(NodeId, (Mark, u64))> {
         let descriptor = self.descriptor(shard);
+        let can_be_told = |multi: &MultiRaft| {
+            let is_member = |place: &ReplicaPlace| descriptor.replica_on(place.node).is_some();
+            self.plan.meta != Meta::Absent
+                || multi.status(shard).is_none_or(|it| it.members.iter().any(is_member))
+        };
         let counts = |multi: &MultiRaft| {
             multi.raft(shard).is_some_and(|raft| {
-                !descriptor.has_removed(raft.id()) || raft.membership().is_voter(raft.id())
+                !descriptor.has_removed(raft.id())
+                    || raft.membership().is_voter(raft.id()) && can_be_told(multi)
             })
         };
         let states = self.multis().filter(|(_, multi)| counts(multi));

@@ -160,6 +160,30 @@ fn a_learner_that_missed_its_removal_is_destroyed() -> Result<(), Violation> {
     Ok(())
 }
 
+/// Its campaigns reach nobody who knows of the removal. Without a placement driver it stays, and does no harm.
+#[test]
+fn the_placement_driver_tells_a_removed_voter_whose_peers_have_all_left() -> Result<(), Violation> {
+    for (meta, replicas_at_last) in [(Meta::Idle, 2), (Meta::Absent, 3)] {
+        let cluster = &mut Cluster::new(Plan { shards: 1, meta, ..Plan::quiet(1, 5) });
+        let of = shard(cluster);
+        cluster.run_for(2 * SEC)?;
+        cluster.crash_node(0, Crash::Process, 60 * SEC);
+        cluster.run_for(SEC)?;
+        // Members that come after the removal owe it no farewell.
+        make(cluster, 1, Seat::Vacant)?;
+        for (from, to) in [(2, 4), (3, 5)] {
+            make(cluster, to, Seat::Learner)?;
+            make(cluster, to, Seat::Voter)?;
+            make(cluster, from, Seat::Vacant)?;
+            cluster.run_for(SEC)?;
+        }
+        heal_and_judge(cluster)?;
+        let replicas = cluster.multis().filter(|(_, it)| it.raft(of).is_some());
+        assert_eq!(replicas.count(), replicas_at_last, "{meta:?}");
+    }
+    Ok(())
+}
+
 /// Nothing else ever promotes or removes that learner, and its leader keeps log for it.
 #[test]
 fn a_move_that_other_changes_overtake_leaves_no_learner_behind() {

@@ -157,6 +157,11 @@ fn a_lapse_is_tried_only_when_no_read_is_open() {
     passes(Plan::draw(1_798_636_198_436));
 }
 
+#[test]
+fn a_shard_without_a_placement_driver_leaves_a_removed_voter_behind() {
+    passes(Plan::draw(1_798_674_821_130));
+}
+
 fn passes_with_merges(seed: u64) {
     let mut plan = Plan::draw(seed);
     plan.make_transacting();
