@@ -10,6 +10,7 @@
 //! - *A removed replica* is told so by whoever leads, a bounded number of times. If it misses that, it asks for votes
 //!   sooner or later, and is told then. A replica that may ask nobody for votes, or only some of the members, shows
 //!   the others its descriptor instead ([`Replica::is_unled`]). Whoever has a newer one without that replica says so.
+//!   If all members that it knows have left, only the placement driver can tell it.
 //!   The replica then destroys itself by a tombstone. That keeps the lowest id that may still come, so no late order
 //!   or message brings the replica back with a blank vote.
 //!
