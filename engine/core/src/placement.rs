@@ -74,4 +74,4 @@ pub(crate) use placement_driver::PlacementDriver;
 pub use range_pin::RangePin;
 pub use registry::{Balance, MemberState, NodeRecord, Policy, Registry, Transactions};
 pub use status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Order, StuckOrder};
-pub use version::{ClusterVersion, PROTOCOL_0_4};
+pub use version::{ClusterVersion, PROTOCOL_0_4, PROTOCOL_0_5};

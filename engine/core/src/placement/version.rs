@@ -8,6 +8,7 @@
 //! | 0.2 | the birth of the meta shard | splits, commands of version 2 |
 //! | 0.3 | `floe enable transactions`, a merge, a recovery | transactions, merges, sessions that expire |
 //! | 0.4 | `floe upgrade finish` | what `docs/src/formats.md` marks with it |
+//! | 0.5 | `floe upgrade finish` | the same, for release 0.5 |
 //!
 //! A new format gets a constant here, and its writer asks [`ClusterState::cluster_version`](super::ClusterState).
 //!
@@ -22,6 +23,8 @@ use std::fmt;
 
 /// The protocol version of release 0.4.
 pub const PROTOCOL_0_4: u16 = 7;
+/// The protocol version of release 0.5.
+pub const PROTOCOL_0_5: u16 = 8;
 
 /// The release whose formats a cluster writes. Its nodes may run that release or a later one.
 /// `Admin::finish_upgrade` raises it, and nothing lowers it.
@@ -41,8 +44,10 @@ impl ClusterVersion {
     pub const V0_3: Self = Self(3);
     /// Release 0.4.
     pub const V0_4: Self = Self(4);
+    /// Release 0.5.
+    pub const V0_5: Self = Self(5);
     /// The newest version that this build knows.
-    pub const NEWEST: Self = Self::V0_4;
+    pub const NEWEST: Self = Self::V0_5;
 
     /// The release of a node or a client that speaks this protocol. Each later release raises both by one.
     pub(crate) fn of_protocol(protocol: u16) -> Self {

@@ -64,7 +64,7 @@ pub use pieces::{PIECE_BYTES, PIECES_VERSION, PeerHead, cut, parse_peer_header};
 pub use plain::{PlainAnswer, PlainFrames, PlainRequest};
 pub use support::{SUPPORT_VERSION, decode_support, encode_support};
 
-use crate::placement::PROTOCOL_0_4;
+use crate::placement::{PROTOCOL_0_4, PROTOCOL_0_5};
 use bytes::Bytes;
 #[cfg(doc)]
 use floe_shard::peer::PeerBatch;
@@ -77,8 +77,8 @@ pub const FRAME_BYTES_MAX: usize = 24 << 20;
 /// pieces. From version 3 on, nodes have a meta shard. From version 4 on, shards split, and commands may have version
 /// 2. Version 5 has the refusals that come with TLS. Version 6 has control frames, support between cores, queries
 /// of own state machines, and hellos that name the cluster's identity. Version 7 has the cluster version, short rows,
-/// and further control requests.
-pub const PROTOCOL_VERSION: u16 = PROTOCOL_0_4;
+/// and further control requests. Version 8 identifies release 0.5; `docs/src/formats.md` lists what it adds.
+pub const PROTOCOL_VERSION: u16 = PROTOCOL_0_5;
 /// Oldest version that this build speaks.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
 
