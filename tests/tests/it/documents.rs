@@ -44,7 +44,8 @@ fn run(example: &str) -> String {
 
 #[test]
 fn examples_do_what_they_say_and_are_shown_as_they_are() {
-    // tests/examples/released_*.rs are the releases' examples, byte for byte. 64bff7d changed only `custom`.
+    // tests/examples/released_*.rs are the releases' examples, byte for byte. 64bff7d changed only `custom`, and
+    // 891da4f only added `cache`.
     for release in ["9cf9372", "b15f867"] {
         assert_eq!(run(&format!("released_embed_{release}")), "ice/berg towers\nice/floe drifts\n");
         assert_eq!(run(&format!("released_cluster_{release}")), "read on node 3: Some(\"world\")\n");
@@ -54,7 +55,9 @@ fn examples_do_what_they_say_and_are_shown_as_they_are() {
     }
     assert_eq!(run("embed"), "ice/berg towers\nice/floe drifts\n");
     assert_eq!(run("cluster"), "read on node 3: Some(\"world\")\n");
-    assert_eq!(run("cache"), "{b\"prices/cod\": b\"7\"}\n{b\"prices/krill\": b\"2\"}\n");
+    for cache in ["cache", "released_cache_891da4f"] {
+        assert_eq!(run(cache), "{b\"prices/cod\": b\"7\"}\n{b\"prices/krill\": b\"2\"}\n");
+    }
     assert_eq!(run("custom"), "visits: 3\nweight: 60\n");
     let code = std::fs::read_to_string(workspace().join("engine/examples/embed.rs")).unwrap();
     let shown = std::fs::read_to_string(workspace().join("docs/src/embedding.md")).unwrap();

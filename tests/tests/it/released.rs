@@ -10,6 +10,10 @@
 //!
 //! `b15f867.tar.gz` is of the third release. `cluster` has the same rows, a merge and a pin, and its nodes were killed.
 //! `backup` is of that cluster. `embedded` is a node without an address, after a transaction.
+//!
+//! `891da4f.tar.gz` is of the fourth release. `cluster` has the same rows in compressed tables, a TTL, a watch and
+//! transactions in its logs. It has recovered from the loss of a fourth node, and its nodes were killed. `cursor` is from
+//! a watch of `z/`, before the last write there. `backup` is of that cluster.
 
 use crate::fixture::{
     GUARD, Process, address, await_cluster, await_rest, drain, floe, join, join_at, lacks_io_uring,
@@ -148,6 +152,42 @@ fn a_backup_of_the_third_release_is_restored_into_a_new_cluster_which_has_the_ne
     floe::backup::restore(&client, temp.path().join("backup"), &Default::default(), |_| {}).unwrap();
     assert_has_rows_and_pin(&client);
     assert_eq!(client.get_blocking(b"bytes\x00\xff").unwrap().unwrap(), r"\x00\x01\xfe\n");
+}
+
+#[test]
+fn a_cluster_of_the_fourth_release_opens_with_its_ttl_its_lost_node_and_a_cursor() {
+    let temp = unpacked("891da4f.tar.gz");
+    let dir = temp.path().join("cluster");
+    let first = join_at(&dir, "1", &address());
+    let others = ["2", "3"].map(|name| join(&dir, name, &first));
+    let client = others[1].client().with_timeout(GUARD);
+    let cluster = await_rest(&client, 3);
+    assert_eq!(cluster.version, ClusterVersion::V0_4);
+    assert_eq!(cluster.node(4).unwrap().state, floe::NodeState::Gone);
+    let ttls = client.admin().ttls_blocking().unwrap();
+    assert_eq!(Vec::from_iter(ttls.iter().map(|rule| rule.ttl.as_secs())), [86_400]);
+    for key in ["A/transfers", "z/transfers"] {
+        assert_eq!(client.exactly_once().add_blocking(key, 0).unwrap(), 320);
+    }
+
+    // The watch gets the last write as a change, or after a gap if the buffer was not rebuilt from the log.
+    let cursor = std::fs::read_to_string(temp.path().join("cursor")).unwrap().trim().parse().unwrap();
+    let events = client.watch_prefix("z/").resume(cursor).into_iter().map(Result::unwrap);
+    let events = Vec::from_iter(events.take_while(|event| *event != floe::watch::Event::CaughtUp));
+    assert!(format!("{events:?}").contains("after the cursor"), "{events:?}");
+
+    client.admin().finish_upgrade().wait().unwrap();
+    assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
+    assert_has_rows_and_pin(&client);
+}
+
+#[test]
+fn a_backup_of_the_fourth_release_is_restored() {
+    let (temp, cluster) = (unpacked("891da4f.tar.gz"), start_cluster(1, |node| node));
+    let client = cluster.client(1).with_timeout(GUARD);
+    floe::backup::restore(&client, temp.path().join("backup"), &Default::default(), |_| {}).unwrap();
+    assert_has_rows_and_pin(&client);
+    assert_eq!(client.admin().ttls_blocking().unwrap().len(), 1);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Clusters of each release are upgraded node by node.
 //!
-//! `FLOE_0_1`, `FLOE_0_2` and `FLOE_0_3` name the command `floe` of each release. `.ci/release` builds them.
+//! `FLOE_0_1` to `FLOE_0_4` name the command `floe` of each release. `.ci/release` builds them.
 
 mod rollback;
 

@@ -20,7 +20,7 @@ pub struct Mirror {
 
 impl Mirror {
     /// Follows one stream, from the saved cursor on.
-    fn follow(&mut self, client: &Client, mut is_last: impl FnMut(&Event) -> bool) {
+    pub fn follow(&mut self, client: &Client, mut is_last: impl FnMut(&Event) -> bool) {
         let mut events = self
             .cursor
             .iter()

@@ -154,8 +154,15 @@ impl Registry {
 
     /// Raises the version where no operator has to ask: in a new cluster, and in an embedded node that may.
     pub(super) fn maybe_raise(&mut self, releases: &Releases, finishes_alone: bool) {
-        // A founder of an earlier release makes this a cluster that is being upgraded.
-        self.is_new &= releases.surely_before(ClusterVersion::NEWEST).is_none();
+        // A founder of an earlier release makes this a cluster that is being upgraded. With founders of release 0.4
+        // it still begins at version 0.4, as it would if one of those led the meta shard.
+        self.is_new &= releases.surely_before(ClusterVersion::V0_4).is_none();
+        if self.is_new
+            && releases.maybe_before(ClusterVersion::V0_4).is_none()
+            && releases.surely_before(ClusterVersion::NEWEST).is_some()
+        {
+            self.raise_to(ClusterVersion::V0_4);
+        }
         // Both are tried again with the next report.
         if self.is_new || finishes_alone && self.is_embedded() {
             _ = self.finish_upgrade(releases, |_| true);

@@ -1,29 +1,77 @@
-//! Until an upgrade is finished, nodes can go back to release 0.3.0.
+//! Until an upgrade is finished, nodes can go back to the release that they came from: 0.3.0 or 0.4.0.
 
 use super::grown;
 use crate::fixture::{
-    GUARD, Processes, await_cluster, await_rest, client_at, earlier_floe, eventually, floe, holds, said,
-    temp_dir,
+    GUARD, Processes, await_cluster, await_rest, await_that, client_at, earlier_floe, eventually, floe,
+    holds, said, temp_dir,
 };
+use crate::watches::Mirror;
 use floe::{Client, ClusterVersion, NodeState, WriteBatch};
+use floe_core::placement::Registry;
 use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-fn former() -> Command {
-    earlier_floe("FLOE_0_3")
+mod last_release {
+    use super::*;
+
+    fn former() -> Command {
+        earlier_floe("FLOE_0_4")
+    }
+
+    #[test]
+    #[ignore = "needs release 0.4.0: FLOE_0_4=$(.ci/release 891da4f) cargo test --workspace last_release -- --ignored"]
+    fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
+        upgrade_roll_back_and_finish(former, ClusterVersion::V0_4);
+    }
+
+    #[test]
+    #[ignore = "needs release 0.4.0, as above"]
+    fn tables_move_from_the_former_release_to_this_one_and_back() {
+        move_tables_both_ways(former);
+    }
+}
+
+mod release_0_3 {
+    use super::*;
+
+    fn former() -> Command {
+        earlier_floe("FLOE_0_3")
+    }
+
+    #[test]
+    #[ignore = "needs release 0.3.0: FLOE_0_3=$(.ci/release b15f867) cargo test --workspace release_0_3 -- --ignored"]
+    fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
+        upgrade_roll_back_and_finish(former, ClusterVersion::V0_3);
+    }
+
+    #[test]
+    #[ignore = "needs release 0.3.0, as above"]
+    fn tables_move_from_the_former_release_to_this_one_and_back() {
+        move_tables_both_ways(former);
+    }
 }
 
 fn value(row: i64) -> String {
     format!("{row} ").repeat(100)
 }
 
-fn refuses_watches_and_expiry(cluster: &Processes) {
-    for command in [&["watch", "--once"][..], &["ttl", "logs/", "1d"]] {
-        let said = cluster.fails(command);
-        assert!(said.contains("`floe upgrade finish`"), "{said}");
+/// Watches and expiry are rejected below cluster version 0.4. From then on they work with any mix of releases.
+fn check_watches_and_expiry(cluster: &Processes, version: ClusterVersion, mirror: &mut Mirror) {
+    if version < ClusterVersion::V0_4 {
+        for command in [&["watch", "--once"][..], &["ttl", "logs/", "1d"]] {
+            let said = cluster.fails(command);
+            assert!(said.contains("`floe upgrade finish`"), "{said}");
+        }
+        return;
     }
+    let client = cluster.client().exactly_once();
+    client.admin().set_ttl_blocking("logs/".."logs0", Some(Duration::from_secs(1))).unwrap();
+    client.put_blocking("logs/1", "expires").unwrap();
+    await_that("the row expires", || client.get_blocking("logs/1") == Ok(None));
+    // The load keeps writing, so the mirror is compared with the rows only at the end.
+    mirror.follow(&client, |event| *event == floe::watch::Event::CaughtUp);
 }
 
 /// Puts rows into two shards and counts them in a third, until `stop` is closed. Returns their number.
@@ -46,14 +94,14 @@ fn load(client: &Client, stop: &Receiver<()>) -> i64 {
     rows
 }
 
-#[test]
-#[ignore = "needs release 0.3.0: FLOE_0_3=$(.ci/release b15f867) cargo test --workspace rollback -- --ignored"]
-fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
+/// `version` is the cluster version of the `former` release.
+fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion) {
+    let mut mirror = Mirror::default();
     let (dir, options) = (temp_dir(), "--set flush_log_bytes=32KiB");
     let mut cluster = grown(dir.path(), former, "--set boundaries=b,m", options);
     let (addresses, client) = (cluster.addresses(), cluster.client().exactly_once());
     await_rest(&client, 3);
-    refuses_watches_and_expiry(&cluster);
+    check_watches_and_expiry(&cluster, version, &mut mirror);
     let ((running, stop), writer) = (channel(), client.clone());
     let writer = std::thread::spawn(move || load(&writer, &stop));
     for (round, release) in [floe as fn() -> Command, former, floe].into_iter().enumerate() {
@@ -61,10 +109,11 @@ fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
             cluster[node].signal(if node == round + 1 { "KILL" } else { "TERM" });
             cluster[node].await_end();
             cluster[node].start_with(release());
-            assert!(await_rest(&client, 3).version < ClusterVersion::V0_4);
+            assert!(await_rest(&client, 3).version <= version);
             if node == 2 {
                 let refused = client.with_timeout(GUARD / 6).admin().finish_upgrade().wait().unwrap_err();
                 assert!(refused.to_string().contains(" release"), "{refused}");
+                check_watches_and_expiry(&cluster, version, &mut mirror);
             }
         }
         // The release of the next round has to read what all of this leaves.
@@ -75,20 +124,21 @@ fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
         assert!(former().args(["restore", "--verify"]).arg(backup).status().unwrap().success());
     }
     let status = || floe().args(["status", "--endpoints", &addresses[0]]).output().unwrap();
-    let says = |part| eventually(|| holds(status(), |it| String::from_utf8_lossy(&it.stdout).contains(part)));
-    says("cluster version: 0.3\n");
-    says("nodes on release 0.4: 1, 2, 3\nall nodes run release 0.4: `floe upgrade finish`");
-    refuses_watches_and_expiry(&cluster);
-    assert_eq!(said(&addresses[1], "upgrade finish"), "the cluster's version is 0.4\n");
-    eventually(|| {
-        holds(std::fs::read(cluster[1].data.join("cluster.floe")).unwrap(), |it| it.starts_with(b"floemet4"))
-    });
-    ["watch --once", "ttl logs/ 1d"].into_iter().for_each(|line| _ = said(&addresses[0], line));
+    let says =
+        |part: &str| eventually(|| holds(status(), |it| String::from_utf8_lossy(&it.stdout).contains(part)));
+    says(&format!("cluster version: {version}\n"));
+    says("nodes on release 0.5: 1, 2, 3\nall nodes run release 0.5: `floe upgrade finish`");
+    check_watches_and_expiry(&cluster, version, &mut mirror);
+    assert_eq!(said(&addresses[1], "upgrade finish"), "the cluster's version is 0.5\n");
+    (1..=3).for_each(|node| await_stored_version(&cluster[node].data));
+    check_watches_and_expiry(&cluster, ClusterVersion::NEWEST, &mut mirror);
     let joined = cluster.add_joining(options).command(former()).output().unwrap();
-    assert!(String::from_utf8_lossy(&joined.stderr).contains("runs release 0.3: upgrade it"), "{joined:?}");
+    let rejection = format!("runs release {version}: upgrade it");
+    assert!(String::from_utf8_lossy(&joined.stderr).contains(&rejection), "{joined:?}");
     drop(running);
     let rows = writer.join().unwrap();
     assert!(rows > 50 && client.add_blocking("count", 0).unwrap() == rows, "{rows} rows");
+    mirror.catch_up(&client);
     for prefix in ["a", "z"] {
         assert!(
             client
@@ -102,9 +152,17 @@ fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
     eventually(|| holds(older_client(), |it| it.status.success()));
 }
 
-#[test]
-#[ignore = "needs release 0.3.0, as above"]
-fn tables_move_from_the_former_release_to_this_one_and_back() {
+/// Waits until a node has saved a copy of the registry that has the newest cluster version.
+fn await_stored_version(data: &Path) {
+    let stored_version = || {
+        let file = std::fs::read(data.join("cluster.floe")).unwrap();
+        let (registry, _checksum) = file.split_last_chunk::<4>().unwrap();
+        Registry::decode(registry).unwrap().cluster_version()
+    };
+    eventually(|| holds(stored_version(), |version| *version == ClusterVersion::NEWEST));
+}
+
+fn move_tables_both_ways(former: fn() -> Command) {
     let (dir, options) =
         (temp_dir(), "--set flush_log_bytes=2MiB --set store.compact_after_tables=16 --set cores=1");
     let mut cluster = Processes::new(dir.path());

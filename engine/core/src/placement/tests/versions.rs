@@ -37,6 +37,14 @@ fn a_new_cluster_gets_the_newest_version_unless_a_founder_has_run_an_earlier_rel
 }
 
 #[test]
+fn a_new_cluster_with_a_founder_of_release_0_4_gets_that_version_and_keeps_it() {
+    let mut play = Play::new(1, &["", ""]);
+    play.registry.is_new = true;
+    assert_eq!(with_third_node_on(&mut play, ClusterVersion::V0_4), ClusterVersion::V0_4);
+    assert_eq!(with_third_node_on(&mut play, ClusterVersion::NEWEST), ClusterVersion::V0_4);
+}
+
+#[test]
 fn a_registry_of_a_later_version_is_not_read() {
     let mut registry = Play::new(1, &[]).registry;
     registry.raise_to(ClusterVersion::of_protocol(crate::protocol::codec::PROTOCOL_VERSION + 1));
