@@ -354,6 +354,8 @@ bugs! {
     AgeIgnoresDeletes,
     /// The rows of a part count as old as its lock.
     AgeFromPrepare,
+    /// The rows of an installed snapshot count as old as the state that they replace.
+    AgeOutlastsSnapshot [hunted: false],
     /// An age is counted back from the request instead of the answer.
     AgeFromSend,
     /// A page counts as true until its answer has come.
@@ -438,6 +440,8 @@ bugs! {
     MergeKeepsFloor,
     /// A sweep goes on to its shard's end.
     MarkKeptByShard,
+    /// A recovery computes its versions only from the surviving replicas, and so misses the jumps of lost ranges.
+    JumpFromSurvivorsOnly,
 }
 
 impl Bug {

@@ -415,6 +415,26 @@ impl Replica {
         self.attached.add(mark, &mut self.raft);
     }
 
+    /// The state machine now holds a leader's snapshot at `mark`. This resets everything that was derived from the
+    /// previous state. A former leader's locks and polls end with its term, and [`Replica::skip_proposals`] answers its
+    /// callers.
+    pub(crate) fn on_restored(&mut self, mark: Mark, system: SystemState, descriptor: Descriptor) {
+        self.applied = mark;
+        // If this replica led before, it knows since when its old rows were unchanged. That says nothing about the new
+        // rows, and a transaction that believed it could combine them with an older read from another shard.
+        if !Bug::AgeOutlastsSnapshot.is_planted() {
+            self.applied_by = Nanos::MAX;
+        }
+        // The snapshot covers the entries that waited to be applied, so a job that reads rows for them is obsolete.
+        self.apply_to = mark.index;
+        self.work.fetching = None;
+        // A leader sends a snapshot from after a split only once that split is finished.
+        self.work.splitting = None;
+        self.save.on_restored();
+        self.set_system(system, false);
+        self.change_descriptor(descriptor);
+    }
+
     /// Applies an entry that is no command, after [`Replica::note_applied`].
     pub(crate) fn apply_other(&mut self, entry: &Entry) {
         match entry.kind {

@@ -244,13 +244,7 @@ impl Receiver {
         }
         if_planted!(Planted::FormerFilesGone => replica.machine.installed());
         let descriptor = head.descriptor.encode();
-        // What waited to be applied, and the job it waited for, belong to the state that is gone.
-        (replica.applied, replica.apply_to, replica.work.fetching) = (mark, mark.index, None);
-        replica.set_system(system, false);
-        // A leader sends a snapshot from after a split only once that is finished.
-        replica.work.splitting = None;
-        replica.change_descriptor(head.descriptor);
-        (replica.save.unsaved_bytes, replica.save.is_copied) = (0, false);
+        replica.on_restored(mark, system, head.descriptor);
         let state = State::Installing { generation, write, len, descriptor: descriptor.clone() };
         replica.incoming.0 = Some(Box::new((offer, state)));
         Some(LogWrite::SnapshotInstall { shard, replica: id, mark, generation, descriptor, keep_suffix })

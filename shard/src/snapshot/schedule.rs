@@ -128,6 +128,12 @@ pub(crate) struct SaveState {
 }
 
 impl SaveState {
+    /// A leader's snapshot has replaced the state, and is saved already.
+    pub(crate) fn on_restored(&mut self) {
+        self.unsaved_bytes = 0;
+        self.is_copied = false;
+    }
+
     /// Whether the replica is saving a snapshot of its own state under this number.
     pub(crate) fn is_saving(&self, generation: u64) -> bool {
         self.saving.as_ref().is_some_and(|saving| saving.generation == generation)

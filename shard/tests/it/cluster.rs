@@ -33,6 +33,7 @@ pub struct Node {
     pub snapshots_stuck: bool,
     pub answers: BTreeMap<RequestId, Answer>,
     pub frozen: Vec<ownership::Frozen>,
+    pub replies: Vec<LeaderReply>,
     /// The followers that have lost acknowledged entries.
     pub forgetful: Vec<CoreAddr>,
     pub heartbeats_sent: u64,
@@ -323,6 +324,7 @@ impl Node {
             snapshots_stuck: false,
             answers: BTreeMap::new(),
             frozen: Vec::new(),
+            replies: Vec::new(),
             forgetful: Vec::new(),
             heartbeats_sent: 0,
             words_sent: 0,
@@ -377,6 +379,7 @@ impl Node {
             self.multi.collect(now, &mut out);
             for event in self.multi.take_events() {
                 match event {
+                    Event::Reply(_, reply) => self.replies.push(reply),
                     Event::Frozen(frozen) => self.frozen.push(*frozen),
                     Event::EntriesLost(_, peer) => self.forgetful.push(peer),
                     _ => {}

@@ -1,5 +1,6 @@
 //! The promises of `MultiRaft`, on three nodes in memory.
 
+mod ages;
 mod allocator;
 mod cluster;
 mod connectivity;
