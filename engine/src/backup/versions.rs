@@ -7,10 +7,11 @@
 use super::manifest::Manifest;
 use super::{BackupError, Reporter};
 use crate::client::Client;
-use crate::error::ReadError;
+use crate::error::{ClusterError, ReadError};
 use bytes::Bytes;
 use floe_core::error::read_failure;
 use floe_core::op::{Outcome, Reply};
+use floe_core::placement::ClusterVersion;
 use floe_core::routing::routing_table::Position;
 use floe_core::routing::task::block_on;
 use floe_os::clock;
@@ -31,6 +32,14 @@ pub(super) fn raise(
         manifest.taken_at.map_or(0, |seconds| now_us.saturating_sub(seconds.saturating_mul(1_000_000)));
     let highest = manifest.files.iter().map(|file| file.version_max).max().unwrap_or(0);
     let (floor, mut next) = (now_us.max(highest.saturating_add(AHEAD + age_us)), range.start.clone());
+    // The range may later be lost with all its replicas. A recovery then finds the floor in the meta shard.
+    if reporter.retry(|| client.cluster().wait())?.version >= ClusterVersion::V0_5 {
+        match reporter.retry(|| client.record_versions(floor).wait()) {
+            // Such a role can't raise any shard either, which the first request below reports.
+            Err(BackupError::Cluster(ClusterError::Denied(_))) => {}
+            recorded => recorded?,
+        }
+    }
     loop {
         next = reporter.retry(|| {
             let raised = block_on(raise_at(client, &next, floor), client.deadline());

@@ -12,6 +12,11 @@ impl Client {
         self.ask(MetaRequest::ChangeAt(None, change), |reply| Ok(reply.into_meta().map(drop)?))
     }
 
+    /// Has the meta shard record a floor for versions before any range is raised to it.
+    pub(crate) fn record_versions(&self, floor: u64) -> Call<(), ClusterError> {
+        self.ask(MetaRequest::RecordVersions(floor), |reply| Ok(reply.into_meta().map(drop)?))
+    }
+
     pub(super) fn ask<T>(
         &self,
         request: MetaRequest,

@@ -191,6 +191,37 @@ fn a_range_that_nobody_has_is_founded_only_when_it_is_named() {
 }
 
 #[test]
+fn a_restored_range_that_is_lost_twice_never_lowers_its_versions() {
+    let dir = temp_dir();
+    let (mut nodes, client) = grown(dir.path(), 1, 1);
+    let endpoint = nodes[1].address.clone();
+    said(&endpoint, "balance --mode off");
+    (0..3).for_each(|_| nodes.add_joining(CORES).start());
+    await_rest(&client, 4);
+    said(&endpoint, "move 1 --from 1 --to 2");
+    let client = client.exactly_once();
+    client.put_blocking("\x01", "saved").unwrap();
+    // The second restore takes the range's versions far beyond the wall clock, and no other range follows it there.
+    for round in 0..2 {
+        let backup = dir.path().join(format!("backup{round}"));
+        said(&endpoint, &format!("backup --prefix \\x01 {}", backup.display()));
+        client.delete_blocking("\x01").unwrap();
+        said(&endpoint, &format!("restore {}", backup.display()));
+    }
+    let mut version = client.put_blocking("\x01", "restored").unwrap();
+    for _ in 0..2 {
+        let shard = client_at(&endpoint).shard_of("\x01");
+        let [holder] = client.explain(shard).wait().unwrap().voters[..] else { panic!("one voter") };
+        nodes.kill(&[holder as usize]);
+        said(&endpoint, &format!("recover --lost {holder} --accept-loss --found-empty="));
+        let next = client.put_blocking("\x01", "recreated").unwrap();
+        assert!(next > version, "{next} follows {version}");
+        version = next;
+        await_cluster(&client, |it| it.is_settled && it.under_replicated == 0);
+    }
+}
+
+#[test]
 fn a_meta_shard_that_nobody_has_begins_anew_from_a_copy_of_the_registry() {
     let dir = temp_dir();
     let (mut nodes, client) = grown(dir.path(), 4, 4);

@@ -9,7 +9,7 @@ use super::range_pin::RangePin;
 use super::registry::{Policy, Registry};
 use super::status::{ClusterStatus, Explanation, MoveStatus, StuckOrder};
 use super::ttl::Rule;
-use crate::placement::PROTOCOL_0_4;
+use crate::placement::{PROTOCOL_0_4, PROTOCOL_0_5};
 use bytes::Bytes;
 use floe_shard::archive::{pack_behind, unpack_behind};
 use floe_shard::transaction::Span;
@@ -113,6 +113,9 @@ pub enum MetaRequest {
     /// A range is to have this TTL in nanoseconds, or none, if the rules still have this version. `None` only asks for
     /// the version. Needs cluster version 0.4.
     SetTtl(Option<u64>, Span, Option<u64>),
+    /// A restore is about to raise the versions of some range to this floor. The meta shard raises its own first, so
+    /// that a recovery knows of the floor even if the range is lost. Needs cluster version 0.5.
+    RecordVersions(u64),
 }
 
 impl MetaRequest {
@@ -127,6 +130,7 @@ impl MetaRequest {
             | Self::SetTtl(..)
             | Self::Change(Change::FinishUpgrade)
             | Self::ChangeAt(_, Change::FinishUpgrade) => protocol >= PROTOCOL_0_4,
+            Self::RecordVersions(_) => protocol >= PROTOCOL_0_5,
             _ => true,
         }
     }

@@ -143,7 +143,11 @@ impl PlacementDriver {
             MetaRequest::AutomaticAmong(keys) => draft.automatic_among(keys, &self.directory),
             MetaRequest::MakeAutomatic(keys) => draft.make_automatic(keys, &mut self.directory),
             MetaRequest::Stuck => MetaReply::Stuck(self.stalls.stuck(now, self.interval_ns)),
-            MetaRequest::Swap(..) | MetaRequest::Ranges(_) | MetaRequest::Ttls | MetaRequest::SetTtl(..) => {
+            MetaRequest::Swap(..)
+            | MetaRequest::Ranges(_)
+            | MetaRequest::RecordVersions(_)
+            | MetaRequest::Ttls
+            | MetaRequest::SetTtl(..) => {
                 return Err("that isn't for the placement driver".into());
             }
         })

@@ -13,6 +13,7 @@
 //! - `losses`: how lost nodes that come back learn that they are out;
 //! - `report`: what all surveys together say of each shard, and whose each key is;
 //! - `stale copy`: rows of a lost child that are left only in a replica of its parent;
+//! - `floors`: the ids, epochs and versions from which recovered shards continue;
 //! - `recoverer`: which step comes next;
 //! - `assessment`: what the operator is shown.
 //!
@@ -22,6 +23,7 @@
 //! - Nodes are surveyed one after another, so an order needs two surveys in a row that agree on it.
 
 mod assessment;
+mod floors;
 mod losses;
 mod node;
 mod recoverer;
@@ -46,7 +48,8 @@ const NODES_AHEAD: u32 = 1_000;
 /// What every survivor stores, in `recovery.floe`. Its archived layout is a format.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Rises with each plan, also from one recovery to the next.
+    /// Rises with each plan, also from one recovery to the next. A plan that raises versions takes their floor as its
+    /// number, which is how later recoveries know of it.
     pub number: u64,
     /// The nodes that are barred for good.
     pub lost: Vec<u64>,

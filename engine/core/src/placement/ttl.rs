@@ -56,8 +56,9 @@ impl Rule {
     }
 }
 
+/// All rules, as the meta shard stores them.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Rules {
+pub struct Rules {
     /// Rises with each request that is accepted, which voids the copies of all earlier ones.
     pub version: u64,
     /// It never runs faster than true time.

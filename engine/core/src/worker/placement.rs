@@ -21,11 +21,13 @@ use crate::placement::{
 use crate::seam::BackgroundTask;
 use floe_raft::Nanos;
 use floe_shard::request::{Consistency, Query, Refusal, RequestId, Row};
-use floe_shard::{Answer, Descriptor, KeyRange, MultiRaft, Route, ShardId, StateView, WriteBatch};
+use floe_shard::{
+    Answer, Descriptor, KeyRange, LeaderRequest, MultiRaft, Route, ShardId, StateView, WriteBatch,
+};
 
 const REGISTRY_KEY: &[u8] = b"registry";
-/// The meta shard never splits.
-const RANGE_EPOCH: u64 = 1;
+/// The meta shard never splits or merges, so its range epoch never changes.
+const META_ROUTE: Route = Route { shard: ShardId::META, range_epoch: 1 };
 
 /// A report may go to a leader whose leadership no read has confirmed.
 pub(super) fn needs_no_read(request: &MetaRequest, multi: &MultiRaft) -> bool {
@@ -34,8 +36,7 @@ pub(super) fn needs_no_read(request: &MetaRequest, multi: &MultiRaft) -> bool {
 
 /// The read's answer shows that the placement driver is here, or says where it is.
 pub(super) fn read_registry(now: Nanos, id: RequestId, multi: &mut MultiRaft) -> Result<(), Answer> {
-    let route = Route { shard: ShardId::META, range_epoch: RANGE_EPOCH };
-    multi.submit_read(now, id, route, Query::Get { key: REGISTRY_KEY.into() }, Consistency::Linearizable)
+    multi.submit_read(now, id, META_ROUTE, Query::Get { key: REGISTRY_KEY.into() }, Consistency::Linearizable)
 }
 
 fn leads(multi: &MultiRaft) -> bool {
@@ -81,6 +82,10 @@ impl DriverSeat {
                 Err(why) => return Some(Err(why)),
             };
         cluster_state.offer(registry.clone());
+        if let MetaRequest::RecordVersions(floor) = *meta_request {
+            return record_versions(cx.now, floor, (registry, version), may_write.then_some(multi))
+                .transpose();
+        }
         self.0.take_if(|(placement_driver, _)| placement_driver.term != status.term);
         if self.0.is_none() {
             match take_seat(cx.now, status.term, &state, cluster_state, cx.config) {
@@ -131,6 +136,29 @@ impl DriverSeat {
     }
 }
 
+/// Raises the meta shard's versions, and rewrites the registry. The new version of that row then shows that the raise
+/// is committed. `None` = ask again in a moment.
+fn record_versions(
+    now: Nanos,
+    floor: u64,
+    (registry, row_version): (Registry, u64),
+    writer: Option<&mut MultiRaft>,
+) -> Result<Option<MetaReply>, String> {
+    if row_version > floor {
+        return Ok(Some(MetaReply::Version(registry.version)));
+    }
+    let Some(multi) = writer else { return Ok(None) };
+    match raise_versions(now, multi, floor) {
+        Err(Answer::Refused(Refusal::BadCommand { reason })) => return Err(reason),
+        // The shard is busy or is changing its leader. The same goes for the write, so both are tried again.
+        Err(_) => {}
+        Ok(()) => {
+            _ = write_registry(now, multi, registry, WriteBatch::new().if_version(REGISTRY_KEY, row_version))
+        }
+    }
+    Ok(None)
+}
+
 fn take_seat(
     now: Nanos,
     term: u64,
@@ -160,6 +188,7 @@ fn committed_registry(
         .get(REGISTRY_KEY)
         .map_err(|why| format!("the meta shard's registry can't be read: {why}"))?;
     let (plan, mut condition) = (cluster_state.pins().recovery.stored.clone(), WriteBatch::new());
+    let version_floor = plan.as_ref().and_then(|plan| plan.version_floor());
     let due = match stored {
         None => {
             condition.if_absent(REGISTRY_KEY);
@@ -176,11 +205,18 @@ fn committed_registry(
             if let Some(rules) = rules_in(state)?.filter(|_| amended.version > registry.version) {
                 condition.put(RULES_KEY, rules.recovered().encode());
             }
-
             amended
         }
     };
-    if let Some(Err(why)) = writer.map(|multi| write_registry(now, multi, due, &mut condition)) {
+    let Some(multi) = writer else { return Ok(None) };
+    // Only the survivors have the plan. Nodes that join later learn how far versions have jumped from the meta shard's
+    // own versions (`recovery/floors.rs`). A recovery waits for the amended registry, so it also waits for this entry.
+    if let Some(floor) = version_floor.filter(|_| due.cluster_version() >= ClusterVersion::V0_4)
+        && let Err(why) = raise_versions(now, multi, floor).map_err(refusal_text)
+    {
+        tracing::warn!("cannot raise the meta shard's versions after a recovery: {why}");
+    }
+    if let Err(why) = write_registry(now, multi, due, &mut condition) {
         tracing::warn!("the meta shard's registry isn't written: {why}");
     }
     Ok(None)
@@ -216,13 +252,21 @@ fn write_registry(
 
 /// Proposes a write. Once it has entered the log, it is committed or this term ends.
 pub(super) fn write(now: Nanos, multi: &mut MultiRaft, batch: &WriteBatch) -> Result<(), String> {
-    let command = floe_shard::encode(batch, RANGE_EPOCH).map_err(|error| error.to_string())?;
-    let submitted = multi.submit_write(now, NOBODY, ShardId::META, command);
-    submitted.map_err(|answer| match answer {
+    let command = floe_shard::encode(batch, META_ROUTE.range_epoch).map_err(|error| error.to_string())?;
+    multi.submit_write(now, NOBODY, ShardId::META, command).map_err(refusal_text)
+}
+
+/// Proposes that the meta shard's later writes get versions above `floor`.
+fn raise_versions(now: Nanos, multi: &mut MultiRaft, floor: u64) -> Result<(), Answer> {
+    multi.submit_to_leader(now, NOBODY, META_ROUTE, LeaderRequest::RaiseVersions(floor))
+}
+
+fn refusal_text(answer: Answer) -> String {
+    match answer {
         Answer::Refused(Refusal::Busy(reason)) => reason.to_string(),
         Answer::Refused(Refusal::Unavailable { reason }) => reason,
         other => format!("{other:?}"),
-    })
+    }
 }
 
 #[cfg(test)]

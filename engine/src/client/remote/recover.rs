@@ -118,7 +118,7 @@ impl<'a> Run<'a> {
     ) -> Result<(Self, RecoveryPlan), ClusterError> {
         let mut run = Self {
             connector,
-            recoverer: Recoverer::new(options.clone()),
+            recoverer: Recoverer::new(options.clone(), clock::wall()),
             survivors: BTreeMap::new(),
             origin: 0,
         };

@@ -215,6 +215,7 @@ impl Permit {
             | MetaRequest::Merge(..)
             | MetaRequest::AutomaticAmong(_)
             | MetaRequest::SetTtl(..)
+            | MetaRequest::RecordVersions(_)
             | MetaRequest::MakeAutomatic(_) => self.check_admin(),
         }
     }

@@ -11,7 +11,7 @@ use floe_raft::{Bug, Nanos};
 use floe_shard::NodeId;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::recoverer::VERSIONS_AHEAD;
+use super::floors::VERSIONS_AHEAD;
 use super::{NodeRecovery, Plan};
 use crate::placement::{ClusterState, MemberState, Registry};
 

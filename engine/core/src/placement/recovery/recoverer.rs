@@ -3,19 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use floe_raft::{Bug, ReplicaId};
+use floe_raft::{Nanos, ReplicaId};
 use floe_shard::ownership::{ForcedQuorum, Piece, RecoveryOrder, Release, Salvage, Service};
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ReplicaPlace, ReplicaRole, ShardId};
 
 use super::assessment::RecoveryPlan;
+use super::floors::{Floors, VERSIONS_AHEAD};
 use super::report::{RecoveryReport, Shard};
 use super::stale_copy::StaleCopy;
 use super::{Plan, Survey};
 use crate::placement::registry::{MemberState, Registry};
 
-/// How far a recovery jumps ahead, at least: in shard ids, in versions, and in terms, epochs and replica ids.
-const AHEAD: [u64; 3] = [50_000, VERSIONS_AHEAD, 1_000_000];
-pub(super) const VERSIONS_AHEAD: u64 = 1_000_000_000_000;
 /// A plan takes no further order once it has about so many bytes.
 const PLAN_BYTES: usize = 2 << 20;
 
@@ -53,6 +51,8 @@ pub enum Step {
 #[derive(Debug)]
 pub struct Recoverer {
     options: RecoveryOptions,
+    /// The wall clock when the run began, in nanoseconds since 1970.
+    began_at: Nanos,
     carried_out: u64,
     /// What the last survey would have ordered.
     wanted: Option<Plan>,
@@ -66,9 +66,9 @@ fn newest_registry(surveys: &[Survey]) -> Result<&Registry, String> {
 }
 
 impl Recoverer {
-    /// A run that has done nothing yet.
-    pub fn new(options: RecoveryOptions) -> Self {
-        Self { options, carried_out: 0, wanted: None }
+    /// A run that has done nothing yet. `wall` is the current time in nanoseconds since 1970.
+    pub fn new(options: RecoveryOptions, wall: Nanos) -> Self {
+        Self { options, began_at: wall, carried_out: 0, wanted: None }
     }
 
     fn lost(&self, surveys: &[Survey]) -> BTreeSet<u64> {
@@ -145,7 +145,8 @@ impl Recoverer {
         }
         let report = RecoveryReport::new(surveys)?;
         let emptiest = surveys.iter().min_by_key(|it| (it.replicas.len(), it.node)).map_or(0, |it| it.node);
-        let hindrance = Orders::new(&report, registry, &mut plan).make(&self.options, emptiest);
+        let hindrance =
+            Orders::new(&report, registry, &mut plan, self.began_at).make(&self.options, emptiest);
         let uninformed =
             surveys.iter().find(|it| it.registry.as_ref().is_none_or(|it| stored.amended(it).is_some()));
         Ok(
@@ -170,20 +171,14 @@ struct Orders<'a> {
     registry: &'a Registry,
     plan: &'a mut Plan,
     bytes: usize,
-    next_shard: u64,
-    version: u64,
-    floor: u64,
+    /// Its shard id is the one that the next new shard gets.
+    floors: Floors,
 }
 
 impl<'a> Orders<'a> {
-    fn new(report: &'a RecoveryReport, registry: &'a Registry, plan: &'a mut Plan) -> Self {
-        let mut highest = report.highest;
-        highest[0] = highest[0].max(registry.next_shard).max(plan.next_shard);
-        // Round numbers stay the same while healthy shards go on.
-        let [next_shard, version, floor] =
-            [0, 1, 2].map(|at| (highest[at] + AHEAD[at]).next_multiple_of(AHEAD[at]));
-        let version = if Bug::VersionsReused.is_planted() { 0 } else { version };
-        Self { report, registry, plan, bytes: 0, next_shard, version, floor }
+    fn new(report: &'a RecoveryReport, registry: &'a Registry, plan: &'a mut Plan, wall: Nanos) -> Self {
+        let floors = Floors::after(report.highest, registry, plan, wall);
+        Self { report, registry, plan, bytes: 0, floors }
     }
 
     /// Adds the orders that are due. Returns what the others wait for.
@@ -192,8 +187,7 @@ impl<'a> Orders<'a> {
         if meta.is_none_or(|meta| !meta.has_majority) {
             let version = self.plan.registry.as_ref().map_or(0, |(_, it)| *it).max(self.registry.version)
                 + VERSIONS_AHEAD;
-            (self.plan.registry, self.plan.next_shard) =
-                (Some((self.registry.clone(), version)), self.next_shard);
+            self.plan.registry = Some((self.registry.clone(), version));
         }
         // A forced quorum may destroy the replica that a salvage copies from.
         self.salvage();
@@ -211,7 +205,7 @@ impl<'a> Orders<'a> {
                 shard.node,
                 shard.descriptor.shard,
                 &shard.descriptor.range,
-                RecoveryOrder::ForceQuorum(ForcedQuorum { replica, last, through, floor: self.floor }),
+                RecoveryOrder::ForceQuorum(ForcedQuorum { replica, last, through, floor: self.floors.epoch }),
             );
         }
         let unsettled = report.shards.iter().find(|(_, it)| !it.is_settled()).map(|(id, _)| *id);
@@ -222,13 +216,18 @@ impl<'a> Orders<'a> {
         for range in report.unowned(&KeyRange::all()) {
             if options.found_empty.iter().any(|start| *start == range.start) {
                 let shard = self.new_shard();
-                self.found(emptiest, shard, range, self.floor);
+                self.found(emptiest, shard, range, self.floors.epoch);
             }
         }
         None
     }
 
     fn add(&mut self, node: u64, shard: ShardId, range: &KeyRange, order: RecoveryOrder) {
+        // All survivors store the plan before any carries it out, so the floors are recorded before they are used.
+        self.plan.next_shard = self.floors.shard;
+        if let RecoveryOrder::Release(release) = &order {
+            self.plan.number = self.plan.number.max(release.version);
+        }
         if self.bytes < PLAN_BYTES {
             self.bytes += 128 + range.start.len() + range.end.len();
             self.plan.orders.push((node, shard.0, order));
@@ -236,9 +235,8 @@ impl<'a> Orders<'a> {
     }
 
     fn new_shard(&mut self) -> u64 {
-        self.next_shard += 1;
-        self.plan.next_shard = self.next_shard;
-        self.next_shard - 1
+        self.floors.shard += 1;
+        self.floors.shard - 1
     }
 
     /// Orders a copy of the ranges that each replica would lose first when it replays its log.
@@ -249,7 +247,7 @@ impl<'a> Orders<'a> {
         for &StaleCopy { node, shard, report, ref range, through, .. } in stale_copies {
             if *first.entry((node, shard)).or_insert(through) == through {
                 let id = self.new_shard();
-                let new = self.sole(node, id, range.clone(), self.floor);
+                let new = self.sole(node, id, range.clone(), self.floors.epoch);
                 let salvage = Salvage { replica: report.replica, through, descriptor: new.encode() };
                 self.add(node, ShardId(shard), range, RecoveryOrder::Salvage(salvage));
             }
@@ -263,13 +261,13 @@ impl<'a> Orders<'a> {
 
     /// A new shard with one voter.
     fn sole(&self, node: u64, shard: u64, range: KeyRange, range_epoch: u64) -> Descriptor {
-        let replica = ReplicaId::new(self.floor).expect("it is far above 0");
+        let replica = ReplicaId::new(self.floors.epoch).expect("it is far above 0");
         Descriptor {
             shard: ShardId(shard),
             range,
-            epoch: Epoch { range: range_epoch, membership: self.floor },
+            epoch: Epoch { range: range_epoch, membership: self.floors.epoch },
             replicas: [ReplicaPlace { replica, node: NodeId(node), role: ReplicaRole::Voter }].into(),
-            next_replica_id: self.floor + 1,
+            next_replica_id: self.floors.epoch + 1,
             feature_level: 0,
         }
     }
@@ -278,7 +276,7 @@ impl<'a> Orders<'a> {
         let Descriptor { shard: own, range: whole, epoch, .. } = &shard.descriptor;
         let pieces = Vec::from_iter(shard.pieces.iter().cloned().map(|KeyRange { start, end }| {
             let right = self.report.owner_of(&end).filter(|it| !self.report.needs_release(it));
-            let end_epoch = right.map_or(self.floor, |it| {
+            let end_epoch = right.map_or(self.floors.epoch, |it| {
                 it.descriptor.epoch.range - u64::from(it.best.ownership.service == Service::Frozen)
             });
             Piece {
@@ -287,8 +285,12 @@ impl<'a> Orders<'a> {
                 end_epoch,
             }
         }));
-        let release =
-            Release { held_epoch: epoch.range, range_epoch: self.floor, version: self.version, pieces };
+        let release = Release {
+            held_epoch: epoch.range,
+            range_epoch: self.floors.epoch,
+            version: self.floors.version,
+            pieces,
+        };
         self.add(shard.node, *own, whole, RecoveryOrder::Release(release));
     }
 }

@@ -9,6 +9,7 @@ use floe_shard::ownership::{PendingAbsorb, ReplicaReport, Service};
 use floe_shard::{Descriptor, KeyRange, ShardId};
 
 use super::Survey;
+use super::floors::Floors;
 use super::stale_copy::StaleCopy;
 
 /// One shard of which some survivor has a state.
@@ -33,8 +34,8 @@ pub(super) struct RecoveryReport<'a> {
     pub stale_copies: Vec<StaleCopy<'a>>,
     /// The end and the shard of each piece, by its start.
     owners: BTreeMap<Bytes, (Bytes, u64)>,
-    /// The highest shard id, the highest version, and the highest term, epoch or replica id.
-    pub highest: [u64; 3],
+    /// The highest numbers that the surviving replicas use.
+    pub highest: Floors,
 }
 
 type Replicas<'a> = Vec<(u64, &'a ReplicaReport, Descriptor)>;
@@ -43,16 +44,14 @@ impl<'a> RecoveryReport<'a> {
     /// O(replicas × log shards).
     pub fn new(surveys: &'a [Survey]) -> Result<Self, String> {
         let (mut groups, mut tombstones, mut highest) =
-            (BTreeMap::<u64, Replicas>::new(), BTreeMap::new(), [0; 3]);
+            (BTreeMap::<u64, Replicas>::new(), BTreeMap::new(), Floors::default());
         for Survey { node, replicas, tombstones: own, .. } in surveys {
             tombstones.insert(*node, BTreeMap::from_iter(own.iter().copied()));
-            highest[0] = own.iter().map(|(shard, _)| *shard).fold(highest[0], u64::max);
+            highest.shard = own.iter().map(|(shard, _)| *shard).fold(highest.shard, u64::max);
             for report in replicas {
                 let it = Descriptor::decode(&report.descriptor)
                     .map_err(|error| format!("node {node}: {error}"))?;
-                let epoch = report.term.max(it.epoch.range).max(it.epoch.membership).max(it.next_replica_id);
-                let own = [it.shard.0, report.last.1 + report.ownership.version_offset, epoch];
-                highest = [0, 1, 2].map(|at| highest[at].max(own[at]));
+                highest.include(report, &it);
                 groups.entry(it.shard.0).or_default().push((*node, report, it));
             }
         }

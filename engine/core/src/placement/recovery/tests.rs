@@ -53,7 +53,7 @@ fn orders(replicas: Vec<ReplicaReport>) -> Vec<RecoveryOrder> {
 }
 
 fn orders_for(surveys: &[Survey]) -> Vec<RecoveryOrder> {
-    let mut recoverer = Recoverer::new(RecoveryOptions::lost([2, 3]));
+    let mut recoverer = Recoverer::new(RecoveryOptions::lost([2, 3]), 0);
     assert!(matches!(recoverer.next(surveys), Ok(Step::Wait(_))), "one survey orders nothing");
     let Ok(Step::Store(plan)) = recoverer.next(surveys) else { return Vec::new() };
     plan.orders.into_iter().map(|(.., order)| order).collect()
@@ -218,4 +218,44 @@ fn a_shard_salvages_a_lost_child_before_its_neighbour_applies_their_merge() {
     assert_eq!(salvaged(&surveys), "m.. at 9", "the left one's own salvage would apply the merge");
     surveys[0].replicas.push(led(9, ["m", ""], 9, Service::Held));
     assert_eq!(salvaged(&surveys), "c..m at 6");
+}
+
+/// The plan that follows from one survey, at this time of the wall clock.
+fn plan_for(survey: &Survey, wall: u64) -> Plan {
+    let surveys = std::slice::from_ref(survey);
+    let mut recoverer = Recoverer::new(RecoveryOptions::lost([2, 3]), wall);
+    recoverer.next(surveys).unwrap();
+    let Ok(Step::Store(plan)) = recoverer.next(surveys) else { panic!("nothing is ordered") };
+    *plan
+}
+
+fn release_in(plan: &Plan) -> &floe_shard::ownership::Release {
+    let [(.., RecoveryOrder::Release(release))] = &plan.orders[..] else { panic!("{:?}", plan.orders) };
+    release
+}
+
+#[test]
+fn a_recovery_continues_above_an_earlier_one_whose_shards_are_all_lost() {
+    let mut survey = survey(vec![led(1, ["", ""], 1, Service::Held)]);
+    let first = plan_for(&survey, 0);
+    // The replicas look as they did before the first recovery, so only its plan tells of it.
+    survey.plan = Plan { number: first.number + 1, orders: Vec::new(), ..first.clone() };
+    let second = plan_for(&survey, 0);
+    assert!(release_in(&second).version >= release_in(&first).version + 1_000_000_000_000);
+    assert!(release_in(&second).range_epoch >= release_in(&first).range_epoch + 1_000_000);
+}
+
+#[test]
+fn a_survivor_that_joined_after_an_earlier_recovery_knows_its_epochs_from_the_registry() {
+    let mut survey = survey(vec![led(1, ["", ""], 1, Service::Held)]);
+    let first = plan_for(&survey, 0);
+    survey.registry = first.amended(survey.registry.as_ref().unwrap());
+    assert!(release_in(&plan_for(&survey, 0)).range_epoch >= release_in(&first).range_epoch + 1_000_000);
+}
+
+#[test]
+fn a_recovery_continues_above_a_restore_that_the_survivors_have_missed() {
+    let restored_at_us = 1_800_000_000_000_000;
+    let survey = survey(vec![led(1, ["", ""], 1, Service::Held)]);
+    assert!(release_in(&plan_for(&survey, (restored_at_us + 1) * 1000)).version > restored_at_us);
 }

@@ -1,0 +1,75 @@
+//! [`Floors`]: the numbers from which recovered shards continue.
+//!
+//! The lost nodes may have used shard ids, epochs and versions that no survivor has seen, so a recovery skips far ahead
+//! of everything it knows. The surviving replicas alone don't know enough for that. An earlier recovery or a restore
+//! may have made a single range skip ahead, and that range may be the one that is now lost. Every such jump is
+//! therefore recorded outside the range before it takes effect:
+//!
+//! | number | is recorded in | which reaches nodes that join later through |
+//! |---|---|---|
+//! | shard ids, and with them terms, epochs and replica ids | the plan's `next_shard` | the registry's `next_shard` |
+//! | versions, by a recovery | the plan's `number` | the versions of the meta shard, which its leader raises |
+//! | versions, by a restore | the versions of the meta shard | |
+//!
+//! Release 0.4 stores all of these too, so a recovery needs no new format and also works during an upgrade.
+//!
+//! The survivors may have been cut off from the meta shard during a restore, and release 0.4 recorded no restores. A
+//! restore normally takes its versions from the wall clock, so a recovery never continues below the wall clock either.
+
+use floe_raft::{Bug, Nanos};
+use floe_shard::Descriptor;
+use floe_shard::ownership::ReplicaReport;
+
+use super::Plan;
+use crate::placement::registry::Registry;
+
+/// A recovery skips at least this many shard ids.
+const SHARDS_AHEAD: u64 = 50_000;
+/// A recovery skips at least this many versions.
+pub(super) const VERSIONS_AHEAD: u64 = 1_000_000_000_000;
+/// Epochs continue from this multiple of the next shard id, so that recording one number covers both.
+const EPOCHS_PER_SHARD_ID: u64 = 100;
+
+/// A shard id, a version and an epoch: either the highest ones in use, or the ones that a recovery continues from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Floors {
+    pub shard: u64,
+    pub version: u64,
+    /// Covers terms, range epochs, membership epochs and replica ids.
+    pub epoch: u64,
+}
+
+impl Floors {
+    /// Raises the numbers to those that a surviving replica uses.
+    pub fn include(&mut self, report: &ReplicaReport, descriptor: &Descriptor) {
+        let epochs =
+            [report.term, descriptor.epoch.range, descriptor.epoch.membership, descriptor.next_replica_id];
+        self.shard = self.shard.max(descriptor.shard.0);
+        self.version = self.version.max(report.last.1 + report.ownership.version_offset);
+        self.epoch = epochs.into_iter().fold(self.epoch, u64::max);
+    }
+
+    /// The floors for the next plan, given the highest numbers of the surviving replicas and the stored plan.
+    pub fn after(survivors: Self, registry: &Registry, stored: &Plan, wall: Nanos) -> Self {
+        let highest_shard = survivors.shard.max(registry.next_shard).max(stored.next_shard);
+        let shard = skip(highest_shard.max(survivors.epoch / EPOCHS_PER_SHARD_ID), SHARDS_AHEAD);
+        let version = match () {
+            () if Bug::VersionsReused.is_planted() => 0,
+            () if Bug::JumpFromSurvivorsOnly.is_planted() => skip(survivors.version, VERSIONS_AHEAD),
+            () => skip(survivors.version.max(stored.number), VERSIONS_AHEAD).max(wall / 1000),
+        };
+        Self { shard, version, epoch: shard * EPOCHS_PER_SHARD_ID }
+    }
+}
+
+/// Rounds up, so that two surveys in a row give the same plan even though healthy shards keep writing.
+fn skip(highest: u64, ahead: u64) -> u64 {
+    (highest + ahead).next_multiple_of(ahead)
+}
+
+impl Plan {
+    /// The highest version from which a recovery has let a shard continue, if this plan records one.
+    pub(crate) fn version_floor(&self) -> Option<u64> {
+        (self.number >= VERSIONS_AHEAD).then_some(self.number)
+    }
+}
