@@ -6,7 +6,7 @@ use super::MultiRaft;
 use crate::descriptor::Descriptor;
 use crate::group::Lifecycle;
 use crate::ids::ShardId;
-use crate::machine::StateMachine;
+use crate::machine::{StateMachine, StateView};
 use crate::ownership::{RecoveryOrder, ReplicaReport, Service};
 
 #[doc(hidden)]
@@ -14,6 +14,11 @@ impl MultiRaft {
     /// Whether the shard serves, as its replica here knows.
     pub fn service(&self, shard: ShardId) -> Option<Service> {
         self.table.get(shard).map(|replica| replica.system.ownership.service)
+    }
+
+    /// The replica's rows, including those that transactions have locked. For checkers.
+    pub fn rows(&self, shard: ShardId) -> Option<StateView> {
+        self.table.get(shard)?.view()
     }
 
     /// Whether the shard is led here, and has too many requests to merge by itself.

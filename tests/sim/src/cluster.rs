@@ -26,6 +26,7 @@ use crate::run::FAULTS_MIN;
 use crate::splits::Splits;
 use crate::trace::Trace;
 use crate::transactions::Transactions;
+use crate::upgrade::Upgrade;
 use crate::wipe::Wipes;
 use floe_checker::random::Random;
 use floe_core::op::{Lane, Reply};
@@ -96,6 +97,7 @@ pub struct Cluster {
     pub(crate) splits: Splits,
     pub(crate) merges: super::merges::Merges,
     pub(crate) disaster: super::disaster::Disaster,
+    pub(crate) upgrade: Upgrade,
     pub(crate) transactions: Transactions,
     pub(crate) routed_requests: RoutedRequests,
     violation: Option<Violation>,
@@ -146,6 +148,7 @@ impl Cluster {
             splits: Splits::default(),
             merges: Default::default(),
             disaster: Default::default(),
+            upgrade: Upgrade::new(&plan),
             transactions,
             routed_requests: RoutedRequests::default(),
             shards,

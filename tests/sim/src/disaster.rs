@@ -8,9 +8,13 @@
 //! - No lost node gets a connection after the bar, and no order is carried out before all have stored its plan.
 //! - Each write that a surviving member had is there, and no key gets a version that a lost node has given.
 //! - In the end the ranges cover each key once, all shards serve and have their voters, and no lock stays.
+//!
+//! A combined run loses nodes again for as long as two are left. Its watches and its expiry continue throughout.
 
 mod fork;
 mod returns;
+mod rewinds;
+mod versions;
 
 use std::collections::BTreeMap;
 
@@ -28,7 +32,7 @@ use crate::disk::Crash;
 use crate::plan::FaultKind;
 
 const PATIENCE_NS: Nanos = 120 * SEC;
-/// Only a recovery brings a term so far.
+/// Only a recovery raises a term by this much.
 const FORCED_TERM: u64 = 1_000_000;
 
 /// What the simulator knows of the last act.
@@ -44,6 +48,9 @@ pub(crate) struct Disaster {
     survivors: Vec<usize>,
     /// The lost nodes, once they have been started again.
     pub(crate) returned: Vec<usize>,
+    /// Nodes are lost and the recovery hasn't begun, so a watch could never catch up.
+    pub(crate) awaits_recovery: bool,
+    pub(crate) rewinds: rewinds::Rewinds,
 }
 
 pub(crate) type Key = [u8; 2];
@@ -59,8 +66,15 @@ fn version_of(multi: &MultiRaft, shard: ShardId, key: &Key) -> Option<u64> {
 
 impl Cluster {
     pub(crate) fn lose_and_recover(&mut self) -> Result<(), Violation> {
-        let lost = self.lose_nodes()?;
-        self.recover_and_check(&lost)
+        loop {
+            let lost = self.lose_nodes()?;
+            self.recover_and_check(&lost)?;
+            if !self.plan.combines || self.disaster.survivors.len() < 2 {
+                return Ok(());
+            }
+            self.disaster.survivors.clear();
+            self.disaster.returned.clear();
+        }
     }
 
     pub(super) fn recover_and_check(&mut self, lost: &[usize]) -> Result<(), Violation> {
@@ -73,6 +87,7 @@ impl Cluster {
         }
         let had = BTreeMap::from_iter(keys().map(|key| (key, self.newest_survived(&key))));
         self.disaster.has_struck = true;
+        self.disaster.awaits_recovery = false;
         self.found.forked_logs = self.count_forked_logs();
         let commits = self.found.commits;
         self.spare_keys(keys());
@@ -96,20 +111,13 @@ impl Cluster {
                 ));
             }
         }
-        let before = std::mem::take(&mut self.disaster.acknowledged);
+        let before = self.disaster.acknowledged.len();
         self.run_while(|cluster| {
-            let key =
-                keys().find(|key| cluster.disaster.acknowledged.iter().all(|(done, ..)| done != key))?;
+            let is_written =
+                |key: &Key| cluster.disaster.acknowledged[before..].iter().any(|(done, ..)| done == key);
+            let key = keys().find(|key| !is_written(key))?;
             keys().for_each(|key| cluster.put_last_row(key));
             Some(format!("{key:?} takes no write"))
-        })?;
-        let again = self
-            .disaster
-            .acknowledged
-            .iter()
-            .find(|new| before.iter().any(|old| old.0 == new.0 && old.2 >= new.2));
-        again.map_or(Ok(()), |put| {
-            Err(Violation::new("no version twice", format!("after the recovery: {put:?}")))
         })
     }
 
@@ -123,7 +131,8 @@ impl Cluster {
             Vec::from_iter((0..cluster.nodes.len()).filter(|&node| !cluster.nodes[node].is_condemned))
         };
         let mut lost = living(self);
-        for _ in 0..self.random.between(1, lost.len() as u64 / 2) {
+        let survivors_max = if self.plan.combines { lost.len() - 1 } else { lost.len() / 2 };
+        for _ in 0..self.random.between(1, survivors_max as u64) {
             self.disaster.survivors.push(lost.swap_remove(self.random.below(lost.len() as u64) as usize));
         }
         self.spare_keys(keys());
@@ -135,12 +144,15 @@ impl Cluster {
             } else if round % 10 == 3 {
                 let key = self.random.below(self.clients.keys().into()) as u32;
                 self.split_at(&[key]);
+            } else if round % 10 == 7 {
+                self.maybe_restore();
             }
             keys().skip(round as usize % 3).step_by(3).for_each(|key| self.put_last_row(key));
             let pause = self.random.below(100 * MS);
             self.run_for(pause)?;
         }
-        if self.plan.voters == 5 && self.random.percent(50) {
+        // Forking a log needs the checkers' list of shards, which isn't kept up after a recovery.
+        if self.plan.voters == 5 && !self.disaster.has_struck && self.random.percent(50) {
             self.maybe_fork_log()?;
         } else if self.random.percent(20) {
             // The leader of an idle shard doesn't notice that its majority is gone.
@@ -151,6 +163,7 @@ impl Cluster {
         // A join that was due may have added a node.
         lost = living(self);
         lost.retain(|node| !self.disaster.survivors.contains(node));
+        self.disaster.awaits_recovery = true;
         for &node in &lost {
             self.condemn(node, "it is lost with others".into());
             self.end_node(node, Crash::Power);
@@ -163,6 +176,9 @@ impl Cluster {
 
     /// The newest version of a row in the state, or in the committed log, of a surviving member.
     fn newest_survived(&self, key: &Key) -> u64 {
+        if self.disaster.has_struck {
+            return self.newest_applied(key);
+        }
         let replicas = self.multis().flat_map(|(_, multi)| {
             self.shards.iter().filter_map(move |it| Some((multi, it.shard, multi.raft(it.shard)?)))
         });
@@ -186,11 +202,29 @@ impl Cluster {
         newest.max().unwrap_or(0)
     }
 
+    /// The newest version of a row that a surviving member has applied. After a first recovery nobody knows any more
+    /// which entries are committed, or who is a member, so that is judged by the survivors' own descriptors.
+    fn newest_applied(&self, key: &Key) -> u64 {
+        let is_removed = |shard, id| {
+            self.multis().any(|(_, multi)| multi.descriptor(shard).is_some_and(|it| it.has_removed(id)))
+        };
+        let versions = self.multis().flat_map(|(_, multi)| {
+            let members =
+                multi.shards().filter(|&it| multi.raft(it).is_some_and(|raft| !is_removed(it, raft.id())));
+            members.filter_map(|shard| version_of(multi, shard, key))
+        });
+        versions.max().unwrap_or(0)
+    }
+
     fn recover(&mut self, lost: &[usize]) -> Result<(), Violation> {
         let mut options =
             RecoveryOptions::lost(self.nodes.iter().filter(|it| it.is_condemned).map(|it| it.id.0));
-        let (end, mut recoverer) = (self.now() + PATIENCE_NS, Recoverer::new(options.clone()));
-        let (mut carries_out, mut may_force, refused) = (None, false, |why| Violation::new("recovery", why));
+        let (end, mut recoverer) =
+            (self.now() + PATIENCE_NS, Recoverer::new(options.clone(), self.operators_wall_clock()));
+        let (mut carries_out, refused) = (None, |why| Violation::new("recovery", why));
+        // No replica may reach this term before a plan is carried out.
+        let terms = self.multis().flat_map(|(_, multi)| multi.statuses()).map(|it| it.term);
+        let mut forced_term = terms.max().unwrap_or(0) + FORCED_TERM;
         loop {
             let round = self.random.next_u64();
             let Some(surveys) = self.ask_survivors(&RecoveryRequest::Survey(SurveyPage {
@@ -199,10 +233,10 @@ impl Cluster {
                 skipped: 0,
             }))?
             else {
-                recoverer = Recoverer::new(options.clone());
+                recoverer = Recoverer::new(options.clone(), self.operators_wall_clock());
                 continue;
             };
-            self.check_surveys(&surveys, lost, may_force)?;
+            self.check_surveys(&surveys, lost, forced_term)?;
             match recoverer.next(&surveys).map_err(refused)? {
                 step if self.now() > end => {
                     return Err(Violation::new("liveness", format!("the recovery stays at {step:?}")));
@@ -211,10 +245,11 @@ impl Cluster {
                     self.trace.note(self.queue.now(), &[30, plan.number], || {
                         format!("recovery: {:?}", plan.orders)
                     });
+                    self.disaster.rewinds.on_plan(&plan);
                     self.found.recovery_orders += plan.orders.len() as u64;
                     self.ask_survivors(&RecoveryRequest::Store(plan))?;
                 }
-                Step::CarryOut(number) => (carries_out, may_force) = (Some(number), true),
+                Step::CarryOut(number) => (carries_out, forced_term) = (Some(number), u64::MAX),
                 Step::Wait(_) => self.run_for(50 * MS)?,
                 Step::Done => {
                     let missing = recoverer.assess(&surveys).map_err(refused)?.missing;
@@ -223,7 +258,7 @@ impl Cluster {
                     }
                     self.disaster.has_founded_empty = true;
                     options.found_empty = missing.iter().map(|range| range.start.to_vec()).collect();
-                    recoverer = Recoverer::new(options.clone());
+                    recoverer = Recoverer::new(options.clone(), self.operators_wall_clock());
                 }
             }
         }
@@ -234,9 +269,9 @@ impl Cluster {
         &mut self,
         surveys: &[Survey],
         lost: &[usize],
-        may_force: bool,
+        forced_term: u64,
     ) -> Result<(), Violation> {
-        if !may_force && surveys.iter().flat_map(|it| &it.replicas).any(|it| it.term >= FORCED_TERM) {
+        if surveys.iter().flat_map(|it| &it.replicas).any(|it| it.term >= forced_term) {
             return Err(Violation::new("plan before steps", "a quorum is forced, and nobody has said so"));
         }
         let (ids, is_back) = (
@@ -247,7 +282,7 @@ impl Cluster {
             Some(Survey { node, connected, .. }) if is_back => {
                 return Err(Violation::new("barred", format!("n{node} is connected to {connected:?}")));
             }
-            None if !is_back && surveys.iter().all(|it| it.plan.number > 0) => {
+            None if !is_back && surveys.iter().all(|it| ids.iter().all(|id| it.plan.lost.contains(id))) => {
                 self.bring_lost_nodes_back(lost)
             }
             _ => {}

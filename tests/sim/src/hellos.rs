@@ -156,7 +156,7 @@ impl Cluster {
         self.nodes[ends[1]].papers.incarnations.note(&hellos[0]);
         for (end, peer) in [(ends[0], pair[1]), (ends[1], pair[0])] {
             let Some(cluster_state) = self.nodes[end].cluster_state() else { continue };
-            cluster_state.on_hello(peer.node, self.plan.release_at(self.now()));
+            cluster_state.on_hello(peer.node, self.release_of(index(peer.node)));
             // Simulated nodes connect while they boot, too, when their node infos have no epoch yet.
             let peer = &self.nodes[index(peer.node)];
             peer.boot_epoch

@@ -68,6 +68,7 @@ pub mod trace;
 mod transactions;
 pub mod trial;
 mod tuning;
+mod upgrade;
 mod watch;
 pub mod wipe;
 

@@ -254,6 +254,8 @@ pub struct Plan {
     pub splits: bool,
     /// Whether shards merge, too, and a majority is lost in the end.
     pub merges: bool,
+    /// Whether all features run together: see [`Plan::combine`].
+    pub combines: bool,
     /// Bounds on the results of these writes.
     pub sessions: SessionLimits,
     /// Until this time nodes say that they don't know the expiry of sessions, so tables follow the older rules.
@@ -454,6 +456,16 @@ impl Plan {
         }
     }
 
+    /// Runs all features together, on a plan that has merges. Watches and expiry continue through several recoveries
+    /// and through the version jumps of restores. Replicas are corrupted amid transactions, and a founder upgrades late.
+    pub fn combine(&mut self) {
+        self.combines = true;
+        self.spoils_states = true;
+        // Enough nodes for some to survive two losses, and for a range to lose all its replicas.
+        self.cores.resize(5, self.cores[0]);
+        self.replication = self.voters;
+    }
+
     /// Adds transactions and snapshots across shards that split and move.
     pub fn make_transacting(&mut self) {
         self.make_splitting();
@@ -498,6 +510,7 @@ impl Plan {
             meta: Meta::Absent,
             splits: false,
             merges: false,
+            combines: false,
             sessions: SessionLimits::default(),
             upgraded_at: 0,
             drifts_apart: false,
@@ -538,7 +551,7 @@ impl Plan {
 
     /// Whether consumers watch ranges, and rows expire.
     pub(crate) fn watches(&self) -> bool {
-        self.load.transacts && self.seed % 3 == 1
+        self.load.transacts && (self.combines || self.seed % 3 == 1)
     }
 
     /// What the nodes call their machine. Only the rows of a built-in store expire.

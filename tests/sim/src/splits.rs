@@ -75,6 +75,7 @@ impl Cluster {
         if self.plan.merges {
             self.ask_for_merges();
         }
+        self.maybe_ask_to_finish_upgrade();
         if self.faults_on && self.found.splits < SPLITS_MAX {
             let keys = (0..*self.random.pick(&[1, 1, 3]))
                 .map(|_| self.random.below(self.clients.keys().into()) as u32);

@@ -25,7 +25,7 @@ use floe_core::routing::slot::Slot;
 use floe_core::routing::task::spawn;
 use floe_core::seam::{BackgroundTask, StartReport};
 use floe_core::transaction::Coordinator;
-use floe_shard::{Descriptor, UnknownReason};
+use floe_shard::{Descriptor, LeaderRequest, UnknownReason};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -61,6 +61,11 @@ impl Transactions {
 }
 
 impl Cluster {
+    /// Whether consumers watch ranges and rows expire. Only combined runs continue with that into the last act.
+    fn runs_watches(&self) -> bool {
+        self.plan.watches() && (self.plan.combines || !self.disaster.has_begun)
+    }
+
     /// Runs what may wake the futures of transactions, and queues what they then ask for.
     fn with_world(&mut self, run: impl FnOnce(&mut Self, &World)) {
         let Some(world) = self.transactions.world.clone() else { return };
@@ -107,10 +112,15 @@ impl Cluster {
     pub(crate) fn follow_transactions(&mut self, node: usize, tasks: Vec<BackgroundTask>) {
         let applied = self.nodes[node].disk.machine_files.take_applied();
         self.with_world(|cluster, world| {
+            for (version, state) in cluster.take_released(node) {
+                world.lock().on_released(cluster.now(), version, &state);
+            }
+            // Lost nodes that come back have a history of their own, which no client sees.
+            let is_lost = cluster.disaster.returned.contains(&node);
             for Applied { shard, version: index, puts, range, rows } in applied {
-                let is_first =
-                    cluster.clients.durability.reached.get_or_insert_default().insert((shard, index));
-                if is_first && cluster.plan.watches() && !cluster.disaster.has_begun {
+                let is_first = !is_lost
+                    && cluster.clients.durability.reached.get_or_insert_default().insert((shard, index));
+                if is_first && cluster.runs_watches() && !cluster.disaster.rewinds.is_held(shard) {
                     world.lock().on_written(cluster.now(), index, &range, &*rows);
                 }
                 puts.into_iter()
@@ -176,6 +186,7 @@ impl Cluster {
 
     /// Sends one copy of a put of the last act.
     pub(crate) fn put_last_row(&mut self, key: super::disaster::Key) {
+        let floor = self.highest_version(&key);
         let put = move |port: Arc<SimPort>| async move {
             let Some((shard, epoch)) =
                 port.routing_table().map().locate(&key).map(|it| (it.shard, it.epoch.range))
@@ -186,10 +197,20 @@ impl Cluster {
             if let Reply::Written { version } =
                 port.send(floe_core::op::Op::Write { shard, command }, port.now() + SEC).await
             {
-                port.world.after(0, move |cluster| cluster.disaster.acknowledged.push((key, shard, version)));
+                port.world.after(0, move |cluster| cluster.on_put_acknowledged(key, shard, version, floor));
             }
         };
         self.operate(put, |_| {});
+    }
+
+    /// Asks the shard that has this key once to raise its versions, as a restore does.
+    pub(crate) fn raise_versions_at(&mut self, key: super::disaster::Key, floor: u64) {
+        let raise = move |port: Arc<SimPort>| async move {
+            let Some(route) = port.routing_table().map().locate(&key).map(|it| it.route()) else { return };
+            let request = floe_core::op::Op::Leader(route, LeaderRequest::RaiseVersions(floor).into());
+            port.send(request, port.now() + SEC).await;
+        };
+        self.operate(raise, |_| {});
     }
 
     /// Takes the answer to a request of a transaction; `None` = its node has died.
@@ -203,7 +224,7 @@ impl Cluster {
     pub(crate) fn start_transactions(&mut self) {
         self.with_world(|cluster, world| {
             (0..CLIENTS).for_each(|client| world.after(client * MS, Self::next_operation));
-            if cluster.plan.watches() && !cluster.disaster.has_begun {
+            if cluster.runs_watches() {
                 (0..consumers::CONSUMERS).for_each(|it| world.after(MS, move |cluster| cluster.consume(it)));
                 expiry::keys().for_each(|key| world.after(cluster.random.below(SEC), |it| it.renew_row(key)));
             }
@@ -243,7 +264,7 @@ impl Cluster {
         if self.transactions.world.is_none() {
             return Ok(());
         }
-        if self.plan.watches() && !self.disaster.has_begun {
+        if self.runs_watches() {
             self.demand_expiry()?;
             self.demand_no_locks()?;
             // The last polls end, and with them the recording, which wakes quiet groups.
@@ -256,6 +277,10 @@ impl Cluster {
         self.demand_no_locks()?;
         self.operate(calls::crowd, |_| {});
         self.demand_no_locks()?;
+        if self.plan.combines && !self.disaster.has_begun {
+            self.operate(workload::renewed_snapshot, |_| {});
+            self.demand_no_locks()?;
+        }
         self.operate(races::in_quiet, |_| {});
         self.demand_no_locks()
     }

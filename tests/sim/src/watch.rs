@@ -49,6 +49,7 @@ impl Cluster {
         if let Err(violation) = self
             .follow_merges(node, core)
             .and_then(|()| self.follow_registry(node))
+            .and_then(|()| self.follow_upgrade(node))
             .and_then(|()| self.look_at_core(node, core, looks_at_all))
         {
             self.break_promise(violation);

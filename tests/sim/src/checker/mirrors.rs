@@ -15,9 +15,10 @@ use floe_shard::transaction::Span;
 use floe_shard::{KeyRange, Row, Versioned};
 use std::collections::BTreeMap;
 
-/// For each key and version, its value and when a machine has first had that.
+/// For each key and version, its row and when a machine has first had that. A row is older than its version here
+/// only if a recovery has brought it back.
 #[derive(Default)]
-pub struct RowHistory(BTreeMap<Bytes, BTreeMap<u64, (Option<Bytes>, Nanos)>>);
+pub struct RowHistory(BTreeMap<Bytes, BTreeMap<u64, (Option<Versioned>, Nanos)>>);
 
 impl RowHistory {
     /// Takes all rows of a range after a write that no machine had applied before. Returns the keys that it has
@@ -30,7 +31,7 @@ impl RowHistory {
         rows: &[Row],
     ) -> Vec<(Bytes, Nanos)> {
         for Row { key, value } in rows.iter().filter(|row| row.value.version == version) {
-            self.0.entry(key.clone()).or_default().entry(version).or_insert((Some(value.value.clone()), now));
+            self.0.entry(key.clone()).or_default().entry(version).or_insert((Some(value.clone()), now));
         }
         let mut deleted = Vec::new();
         for (key, history) in self.0.iter_mut().filter(|(key, _)| range.contains(key)) {
@@ -44,10 +45,26 @@ impl RowHistory {
         deleted
     }
 
+    /// Takes all rows of a range that a recovery has rewound, and that continues from `version`.
+    pub fn on_rewound(&mut self, now: Nanos, version: u64, range: &KeyRange, rows: &[Row]) {
+        for row in rows {
+            self.0.entry(row.key.clone()).or_default();
+        }
+        for (key, history) in self.0.iter_mut().filter(|(key, _)| range.contains(key)) {
+            let row = rows.iter().find(|row| row.key == key).map(|row| row.value.clone());
+            if history.last_key_value().and_then(|(_, (last, _))| last.as_ref()) != row.as_ref() {
+                // A row that comes back is as old as its write. One that was never applied before may have any age.
+                let written_at =
+                    row.as_ref().map_or(now, |row| history.get(&row.version).map_or(0, |it| it.1));
+                history.insert(version, (row, written_at));
+            }
+        }
+    }
+
     /// A key's row as of a version.
     pub fn row_at(&self, key: &Bytes, version: u64) -> Option<Versioned> {
-        let (&version, (value, _)) = self.0.get(key)?.range(..=version).next_back()?;
-        Some(Versioned { version, value: value.clone()? })
+        let (_, (row, _)) = self.0.get(key)?.range(..=version).next_back()?;
+        row.clone()
     }
 }
 

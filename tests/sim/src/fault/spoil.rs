@@ -8,16 +8,20 @@ use floe_shard::{MultiRaft, ShardId};
 const REASON: &str = "the simulator has spoiled it";
 
 impl Cluster {
-    /// Spoils one replica of a shard whose others are sound. It counts as a failed one, so no node may be gone.
+    /// Corrupts one replica of a shard. It counts as a failed one, so no node may be gone. The shard's other replicas
+    /// are healthy, except in combined runs, where one more may be corrupt already.
     pub(super) fn spoil_some_state(&mut self) {
         let shards = Vec::from_iter(self.shard_ids());
         let (shard, node) = (*self.random.pick(&shards), self.random.index(self.nodes.len()));
-        let is_sound = |multi: &MultiRaft| {
-            !multi.is_damaged(shard) && multi.raft(shard).is_none_or(|it| it.membership().voters.len() >= 3)
-        };
+        let has_voters =
+            |multi: &MultiRaft| multi.raft(shard).is_none_or(|it| it.membership().voters.len() >= 3);
+        let corrupt = self.multis().filter(|(_, multi)| multi.is_damaged(shard)).count();
         // An older leader repairs nothing, and a spoiled one leaves outcomes unknown.
         let is_allowed = !self.has_older() && self.plan.stops_are_felt && !self.may_lack_a_node();
-        if is_allowed && self.multis().all(|(_, multi)| is_sound(multi)) {
+        if is_allowed
+            && corrupt <= usize::from(self.plan.combines)
+            && self.multis().all(|(_, it)| has_voters(it))
+        {
             let now = self.now();
             self.trace.note(now, &[25, node as u64, shard.0], || {
                 format!("{shard} of node {} is spoiled", node + 1)

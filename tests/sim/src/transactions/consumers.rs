@@ -18,6 +18,9 @@ pub(super) const CONSUMERS: usize = 3;
 impl Cluster {
     /// Begins a consumer's next stream. The last one comes after healing, and has to catch up.
     pub(super) fn consume(&mut self, consumer: usize) {
+        if self.disaster.awaits_recovery {
+            return;
+        }
         let (is_last, longest) = (self.traffic != Traffic::Load, *self.random.pick(&[10 * MS, SEC]));
         let pause = MS + self.random.below(longest);
         self.operate(

@@ -4,14 +4,15 @@
 use super::port::{Shared, SimPort};
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
-use crate::cluster::{Cluster, Traffic};
+use crate::cluster::{Cluster, Traffic, index};
 use crate::elastic::OPERATOR;
 use bytes::Bytes;
 use floe_core::op::Op;
+use floe_core::placement::ttl::Rules;
 use floe_core::placement::{Change, ClusterVersion, MetaRequest};
 use floe_core::routing::port::Port;
 use floe_raft::Nanos;
-use floe_shard::{KeyRange, QueryResult, View};
+use floe_shard::{KeyRange, QueryResult, Row, ShardId, StateView, View};
 use std::sync::Arc;
 
 const TTL_NS: Nanos = SEC;
@@ -21,13 +22,22 @@ pub(super) fn keys() -> impl Iterator<Item = Bytes> {
     (0..8).map(|at| [PREFIX, &[at]].concat().into())
 }
 
+fn rows_of(view: &dyn View, range: &KeyRange) -> Vec<Row> {
+    match view.read(&super::workload::scan(range.clone(), None), range) {
+        Ok(QueryResult::Rows(rows, _)) => rows,
+        _ => unreachable!("the rows are in memory"),
+    }
+}
+
 impl Shared {
+    /// A recovered shard serves again, with this state and from this version on.
+    pub(super) fn on_released(&mut self, now: Nanos, version: u64, state: &StateView) {
+        self.history.on_rewound(now, version, &state.range, &rows_of(&*state.view, &state.range));
+    }
+
     /// A machine is the first to have this version of a range.
     pub(super) fn on_written(&mut self, now: Nanos, version: u64, range: &KeyRange, view: &dyn View) {
-        let Ok(QueryResult::Rows(rows, _)) = view.read(&super::workload::scan(range.clone(), None), range)
-        else {
-            unreachable!("the rows are in memory")
-        };
+        let rows = rows_of(view, range);
         for (key, age_ns) in self
             .history
             .on_written(now, version, range, &rows)
@@ -47,7 +57,19 @@ impl Shared {
 impl Cluster {
     /// Asks once, whatever comes of it. The rule is the first change of all rules, and its removal the second.
     fn ask_for_rule(&mut self, ttl_ns: Option<Nanos>) {
-        let (version, span) = (ttl_ns.is_none().into(), KeyRange::prefix(PREFIX.into()).into());
+        let (mut version, span) = (ttl_ns.is_none().into(), KeyRange::prefix(PREFIX.into()).into());
+        // The last act sets the rule again, and so it does after each recovery of the meta shard.
+        if self.disaster.has_begun {
+            let survivors =
+                self.multis().filter(|(node, _)| !self.disaster.returned.contains(&index(node.id)));
+            let metas = survivors.filter_map(|(_, multi)| multi.view(ShardId::META));
+            let stored = metas.filter_map(|meta| Rules::decode(&meta.view.get(b"ttl/rules").ok()??.value));
+            let rules = stored.max_by_key(|rules| rules.version).unwrap_or_default();
+            if rules.all.is_empty() == ttl_ns.is_none() {
+                return;
+            }
+            version = rules.version;
+        }
         self.ask_placement_driver(OPERATOR, MetaRequest::SetTtl(Some(version), span, ttl_ns));
     }
 

@@ -14,8 +14,9 @@ use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
 use floe_core::scan_options::ScanOptions;
 use floe_core::transaction::{Caller, RECHECKED_ROWS_MAX, Transaction, commit_outcome};
+use floe_core::views::held_views::HELD_NS_MAX;
 use floe_shard::transaction::{Change, Check, Part, SmallBytes, Span};
-use floe_shard::{Consistency, KeyRange, NodeId, Query, Row, ShardId, ViewId};
+use floe_shard::{Consistency, KeyRange, NodeId, Query, Refusal, Row, ShardId, ViewId};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::time::Duration;
@@ -55,6 +56,21 @@ pub(super) async fn opposed(port: Arc<SimPort>, is_reversed: bool) {
         .checker
         .violation
         .get_or_insert(Violation::new("liveness", format!("no commit: {failure:?}")));
+}
+
+/// Holds a snapshot for longer than it would last without renewals, while a transaction changes its rows. There are no
+/// faults meanwhile, so all its views must stay.
+pub(super) async fn renewed_snapshot(port: Arc<SimPort>) {
+    let writer = port.clone();
+    let write = start(async move {
+        writer.sleep(SEC).await;
+        opposed(writer, false).await;
+    });
+    let gone = port.snapshot_for(KeyRange::all(), 3).await;
+    if gone > 0 {
+        calls::fail(&port, "renewed snapshot", format!("{gone} of its views are gone"));
+    }
+    write.await;
 }
 
 /// Runs work beside its caller. Is answered when that is done.
@@ -283,12 +299,23 @@ impl SimPort {
     }
 
     pub(super) async fn snapshot(&self, range: KeyRange) {
+        self.snapshot_for(range, 0).await;
+    }
+
+    /// Takes a snapshot, renews it so many times, and then reads it. Returns how many of its views were gone by then.
+    async fn snapshot_for(&self, range: KeyRange, renewals: u32) -> usize {
         let span = Span::from(range);
         let (since, request) = (self.moment(), Op::Snapshot { spans: vec![span.clone()], backup: None });
         let Reply::Snapshot(snapshot) = self.send(request, self.now() + SEC / 2).await else {
-            return;
+            return 0;
         };
-        let ((id, views), mut reads) = (*snapshot, Reads::new());
+        let ((id, views), mut reads, mut gone) = (*snapshot, Reads::new(), 0);
+        for _ in 0..renewals {
+            self.sleep(HELD_NS_MAX * 2 / 5).await;
+            for view in &views {
+                self.send(Op::Holder(NodeId(view.node), HolderRequest::Renew(id)), self.now() + SEC).await;
+            }
+        }
         for view in &views {
             let range = span.clip(&view.span.to_range()).expect("the snapshot has no needless view");
             let query = scan(range.clone(), Some(ViewId { node: NodeId(view.node), number: view.number }));
@@ -299,8 +326,10 @@ impl SimPort {
                 consistency: Consistency::Linearizable,
                 is_keys_only: false,
             };
-            if let Reply::Rows { rows, .. } = self.send(request, self.now() + 100 * MS).await {
-                reads.push((range, own(rows)));
+            match self.send(request, self.now() + 100 * MS).await {
+                Reply::Rows { rows, .. } => reads.push((range, own(rows))),
+                Reply::Refused(Refusal::ViewGone) => gone += 1,
+                _ => {}
             }
         }
         for view in &views {
@@ -309,6 +338,7 @@ impl SimPort {
         let shared = &mut *self.world.lock();
         shared.snapshots += u64::from(reads.len() > 1);
         shared.checker.on_read("snapshot", since, &reads);
+        gone
     }
 
     /// A get, or a scan of one shard, on a leader or on a follower.

@@ -61,7 +61,8 @@ impl Totals {
         started: Instant,
     ) -> Vec<(FaultKind, Role)> {
         let (change, count_max) = (&options.change, 2 * self.count);
-        let has_changes = change.elastic || change.splits || change.transactions || change.merges;
+        let has_changes =
+            change.elastic || change.splits || change.transactions || change.merges || change.combined;
         let mut later = (next_seed..u64::MAX).map(|seed| change.plan(seed));
         loop {
             let mut rare = self.faults.rarer_than(least);

@@ -37,6 +37,9 @@ pub struct Change {
     /// Also merge shards, and in the end lose a majority and recover it.
     #[arg(long)]
     pub merges: bool,
+    /// Run all features together: watches, expiry, corruption, an upgrade, restores and repeated recoveries.
+    #[arg(long)]
+    pub combined: bool,
     /// Draw the faults that strain support between cores, as every eleventh seed does by itself.
     #[arg(long)]
     pub support: bool,
@@ -59,10 +62,10 @@ impl Change {
         if self.support {
             plan.strain_support();
         }
-        if self.transactions || self.merges {
+        if self.transactions || self.merges || self.combined {
             plan.make_transacting();
         }
-        if self.merges {
+        if self.merges || self.combined {
             plan.add_merges();
         } else if self.splits {
             plan.make_splitting();
@@ -71,6 +74,9 @@ impl Change {
             plan.make_elastic();
         }
         plan.spoils_states = self.spoil;
+        if self.combined {
+            plan.combine();
+        }
         plan.bug = self.bug;
         plan.load.operations = self.ops.unwrap_or(plan.load.operations);
         plan.load.clients = self.clients.unwrap_or(plan.load.clients);
@@ -97,6 +103,7 @@ impl Change {
             splits,
             transactions,
             merges,
+            combined,
             support,
             spoil,
             bug,
@@ -117,6 +124,7 @@ impl Change {
             ("--splits", splits),
             ("--transactions", transactions),
             ("--merges", merges),
+            ("--combined", combined),
             ("--support", support),
         ];
         valued.chain(switches.into_iter().filter(|(_, is_on)| **is_on).map(|(flag, _)| flag.into())).collect()

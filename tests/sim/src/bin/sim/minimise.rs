@@ -53,6 +53,7 @@ impl Case {
             splits: base.splits,
             transactions: base.transactions,
             merges: base.merges,
+            combined: base.combined,
             support: base.support,
             spoil: base.spoil,
         }

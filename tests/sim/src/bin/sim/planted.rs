@@ -56,6 +56,8 @@ const TRANSACTIONS: [RangeInclusive<Bug>; 2] =
 /// Bugs that need `--merges`.
 const MERGES: [RangeInclusive<Bug>; 2] =
     [Bug::FrozenShardThaws..=Bug::ParentKeepsRange, Bug::PiecesShareVersion..=Bug::MarkKeptByShard];
+/// Bugs that need `--combined`.
+const COMBINED: &[Bug] = &[Bug::JumpFromSurvivorsOnly];
 
 /// Prints a table: bug, seeds needed, how many of them reached the bug, and who found it. Fails if one isn't found.
 pub fn run_planted(options: &Options) -> ExitCode {
@@ -94,6 +96,7 @@ fn change_for(bug: Bug, options: &Options) -> Change {
         splits: SPLITS.contains(&bug),
         transactions: TRANSACTIONS.iter().any(|bugs| bugs.contains(&bug)),
         merges: MERGES.iter().any(|bugs| bugs.contains(&bug)),
+        combined: COMBINED.contains(&bug),
         support: SUPPORT.contains(&bug),
         ..options.change.clone()
     }
@@ -159,9 +162,12 @@ fn broken_in(finished: &Finished) -> Option<String> {
 
 /// A seed that fails anyway says nothing of the bug. Many bugs are found by the same seeds, and each runs only once.
 fn passes_without(change: &Change, seed: u64) -> bool {
-    static PASSED: Mutex<BTreeSet<(u64, [bool; 5])>> = Mutex::new(BTreeSet::new());
+    static PASSED: Mutex<BTreeSet<(u64, [bool; 6])>> = Mutex::new(BTreeSet::new());
     let passed = || PASSED.lock().expect("nothing panics under it");
-    let run = (seed, [change.elastic, change.splits, change.transactions, change.merges, change.support]);
+    let run = (
+        seed,
+        [change.elastic, change.splits, change.transactions, change.merges, change.combined, change.support],
+    );
     if passed().contains(&run) {
         return true;
     }

@@ -1,0 +1,64 @@
+//! A recovery rewinds a shard to what its best survivor has. The history of rows, which judges watches and expiry,
+//! has to follow that.
+//!
+//! Between a forced quorum and the `Release`, a shard applies entries that may never have been committed. Nobody can
+//! read it then, so the history ignores them. At the `Release`, the shard's rows become the history's next state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use floe_core::placement::recovery::Plan;
+use floe_shard::ownership::{RecoveryOrder, Service};
+use floe_shard::{ShardId, StateView};
+
+use crate::cluster::Cluster;
+
+/// The shards that recoveries are rewinding.
+#[derive(Default)]
+pub(crate) struct Rewinds {
+    /// Shards that were ordered to apply uncommitted entries, and aren't released yet.
+    held: BTreeSet<ShardId>,
+    /// The version that each ordered `Release` continues from, by shard and new range epoch.
+    releases: BTreeMap<(ShardId, u64), u64>,
+}
+
+impl Rewinds {
+    pub(super) fn on_plan(&mut self, plan: &Plan) {
+        for (_, shard, order) in &plan.orders {
+            match order {
+                RecoveryOrder::ForceQuorum(_) | RecoveryOrder::Salvage(_) => {
+                    _ = self.held.insert(ShardId(*shard))
+                }
+                RecoveryOrder::Release(release) => {
+                    for piece in &release.pieces {
+                        self.releases.insert((ShardId(piece.shard), release.range_epoch), release.version);
+                    }
+                }
+                RecoveryOrder::Found(_) => {}
+            }
+        }
+    }
+
+    pub(crate) fn is_held(&self, shard: ShardId) -> bool {
+        self.held.contains(&shard)
+    }
+}
+
+impl Cluster {
+    /// The shards that this node is the first to serve after their `Release`, each with its version and its rows.
+    pub(crate) fn take_released(&mut self, node: usize) -> Vec<(u64, StateView)> {
+        let mut released = Vec::new();
+        let cores = self.nodes[node].process.iter().flat_map(|process| &process.cores);
+        for multi in cores.filter_map(|core| core.worker.multi()) {
+            let Rewinds { held, releases } = &mut self.disaster.rewinds;
+            releases.retain(|&(shard, range_epoch), &mut version| {
+                let is_released = multi.service(shard) == Some(Service::Serving)
+                    && multi.descriptor(shard).is_some_and(|it| it.epoch.range == range_epoch);
+                let Some(state) = is_released.then(|| multi.rows(shard)).flatten() else { return true };
+                held.remove(&shard);
+                released.push((version, state));
+                false
+            });
+        }
+        released
+    }
+}

@@ -1,0 +1,58 @@
+//! Versions across restores and recoveries. The version of a key never decreases and never repeats, even if the nodes
+//! that assigned the earlier ones are lost and nobody else has seen them.
+
+use floe_core::placement::{ClusterVersion, MetaRequest};
+use floe_raft::Nanos;
+use floe_shard::ShardId;
+
+use super::{Key, keys};
+use crate::checker::Violation;
+use crate::clock::SEC;
+use crate::cluster::Cluster;
+use crate::elastic::OPERATOR;
+
+/// The wall clock at the start of a run: a day in 2027.
+const STARTED_AT: Nanos = 1_800_000_000 * SEC;
+
+impl Cluster {
+    /// The wall clock of the operator's machine. In some combined runs it isn't set, so a recovery has to find the
+    /// jumps of earlier ones without it. In plain runs with merges it is never set.
+    pub(super) fn operators_wall_clock(&self) -> Nanos {
+        if self.plan.combines && !self.plan.seed.is_multiple_of(4) { STARTED_AT + self.now() } else { 0 }
+    }
+
+    /// Raises the versions of one shard as a restore does. Nobody waits for the meta shard to record that, so the
+    /// survivors may miss it altogether. Only the wall clock covers that case, so it must be set.
+    pub(super) fn maybe_restore(&mut self) {
+        let floor = self.operators_wall_clock() / 1000;
+        if floor == 0 {
+            return;
+        }
+        let mut states = self.nodes.iter().filter_map(|node| node.cluster_state());
+        if states.any(|it| it.cluster_version() >= ClusterVersion::V0_5) {
+            self.ask_placement_driver(OPERATOR, MetaRequest::RecordVersions(floor));
+        }
+        let key = *self.random.pick(&Vec::from_iter(keys()));
+        self.raise_versions_at(key, floor);
+    }
+
+    /// The highest version that a put of this key has been acknowledged with, or 0.
+    pub(crate) fn highest_version(&self, key: &Key) -> u64 {
+        let own = self.disaster.acknowledged.iter().filter(|(of, ..)| of == key);
+        own.map(|(.., version)| *version).max().unwrap_or(0)
+    }
+
+    /// Checks an acknowledged put. `floor` was the key's highest version when the put was sent.
+    pub(crate) fn on_put_acknowledged(&mut self, key: Key, shard: ShardId, version: u64, floor: u64) {
+        if self.disaster.acknowledged.iter().any(|(of, _, earlier)| (*of, *earlier) == (key, version)) {
+            let detail = format!("two puts of {key:?} got version {version}");
+            self.break_promise(Violation::new("no version twice", detail));
+        } else if version < floor {
+            let detail = format!(
+                "a put of {key:?} got version {version} in {shard}, after an earlier one got {floor}"
+            );
+            self.break_promise(Violation::new("versions rise", detail));
+        }
+        self.disaster.acknowledged.push((key, shard, version));
+    }
+}

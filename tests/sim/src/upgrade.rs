@@ -1,0 +1,70 @@
+//! A rolling upgrade from release 0.4 in combined runs. The operator asks to finish it at random moments, also while
+//! a founder still says that it runs 0.4. The cluster version must never pass the release of a member.
+//!
+//! All nodes run today's code, and only the release in their hellos differs. A real 0.4 node would never raise the
+//! version to 0.5, so a simulated one counts as upgraded from the moment that it leads the meta shard.
+
+use floe_core::placement::{Change, ClusterVersion, MemberState};
+use floe_shard::ShardId;
+
+use crate::checker::Violation;
+use crate::cluster::Cluster;
+use crate::plan::Plan;
+
+/// The founder that is upgraded last.
+#[derive(Default)]
+pub(crate) struct Upgrade {
+    /// Its place among the nodes, while it runs release 0.4.
+    laggard: Option<usize>,
+    /// It is upgraded when it has started this often.
+    starts: u64,
+}
+
+impl Upgrade {
+    pub(crate) fn new(plan: &Plan) -> Self {
+        let has_laggard = plan.combines && plan.seed.is_multiple_of(2);
+        Self { laggard: has_laggard.then(|| plan.cores.len() - 1), starts: 2 + plan.seed / 2 % 8 }
+    }
+}
+
+impl Cluster {
+    /// The release that a node names in its hellos.
+    pub(crate) fn release_of(&self, node: usize) -> ClusterVersion {
+        if self.upgrade.laggard == Some(node) {
+            ClusterVersion::V0_4
+        } else {
+            self.plan.release_at(self.now())
+        }
+    }
+
+    pub(crate) fn maybe_ask_to_finish_upgrade(&mut self) {
+        if self.plan.combines && self.faults_on && self.random.percent(30) {
+            self.ask_for(Change::FinishUpgrade);
+        }
+    }
+
+    /// Follows the upgrade after a step of `node`, and checks that node's copy of the registry.
+    pub(crate) fn follow_upgrade(&mut self, node: usize) -> Result<(), Violation> {
+        let Some(laggard) = self.upgrade.laggard else { return Ok(()) };
+        let id = self.nodes[laggard].id;
+        let leads_meta = self
+            .multis()
+            .any(|(of, multi)| of.id == id && multi.raft(ShardId::META).is_some_and(|it| it.is_leader()));
+        if leads_meta || self.nodes[laggard].incarnation >= self.upgrade.starts {
+            self.upgrade.laggard = None;
+            return Ok(());
+        }
+        let Some(registry) = self.nodes[node].cluster_state().and_then(|it| it.registry()) else {
+            return Ok(());
+        };
+        let version = registry.cluster_version();
+        let is_member = registry
+            .node(id.0)
+            .is_some_and(|it| !matches!(it.standing, MemberState::Evicted | MemberState::Gone));
+        if is_member && version > ClusterVersion::V0_4 {
+            let detail = format!("the cluster version is {version}, but {id} runs release 0.4");
+            return Err(Violation::new("cluster version", detail));
+        }
+        Ok(())
+    }
+}
