@@ -8,7 +8,7 @@ use crate::config::{CORES_MAX, Config, Settings, Store};
 use crate::mailbox::load_shedder::BACKLOG_BYTES_MAX;
 use floe_os::sys;
 use rustix::thread::{CpuSet, sched_getaffinity};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io, thread};
 
 /// What `statfs` calls a tmpfs.
@@ -73,8 +73,8 @@ pub(crate) fn report(settings: &Settings, peers: usize) {
     let limit_mib = own_memory_limit().map(|bytes| bytes >> 20);
     if let Some(limit_mib) = limit_mib.filter(|&limit_mib| limit_mib < bounds_mib) {
         tracing::warn!(
-            "the cgroup allows {limit_mib} MiB of memory, but the node may take {bounds_mib} MiB, and be killed for \
-             it under load. Raise the limit, or lower log_memory_bytes, store.write_buffer_bytes or cores"
+            "the cgroup allows {limit_mib} MiB of memory, but the node may take {bounds_mib} MiB, and be throttled or \
+             killed under load. Raise the limit, or lower log_memory_bytes, store.write_buffer_bytes or cores"
         );
     }
     if rustix::fs::statfs(&config.dir).is_ok_and(|found| i128::from(found.f_type) == TMPFS_MAGIC) {
@@ -106,18 +106,21 @@ fn memory_bounds(settings: &Settings, peers: usize) -> u64 {
 
 /// The lowest limit in bytes of the process's cgroup and of those above it, in version 1 or 2. `groups` is the text of
 /// `/proc/self/cgroup`. A container may have its own group at the top of `mounted`, so the way up finds that, too.
+///
+/// `memory.high` counts as a limit, because the kernel throttles a process beyond it until it barely runs.
 fn memory_limit(groups: &str, mounted: &Path) -> Option<u64> {
     let limit_of = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-        let (top, file) = match controllers {
-            "" => (mounted.to_owned(), "memory.max"),
+        let (top, files): (_, &[&str]) = match controllers {
+            "" => (mounted.to_owned(), &["memory.max", "memory.high"]),
             _ if controllers.split(',').any(|name| name == "memory") => {
-                (mounted.join("memory"), "memory.limit_in_bytes")
+                (mounted.join("memory"), &["memory.limit_in_bytes"])
             }
             _ => return None,
         };
-        let read = |group: &Path| fs::read_to_string(top.join(group).join(file)).ok()?.trim().parse().ok();
-        Path::new(group.trim_start_matches('/')).ancestors().filter_map(read).min()
+        let read = |file: PathBuf| fs::read_to_string(top.join(file)).ok()?.trim().parse().ok();
+        let ancestors = Path::new(group.trim_start_matches('/')).ancestors();
+        ancestors.flat_map(|group| files.iter().map(|file| group.join(file))).filter_map(read).min()
     };
     groups.lines().filter_map(limit_of).min()
 }
@@ -145,7 +148,10 @@ mod tests {
             ("pods/memory.max", "700\n"),
             ("pods/a:b/memory.max", "900\n"),
             ("pods/a:b/floe/memory.max", "max\n"),
+            ("pods/throttled/memory.max", "650\n"),
+            ("pods/throttled/memory.high", "600\n"),
             ("free/memory.max", "max\n"),
+            ("free/memory.high", "max\n"),
             ("memory/memory.limit_in_bytes", "500\n"),
             ("memory/small/memory.limit_in_bytes", "300\n"),
         ] {
@@ -155,6 +161,7 @@ mod tests {
         }
         for (groups, limit) in [
             ("0::/pods/a:b/floe\n", Some(700)),
+            ("0::/pods/throttled/floe\n", Some(600)),
             ("0::/free\n", None),
             ("5:cpu:/pods\n4:memory:/small\n0::/\n", Some(300)),
             ("4:hugetlb,memory:/docker/unseen\n", Some(500)),

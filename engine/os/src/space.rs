@@ -55,7 +55,7 @@ pub enum Fill {
 pub struct DiskSpace {
     fill: AtomicU8,
     free_bytes: AtomicU64,
-    /// 0 = the disk was never measured.
+    /// 0 = the disk was never measured, or reports no size.
     total_bytes: AtomicU64,
 }
 
@@ -69,7 +69,7 @@ impl DiskSpace {
         }
     }
 
-    /// Bytes that the disk had left then.
+    /// Bytes that the disk had left then; 0 if it reports no size.
     pub fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
     }
@@ -106,9 +106,18 @@ pub struct Measured {
 }
 
 impl Measured {
+    /// Some file systems report no size, for example ramfs and many FUSE mounts. No reserve can be kept there, so
+    /// they count as having unlimited room.
+    const UNKNOWN_SIZE: Self = Self { free: u64::MAX, total: 0 };
+
     /// The bytes of the file system that `dir` is on.
     pub fn of(dir: &Path) -> io::Result<Self> {
-        sys::disk_bytes(dir).map(|(free, total)| Self { free, total })
+        match sys::disk_bytes(dir) {
+            Ok((_, 0)) => Ok(Self::UNKNOWN_SIZE),
+            Ok((free, total)) => Ok(Self { free, total }),
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(Self::UNKNOWN_SIZE),
+            Err(error) => Err(error),
+        }
     }
 
     /// Bytes that are kept however little the tables need.
@@ -158,6 +167,12 @@ impl Watch {
         needs: impl Fn() -> Needs + Send + 'static,
     ) -> io::Result<Self> {
         let (dir, space) = (dir.to_path_buf(), space.clone());
+        if Measured::of(&dir).is_ok_and(|measured| measured.total == 0) {
+            tracing::warn!(
+                dir = %dir.display(),
+                "the file system reports no size, so the node can't keep a reserve or reject writes before it is full"
+            );
+        }
         let mut pause = look(&dir, &space, needs());
         let (_until_dropped, dropped) = channel();
         let serve = move || {
@@ -180,7 +195,7 @@ fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
         }
     };
     let (before, fill) = (space.fill(), measured.fill(needs));
-    space.set(fill, measured.free);
+    space.set(fill, if measured.total == 0 { 0 } else { measured.free });
     space.total_bytes.store(measured.total, Ordering::Relaxed);
     if (before == Fill::Roomy) != (fill == Fill::Roomy) {
         let free_mib = measured.free >> 20;
@@ -238,6 +253,18 @@ mod tests {
             Fill::Roomy,
             "of a small disk less is kept"
         );
+    }
+
+    #[test]
+    fn a_file_system_without_a_size_is_never_full() {
+        // procfs reports zero blocks, like ramfs.
+        let dir = Path::new("/proc");
+        let space = DiskSpace::default();
+        let needs = Needs { flushes: 1 << 30, merge: 1 << 30 };
+        assert_eq!(look(dir, &space, needs), PAUSE_MAX);
+        assert_eq!(space.fill(), Fill::Roomy);
+        assert_eq!([space.room_for_moves(), space.room_for_snapshots()], [u64::MAX; 2]);
+        assert!(Measured::of(dir).unwrap().free > needs.merge, "compactions must find room");
     }
 
     #[test]

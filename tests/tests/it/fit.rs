@@ -1,7 +1,7 @@
 //! A node fits the processors and the memory that its process was given.
 
 use crate::containers::{OWN_PID, contained};
-use crate::fixture::{GUARD, Process, address, floe, temp_dir};
+use crate::fixture::{GUARD, Process, address, client_at, floe, temp_dir};
 use floe::remote::ask_status;
 use std::fs::{self, File};
 use std::path::Path;
@@ -93,4 +93,18 @@ fn a_node_keeps_to_its_quota_and_warns_of_too_little_memory_and_of_tmpfs() {
     assert_eq!(log.contains("on tmpfs"), kind == b"tmpfs\n", "{log}");
     let (_, log) = start(256, "mount -t tmpfs floe-test data").unwrap();
     assert!(log.contains("the cgroup allows 256 MiB") && log.contains("data is on tmpfs"), "{log}");
+}
+
+#[test]
+fn a_node_takes_writes_on_a_file_system_that_reports_no_size() {
+    let (dir, at) = (temp_dir(), address());
+    let script = format!(
+        "mkdir data; mount -t ramfs floe-test data; exec floe node --new --dir data --set cores=1 --listen {at}"
+    );
+    let Some(mut command) = contained(dir.path(), &script) else { return };
+    let _node = Process::serving(&mut command);
+    let client = client_at(&at);
+    client.put_blocking("key", "value").unwrap();
+    let report = client.admin().compact_blocking(.., |_| {}).unwrap();
+    assert!(report.failures.is_empty(), "{report:?}");
 }
