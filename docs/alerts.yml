@@ -48,8 +48,13 @@ groups:
         for: 30m
         annotations:
           summary: "{{ $value }} shards have too few voters; `floe status` says what holds their repair up"
+      # Corruption is often found at startup and repaired before the first scrape, so the counter is never seen to rise.
+      # A counter above zero therefore also counts if the node is new to Prometheus, or has restarted within the hour.
       - alert: FloeReplicaRepaired
-        expr: increase(floe_replicas_repaired_total[1h]) > 0
+        expr: >-
+          increase(floe_replicas_repaired_total[1h]) > 0
+          or (floe_replicas_repaired_total > 0 unless last_over_time(floe_replicas_repaired_total[10m] offset 1h))
+          or (floe_replicas_repaired_total > 0 and resets(floe_turns_total[1h]) > 0)
         annotations:
           summary: "{{ $labels.instance }} has replaced a damaged replica: check its disk"
       - alert: FloeMergesFail

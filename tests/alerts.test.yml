@@ -123,3 +123,24 @@ tests:
         eval_time: 10m
         exp_samples:
           - { labels: '{instance="a"}', value: 1 }
+
+  - name: a repair is reported for an hour, even if it ended before the first scrape of a process
+    interval: 1m
+    input_series:
+      - { series: 'floe_replicas_repaired_total{instance="healthy"}', values: 0x200 }
+      - { series: 'floe_turns_total{instance="healthy"}', values: 0+100x99 0+100x100 }
+      - { series: 'floe_replicas_repaired_total{instance="long ago"}', values: 1x200 }
+      - { series: 'floe_turns_total{instance="long ago"}', values: 0+100x200 }
+      - { series: 'floe_replicas_repaired_total{instance="running"}', values: 0x99 1x100 }
+      - { series: 'floe_replicas_repaired_total{instance="new"}', values: _x100 1x100 }
+      - { series: 'floe_replicas_repaired_total{instance="restarted"}', values: 1x200 }
+      - { series: 'floe_turns_total{instance="restarted"}', values: 0+100x99 0+100x100 }
+    promql_expr_test:
+      - expr: &repaired count by (instance) (ALERTS{alertname="FloeReplicaRepaired"})
+        eval_time: 110m
+        exp_samples:
+          - { labels: '{instance="running"}', value: 1 }
+          - { labels: '{instance="new"}', value: 1 }
+          - { labels: '{instance="restarted"}', value: 1 }
+      - expr: *repaired
+        eval_time: 170m

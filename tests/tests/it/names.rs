@@ -29,7 +29,10 @@ impl Name {
         let hosts = String::from_iter((11..15).map(|host| format!("127.0.0.{host} pods\n")));
         fs::write(dir.path().join("hosts"), hosts).unwrap();
         fs::write(dir.path().join("nss"), "hosts: files\n").unwrap();
-        let listed = contained(dir.path(), &format!("{MOUNTS}; getent ahostsv4 pods"))?.output().unwrap();
+        // By default `getent` hides IPv4 addresses on a machine that has only a loopback interface. Older versions
+        // can't turn that off, but don't filter as long as no address family is named.
+        let lookup = "getent --no-addrconfig ahosts pods || getent ahosts pods";
+        let listed = contained(dir.path(), &format!("{MOUNTS}; {lookup}"))?.output().unwrap();
         let lines = str::from_utf8(&listed.stdout).unwrap().lines().filter(|line| line.contains("STREAM"));
         let mut all = Vec::from_iter(lines.map(|line| format!("{}:{port}", line.split(' ').next().unwrap())));
         assert_eq!(all.len(), 4, "{listed:?}");

@@ -245,6 +245,14 @@ fn a_hangup_leaves_a_node_running_and_the_unit_restarts_it_after_any_end() {
 }
 
 #[test]
+fn the_unit_allows_openat2() {
+    // systemd implements the first by rejecting every call of openat2, and the second implies the first.
+    for directive in ["RestrictSUIDSGID=", "DynamicUser="] {
+        assert!(!docs("floe.service").lines().any(|line| line.starts_with(directive)), "{directive}");
+    }
+}
+
+#[test]
 fn a_pin_takes_labels_as_the_setting_spells_them() {
     let dir = temp_dir();
     let mut cluster = Processes::new(dir.path());
