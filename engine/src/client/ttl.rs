@@ -10,8 +10,8 @@ use floe_core::placement::{MetaReply, MetaRequest};
 use std::time::Duration;
 
 impl Admin {
-    /// Has each row of a range deleted `ttl` after its last write; `None` removes the rule of this very range. Rows
-    /// that are there already count from now.
+    /// Has each row of a range deleted `ttl` after its last write; `None` removes the rule of this very range. Under
+    /// a new or shorter TTL, existing rows count from now. Under a longer one they keep their age.
     ///
     /// No row goes early. It may stay for a tenth of the TTL, 3 s and the time of a sweep longer, and can be read until
     /// then. A TTL is at least 1 s, and rules don't overlap. It needs a built-in store, and cluster version 0.4.

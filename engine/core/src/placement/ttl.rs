@@ -28,6 +28,13 @@ pub struct TtlRule {
     pub overdue: Duration,
 }
 
+impl TtlRule {
+    #[doc(hidden)]
+    pub fn new(range: KeyRange, ttl: Duration) -> Self {
+        Self { range, ttl, overdue: Duration::ZERO }
+    }
+}
+
 impl fmt::Display for TtlRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (KeyRange { start, end }, seconds) = (&self.range, self.ttl.as_secs_f64());
@@ -40,7 +47,7 @@ impl fmt::Display for TtlRule {
 /// A [`TtlRule`] as it is stored.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// Its marks name it by this. It stays when the TTL changes.
+    /// Its marks name it by this. It changes when the TTL is shortened, which discards them.
     pub(crate) id: u64,
     pub(crate) span: Span,
     pub(crate) ttl_ns: Nanos,
@@ -81,8 +88,13 @@ impl Rules {
     /// The next version, in which a range has this TTL or none.
     pub fn with(&self, span: &Span, ttl_ns: Option<Nanos>) -> Result<Self, String> {
         let mut next = Self { version: self.version + 1, removed: Vec::new(), ..self.clone() };
-        let id =
-            next.all.extract_if(.., |rule| rule.span == *span).next().map_or(next.version, |rule| rule.id);
+        let former = next.all.extract_if(.., |rule| rule.span == *span).next();
+        // Under a shorter TTL the old marks could be due immediately, and leave no time to undo a mistake. A new id
+        // discards them, so existing rows count from now, as they do under a new rule.
+        let id = match former {
+            Some(former) if ttl_ns >= Some(former.ttl_ns) => former.id,
+            _ => next.version,
+        };
         if !span.overlaps(span) {
             return Err(EMPTY_RANGE.into());
         }
@@ -107,5 +119,21 @@ impl Rules {
     pub fn recovered(mut self) -> Self {
         self.removed.append(&mut self.all);
         Self { version: self.version + (1 << 32), ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_shorter_ttl_discards_the_marks_of_a_rule() {
+        let span = Span::from(KeyRange::all());
+        let set = |rules: &Rules, seconds: u64| rules.with(&span, Some(seconds * TTL_NS_MIN)).unwrap();
+        let first = set(&Rules::default(), 60);
+        assert_eq!(set(&first, 90).all[0].id, first.all[0].id);
+        let shorter = set(&first, 30);
+        assert_ne!(shorter.all[0].id, first.all[0].id);
+        assert_eq!(set(&shorter, 30).all, shorter.all, "a retry must find its own change");
     }
 }
