@@ -18,6 +18,7 @@ mod load;
 mod manifest;
 mod rows_file;
 mod take;
+mod ttls;
 mod versions;
 
 pub use copy::create;
@@ -48,11 +49,18 @@ pub struct Options {
     /// A restore goes on after a break: it accepts rows in the cluster that the backup has, too. A backup always goes
     /// on.
     pub resume: bool,
+    /// A restore doesn't set the backup's TTLs. The cluster's own rules still apply to the restored rows.
+    pub without_ttls: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { range: KeyRange::all(), patience: Duration::from_secs(3600), resume: false }
+        Self {
+            range: KeyRange::all(),
+            patience: Duration::from_secs(3600),
+            resume: false,
+            without_ttls: false,
+        }
     }
 }
 

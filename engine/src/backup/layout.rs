@@ -56,7 +56,7 @@ pub(super) fn lay_out(
         reporter.retry(|| client.split_all_blocking(&keys))?;
         reporter.add(keys.len(), 0);
     }
-    let pins = set_pins(client, manifest, range, reporter)?;
+    let pins = set_pins(client, manifest, range, &cluster.pins, reporter)?;
     let present = if pins.iter().all(|pin| pin.may_split) { Vec::new() } else { client.shards() };
     for key in present.iter().map(|(_, range)| &range.start[..]).filter(|key| !wanted.contains(key)) {
         let Some(pin) = pins.iter().find(|pin| forbids(pin, key)) else { continue };
@@ -73,22 +73,31 @@ pub(super) fn lay_out(
     Ok(())
 }
 
-/// Returns the pins that are set.
+/// Sets the backup's pins, except on ranges that the cluster has pinned differently. Returns those that are in force.
 fn set_pins<'a>(
     client: &Client,
     manifest: &'a Manifest,
     range: &KeyRange,
+    own_pins: &[RangePin],
     reporter: &mut Reporter<'_>,
 ) -> Result<Vec<&'a RangePin>, BackupError> {
     let mut set = Vec::new();
     for pin in &manifest.pins {
         let span = Span::from(KeyRange { start: pin.start.clone().into(), end: pin.end.clone().into() });
-        if span.lies_in(range) {
+        let own = own_pins.iter().find(|own| own.start == pin.start && own.end == pin.end);
+        if span.clip(range).is_none() {
+            continue;
+        }
+        if let Some(own) = own.filter(|own| *own != pin) {
+            reporter.warn(format!(
+                "the cluster keeps its pin {own}; the backup has {pin}, which `floe pin` can set"
+            ));
+        } else if span.lies_in(range) {
             match refusal_of(reporter.retry(|| client.pin(pin.clone()).wait()))? {
                 Some(why) => reporter.progress.refused_pins.push(format!("{pin}: {why}")),
                 None => set.push(pin),
             }
-        } else if span.clip(range).is_some() {
+        } else if own.is_none() {
             reporter.warn(format!(
                 "the pin {pin} reaches beyond these keys, and isn't restored; `floe pin` sets it"
             ));
@@ -113,25 +122,8 @@ pub(super) fn release_automatic(
     Ok(())
 }
 
-/// Sets the source's rules of expiry, as far as they lie within `range`. They come last, so all rows get a full TTL.
-pub(super) fn set_ttls(
-    client: &Client,
-    manifest: &Manifest,
-    range: &KeyRange,
-    reporter: &mut Reporter<'_>,
-) -> Result<(), BackupError> {
-    for (keys, ttl) in &manifest.ttls {
-        let Some(keys) = Span::from(keys.clone()).clip(range) else { continue };
-        if let Some(why) =
-            refusal_of(reporter.retry(|| client.admin().set_ttl_blocking(keys.clone(), Some(*ttl))))?
-        {
-            reporter.warn(format!("the TTL of {ttl:?} in {} isn't restored: {why}", super::keys_of(&keys)));
-        }
-    }
-    Ok(())
-}
-
-fn refusal_of(result: Result<(), BackupError>) -> Result<Option<String>, BackupError> {
+/// The reason why the cluster rejected a call, if it did. Other errors are passed on.
+pub(super) fn refusal_of(result: Result<(), BackupError>) -> Result<Option<String>, BackupError> {
     match result {
         Err(BackupError::Cluster(ClusterError::Refused(why) | ClusterError::Denied(why))) => Ok(Some(why)),
         result => result.map(|()| None),

@@ -2,7 +2,7 @@
 
 use super::manifest::Manifest;
 use super::rows_file::{Chunk, Reader};
-use super::{BackupError, Options, Progress, Reporter, layout, versions};
+use super::{BackupError, Options, Progress, Reporter, layout, ttls, versions};
 use crate::client::scan::ScanOptions;
 use crate::client::{Call, Client};
 use crate::error::{ReadError, WriteError, WriteOutcome};
@@ -31,6 +31,7 @@ pub fn verify(dir: impl AsRef<Path>, mut progress: impl FnMut(&Progress)) -> Res
 
 /// Writes a backup's rows into a cluster of any size, which must have no rows in the backup's range. It checks all
 /// files first. Then it splits the cluster where the backup's shards began, and sets the pins within the range.
+/// It never replaces a pin of the cluster, and never shortens one of its TTLs.
 ///
 /// A restore isn't atomic, so keep programs away until it ends. The rows get new versions, above those that
 /// the source has given out. [`Progress::warnings`] says in what else the cluster differs from the source.
@@ -95,7 +96,9 @@ pub fn restore(
     if is_upgraded {
         layout::release_automatic(client, &manifest, &range, &mut reporter)?;
     }
-    layout::set_ttls(client, &manifest, &range, &mut reporter)?;
+    if is_upgraded || !manifest.ttls.is_empty() {
+        ttls::restore(client, &manifest, &range, options, &mut reporter)?;
+    }
     Ok(reporter.progress)
 }
 
