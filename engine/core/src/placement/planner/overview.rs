@@ -82,6 +82,12 @@ impl Planner<'_> {
             let fit = self.objection(shard, host.node()).unwrap_or_else(|| "could take a replica".into());
             format!("node {} ({}{labels}, load {}) {fit}", host.node(), host.state(), mebibytes(host.load))
         };
+        let mut verdict = moving.as_ref().map_or_else(|| self.verdict(shard), MoveStatus::to_string);
+        if let Some(label) = self.pin(shard).and_then(|pin| pin.leader.as_ref())
+            && !self.voters(shard).any(|host| host.record.node_info.labels.contains(label))
+        {
+            verdict += &format!(". No voter has the label {label}, so the pin can't choose the leader");
+        }
         Explanation {
             start: shard.descriptor.range.start.to_vec(),
             end: shard.descriptor.range.end.to_vec(),
@@ -90,7 +96,7 @@ impl Planner<'_> {
             voters: shard.voters().collect(),
             leader: self.leader(shard).map(Host::node),
             bytes: shard.bytes,
-            verdict: moving.as_ref().map_or_else(|| self.verdict(shard), MoveStatus::to_string),
+            verdict,
             moving,
             nodes: self.hosts.values().filter(|host| host.state() != NodeState::Gone).map(line).collect(),
         }
