@@ -1,5 +1,7 @@
 //! What programs and terminals rely on: exit statuses, and keys and values of any bytes.
 
+mod rules;
+
 use crate::commands::node;
 use crate::fixture::{floe, run, says, temp_dir};
 use serde_json::Value;

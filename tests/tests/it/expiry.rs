@@ -64,7 +64,7 @@ fn the_command_guards_rows_and_a_backup_has_the_rules() {
     refuses("ttl s/ 1d", 1, "--accept-loss");
     refuses("ttl s/x 1h", 2, "overlaps");
     refuses("ttl t 0.5s", 2, "at least 1 s");
-    refuses("ttl t --end= 1h", 2, "empty");
+    refuses("ttl t --end a 1h", 2, "empty");
     refuses("ttl t --remove", 1, "no rule");
     assert!(cluster.client(1).admin().set_ttl_blocking("t".."", Some(SECOND)).is_err());
     says(address, &["backup", &saved]);

@@ -1,11 +1,13 @@
 //! A standard output or error that takes nothing: its disk is full, or nobody reads it.
 
 use crate::commands::node;
-use crate::fixture::{address, await_that, client_at, floe, says, signal, temp_dir};
+use crate::fixture::{
+    address, await_that, client_at, consecutive_ports, floe, says, signal, start_cluster, temp_dir,
+};
 use floe::Client;
 use std::cell::RefCell;
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::Child;
@@ -41,13 +43,55 @@ fn a_node_serves_although_its_output_is_on_a_full_disk() {
     serves_and_stops(full().into());
 }
 
-#[test]
-fn a_node_serves_although_nobody_reads_its_output() {
-    let (mut output, _unread) = UnixStream::pair().unwrap();
+/// An output that blocks every write, and its other end, which must stay open.
+fn blocked() -> (OwnedFd, UnixStream) {
+    let (mut output, unread) = UnixStream::pair().unwrap();
     output.set_nonblocking(true).unwrap();
     while output.write(&[0; 512]).is_ok() {}
     output.set_nonblocking(false).unwrap();
-    serves_and_stops(output.into());
+    (output.into(), unread)
+}
+
+/// Sends one SIGTERM, and returns the exit status.
+fn terminate(process: &KilledOnDrop) -> Option<i32> {
+    signal(process.0.borrow().id(), "TERM");
+    let end = || process.0.borrow_mut().try_wait().unwrap();
+    await_that("it ends", || end().is_some());
+    end().unwrap().code()
+}
+
+#[test]
+fn a_node_serves_although_nobody_reads_its_output() {
+    let (output, _unread) = blocked();
+    serves_and_stops(output);
+}
+
+#[test]
+fn a_local_cluster_serves_and_stops_although_nobody_reads_its_output() {
+    let (dir, port) = (temp_dir(), consecutive_ports(1));
+    let (output, _unread) = blocked();
+    let mut command = floe();
+    command.args(["local", "--nodes", "1", "--shards", "1", "--port", &port.to_string(), "--dir"]);
+    command.arg(dir.path()).stdout(output.try_clone().unwrap()).stderr(output);
+    let local = KilledOnDrop(command.spawn().unwrap().into());
+    await_that("it serves", || Client::connect(&[&format!("127.0.0.1:{port}")]).is_ok());
+    assert_eq!(terminate(&local), Some(0));
+}
+
+#[test]
+fn a_watch_stops_although_its_reader_has_stalled() {
+    let cluster = start_cluster(1, |builder| builder);
+    cluster.client(1).put_blocking("larger than a pipe", vec![b'x'; 2 << 20]).unwrap();
+    let (mut reader, writer) = std::io::pipe().unwrap();
+    let mut command = floe();
+    command
+        .args(["watch", "--endpoints", cluster.address(1)])
+        .stdout(writer.try_clone().unwrap())
+        .stderr(writer);
+    let watch = KilledOnDrop(command.spawn().unwrap().into());
+    // The command is now in the middle of a line that it can never finish.
+    reader.read_exact(&mut [0; 1000]).unwrap();
+    assert_eq!(terminate(&watch), Some(2));
 }
 
 #[test]

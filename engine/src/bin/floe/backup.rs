@@ -1,12 +1,11 @@
 //! `floe backup`, `floe restore`, and `floe enable transactions`, which an upgraded cluster needs for the first.
 
 use crate::Failure;
-use crate::bytes::key;
 use crate::cluster::Cluster;
+use crate::key_range::RangeArgs;
 use crate::output::tell;
 use crate::spinner::Spinner;
 use clap::{Args, Subcommand};
-use floe::KeyRange;
 use floe::backup::{self, BackupError, Options, Progress};
 use indicatif::HumanDuration;
 use std::ffi::OsString;
@@ -58,6 +57,9 @@ pub struct RestoreArgs {
     /// Go on after a break. The cluster may then have rows, if all of them are the backup's.
     #[arg(long)]
     resume: bool,
+    /// Don't set the backup's TTLs. The cluster's own rules still apply to the restored rows.
+    #[arg(long, conflicts_with = "verify")]
+    without_ttls: bool,
 }
 
 #[derive(Subcommand)]
@@ -75,8 +77,8 @@ pub fn enable(EnableCommand::Transactions(cluster): &EnableCommand) -> Result<()
 
 pub fn backup(BackupArgs { common, verify }: &BackupArgs) -> Result<(), Failure> {
     let (client, dir) = (common.cluster.client()?, &common.dir);
-    let done =
-        with_progress("the same command", |show| backup::create(&client, dir, &common.options(false), show))?;
+    let options = common.options()?;
+    let done = with_progress("the same command", |show| backup::create(&client, dir, &options, show))?;
     tell(&format!("{} rows of {} shards are in {}\n", done.rows, done.files, dir.display()));
     tell(&moment_of(&done));
     if done.is_resumed {
@@ -85,11 +87,14 @@ pub fn backup(BackupArgs { common, verify }: &BackupArgs) -> Result<(), Failure>
     if *verify { common.verify().map(drop) } else { Ok(()) }
 }
 
-pub fn restore(RestoreArgs { common, verify, resume }: &RestoreArgs) -> Result<(), Failure> {
+pub fn restore(RestoreArgs { common, verify, resume, without_ttls }: &RestoreArgs) -> Result<(), Failure> {
     if *verify {
         return Ok(crate::print(&moment_of(&common.verify()?))?);
     }
-    let (client, options) = (common.cluster.client()?, common.options(*resume));
+    let client = common.cluster.client()?;
+    let mut options = common.options()?;
+    options.resume = *resume;
+    options.without_ttls = *without_ttls;
     let done = with_progress("--resume", |show| backup::restore(&client, &common.dir, &options, show))?;
     tell(&format!("{} rows are restored\n{}", done.rows, moment_of(&done)));
     match done.refused_pins.join("\n      ") {
@@ -99,11 +104,12 @@ pub fn restore(RestoreArgs { common, verify, resume }: &RestoreArgs) -> Result<(
 }
 
 impl Common {
-    fn options(&self, resume: bool) -> Options {
+    fn options(&self) -> Result<Options, String> {
         let mut options = Options::default();
-        options.range = KeyRange::prefix(self.prefix.clone().map(key).unwrap_or_default().into());
-        (options.patience, options.resume) = (Duration::from_secs(self.patience), resume);
-        options
+        options.range =
+            RangeArgs { prefix: self.prefix.clone(), ..RangeArgs::default() }.parse_unchecked()?;
+        options.patience = Duration::from_secs(self.patience);
+        Ok(options)
     }
 
     fn verify(&self) -> Result<Progress, Failure> {

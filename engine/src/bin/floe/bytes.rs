@@ -6,7 +6,6 @@
 
 use clap::Args;
 use floe::rows::{escape, from_hex, hex, unescape};
-use floe::{Bytes, KeyRange};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
@@ -55,41 +54,9 @@ impl Form {
     }
 }
 
-/// A range of keys; all by default.
-#[derive(Args)]
-pub struct Keys {
-    #[command(flatten)]
-    form: Form,
-    /// The range of the keys that begin with this.
-    #[arg(long, conflicts_with_all = ["start", "end"], allow_negative_numbers = true)]
-    prefix: Option<OsString>,
-    /// The first key of the range.
-    #[arg(long, allow_negative_numbers = true)]
-    start: Option<OsString>,
-    /// The first key after the range.
-    #[arg(long, allow_negative_numbers = true)]
-    end: Option<OsString>,
-}
-
-impl Keys {
-    pub fn range(self) -> Result<KeyRange, String> {
-        let key = |text: Option<OsString>| {
-            text.map_or(Ok(Bytes::new()), |text| self.form.key(text).map(Bytes::from))
-        };
-        let range = match self.prefix {
-            Some(_) => KeyRange::prefix(key(self.prefix)?),
-            None => KeyRange { start: key(self.start)?, end: key(self.end)? },
-        };
-        if !range.contains(&range.start) {
-            return Err("--end must lie above --start".into());
-        }
-        Ok(range)
-    }
-}
-
 /// The key that an argument stands for, with escapes replaced by their bytes. If a backslash begins no escape, the
 /// whole argument is taken as it is.
-pub fn key(argument: OsString) -> Vec<u8> {
+fn key(argument: OsString) -> Vec<u8> {
     let bytes = argument.into_vec();
     unescape(&bytes).unwrap_or(bytes)
 }

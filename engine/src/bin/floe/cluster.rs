@@ -3,10 +3,11 @@
 
 use crate::Failure;
 use crate::bytes::Form;
+use crate::key_range::{EmptyBound, RangeArgs};
 use clap::Args;
 use floe::remote::Connector;
 use floe::rows::{Format, escape, line};
-use floe::{Client, KEY_BYTES_MAX, KeyRange, ReadError, Row, ScanOptions, Tls, VALUE_BYTES_MAX, WriteError};
+use floe::{Client, KEY_BYTES_MAX, ReadError, Row, ScanOptions, Tls, VALUE_BYTES_MAX, WriteError};
 use std::ffi::OsString;
 use std::io::{IsTerminal, Read};
 use std::path::PathBuf;
@@ -231,19 +232,8 @@ pub fn delete(args: DeleteArgs) -> Result<(), Failure> {
         let key = args.form.key(key)?;
         return Ok(args.cluster.client()?.delete_blocking(key).map(drop).map_err(write_failed)?);
     }
-    // A script's variable that isn't set must not stand for all keys.
-    let bound = |name: &str, text: Option<OsString>| match text.map(|it| args.form.key(it)).transpose()? {
-        Some(key) if key.is_empty() => Err(format!("--{name} is empty; to remove every key, say --all")),
-        key => Ok(floe::Bytes::from(key.unwrap_or_default())),
-    };
-    let range = match args.prefix {
-        _ if args.all => KeyRange::all(),
-        Some(_) => KeyRange::prefix(bound("prefix", args.prefix)?),
-        None => KeyRange { start: bound("start", args.start)?, end: bound("end", args.end)? },
-    };
-    if !range.contains(&range.start) {
-        return Err("--end must lie above --start".into());
-    }
+    let range = RangeArgs { form: args.form, prefix: args.prefix, start: args.start, end: args.end };
+    let range = range.parse(EmptyBound::Reject, EmptyBound::Reject)?;
     let deleted = args.cluster.client()?.delete_range_blocking(range);
     Ok(deleted.map_err(|error| said(&error, error.cause == WriteError::TimedOut))?)
 }
@@ -303,11 +293,9 @@ pub struct ScanArgs {
 
 pub fn scan(args: ScanArgs) -> Result<(), Failure> {
     let form = args.form;
-    let key = |argument: Option<OsString>| form.key(argument.unwrap_or_default());
-    let options = match args.prefix {
-        Some(prefix) => ScanOptions::prefix(form.key(prefix)?),
-        None => ScanOptions::range(key(args.start)?, key(args.end)?),
-    };
+    let range =
+        RangeArgs { form, prefix: args.prefix, start: args.start, end: args.end }.parse_unchecked()?;
+    let options = ScanOptions::range(range.start, range.end);
     let options = ScanOptions { limit: args.limit, reverse: args.reverse, ..options };
     let mut pages = args.cluster.client()?.pages(options);
     let (mut printed, mut is_answered) = (0, false);

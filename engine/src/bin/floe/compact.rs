@@ -3,8 +3,8 @@
 use clap::Args;
 
 use crate::Failure;
-use crate::bytes::Keys;
 use crate::cluster::Cluster;
+use crate::key_range::{EmptyBound, RangeArgs};
 use crate::spinner::Spinner;
 
 /// Merges the tables of all shards, or of those with keys of a range, on all their nodes.
@@ -21,11 +21,11 @@ pub struct CompactArgs {
     #[command(flatten)]
     cluster: Cluster,
     #[command(flatten)]
-    keys: Keys,
+    range: RangeArgs,
 }
 
 pub fn run(args: CompactArgs) -> Result<(), Failure> {
-    let range = args.keys.range()?;
+    let range = args.range.parse(EmptyBound::Allow, EmptyBound::Allow)?;
     let (admin, mut spinner) = (args.cluster.administer()?.admin(), Spinner::new());
     let report = admin.compact_blocking(range, move |so_far| spinner.show(so_far))?;
     crate::print(&format!("{report}\n"))?;

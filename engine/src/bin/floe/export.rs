@@ -3,13 +3,13 @@
 mod output;
 
 use crate::Failure;
-use crate::bytes::key;
 use crate::cluster::Cluster;
 use crate::formats::Format;
 use crate::interrupt::Interrupt;
+use crate::key_range::RangeArgs;
 use clap::Args;
 use floe::rows::{self, escape};
-use floe::{Client, Consistency, KeyRange, Pages, ReadError, Row, ScanOptions};
+use floe::{Bytes, Client, Consistency, KeyRange, Pages, ReadError, Row, ScanOptions};
 use indicatif::ProgressBar;
 use output::{Left, Output};
 use std::ffi::OsString;
@@ -70,6 +70,8 @@ pub struct ExportArgs {
 struct Progress {
     /// The first key that isn't written yet.
     start: Vec<u8>,
+    /// The first key after the exported range.
+    end: Bytes,
     rows: u64,
     /// The range of the shard that can't be read, if that has ended the export.
     unreadable: Option<KeyRange>,
@@ -78,15 +80,16 @@ struct Progress {
 pub fn run(args: ExportArgs) -> Result<(), Failure> {
     // Ctrl-C also ends the program behind a pipe, and nobody knows which rows that one has kept.
     let interrupt = match Output::is_file(args.output.as_deref()) {
-        true => Interrupt::catch().map_err(|error| format!("can't catch signals: {error}"))?,
+        true => Interrupt::catch(None).map_err(|error| format!("can't catch signals: {error}"))?,
         false => Interrupt::default(),
     };
     let consistency = if args.stale { Consistency::ANY_AGE } else { Consistency::Linearizable };
     let client = args.cluster.client()?.with_consistency(consistency);
     let mut output = Output::open(args.output.as_deref(), args.append)?;
     let bar = ProgressBar::new_spinner().with_style(crate::import::style("{spinner} {pos} rows {per_sec}"));
-    let start = args.start.clone().map(key).unwrap_or_default();
-    let mut progress = Progress { start, rows: 0, unreadable: None };
+    let range = RangeArgs { start: args.start.clone(), end: args.end.clone(), ..RangeArgs::default() };
+    let KeyRange { start, end } = range.parse_unchecked()?;
+    let mut progress = Progress { start: start.into(), end, rows: 0, unreadable: None };
     let done = write(&args, &client, &interrupt, &mut output, &mut progress, &bar);
     bar.finish_and_clear();
     let name = output.name().to_owned();
@@ -115,8 +118,7 @@ fn write(
     if format == Some(Format::Csv) && args.append.is_none() {
         output.write(b"key,value\n")?;
     }
-    let end = args.end.clone().map(key).unwrap_or_default();
-    let mut pages = client.pages(ScanOptions::range(progress.start.clone(), end));
+    let mut pages = client.pages(ScanOptions::range(progress.start.clone(), progress.end.clone()));
     let patience = Duration::from_secs(args.patience);
     while let Some(rows) = page(&mut pages, patience, interrupt)? {
         let rows = rows.map_err(|error| {

@@ -80,6 +80,8 @@ pub fn run(args: &LocalArgs) -> Result<(), Failure> {
         return resize::drain(&args.dir, node);
     }
     let signals = StopSignals::block().map_err(crate::node::no_signals)?;
+    // Otherwise a full pipe would block the loop that passes signals on to the nodes.
+    crate::output::spool()?;
     fs::create_dir_all(&args.dir)
         .map_err(|error| format!("can't make {}: {error}; choose another --dir", args.dir.display()))?;
     let dir = fs::canonicalize(&args.dir).map_err(|error| format!("{}: {error}", args.dir.display()))?;

@@ -14,11 +14,13 @@ mod export;
 mod formats;
 mod import;
 mod interrupt;
+mod key_range;
 mod local;
 mod logging;
 mod may_stop;
 mod members;
 mod node;
+mod pin;
 mod placement;
 mod ranges;
 mod recover;
@@ -107,7 +109,7 @@ enum Command {
     Enable(backup::EnableCommand),
     Split(ranges::SplitArgs),
     Merge(ranges::MergeArgs),
-    Pin(ranges::PinArgs),
+    Pin(pin::PinArgs),
     Drain(placement::DrainArgs),
     Move(placement::MoveArgs),
     Cancel(placement::CancelArgs),
@@ -171,7 +173,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Enable(command) => backup::enable(&command)?,
         Command::Split(args) => ranges::split(args)?,
         Command::Merge(args) => ranges::merge(args)?,
-        Command::Pin(args) => ranges::pin(args)?,
+        Command::Pin(args) => pin::run(args)?,
         Command::Drain(args) => placement::drain(&args)?,
         Command::Move(args) => placement::move_replica(&args)?,
         Command::Cancel(args) => placement::cancel(&args)?,

@@ -1,13 +1,12 @@
-//! `floe split`, `floe merge` and `floe pin`: where shards end, and what holds for a range.
+//! `floe split` and `floe merge`: where shards end.
 
 use crate::Failure;
 use crate::bytes::Form;
 use crate::cluster::Cluster;
 use crate::placement::{say, watch};
-use crate::status::overview::{pin_json, stuck_lines, unless_older};
+use crate::status::overview::{stuck_lines, unless_older};
 use clap::Args;
-use floe::rows::escape;
-use floe::{ClusterError, RangePin};
+use floe::ClusterError;
 use serde_json::json;
 use std::ffi::OsString;
 use std::ops::ControlFlow;
@@ -49,42 +48,6 @@ pub struct MergeArgs {
     /// The boundaries; `floe split` lists them.
     #[arg(required = true, allow_negative_numbers = true, value_name = "KEY")]
     keys: Vec<OsString>,
-}
-
-/// Sets rules for a range of keys, and lists all pins. Both ends of the range become boundaries of shards.
-#[derive(Args)]
-#[command(
-    after_help = "Examples:\n  floe pin --endpoints 127.0.0.1:7401 accounts/ --no-split --replication 5\n  floe pin --endpoints 127.0.0.1:7401 a --end n --label disk=ssd\n  floe pin --endpoints 127.0.0.1:7401 accounts/ --remove"
-)]
-pub struct PinArgs {
-    #[command(flatten)]
-    cluster: Cluster,
-    #[command(flatten)]
-    form: Form,
-    /// What the range's keys begin with; with --end, its first key.
-    #[arg(allow_negative_numbers = true)]
-    start: Option<OsString>,
-    /// The first key after the range; "" = it has no end.
-    #[arg(long, requires = "start", allow_negative_numbers = true)]
-    end: Option<OsString>,
-    /// No shard splits within the range.
-    #[arg(long, requires = "start")]
-    no_split: bool,
-    /// Voters of each shard: 1 to 7.
-    #[arg(long, requires = "start")]
-    replication: Option<u32>,
-    /// Only nodes with all these labels get replicas. May be given several times.
-    #[arg(long, requires = "start", value_delimiter = ',', value_name = "NAME=VALUE,...")]
-    label: Vec<String>,
-    /// Voters on nodes with this label lead, as long as one of them can.
-    #[arg(long, requires = "start", value_name = "NAME=VALUE")]
-    leader: Option<String>,
-    /// Remove the pin that begins at this key. Its boundaries stay.
-    #[arg(long, requires = "start", conflicts_with_all = ["no_split", "replication", "label", "leader"])]
-    remove: bool,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
 }
 
 pub fn split(args: SplitArgs) -> Result<(), Failure> {
@@ -136,34 +99,4 @@ pub fn merge(args: MergeArgs) -> Result<(), Failure> {
         });
     }
     Ok(())
-}
-
-pub fn pin(args: PinArgs) -> Result<(), Failure> {
-    let client = args.cluster.administer()?;
-    let [start, end] = [args.start, args.end].map(|key| key.map(|key| args.form.key(key)).transpose());
-    match start? {
-        Some(start) if args.remove => {
-            if client.cluster().wait()?.pins.iter().all(|pin| pin.start != start) {
-                return Err(Failure::No(format!(
-                    "no pin begins at \"{}\"; `floe pin` lists them",
-                    escape(&start)
-                )));
-            }
-            client.unpin(start).wait()?;
-        }
-        Some(start) => {
-            let mut pin = end?.map_or_else(|| RangePin::prefix(&start), |end| RangePin::range(&start, end));
-            (pin.may_split, pin.replication) = (!args.no_split, args.replication);
-            // As the setting `labels` reads them.
-            pin.labels = args.label.iter().map(|label| label.trim().into()).collect();
-            pin.leader = args.leader.map(|label| label.trim().into());
-            client.pin(pin).wait()?;
-        }
-        None => {}
-    }
-    match client.cluster().wait()?.pins {
-        pins if args.json => say(&json!({ "pins": Vec::from_iter(pins.iter().map(pin_json)) }).to_string()),
-        pins if pins.is_empty() => say("no range is pinned"),
-        pins => pins.iter().try_for_each(|pin| say(&format!("pinned: {pin}"))),
-    }
 }

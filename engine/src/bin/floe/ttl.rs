@@ -3,6 +3,7 @@
 use crate::Failure;
 use crate::bytes::Form;
 use crate::cluster::Cluster;
+use crate::key_range::{EmptyBound, RangeArgs};
 use clap::{ArgGroup, Args};
 use floe::rows::escape;
 use floe::{Admin, Client, KeyRange, TtlRule};
@@ -12,11 +13,15 @@ use std::time::Duration;
 
 /// Has the rows of a range deleted some time after their last write. Lists all such rules.
 ///
-/// No row goes early. It may stay for a tenth of the time and a few seconds longer. Rows that are there already count
-/// from now.
+/// No row goes early. It may stay for a tenth of the time and a few seconds longer.
+///
+/// A new or shorter rule deletes nothing immediately. Rows that are there already count from now.
 #[derive(Args)]
-#[command(group = ArgGroup::new("change").args(["duration", "remove"]).requires("prefix"))]
-#[command(after_help = "Example:\n  floe ttl --endpoints 127.0.0.1:7401 sessions/ 30m")]
+#[command(group = ArgGroup::new("range").args(["prefix", "all"]))]
+#[command(group = ArgGroup::new("change").args(["duration", "remove"]).requires("range"))]
+#[command(
+    after_help = "Examples:\n  floe ttl --endpoints 127.0.0.1:7401 sessions/ 30m\n  floe ttl --endpoints 127.0.0.1:7401 --all 30d"
+)]
 pub struct TtlArgs {
     #[command(flatten)]
     cluster: Cluster,
@@ -28,11 +33,14 @@ pub struct TtlArgs {
     /// A number and a unit: s, m, h or d.
     #[arg(value_parser = duration)]
     duration: Option<Duration>,
-    /// The first key after the range.
-    #[arg(long, requires = "prefix", allow_negative_numbers = true, value_name = "KEY")]
+    /// The first key after the range; "" = it has no end.
+    #[arg(long, requires = "range", allow_negative_numbers = true, value_name = "KEY")]
     end: Option<OsString>,
+    /// Set or remove the rule for every key of the cluster; with --end, for every key below that one.
+    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    all: Option<Option<Duration>>,
     /// Set a new or shorter rule although the range has rows.
-    #[arg(long, requires = "duration")]
+    #[arg(long, requires = "range", conflicts_with = "remove")]
     accept_loss: bool,
     /// Remove the rule of this range.
     #[arg(long)]
@@ -51,17 +59,22 @@ fn duration(text: &str) -> Result<Duration, String> {
 }
 
 pub fn run(args: TtlArgs) -> Result<(), Failure> {
-    let [start, end] = [args.prefix, args.end].map(|key| key.map(|key| args.form.key(key)).transpose());
-    let range = match (start?, end?) {
-        (Some(start), Some(end)) if end <= start => {
-            return Err("the range is empty: --end must lie above its first key".into());
-        }
-        (Some(start), Some(end)) => Some(KeyRange { start: start.into(), end: end.into() }),
-        (prefix, _) => prefix.map(|prefix| KeyRange::prefix(prefix.into())),
+    let has_range = args.prefix.is_some() || args.all.is_some();
+    let ttl = args.duration.or(args.all.flatten());
+    if has_range && ttl.is_some() == args.remove {
+        return Err("--all needs either a duration or --remove".into());
+    }
+    let range = RangeArgs::positional(args.form, args.prefix, args.end);
+    let range = match ttl {
+        // A removal deletes no rows, and only takes effect if a rule has exactly this range.
+        None => range.parse(EmptyBound::Allow, EmptyBound::Allow)?,
+        Some(_) => range.parse(EmptyBound::Reject, EmptyBound::Warn)?,
     };
     let client = args.cluster.administer()?;
     tell_removed(&client.admin());
-    range.into_iter().try_for_each(|range| change(&client, range, args.duration, args.accept_loss))?;
+    if has_range {
+        change(&client, range, ttl, args.accept_loss)?;
+    }
     let as_json = |TtlRule { range, ttl, overdue, .. }: &TtlRule| {
         let [start, end] = [&range.start, &range.end].map(|key| escape(key));
         json!({ "start": start, "end": end, "ttl_seconds": ttl.as_secs_f64(), "overdue_seconds": overdue.as_secs() })

@@ -1,27 +1,34 @@
 //! `floe watch`: prints a range's rows, and then its changes.
 
+mod probe;
+
+use self::probe::Probe;
 use crate::Failure;
-use crate::bytes::Keys;
 use crate::cluster::{Cluster, seconds};
 use crate::interrupt::Interrupt;
+use crate::key_range::{EmptyBound, RangeArgs};
 use clap::Args;
 use floe::watch::{Change, Cursor, Event};
 use floe::{Bytes, KeyRange, Row};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// How long the reader of the output has to take the last lines after a signal.
+const GRACE: Duration = Duration::from_secs(3);
+
 /// Prints the rows of a range, and then every change, as one JSON object per line.
 ///
 /// The events are `rows`, `changes`, `gap`, `caught_up` and `cursor`. Bytes that aren't text go into `key_hex`,
 /// `value_hex`, `start_hex` or `end_hex`. A `cursor` line also ends the output after Ctrl-C, SIGTERM or --once. Save
-/// its text together with your state, and go on with --resume.
+/// its text together with your state, and go on with --resume. If the output is still blocked 3 s after a signal, the
+/// command exits with status 2 and without that line.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe watch --endpoints 127.0.0.1:7401 --prefix orders/")]
 pub struct WatchArgs {
     #[command(flatten)]
     cluster: Cluster,
     #[command(flatten)]
-    keys: Keys,
+    range: RangeArgs,
     /// Go on from the cursor in this file. The command never writes it.
     #[arg(long, value_name = "FILE")]
     resume: Option<PathBuf>,
@@ -37,16 +44,20 @@ pub struct WatchArgs {
 }
 
 pub fn run(args: WatchArgs) -> Result<(), Failure> {
-    let (range, cursor) = (args.keys.range()?, args.resume.as_deref().map(read_cursor).transpose()?);
-    let interrupt = Interrupt::catch().map_err(|error| format!("signals can't be caught: {error}"))?;
-    let mut watch = args.cluster.client()?.with_timeout(Duration::from_secs_f64(args.patience)).watch(range);
+    let range = args.range.parse(EmptyBound::Allow, EmptyBound::Allow)?;
+    let cursor = args.resume.as_deref().map(read_cursor).transpose()?;
+    let interrupt = Interrupt::catch(Some(GRACE)).map_err(|error| format!("can't catch signals: {error}"))?;
+    let patience = Duration::from_secs_f64(args.patience);
+    let client = args.cluster.client()?.with_timeout(patience);
+    let probe = Probe::start(&client, range.clone(), patience)?;
+    let mut watch = client.watch(range);
     if let Some(cursor) = cursor {
         watch = watch.resume(cursor);
     }
     let mut stream = if args.changes_only { watch.changes_only() } else { watch }.stream();
     let say = |fields: String| crate::show(format!("{{\"event\":{fields}}}\n").as_bytes());
     let of_cursor = |cursor: Cursor| format!("\"cursor\",\"cursor\":\"{cursor}\"");
-    while let Ok(Some(event)) = interrupt.wait(stream.next()) {
+    while let Ok(Some(event)) = interrupt.wait(probe.guard(stream.next())) {
         let event = event.map_err(|error| match error.is_retryable() {
             true => format!("a shard was silent for {} s: {error}; see `floe status`", args.patience),
             false => error.to_string(),

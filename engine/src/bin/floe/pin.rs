@@ -1,0 +1,178 @@
+//! `floe pin`: placement rules for a range of keys.
+
+use crate::Failure;
+use crate::bytes::Form;
+use crate::cluster::Cluster;
+use crate::key_range::{EmptyBound, RangeArgs};
+use crate::placement::say;
+use crate::status::overview::pin_json;
+use clap::{ArgGroup, Args};
+use floe::rows::escape;
+use floe::{Client, ClusterNode, ClusterStatus, NodeState, RangePin};
+use serde_json::json;
+use std::ffi::OsString;
+
+/// Sets rules for a range of keys, and lists all pins. Both ends of the range become boundaries of shards.
+///
+/// A new pin replaces an existing pin of the same range, with a warning if that drops any of its rules. With
+/// --keep-rules, the rules that you don't name stay in force.
+#[derive(Args)]
+#[command(group = ArgGroup::new("range").args(["start", "all"]))]
+#[command(
+    after_help = "Examples:\n  floe pin --endpoints 127.0.0.1:7401 accounts/ --no-split --replication 5\n  floe pin --endpoints 127.0.0.1:7401 accounts/ --leader zone=a --keep-rules\n  floe pin --endpoints 127.0.0.1:7401 a --end n --label disk=ssd\n  floe pin --endpoints 127.0.0.1:7401 accounts/ --remove"
+)]
+pub struct PinArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    #[command(flatten)]
+    form: Form,
+    /// What the range's keys begin with; with --end, its first key.
+    #[arg(allow_negative_numbers = true)]
+    start: Option<OsString>,
+    /// The first key after the range; "" = it has no end.
+    #[arg(long, requires = "range", allow_negative_numbers = true)]
+    end: Option<OsString>,
+    /// Pin every key of the cluster; with --end, every key below that one.
+    #[arg(long)]
+    all: bool,
+    /// No shard splits within the range.
+    #[arg(long, requires = "range")]
+    no_split: bool,
+    /// Voters of each shard: 1 to 7.
+    #[arg(long, requires = "range")]
+    replication: Option<u32>,
+    /// Only nodes with all these labels get replicas. May be given several times.
+    #[arg(long, requires = "range", value_delimiter = ',', value_name = "NAME=VALUE,...")]
+    label: Vec<String>,
+    /// Voters on nodes with this label lead, as long as one of them can.
+    #[arg(long, requires = "range", value_name = "NAME=VALUE")]
+    leader: Option<String>,
+    /// Add these rules to the range's existing pin instead of replacing it.
+    #[arg(long, requires = "range")]
+    keep_rules: bool,
+    /// Remove the pin that begins at this key. Its boundaries stay.
+    #[arg(
+        long,
+        requires = "range",
+        conflicts_with_all = ["no_split", "replication", "label", "leader", "keep_rules"]
+    )]
+    remove: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub fn run(args: PinArgs) -> Result<(), Failure> {
+    let client = args.cluster.administer()?;
+    let range = RangeArgs::positional(args.form, args.start.clone(), args.end.clone());
+    if args.remove {
+        remove(&client, &range.parse_unchecked()?.start)?;
+    } else if args.start.is_some() || args.all {
+        // These rules remove replicas, which must not happen to the whole cluster by accident.
+        let places_replicas = args.replication.is_some() || !args.label.is_empty();
+        let empty_start = if places_replicas { EmptyBound::Reject } else { EmptyBound::Warn };
+        let range = range.parse(empty_start, EmptyBound::Allow)?;
+        let mut pin = RangePin::range(range.start, range.end);
+        pin.may_split = !args.no_split;
+        pin.replication = args.replication;
+        // Trimmed like the setting `labels`.
+        pin.labels = args.label.iter().map(|label| label.trim().into()).collect();
+        pin.leader = args.leader.map(|label| label.trim().into());
+        set(&client, pin, args.keep_rules)?;
+    }
+    let cluster = client.cluster().wait()?;
+    for warning in unmatched_labels(&cluster) {
+        eprintln!("warning: {warning}");
+    }
+    match cluster.pins {
+        pins if args.json => say(&json!({ "pins": Vec::from_iter(pins.iter().map(pin_json)) }).to_string()),
+        pins if pins.is_empty() => say("no range is pinned"),
+        pins => pins.iter().try_for_each(|pin| say(&format!("pinned: {pin}"))),
+    }
+}
+
+fn remove(client: &Client, start: &[u8]) -> Result<(), Failure> {
+    if client.cluster().wait()?.pins.iter().all(|pin| pin.start != start) {
+        return Err(Failure::No(format!("no pin begins at \"{}\"; `floe pin` lists them", escape(start))));
+    }
+    Ok(client.unpin(start).wait()?)
+}
+
+fn set(client: &Client, pin: RangePin, keeps_rules: bool) -> Result<(), Failure> {
+    let pins = client.cluster().wait()?.pins;
+    let Some(former) = pins.iter().find(|former| former.start == pin.start && former.end == pin.end) else {
+        return Ok(client.pin(pin).wait()?);
+    };
+    let dropped = DroppedRules::between(former, &pin);
+    if keeps_rules {
+        return Ok(client.pin(dropped.add_to(pin)).wait()?);
+    }
+    client.pin(pin).wait()?;
+    let options = dropped.options();
+    if !options.is_empty() {
+        eprintln!(
+            "warning: this replaced the pin {former} and dropped some of its rules, so replicas may move and shards \
+             may split. To get them back, run the command again with: {}\n\
+             Next time, --keep-rules adds to an existing pin.",
+            options.join(" ")
+        );
+    }
+    Ok(())
+}
+
+/// The rules of a pin that its replacement doesn't mention. A rule that only gets a new value isn't among them.
+struct DroppedRules {
+    no_split: bool,
+    replication: Option<u32>,
+    labels: Vec<String>,
+    leader: Option<String>,
+}
+
+impl DroppedRules {
+    fn between(former: &RangePin, new: &RangePin) -> Self {
+        let is_mentioned =
+            |label: &str| new.labels.iter().any(|other| other.split('=').next() == label.split('=').next());
+        Self {
+            no_split: !former.may_split && new.may_split,
+            replication: former.replication.filter(|_| new.replication.is_none()),
+            labels: former.labels.iter().filter(|label| !is_mentioned(label)).cloned().collect(),
+            leader: former.leader.clone().filter(|_| new.leader.is_none()),
+        }
+    }
+
+    fn add_to(self, mut pin: RangePin) -> RangePin {
+        pin.may_split &= !self.no_split;
+        pin.replication = pin.replication.or(self.replication);
+        pin.labels = [self.labels, pin.labels].concat();
+        pin.leader = pin.leader.or(self.leader);
+        pin
+    }
+
+    /// The command-line options that set these rules.
+    fn options(&self) -> Vec<String> {
+        let mut options = Vec::from_iter(self.no_split.then(|| "--no-split".to_owned()));
+        options.extend(self.replication.map(|voters| format!("--replication {voters}")));
+        options.extend(self.labels.iter().map(|label| format!("--label {label}")));
+        options.extend(self.leader.as_ref().map(|label| format!("--leader {label}")));
+        options
+    }
+}
+
+/// A message for each pin rule whose labels no node can satisfy, which is usually a typo.
+pub fn unmatched_labels(cluster: &ClusterStatus) -> Vec<String> {
+    let members = || cluster.nodes.iter().filter(|node| node.state != NodeState::Gone);
+    let mut messages = Vec::new();
+    for pin in &cluster.pins {
+        let may_host = |node: &&ClusterNode| pin.labels.iter().all(|label| node.labels.contains(label));
+        if !members().any(|node| may_host(&node)) {
+            let labels = pin.labels.join(",");
+            messages.push(format!("no node has {labels}, so the pin {pin} can't place its replicas"));
+        } else if let Some(label) = &pin.leader
+            && !members().filter(may_host).any(|node| node.labels.contains(label))
+        {
+            let labels = [&pin.labels[..], std::slice::from_ref(label)].concat().join(",");
+            messages.push(format!("no node has {labels}, so the pin {pin} can't choose its leaders"));
+        }
+    }
+    messages
+}
