@@ -84,6 +84,7 @@ pub fn text(cluster: &ClusterStatus, stuck: &[StuckOrder]) -> String {
     }
     lines.extend((*under_replicated > 0).then(|| format!("{under_replicated} shards are under-replicated")));
     lines.extend(cluster.pins.iter().map(|pin| format!("pinned: {pin}")));
+    lines.extend(crate::pin::unmatched_labels(cluster));
     lines.extend(
         (cluster.splits_pending > 0).then(|| format!("{} splits are pending", cluster.splits_pending)),
     );
