@@ -149,6 +149,12 @@ enum Benchmark {
     Peer(peer::PeerOptions),
     /// Measures all figures of the documents, with medians and ranges; writes their tables and a page with plots
     Figures(figures::FiguresOptions),
+    /// Internal: cleans up after a run with --endpoints that didn't reach its end
+    #[command(hide = true)]
+    Janitor,
+    /// Internal: waits for that cleanup
+    #[command(hide = true)]
+    AwaitJanitor,
 }
 
 impl Cli {
@@ -186,6 +192,8 @@ fn main() -> ExitCode {
         Benchmark::PutFloor(options) => put_floor::run(&options),
         Benchmark::Peer(options) => peer::run(&options),
         Benchmark::Figures(options) => figures::run(&options),
+        Benchmark::Janitor => load::visit::janitor::run(),
+        Benchmark::AwaitJanitor => load::visit::janitor::await_end(),
     };
     match measured {
         Ok(true) => ExitCode::SUCCESS,

@@ -43,14 +43,17 @@ pub fn positive(text: &str) -> Result<f64, String> {
 }
 
 /// The way to a cluster that runs already.
-#[derive(Args, Clone, Debug, Default)]
+#[derive(Args, Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Endpoints {
     /// Measure the running cluster that has a node at one of these addresses. Only keys below a new prefix are written
     #[arg(long, group = "over_tcp", value_delimiter = ',', value_name = "HOST:PORT,...")]
     pub endpoints: Vec<String>,
-    /// How that prefix begins; a random number follows
-    #[arg(long, default_value = "floe-bench/", requires = "endpoints")]
-    pub prefix: String,
+    /// How that prefix begins; a random number follows [default: floe-bench/, or ~floe-bench/ if many rows follow that]
+    #[arg(long, requires = "endpoints")]
+    pub prefix: Option<String>,
+    /// Run even if the benchmark's shard boundaries can't be removed afterwards
+    #[arg(long, requires = "endpoints")]
+    pub leave_boundaries: bool,
     /// For --endpoints with TLS: the file with the cluster's CA
     #[arg(long, env = "FLOE_CA", hide_env_values = true, value_name = "FILE")]
     pub ca: Option<String>,

@@ -6,6 +6,7 @@
 
 mod findings;
 mod knobs;
+mod node_file;
 mod search;
 mod timeouts;
 
@@ -74,6 +75,8 @@ pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
     let mut testbed = Testbed::open(setup, home.path())?;
     let defaults =
         if let Host::Running(visit) = &testbed.host { visit.own_settings()? } else { setup.settings()? };
+    // Read before the first trial changes them.
+    let running = if let Host::Running(visit) = &testbed.host { Some(visit.all_settings()?) } else { None };
     let mut candidates = knobs::candidates(&defaults, &setup.set);
     // A trial must cost a running cluster no election.
     candidates.retain(|(name, _)| !setup.running.are_named() || !timeouts::NAMES.contains(name));
@@ -99,12 +102,7 @@ pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
     let is_sound = faults + report.after_reopen.map_or(0, |it| it.lost + it.wrong) == 0;
     home.close((setup.keep || !is_sound) && !setup.running.are_named());
     if is_sound {
-        let file = node_file(&defaults, &report.found.recommended)?;
-        std::fs::write(&options.toml, file).map_err(BenchError::file(&options.toml))?;
-        println!(
-            "Set node, dir and members in the file, then: floe node --config {}",
-            options.toml.display()
-        );
+        write_node_file(options, running.as_deref(), &report.found.recommended)?;
     }
     write_json(&report, setup.output.json.as_deref())?;
     let mut page = Page::default();
@@ -112,6 +110,24 @@ pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
     page.add("Trials", &[(caption, findings::plot_as_svg(&report.found))]);
     page.write(&report.head, &text, setup.html.as_deref())?;
     Ok(is_sound)
+}
+
+/// `running` has the settings of the nodes that `--endpoints` has named.
+fn write_node_file(
+    options: &TuneOptions,
+    running: Option<&[Settings]>,
+    changes: &[knobs::Assignment],
+) -> Result<(), BenchError> {
+    let (file, advice) = match running {
+        Some(nodes) => (
+            node_file::for_running_nodes(nodes, changes)?,
+            "The file is for the first node, and its header lists how the others differ. Check its members",
+        ),
+        None => (node_file::for_new_node(&options.setup, changes)?, "Set node, dir and members in the file"),
+    };
+    std::fs::write(&options.toml, file).map_err(BenchError::file(&options.toml))?;
+    println!("{advice}, then: floe node --config {}", options.toml.display());
+    Ok(())
 }
 
 fn tune(members: &Members, settings: &Settings) -> Result<(), BenchError> {
@@ -134,22 +150,5 @@ fn trial(testbed: &mut Testbed<'_>, options: &TuneOptions, seconds: f64, faults:
         p99_us: p99_us.max(0.1),
         troubles: outcome.wal.elections() + tally.errors.get(&ErrorKind::Unknown).unwrap_or(&0),
         seconds: start.elapsed().as_secs_f64(),
-    }
-}
-
-/// The text of a configuration file with the recommended changes.
-fn node_file(defaults: &Settings, changes: &[knobs::Assignment]) -> Result<String, BenchError> {
-    let settings = floe::config_file::explain_settings(&knobs::changed(defaults, changes)?);
-    Ok(format!("# Recommended by `floe-bench tune`: {}\n{settings}", knobs::describe(changes)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_file_has_the_recommended_changes() {
-        let file = node_file(&floe::config_file::defaults().into(), &[("turn.requests_max", "77")]).unwrap();
-        assert_eq!(floe::config_file::parse_settings(&file).unwrap().get("turn.requests_max").unwrap(), "77");
     }
 }

@@ -1,4 +1,4 @@
-//! The benchmarks on a cluster that runs already. They must leave its rows and its settings as they were.
+//! The benchmarks on a cluster that runs already. They must leave its rows, shards and settings as they were.
 
 #![allow(clippy::unwrap_used, reason = "what fails in a helper is a failed test")]
 
@@ -7,6 +7,7 @@ use floe::testing::Cluster;
 use floe::tls::Holder;
 use floe::{NodeId, ScanOptions};
 use std::io::{BufRead, BufReader};
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -24,6 +25,71 @@ fn output_of(run: Child) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+/// The rows and the shard boundaries, as a new client sees them.
+fn contents(cluster: &Cluster) -> (Vec<floe::Bytes>, Vec<floe::KeyRange>) {
+    let client = cluster.connect().unwrap();
+    let keys = client.scan_range(..).into_iter().map(|row| row.unwrap().key).collect();
+    (keys, client.admin().shards().into_iter().map(|(_, range)| range).collect())
+}
+
+#[test]
+fn a_run_leaves_no_boundary_in_front_of_rows_that_are_too_many_to_merge() {
+    let (cluster, dir) = (Cluster::start(1).unwrap(), tempfile::tempdir().unwrap());
+    for row in 0..9 {
+        cluster.client(1).put_blocking(format!("orders/{row}"), vec![row; 1 << 20]).unwrap();
+    }
+    let before = contents(&cluster);
+    let line = format!("cluster {SMALL} --phases put --seconds 0.2 --warmup 0");
+    let rejected =
+        start(&cluster, dir.path(), &format!("{line} --prefix bench/")).wait_with_output().unwrap();
+    let why = String::from_utf8(rejected.stderr).unwrap();
+    assert!(rejected.status.code() == Some(2) && why.contains("--leave-boundaries"), "{why}");
+    output_of(start(&cluster, dir.path(), &line));
+    assert_eq!(contents(&cluster), before);
+}
+
+#[test]
+fn an_interrupted_or_killed_run_leaves_nothing_behind() {
+    let (cluster, dir) = (Cluster::start(1).unwrap(), tempfile::tempdir().unwrap());
+    cluster.client(1).put_blocking("orders/1", "mine").unwrap();
+    let state = || (contents(&cluster), cluster.engine(1).settings().get("quiet_after").unwrap());
+    let before = state();
+    for is_killed in [false, true] {
+        let line = format!("cluster {SMALL} --phases put --seconds 1000 --set quiet_after=7s");
+        let mut run = start(&cluster, dir.path(), &line);
+        while contents(&cluster).0.len() < 100 {
+            assert!(run.try_wait().unwrap().is_none(), "{:?}", run.wait_with_output());
+            std::thread::sleep(std::time::Duration::from_millis(50));
+        }
+        if is_killed {
+            run.kill().unwrap();
+        } else {
+            floe::cli::signals::terminate(run.id()).unwrap();
+        }
+        // The process that cleans up keeps standard error open until it is done.
+        let output = run.wait_with_output().unwrap();
+        assert_eq!(output.status.code().or(output.status.signal()), Some(if is_killed { 9 } else { 130 }));
+        assert_eq!(state(), before, "{output:?}");
+    }
+}
+
+#[test]
+fn the_tuned_file_keeps_the_settings_of_the_nodes() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start_with(2, |node, builder| {
+        builder.set("store.cache_bytes", "90MiB").set("labels", format!("zone={node}"))
+    })
+    .unwrap();
+    output_of(start(&cluster, dir.path(), "tune --keys 100 --shards 1 --concurrency 2 --seconds 1"));
+    let path = dir.path().join("floe-tuned.toml");
+    let file = floe::config_file::read_settings(&path).unwrap();
+    let own = cluster.engine(1).settings();
+    for setting in floe::Settings::list().iter().filter(|setting| !setting.is_live()) {
+        assert_eq!(setting.value(&file), setting.value(&own), "{}", setting.name());
+    }
+    assert!(std::fs::read_to_string(path).unwrap().contains("#   labels = \"zone=2\"\n"));
+}
+
 #[test]
 fn runs_at_once_leave_all_other_rows_alone() {
     let (cluster, dir) = (Cluster::start(3).unwrap(), tempfile::tempdir().unwrap());
@@ -32,6 +98,7 @@ fn runs_at_once_leave_all_other_rows_alone() {
     }
     let rows = || cluster.client(1).scan_blocking(ScanOptions::default()).unwrap();
     let before = rows();
+    let layout = contents(&cluster).1;
     let lines = [
         &format!("cluster {SMALL} --phases mixed --seconds 3 --warmup 0 --json run.json"),
         &format!("ycsb {SMALL} --phases e --seconds 3 --warmup 0"),
@@ -42,6 +109,7 @@ fn runs_at_once_leave_all_other_rows_alone() {
         output_of(run);
     }
     assert_eq!(rows(), before);
+    assert_eq!(contents(&cluster).1, layout);
     let report: serde_json::Value =
         serde_json::from_slice(&std::fs::read(dir.path().join("run.json")).unwrap()).unwrap();
     for figure in ["/phases/0/wal_writes_per_second", "/phases/0/cpu_seconds_by_part/nodes"] {

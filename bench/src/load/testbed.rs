@@ -105,8 +105,10 @@ impl<'a> Testbed<'a> {
             outcome.tally.add_checks(&self.verify(&format!("verify {label}")));
         }
         outcome.tally.say_samples();
-        if let Host::Running(visit) = &mut self.host {
-            visit.keeps_rows |= outcome.tally.lost + outcome.tally.wrong > 0;
+        if let Host::Running(visit) = &self.host
+            && outcome.tally.lost + outcome.tally.wrong > 0
+        {
+            visit.keep_rows();
         }
         outcome
     }

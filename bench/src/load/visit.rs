@@ -1,31 +1,32 @@
 //! [`Visit`]: a benchmark's stay in a cluster that runs already.
 //!
-//! It writes only below a prefix that was empty. When it ends, also by an error, the nodes get their settings back and
-//! the rows are deleted. Its shards then merge by themselves.
+//! It writes only below a prefix that was empty. However it ends, the nodes get their settings back, the rows are
+//! deleted, and the shards of the prefix are merged again (`cleanup`, [`janitor`]).
 
-mod settings;
+mod cleanup;
+pub mod janitor;
+mod key_prefix;
 mod shards;
 
-use self::settings::Borrowed;
+use self::cleanup::Footprint;
+use self::janitor::Janitor;
 use crate::error::BenchError;
 use crate::load::nodes::{Counters, Nodes};
 use crate::load::prefix;
 use crate::load::shift::Site;
+use crate::options::Endpoints;
 use crate::setup::{Route, Setup, Store};
 use floe::cli::signals::StopSignals;
 use floe::remote::Connector;
-use floe::{Client, ClusterNode, ClusterStatus, NodeFigures, NodeState, Settings};
+use floe::{Client, ClusterNode, ClusterStatus, Member, NodeFigures, NodeId, NodeState, Setting, Settings};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a node may take to tell its figures, or to change its settings.
 const ASK_LIMIT: Duration = Duration::from_secs(5);
 const SET_UP_LIMIT: Duration = Duration::from_secs(120);
-const EXIT_INTERRUPTED: i32 = 130;
 
 pub struct Visit {
     connector: Connector,
@@ -35,10 +36,10 @@ pub struct Visit {
     nodes: Vec<ClusterNode>,
     /// The last figures of each start of each node. So the sums never fall, even if a node stops or restarts.
     figures: Mutex<BTreeMap<(u64, u64), NodeFigures>>,
-    settings: Arc<Mutex<Borrowed>>,
+    footprint: Mutex<Footprint>,
+    janitor: Janitor,
     /// What `--set` has changed.
     fixed: Vec<(String, String)>,
-    pub keeps_rows: bool,
 }
 
 fn failed(error: impl Display) -> BenchError {
@@ -49,8 +50,10 @@ fn warn(text: impl Display) {
     eprintln!("{:>14}  {text}", "WARNING");
 }
 
-fn say_rows_stay() {
-    eprintln!("{:>14}  `floe delete --prefix {}` removes them", "rows kept", prefix::get());
+fn connector(cluster: &Endpoints) -> Result<Connector, BenchError> {
+    let connector = cluster.tls()?.as_ref().map(Connector::with_tls).transpose().map_err(failed)?;
+    // Seen from this machine, a member's address may lead into another cluster.
+    Ok(connector.unwrap_or_default().for_one_cluster())
 }
 
 impl Visit {
@@ -59,37 +62,33 @@ impl Visit {
         let [shards] = setup.shards[..] else {
             return Err(BenchError::NeedsOwnNodes("a sweep over --shards"));
         };
-        let tls = setup.running.tls()?;
         let signals = StopSignals::block().map_err(failed)?;
-        let connector =
-            tls.as_ref().map(Connector::with_tls).transpose().map_err(failed)?.unwrap_or_default();
-        // Seen from this machine, a member's address may lead into another cluster.
-        let connector = connector.for_one_cluster();
-        let settings = Arc::new(Mutex::new(Borrowed::new(connector.clone())));
-        prefix::set(format!("{}{:08x}/", setup.running.prefix, RandomState::new().hash_one(0) as u32));
-        leave_on(signals, settings.clone());
+        let connector = connector(&setup.running)?;
+        let janitor = Janitor::start(&setup.running, signals)
+            .map_err(|error| failed(format!("can't start the cleanup process: {error}")))?;
         // If the limit is too low, connecting says so.
         _ = floe::open_files::raise_limit();
         let connect = |_| {
             Ok(connector.connect(&setup.running.endpoints).map_err(failed)?.with_timeout(setup.timeout()))
         };
         let clients = (0..setup.clients).map(connect).collect::<Result<Vec<_>, BenchError>>()?;
-        if clients[0]
-            .scan_prefix(prefix::get())
-            .limit(1)
-            .into_iter()
-            .next()
-            .transpose()
-            .map_err(failed)?
-            .is_some()
-        {
-            return Err(failed(format!("the prefix {} has rows already: run again", prefix::get())));
-        }
         let (client, status) = (clients[0].with_timeout(SET_UP_LIMIT), clients[0].admin().status().wait()?);
         let nodes = Vec::from_iter(status.nodes.iter().filter(|it| it.state == NodeState::Up).cloned());
+        prefix::set(key_prefix::choose_prefix(&client, &status, &setup.running, shards)?);
         eprintln!("{:>14}  {} nodes are up; keys begin with {}", "cluster", nodes.len(), prefix::get());
-        let (figures, fixed, keeps_rows) = (Mutex::default(), setup.set.clone(), setup.keep);
-        let visit = Self { connector, client, status, nodes, figures, settings, fixed, keeps_rows };
+        let footprint =
+            Footprint { prefix: prefix::get().into(), keeps_rows: setup.keep, settings: BTreeMap::new() };
+        janitor.record(&footprint)?;
+        let visit = Self {
+            connector,
+            client,
+            status,
+            nodes,
+            figures: Mutex::default(),
+            footprint: Mutex::new(footprint),
+            janitor,
+            fixed: setup.set.clone(),
+        };
         visit.ask_figures().map_err(failed)?;
         visit.tune(&[])?;
         shards::prepare(&visit.client, shards, visit.nodes.len())?;
@@ -111,26 +110,65 @@ impl Visit {
         }
     }
 
-    /// The first node's store, and those of its settings that can change while it runs.
+    /// All settings of the first node.
     pub fn own_settings(&self) -> Result<Settings, BenchError> {
-        let first = self.nodes.first().ok_or_else(|| failed("no node is up"))?;
-        let mut settings = Settings::from(floe::config_file::defaults());
-        for it in self.connector.ask_settings(&first.address, &[], ASK_LIMIT).map_err(failed)? {
-            if it.name == "store.kind" || floe::Setting::named(&it.name).is_ok_and(|known| known.is_live()) {
-                settings.set(&it.name, &it.value)?;
+        self.settings_of(self.nodes.first().ok_or_else(|| failed("no node is up"))?)
+    }
+
+    /// All settings of each node that was up at the beginning.
+    pub fn all_settings(&self) -> Result<Vec<Settings>, BenchError> {
+        self.nodes.iter().map(|node| self.settings_of(node)).collect()
+    }
+
+    fn settings_of(&self, node: &ClusterNode) -> Result<Settings, BenchError> {
+        let mut settings = Settings::default();
+        for status in self.connector.ask_settings(&node.address, &[], ASK_LIMIT).map_err(failed)? {
+            // A newer node may have settings that this build doesn't know.
+            if Setting::named(&status.name).is_ok() {
+                settings.set(&status.name, &status.value)?;
             }
         }
+        // A node doesn't report its `members`, so the nodes that are up stand in for them.
+        let members = self.nodes.iter();
+        settings.config.members =
+            members.map(|node| Member { node: NodeId(node.node), address: node.address.clone() }).collect();
         Ok(settings)
     }
 
     /// From now on the nodes have their own settings, but for `--set` and these changes.
     pub fn tune(&self, changes: &[(&str, &str)]) -> Result<(), BenchError> {
         let fixed = self.fixed.iter().map(|(name, value)| (&**name, &**value));
-        let (changes, mut settings) =
-            (Vec::from_iter(fixed.chain(changes.iter().copied())), self.settings.lock());
-        self.nodes.iter().try_for_each(|it| {
-            settings.change(&it.address, &changes).map_err(|why| failed(format!("node {}: {why}", it.node)))
-        })
+        let changes = Vec::from_iter(fixed.chain(changes.iter().copied()));
+        self.nodes.iter().try_for_each(|node| self.tune_node(node, &changes))
+    }
+
+    /// Undoes the node's earlier changes, and makes these.
+    fn tune_node(&self, node: &ClusterNode, changes: &[(&str, &str)]) -> Result<(), BenchError> {
+        let node_failed = |why| failed(format!("node {}: {why}", node.node));
+        let mut footprint = self.footprint.lock();
+        let former = footprint.settings.entry(node.address.clone()).or_default();
+        if changes.iter().any(|(name, _)| !former.contains_key(*name)) {
+            for status in self.connector.ask_settings(&node.address, &[], ASK_LIMIT).map_err(node_failed)? {
+                if changes.iter().any(|(name, _)| *name == status.name) {
+                    former.entry(status.name).or_insert(status.value);
+                }
+            }
+            self.janitor.record(&footprint)?;
+        }
+        let undone = footprint.settings[&node.address].iter().map(|(name, value)| (&**name, &**value));
+        let all = Vec::from_iter(undone.chain(changes.iter().copied()));
+        if !all.is_empty() {
+            let _changing = self.janitor.change_lock.lock();
+            self.connector.ask_to_tune(&node.address, &all, ASK_LIMIT).map_err(node_failed)?;
+        }
+        Ok(())
+    }
+
+    /// Leaves the rows in the cluster when the visit ends.
+    pub fn keep_rows(&self) {
+        let mut footprint = self.footprint.lock();
+        footprint.keeps_rows = true;
+        self.janitor.record(&footprint).unwrap_or_else(warn);
     }
 
     /// The round trip of the two nodes that are furthest apart, if they have measured one.
@@ -163,19 +201,6 @@ impl Visit {
     }
 }
 
-/// The rows stay, since callers still write them.
-fn leave_on(signals: StopSignals, settings: Arc<Mutex<Borrowed>>) {
-    std::thread::spawn(move || {
-        if signals.wait().is_ok() {
-            // No trial begins while this is locked.
-            let mut settings = settings.lock();
-            settings.give_back();
-            say_rows_stay();
-            std::process::exit(EXIT_INTERRUPTED);
-        }
-    });
-}
-
 impl Nodes for Visit {
     fn counters(&self) -> Counters {
         self.ask_figures().unwrap_or_else(|why| warn(format!("the nodes' figures are incomplete: {why}")));
@@ -203,11 +228,6 @@ impl Nodes for Visit {
 
 impl Drop for Visit {
     fn drop(&mut self) {
-        self.settings.lock().give_back();
-        if self.keeps_rows
-            || self.client.exactly_once().delete_prefix_blocking(prefix::get()).map_err(warn).is_err()
-        {
-            say_rows_stay();
-        }
+        self.footprint.get_mut().undo(&self.connector, Ok(self.client.clone()));
     }
 }

@@ -8,13 +8,15 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Boundaries that are asked for at a time.
-const AT_ONCE: usize = 256;
+pub(super) const AT_ONCE: usize = 256;
 
 /// Returns when the shards and their leaders have spread.
 pub(super) fn prepare(client: &Client, shards: u32, nodes: usize) -> Result<(), ClusterError> {
     if shards == 1 {
         return Ok(());
     }
+    // A role that is limited to a prefix may split but not merge. This fails for it before anything has changed.
+    client.make_automatic(&[]).wait().inspect_err(|_| warn("--shards 1 needs no split"))?;
     let boundary =
         |at| prefix::before(&(((u64::from(at) << 32) / u64::from(shards)) as u32).to_be_bytes()).to_vec();
     let (admin, progress) = (client.admin(), Progress::new("splitting", shards.into()));

@@ -1,0 +1,133 @@
+//! [`Footprint`]: everything that a benchmark changes in a running cluster, and how to undo it.
+
+use super::{ASK_LIMIT, SET_UP_LIMIT};
+use floe::remote::Connector;
+use floe::rows::escape;
+use floe::{Bytes, Client, ClusterError, ClusterVersion, KeyRange};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::io::Write;
+use std::thread;
+use std::time::{Duration, Instant};
+
+const MERGES_AT_ONCE: usize = 32;
+/// How long writes that were in flight when the benchmark stopped get to arrive, and the pause between two polls.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// The former values of settings, by a node's address and the setting's name.
+pub(super) type FormerSettings = BTreeMap<String, BTreeMap<String, String>>;
+
+/// Each change is recorded here before it is made. Undoing a change that never happened is harmless.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Footprint {
+    /// The prefix of all the benchmark's rows and shard boundaries. It was empty, and contains a random number.
+    pub prefix: String,
+    /// The rows and their shards stay, on request or as evidence of a wrong value.
+    pub keeps_rows: bool,
+    pub settings: FormerSettings,
+}
+
+impl Footprint {
+    /// Undoes as much as possible, and prints what is left.
+    pub fn undo(&self, connector: &Connector, client: Result<Client, String>) {
+        let mut left = self.restore_settings(connector);
+        let removed = match client {
+            _ if self.keeps_rows => Ok(()),
+            Ok(client) => self.remove(&client.with_timeout(SET_UP_LIMIT), &mut left),
+            Err(why) => Err(why.into()),
+        };
+        if let Err(why) = &removed {
+            left.push(format!("the cleanup is incomplete: {why}"));
+        }
+        // Printing comes last and may fail, because the terminal may be gone or a pipe may be full.
+        let mut stderr = std::io::stderr();
+        for warning in left {
+            _ = writeln!(stderr, "{:>14}  {warning}", "WARNING");
+        }
+        if self.keeps_rows || removed.is_err() {
+            let advice = "removes them, and `floe merge` the boundaries between them";
+            _ = writeln!(stderr, "{:>14}  `floe delete --prefix {}` {advice}", "rows kept", self.prefix);
+        }
+    }
+
+    /// Returns a warning for each node that failed.
+    fn restore_settings(&self, connector: &Connector) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (address, former) in self.settings.iter().filter(|(_, former)| !former.is_empty()) {
+            let changes = Vec::from_iter(former.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+            if let Err(why) = connector.ask_to_tune(address, &changes, ASK_LIMIT) {
+                warnings.push(format!(
+                    "can't restore {former:?} on the node at {address} until it restarts: {why}"
+                ));
+            }
+        }
+        warnings
+    }
+
+    fn remove(&self, client: &Client, warnings: &mut Vec<String>) -> Result<(), Box<dyn Error>> {
+        let range = KeyRange::prefix(self.prefix.clone().into());
+        delete_rows(client, &range)?;
+        // A split that was ordered before the benchmark stopped would bring its boundary back after the merges.
+        let began = Instant::now();
+        let mut status = client.admin().status().wait()?;
+        while status.splits_pending > 0 && began.elapsed() < SET_UP_LIMIT {
+            thread::sleep(PAUSE);
+            status = client.admin().status().wait()?;
+        }
+        let starts = client.admin().shards().into_iter().map(|(_, shard)| shard.start);
+        let boundaries = BTreeSet::from_iter(starts.filter(|key| range.contains(key)));
+        if boundaries.is_empty() {
+            return Ok(());
+        }
+        // A merge would finish the cluster's upgrade, which is for the operator to decide.
+        if status.version < ClusterVersion::V0_4 {
+            let count = boundaries.len();
+            warnings.push(format!("{count} boundaries stay, because merges need `floe upgrade finish`"));
+            return Ok(());
+        }
+        Ok(merge_all(client, boundaries, warnings)?)
+    }
+}
+
+fn delete_rows(client: &Client, range: &KeyRange) -> Result<(), Box<dyn Error>> {
+    let began = Instant::now();
+    while began.elapsed() < SET_UP_LIMIT {
+        client.exactly_once().delete_range_blocking(range.clone())?;
+        thread::sleep(PAUSE);
+        if client.scan_range(range.clone()).limit(1).into_iter().next().transpose()?.is_none() {
+            return Ok(());
+        }
+    }
+    Err("rows keep arriving below the prefix".into())
+}
+
+/// Removes the boundaries in rounds. A shard takes part in one merge at a time, so a round takes every other one.
+fn merge_all(
+    client: &Client,
+    mut boundaries: BTreeSet<Bytes>,
+    warnings: &mut Vec<String>,
+) -> Result<(), ClusterError> {
+    // A boundary that can't be removed now, or a killed cleanup, then leaves the merge to the cluster.
+    for keys in Vec::from_iter(boundaries.iter().map(|key| key.to_vec())).chunks(super::shards::AT_ONCE) {
+        client.make_automatic(keys).wait()?;
+    }
+    let merge = |key: &Bytes| client.admin().merge_blocking(key);
+    while !boundaries.is_empty() {
+        let round = Vec::from_iter(boundaries.iter().step_by(2).take(MERGES_AT_ONCE).cloned());
+        let results = thread::scope(|scope| {
+            let merges = Vec::from_iter(round.iter().map(|key| scope.spawn(|| merge(key))));
+            Vec::from_iter(merges.into_iter().map(|merge| merge.join().expect("a merge doesn't panic")))
+        });
+        for (key, result) in round.iter().zip(results) {
+            boundaries.remove(key);
+            match result {
+                Err(ClusterError::Refused(why)) => {
+                    warnings.push(format!("the boundary \"{}\" stays: {why}", escape(key)));
+                }
+                result => result?,
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,70 @@
+//! Chooses the prefix below which a benchmark writes.
+//!
+//! When the benchmark splits its prefix, its last shard also gets the cluster's own rows from there to the end of the
+//! original shard. A merge can only absorb a small shard, so with many such rows the last boundary would be permanent,
+//! and the application's batches across it would fail. The prefix must therefore lie near the end of a shard.
+
+use super::{failed, warn};
+use crate::error::BenchError;
+use crate::options::Endpoints;
+use floe::{Client, ClusterStatus, ClusterVersion, KeyRange, ReadError};
+use std::hash::{BuildHasher, RandomState};
+
+/// Tried in turn unless `--prefix` is given. The second sorts after all keys that begin with a letter or a digit.
+const DEFAULT_PREFIXES: [&str; 2] = ["floe-bench/", "~floe-bench/"];
+/// Half of what a merge can absorb, because sizes are estimates and the rows may grow during the run.
+const ROWS_BEHIND_BYTES_MAX: u64 = 4 << 20;
+
+/// Returns an empty prefix whose boundaries can be removed afterwards, or fails unless the user accepts that they stay.
+pub(super) fn choose_prefix(
+    client: &Client,
+    status: &ClusterStatus,
+    options: &Endpoints,
+    shards: u32,
+) -> Result<String, BenchError> {
+    let number = RandomState::new().hash_one(0) as u32;
+    let starts = options.prefix.as_deref().map_or(DEFAULT_PREFIXES.to_vec(), |start| vec![start]);
+    let candidates = Vec::from_iter(starts.iter().map(|start| format!("{start}{number:08x}/")));
+    let mut suitable = None;
+    for prefix in &candidates {
+        if has_few_rows_behind(client, prefix).map_err(failed)? {
+            suitable = Some(prefix);
+            break;
+        }
+    }
+    let obstacle = if status.version < ClusterVersion::V0_4 {
+        Some("merges need `floe upgrade finish`")
+    } else if suitable.is_none() {
+        Some(
+            "the shard has too many rows after the prefix for a merge. Choose a --prefix that sorts after them",
+        )
+    } else {
+        None
+    };
+    match obstacle {
+        Some(why) if shards > 1 && !options.leave_boundaries => {
+            return Err(failed(format!(
+                "the benchmark's shard boundaries could not be removed afterwards, because {why}. To run anyway, use \
+                 --shards 1 or --leave-boundaries"
+            )));
+        }
+        Some(why) => warn(format!("if the benchmark's prefix is split, a boundary will stay, because {why}")),
+        None => {}
+    }
+    let prefix = suitable.unwrap_or(&candidates[0]);
+    if client.scan_prefix(prefix).limit(1).into_iter().next().transpose().map_err(failed)?.is_some() {
+        return Err(failed(format!("the prefix {prefix} has rows already: run again")));
+    }
+    Ok(prefix.clone())
+}
+
+fn has_few_rows_behind(client: &Client, prefix: &str) -> Result<bool, ReadError> {
+    let admin = client.admin();
+    let shard = admin.shards().into_iter().find(|(_, range)| range.contains(prefix.as_bytes()));
+    let end = shard.map(|(_, range)| range.end).unwrap_or_default();
+    match admin.size_of_blocking(KeyRange { start: prefix.to_owned().into(), end }) {
+        // A role that is limited to a prefix can't see other rows. It can't merge either, so the run won't split.
+        Err(ReadError::Denied(_)) => Ok(true),
+        size => Ok(size?.bytes <= ROWS_BEHIND_BYTES_MAX),
+    }
+}
