@@ -10,6 +10,7 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 const SMALL: &str = "--keys 300 --shards 3 --concurrency 4";
 
@@ -32,6 +33,18 @@ fn contents(cluster: &Cluster) -> (Vec<floe::Bytes>, Vec<floe::KeyRange>) {
     (keys, client.admin().shards().into_iter().map(|(_, range)| range).collect())
 }
 
+/// Asserts that the cluster has these shards. A node may take a few seconds to list the result of a merge.
+#[track_caller]
+fn await_shards(cluster: &Cluster, expected: &[floe::KeyRange]) {
+    let began = Instant::now();
+    while let (_, shards) = contents(cluster)
+        && shards != expected
+    {
+        assert!(began.elapsed() < Duration::from_secs(60), "{shards:?}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
 #[test]
 fn a_run_leaves_no_boundary_in_front_of_rows_that_are_too_many_to_merge() {
     let (cluster, dir) = (Cluster::start(1).unwrap(), tempfile::tempdir().unwrap());
@@ -45,6 +58,7 @@ fn a_run_leaves_no_boundary_in_front_of_rows_that_are_too_many_to_merge() {
     let why = String::from_utf8(rejected.stderr).unwrap();
     assert!(rejected.status.code() == Some(2) && why.contains("--leave-boundaries"), "{why}");
     output_of(start(&cluster, dir.path(), &line));
+    await_shards(&cluster, &before.1);
     assert_eq!(contents(&cluster), before);
 }
 
@@ -52,14 +66,15 @@ fn a_run_leaves_no_boundary_in_front_of_rows_that_are_too_many_to_merge() {
 fn an_interrupted_or_killed_run_leaves_nothing_behind() {
     let (cluster, dir) = (Cluster::start(1).unwrap(), tempfile::tempdir().unwrap());
     cluster.client(1).put_blocking("orders/1", "mine").unwrap();
-    let state = || (contents(&cluster), cluster.engine(1).settings().get("quiet_after").unwrap());
+    let layout = contents(&cluster).1;
+    let state = || (contents(&cluster).0, cluster.engine(1).settings().get("quiet_after").unwrap());
     let before = state();
     for is_killed in [false, true] {
         let line = format!("cluster {SMALL} --phases put --seconds 1000 --set quiet_after=7s");
         let mut run = start(&cluster, dir.path(), &line);
         while contents(&cluster).0.len() < 100 {
             assert!(run.try_wait().unwrap().is_none(), "{:?}", run.wait_with_output());
-            std::thread::sleep(std::time::Duration::from_millis(50));
+            std::thread::sleep(Duration::from_millis(50));
         }
         if is_killed {
             run.kill().unwrap();
@@ -70,6 +85,7 @@ fn an_interrupted_or_killed_run_leaves_nothing_behind() {
         let output = run.wait_with_output().unwrap();
         assert_eq!(output.status.code().or(output.status.signal()), Some(if is_killed { 9 } else { 130 }));
         assert_eq!(state(), before, "{output:?}");
+        await_shards(&cluster, &layout);
     }
 }
 
@@ -109,7 +125,7 @@ fn runs_at_once_leave_all_other_rows_alone() {
         output_of(run);
     }
     assert_eq!(rows(), before);
-    assert_eq!(contents(&cluster).1, layout);
+    await_shards(&cluster, &layout);
     let report: serde_json::Value =
         serde_json::from_slice(&std::fs::read(dir.path().join("run.json")).unwrap()).unwrap();
     for figure in ["/phases/0/wal_writes_per_second", "/phases/0/cpu_seconds_by_part/nodes"] {

@@ -76,8 +76,13 @@ impl Visit {
         let nodes = Vec::from_iter(status.nodes.iter().filter(|it| it.state == NodeState::Up).cloned());
         prefix::set(key_prefix::choose_prefix(&client, &status, &setup.running, shards)?);
         eprintln!("{:>14}  {} nodes are up; keys begin with {}", "cluster", nodes.len(), prefix::get());
-        let footprint =
-            Footprint { prefix: prefix::get().into(), keeps_rows: setup.keep, settings: BTreeMap::new() };
+        shards::check_role(&client, shards)?;
+        let footprint = Footprint {
+            prefix: prefix::get().into(),
+            shards,
+            keeps_rows: setup.keep,
+            settings: BTreeMap::new(),
+        };
         janitor.record(&footprint)?;
         let visit = Self {
             connector,

@@ -1,6 +1,6 @@
 //! [`Footprint`]: everything that a benchmark changes in a running cluster, and how to undo it.
 
-use super::{ASK_LIMIT, SET_UP_LIMIT};
+use super::{ASK_LIMIT, SET_UP_LIMIT, shards};
 use floe::remote::Connector;
 use floe::rows::escape;
 use floe::{Bytes, Client, ClusterError, ClusterVersion, KeyRange};
@@ -23,6 +23,8 @@ pub(super) type FormerSettings = BTreeMap<String, BTreeMap<String, String>>;
 pub(super) struct Footprint {
     /// The prefix of all the benchmark's rows and shard boundaries. It was empty, and contains a random number.
     pub prefix: String,
+    /// The number of shards that the prefix is split into.
+    pub shards: u32,
     /// The rows and their shards stay, on request or as evidence of a wrong value.
     pub keeps_rows: bool,
     pub settings: FormerSettings,
@@ -75,8 +77,10 @@ impl Footprint {
             thread::sleep(PAUSE);
             status = client.admin().status().wait()?;
         }
+        // The listing includes automatic splits, but may lag behind the most recent ones of the benchmark itself.
         let starts = client.admin().shards().into_iter().map(|(_, shard)| shard.start);
-        let boundaries = BTreeSet::from_iter(starts.filter(|key| range.contains(key)));
+        let mut boundaries = BTreeSet::from_iter(starts.filter(|key| range.contains(key)));
+        boundaries.extend(shards::boundaries(&self.prefix, self.shards).into_iter().map(Bytes::from));
         if boundaries.is_empty() {
             return Ok(());
         }
@@ -109,7 +113,7 @@ fn merge_all(
     warnings: &mut Vec<String>,
 ) -> Result<(), ClusterError> {
     // A boundary that can't be removed now, or a killed cleanup, then leaves the merge to the cluster.
-    for keys in Vec::from_iter(boundaries.iter().map(|key| key.to_vec())).chunks(super::shards::AT_ONCE) {
+    for keys in Vec::from_iter(boundaries.iter().map(|key| key.to_vec())).chunks(shards::AT_ONCE) {
         client.make_automatic(keys).wait()?;
     }
     let merge = |key: &Bytes| client.admin().merge_blocking(key);

@@ -10,17 +10,30 @@ use std::time::{Duration, Instant};
 /// Boundaries that are asked for at a time.
 pub(super) const AT_ONCE: usize = 256;
 
+/// The keys at which a prefix is split into so many shards.
+pub(super) fn boundaries(prefix: &str, shards: u32) -> Vec<Vec<u8>> {
+    if shards == 1 {
+        return Vec::new();
+    }
+    let suffix = |shard| (((u64::from(shard) << 32) / u64::from(shards)) as u32).to_be_bytes();
+    (0..shards).map(|shard| [prefix.as_bytes(), &suffix(shard)].concat()).collect()
+}
+
+/// Fails if the client could split but not merge, like a role that is limited to a prefix. It changes nothing.
+pub(super) fn check_role(client: &Client, shards: u32) -> Result<(), ClusterError> {
+    if shards == 1 {
+        return Ok(());
+    }
+    client.make_automatic(&[]).wait().inspect_err(|_| warn("--shards 1 needs no split"))
+}
+
 /// Returns when the shards and their leaders have spread.
 pub(super) fn prepare(client: &Client, shards: u32, nodes: usize) -> Result<(), ClusterError> {
     if shards == 1 {
         return Ok(());
     }
-    // A role that is limited to a prefix may split but not merge. This fails for it before anything has changed.
-    client.make_automatic(&[]).wait().inspect_err(|_| warn("--shards 1 needs no split"))?;
-    let boundary =
-        |at| prefix::before(&(((u64::from(at) << 32) / u64::from(shards)) as u32).to_be_bytes()).to_vec();
     let (admin, progress) = (client.admin(), Progress::new("splitting", shards.into()));
-    for (done, some) in Vec::from_iter((0..shards).map(boundary)).chunks(AT_ONCE).enumerate() {
+    for (done, some) in boundaries(prefix::get(), shards).chunks(AT_ONCE).enumerate() {
         progress.at((done * AT_ONCE) as u64, String::new);
         admin.split_all_blocking(some).inspect_err(|_| warn("--shards 1 needs no split"))?;
         client.make_automatic(some).wait()?;
