@@ -1,6 +1,6 @@
 //! TTLs and pins never change by accident, or without a message.
 
-use crate::fixture::{await_rest, eventually, holds, run_line, said, start_cluster, temp_dir};
+use crate::fixture::{await_rest, await_that, eventually, holds, run_line, said, start_cluster, temp_dir};
 use floe::testing::Cluster;
 use floe::{KeyRange, RangePin};
 use std::time::{Duration, Instant};
@@ -80,7 +80,7 @@ fn a_shorter_ttl_counts_from_the_change() {
     std::thread::sleep(ttl + Duration::from_secs(1));
     let changed_at = Instant::now();
     client.admin().set_ttl_blocking("logs/".."logs0", Some(ttl)).unwrap();
-    eventually(|| holds(client.get_blocking("logs/1"), |row| *row == Ok(None)));
+    await_that("the row expires", || client.get_blocking("logs/1") == Ok(None));
     assert!(changed_at.elapsed() >= ttl, "the row expired early");
 }
 
