@@ -4,41 +4,64 @@
 //! A read conflicts with a write. Two writes don't conflict, so additions to a primary's hot counter stay pipelined.
 //! Whoever needs a key alone claims it for both.
 //!
+//! Claims are leases. They lapse a second after their call's last request, but never while one of its requests is
+//! waiting here. `LeaderLocks::expire` describes how the waiting calls of a dead client are found.
+//!
 //! Invariants:
 //! - Nobody waits for a higher ticket, so there is no deadlock.
-//! - Only a request's arrival renews a claim. So all claims of a dead client lapse together, however long its line is.
+//! - A claim covers only keys that its call has named. The leader doesn't know the client's role, so a wider claim
+//!   could block keys that the client may not even read.
+//! - No operation walks a whole queue.
 
 use super::request::{READ_KEYS_MAX, Ticket};
-use super::span::{Access, Span, hull};
+use super::span::{Access, Span};
 use super::span_index::AccessIndex;
 use super::step::TransactionId;
 use crate::request::RequestId;
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Bug, Nanos, mix};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A call's claims lapse this long after its last request to the shard.
 const LAPSE_NS: Nanos = 1_000_000_000;
-/// After this long a request that waits is sent back, so that its call shows that it lives.
+/// After this long, a request near the front of the queue is sent back, so that its call shows that it is alive.
 const RENEW_NS: Nanos = LAPSE_NS / 4;
-/// More claims of one call become ranges. To drop very many in one turn would cost the core its leaderships.
+/// The keys of a call with more claims are kept only as hashes, which are much cheaper to store and to drop.
 const SPANS_MAX: usize = 4096;
-/// What a call, or one of its spans, takes besides its keys.
-const ENTRY_BYTES: usize = 320;
+/// The memory that a call, or one of its spans, takes besides its keys.
+pub(super) const ENTRY_BYTES: usize = 320;
+/// The memory that a hashed key takes.
+const HASHED_BYTES: usize = 64;
+/// How many claims that arrived after it a plain write examines, before it assumes that no earlier one is left.
+const LATECOMERS_MAX: usize = 256;
+const LAST_TICKET: Ticket = Ticket { number: u64::MAX, call: u64::MAX };
 
 /// Where a request stands in line.
 #[derive(Clone, Copy)]
 pub(super) enum Place {
     Ticket(Ticket),
-    /// Behind the calls that were there at this time.
-    Arrived(Nanos),
+    /// Behind the calls that were there at the time `at`. None of those has a ticket above `behind`.
+    Arrived {
+        at: Nanos,
+        behind: Ticket,
+    },
 }
 
+impl Place {
+    /// The place of a request without a ticket.
+    pub(super) fn arriving(now: Nanos) -> Self {
+        Self::Arrived { at: now, behind: LAST_TICKET }
+    }
+}
+
+#[derive(Default)]
 struct Call {
     since: Nanos,
     renewed_at: Nanos,
+    /// Its key in `Claims::lapses`. `None` = that time has passed while one of its requests was waiting.
+    lapses_at: Option<Nanos>,
     spans: BTreeSet<(Span, Access)>,
-    /// It has had too many claims, so it has one range for all its reads and one for all its writes.
-    is_coarse: bool,
+    /// Empty until the call has too many spans. From then on its single keys are added here.
+    hashed: Vec<(u64, Access)>,
     /// It has ended. A request that its `Leave` has overtaken claims nothing.
     has_left: bool,
 }
@@ -48,14 +71,27 @@ struct Call {
 pub(super) struct Claims {
     calls: BTreeMap<Ticket, Call>,
     index: AccessIndex<Ticket>,
+    /// The keys of very large calls. Only requests for single keys can find these claims; ranges pass them.
+    hashed: BTreeSet<(u64, Access, Ticket)>,
+    /// Keeps a client from choosing keys whose hashes collide with somebody else's.
+    salt: u64,
+    lapses: BTreeSet<(Nanos, Ticket)>,
+    /// The calls that were asked to repeat a request, and haven't been heard from since.
+    probed: BTreeSet<Ticket>,
     bytes: usize,
     /// The places of commands that aren't answered.
     pub(super) commands: BTreeMap<RequestId, Place>,
     /// The parts that calls in line have prepared. Their commit ends the claims.
     pub(super) parts: BTreeMap<TransactionId, Ticket>,
+    /// How many commands and parts were left by the last [`Claims::forget_unused_places`].
+    places_kept: usize,
 }
 
 impl Claims {
+    pub(super) fn new(now: Nanos) -> Self {
+        Self { salt: mix(now), ..Self::default() }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.calls.is_empty()
     }
@@ -72,46 +108,77 @@ impl Claims {
     pub(super) fn renew(&mut self, now: Nanos, ticket: Ticket) {
         let call = self.calls.entry(ticket).or_insert_with(|| {
             self.bytes += ENTRY_BYTES;
-            Call { since: now, renewed_at: now, spans: BTreeSet::new(), is_coarse: false, has_left: false }
+            Call { since: now, ..Call::default() }
         });
         call.renewed_at = now;
+        self.probed.remove(&ticket);
+        self.keep_until(now + LAPSE_NS, ticket);
+    }
+
+    /// A request with this ticket has stopped waiting. The call needs time for its next one, however long it waited.
+    pub(super) fn on_wait_ended(&mut self, now: Nanos, ticket: Ticket) {
+        self.keep_until(now + LAPSE_NS - RENEW_NS, ticket);
+    }
+
+    fn keep_until(&mut self, until: Nanos, ticket: Ticket) {
+        let Some(call) = self.calls.get_mut(&ticket).filter(|call| call.lapses_at < Some(until)) else {
+            return;
+        };
+        if let Some(former) = call.lapses_at.replace(until) {
+            self.lapses.remove(&(former, ticket));
+        }
+        self.lapses.insert((until, ticket));
     }
 
     pub(super) fn needs_renewal(&self, now: Nanos, ticket: Ticket) -> bool {
         self.calls.get(&ticket).is_none_or(|call| now >= call.renewed_at + RENEW_NS)
     }
 
-    /// Claims a span, unless the call has left meanwhile.
-    pub(super) fn add(&mut self, ticket: Ticket, span: &Span, access: Access) {
-        let Some(call) = self.calls.get_mut(&ticket).filter(|call| !call.has_left) else { return };
-        let former = call.is_coarse.then(|| call.spans.extract_if(.., |it| it.1 == access).next()).flatten();
-        let both = former.iter().map(|(former, _)| former).chain([span]);
-        let span = hull(both.map(Span::borrowed)).expect("there is a span");
-        let is_new = call.spans.insert((span.clone(), access));
-        let has_too_many = call.spans.len() > SPANS_MAX;
-        former.iter().for_each(|(former, _)| self.unindex(ticket, former, access));
-        if is_new {
-            self.bytes += ENTRY_BYTES + span.size();
-            self.index.of(access).insert(span, ticket);
-        }
-        if has_too_many {
-            self.coarsen(ticket);
+    /// A request of this call was sent back.
+    pub(super) fn on_probed(&mut self, ticket: Ticket) {
+        if self.calls.get(&ticket).is_some_and(|call| !call.has_left) {
+            self.probed.insert(ticket);
         }
     }
 
-    /// Joins the claims of a call that has many. Returns whether it had.
-    pub(super) fn coarsen(&mut self, ticket: Ticket) -> bool {
+    pub(super) fn probed(&self) -> impl ExactSizeIterator<Item = Ticket> {
+        self.probed.iter().copied()
+    }
+
+    /// Claims a span, unless the call has left meanwhile.
+    pub(super) fn add(&mut self, ticket: Ticket, span: &Span, access: Access) {
+        let Some(call) = self.calls.get_mut(&ticket).filter(|call| !call.has_left) else { return };
+        if let Span::Key(key) = span
+            && (!call.hashed.is_empty() || call.spans.len() >= SPANS_MAX)
+        {
+            let hash = hash_of(self.salt, key);
+            if self.hashed.insert((hash, access, ticket)) {
+                call.hashed.push((hash, access));
+                self.bytes += HASHED_BYTES;
+            }
+        } else if call.spans.insert((span.copied(), access)) {
+            self.bytes += ENTRY_BYTES + span.size();
+            self.index.of(access).insert(span.copied(), ticket);
+        }
+    }
+
+    /// Saves memory by replacing the keys of a call that has many with their hashes. Returns whether it had any.
+    pub(super) fn hash_keys(&mut self, ticket: Ticket) -> bool {
         let Some(call) = self.calls.get_mut(&ticket).filter(|it| it.spans.len() > READ_KEYS_MAX) else {
             return false;
         };
-        call.is_coarse = true;
-        let spans = std::mem::take(&mut call.spans);
-        spans.iter().for_each(|(span, access)| self.unindex(ticket, span, *access));
-        for access in [Access::Read, Access::Write] {
-            let all = hull(spans.iter().filter(|it| it.1 == access).map(|(span, _)| span.borrowed()));
-            all.iter().for_each(|all| self.add(ticket, all, access));
+        let keys = Vec::from_iter(call.spans.extract_if(.., |(span, _)| matches!(span, Span::Key(_))));
+        for (key, access) in &keys {
+            let hash = hash_of(self.salt, key.start());
+            if self.hashed.insert((hash, *access, ticket)) {
+                call.hashed.push((hash, *access));
+                self.bytes += HASHED_BYTES;
+            }
         }
-        true
+        for (key, access) in &keys {
+            self.unindex(ticket, key, *access);
+        }
+        !keys.is_empty()
     }
 
     /// Remembers for a while that a call, whose claims are removed, has ended.
@@ -135,8 +202,17 @@ impl Claims {
 
     pub(super) fn remove(&mut self, ticket: Ticket) {
         let Some(call) = self.calls.remove(&ticket) else { return };
-        self.bytes -= ENTRY_BYTES;
-        call.spans.iter().for_each(|(span, access)| self.unindex(ticket, span, *access));
+        self.probed.remove(&ticket);
+        self.bytes -= ENTRY_BYTES + HASHED_BYTES * call.hashed.len();
+        if let Some(at) = call.lapses_at {
+            self.lapses.remove(&(at, ticket));
+        }
+        for (span, access) in &call.spans {
+            self.unindex(ticket, span, *access);
+        }
+        for (hash, access) in call.hashed {
+            self.hashed.remove(&(hash, access, ticket));
+        }
     }
 
     fn unindex(&mut self, ticket: Ticket, span: &Span, access: Access) {
@@ -146,30 +222,103 @@ impl Claims {
 
     pub(super) fn is_to_be_written(&self, span: Span<&[u8]>) -> bool {
         self.index.writes.first(span).is_some()
+            || self.hashed_claims(span, Access::Write, LAST_TICKET).next().is_some()
+    }
+
+    /// The tickets up to `limit` that have a hashed claim on a single key, from high to low.
+    fn hashed_claims(
+        &self,
+        span: Span<&[u8]>,
+        access: Access,
+        limit: Ticket,
+    ) -> impl Iterator<Item = Ticket> {
+        let claims = match span {
+            Span::Key(key) if !self.hashed.is_empty() => {
+                let hash = hash_of(self.salt, key);
+                self.hashed.range((hash, access, Ticket { number: 0, call: 0 })..=(hash, access, limit))
+            }
+            _ => Default::default(),
+        };
+        claims.rev().map(|(.., ticket)| *ticket)
     }
 
     /// The last call ahead of this place whose claim conflicts. By waiting for the last one, each call wakes only its
-    /// successors. O(claims on the span).
+    /// successors.
     pub(super) fn ahead_of(&self, place: Place, span: Span<&[u8]>, access: Access) -> Option<Ticket> {
-        let is_ahead = |other: &Ticket| match place {
-            Place::Ticket(own) => *other < own || *other > own && Bug::WaitsForYounger.is_planted(),
-            Place::Arrived(at) => self.calls[other].since <= at,
-        };
-        let (index, mut last) =
-            (if access == Access::Read { &self.index.writes } else { &self.index.reads }, None);
-        index.visit(span, |other| last = last.max(Some(other).filter(is_ahead)));
-        last
+        match place {
+            Place::Ticket(own) => {
+                let limit = if Bug::WaitsForYounger.is_planted() { LAST_TICKET } else { own };
+                self.last_conflict(span, access, limit, |other| other != own)
+            }
+            Place::Arrived { at, behind } => {
+                // A call can arrive late with an old ticket. It mustn't hold the write back, or a stream of them
+                // would starve it. Accepting one ends a search that has met too many.
+                let was_there = |other: &Ticket| self.calls[other].since <= at;
+                let mut latecomers = 0;
+                let last = self.last_conflict(span, access, behind, |other| {
+                    latecomers += usize::from(!was_there(&other));
+                    latecomers > LATECOMERS_MAX || was_there(&other)
+                });
+                last.filter(was_there)
+            }
+        }
     }
 
-    /// The calls whose claims have lapsed. It also forgets the places that nobody needs any more. O(calls).
-    pub(super) fn sweep(&mut self, now: Nanos, waits: impl Fn(RequestId) -> bool) -> Vec<Ticket> {
+    /// The highest ticket up to `limit` that has a conflicting claim and that `accepts` agrees to.
+    fn last_conflict(
+        &self,
+        span: Span<&[u8]>,
+        access: Access,
+        limit: Ticket,
+        mut accepts: impl FnMut(Ticket) -> bool,
+    ) -> Option<Ticket> {
+        let (index, opposite) = match access {
+            Access::Read => (&self.index.writes, Access::Write),
+            Access::Write => (&self.index.reads, Access::Read),
+        };
+        let indexed = index.highest(span, limit, &mut accepts);
+        indexed.max(self.hashed_claims(span, opposite, limit).find(|ticket| accepts(*ticket)))
+    }
+
+    /// Removes the calls whose lease is over and that have no request waiting. Returns those that hadn't left.
+    pub(super) fn remove_lapsed(&mut self, now: Nanos, is_waiting: impl Fn(Ticket) -> bool) -> Vec<Ticket> {
+        let mut lapsed = Vec::new();
+        while let Some(&(at, ticket)) = self.lapses.first()
+            && at <= now
+            && !Bug::ClaimsNeverLapse.is_planted()
+        {
+            self.lapses.pop_first();
+            let call = self.calls.get_mut(&ticket).expect("a lease is removed with its call");
+            call.lapses_at = None;
+            if !is_waiting(ticket) {
+                lapsed.extend((!call.has_left).then_some(ticket));
+                self.remove(ticket);
+            }
+        }
+        lapsed
+    }
+
+    /// Forgets the places of commands and parts that have ended unnoticed. It looks only when their number has
+    /// doubled, so the cost per command is constant.
+    pub(super) fn forget_unused_places(&mut self, is_waiting: impl Fn(RequestId) -> bool) {
+        let places = self.commands.len() + self.parts.len();
+        if places <= 2 * self.places_kept {
+            self.places_kept = self.places_kept.min(places);
+            return;
+        }
         self.parts.retain(|_, ticket| self.calls.contains_key(ticket));
         self.commands.retain(|id, place| match place {
             Place::Ticket(ticket) => self.calls.contains_key(ticket),
-            Place::Arrived(_) => waits(*id),
+            Place::Arrived { .. } => is_waiting(*id),
         });
-        let has_lapsed =
-            |call: &Call| now >= call.renewed_at + LAPSE_NS && !Bug::ClaimsNeverLapse.is_planted();
-        self.calls.iter().filter(|(_, call)| has_lapsed(call)).map(|(ticket, _)| *ticket).collect()
+        self.places_kept = self.commands.len() + self.parts.len();
     }
+}
+
+fn hash_of(salt: u64, key: &[u8]) -> u64 {
+    key.chunks(8).fold(mix(salt ^ key.len() as u64), |hash, chunk| {
+        let mut word = [0; 8];
+        word[..chunk.len()].copy_from_slice(chunk);
+        mix(hash ^ u64::from_le_bytes(word))
+    })
 }

@@ -10,7 +10,7 @@
 //! | the `Claim` of a refused commit | waits | waits | waits for a lower ticket |
 
 use super::archived::Payload;
-use super::claims::{Claims, Place};
+use super::claims::{Claims, ENTRY_BYTES, Place};
 use super::evaluate::fails_now;
 use super::history::History;
 use super::optimistic::OptimisticLocks;
@@ -25,12 +25,18 @@ use crate::LeaderReply;
 use crate::archive::owned;
 use crate::command::CommandHead;
 use crate::group::Context;
-use crate::request::{Refusal, RequestId};
+use crate::outbox::Outbox;
+use crate::request::{Answer, BusyReason, Refusal, RequestId};
 use bytes::Bytes;
 use floe_raft::{Bug, Nanos, Term};
 
 /// The history is kept for one to two times this long after a transaction's last read.
 const HISTORY_NS: Nanos = 1_000_000_000;
+/// How many waiting requests are asked to renew their claims: at the front of the queue, and for each call that lapses.
+const PROBES_MAX: usize = 64;
+/// The claims that a waiting request may have outside of the memory budget: enough for two short keys. The number of
+/// waiting requests has its own bound, and the length of a queue shouldn't depend on how many cores share the budget.
+const FREE_BYTES_PER_WAITER: usize = 2048;
 
 /// The lock state of one term and one range epoch.
 #[derive(Default)]
@@ -51,6 +57,7 @@ impl LeaderLocks {
     pub(super) fn new(cx: &Context<'_>) -> Self {
         let mut locks =
             Self { term: cx.raft.term(), range_epoch: cx.descriptor.epoch.range, ..Self::default() };
+        locks.claims = Claims::new(cx.now);
         let version = cx.system.ownership.versioned(cx.applied).index;
         locks.history.last_delete = version;
         if cx.applied_by <= cx.now {
@@ -59,8 +66,14 @@ impl LeaderLocks {
         locks
     }
 
+    /// What counts against the memory budget. It is 0 only if there are neither optimistic locks nor claims.
     pub(super) fn bytes(&self) -> usize {
-        self.optimistic.bytes() + self.claims.bytes()
+        self.optimistic.bytes() + self.charged_claim_bytes()
+    }
+
+    fn charged_claim_bytes(&self) -> usize {
+        let bytes = self.claims.bytes();
+        bytes.saturating_sub(FREE_BYTES_PER_WAITER * self.waiting.in_line().len()).max(bytes.min(ENTRY_BYTES))
     }
 
     /// Whether a command can meet nothing here.
@@ -91,6 +104,29 @@ impl LeaderLocks {
     pub(super) fn leave(&mut self, ticket: Ticket) {
         self.claims.remove(ticket);
         self.waiting.free(Blocker::Claim(ticket));
+    }
+
+    /// A call has ended, so nobody needs its claims or the requests that still wait for it.
+    pub(super) fn on_left(&mut self, ticket: Ticket, cx: &mut Context<'_>) {
+        self.leave(ticket);
+        self.claims.on_left(cx.now, ticket);
+        self.send_back(self.waiting.with_ticket(ticket).collect(), cx);
+    }
+
+    /// Counts a read that is about to wait. If the core has no room for it, the last in line is rejected. That may be
+    /// another request, because one that was only sent back to renew its claims mustn't lose its place to a newcomer.
+    pub(super) fn make_room(&mut self, ticket: Option<Ticket>, outbox: &mut Outbox) -> Result<(), Refusal> {
+        let Err(busy) = outbox.callers.block(0) else { return Ok(()) };
+        let last = self.waiting.in_line().next_back();
+        let (_, id) = last.filter(|(last, _)| ticket.is_some_and(|own| own < *last)).ok_or(busy)?;
+        self.reject_as_busy(id, outbox);
+        outbox.callers.block(0)
+    }
+
+    fn reject_as_busy(&mut self, id: RequestId, outbox: &mut Outbox) {
+        self.waiting.take(id);
+        outbox.callers.unblock(0);
+        outbox.answer(id, Answer::Refused(Refusal::Busy(BusyReason::Requests)));
     }
 
     pub(super) fn on_resolved(&mut self, id: TransactionId, commits: bool) {
@@ -181,7 +217,7 @@ impl LeaderLocks {
         }
         let mut room = None;
         let payload = Payload::of(command, &mut room);
-        let place = self.claims.commands.remove(&id).unwrap_or(Place::Arrived(cx.now));
+        let place = self.claims.commands.remove(&id).unwrap_or(Place::arriving(cx.now));
         if !payload
             .step()
             .and_then(ArchivedStep::part)
@@ -193,12 +229,14 @@ impl LeaderLocks {
             return Ok(false);
         }
         match (self.blocker_of(payload, place, cx), place, payload.step()) {
-            (None, Place::Arrived(_), _) => {}
+            (None, Place::Arrived { .. }, _) => {}
             (None, Place::Ticket(ticket), Some(ArchivedStep::Prepare { id, .. })) => {
                 _ = self.claims.parts.insert(owned(id), ticket)
             }
             (None, Place::Ticket(_), _) => _ = self.claims.commands.insert(id, place),
-            (Some(blocker), Place::Arrived(_), step) if step.is_none_or(ArchivedStep::may_wait) => {
+            (Some(blocker), Place::Arrived { at, behind }, step)
+                if step.is_none_or(ArchivedStep::may_wait) =>
+            {
                 cx.outbox.callers.block(command.len())?;
                 let mut reserved = Vec::new();
                 if !matches!(blocker, Blocker::Claim(_)) {
@@ -206,7 +244,8 @@ impl LeaderLocks {
                 }
                 // A copy, because the command may share a large buffer.
                 self.waiting.add(id, Blocked::Write(Bytes::copy_from_slice(command)), blocker, reserved);
-                self.claims.commands.insert(id, place);
+                let behind = if let Blocker::Claim(last) = blocker { last } else { behind };
+                self.claims.commands.insert(id, Place::Arrived { at, behind });
                 return Ok(false);
             }
             (Some(_), ..) => return Err(Refusal::Locked { leader: None }),
@@ -245,30 +284,68 @@ impl LeaderLocks {
             .or(other)
     }
 
-    /// Drops what nobody uses, and sends the requests back whose calls have to renew their claims.
+    /// Drops what nobody uses, and finds out whether waiting calls are still alive.
+    ///
+    /// If each call of a dead client were served in turn and then had to lapse, a queue of 1,000 would block its key
+    /// for 1,000 leases. So waiting requests are sent back as probes: a live client repeats the request and keeps its
+    /// place, while the calls of a dead one lapse together. Probing everybody would make each commit pay for the whole
+    /// queue, so only two groups are probed:
+    ///
+    /// - The front of the queue, regularly. This also makes those calls renew their claims in other shards.
+    /// - Some more behind each call that has lapsed. The number grows geometrically while nobody responds, so three
+    ///   rounds clear the longest queue.
     pub(super) fn expire(&mut self, cx: &mut Context<'_>) {
         self.optimistic.expire(cx.now);
-        self.claims
-            .sweep(cx.now, |id| self.waiting.has(id))
-            .into_iter()
-            .for_each(|ticket| self.leave(ticket));
-        let due =
-            self.waiting.with_tickets().filter(|(_, ticket)| self.claims.needs_renewal(cx.now, *ticket));
-        for (id, _) in Vec::from_iter(due) {
-            self.waiting.take(id);
+        self.claims.forget_unused_places(|id| self.waiting.has(id));
+
+        self.restart_leases(cx.now);
+        let lapsed = self.claims.remove_lapsed(cx.now, |it| self.waiting.with_ticket(it).next().is_some());
+        if !lapsed.is_empty() {
+            // The calls right behind a lapsed one may be out on a probe. The queue then continues behind those.
+            let silent = Vec::from_iter(lapsed.iter().copied().chain(self.claims.probed()));
+            self.send_back(self.waiting.queued_behind(&silent, PROBES_MAX * lapsed.len()), cx);
+        }
+        for ticket in lapsed {
+            self.waiting.free(Blocker::Claim(ticket));
+        }
+
+        // Unanswered probes count as the front, so that a client that is merely slow isn't given more work.
+        let front = self.waiting.in_line().take(PROBES_MAX.saturating_sub(self.claims.probed().len()));
+        let due = front.filter(|(ticket, _)| self.claims.needs_renewal(cx.now, *ticket));
+        self.send_back(due.map(|(_, id)| id).collect(), cx);
+    }
+
+    /// Asks the callers to repeat these waiting reads.
+    fn send_back(&mut self, ids: Vec<RequestId>, cx: &mut Context<'_>) {
+        for id in ids {
+            if let Some(ticket) = self.waiting.take(id).and_then(|read| read.ticket()) {
+                self.claims.on_probed(ticket);
+            }
             cx.outbox.callers.unblock(0);
             cx.outbox.reply(id, LeaderReply::AskAgain);
         }
+        self.restart_leases(cx.now);
     }
 
-    /// Keeps at most `bytes_max` of claims and optimistic locks. The last in line go, and the oldest locks. Those
-    /// with many spans become ranges instead, or a large transaction would never commit.
-    pub(super) fn shrink_to(&mut self, bytes_max: usize) {
-        while let Some(last) = self.claims.last().filter(|_| self.claims.bytes() > bytes_max / 2) {
-            if !self.claims.coarsen(last) {
+    /// Gives the calls that have stopped waiting the time for their next request.
+    fn restart_leases(&mut self, now: Nanos) {
+        for ticket in self.waiting.take_ended_waits() {
+            self.claims.on_wait_ended(now, ticket);
+        }
+    }
+
+    /// Keeps at most `bytes_max` of claims and optimistic locks, by dropping the last calls in line and the oldest
+    /// locks. Those with many keys are compressed instead, or a large transaction would never commit.
+    pub(super) fn shrink_to(&mut self, bytes_max: usize, outbox: &mut Outbox) {
+        while let Some(last) = self.claims.last().filter(|_| self.charged_claim_bytes() > bytes_max / 2) {
+            if !self.claims.hash_keys(last) {
                 self.leave(last);
+                // Without claims these requests would all wait for the same call, and every commit would wake them.
+                for id in Vec::from_iter(self.waiting.with_ticket(last)) {
+                    self.reject_as_busy(id, outbox);
+                }
             }
         }
-        self.optimistic.shrink_to(bytes_max - self.claims.bytes());
+        self.optimistic.shrink_to(bytes_max - self.charged_claim_bytes());
     }
 }

@@ -8,8 +8,9 @@ use crate::request::RequestId;
 use floe_raft::{Bug, Nanos};
 use std::collections::BTreeMap;
 
-/// A lock that isn't used for this long is dropped.
-const UNUSED_NS_MAX: Nanos = 30_000_000_000;
+/// A lock that isn't used for this long is dropped. A transaction may pause for 30 s, and its last renewal may be up
+/// to 10 s old when the pause begins.
+const UNUSED_NS_MAX: Nanos = 40_000_000_000;
 /// What a lock, or a span in the index, takes besides its keys.
 const ENTRY_BYTES: usize = 256;
 /// Writes that are noted while one page is read. With more, the page counts as overwritten.
@@ -29,6 +30,8 @@ pub(super) struct OptimisticLocks {
     readers: BTreeMap<u128, Token>,
     index: SpanIndex<Token>,
     bytes: usize,
+    /// No lock expires before this time.
+    next_expiry: Nanos,
     /// What was written into the asked span of each page that a job reads. How much it covers isn't known yet.
     noted: BTreeMap<RequestId, Vec<Span>>,
     asked: SpanIndex<RequestId>,
@@ -108,10 +111,16 @@ impl OptimisticLocks {
         self.readers.get(&reader).copied().into_iter().for_each(|token| self.remove(token));
     }
 
-    /// Drops the locks that nobody uses. O(locks).
+    /// Drops the locks that nobody uses. O(1) until one of them can have expired.
     pub(super) fn expire(&mut self, now: Nanos) {
+        if now < self.next_expiry {
+            return;
+        }
         let unused = self.locks.iter().filter(|(_, lock)| now >= lock.used_at + UNUSED_NS_MAX);
-        Vec::from_iter(unused.map(|(token, _)| *token)).into_iter().for_each(|token| self.remove(token));
+        for token in Vec::from_iter(unused.map(|(token, _)| *token)) {
+            self.remove(token);
+        }
+        self.next_expiry = self.locks.values().map(|lock| lock.used_at).min().unwrap_or(now) + UNUSED_NS_MAX;
     }
 
     /// Drops the oldest locks, or joins their many spans, until all take no more than this.

@@ -176,8 +176,15 @@ fn pass(
     };
     let all =
         as_read.chain(spans.iter().filter(|it| it.1 == Access::Write).map(|(span, access)| (span, *access)));
-    let ahead = may_be_too_wide.then(|| locks.claim_ahead(Place::Ticket(ticket), all.clone(), cx)).flatten();
-    Some((ahead.or_else(|| locks.claim(ticket, all, cx))?, Vec::new()))
+    if may_be_too_wide && let Some(ahead) = locks.claim_ahead(Place::Ticket(ticket), all.clone(), cx) {
+        // Claim just the first key, so that equal scans queue behind each other. Otherwise they would all wait for
+        // the same call, and every commit would wake them all.
+        for (span, access) in all {
+            locks.claims.add(ticket, &Span::Key(span.start().into()), access);
+        }
+        return Some((ahead, Vec::new()));
+    }
+    Some((locks.claim(ticket, all, cx)?, Vec::new()))
 }
 
 /// Adds what the leader knows of the pages, and gives up the claims beyond them.

@@ -158,8 +158,7 @@ impl Participant {
         let LeaderLocks { term, optimistic, waiting, pauses, .. } = leader;
         match request {
             LeaderRequest::Leave(ticket) => {
-                leader.leave(ticket);
-                leader.claims.on_left(cx.now, ticket);
+                leader.on_left(ticket, cx);
                 cx.outbox.reply(id, LeaderReply::Done);
             }
             LeaderRequest::Validate { reader, lock } => match optimistic.renew(cx.now, reader) {
@@ -261,8 +260,11 @@ impl Participant {
         (blocker, reserved): Wait,
         cx: &mut Context<'_>,
     ) -> Result<(), Refusal> {
-        cx.outbox.callers.block(0)?;
-        self.lead(cx).waiting.add(read.id, Blocked::Read(read), blocker, reserved);
+        let id = read.id;
+        let request = Blocked::Read(read);
+        let leader = self.lead(cx);
+        leader.make_room(request.ticket(), cx.outbox)?;
+        leader.waiting.add(id, request, blocker, reserved);
         Ok(())
     }
 
@@ -278,7 +280,7 @@ impl Participant {
             leader.waiting.free(Blocker::Pause(broken));
         }
         leader.tail.drop_applied(cx.applied.index);
-        leader.shrink_to(bytes_max);
+        leader.shrink_to(bytes_max, cx.outbox);
     }
 
     /// Drops the leader's locks if they are of no use. Returns what they take, and when they need a turn.

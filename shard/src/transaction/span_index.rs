@@ -78,6 +78,22 @@ impl<O: Copy + Ord> SpanIndex<O> {
         self.find(span, |_| true)
     }
 
+    /// The highest owner up to `limit` of an overlapping span that `accepts` agrees to.
+    ///
+    /// Spans with the same start are sorted by owner. So the cost depends on the number of different starts among the
+    /// overlapping spans, and only logarithmically on how many owners are queued at each.
+    pub(super) fn highest(&self, span: Span<&[u8]>, limit: O, accepts: impl FnMut(O) -> bool) -> Option<O> {
+        let mut search = OwnerSearch { span, limit, accepts, best: None };
+        search.descend(&self.root, None, None);
+        if let Some(few) = &self.few {
+            few.find(span, |owner| {
+                search.consider(owner);
+                false
+            });
+        }
+        search.best
+    }
+
     /// Visits the owner of each span that overlaps this one.
     pub(crate) fn visit(&self, span: Span<&[u8]>, mut visit: impl FnMut(O)) {
         self.find(span, |owner| {
@@ -161,6 +177,8 @@ fn join<O: Copy + Ord>(low: Tree<O>, high: Tree<O>) -> Tree<O> {
 
 fn find<O: Copy + Ord>(tree: &Tree<O>, span: Span<&[u8]>, takes: &mut impl FnMut(O) -> bool) -> Option<O> {
     let node = tree.as_ref()?;
+    #[cfg(test)]
+    super::tests::count_step();
     let begins_lower = node.span.start() < span.start();
     let has_range_into_it =
         |node: &Node<O>| node.furthest.as_ref().is_some_and(|it| it.reaches(span.start()));
@@ -175,6 +193,50 @@ fn find<O: Copy + Ord>(tree: &Tree<O>, span: Span<&[u8]>, takes: &mut impl FnMut
         }
     }
     find(&node.right, span, takes)
+}
+
+/// The state of [`SpanIndex::highest`].
+struct OwnerSearch<'a, O, F> {
+    span: Span<&'a [u8]>,
+    limit: O,
+    accepts: F,
+    best: Option<O>,
+}
+
+impl<O: Copy + Ord, F: FnMut(O) -> bool> OwnerSearch<'_, O, F> {
+    fn consider(&mut self, owner: O) {
+        if owner <= self.limit && Some(owner) > self.best && (self.accepts)(owner) {
+            self.best = Some(owner);
+        }
+    }
+
+    /// Searches a subtree from right to left. Its ancestors show that all its starts lie between `floor` and `ceiling`.
+    fn descend(&mut self, tree: &Tree<O>, floor: Option<&[u8]>, ceiling: Option<&[u8]>) {
+        let Some(node) = tree else { return };
+        #[cfg(test)]
+        super::tests::count_step();
+        let start = node.span.start();
+        if self.span.reaches(start) {
+            // If all that matters on the right has this node's start, it also has this owner or a higher one.
+            let is_last_start = ceiling == Some(start) || self.span == Span::Key(start);
+            if !is_last_start || node.owner <= self.limit {
+                self.descend(&node.right, Some(start), ceiling);
+            }
+            if node.span.reaches(self.span.start()) {
+                self.consider(node.owner);
+            }
+        }
+        let furthest_left = node.left.as_ref().and_then(|left| left.furthest.as_ref());
+        let has_range_on_left = furthest_left.is_some_and(|it| it.reaches(self.span.start()));
+        if start < self.span.start() && !has_range_on_left {
+            return;
+        }
+        // Likewise, if all that matters on the left has this node's start, it has this owner or a lower one.
+        let is_first_start = floor == Some(start) || start == self.span.start() && !has_range_on_left;
+        if !is_first_start || Some(node.owner) > self.best {
+            self.descend(&node.left, floor, Some(start));
+        }
+    }
 }
 
 /// Spans that are read, and spans that are written.
@@ -225,8 +287,8 @@ mod tests {
         for step in 1..5_000 {
             let before = (index.clone(), list.clone());
             if mix(step) % 80 >= list.len() as u64 {
-                list.push((random_span(step), step % 3));
-                index.insert(random_span(step), step % 3);
+                list.push((random_span(step), step % 7));
+                index.insert(random_span(step), step % 7);
             } else {
                 let (span, owner) = list.swap_remove(step as usize % list.len());
                 index.remove(span.borrowed(), owner);
@@ -239,6 +301,13 @@ mod tests {
                 expected.sort();
                 found.sort();
                 assert_eq!(found, expected, "step {step}: {asked:?}");
+                let limit = mix(step + 1) % 8;
+                let highest = expected.into_iter().filter(|owner| *owner <= limit && *owner != 2).max();
+                assert_eq!(
+                    index.highest(asked.borrowed(), limit, |owner| owner != 2),
+                    highest,
+                    "step {step}"
+                );
             }
         }
     }

@@ -3,11 +3,13 @@
 mod backups;
 mod lines;
 mod merges;
+mod queues;
 
 use super::*;
 use crate::*;
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -16,6 +18,15 @@ use std::sync::atomic::Ordering::Relaxed;
 const SHARD: ShardId = ShardId(1);
 const SECOND: Nanos = 1_000_000_000;
 const LOCKED: Option<Answer> = Some(Answer::Refused(Refusal::Locked { leader: None }));
+
+thread_local! {
+    /// The nodes that searches of span indexes have visited.
+    static STEPS: Cell<u64> = const { Cell::new(0) };
+}
+
+pub(super) fn count_step() {
+    STEPS.set(STEPS.get() + 1);
+}
 
 struct Leader {
     multi: MultiRaft,
@@ -330,7 +341,7 @@ fn an_optimistic_lock_whose_release_is_lost_expires() {
         limit: 1,
         reverse: false,
     });
-    leader.pass(29 * SECOND);
+    leader.pass(39 * SECOND);
     assert!(leader.multi.lock_stats().optimistic_bytes > 0);
     leader.pass(2 * SECOND);
     assert_eq!(leader.multi.lock_stats(), LockStats::default());

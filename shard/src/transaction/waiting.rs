@@ -12,7 +12,7 @@ use crate::group::{PendingRead, Reading};
 use crate::request::RequestId;
 use bytes::Bytes;
 use floe_raft::Index;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// What a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,6 +36,13 @@ impl Blocked {
     pub(super) fn bytes(&self) -> usize {
         if let Self::Write(command) = self { command.len() } else { 0 }
     }
+
+    pub(super) fn ticket(&self) -> Option<Ticket> {
+        match self {
+            Self::Read(PendingRead { reading: Reading::Leader(request), .. }) => request.ticket(),
+            _ => None,
+        }
+    }
 }
 
 struct Waiter {
@@ -49,6 +56,10 @@ struct Waiter {
 pub(super) struct Waiting {
     waiters: BTreeMap<RequestId, Waiter>,
     queues: BTreeMap<(Blocker, u64), RequestId>,
+    /// The requests that have a ticket.
+    in_line: BTreeSet<(Ticket, RequestId)>,
+    /// The tickets of requests that have stopped waiting, until [`Waiting::take_ended_waits`].
+    ended_waits: Vec<Ticket>,
     arrivals: u64,
     reservations: AccessIndex<RequestId>,
     overdue: BTreeSet<Blocker>,
@@ -72,14 +83,38 @@ impl Waiting {
         self.waiters.contains_key(&id)
     }
 
-    /// The reads that wait with a ticket.
-    pub(super) fn with_tickets(&self) -> impl Iterator<Item = (RequestId, Ticket)> {
-        self.waiters.iter().filter_map(|(id, waiter)| match &waiter.request {
-            Blocked::Read(PendingRead { reading: Reading::Leader(request), .. }) => {
-                Some((*id, request.ticket()?))
+    /// The requests that wait with a ticket, from the lowest ticket to the highest.
+    pub(super) fn in_line(&self) -> impl DoubleEndedIterator<Item = (Ticket, RequestId)> + ExactSizeIterator {
+        self.in_line.iter().copied()
+    }
+
+    pub(super) fn with_ticket(&self, ticket: Ticket) -> impl Iterator<Item = RequestId> {
+        self.in_line.range((ticket, RequestId(0))..=(ticket, RequestId(u64::MAX))).map(|(_, id)| *id)
+    }
+
+    /// Up to `count` requests with tickets that wait for these calls, directly or through others. The nearest come
+    /// first.
+    pub(super) fn queued_behind(&self, calls: &[Ticket], count: usize) -> Vec<RequestId> {
+        let mut found = Vec::new();
+        let mut seen = BTreeSet::from_iter(calls.iter().copied());
+        let mut unvisited = VecDeque::from_iter(calls.iter().copied());
+        while let Some(call) = unvisited.pop_front() {
+            for id in self.behind(Blocker::Claim(call)) {
+                if found.len() == count {
+                    return found;
+                }
+                let Some(ticket) = self.waiters[&id].request.ticket() else { continue };
+                found.push(id);
+                if seen.insert(ticket) {
+                    unvisited.push_back(ticket);
+                }
             }
-            _ => None,
-        })
+        }
+        found
+    }
+
+    pub(super) fn take_ended_waits(&mut self) -> Vec<Ticket> {
+        std::mem::take(&mut self.ended_waits)
     }
 
     /// What a request waits for that has reserved the span against this access.
@@ -100,6 +135,7 @@ impl Waiting {
     ) {
         let reserved = if self.is_overdue(blocker) { Vec::new() } else { spans };
         reserved.iter().for_each(|(span, access)| self.reservations.of(*access).insert(span.clone(), id));
+        self.in_line.extend(request.ticket().map(|ticket| (ticket, id)));
         self.arrivals += 1;
         self.queues.insert((blocker, self.arrivals), id);
         self.waiters.insert(id, Waiter { request, place: (blocker, self.arrivals), reserved });
@@ -109,6 +145,10 @@ impl Waiting {
         self.drop_reservations(id);
         let waiter = self.waiters.remove(&id)?;
         self.queues.remove(&waiter.place);
+        if let Some(ticket) = waiter.request.ticket() {
+            self.in_line.remove(&(ticket, id));
+            self.ended_waits.push(ticket);
+        }
         Some(waiter.request)
     }
 

@@ -5,12 +5,16 @@
 //! bound of all deadlines is kept, so that looking for expired ones costs nothing until one can be.
 
 use crate::op::Op;
+use crate::routing::port::MS;
 use floe_raft::{Nanos, if_planted, prefetch};
 use floe_shard::CoreAddr;
 use floe_shard::request::RequestId;
 
 /// An id that the table never gives out, for a proposal whose answer nobody waits for.
 pub(crate) const NOBODY: RequestId = RequestId(u64::MAX);
+
+/// For every so many requests in flight, the next search for expired ones waits another millisecond.
+const SEARCHED_PER_MS: usize = 1024;
 
 /// Where a request came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,12 +141,15 @@ impl Requests {
         slot.take()
     }
 
-    /// A lower bound of all deadlines.
+    /// When [`Requests::expired`] next has work: a lower bound of all deadlines, give or take its pause.
     pub fn earliest(&self) -> Nanos {
         if self.is_empty() { Nanos::MAX } else { self.earliest }
     }
 
     /// Collects the ids of requests whose deadline has passed. O(1) while no deadline can have passed.
+    ///
+    /// In a long queue some deadline passes in every turn. So a search of many requests is followed by a pause, which
+    /// keeps the searches at a small share of the core's time, and lets a request expire a few milliseconds late.
     pub fn expired(&mut self, now: Nanos, out: &mut Vec<RequestId>) {
         if now < self.earliest() {
             return;
@@ -155,7 +162,7 @@ impl Requests {
                 earliest = earliest.min(pending.deadline);
             }
         }
-        self.earliest = earliest;
+        self.earliest = earliest.max(now + (self.len() / SEARCHED_PER_MS) as Nanos * MS);
     }
 
     /// All requests in order of their slots.
@@ -204,6 +211,26 @@ mod tests {
         assert!(requests.remove(first).is_none());
         assert!(requests.remove(second).is_some());
         assert!(requests.is_empty());
+    }
+
+    #[test]
+    fn a_long_queue_is_not_searched_once_per_deadline() {
+        let mut requests = Requests::new();
+        for at in 0..10_000 {
+            requests.insert(pending(at * MS / 10));
+        }
+        let mut searches = 0;
+        while requests.len() > 5_000 {
+            let now = requests.earliest();
+            let mut expired = Vec::new();
+            requests.expired(now, &mut expired);
+            for id in expired {
+                let delay = now - requests.remove(id).unwrap().deadline;
+                assert!(delay < 10 * MS, "{delay} ns late");
+            }
+            searches += 1;
+        }
+        assert!(searches < 100, "{searches} searches for 5,000 deadlines");
     }
 
     #[test]

@@ -18,6 +18,8 @@ use std::time::Duration;
 /// A forwarded write stops waiting for a lock this long before its deadline. So its origin hears in time that the write
 /// surely wasn't done.
 const FORWARDED_MARGIN_NS: Nanos = 100 * MS;
+/// With more blocked requests than this, they are examined only when some request is close to its deadline.
+const ALWAYS_EXAMINED_MAX: usize = 256;
 const SNAPSHOTS_EVERY_NS: Nanos = 250 * MS;
 
 pub(super) fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> Outcome {
@@ -48,7 +50,10 @@ pub(super) fn look_after_transactions(router: &Router, cx: &mut Context) {
     let is_late = |it: &Pending| {
         !it.origin.is_local() && cx.now + FORWARDED_MARGIN_NS.min((it.deadline - it.since) / 2) >= it.deadline
     };
-    multi.refuse_blocked(|id| router.requests().get(id).is_none_or(is_late));
+    let is_deadline_near = router.requests().earliest() <= cx.now + FORWARDED_MARGIN_NS;
+    if is_deadline_near || multi.blocked_requests() <= ALWAYS_EXAMINED_MAX {
+        multi.refuse_blocked(|id| router.requests().get(id).is_none_or(is_late));
+    }
     for (number, state) in
         config.cells.views.checkpoints.take_dropped(cx.now, config.disk.fill() > Fill::Roomy)
     {

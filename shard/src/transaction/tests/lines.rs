@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn ticket(number: u64) -> Ticket {
+pub(super) fn ticket(number: u64) -> Ticket {
     Ticket { number, call: 0 }
 }
 
@@ -12,7 +12,7 @@ fn all() -> Span {
 
 impl Leader {
     /// Sends a request under an id of its own. Returns the reply that comes at once, if any.
-    fn send(&mut self, request: LeaderRequest) -> Option<LeaderReply> {
+    pub(super) fn send(&mut self, request: LeaderRequest) -> Option<LeaderReply> {
         self.requests += 1;
         let route = Route { shard: SHARD, range_epoch: 1 };
         self.multi.submit_to_leader(self.now, RequestId(self.requests), route, request).unwrap();
@@ -21,7 +21,7 @@ impl Leader {
     }
 
     /// Reads the first row of a span, for update if it has a ticket. `None` = it waits.
-    fn read(&mut self, number: Option<u64>, span: Span) -> Option<Pages> {
+    pub(super) fn read(&mut self, number: Option<u64>, span: Span) -> Option<Pages> {
         let (reader, spans) = (Some(self.requests.into()), vec![(span, Access::Write)]);
         let reads = Reads { reader, ticket: number.map(ticket), spans, limit: 1, ..Reads::default() };
         self.send(LeaderRequest::ReadMany(reads.into())).map(|reply| match reply {
@@ -124,4 +124,35 @@ fn a_call_that_reads_more_keys_than_memory_holds_keeps_its_claims_and_its_lock()
     assert_eq!(leader.send(LeaderRequest::Validate { reader: 1, lock: locks[0] }), Some(LeaderReply::Done));
     assert!(leader.read(Some(2), Span::Key(key(0).as_str().into())).is_none());
     assert!(is_written(leader.call(put("z", ""))));
+}
+
+/// The client's role may cover only the keys that it has read.
+#[test]
+fn a_call_with_very_many_claims_blocks_only_the_keys_that_it_has_named() {
+    let mut leader = Leader::new();
+    leader.read(Some(1), Span::Key("c/1".into()));
+    for page in 0..20 {
+        let key = |at: usize| Span::Key(format!("a/{}", 250 * page + at).as_str().into());
+        let spans = (0..250).map(|at| (key(at), Access::Read)).collect();
+        let reads = Reads { reader: Some(1), ticket: Some(ticket(1)), spans, ..Reads::default() };
+        assert!(leader.send(LeaderRequest::ReadMany(reads.into())).is_some());
+    }
+    assert!(is_written(leader.call(put("b/1", ""))));
+    assert!(is_written(leader.call(write(encode(WriteBatch::new().delete_range("b/", "b0"), 1).unwrap()))));
+
+    let claimed = ["a/0", "a/4999", "c/1"].map(|key| leader.submit(put(key, "")));
+    assert_eq!(claimed.map(|id| leader.answer(id)), [None, None, None]);
+    leader.send(LeaderRequest::Leave(ticket(1)));
+    assert!(claimed.into_iter().all(|id| is_written(leader.answer(id))));
+}
+
+/// A transaction renews a lock within 10 s while it is in use, and may then pause for 30 s.
+#[test]
+fn an_optimistic_lock_outlasts_a_pause_of_its_transaction_but_not_its_death() {
+    let mut leader = Leader::new();
+    let lock = leader.read(None, all()).unwrap().pages[0].lock;
+    for (seconds, reply) in [(39, LeaderReply::Done), (39, LeaderReply::Done), (41, LeaderReply::Broken)] {
+        leader.pass(seconds * SECOND);
+        assert_eq!(leader.send(LeaderRequest::Validate { reader: 0, lock }), Some(reply));
+    }
 }
