@@ -27,6 +27,8 @@ mod scan;
 mod service;
 mod sharing;
 mod snapshot;
+#[cfg(test)]
+mod tests;
 mod turn;
 mod views;
 mod write_set;

@@ -13,9 +13,7 @@ use crate::transaction::Caller;
 use crate::transaction::write_set::{Savepoint, WriteSet};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::transaction::{
-    Access, Change, LOCKED_PART_BYTES_MAX, Part, Reads, SmallBytes, Span, TRANSACTION_BYTES_MAX,
-};
+use floe_shard::transaction::{Access, Change, LOCKED_PART_BYTES_MAX, Part, Reads, SmallBytes, Span};
 use floe_shard::{CommandError, Data, KEY_BYTES_MAX, KeyRange, LeaderReply, Refusal, Row, UnknownReason};
 use parking_lot::{Mutex, MutexGuard};
 use std::fmt;
@@ -30,7 +28,7 @@ const UNANSWERED: WriteError = WriteError::OutcomeUnknown(UnknownReason::Deadlin
 /// is. Its writes wait in this process until it commits. Each call has the client's deadline.
 ///
 /// It may read any number of rows. If it writes, it may take 16 MiB, of which only one shard may get more than 4. A
-/// write that breaks a limit fails all later reads, and the commit.
+/// write that breaks a limit fails all later reads and the commit, unless [`Transaction::rollback_to`] undoes it.
 ///
 /// Clones are the same transaction. Dropping the last one aborts it, without waiting.
 #[derive(Clone)]
@@ -52,21 +50,35 @@ struct Shared {
 #[derive(Default)]
 struct State {
     writes: WriteSet,
-    /// What all further calls fail with.
+    /// What all further calls fail with. Unlike a rejected write, it can't be rolled back.
     failure: Option<TransactError>,
     has_ended: bool,
     /// What came of its commit, once that has begun.
     outcome: Option<Result<(), TransactError>>,
-    /// A write was refused, so `outcome` doesn't hold for all writes.
+    /// A write came after the end, so `outcome` doesn't hold for all writes.
     has_lost_write: bool,
 }
 
 impl State {
     fn check_goes_on(&self) -> Result<(), TransactError> {
+        self.check_is_open()?;
+        self.writes.rejection().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Whether the transaction can go on, at least after a rollback.
+    fn check_is_open(&self) -> Result<(), TransactError> {
         match &self.failure {
             Some(failure) => Err(failure.clone()),
             None if self.has_ended => Err(WriteError::Refused("the transaction has ended".into()).into()),
             None => Ok(()),
+        }
+    }
+
+    /// Fails the transaction permanently, unless it has already failed or ended. Returns what its calls now fail with.
+    fn fail(&mut self, failure: TransactError) -> TransactError {
+        match self.check_is_open() {
+            Ok(()) => self.failure.insert(failure).clone(),
+            Err(earlier) => earlier,
         }
     }
 }
@@ -255,6 +267,7 @@ impl Transaction {
     }
 
     /// Removes every key from `start`, inclusive, to `end`, exclusive, however many there are. `end` must not be empty.
+    /// If `start` isn't below `end`, it does nothing.
     pub fn delete_range<S, E>(&self, start: impl Data<S>, end: impl Data<E>) {
         self.write(Change::DeleteRange(start.into_bytes().into(), end.into_bytes().into()));
     }
@@ -270,13 +283,17 @@ impl Transaction {
         self.shared.state.lock().writes.savepoint()
     }
 
-    /// Undoes the writes since a savepoint. All reads stay conditions of the commit. The savepoint can be used again,
-    /// and later ones can't.
+    /// Undoes the writes since a savepoint, including one that was rejected because it broke a limit. All reads stay
+    /// conditions of the commit. The savepoint can be used again, and later ones can't.
     ///
     /// # Errors
-    /// The transaction has failed or ended. Or the savepoint isn't one of its own any more, which fails it.
+    /// The transaction has conflicted or ended, or a write was rejected before the savepoint. Or the savepoint isn't
+    /// one of its own any more, which fails it.
     pub fn rollback_to(&self, savepoint: &Savepoint) -> Result<(), TransactError> {
-        self.change(|state| state.writes.rollback_to(savepoint))
+        let mut state = self.shared.state.lock();
+        state.check_is_open()?;
+        state.writes.rollback_to(savepoint).map_err(|unknown| state.fail(unknown))?;
+        state.check_goes_on()
     }
 
     /// What its writes, and the keys and ranges that it has read, count for against `TRANSACTION_BYTES_MAX`.
@@ -312,7 +329,7 @@ impl Transaction {
         if !self.shared.is_managed || self.shared.state.lock().has_ended {
             return Ok(());
         }
-        self.change(|_| Err(WriteError::Refused(MANAGED.into()).into()))
+        Err(self.shared.state.lock().fail(WriteError::Refused(MANAGED.into()).into()))
     }
 
     /// The state of a transaction that can go on.
@@ -321,31 +338,18 @@ impl Transaction {
         state.check_goes_on().map(|()| state)
     }
 
-    /// Changes the state. If that fails, or makes the transaction too large, so does every later call.
-    fn change<T>(
-        &self,
-        change: impl FnOnce(&mut State) -> Result<T, TransactError>,
-    ) -> Result<T, TransactError> {
-        let mut state = self.state()?;
-        let result = change(&mut state).and_then(|value| match state.writes.bytes() {
-            bytes if bytes > TRANSACTION_BYTES_MAX => {
-                Err(TransactError::of_limit(CommandError::TransactionTooLarge(bytes)))
-            }
-            _ => Ok(value),
-        });
-        result.inspect_err(|failure| state.failure = Some(failure.clone()))
-    }
-
     fn write(&self, change: Change) {
         const READ_ONLY: &str = "a snapshot's transaction can't write: use `Client::transact`";
-        let apply = |state: &mut State| match self.shared.snapshot {
-            Some(_) => Err(WriteError::Refused(READ_ONLY.into()).into()),
-            None => state.writes.apply(change),
-        };
-        // The next read, or the commit, tells of a failure.
-        if self.change(apply).is_err() {
-            self.shared.state.lock().has_lost_write = true;
+        let mut state = self.shared.state.lock();
+        // The next read, or the commit, reports a failure.
+        if state.check_goes_on().is_err() {
+            state.has_lost_write |= state.has_ended;
+        } else if self.shared.snapshot.is_some() {
+            state.writes.reject(WriteError::Refused(READ_ONLY.into()).into());
+        } else {
+            state.writes.apply(change);
         }
+        drop(state);
         self.shared.reader.maybe_renew();
     }
 
@@ -367,7 +371,10 @@ impl Transaction {
 
     /// After a conflict every later call fails, too.
     fn note<T>(&self, read: Result<T, TransactError>) -> Result<T, TransactError> {
-        if let Err(TransactError::Conflict) = read { self.change(|_| read) } else { read }
+        match read {
+            Err(TransactError::Conflict) => Err(self.shared.state.lock().fail(TransactError::Conflict)),
+            read => read,
+        }
     }
 
     pub(super) fn check_goes_on(&self) -> Result<(), TransactError> {
@@ -391,7 +398,7 @@ impl Transaction {
     ) -> Result<(KeyRange, Vec<Row>), TransactError> {
         let piece = {
             let writes = &mut self.state()?.writes;
-            match writes.first_piece(range, how.reverse) {
+            match writes.first_piece(range, how.reverse, self.mode != Mode::Unchecked) {
                 (piece, true) => return Ok((piece.clone(), writes.overlay(&piece, Vec::new(), how, limit)?)),
                 (piece, false) => Span::from(piece),
             }
@@ -442,8 +449,12 @@ impl Transaction {
     ) -> ControlFlow<Result<(), TransactError>, (Vec<Change>, SmallBytes)> {
         let mut state = self.shared.state.lock();
         let known = state.outcome.clone().filter(|it| it.is_err() || !state.has_lost_write);
-        if let Some(outcome) = known.or_else(|| state.check_goes_on().err().map(Err)) {
+        if let Some(outcome) = known {
             return ControlFlow::Break(outcome);
+        }
+        if let Err(failure) = state.check_goes_on() {
+            // The caller is told that nothing was written, so a clone mustn't roll back and commit after all.
+            return ControlFlow::Break(Err(state.fail(failure)));
         }
         (state.outcome, state.has_ended) = (commits.then_some(Ok(())), true);
         let Some(primary) = state.writes.primary().filter(|_| commits) else {
@@ -507,8 +518,9 @@ pub fn checked_key(key: &[u8]) -> Result<SmallBytes, CommandError> {
 
 impl fmt::Debug for Transaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = self.shared.state.lock();
         f.debug_struct("Transaction")
-            .field("failure", &self.shared.state.lock().failure)
+            .field("failure", &state.failure.as_ref().or(state.writes.rejection()))
             .finish_non_exhaustive()
     }
 }

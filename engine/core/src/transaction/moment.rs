@@ -14,6 +14,11 @@ use floe_raft::{Bug, Nanos, if_planted};
 use floe_shard::Route;
 use floe_shard::transaction::{Span, Token};
 
+/// A transaction that is in use renews a lock after this long, because leaders drop locks that seem abandoned.
+const RENEW_AFTER_NS: Nanos = 8_000_000_000;
+/// How often it looks for such locks.
+const RENEW_CHECK_NS: Nanos = 1_000_000_000;
+
 /// An optimistic lock. A shard gives a new one when a write has broken the last.
 pub(super) type LockId = (Route, Token);
 
@@ -23,6 +28,7 @@ struct Lock {
     /// Some other read may have been true only from then on.
     needed_until: Nanos,
     answered_at: Nanos,
+    renewed_at: Nanos,
     /// What `true_until` becomes if the round under way succeeds.
     validating: Option<Nanos>,
     /// The first thing that was read under it.
@@ -39,6 +45,7 @@ pub(super) struct Moment {
     /// The reads that were answered before this time have a moment in common.
     settled_before: Nanos,
     last_tick: Nanos,
+    next_renewal_check: Nanos,
 }
 
 impl Moment {
@@ -69,11 +76,22 @@ impl Moment {
             let first = first.clone();
             self.locks.insert(
                 at,
-                (id, Lock { true_until: 0, needed_until: 0, answered_at: 0, validating: None, first }),
+                (
+                    id,
+                    Lock {
+                        true_until: 0,
+                        needed_until: 0,
+                        answered_at: 0,
+                        renewed_at: 0,
+                        validating: None,
+                        first,
+                    },
+                ),
             );
             at
         });
         let own = &mut self.locks[at].1;
+        own.renewed_at = answered_at;
         // The lock was whole when this page was read. That says nothing of an answer that this one has passed.
         if own.answered_at < sent_at {
             (own.true_until, own.needed_until) = (until, self.true_from);
@@ -111,6 +129,24 @@ impl Moment {
         }
         let covered = if Bug::RoundCoversLateReads.is_planted() { self.last_tick } else { began };
         self.settled_before = self.settled_before.max(covered);
+    }
+
+    /// The locks that have to be renewed now. Only a shard's newest lock can still be whole.
+    pub(super) fn take_due_renewals(&mut self, now: Nanos) -> Vec<LockId> {
+        let mut due = Vec::new();
+        if now < self.next_renewal_check {
+            return due;
+        }
+        self.next_renewal_check = now + RENEW_CHECK_NS;
+        for of_shard in self.locks.chunk_by_mut(|(one, _), (other, _)| one.0 == other.0) {
+            if let Some((id, lock)) = of_shard.last_mut()
+                && now >= lock.renewed_at + RENEW_AFTER_NS
+            {
+                lock.renewed_at = now;
+                due.push(*id);
+            }
+        }
+        due
     }
 
     /// Forgets locks that the commit has dropped by writing a key of theirs. They need no release.

@@ -303,10 +303,16 @@ impl Reader {
         round.keep(result);
     }
 
-    /// Keeps the call's claims, if that is due.
+    /// Renews the call's claims and this attempt's optimistic locks, if that is due. Every read and write calls it, so
+    /// both last while the transaction is in use, even in shards that it doesn't return to.
     pub(super) fn maybe_renew(&self) {
         let port = &*self.caller.port;
-        let renewals = self.state.lock().place.renewals(port);
+        let mut state = self.state.lock();
+        let mut renewals = state.place.renewals(port);
+        for (route, lock) in state.moment.take_due_renewals(port.now()) {
+            renewals.push((route, LeaderRequest::Validate { reader: self.id, lock }));
+        }
+        drop(state);
         for (route, request) in renewals {
             port.ask_leader(route, request, port.now() + UNAWAITED_NS);
         }

@@ -11,8 +11,11 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 
-/// A part with more conditions and effects claims the one range that has them all.
-const SPANS_MAX: usize = 2048;
+/// The size of the keys that a commit claims in one shard. Its further keys stay unclaimed, because one range around
+/// them would also block keys that the client has no right to.
+const CLAIMED_BYTES_MAX: usize = 2 << 20;
+/// With more conditions than this, the leader doesn't test them while the commit waits.
+const TESTED_READS_MAX: usize = 2048;
 
 /// The claims of one commit.
 pub(super) struct Turn<'a> {
@@ -61,18 +64,15 @@ impl<'a> Turn<'a> {
     }
 
     fn claim(&self, ticket: Ticket, part: Part, is_locked: bool) -> Claim {
-        if part.checks.len() + part.changes.len() > SPANS_MAX {
-            let hull = part.hull().expect("the part has keys");
-            let written = (!part.changes.is_empty()).then(|| (hull.clone(), Access::Write));
-            return Claim {
-                ticket,
-                spans: written.into_iter().chain([(hull, Access::Read)]).collect(),
-                reads: Vec::new(),
-            };
-        }
         let locked = part.changes.iter().filter(|_| is_locked).map(|it| (it.span(), Access::Read));
-        let spans = part.spans().chain(locked).map(|(span, access)| (span.cloned(), access)).collect();
-        Claim { ticket, spans, reads: if self.is_of_transaction { part.checks } else { Vec::new() } }
+        let mut bytes = 0;
+        let affordable = part.spans().chain(locked).take_while(|(span, _)| {
+            bytes += span.size();
+            bytes <= CLAIMED_BYTES_MAX
+        });
+        let spans = affordable.map(|(span, access)| (span.cloned(), access)).collect();
+        let tests_reads = self.is_of_transaction && part.checks.len() <= TESTED_READS_MAX;
+        Claim { ticket, spans, reads: if tests_reads { part.checks } else { Vec::new() } }
     }
 
     /// The commit is over. If it has succeeded, that has ended its claims.

@@ -2,7 +2,7 @@
 
 use crate::error::{TransactError, WriteError};
 use floe_shard::command::number;
-use floe_shard::transaction::{Change, RANGE_DELETES_MAX, Reads, SmallBytes, Span};
+use floe_shard::transaction::{Change, RANGE_DELETES_MAX, Reads, SmallBytes, Span, TRANSACTION_BYTES_MAX};
 use floe_shard::{CommandError, KeyRange, Row, Versioned};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -26,6 +26,7 @@ struct Mark {
     deleted: usize,
     primary: Option<SmallBytes>,
     bytes: usize,
+    rejection: Option<TransactError>,
 }
 
 type Stored = (SmallBytes, u64, SmallBytes);
@@ -38,6 +39,8 @@ pub(super) struct WriteSet {
     /// The first key that was written.
     primary: Option<SmallBytes>,
     bytes: usize,
+    /// Why a write was rejected. The set is incomplete until it is rolled back to before that write.
+    rejection: Option<TransactError>,
     /// From old to new.
     savepoints: Vec<Weak<Mark>>,
     /// The effects that keys had before each write since the oldest savepoint.
@@ -57,8 +60,29 @@ impl WriteSet {
         self.primary.clone()
     }
 
-    pub(super) fn apply(&mut self, change: Change) -> Result<(), TransactError> {
-        change.check().map_err(TransactError::of_limit)?;
+    pub(super) fn rejection(&self) -> Option<&TransactError> {
+        self.rejection.as_ref()
+    }
+
+    pub(super) fn reject(&mut self, reason: TransactError) {
+        self.rejection.get_or_insert(reason);
+    }
+
+    /// Adds a write, or notes why it is rejected.
+    pub(super) fn apply(&mut self, change: Change) {
+        if let Err(reason) = self.try_apply(change) {
+            self.reject(reason);
+        } else if self.bytes > TRANSACTION_BYTES_MAX {
+            self.reject(TransactError::of_limit(CommandError::TransactionTooLarge(self.bytes)));
+        }
+    }
+
+    fn try_apply(&mut self, change: Change) -> Result<(), TransactError> {
+        match change.check() {
+            // There is nothing to delete, as with `Client::delete_range`.
+            Err(CommandError::EmptyRange) => return Ok(()),
+            checked => checked.map_err(TransactError::of_limit)?,
+        }
         let (Span::Key(key) | Span::Range(key, _)) = change.span().cloned();
         self.primary.get_or_insert_with(|| key.clone());
         let change = match (change, self.by_key.get(&key)) {
@@ -106,8 +130,13 @@ impl WriteSet {
 
     pub(super) fn savepoint(&mut self) -> Savepoint {
         self.drop_dead_savepoints();
-        let (replaced, deleted) = (self.replaced.len(), self.deleted.len());
-        let mark = Arc::new(Mark { replaced, deleted, primary: self.primary(), bytes: self.bytes });
+        let mark = Arc::new(Mark {
+            replaced: self.replaced.len(),
+            deleted: self.deleted.len(),
+            primary: self.primary(),
+            bytes: self.bytes,
+            rejection: self.rejection.clone(),
+        });
         self.savepoints.push(Arc::downgrade(&mark));
         Savepoint(mark)
     }
@@ -125,6 +154,7 @@ impl WriteSet {
         self.deleted.truncate(mark.deleted);
         self.emptied.clear();
         (self.primary, self.bytes) = (mark.primary.clone(), mark.bytes);
+        self.rejection.clone_from(&mark.rejection);
         Ok(())
     }
 
@@ -168,10 +198,18 @@ impl WriteSet {
     }
 
     /// A scan's first stretch, and whether all its stored rows are hidden, so that it needn't be read.
-    pub(super) fn first_piece(&mut self, range: &KeyRange, reverse: bool) -> (KeyRange, bool) {
+    ///
+    /// A stretch that was read earlier counts only if the scan `is_checked`. A row that has appeared there since then
+    /// fails the commit, but an unchecked scan has to show it.
+    pub(super) fn first_piece(
+        &mut self,
+        range: &KeyRange,
+        reverse: bool,
+        is_checked: bool,
+    ) -> (KeyRange, bool) {
         self.maybe_note_emptied();
-        let deleted =
-            self.deleted.iter().chain(&self.emptied).filter_map(|it| Span::from(it.clone()).clip(range));
+        let emptied = self.emptied.iter().filter(|_| is_checked);
+        let deleted = self.deleted.iter().chain(emptied).filter_map(|it| Span::from(it.clone()).clip(range));
         let nearest = if reverse {
             deleted.max_by_key(|it| (it.end.is_empty(), it.end.clone()))
         } else {

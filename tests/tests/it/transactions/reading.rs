@@ -3,7 +3,7 @@
 use super::cluster;
 use crate::api::clients;
 use crate::fixture::{block_on, eventually, holds, side_by_side, start_cluster};
-use floe::{Bytes, Client, KeyRange, ReadError, ScanOptions, TransactError, WriteBatch};
+use floe::{Bytes, Client, KeyRange, ReadError, ScanOptions, TransactError, Transaction, WriteBatch};
 
 /// Writes rows into two shards, each with its key as its value.
 fn fill(client: &Client, rows: usize) -> Vec<Bytes> {
@@ -72,6 +72,67 @@ fn a_rollback_keeps_its_reads_and_an_unchecked_read_is_no_condition() {
         client.put_blocking(changed, "").unwrap();
         assert_eq!((tx.commit_blocking(), client.get_blocking("undone")), (outcome, Ok(None)));
     }
+}
+
+#[test]
+fn a_rollback_undoes_a_rejected_write_only_if_that_came_after_the_savepoint() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1);
+    let statements: [fn(&Transaction); 5] = [
+        |tx| tx.put(vec![b'k'; floe::KEY_BYTES_MAX + 1], ""),
+        |tx| tx.put("row", vec![0; floe::VALUE_BYTES_MAX + 1]),
+        |tx| (0..5).for_each(|at| tx.put(format!("row{at}"), vec![0; floe::VALUE_BYTES_MAX])),
+        |tx| (0..300).for_each(|at| tx.delete_range(format!("{at:03}/"), format!("{at:03}0"))),
+        |tx| tx.add("earlier", 1),
+    ];
+    for (number, statement) in statements.into_iter().enumerate() {
+        let value = Bytes::from(format!("statement {number}"));
+        let tx = client.begin();
+        tx.put("earlier", &value);
+        let before = tx.savepoint();
+        statement(&tx);
+        tx.put("undone", "");
+        let rejection = tx.get_blocking("earlier").unwrap_err();
+        assert_eq!(tx.rollback_to(&tx.savepoint()), Err(rejection.clone()));
+        tx.rollback_to(&before).unwrap();
+        tx.commit_blocking().unwrap();
+        assert_eq!(client.get_many_blocking(["earlier", "undone"]).unwrap(), [Some(value), None]);
+
+        // A commit that has failed is final.
+        let tx = client.begin();
+        tx.put("earlier", "never");
+        let before = tx.savepoint();
+        statement(&tx);
+        let failure = tx.clone().commit_blocking().unwrap_err();
+        assert_eq!(tx.rollback_to(&before), Err(failure.clone()));
+        assert_eq!(tx.commit_blocking(), Err(failure));
+    }
+}
+
+#[test]
+fn deleting_an_empty_range_does_nothing() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1);
+    client.put_blocking("log/7", "kept").unwrap();
+    for (start, end) in [("log/7", "log/7"), ("log/8", "log/6")] {
+        let tx = client.begin();
+        tx.delete_range(start, end);
+        tx.put("start", start);
+        tx.commit_blocking().unwrap();
+        let values = client.get_many_blocking(["log/7", "start"]).unwrap();
+        assert_eq!(values, [Some("kept".into()), Some(start.into())]);
+    }
+}
+
+#[test]
+fn an_unchecked_scan_sees_a_new_row_where_an_earlier_scan_found_none() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1);
+    let tx = client.begin();
+    assert_eq!(tx.scan_blocking(ScanOptions::prefix("jobs/")), Ok(Vec::new()));
+    client.put_blocking("jobs/1", "").unwrap();
+    assert_eq!(tx.unchecked().scan_blocking(ScanOptions::prefix("jobs/")).unwrap().len(), 1);
+    assert_eq!(tx.scan_blocking(ScanOptions::prefix("jobs/")), Ok(Vec::new()));
 }
 
 #[test]
