@@ -1,4 +1,5 @@
-//! A leader tells a transaction for how long the rows that it reads have been unchanged. That age must never be too high.
+//! A leader tells a transaction for how long the rows that it reads have been unchanged.
+//! That age must never be too high.
 
 use crate::cluster::{Cluster, MS};
 use crate::{S1, fill, others, small_logs};

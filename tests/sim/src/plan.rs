@@ -457,7 +457,8 @@ impl Plan {
     }
 
     /// Runs all features together, on a plan that has merges. Watches and expiry continue through several recoveries
-    /// and through the version jumps of restores. Replicas are corrupted amid transactions, and a founder upgrades late.
+    /// and through the version jumps of restores. Replicas are corrupted amid transactions, and a founder is
+    /// upgraded late.
     pub fn combine(&mut self) {
         self.combines = true;
         self.spoils_states = true;

@@ -12,8 +12,8 @@
 //! `backup` is of that cluster. `embedded` is a node without an address, after a transaction.
 //!
 //! `891da4f.tar.gz` is of the fourth release. `cluster` has the same rows in compressed tables, a TTL, a watch and
-//! transactions in its logs. It has recovered from the loss of a fourth node, and its nodes were killed. `cursor` is from
-//! a watch of `z/`, before the last write there. `backup` is of that cluster.
+//! transactions in its logs. It has recovered from the loss of a fourth node, and its nodes were killed. `cursor` is
+//! from a watch of `z/`, before the last write there. `backup` is of that cluster.
 
 use crate::fixture::{
     GUARD, Process, address, await_cluster, await_rest, drain, floe, join, join_at, lacks_io_uring,
