@@ -5,9 +5,12 @@
 //! burst costs whoever hands it in one system call, and short tasks are done by the threads that run already. Tasks
 //! that wait for the disk still get a thread each.
 //!
+//! No thread gets a lower priority. Beside a busy application, a thread at nice 19 gets about 1% of a CPU, and callers
+//! end up waiting for all background work: for the memory that it frees, or for a lock that it holds. A thread also
+//! can't raise its priority again, and the threads that it starts inherit it. Background work is rate limited instead.
+//!
 //! The queue has no bound of its own: whoever hands work in bounds it.
 
-use crate::sys;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::collections::VecDeque;
 use std::io;
@@ -25,21 +28,12 @@ type Task = Box<dyn FnOnce() + Send>;
 pub struct Pool {
     name: String,
     threads_max: usize,
-    priority: Priority,
     /// The processors of the thread that made the pool. A pinned core would else pass its own one on.
     processors: Option<CpuSet>,
-    /// Not parking_lot's, which hands a lock over to a thread that waits. A core would then wait until a thread of low
-    /// priority has run.
+    /// Not parking_lot's, which hands a lock over to a thread that waits. A core would then wait until that thread has
+    /// been scheduled.
     state: Mutex<State>,
     changed: Condvar,
-}
-
-/// How a pool's threads are scheduled.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Priority {
-    Normal,
-    /// Everything else runs first. A busy machine can keep such a thread waiting for seconds.
-    Low,
 }
 
 #[derive(Default)]
@@ -63,16 +57,9 @@ impl State {
 }
 
 impl Pool {
-    pub fn new(name: impl Into<String>, threads_max: usize, priority: Priority) -> Arc<Self> {
+    pub fn new(name: impl Into<String>, threads_max: usize) -> Arc<Self> {
         let (name, processors) = (name.into(), sched_getaffinity(None).ok());
-        Arc::new(Self {
-            name,
-            threads_max,
-            priority,
-            processors,
-            state: Mutex::default(),
-            changed: Condvar::new(),
-        })
+        Arc::new(Self { name, threads_max, processors, state: Mutex::default(), changed: Condvar::new() })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -145,11 +132,6 @@ impl Pool {
         if let Some(Err(error)) = self.processors.as_ref().map(|all| sched_setaffinity(None, all)) {
             tracing::debug!(%error, "a thread keeps the processors of the one that started it");
         }
-        if self.priority == Priority::Low
-            && let Err(error) = sys::lower_priority()
-        {
-            tracing::debug!(%error, "a thread keeps its priority");
-        }
         self.lock().is_calling = false;
         while let Some(task) = self.next_task() {
             if catch_unwind(AssertUnwindSafe(task)).is_err() {
@@ -208,13 +190,14 @@ impl Pool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sys;
     use std::sync::mpsc::channel;
 
     const GUARD: Duration = Duration::from_secs(30);
 
     #[test]
     fn an_idle_thread_ends_and_the_next_task_gets_a_new_one() {
-        let (pool, (ran, runs)) = (Pool::new("test", 1, Priority::Normal), channel());
+        let (pool, (ran, runs)) = (Pool::new("test", 1), channel());
         let threads = [(); 2].map(|()| {
             let ran = ran.clone();
             pool.run(move || ran.send(thread::current().id()).unwrap()).unwrap();
@@ -231,7 +214,7 @@ mod tests {
 
     #[test]
     fn no_task_waits_behind_another_while_a_thread_may_be_started() {
-        let (pool, (ran, runs)) = (Pool::new("test", 4, Priority::Normal), channel());
+        let (pool, (ran, runs)) = (Pool::new("test", 4), channel());
         for at_once in [1, 4, 2, 4].repeat(50) {
             let all_run = Arc::new(std::sync::Barrier::new(at_once));
             for _ in 0..at_once {
@@ -245,7 +228,7 @@ mod tests {
 
     #[test]
     fn threads_that_a_pinned_core_starts_may_use_all_processors() {
-        let (pool, (ran, runs)) = (Pool::new("test", 1, Priority::Normal), channel());
+        let (pool, (ran, runs)) = (Pool::new("test", 1), channel());
         let all = sched_getaffinity(None).unwrap();
         let core = thread::spawn(move || {
             sys::pin(rustix::thread::sched_getcpu()).unwrap();

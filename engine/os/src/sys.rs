@@ -155,12 +155,6 @@ pub(crate) fn raw_clock_ns() -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// Lets everything else run before the calling thread.
-pub(crate) fn lower_priority() -> io::Result<()> {
-    // On Linux, no id means the calling thread alone.
-    Ok(rustix::process::setpriority_process(None, 19)?)
-}
-
 /// Soft limit of locked memory in bytes; `u64::MAX` = none.
 pub fn locked_memory_max() -> u64 {
     getrlimit(Resource::Memlock).current.unwrap_or(u64::MAX)

@@ -1,5 +1,4 @@
-//! Blocking file calls on a few threads, for everything but the direct writes of the log. The threads have a low
-//! priority, unless the log or a caller waits for them.
+//! Blocking file calls on a few threads, for everything but the direct writes of the log.
 //!
 //! What may take long has threads of its own, so that nothing waits behind it: a flush, which keeps to a rate, must
 //! hold up neither a reader nor the log's next segment. What is written is synced piece by piece: tens of megabytes
@@ -13,7 +12,7 @@ use crate::files;
 use crate::mailbox::Mailbox;
 use crate::open_files;
 use crossbeam_queue::SegQueue;
-use floe_os::pool::{Pool, Priority};
+use floe_os::pool::Pool;
 use floe_os::sys;
 use floe_shard::Dump;
 use floe_wal::disk::{DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId};
@@ -108,15 +107,6 @@ impl Kind {
         }
     }
 
-    /// Normal if the log may wait for such calls: for a segment, or for the flush that frees one. Callers wait for
-    /// reads, and on a busy machine a thread of low priority gets a processor only every few hundred milliseconds.
-    fn priority(self) -> Priority {
-        match self {
-            Self::File | Self::Create | Self::Write | Self::Save | Self::Read => Priority::Normal,
-            Self::Remove | Self::Long => Priority::Low,
-        }
-    }
-
     fn threads(self) -> usize {
         match self {
             Self::File | Self::Create | Self::Write | Self::Remove | Self::Long => 1,
@@ -131,8 +121,7 @@ impl Kind {
 impl Background {
     /// Results wake the core through its mailbox.
     pub(super) fn new(name: &str, root: &Path, mailbox: &Arc<Mailbox>) -> Self {
-        let pools = Kind::ALL
-            .map(|kind| Pool::new(format!("{name}-io{}", kind as u8), kind.threads(), kind.priority()));
+        let pools = Kind::ALL.map(|kind| Pool::new(format!("{name}-io{}", kind as u8), kind.threads()));
         let disk = Disk { root: root.to_owned(), ..Disk::default() };
         Self { pools, shared: Arc::new(Shared { disk, done: SegQueue::new(), mailbox: Arc::clone(mailbox) }) }
     }

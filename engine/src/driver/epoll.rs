@@ -8,7 +8,7 @@ use super::CoreSetup;
 use super::proactor::{self, Completion, DiskWrite, Proactor, Work};
 use crossbeam_queue::SegQueue;
 use floe_core::tuning::FRAMES_IN_FLIGHT_MAX;
-use floe_os::pool::{Pool, Priority};
+use floe_os::pool::Pool;
 use floe_os::sys;
 use floe_os::sys::poll;
 use floe_os::sys::poll::{Bell, Epoll, Interest};
@@ -30,7 +30,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 /// Starts a core; see [`super::spawn`].
 pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
     let name = format!("{}-log", setup.thread_name());
-    let writers = Pool::new(name, FRAMES_IN_FLIGHT_MAX as usize, Priority::Normal);
+    let writers = Pool::new(name, FRAMES_IN_FLIGHT_MAX as usize);
     proactor::spawn(setup, || {
         Poller::new(writers).map_err(|error| io::Error::other(format!("setting epoll up: {error}")))
     })

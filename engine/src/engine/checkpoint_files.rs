@@ -11,7 +11,7 @@ use crate::files;
 use floe_core::views::read_cell::ReadCells;
 use floe_core::worker::MachineFactory;
 use floe_os::clock;
-use floe_os::pool::{Pool, Priority};
+use floe_os::pool::Pool;
 use floe_shard::transaction::Checkpoint;
 use floe_shard::{DumpHead, StateMachine, StateView, encode_dump, open_dump};
 use parking_lot::Mutex;
@@ -41,7 +41,7 @@ pub(super) struct CheckpointFiles {
 impl CheckpointFiles {
     /// Opens the checkpoints that an earlier start has saved. Call it before any tree is made or removed.
     pub(super) fn open(node_dir: &Path, cells: &Arc<ReadCells>, machines: &MachineFactory) -> Arc<Self> {
-        let threads = Pool::new("floe-checkpoint", THREADS_MAX, Priority::Normal);
+        let threads = Pool::new("floe-checkpoint", THREADS_MAX);
         let files = Arc::new(Self {
             dir: node_dir.join(DIR),
             is_dir_durable: AtomicBool::new(false),

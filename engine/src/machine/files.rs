@@ -17,7 +17,7 @@ use super::{Files, Machine, Result, Task};
 use crate::files::{if_found, sync};
 use bytes::Bytes;
 use floe_os::clock::random;
-use floe_os::pool::{Pool, Priority};
+use floe_os::pool::Pool;
 use floe_shard::{Dump, DumpHead, Job, JobDone, ShardId, Stage, encode_dump_with, open_dump_with};
 use parking_lot::Mutex;
 use std::fs::{self, File};
@@ -52,7 +52,7 @@ struct Root {
 
 impl<M: Files> FileStore<M> {
     pub(super) fn new(dir: PathBuf) -> Arc<Self> {
-        let (prefix, deleter) = (random_name(), Pool::new("floe-files", 1, Priority::Low));
+        let (prefix, deleter) = (random_name(), Pool::new("floe-files", 1));
         Arc::new(Self {
             root: Arc::new(Root { dir: std::path::absolute(&dir).unwrap_or(dir), prefix, deleter }),
             flush: M::flush,

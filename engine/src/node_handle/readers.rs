@@ -14,7 +14,7 @@ use floe_core::op::{Op, Reply};
 use floe_core::routing::slot::Slot;
 use floe_core::views::read_cell::ReadCells;
 use floe_os::clock;
-use floe_os::pool::{Pool, Priority};
+use floe_os::pool::Pool;
 use floe_raft::Nanos;
 use floe_shard::StateView;
 use floe_shard::request::{BusyReason, Query, Refusal};
@@ -72,12 +72,8 @@ impl Readers {
     pub(crate) fn new(cells: &Arc<ReadCells>, reads_max: usize, cores: u16) -> Arc<Self> {
         Arc::new(Self {
             cells: cells.clone(),
-            threads: Pool::new(
-                "floe-read",
-                CORE_THREADS_MIN.max(THREADS_MAX / usize::from(cores)),
-                Priority::Normal,
-            ),
-            watchdog: Pool::new("floe-read-watch", 1, Priority::Normal),
+            threads: Pool::new("floe-read", CORE_THREADS_MIN.max(THREADS_MAX / usize::from(cores))),
+            watchdog: Pool::new("floe-read-watch", 1),
             reads_max,
             reads: Mutex::default(),
         })

@@ -33,7 +33,7 @@ use crate::tuning::Tuner;
 use floe_core::metrics::CoreMetrics;
 use floe_core::placement::ClusterVersion;
 use floe_core::protocol::codec::{Info, ReplicaStatus, encode_info};
-use floe_os::pool::{Pool, Priority};
+use floe_os::pool::Pool;
 use floe_os::{clock, sys};
 use floe_raft::Nanos;
 use floe_shard::NodeId;
@@ -154,9 +154,9 @@ impl Gateway {
             tuner,
             keyring,
             sessions: Mutex::default(),
-            helpers: Pool::new("floe-helper", HELPERS_PER_CORE * usize::from(config.cores), Priority::Normal),
-            checkers: Pool::new("floe-check", 1 + usize::from(config.cores), Priority::Normal),
-            clerks: Pool::new("floe-clerk", CLERKS, Priority::Normal),
+            helpers: Pool::new("floe-helper", HELPERS_PER_CORE * usize::from(config.cores)),
+            checkers: Pool::new("floe-check", 1 + usize::from(config.cores)),
+            clerks: Pool::new("floe-clerk", CLERKS),
         })
     }
 

@@ -1,15 +1,15 @@
 //! [`Compactors`]: the threads that merge the runs of a node's trees.
 //!
 //! Each step goes to the tree with the most runs. A tree in which they pile up takes no flushes, and so holds up the
-//! log of all shards of its core. Compactors have the lowest priority, which a thread can't leave again. So other
-//! threads, of normal priority, step in as soon as writers are slowed.
+//! log of all shards of its core. The regular compactors may all be busy with long, rate-limited merges, so extra
+//! threads step in as soon as writers are slowed.
 
 #[cfg(test)]
 mod tests;
 
 use super::stores::Home;
 use super::tree::{Step, Tree};
-use floe_os::pool::{Pool, Priority};
+use floe_os::pool::Pool;
 use parking_lot::{Condvar, Mutex};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,10 +39,10 @@ pub(super) struct Compactors {
 impl Compactors {
     pub(super) fn new(threads: usize) -> Arc<Self> {
         Arc::new(Self {
-            threads: Pool::new("floe-compact", threads, Priority::Low),
+            threads: Pool::new("floe-compact", threads),
             threads_left: Mutex::new(threads),
             due: Due::default(),
-            urgent_threads: Pool::new("floe-catch-up", threads, Priority::Normal),
+            urgent_threads: Pool::new("floe-catch-up", threads),
             urgent: Mutex::default(),
             watched: Mutex::default(),
             failures: AtomicU64::new(0),

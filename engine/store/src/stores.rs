@@ -1,7 +1,7 @@
 //! What the durable stores of a node share: memory for memtables, caches, the directory that the trees lie in, and the
-//! threads that compact and clean up behind them. Cleaning up has a thread of its own: memtables that were flushed
-//! count against the budget until they are freed, which must not wait for a compaction of seconds. No thread starts
-//! before it has work, and only compactors stay when they are idle.
+//! threads that compact and clean up behind them. Flushed memtables count against the budget until they are freed,
+//! so the thread that frees them has no other work. No thread starts before it has work, and only compactors stay
+//! when they are idle.
 //!
 //! Each shard has a tree of its own, so destroying a shard removes a directory, and installing a leader's snapshot
 //! swaps one tree for another. Trees lie in `store/t<number>`. New numbers begin above all that lie there at start, and
@@ -17,12 +17,11 @@ use super::removal;
 use super::tree::{Lag, Scrub, Step, Tables, Tree, TreeResources};
 use crate::{Compaction, LsmSettings};
 use floe_os::latency::Latency;
-use floe_os::pool::{Pool, Priority};
+use floe_os::pool::Pool;
 use floe_os::space::Needs;
 use floe_raft::Bug;
 use floe_shard::ShardId;
 use parking_lot::Mutex;
-use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -37,15 +36,6 @@ const DIR: &str = "store";
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// So many trees can be opened at a time, at most.
 const CLAIM_LOCKS: usize = 251;
-
-/// What is cleaned up.
-enum Task {
-    RemoveStaged(PathBuf),
-    /// Drops something big: freeing a memtable takes milliseconds, which its holder shouldn't spend.
-    Drop(Box<dyn Any + Send>),
-    /// Looks for gaps, which takes milliseconds as well.
-    Look(Arc<Lookout>),
-}
 
 /// The stores of a node.
 pub struct Stores {
@@ -63,6 +53,9 @@ pub struct Stores {
     claims: Vec<Mutex<BTreeMap<u64, ShardId>>>,
     scrub: Arc<Scrub>,
     staging_folders: Arc<Folders>,
+    /// Frees memtables. Writers wait for it when the write buffer is full.
+    deallocator: Arc<Pool>,
+    /// Looks for gaps and removes staged tables.
     cleanup: Arc<Pool>,
     /// Removes trees, each of which takes seconds.
     tree_remover: Arc<Pool>,
@@ -127,8 +120,9 @@ impl Stores {
             apply_latency: Latency::default(),
             next: AtomicU64::new(strays.last().map_or(1, |last| last + 1)),
             strays: Mutex::new(strays),
-            cleanup: Pool::new("floe-store", 1, Priority::Low),
-            tree_remover: Pool::new("floe-trees", 1, Priority::Normal),
+            deallocator: Pool::new("floe-free", 1),
+            cleanup: Pool::new("floe-store", 1),
+            tree_remover: Pool::new("floe-trees", 1),
             compactors: Compactors::new(compactors),
         });
         Ok((stores.clone(), Janitor { stores }))
@@ -210,7 +204,10 @@ impl Stores {
 
     /// Removes some staging folders, by their shards and the time since their use.
     pub(super) fn remove_staged(&self, goes: impl Fn(ShardId, Duration) -> bool) {
-        self.staging_folders.take(goes).into_iter().for_each(|path| self.hand_over(Task::RemoveStaged(path)));
+        for path in self.staging_folders.take(goes) {
+            // Without a thread the folder stays until the next start.
+            let _ = self.cleanup.run(move || removal::remove_at_once(&path));
+        }
     }
 
     fn path(&self, number: u64) -> PathBuf {
@@ -236,19 +233,21 @@ impl Stores {
         self.compactors.compact(home);
     }
 
-    /// Drops something big on the thread that cleans up.
+    /// Drops something big in the background, because freeing a memtable takes milliseconds.
     pub(super) fn free(&self, what: impl Send + 'static) {
-        self.hand_over(Task::Drop(Box::new(what)));
+        // Without a thread it is dropped here.
+        let _ = self.deallocator.run(move || drop(what));
     }
 
-    /// Looks for gaps on the thread that cleans up.
+    /// Looks for gaps in the background.
     pub(super) fn look(&self, lookout: &Arc<Lookout>) {
-        self.hand_over(Task::Look(lookout.clone()));
-    }
-
-    fn hand_over(&self, task: Task) {
-        // Without a thread the task is dropped here, and strays wait for the next start.
-        let _ = self.cleanup.run(move || clean_up(task));
+        let lookout = lookout.clone();
+        let _ = self.cleanup.run(move || {
+            // Gaps only speed up scans, and the tree itself reports files that can't be read.
+            if let Err(error) = lookout.look() {
+                tracing::debug!(%error, "cannot look for ranges of deleted rows");
+            }
+        });
     }
 }
 
@@ -338,20 +337,9 @@ impl Drop for Janitor {
         self.stores.scrub.stop();
         self.stores.compactors.finish();
         self.stores.cleanup.finish();
+        self.stores.deallocator.finish();
         self.stores.shared.files.remover.finish();
         self.stores.tree_remover.finish();
-    }
-}
-
-fn clean_up(task: Task) {
-    match task {
-        Task::RemoveStaged(path) => removal::remove_at_once(&path),
-        Task::Drop(what) => drop(what),
-        Task::Look(lookout) => {
-            if let Err(error) = lookout.look() {
-                tracing::error!(%error, "deleted rows can't be read");
-            }
-        }
     }
 }
 

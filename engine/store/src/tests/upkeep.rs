@@ -70,3 +70,19 @@ fn the_strain_grows_with_the_runs_that_wait_and_ends_with_their_merge() {
     assert!(strains.windows(2).all(|pair| pair[1] - pair[0] < 32), "{strains:?}");
     assert!(store.compact_now() && store.strain() == 0);
 }
+
+#[test]
+fn memtables_are_freed_at_the_priority_of_the_writers_that_wait_for_them() {
+    struct ReportsPriority(std::sync::mpsc::Sender<i32>);
+    impl Drop for ReportsPriority {
+        fn drop(&mut self) {
+            self.0.send(rustix::process::getpriority_process(None).unwrap()).unwrap();
+        }
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _janitor) = stores(dir.path());
+    let (sender, priorities) = std::sync::mpsc::channel();
+    drop(ReportsPriority(sender.clone()));
+    stores.free(ReportsPriority(sender));
+    assert_eq!(priorities.recv(), priorities.recv());
+}

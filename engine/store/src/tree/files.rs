@@ -13,7 +13,7 @@ use crate::LsmSettings;
 use crate::format::Place;
 use arc_swap::ArcSwap;
 use floe_os::clock;
-use floe_os::pool::{Pool, Priority};
+use floe_os::pool::Pool;
 use parking_lot::{Mutex, RwLock};
 use quick_cache::UnitWeighter;
 use rustc_hash::FxBuildHasher;
@@ -85,7 +85,7 @@ impl Files {
                 <_>::default(),
             ),
             next_id: AtomicU64::new(0),
-            remover: Pool::new("floe-remove", 1, Priority::Normal),
+            remover: Pool::new("floe-remove", 1),
             page_cache: PageCache::default(),
             trees: Mutex::default(),
             damage_count: AtomicU64::new(0),

@@ -26,7 +26,7 @@ const SCANNED_BYTES_MIN: u64 = 16 << 20;
 pub(crate) struct Lag(pub(crate) u8);
 
 impl Lag {
-    /// From here on writers are slowed, so merges get neither a low priority nor a limited rate.
+    /// From here on writers are slowed, so merges get extra threads and no rate limit.
     const URGENT: u8 = 4;
     /// That of a tree which takes no flush.
     const MAX: u8 = (RUNS_MAX - RUNS_CROWDED) as u8 + Self::URGENT;

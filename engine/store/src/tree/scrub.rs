@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::files::Files;
 use super::{Tables, verify};
-use floe_os::pool::{Pool, Priority};
+use floe_os::pool::Pool;
 
 const CURSOR: &str = "scrub";
 /// A round has at least so many steps, which lie at most so far apart.
@@ -59,7 +59,7 @@ impl Scrub {
         let anywhere = || (UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64).reverse_bits();
         let (period, cursor) = (Duration::MAX, saved.unwrap_or_else(anywhere));
         let plan = Plan { period, cursor, stepped_at: now, saved_at: now, is_stepping: false, stops: false };
-        let thread = Pool::new("floe-scrub", 1, Priority::Low);
+        let thread = Pool::new("floe-scrub", 1);
         Arc::new(Self { files: files.clone(), path, thread, plan: plan.into(), stopped: Condvar::new() })
     }
 
