@@ -82,6 +82,7 @@ pub mod ids;
 pub mod kinds;
 mod leader_request;
 mod leadership;
+mod log_throttle;
 mod machine;
 mod multi_raft;
 mod outbox;
@@ -123,6 +124,8 @@ pub use ids::{CoreAddr, Epoch, NodeId, Route, ShardId};
 pub use leader_request::{LeaderReply, LeaderRequest};
 #[doc(hidden)]
 pub use leadership::{Fitness, Liveness, support};
+#[doc(hidden)]
+pub use log_throttle::LogThrottle;
 pub use machine::{
     BadPayload, CommandResult, Dump, DumpHead, Fetched, Job, JobDone, MEMORY_DUMP_MAGIC, MEMORY_KIND,
     MemoryStore, Pressure, QueryResult, RowTree, Rows, Stage, StateMachine, StateView, StoredKey, View,

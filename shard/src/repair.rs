@@ -13,6 +13,9 @@
 //! A replica is the *last resort* if it finds no sound leader and nobody to hand over to. It then leads and serves what
 //! it can, unless its state is *lost*: missing, or known to be wrong.
 //!
+//! A replica whose files fail with I/O errors also gives up leading and serving reads, under the same rules. But its
+//! state is intact, so it keeps applying, asks for no snapshot, and returns to normal when the errors clear.
+//!
 //! Damage isn't noted on the disk. After a restart it is found again.
 //!
 //! Invariants:
@@ -38,6 +41,8 @@ use crate::table::Table;
 const UNLED_TIMEOUTS: u64 = 3;
 /// Election timeouts for which a replica isn't asked again that couldn't help.
 const UNABLE_TIMEOUTS: u64 = 20;
+/// I/O errors that last this long make the whole core leave leading to others.
+const PERSISTENT_AFTER_NS: Nanos = 3_000_000_000;
 /// The replicas that wait for a repair may fill this part of the core's memory for logs.
 const LOG_PART: usize = 8;
 
@@ -72,15 +77,32 @@ pub enum RepairEvent {
     Found(ShardId, String),
     /// It was replaced.
     Repaired(ShardId),
+    /// The files of the shard's replica have begun to fail with this I/O error.
+    IoErrorsBegan(ShardId, String),
+    /// They work again.
+    IoErrorsCleared(ShardId),
     /// For [`crate::MultiRaft::receive_repair`] on that core.
     Send(CoreAddr, RepairMessage),
+}
+
+/// How badly a replica is impaired, the mildest first.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Severity {
+    /// Its files fail with I/O errors, but are not known to be corrupt.
+    #[default]
+    IoErrors,
+    /// Parts of its state can't be read.
+    Corrupt,
+    /// Its state is missing, or known to be wrong.
+    Lost,
 }
 
 /// What is wrong with a replica, and how far its repair is.
 #[derive(Default)]
 pub(crate) struct Damage {
     reason: String,
-    is_lost: bool,
+    severity: Severity,
+    found_at: Nanos,
     is_last_resort: bool,
     /// It applies nothing, so that the leader's snapshot won't be behind it.
     awaits_snapshot: bool,
@@ -94,7 +116,7 @@ pub(crate) struct Damage {
     offered: BTreeMap<ReplicaId, Nanos>,
 }
 
-/// The damaged replicas of one core.
+/// The replicas of one core that are damaged or have I/O errors.
 #[derive(Default)]
 pub(crate) struct Repairs {
     slots: BTreeSet<usize>,
@@ -108,31 +130,66 @@ impl Repairs {
         self.slots.iter().copied()
     }
 
-    /// The replica is damaged. The first reason stays.
+    /// Whether a replica has had I/O errors for so long that they are unlikely to be transient.
+    pub(crate) fn has_persistent_io_errors(&self, table: &Table) -> bool {
+        let mut all = self.slots().filter_map(|slot| table[slot].work.damage.as_ref());
+        all.any(|it| it.severity == Severity::IoErrors && table.now() >= it.found_at + PERSISTENT_AFTER_NS)
+    }
+
+    /// The replica is impaired. The first reason stays, except that corruption replaces an I/O error.
     pub(crate) fn note(
         &mut self,
         slot: usize,
         reason: String,
-        is_lost: bool,
+        severity: Severity,
         peers: &Peers,
         table: &mut Table,
         outbox: &mut Outbox,
     ) {
-        let (led_at, replica) = (table.now(), &mut table[slot]);
-        if self.slots.insert(slot) {
+        let now = table.now();
+        let replica = &mut table[slot];
+        let is_new = self.slots.insert(slot);
+        let is_first_damage = severity > Severity::IoErrors && !replica.is_damaged();
+        if is_first_damage {
             self.events.push(RepairEvent::Found(replica.shard, reason.clone()));
+        } else if is_new {
+            self.events.push(RepairEvent::IoErrorsBegan(replica.shard, reason.clone()));
         }
-        let new = || Box::new(Damage { reason, led_at, ..Damage::default() });
-        replica.work.damage.get_or_insert_with(new).is_lost |= is_lost;
+        let new = || Box::new(Damage { found_at: now, led_at: now, ..Damage::default() });
+        let damage = replica.work.damage.get_or_insert_with(new);
+        damage.severity = damage.severity.max(severity);
+        if is_new || is_first_damage {
+            damage.reason = reason;
+        }
         self.advance(slot, peers, table, outbox);
         table.touch(slot);
     }
 
-    /// Asks one replica's machine for damage.
+    /// Asks one replica's machine for damage and I/O errors.
     pub(crate) fn examine(&mut self, slot: usize, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
         if let Some(reason) = table[slot].machine.damage() {
-            self.note(slot, reason, false, peers, table, outbox);
+            self.note(slot, reason, Severity::Corrupt, peers, table, outbox);
+        } else if let Some(reason) = table[slot].machine.io_error() {
+            self.note(slot, reason, Severity::IoErrors, peers, table, outbox);
+        } else if !table[slot].is_damaged() {
+            self.clear(slot, table);
         }
+    }
+
+    /// Returns the replica to normal service, if it was impaired.
+    fn clear(&mut self, slot: usize, table: &mut Table) {
+        if !self.slots.remove(&slot) {
+            return;
+        }
+        let now = table.now();
+        let replica = &mut table[slot];
+        self.events.push(match replica.is_damaged() {
+            true => RepairEvent::Repaired(replica.shard),
+            false => RepairEvent::IoErrorsCleared(replica.shard),
+        });
+        replica.work.damage = None;
+        replica.raft.set_damaged(now, false, true);
+        table.touch(slot);
     }
 
     /// Asks all machines, if one of the node's has found damage since the last call.
@@ -163,7 +220,8 @@ impl Repairs {
             (replica.work.is_unborn, replica.base.generation) = (false, generation);
             replica.write_reset(Some(OnDurable::Boot));
         }
-        self.note(slot, reason, is_lost, peers, table, outbox);
+        let severity = if is_lost { Severity::Lost } else { Severity::Corrupt };
+        self.note(slot, reason, severity, peers, table, outbox);
     }
 
     /// Takes the next step of each repair. O(damaged replicas).
@@ -183,14 +241,16 @@ impl Repairs {
         }
         let is_unled = now - damage.led_at >= timeout.saturating_mul(UNLED_TIMEOUTS);
         let is_needed = is_unled || replica.other_voters().next().is_none();
-        let may_lead = !damage.is_lost && (is_needed || replica.raft.role() != RoleKind::Follower);
+        let needs_repair = damage.severity > Severity::IoErrors;
+        let may_lead =
+            damage.severity != Severity::Lost && (is_needed || replica.raft.role() != RoleKind::Follower);
         let before = (replica.raft.deadline(), damage.awaits_snapshot);
-        replica.raft.set_damaged(now, true, may_lead);
+        replica.raft.set_damaged(now, needs_repair, may_lead);
         damage.is_last_resort = match replica.is_leading() {
             true => !damage.maybe_abdicate(now, timeout, &able, replica),
             false => is_unled,
         };
-        let source = damage.source_of_repair(replica).filter(|_| !is_unled);
+        let source = damage.source_of_repair(replica).filter(|_| needs_repair && !is_unled);
         damage.awaits_snapshot = source.is_some();
         if let Some((leader, core)) = source {
             for read in replica.work.reads.drain() {
@@ -245,12 +305,7 @@ impl Repairs {
         table: &mut Table,
         outbox: &mut Outbox,
     ) {
-        let (now, replica) = (table.now(), &mut table[slot]);
-        if self.slots.remove(&slot) {
-            replica.work.damage = None;
-            replica.raft.set_damaged(now, false, true);
-            self.events.push(RepairEvent::Repaired(replica.shard));
-        }
+        self.clear(slot, table);
         self.examine(slot, peers, table, outbox);
     }
 
@@ -291,24 +346,25 @@ impl Damage {
     /// The leader to ask for a snapshot. A former leader first applies what its callers wait for, if it can.
     fn source_of_repair(&self, replica: &Replica) -> Option<(ReplicaId, CoreAddr)> {
         let is_stuck = matches!(replica.work.fetching, Some(Fetching::Failed { .. }));
-        let owes_answers = replica.proposals.len() > 0 && !self.is_lost && !is_stuck;
+        let owes_answers = replica.proposals.len() > 0 && self.severity != Severity::Lost && !is_stuck;
         let leader = replica.raft.leader().filter(|id| !self.unable.contains_key(id))?;
         (replica.takes_part() && !owes_answers).then_some(leader).zip(replica.routes.to(leader))
     }
 }
 
 impl Replica {
+    /// Whether its state is corrupt or lost. I/O errors don't count.
     #[inline]
     pub(crate) fn is_damaged(&self) -> bool {
-        self.work.damage.is_some()
+        self.work.damage.as_ref().is_some_and(|damage| damage.severity > Severity::IoErrors)
     }
 
     #[inline]
     pub(crate) fn is_lost(&self) -> bool {
-        self.work.damage.as_ref().is_some_and(|damage| damage.is_lost)
+        self.work.damage.as_ref().is_some_and(|damage| damage.severity == Severity::Lost)
     }
 
-    /// Whether it is damaged, and leaves reads to other replicas.
+    /// Whether it is damaged or has I/O errors, and leaves reads to other replicas.
     #[inline]
     pub(crate) fn defers_to_others(&self) -> bool {
         self.work.damage.as_ref().is_some_and(|damage| !damage.is_last_resort)
@@ -317,7 +373,10 @@ impl Replica {
     /// Whether it applies nothing until a snapshot has replaced its state.
     #[inline]
     pub(crate) fn awaits_repair(&self) -> bool {
-        self.work.damage.as_ref().is_some_and(|damage| damage.is_lost || damage.awaits_snapshot)
+        self.work
+            .damage
+            .as_ref()
+            .is_some_and(|damage| damage.severity == Severity::Lost || damage.awaits_snapshot)
     }
 
     /// Whether the message is an append that makes it the only voter. That can't be committed without it.
@@ -331,6 +390,12 @@ impl Replica {
     /// What operators are told of its damage.
     pub(crate) fn damage_report(&self) -> Option<String> {
         let damage = self.work.damage.as_ref()?;
+        if damage.severity == Severity::IoErrors {
+            let reason = &damage.reason;
+            return Some(format!(
+                "its files fail with I/O errors: {reason}; it recovers once the cause is fixed"
+            ));
+        }
         let is_declined = self.raft.leader().is_some_and(|leader| damage.unable.contains_key(&leader));
         let outlook = match damage.is_last_resort || is_declined {
             true => "no sound replica can replace it now: bring one back, or restore the file or a backup",

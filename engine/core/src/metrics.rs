@@ -226,12 +226,15 @@ numbers! {
         gauge groups_retrying,
         /// Shards that are led here and have a follower that is still to be brought up to date.
         gauge groups_settling,
-        /// Cores that leave leading to other nodes, since their disk, write buffer or log stays full.
+        /// Cores that leave leading to other nodes, since their disk, write buffer or log stays full, or their
+        /// files keep failing with I/O errors.
         gauge cores_unfit,
         /// Writes whose answers were delayed, because flushes or merges were behind.
         counter writes_slowed,
         /// Replicas with a damaged or missing file, or with wrong rows. They count as stalled, too.
         gauge replicas_damaged,
+        /// Replicas whose files currently fail with I/O errors. They are not replaced, and count as stalled, too.
+        gauge replicas_with_io_errors,
         /// Damaged replicas that a leader's snapshot has replaced.
         counter replicas_repaired,
         /// Bytes in memory of the results that shards keep of exactly-once writes.

@@ -101,11 +101,11 @@ impl fmt::Display for Finding {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FindingKind {
-    /// The replica differs from a majority, or can't read its rows. [`CheckOptions::repair`] has it replaced.
+    /// The replica differs from a majority, or its rows are corrupt. [`CheckOptions::repair`] has it replaced.
     Minority,
     /// The replicas differ, and no majority agrees. All of them stay.
     NoMajority,
-    /// The replica wasn't compared: its node is down, it lags, or its state machine shows no rows.
+    /// The replica wasn't compared: its node is down, it lags, it has I/O errors, or its state machine shows no rows.
     Unchecked,
 }
 

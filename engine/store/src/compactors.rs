@@ -9,7 +9,9 @@ mod tests;
 
 use super::stores::Home;
 use super::tree::{Step, Tree};
+use floe_os::clock;
 use floe_os::pool::Pool;
+use floe_shard::LogThrottle;
 use parking_lot::{Condvar, Mutex};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +36,7 @@ pub(super) struct Compactors {
     /// The trees that may be compacted, by their numbers.
     watched: Mutex<BTreeMap<u64, Weak<Home>>>,
     pub(super) failures: AtomicU64,
+    failure_log: Mutex<LogThrottle>,
 }
 
 impl Compactors {
@@ -46,6 +49,7 @@ impl Compactors {
             urgent: Mutex::default(),
             watched: Mutex::default(),
             failures: AtomicU64::new(0),
+            failure_log: Mutex::default(),
         })
     }
 
@@ -121,7 +125,9 @@ impl Compactors {
             Err(_) if self.have_stopped() => {}
             Err(error) => {
                 self.failures.fetch_add(1, Ordering::Relaxed);
-                tracing::error!(%error, "a tree could not be compacted; it will be tried again");
+                if let Some(suppressed) = self.failure_log.lock().admit(clock::now()) {
+                    tracing::error!(%error, suppressed, "a tree could not be compacted; it will be tried again");
+                }
                 self.due.add_later(home, RETRY_AFTER.max(RETRY_PART * begun.elapsed()));
             }
         }

@@ -82,7 +82,7 @@ impl Drop for TreeExport {
 
 impl Export for TreeExport {
     fn write_manifest(&self, out: &mut dyn Write) -> io::Result<()> {
-        let (tree, tables) = self.home.tree().expect("it has tables").version()?;
+        let (tree, tables) = self.home.tree().expect("it has tables").version().map_err(io::Error::other)?;
         let InMemory { memtables, range, hash } = &self.in_memory;
         let unflushed = Unflushed::new(*hash, Sealed::merged(memtables), range.clone());
         let manifest = Manifest { tree, unflushed: unflushed.content };

@@ -12,6 +12,7 @@ use super::memtable::{Lent, Memtable, Range, Sealed};
 use super::snapshot_format;
 use super::stores::{Home, Stores};
 use super::tree::{Cursor, Head, Reach, Rows, Tables, Tree};
+use crate::error::StoreError;
 use bytes::Bytes;
 use floe_shard::{Dump, DumpHead, KeyRange, StoredKey, encode_dump_with};
 use std::cmp::Ordering;
@@ -36,7 +37,7 @@ pub(super) struct TreeFlush {
 }
 
 impl TreeFlush {
-    fn ingest(&self) -> Result<(), String> {
+    fn ingest(&self) -> Result<(), StoreError> {
         let tree = self.home.tree_or_copy(&self.stores, self.origin.as_deref())?;
         let memtable = Sealed::merged(&self.sealed);
         let head = Head::new(&self.head, encode_dump_with(&self.head, &self.results, &self.body));
@@ -48,7 +49,9 @@ impl TreeFlush {
 
 impl Dump for TreeFlush {
     fn write(mut self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        self.ingest().map_err(io::Error::other)?;
+        self.ingest()
+            .inspect_err(|error| self.stores.note_io_error(&self.home, error))
+            .map_err(io::Error::other)?;
         Sealed::set_flushed(self.sealed.iter());
         if !self.is_frozen {
             self.stores.compact(&self.home);
@@ -64,7 +67,7 @@ pub(super) fn body(hash: u64, home: &Home) -> Bytes {
 }
 
 /// Writes a memtable's rows within `range`.
-fn write(memtable: &Memtable, range: &KeyRange, overlay: &mut Overlay) -> Result<(), String> {
+fn write(memtable: &Memtable, range: &KeyRange, overlay: &mut Overlay) -> Result<(), StoreError> {
     let mut result = Ok(());
     memtable.visit(range, &mut |key, row| {
         result = overlay.set(key, row);
@@ -88,8 +91,8 @@ impl Overlay<'_, '_> {
         tree: &Tree,
         deleted: &[Range],
         head: Head,
-        write: impl FnOnce(&mut Overlay) -> Result<(), String>,
-    ) -> Result<(), String> {
+        write: impl FnOnce(&mut Overlay) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
         let write = |tables: &Tables, rows: &mut Rows| {
             let mut overlay = Overlay { tables, deleted: deleted.iter(), covered: None, rows };
             write(&mut overlay).and_then(|()| overlay.delete_below(None))
@@ -98,7 +101,7 @@ impl Overlay<'_, '_> {
     }
 
     /// Sets a key to a version and a value; `None` deletes it.
-    pub(super) fn set(&mut self, key: &[u8], row: Lent) -> Result<(), String> {
+    pub(super) fn set(&mut self, key: &[u8], row: Lent) -> Result<(), StoreError> {
         self.delete_below(Some(key))?;
         match row {
             Some((version, value)) => self.rows.put(key, version, value),
@@ -108,7 +111,7 @@ impl Overlay<'_, '_> {
     }
 
     /// Deletes the covered rows below a key (`None` = all), and passes the key itself.
-    fn delete_below(&mut self, key: Option<&[u8]>) -> Result<(), String> {
+    fn delete_below(&mut self, key: Option<&[u8]>) -> Result<(), StoreError> {
         loop {
             while let Some(covered) = &mut self.covered
                 && let Some(next) = covered.key()

@@ -9,6 +9,7 @@
 //! - `manifest`, `export`, `unflushed`, `download`: how tables and memtables travel to a follower as they are;
 //! - `checkpoint`: how a small memtable is saved without a table;
 //! - `tree`, `format`, `limiter`: the tables, their bytes, and the pace at which they are written;
+//! - `error`: tells corruption, a full disk and other I/O errors apart;
 //! - `stores`, `compactors`: what the shards of a node share, and the threads that compact.
 //!
 //! A command changes only the memtable. A flush writes the memtable into the shard's tables together with the
@@ -28,6 +29,7 @@
 mod checkpoint;
 mod compactors;
 mod download;
+mod error;
 mod estimate;
 mod export;
 mod flush;

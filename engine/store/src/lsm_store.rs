@@ -10,6 +10,7 @@ mod probes;
 mod restore;
 
 use super::checkpoint::{Checkpoint, suits_checkpoint};
+use super::error::StoreError;
 use super::estimate::estimate;
 use super::export::{InMemory, TreeExport};
 use super::flush::{TreeFlush, body};
@@ -25,7 +26,7 @@ use bytes::Bytes;
 use floe_os::clock;
 use floe_raft::{Index, Mark, Planted, is_planted};
 use floe_shard::command::as_plain;
-use floe_shard::kinds::{CHECKPOINT_MAGIC, LSM_KIND};
+use floe_shard::kinds::LSM_KIND;
 use floe_shard::{
     BadPayload, Batch, CommandResult, CommandView, Compacting, Dump, DumpHead, EffectView, Estimate, Export,
     Fetched, Job, JobDone, KeyRange, Pressure, Query, QueryResult, Rows, ShardId, Stage, StateMachine,
@@ -77,6 +78,8 @@ pub struct LsmStore {
     has_failed_flush: bool,
     /// Its merges were far behind when the last flush ended. If not, a write needn't look at the tree.
     has_lagged: bool,
+    /// Why the last restore could not open its tree, unless that was corruption.
+    open_error: Option<Box<StoreError>>,
 }
 
 impl LsmStore {
@@ -102,6 +105,7 @@ impl LsmStore {
             is_frozen: false,
             has_failed_flush: false,
             has_lagged: false,
+            open_error: None,
         }
     }
 
@@ -423,18 +427,7 @@ impl StateMachine for LsmStore {
     }
 
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
-        self.deletions = Deletions::default();
-        self.drop_memtables();
-        self.retire_home();
-        (self.hash, self.found, self.fetched) = (0, None, Fetched::default());
-        self.applied_bytes = 0;
-        self.range = KeyRange::all();
-        if let Some(bytes) = snapshot.strip_prefix(CHECKPOINT_MAGIC) {
-            return self.open_checkpoint(bytes).map_err(BadPayload::Malformed);
-        }
-        let no_name = || BadPayload::Malformed("not the name of a tree of the durable store".to_owned());
-        let (hash, number) = snapshot_format::tree_of(snapshot).ok_or_else(no_name)?;
-        self.take_tree(number, hash)
+        self.replace_state(snapshot)
     }
 
     fn installed(&mut self) {
@@ -539,6 +532,12 @@ impl StateMachine for LsmStore {
 
     fn damage(&self) -> Option<String> {
         self.home.damage().or_else(|| self.origin.as_ref()?.damage())
+    }
+
+    fn io_error(&self) -> Option<String> {
+        let mut trees = std::iter::once(&self.home).chain(&self.origin);
+        let at_open = self.open_error.as_ref().map(ToString::to_string);
+        at_open.or_else(|| trees.find_map(|home| self.stores.io_error(home)))
     }
 
     fn damage_count(&self) -> u64 {

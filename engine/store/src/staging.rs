@@ -12,11 +12,12 @@
 //! crash leaves, since no snapshot names it.
 
 use super::download::Download;
+use super::error::StoreError;
 use super::flush::body;
 use super::manifest::{MANIFEST_BYTES_MAX, MANIFEST_MAGIC, Manifest};
 use super::snapshot_format::RowReader;
 use super::stores::{Home, Stores};
-use super::tree::Head;
+use super::tree::{Head, Rows};
 use super::unflushed::UnflushedFile;
 use bytes::Bytes;
 use floe_raft::if_planted;
@@ -77,7 +78,10 @@ impl StagedTree {
     /// Ingests the rows that wait, with a head if these are the last ones.
     fn ingest(&self, rows: &mut RowReader, head: Option<Head>) -> Result<(), String> {
         let tree = self.home.tree_or_new(&self.stores)?;
-        tree.ingest(|out| rows.read(|key, version, value| out.put(key, version, value)), head)
+        let write = |out: &mut Rows| {
+            rows.read(|key, version, value| Ok(out.put(key, version, value)?)).map_err(StoreError::other)
+        };
+        Ok(tree.ingest(write, head)?)
     }
 }
 

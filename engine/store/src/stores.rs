@@ -10,6 +10,7 @@
 
 use super::compactors::Compactors;
 use super::download::{Download, Folders, UNUSED_MAX};
+use super::error::StoreError;
 use super::gaps::Lookout;
 use super::manifest::Manifest;
 use super::memtable::Budget;
@@ -24,7 +25,7 @@ use floe_shard::ShardId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -55,8 +56,9 @@ pub struct Stores {
     staging_folders: Arc<Folders>,
     /// Frees memtables. Writers wait for it when the write buffer is full.
     deallocator: Arc<Pool>,
-    /// Looks for gaps and removes staged tables.
+    /// Looks for gaps, probes failing files and removes staged tables.
     cleanup: Arc<Pool>,
+    is_probing: AtomicBool,
     /// Removes trees, each of which takes seconds.
     tree_remover: Arc<Pool>,
     pub(super) compactors: Arc<Compactors>,
@@ -122,6 +124,7 @@ impl Stores {
             strays: Mutex::new(strays),
             deallocator: Pool::new("floe-free", 1),
             cleanup: Pool::new("floe-store", 1),
+            is_probing: AtomicBool::new(false),
             tree_remover: Pool::new("floe-trees", 1),
             compactors: Compactors::new(compactors),
         });
@@ -171,24 +174,53 @@ impl Stores {
         number: u64,
         shard: ShardId,
         take: impl FnOnce(Arc<Home>) -> Result<(), String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), StoreError> {
         // Even if the tree is missing, no new one may get its name.
         self.next.fetch_max(number.saturating_add(1), Ordering::Relaxed);
         let mut claims = self.claims[number as usize % CLAIM_LOCKS].lock();
         if claims.get(&number).is_some_and(|&owner| owner != shard) {
-            return Err(format!("tree {number} is not one of shard {shard}"));
+            return Err(StoreError::corruption(format!("tree {number} is not one of shard {shard}")));
         }
         let (home, tree) = (Home::new(number), Tree::open(&self.path(number), &self.shared)?);
         home.tree.get_or_init(|| Box::new(tree));
-        take(Arc::new(home))?;
+        take(Arc::new(home)).map_err(StoreError::corruption)?;
         claims.insert(number, shard);
         self.strays.lock().remove(&number);
         Ok(())
     }
 
-    /// How many trees were found damaged.
+    /// Rises when a tree is found corrupt, and when its I/O errors begin or end.
     pub(super) fn damage_count(&self) -> u64 {
         self.shared.files.damage_count.load(Ordering::Acquire)
+    }
+
+    /// Records the error of a flush, if it is an I/O error.
+    pub(super) fn note_io_error(&self, home: &Home, error: &StoreError) {
+        self.shared.files.note_io_error(&self.path(home.number), None, error);
+    }
+
+    /// The I/O error that the tree's files currently fail with.
+    pub(super) fn io_error(&self, home: &Home) -> Option<String> {
+        self.shared.files.io_error(|| self.path(home.number))
+    }
+
+    /// Finds out which I/O errors have cleared by `now`. Waits for the disk.
+    pub(super) fn probe_io_errors(&self, now: Instant) {
+        self.shared.files.probe_io_errors(now);
+    }
+
+    /// Probes in the background, one probe at a time, because a failing disk may take long to answer.
+    fn maybe_start_probe(self: &Arc<Self>) {
+        if self.shared.files.has_io_errors() && !self.is_probing.swap(true, Ordering::Relaxed) {
+            let this = self.clone();
+            let started = self.cleanup.run(move || {
+                this.probe_io_errors(Instant::now());
+                this.is_probing.store(false, Ordering::Relaxed);
+            });
+            if started.is_err() {
+                self.is_probing.store(false, Ordering::Relaxed);
+            }
+        }
     }
 
     fn maybe_remove_strays(&self) {
@@ -273,6 +305,7 @@ impl Janitor {
             limiter.is_idle.store(last_use.1.elapsed() >= IDLE_AFTER, Ordering::Relaxed);
             stores.remove_staged(|_, unused| unused > UNUSED_MAX);
             stores.maybe_remove_strays();
+            stores.maybe_start_probe();
             stores.scrub.maybe_step();
             stores.compactors.look_at_reads();
             stores.shared.needs()
@@ -377,7 +410,7 @@ impl Home {
 
     /// One step of compaction. It waits for exports until writers are slowed: they hold the tables that it replaces,
     /// so it would take room and free none.
-    pub(super) fn compact(&self) -> Result<Step, String> {
+    pub(super) fn compact(&self) -> Result<Step, StoreError> {
         if self.exports.load(Ordering::Relaxed) > 0 && !self.lag().is_urgent() {
             return Ok(Step::Blocked);
         }
@@ -403,7 +436,7 @@ impl Home {
     }
 
     /// Makes the tree of a download that lacks nothing.
-    pub(super) fn assemble(&self, stores: &Stores, download: &Download) -> Result<&Tree, String> {
+    pub(super) fn assemble(&self, stores: &Stores, download: &Download) -> Result<&Tree, StoreError> {
         let tree = Tree::assemble(
             &stores.path(self.number),
             &download.manifest.tree,
@@ -420,17 +453,17 @@ impl Home {
 
     /// The tree, made now if it wasn't before. Two threads never call this at a time, because a shard has one flush at
     /// a time.
-    pub(super) fn tree_or_new(&self, stores: &Stores) -> Result<&Tree, String> {
+    pub(super) fn tree_or_new(&self, stores: &Stores) -> Result<&Tree, StoreError> {
         self.tree_or_copy(stores, None)
     }
 
     /// [`Home::tree_or_new`], where a new tree begins with the tables of `origin`.
-    pub(super) fn tree_or_copy(&self, stores: &Stores, origin: Option<&Self>) -> Result<&Tree, String> {
+    pub(super) fn tree_or_copy(&self, stores: &Stores, origin: Option<&Self>) -> Result<&Tree, StoreError> {
         if self.tree.get().is_none() {
             let path = stores.path(self.number);
             // An attempt that failed half-way has left this directory. Nothing names it yet.
             if path.exists() {
-                removal::remove_any(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+                removal::remove_any(&path).map_err(|error| StoreError::io(&path, &error))?;
             }
             let tree = match origin.and_then(|origin| origin.tree.get()) {
                 Some(origin) => {

@@ -22,6 +22,7 @@ mod disk_space;
 mod failures;
 mod file_calls;
 mod hashed;
+mod io_errors;
 mod large_batches;
 mod merges;
 mod partitions;

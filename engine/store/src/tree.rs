@@ -8,7 +8,7 @@
 //! - `lookup`, `cursor`: gets and scans; `cache`, `files`, `page_cache`: where their blocks come from;
 //! - `list`, `folder`, `opening`, `copies`: the tree's directory;
 //! - `policy`, `garbage`, `choice`, `merge`: which runs are merged, and how;
-//! - `verify`, `damage`, `scrub`: how bad files are found.
+//! - `verify`, `damage`, `scrub`: how corrupt files are found; `io_faults`: files that fail with I/O errors.
 //!
 //! ```text
 //! key    as the user's; one that begins with 0xFF has a 0x00 behind that
@@ -29,6 +29,7 @@ mod files;
 mod folder;
 mod garbage;
 mod index;
+mod io_faults;
 mod list;
 mod lookup;
 mod merge;
@@ -56,20 +57,19 @@ pub(super) use writer::Rows;
 use super::limiter::{Limiter, Reason};
 use super::memtable::{Budget, Range};
 use crate::LsmSettings;
+use crate::error::StoreError;
 use crate::format::Keys;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use choice::Merges;
 use extent::{Extent, Run, overlapping_by, replaced};
 use files::Files;
-use floe_os::open_files;
 use floe_os::space::Needs;
 use floe_shard::{KeyRange, StoredKey};
 use folder::Folder;
 use list::List;
 use parking_lot::Mutex;
 use std::borrow::Cow;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
@@ -157,13 +157,13 @@ impl Tree {
     /// Adds rows in ascending order, and a head if there is one, all at once and durably.
     pub(super) fn ingest(
         &self,
-        write: impl FnOnce(&mut Rows) -> Result<(), String>,
+        write: impl FnOnce(&mut Rows) -> Result<(), StoreError>,
         head: Option<Head>,
-    ) -> Result<(), String> {
+    ) -> Result<(), StoreError> {
         self.add_run(self.write_run(write)?, 0, head)
     }
 
-    fn add_run(&self, run: Run, joins_from_bytes: u64, head: Option<Head>) -> Result<(), String> {
+    fn add_run(&self, run: Run, joins_from_bytes: u64, head: Option<Head>) -> Result<(), StoreError> {
         let mut list = self.list.lock();
         let runs = self.tables().below(run, joins_from_bytes);
         self.commit(&mut list, runs, head)
@@ -174,9 +174,9 @@ impl Tree {
     pub(super) fn flush(
         &self,
         deleted: &[Range],
-        write: impl FnOnce(&Tables, &mut Rows) -> Result<(), String>,
+        write: impl FnOnce(&Tables, &mut Rows) -> Result<(), StoreError>,
         head: Head,
-    ) -> Result<(), String> {
+    ) -> Result<(), StoreError> {
         // Otherwise each attempt would leave its tables behind.
         self.maybe_end_doubt()?;
         // A merge that ended meanwhile would keep the rows that are cut.
@@ -215,27 +215,27 @@ impl Tree {
         left
     }
 
-    fn write_run(&self, write: impl FnOnce(&mut Rows) -> Result<(), String>) -> Result<Run, String> {
+    fn write_run(&self, write: impl FnOnce(&mut Rows) -> Result<(), StoreError>) -> Result<Run, StoreError> {
         let mut rows = Rows::new(self, Reason::Flush);
         write(&mut rows).and_then(|()| rows.finish()).map_err(|error| self.explain(error))
     }
 
     /// A write has failed. The whole directory may be gone, which is damage.
-    fn explain(&self, error: String) -> String {
+    fn explain(&self, error: StoreError) -> StoreError {
         let missing = self.tables().check_names().err();
-        let flaw = missing.or_else(|| verify::open(&self.folder.path.join(TABLES)).err());
-        flaw.inspect(|flaw| self.folder.note(flaw)).map_or(error, String::from)
+        let cause = missing.or_else(|| verify::open(&self.folder.path.join(TABLES)).err());
+        cause.filter(StoreError::is_corruption).inspect(|cause| self.folder.note(cause)).unwrap_or(error)
     }
 
     /// Writes the list again if the last attempt has failed. That frees the tables of that attempt.
-    fn maybe_end_doubt(&self) -> Result<(), String> {
+    fn maybe_end_doubt(&self) -> Result<(), StoreError> {
         let mut list = self.list.lock();
         let runs = list.is_in_doubt().then(|| self.tables().runs.clone());
         runs.map_or(Ok(()), |runs| self.commit(&mut list, runs, None))
     }
 
     /// Makes these the tree's runs, durably, and publishes them. Without a new head the last one stays.
-    fn commit(&self, list: &mut List, runs: Vec<Run>, head: Option<Head>) -> Result<(), String> {
+    fn commit(&self, list: &mut List, runs: Vec<Run>, head: Option<Head>) -> Result<(), StoreError> {
         let head = head.or_else(|| list.head.clone());
         let mut after = Tables::new(&self.folder, runs, head.as_ref().map(|head| head.flushed.clone()));
         // This thread may wait for the disk, so the space of files that go is free when it goes on.
@@ -284,8 +284,4 @@ fn users(key: &[u8]) -> Cow<'_, [u8]> {
         [0xFF, 0, rest @ ..] => Cow::Owned([&[0xFF], rest].concat()),
         _ => Cow::Borrowed(key),
     }
-}
-
-fn failure(path: &Path, error: &std::io::Error) -> String {
-    format!("{}: {error}{}", path.display(), open_files::note(error))
 }

@@ -22,6 +22,7 @@ use super::manifest::Content;
 use super::memtable::{Memtable, Range};
 use super::snapshot_format::{read_row, write_row};
 use super::tree::{Head, Tree};
+use crate::error::StoreError;
 
 /// A chunk is encoded from the last bookmark before it. These lie about so many bytes apart.
 const BOOKMARK_BYTES: usize = if cfg!(test) { 700 } else { 64 << 10 };
@@ -109,18 +110,18 @@ impl UnflushedFile {
     }
 
     /// Writes what the leader's flush would.
-    pub(super) fn flush(mut self, tree: &Tree, head: Head) -> Result<(), String> {
+    pub(super) fn flush(mut self, tree: &Tree, head: Head) -> Result<(), StoreError> {
         Overlay::flush(tree, &std::mem::take(&mut self.deleted), head, |overlay| self.write(overlay))
     }
 
-    fn write(mut self, overlay: &mut Overlay) -> Result<(), String> {
-        let fail = |error| format!("reading the leader's unflushed rows: {error}");
+    fn write(mut self, overlay: &mut Overlay) -> Result<(), StoreError> {
+        let fail = |error| StoreError::other(format!("reading the leader's unflushed rows: {error}"));
         let mut buffer = Vec::new();
         let mut last_key: Option<Vec<u8>> = None;
         while !self.rest.fill_buf().map_err(fail)?.is_empty() {
             let (key, version, value) = read_row(&mut self.rest, &mut buffer).map_err(fail)?;
             if Some(key) <= last_key.as_deref() {
-                return Err("the leader's unflushed rows are not in order".into());
+                return Err(StoreError::other("the leader's unflushed rows are not in order".into()));
             }
             key.clone_into(last_key.get_or_insert_default());
             overlay.set(key, (version != DELETED).then_some((version, value)))?;

@@ -71,7 +71,7 @@ impl LsmView {
                 true
             });
         }
-        self.tables.as_ref().map_or(Ok(()), |tables| tables.sample(see))
+        self.tables.as_ref().map_or(Ok(()), |tables| Ok(tables.sample(see)?))
     }
 
     /// Whether a scan needn't sort many hashed rows first, which takes milliseconds.
@@ -218,7 +218,7 @@ impl View for LsmView {
     fn get(&self, key: &[u8]) -> Result<Option<Versioned>, String> {
         match (self.get_in_memory(key), &self.tables) {
             (Some(entry), _) => Ok(entry),
-            (None, Some(tables)) => tables.get(key),
+            (None, Some(tables)) => Ok(tables.get(key)?),
             (None, None) => Ok(None),
         }
     }

@@ -27,7 +27,7 @@ pub enum Fitness {
     /// It takes all writes, or runs a release that doesn't say.
     #[default]
     Fit = 0,
-    /// Its write buffer or its log is full. Flushes may end that.
+    /// Its write buffer or its log is full, which flushes may end. Or its files keep failing with I/O errors.
     Congested = 1,
     /// Its disk is nearly full: it takes only deletes, and no checkpoints.
     DiskShort = 2,

@@ -275,7 +275,15 @@ pub trait StateMachine: Send {
         None
     }
 
-    /// Rises whenever a machine of this node finds [damage](StateMachine::damage).
+    /// The I/O error that its files currently fail with. Unlike [damage](StateMachine::damage) it can clear, and says
+    /// nothing about the data. After a failed [`StateMachine::restore`] it tells that the files may be intact.
+    #[doc(hidden)]
+    fn io_error(&self) -> Option<String> {
+        None
+    }
+
+    /// Rises whenever a machine of this node finds [damage](StateMachine::damage), or its
+    /// [I/O errors](StateMachine::io_error) begin or end.
     #[doc(hidden)]
     fn damage_count(&self) -> u64 {
         0

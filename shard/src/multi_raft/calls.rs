@@ -255,7 +255,7 @@ impl MultiRaft {
     }
 
     /// How many replicas here are stalled: they apply nothing although entries are committed, or take no part any more.
-    /// Damaged ones count, too.
+    /// Those that are damaged or have I/O errors count, too.
     #[doc(alias = "stalled_replicas")]
     pub fn standing_still(&self) -> usize {
         let stalls = &self.leadership.apply_stalls;

@@ -6,7 +6,7 @@ use floe_raft::{EntryKind, Nanos, ReplicaId};
 use super::MultiRaft;
 use crate::ids::{CoreAddr, ShardId};
 use crate::machine::Pressure;
-use crate::repair::{RepairEvent, RepairMessage};
+use crate::repair::{RepairEvent, RepairMessage, Severity};
 
 #[doc(hidden)]
 impl MultiRaft {
@@ -24,11 +24,12 @@ impl MultiRaft {
     /// only voter goes on serving.
     pub fn note_damage(&mut self, shard: ShardId, reason: String) {
         if let Some(slot) = self.table.running(shard) {
-            let is_lost = self.table[slot].other_voters().next().is_some();
+            let is_only_voter = self.table[slot].other_voters().next().is_none();
+            let severity = if is_only_voter { Severity::Corrupt } else { Severity::Lost };
             self.repairs.note(
                 slot,
                 reason,
-                is_lost,
+                severity,
                 &self.leadership.peers,
                 &mut self.table,
                 &mut self.outbox,
@@ -39,7 +40,14 @@ impl MultiRaft {
     /// The replica that was just restored has its log, but not the state below it.
     pub fn note_lost_state(&mut self, shard: ShardId, reason: String) {
         let slot = self.table.slot(shard).expect("the replica was just restored");
-        self.repairs.note(slot, reason, true, &self.leadership.peers, &mut self.table, &mut self.outbox);
+        self.repairs.note(
+            slot,
+            reason,
+            Severity::Lost,
+            &self.leadership.peers,
+            &mut self.table,
+            &mut self.outbox,
+        );
     }
 
     /// Finds damaged replicas and goes on with their repairs. Call it several times per election timeout.
@@ -65,7 +73,17 @@ impl MultiRaft {
 
     /// How many replicas here are damaged.
     pub fn damaged_replicas(&self) -> usize {
-        self.repairs.slots().len()
+        self.repairs.slots().filter(|&slot| self.table[slot].is_damaged()).count()
+    }
+
+    /// How many replicas here have files that fail with I/O errors.
+    pub fn replicas_with_io_errors(&self) -> usize {
+        self.repairs.slots().len() - self.damaged_replicas()
+    }
+
+    /// Whether the shard's replica here is damaged or has I/O errors, and leaves reads to other replicas.
+    pub fn defers_to_others(&self, shard: ShardId) -> bool {
+        self.table.get(shard).is_some_and(|replica| replica.defers_to_others())
     }
 
     /// Whether the shard's replica here is damaged.

@@ -341,6 +341,7 @@ impl MultiRaft {
         match self.admission.refused_for {
             Some(BusyReason::DiskFull) => Fitness::DiskFull,
             _ if self.admission.only_deletes => Fitness::DiskShort,
+            _ if self.repairs.has_persistent_io_errors(&self.table) => Fitness::Congested,
             None if !self.snapshots.log_budget.refuses_appends() => Fitness::Fit,
             _ => Fitness::Congested,
         }

@@ -4,7 +4,8 @@
 
 use crate::fixture::ask_until;
 use floe::testing::Cluster;
-use floe::{Client, Engine, KeyRange, NodeId, ReadError, ScanOptions, WriteBatch};
+use floe::{CheckOptions, Client, Engine, FindingKind, KeyRange, NodeId, ReadError, ScanOptions, WriteBatch};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -78,8 +79,36 @@ fn remove(path: &Path) {
     fs::remove_file(path).unwrap();
 }
 
-fn metric(engine: &Engine, name: &str) -> u64 {
+pub fn metric(engine: &Engine, name: &str) -> u64 {
     engine.metrics().counters().into_iter().find(|it| it.0 == name).map_or(0, |it| it.2)
+}
+
+/// While this exists, opening any file of a node's store fails with `ELOOP`. Unlike missing permissions, that also
+/// works for root.
+pub struct IoErrors {
+    store: PathBuf,
+    link: PathBuf,
+}
+
+impl IoErrors {
+    pub fn begin(dir: &Path) -> Self {
+        let this = Self { store: dir.join("store"), link: dir.with_extension("link") };
+        std::os::unix::fs::symlink("store", &this.link).unwrap();
+        this.exchange();
+        this
+    }
+
+    /// This is atomic, because a file that is missing even for a moment is corruption.
+    fn exchange(&self) {
+        renameat_with(CWD, &self.store, CWD, &self.link, RenameFlags::EXCHANGE).unwrap();
+    }
+}
+
+impl Drop for IoErrors {
+    fn drop(&mut self) {
+        self.exchange();
+        remove(&self.link);
+    }
 }
 
 fn faults(engine: &Engine) -> String {
@@ -322,4 +351,58 @@ fn a_client_that_outlives_its_node_removes_no_file() {
     let before = tables(&dir);
     drop((snapshot, client));
     assert_eq!(tables(&dir), before);
+}
+
+#[test]
+fn a_leader_with_io_errors_transfers_its_leaderships_reports_the_cause_and_recovers() {
+    let mut cluster = filled(3, &[]);
+    // After a restart no table is open.
+    cluster.restart(1).unwrap();
+    ["a", "z"].into_iter().for_each(|key| lead(&cluster, key, 1));
+    let errors = IoErrors::begin(&cluster.dir(1));
+    assert_all_rows(&cluster.client(1));
+    let node = cluster.engine(1);
+    let fault = faults(node);
+    assert!(fault.contains("I/O errors") && fault.contains("/tables/"), "{fault}");
+    eventually("it counts as unhealthy", || metric(node, "replicas_standing") > 0);
+    eventually("its core leaves leading to others", || metric(node, "cores_unfit") > 0);
+
+    let report = cluster.client(2).admin().check_blocking(&CheckOptions::default(), |_| {}).unwrap();
+    let is_unchecked = |it: &floe::Finding| it.kind == FindingKind::Unchecked;
+    assert!(report.findings.iter().all(is_unchecked), "{report:?}");
+    assert!(report.findings.iter().any(|it| it.node == 1 && it.reason.contains("I/O errors")), "{report:?}");
+
+    drop(errors);
+    eventually("it recovers", || faults(node).is_empty() && metric(node, "replicas_with_io_errors") == 0);
+    lead(&cluster, "a", 1);
+    assert_all_rows(&cluster.client(1));
+    assert_eq!(["replicas_damaged", "replicas_repaired"].map(|name| metric(node, name)), [0, 0]);
+}
+
+#[test]
+fn an_only_copy_with_io_errors_takes_writes_and_recovers() {
+    let mut cluster = filled(1, &[]);
+    cluster.restart(1).unwrap();
+    let client = cluster.client(1);
+    let errors = IoErrors::begin(&cluster.dir(1));
+    assert!(client.get_blocking(key(0)).unwrap_err().to_string().contains("/tables/"));
+    client.put_blocking("b", "").unwrap();
+    assert!(faults(cluster.engine(1)).contains("I/O errors"));
+    drop(errors);
+    assert_all_rows(&client);
+    eventually("it recovers", || faults(cluster.engine(1)).is_empty());
+}
+
+#[test]
+fn an_io_error_at_the_start_stops_the_node_instead_of_condemning_a_replica() {
+    let mut cluster = filled(1, &[]);
+    cluster.stop(1);
+    let (table, aside) = (largest_table(&cluster, 1), cluster.dir(1).join("aside"));
+    fs::rename(&table, &aside).unwrap();
+    std::os::unix::fs::symlink(&table, &table).unwrap();
+    let error = cluster.restart(1).unwrap_err().to_string();
+    assert!(error.contains(table.to_str().unwrap()), "{error}");
+    fs::rename(&aside, &table).unwrap();
+    cluster.restart(1).unwrap();
+    assert_all_rows(&cluster.client(1));
 }

@@ -168,7 +168,9 @@ impl Reading {
         let (rows, has_more) = match view.read(&query, range) {
             Ok(QueryResult::Rows(rows, has_more)) => (rows, has_more),
             Ok(QueryResult::Value(_)) => return Some(Contents::Opaque),
-            Err(why) => return Some(Contents::Unreadable(why)),
+            Err(why) if view.is_damaged() => return Some(Contents::Unreadable(why)),
+            // Any other error may be transient, and must not get the replica replaced.
+            Err(_) => return Some(Contents::Opaque),
         };
         *bytes += rows.iter().map(|row| (row.key.len() + row.value.value.len()) as u64).sum::<u64>();
         for row in rows.iter().filter(|row| !row.is_place()) {

@@ -60,7 +60,7 @@ pub(crate) fn report_fitness(config: &WorkerConfig, multi: &MultiRaft) {
             tracing::info!(%core, "this core takes writes again, and gets its share of leaderships")
         }
         _ => {
-            tracing::warn!(%core, ?fitness, "this core keeps refusing writes: it stops leading if other nodes do better")
+            tracing::warn!(%core, ?fitness, "this core keeps refusing writes or has I/O errors: it stops leading if other nodes do better")
         }
     }
 }

@@ -188,7 +188,7 @@ impl Core {
             OpOwner::Wal => {
                 wal.on_disk(now, op.number, result, calls).map_err(|it| Failure::Disk(it.to_string()))?
             }
-            OpOwner::Store => self.snapshots.on_disk(op.number, result, multi, calls),
+            OpOwner::Store => self.snapshots.on_disk(now, op.number, result, multi, calls),
             OpOwner::Boot if !self.founders.is_saving() => self.settling.on_disk(op.number, result, calls)?,
             OpOwner::Boot => {
                 if let Some(record) = self.founders.on_disk(result, calls)? {

@@ -26,6 +26,12 @@ pub(super) fn look_after_repairs(cx: &mut Context) {
                 tracing::warn!(%shard, "a damaged replica was replaced by its leader's snapshot");
                 add(&metrics.replicas_repaired, 1);
             }
+            RepairEvent::IoErrorsBegan(shard, error) => {
+                tracing::error!(%shard, "a replica's files fail with I/O errors, so others serve if they can: {error}");
+            }
+            RepairEvent::IoErrorsCleared(shard) => {
+                tracing::warn!(%shard, "a replica's I/O errors have cleared")
+            }
             RepairEvent::Send(peer, message) if cx.connections.version(peer) >= PROTOCOL_0_4 => {
                 cx.outbox.send_control(peer, ControlMessage::Repair(message));
             }
@@ -35,9 +41,10 @@ pub(super) fn look_after_repairs(cx: &mut Context) {
         }
     }
     set(&metrics.replicas_damaged, cx.multi.damaged_replicas() as u64);
+    set(&metrics.replicas_with_io_errors, cx.multi.replicas_with_io_errors() as u64);
 }
 
-/// If a read has met damage here, returns the refusal that leads to a sound replica.
+/// If a read has met damage or an I/O error here, returns the refusal that leads to a sound replica.
 #[inline]
 pub(super) fn detour(op: &Op, answer: &Reply, cx: &Context) -> Option<Reply> {
     if !matches!(answer, Reply::Refused(Refusal::Unavailable { .. })) {
@@ -47,10 +54,12 @@ pub(super) fn detour(op: &Op, answer: &Reply, cx: &Context) -> Option<Reply> {
     if op.changes_something() || cx.multi.is_last_resort(shard) {
         return None;
     }
+    let defers = cx.multi.defers_to_others(shard);
     let Some(view) = op.view() else {
-        return cx.multi.is_damaged(shard).then_some(Reply::Refused(Refusal::AskAnother { shard }));
+        return defers.then_some(Reply::Refused(Refusal::AskAnother { shard }));
     };
-    views.get(cx.now, view)?.view.is_damaged().then(|| {
+    let has_io_errors = defers && !cx.multi.is_damaged(shard);
+    (views.get(cx.now, view)?.view.is_damaged() || has_io_errors).then(|| {
         views.let_go(view);
         Reply::Refused(Refusal::ViewGone)
     })

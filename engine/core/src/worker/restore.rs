@@ -140,7 +140,10 @@ fn restore_state(
     let lacked = descriptors_lacked();
     machine.restore(&body).map_err(|error| match kinds::unreadable(&body, machine.kind_name()) {
         Some(why) => Unrestored::Fatal(Failure::Boot(format!("{path}: {error}; {why}"))),
-        None if descriptors_lacked() > lacked => Unrestored::Fatal(Failure::Disk(error.to_string())),
+        // The files may be intact, so the replica must not be replaced. It can't run without them either.
+        None if machine.io_error().is_some() || descriptors_lacked() > lacked => {
+            Unrestored::Fatal(Failure::Disk(error.to_string()))
+        }
         None => Unrestored::Lost(error.to_string()),
     })?;
     let newer = machine.newer().filter(|_| !is_planted(Planted::FilesAheadReplayed));
@@ -162,7 +165,8 @@ fn restore_state(
 /// Adds the replica. If its snapshot, the machine's own files and the log don't fit together, its state is lost.
 ///
 /// # Errors
-/// The log is damaged, another kind of machine has written the snapshot, or no file can be opened.
+/// The log is damaged, another kind of machine has written the snapshot, or an I/O error keeps the machine from
+/// opening its files.
 fn restore(
     now: Nanos,
     config: &WorkerConfig,

@@ -5,10 +5,10 @@
 //! never restored, and is removed at start. So a snapshot needs no temporary name.
 
 use bytes::Bytes;
-use floe_raft::{ReplicaId, if_planted};
+use floe_raft::{Nanos, ReplicaId, if_planted};
 use floe_shard::output::{DumpRead, DumpRemove, DumpSave};
 use floe_shard::state_machine::Job;
-use floe_shard::{MultiRaft, ShardId};
+use floe_shard::{LogThrottle, MultiRaft, ShardId};
 use floe_wal::disk::{DiskCall, DiskCalls, DiskDone, DiskPath, DiskResult, OpId, OpOwner};
 use std::collections::BTreeMap;
 
@@ -50,6 +50,9 @@ enum Op {
 pub struct Snapshots {
     ops: BTreeMap<u64, Op>,
     next: u64,
+    /// Failed saves and jobs are retried, so a persistent error would otherwise flood the log output.
+    save_log: LogThrottle,
+    job_log: LogThrottle,
 }
 
 impl Snapshots {
@@ -80,13 +83,25 @@ impl Snapshots {
     }
 
     /// Takes a call's outcome and tells the replicas.
-    pub fn on_disk(&mut self, number: u64, result: DiskResult, multi: &mut MultiRaft, calls: &mut DiskCalls) {
+    pub fn on_disk(
+        &mut self,
+        now: Nanos,
+        number: u64,
+        result: DiskResult,
+        multi: &mut MultiRaft,
+        calls: &mut DiskCalls,
+    ) {
         match self.ops.remove(&number).expect("a completion names a call in flight") {
             Op::Save { shard, replica, generation, step } => {
                 let mut report = |saved| multi.dump_saved(shard, replica, generation, saved);
                 let (step, call) = match (step, result) {
                     (_, Err(error)) => {
-                        tracing::warn!(%shard, generation, %error, "a snapshot could not be saved; it will be tried again");
+                        if let Some(suppressed) = self.save_log.admit(now) {
+                            tracing::warn!(
+                                %shard, generation, %error, suppressed,
+                                "a snapshot could not be saved; it will be tried again"
+                            );
+                        }
                         return report(Err(error.to_string()));
                     }
                     (Step::Save, Ok(DiskDone::Saved(len))) => {
@@ -105,8 +120,10 @@ impl Snapshots {
                     Ok(other) => panic!("a job was answered by {other:?}"),
                     Err(error) => Err(error.to_string()),
                 };
-                if let Err(error) = &done {
-                    tracing::error!(%error, "a state machine's files can't be read or written");
+                if let Err(error) = &done
+                    && let Some(suppressed) = self.job_log.admit(now)
+                {
+                    tracing::error!(%error, suppressed, "a state machine's files can't be read or written");
                 }
                 multi.job_done(token, done);
             }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use floe_raft::{Planted, if_planted, is_planted};
 use floe_shard::ShardId;
 use floe_shard::output::ShardState;
-use floe_wal::disk::{DirEntry, DiskCall, DiskCalls, DiskDone, DiskResult, OpId, OpOwner};
+use floe_wal::disk::{DirEntry, DiskCall, DiskCalls, DiskDone, DiskErrorKind, DiskResult, OpId, OpOwner};
 use floe_wal::{Recovered, Recovery, RecoveryError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -172,6 +172,10 @@ impl Start {
             (Load::Dump { at, .. }, Ok(DiskDone::Read(bytes))) => self.found[at].dump = Some(Ok(bytes)),
             (Load::Dump { at, len, tries }, Err(_)) if tries < READ_TRIES => {
                 self.read(at, len, tries + 1, calls)
+            }
+            // Missing permissions say nothing about the file, so its replica must not be replaced.
+            (Load::Dump { .. }, Err(error)) if error.kind == DiskErrorKind::ReadOnly => {
+                return Err(Failure::Disk(format!("a snapshot can't be read: {error}")));
             }
             (Load::Dump { at, .. }, Err(error)) => {
                 self.found[at].dump = Some(Err(format!("it can't be read: {error}")))

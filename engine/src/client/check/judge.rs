@@ -80,7 +80,9 @@ fn told(contents: &Contents) -> String {
     match contents {
         Contents::Rows(rows, sum) => format!("has {rows} rows with the sum {sum:016x}"),
         Contents::Unreadable(why) => format!("can't read its rows: {why}"),
-        Contents::Opaque => "has a state machine without views of rows".into(),
+        Contents::Opaque => {
+            "has I/O errors (see the node's log), or a state machine without views of rows".into()
+        }
     }
 }
 

@@ -10,7 +10,7 @@ impl LsmStore {
     }
 
     pub(crate) fn try_compact(&self) -> Result<Step, String> {
-        self.home.tree_or_new(&self.stores)?.compact()
+        Ok(self.home.tree_or_new(&self.stores)?.compact()?)
     }
 
     /// Numbers of the tables that it reads from.

@@ -2,18 +2,38 @@
 
 use std::sync::Arc;
 
-use floe_shard::{BadPayload, open_dump_with};
+use bytes::Bytes;
+use floe_shard::kinds::CHECKPOINT_MAGIC;
+use floe_shard::{BadPayload, Fetched, KeyRange, open_dump_with};
 use parking_lot::Mutex;
 
 use super::LsmStore;
 use crate::checkpoint::Saved;
+use crate::gaps::Deletions;
 use crate::memtable::Active;
 use crate::snapshot_format;
 use crate::stores::Home;
 
 impl LsmStore {
+    /// Drops the current state, and takes that of a snapshot.
+    pub(super) fn replace_state(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
+        self.deletions = Deletions::default();
+        self.drop_memtables();
+        self.retire_home();
+        (self.hash, self.found, self.fetched) = (0, None, Fetched::default());
+        self.applied_bytes = 0;
+        self.open_error = None;
+        self.range = KeyRange::all();
+        if let Some(bytes) = snapshot.strip_prefix(CHECKPOINT_MAGIC) {
+            return self.open_checkpoint(bytes).map_err(BadPayload::Malformed);
+        }
+        let no_name = || BadPayload::Malformed("not the name of a tree of the durable store".to_owned());
+        let (hash, number) = snapshot_format::tree_of(snapshot).ok_or_else(no_name)?;
+        self.take_tree(number, hash)
+    }
+
     /// Takes the tree that a snapshot names, staged or on the disk.
-    pub(super) fn take_tree(&mut self, number: u64, hash: u64) -> Result<(), BadPayload> {
+    fn take_tree(&mut self, number: u64, hash: u64) -> Result<(), BadPayload> {
         let Some(staged) = self.staged.take_if(|staged| staged.home().number() == number) else {
             return self.open_tree(number).map_err(BadPayload::Malformed);
         };
@@ -24,7 +44,9 @@ impl LsmStore {
     /// Takes the state that a tree holds.
     fn open_tree(&mut self, number: u64) -> Result<(), String> {
         let stores = self.stores.clone();
-        stores.claim(number, self.shard, |home| self.take_home(home))
+        let opened = stores.claim(number, self.shard, |home| self.take_home(home));
+        self.open_error = opened.clone().err().filter(|error| !error.is_corruption()).map(Box::new);
+        Ok(opened?)
     }
 
     fn take_home(&mut self, home: Arc<Home>) -> Result<(), String> {
@@ -46,7 +68,7 @@ impl LsmStore {
     }
 
     /// Takes the state of a checkpoint, or that of its tree if the tree is as new.
-    pub(super) fn open_checkpoint(&mut self, bytes: &[u8]) -> Result<(), String> {
+    fn open_checkpoint(&mut self, bytes: &[u8]) -> Result<(), String> {
         let saved = Saved::read(bytes)?;
         if let Some((number, needed)) = saved.tree {
             self.open_tree(number)?;

@@ -70,6 +70,7 @@ pub(super) struct Call {
     pub(super) is_change: bool,
     pub(super) is_rename: bool,
     pub(super) is_sync: bool,
+    pub(super) is_read: bool,
     /// The file or directory that it makes durable.
     pub(super) synced: Option<PathBuf>,
     /// Whether it makes a new file, or empties one.
@@ -87,7 +88,8 @@ impl Call {
         let is_durable = is_sync && call != libc::SYS_sync_file_range;
         let synced =
             is_durable.then(|| std::fs::read_link(format!("/proc/self/fd/{}", data.args[0])).unwrap());
-        Self { number, is_change, is_sync, synced, is_rename: RENAMES.contains(&call), creates }
+        let is_read = [libc::SYS_read, libc::SYS_pread64].contains(&call);
+        Self { number, is_change, is_sync, is_read, synced, is_rename: RENAMES.contains(&call), creates }
     }
 }
 

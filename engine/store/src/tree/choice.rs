@@ -16,6 +16,7 @@ use super::extent::{Extent, Run};
 use super::merge::Merge;
 use super::policy::Shape;
 use super::{Tables, Tree};
+use crate::error::StoreError;
 use crate::format::metadata::Size;
 use crate::limiter::MERGE_BYTES_MAX;
 
@@ -122,12 +123,15 @@ impl Tree {
     }
 
     /// One step of compaction.
-    pub(crate) fn compact(&self) -> Result<Step, String> {
+    pub(crate) fn compact(&self) -> Result<Step, StoreError> {
         let step = if self.folder.damage.get().is_some() { Ok(Step::Idle) } else { self.step() };
-        step.inspect_err(|why| self.merges.lock().give_order_up(why))
+        step.inspect_err(|error| {
+            self.folder.files.note_io_error(&self.folder.path, None, error);
+            self.merges.lock().give_order_up(&error.to_string());
+        })
     }
 
-    fn step(&self) -> Result<Step, String> {
+    fn step(&self) -> Result<Step, StoreError> {
         self.maybe_end_doubt()?;
         let (is_sampled, index) =
             (self.maybe_sample()?, self.tables().flushed.as_ref().map_or(0, |it| it.index));
@@ -148,7 +152,7 @@ impl Tree {
     }
 
     /// Finds out whether tombstones hide much. Returns false if that has to wait.
-    fn maybe_sample(&self) -> Result<bool, String> {
+    fn maybe_sample(&self) -> Result<bool, StoreError> {
         let (tables, begun, mut merges) = (self.tables(), Instant::now(), self.merges.lock());
         match merges.sampled {
             _ if !tables.may_have_much_hidden() => (merges.has_much_hidden, merges.sampled) = (false, None),

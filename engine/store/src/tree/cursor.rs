@@ -4,8 +4,8 @@ use super::cache::{Decoded, Use};
 use super::extent::{Extent, Run, common, overlapping};
 use super::files::{QUICK_BYTES_MAX, Reach, read_ahead};
 use super::table::Table;
-use super::verify::Flaw;
 use super::{Tables, keys_from, users};
+use crate::error::StoreError;
 use crate::format::block::Kind;
 use crate::format::rows::RowPlace;
 use crate::format::{Keys, Place};
@@ -30,7 +30,7 @@ impl Tables {
         high: Option<&[u8]>,
         reverse: bool,
         reach: Reach,
-    ) -> Result<Cursor<'_>, Flaw> {
+    ) -> Result<Cursor<'_>, StoreError> {
         let keys = keys_from(low, high);
         let cursor = Cursor::new(&self.runs, Course { keys, reverse, reach, used: Use::Sometimes })?;
         if cursor.order.len() > 1 {
@@ -64,7 +64,7 @@ pub(crate) struct Cursor<'a> {
 }
 
 impl<'a> Cursor<'a> {
-    pub(super) fn new(runs: &'a [Run], course: Course) -> Result<Self, Flaw> {
+    pub(super) fn new(runs: &'a [Run], course: Course) -> Result<Self, StoreError> {
         let runs =
             Vec::from_iter(runs.iter().map(|run| RunCursor {
                 extents: overlapping(run, &course.keys).iter(),
@@ -91,7 +91,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Goes on to the next key.
-    pub(crate) fn step(&mut self) -> Result<(), Flaw> {
+    pub(crate) fn step(&mut self) -> Result<(), StoreError> {
         while let [first, second, ..] = self.order[..]
             && self.runs[first].compare(&self.runs[second]).is_eq()
         {
@@ -101,7 +101,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Moves the run at this place of the order on, and back to where it belongs.
-    fn step_at(&mut self, mut at: usize) -> Result<(), Flaw> {
+    fn step_at(&mut self, mut at: usize) -> Result<(), StoreError> {
         let Some(&run) = self.order.get(at) else { return Ok(()) };
         if !self.runs[run].step(&self.course)? {
             self.order.remove(at);
@@ -149,7 +149,7 @@ impl RunCursor<'_> {
     }
 
     /// Returns whether it stands at a row.
-    fn step(&mut self, course: &Course) -> Result<bool, Flaw> {
+    fn step(&mut self, course: &Course) -> Result<bool, StoreError> {
         loop {
             if let Some((block, row)) = self.block.as_ref().zip(course.next(&mut self.rows)) {
                 let (bytes, RowPlace { key, value }): (&[u8], _) = (&block.rows().0, &self.row_places[row]);
@@ -165,7 +165,7 @@ impl RunCursor<'_> {
         }
     }
 
-    fn next_block(&mut self, course: &Course) -> Result<Option<Arc<Decoded>>, Flaw> {
+    fn next_block(&mut self, course: &Course) -> Result<Option<Arc<Decoded>>, StoreError> {
         loop {
             if let (Some(table), Some(partition), Some(at)) =
                 (self.table, &self.partition, course.next(&mut self.blocks))
@@ -233,7 +233,7 @@ struct Reader {
 }
 
 impl Reader {
-    fn load(&mut self, table: &Table, place: Place, course: &Course) -> Result<Arc<Decoded>, Flaw> {
+    fn load(&mut self, table: &Table, place: Place, course: &Course) -> Result<Arc<Decoded>, StoreError> {
         let passed = self.bytes_passed - place.len;
         if passed < READ_AHEAD_FROM {
             return table.load(place, Kind::Rows, course.reach);

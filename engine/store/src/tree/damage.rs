@@ -13,8 +13,9 @@ use rustix::fs::Stat;
 
 use super::folder::Folder;
 use super::table::Table;
-use super::verify::{self, Flaw};
+use super::verify;
 use super::{Reach, Tables, list};
+use crate::error::{StoreError, is_corruption};
 use crate::format::Place;
 use crate::format::metadata::Metadata;
 
@@ -25,10 +26,12 @@ pub(super) fn stamp_of(file: &Stat) -> u64 {
 }
 
 impl Folder {
-    pub(super) fn note(&self, flaw: &Flaw) {
-        if flaw.is_damage {
-            self.note_damage(flaw.to_string());
+    /// Records corruption or an I/O error.
+    pub(super) fn note(&self, error: &StoreError) {
+        if error.is_corruption() {
+            self.note_damage(error.to_string());
         }
+        self.files.note_io_error(&self.path, None, error);
     }
 
     pub(super) fn note_damage(&self, text: String) {
@@ -40,19 +43,20 @@ impl Folder {
     /// Notes damage of the tree's newest list.
     pub(super) fn examine_list(&self) {
         let _naming = self.naming.lock();
-        _ = list::examine(&self.path).inspect_err(|flaw| self.note(flaw));
+        _ = list::examine(&self.path).inspect_err(|error| self.note(error));
     }
 }
 
 impl Table {
-    /// Notes a flaw, also in the trees that a split or a backup has linked the table into.
-    pub(super) fn note(&self, flaw: &Flaw) {
+    /// Records a failed read. Corruption also concerns the trees that a split or a backup has linked the table into.
+    pub(super) fn note(&self, error: &StoreError) {
+        self.folder.files.note_io_error(&self.folder.path, Some(self.path()), error);
         let inode = |table: &Self| fs::metadata(table.path()).ok().map(|it| it.ino());
-        if flaw.is_damage && self.folder.damage.get().is_none() {
+        if error.is_corruption() && self.folder.damage.get().is_none() {
             let trees = self.folder.files.trees();
             let copies = trees.iter().flat_map(|tree| &tree.files).filter(|it| it.checksum == self.checksum);
-            copies.filter(|copy| inode(copy) == inode(self)).for_each(|link| link.folder.note(flaw));
-            self.folder.note(flaw);
+            copies.filter(|copy| inode(copy) == inode(self)).for_each(|link| link.folder.note(error));
+            self.folder.note(error);
         }
     }
 
@@ -62,7 +66,7 @@ impl Table {
         if stamp != self.stamp.load(Relaxed) {
             match self.folder.files.read(file, metadata, reach).and_then(|bytes| Metadata::decode(&bytes)) {
                 Ok(it) if it.summary.identity == self.summary.identity => self.stamp.store(stamp, Relaxed),
-                Err(error) if !verify::is_damage(&error) => return Err(error),
+                Err(error) if !is_corruption(&error) => return Err(error),
                 _ => return Ok(false),
             }
         }
@@ -70,13 +74,13 @@ impl Table {
     }
 
     /// Checks that the table is there under its name. Reads the file only if its stamp has changed.
-    pub(super) fn check_name(&self) -> Result<(), Flaw> {
+    pub(super) fn check_name(&self) -> Result<(), StoreError> {
         let path = self.path();
         let stamp = rustix::fs::stat(&path).map(|it| stamp_of(&it));
         if stamp != Ok(self.stamp.load(Relaxed)) {
             (verify::identity(&path)? == self.summary.identity)
                 .then_some(())
-                .ok_or_else(|| Flaw::foreign(&path))?;
+                .ok_or_else(|| StoreError::foreign_table(&path))?;
             self.stamp.store(stamp.unwrap_or(0), Relaxed);
         }
         Ok(())
@@ -89,24 +93,24 @@ impl Tables {
         self.folder.damage.get()
     }
 
-    pub(super) fn check_names(&self) -> Result<(), Flaw> {
+    pub(super) fn check_names(&self) -> Result<(), StoreError> {
         self.check_each(Table::check_name)
     }
 
     /// Reads all tables.
-    pub(super) fn check_contents(&self) -> Result<(), Flaw> {
+    pub(super) fn check_contents(&self) -> Result<(), StoreError> {
         self.check_each(|table| verify::check_whole(&table.path(), table.checksum))
     }
 
     /// Reads one table, if the tree still has it.
-    pub(crate) fn check_table(&self, number: u64) -> Result<(), Flaw> {
+    pub(crate) fn check_table(&self, number: u64) -> Result<(), StoreError> {
         self.check_each(|table| match table.number == number {
             true => verify::check_whole(&table.path(), table.checksum),
             false => Ok(()),
         })
     }
 
-    fn check_each(&self, check: impl Fn(&Table) -> Result<(), Flaw>) -> Result<(), Flaw> {
-        self.files.iter().try_for_each(|table| check(table).inspect_err(|flaw| table.note(flaw)))
+    fn check_each(&self, check: impl Fn(&Table) -> Result<(), StoreError>) -> Result<(), StoreError> {
+        self.files.iter().try_for_each(|table| check(table).inspect_err(|error| table.note(error)))
     }
 }

@@ -7,6 +7,7 @@
 
 use super::Tables;
 use super::cache::Cache;
+use super::io_faults::IoFaults;
 use super::page_cache::PageCache;
 use super::table::Table;
 use crate::LsmSettings;
@@ -66,8 +67,9 @@ pub(crate) struct Files {
     page_cache: PageCache,
     /// What each tree has published.
     trees: Mutex<Vec<Weak<ArcSwap<Tables>>>>,
-    /// How many trees were found damaged.
+    /// Rises when a tree is found corrupt, and when its I/O errors begin or end.
     pub(crate) damage_count: AtomicU64,
+    pub(super) io_faults: IoFaults,
     /// The node has stopped, and the directory may be another's by now.
     is_closed: RwLock<bool>,
 }
@@ -89,6 +91,7 @@ impl Files {
             page_cache: PageCache::default(),
             trees: Mutex::default(),
             damage_count: AtomicU64::new(0),
+            io_faults: IoFaults::default(),
             is_closed: RwLock::new(false),
         })
     }

@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use super::extent::{Extent, overlapping};
 use super::lookup::{around, find};
-use super::verify::Flaw;
 use super::{Reach, Tables};
+use crate::error::StoreError;
 use crate::format::Keys;
 
 /// A tree may keep this part of its bytes as deleted rows.
@@ -61,7 +61,7 @@ impl Tables {
     }
 
     /// Whether many of the bytes are tombstones, or rows that those hide. Waits for the disk.
-    pub(super) fn have_much_hidden(&self) -> Result<bool, Flaw> {
+    pub(super) fn have_much_hidden(&self) -> Result<bool, StoreError> {
         let stride = self.size.disk_bytes.div_ceil(SAMPLES).max(1);
         let (mut offset, mut hidden) = (stride / 2, 0);
         for (age, run) in self.runs.iter().enumerate() {

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use super::cache::{Decoded, Use};
 use super::files::Reach;
 use super::table::Table;
-use super::verify::Flaw;
+use crate::error::StoreError;
 use crate::format::block::Kind;
 use crate::format::listing::Listing;
 use crate::format::metadata::Size;
@@ -40,7 +40,7 @@ impl Partitions {
         Self { kind, place, is_listed: false, top: OnceLock::new() }
     }
 
-    fn top(&self, table: &Table, reach: Reach) -> Result<&Top, Flaw> {
+    fn top(&self, table: &Table, reach: Reach) -> Result<&Top, StoreError> {
         if let Some(top) = self.top.get() {
             return Ok(top);
         }
@@ -53,7 +53,7 @@ impl Partitions {
     }
 
     /// The places and last keys of the partitions.
-    pub(super) fn listing(&self, table: &Table, reach: Reach) -> Result<&Listing, Flaw> {
+    pub(super) fn listing(&self, table: &Table, reach: Reach) -> Result<&Listing, StoreError> {
         self.top(table, reach).map(|top| &top.listing)
     }
 
@@ -63,7 +63,7 @@ impl Partitions {
         at: usize,
         reach: Reach,
         used: Use,
-    ) -> Result<Cow<'_, Arc<Decoded>>, Flaw> {
+    ) -> Result<Cow<'_, Arc<Decoded>>, StoreError> {
         let Top { listing, held } = self.top(table, reach)?;
         if let Some(partition) = held[at].get() {
             return Ok(Cow::Borrowed(partition));
@@ -88,7 +88,7 @@ impl Partitions {
         key: &[u8],
         reach: Reach,
         used: Use,
-    ) -> Result<Option<Cow<'_, Arc<Decoded>>>, Flaw> {
+    ) -> Result<Option<Cow<'_, Arc<Decoded>>>, StoreError> {
         self.listing(table, reach)?.find(key).map(|at| self.get(table, at, reach, used)).transpose()
     }
 
@@ -101,7 +101,11 @@ impl Partitions {
 /// These may wait for the disk.
 impl Table {
     /// Shows the last key and the bytes on disk of each block within some keys.
-    pub(super) fn visit_blocks(&self, keys: &Keys, mut see: impl FnMut(&[u8], u64)) -> Result<(), Flaw> {
+    pub(super) fn visit_blocks(
+        &self,
+        keys: &Keys,
+        mut see: impl FnMut(&[u8], u64),
+    ) -> Result<(), StoreError> {
         let index = &self.layout(Reach::Disk)?.index;
         for at in index.listing(self, Reach::Disk)?.span(keys) {
             let partition = index.get(self, at, Reach::Disk, Use::Once)?;
@@ -113,13 +117,13 @@ impl Table {
     }
 
     /// The only block that may have the key.
-    pub(super) fn place_of(&self, key: &[u8], reach: Reach) -> Result<Option<Place>, Flaw> {
+    pub(super) fn place_of(&self, key: &[u8], reach: Reach) -> Result<Option<Place>, StoreError> {
         let partition = self.layout(reach)?.index.find(self, key, reach, Use::Sometimes)?;
         Ok(partition.and_then(|it| it.listing().find(key).map(|block| it.listing().place(block))))
     }
 
     /// The bytes on disk of the blocks below a key.
-    pub(super) fn offset_of(&self, key: &[u8]) -> Result<u64, Flaw> {
+    pub(super) fn offset_of(&self, key: &[u8]) -> Result<u64, StoreError> {
         let (keys, end) = (&self.summary.keys, self.summary.size.disk_bytes);
         Ok(match key {
             _ if *key <= *keys.start => 0,
@@ -128,12 +132,12 @@ impl Table {
         })
     }
 
-    pub(super) fn size_of(&self, keys: &Keys) -> Result<Size, Flaw> {
+    pub(super) fn size_of(&self, keys: &Keys) -> Result<Size, StoreError> {
         Ok(self.summary.size.part(self.offset_of(&keys.end)?.saturating_sub(self.offset_of(&keys.start)?)))
     }
 
     /// The last key of the block in which a byte lies.
-    pub(super) fn key_at(&self, offset: u64) -> Result<Vec<u8>, Flaw> {
+    pub(super) fn key_at(&self, offset: u64) -> Result<Vec<u8>, StoreError> {
         let index = &self.layout(Reach::Disk)?.index;
         let partition = |at| index.get(self, at, Reach::Disk, Use::Sometimes);
         let (mut low, mut high) = (0, index.listing(self, Reach::Disk)?.len());

@@ -26,8 +26,9 @@ use self::pair::{Found, Pair};
 use super::extent::{Extent, Run, common, replaced, tables_of};
 use super::folder::Folder;
 use super::table::{ListedTable, Table};
-use super::verify::{self, Flaw};
-use super::{END, Rows, Tables, Tree, failure, keys_of};
+use super::verify;
+use super::{END, Rows, Tables, Tree, keys_of};
+use crate::error::StoreError;
 use crate::format::Keys;
 use crate::format::metadata::Size;
 use crate::limiter::Reason;
@@ -99,11 +100,16 @@ pub(super) struct List {
 
 impl List {
     /// Reads the list of a tree, and checks that its tables are there.
-    pub(super) fn open(folder: &Arc<Folder>, unknown_bytes_left: &AtomicU64) -> Result<Self, String> {
+    pub(super) fn open(folder: &Arc<Folder>, unknown_bytes_left: &AtomicU64) -> Result<Self, StoreError> {
         let dir = &folder.path;
         let (format, head, runs) = if let Some(found) = find_pair(dir)? {
             let (head, runs) = decode(folder, &found.content)?;
-            found.settle(dir).map_err(|error| failure(dir, &error))?;
+            if let Some(error) = found.invalid_copy() {
+                // Neither the copy nor a write in progress is synced, so an ordinary power cut can tear either file.
+                tracing::debug!(%error, "the other copy of a table list is invalid");
+                tracing::info!(dir = %dir.display(), "rewriting an incomplete copy of a table list, as after a power cut");
+            }
+            found.settle(dir).map_err(|error| StoreError::io(dir, &error))?;
             (Format::Pair(found.pair), head, runs)
         } else {
             let (number, listed) = released::read(dir)?;
@@ -157,7 +163,7 @@ impl List {
         tree: &Tree,
         mut runs: Vec<Run>,
         head: Option<Head>,
-    ) -> Result<(), String> {
+    ) -> Result<(), StoreError> {
         match (&self.format, &head) {
             (Format::Released(_), _) if tree.limiter.is_upgraded() => self.format = Format::Pair(Pair::new()),
             (Format::Released(_), Some(head)) => {
@@ -177,7 +183,7 @@ impl List {
                 released::write(&folder.path, *number, &runs)
             }
         };
-        written.map_err(|error| failure(&folder.path, &error))?;
+        written.map_err(|error| StoreError::io(&folder.path, &error))?;
         let former = tables_of(&self.runs).into_iter().chain(self.in_doubt.take().unwrap_or_default());
         let is_replaced =
             |table: &Arc<Table>| named.binary_search_by_key(&table.number, |it| it.number).is_err();
@@ -202,11 +208,13 @@ impl List {
 }
 
 /// `None` = the tree has a released list. A crash may have left the beginning of a pair beside it.
-fn find_pair(dir: &Path) -> Result<Option<Found>, Flaw> {
-    let has_released = || dir.join(released::CURRENT).exists() || dir.join(released::IDENTITIES).exists();
+fn find_pair(dir: &Path) -> Result<Option<Found>, StoreError> {
+    // If it is unknown whether a file exists, reading it reports the actual error.
+    let may_exist = |name| dir.join(name).try_exists().unwrap_or(true);
+    let has_released = || may_exist(released::CURRENT) || may_exist(released::IDENTITIES);
     Found::read(dir)
         .map(Some)
-        .or_else(|flaw| if flaw.is_damage && has_released() { Ok(None) } else { Err(flaw) })
+        .or_else(|error| if error.is_corruption() && has_released() { Ok(None) } else { Err(error) })
 }
 
 fn encode(runs: &[Run], head: Option<Head>) -> Bytes {
@@ -221,9 +229,9 @@ fn encode(runs: &[Run], head: Option<Head>) -> Bytes {
     )
 }
 
-fn decode(folder: &Arc<Folder>, bytes: &[u8]) -> Result<(Option<Head>, Vec<Run>), Flaw> {
+fn decode(folder: &Arc<Folder>, bytes: &[u8]) -> Result<(Option<Head>, Vec<Run>), StoreError> {
     let path = pair::path_of(&folder.path, 0);
-    let unknown = || Flaw::at(&path, 0, "it is no list of tables that this release knows");
+    let unknown = || StoreError::corrupt_at(&path, 0, "it is no list of tables that this release knows");
     let Content { tables, runs, head } = unpack_behind(MAGIC, bytes).ok_or_else(unknown)?;
     let tables = Vec::from_iter(tables.into_iter().map(|listed| Arc::new(Table::new(folder, listed))));
     tables.iter().try_for_each(|table| table.check_name())?;
@@ -236,11 +244,11 @@ fn decode(folder: &Arc<Folder>, bytes: &[u8]) -> Result<(Option<Head>, Vec<Run>)
     check_order(&path, &runs).map(|()| (head, runs))
 }
 
-fn check_order(list: &Path, runs: &[Run]) -> Result<(), Flaw> {
+fn check_order(list: &Path, runs: &[Run]) -> Result<(), StoreError> {
     let overlaps = |run: &&Run| !run.is_sorted_by(|one, next| one.keys.end <= next.keys.start);
     let Some(run) = runs.iter().find(overlaps) else { return Ok(()) };
     run.iter().try_for_each(|it| verify::check_whole(&it.table.path(), it.table.checksum))?;
-    Err(Flaw::at(list, 0, "the tables of a run overlap"))
+    Err(StoreError::corrupt_at(list, 0, "the tables of a run overlap"))
 }
 
 /// The bytes of a list without tables.
@@ -254,12 +262,22 @@ pub(super) fn lay_out(dir: &Path, (number, list): &(u64, Vec<u8>)) -> io::Result
 }
 
 /// Reads the list of an open tree, and restores a damaged copy of it.
-pub(super) fn examine(dir: &Path) -> Result<(), Flaw> {
-    match find_pair(dir)? {
-        Some(found) if found.is_only_copy() => found.settle(dir).map_err(Flaw::reading(dir, 0)),
-        Some(_) => Ok(()),
-        None => released::read(dir).map(drop),
+pub(super) fn examine(dir: &Path) -> Result<(), StoreError> {
+    let Some(found) = find_pair(dir)? else { return released::read(dir).map(drop) };
+    let Some(error) = found.invalid_copy() else { return Ok(()) };
+    tracing::warn!("a list of tables is restored from its copy: {error}");
+    found.settle(dir).map_err(|error| StoreError::io(dir, &error))
+}
+
+/// Checks that the files of the list may be overwritten.
+pub(super) fn check_writable(dir: &Path) -> io::Result<()> {
+    for path in [0, 1].map(|file| pair::path_of(dir, file)) {
+        match File::options().read(true).write(true).open(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
     }
+    Ok(())
 }
 
 pub(super) fn sync(path: &Path) -> io::Result<()> {

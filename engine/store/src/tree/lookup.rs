@@ -4,8 +4,8 @@ use super::cache::Use;
 use super::extent::Run;
 use super::files::Reach;
 use super::table::Table;
-use super::verify::Flaw;
 use super::{Tables, stored};
+use crate::error::StoreError;
 use crate::format::block::Kind;
 use crate::format::filter::hash_of;
 use bytes::Bytes;
@@ -17,7 +17,7 @@ const HITS_MIN: u8 = 16;
 
 impl Tables {
     /// A key's value. May wait for the disk.
-    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Versioned>, String> {
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Versioned>, StoreError> {
         self.get_within(key, Reach::Disk)
     }
 
@@ -26,7 +26,7 @@ impl Tables {
         self.get_within(key, Reach::Memory).ok()
     }
 
-    fn get_within(&self, key: &[u8], reach: Reach) -> Result<Option<Versioned>, String> {
+    fn get_within(&self, key: &[u8], reach: Reach) -> Result<Option<Versioned>, StoreError> {
         let key = stored(key);
         let copy = |found: &[u8]| {
             self.split_version(found)
@@ -60,7 +60,7 @@ pub(super) fn find<'a, T>(
     key: &[u8],
     reach: Reach,
     see: impl FnOnce(&[u8]) -> T,
-) -> Result<Option<Option<T>>, Flaw> {
+) -> Result<Option<Option<T>>, StoreError> {
     let hash = hash_of(key);
     for (table, used) in tables {
         // While gets find their keys in the oldest run, its filters would only take memory and reads.
@@ -90,7 +90,7 @@ impl Table {
         }
     }
 
-    fn rules_out(&self, key: &[u8], hash: u64, reach: Reach, used: Use) -> Result<bool, Flaw> {
+    fn rules_out(&self, key: &[u8], hash: u64, reach: Reach, used: Use) -> Result<bool, StoreError> {
         let Some(filter) = &self.layout(reach)?.filter else { return Ok(false) };
         Ok(filter.find(self, key, reach, used)?.is_some_and(|partition| partition.rules_out(hash)))
     }

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use super::cache::Use;
 use super::cursor::{Course, Cursor};
 use super::extent::{Extent, Run, overlapping, without};
-use super::{END, Reach, Rows, Tree, failure};
+use super::{END, Reach, Rows, Tree};
+use crate::error::StoreError;
 use crate::format::Keys;
 use crate::limiter::Reason;
 
@@ -32,10 +33,12 @@ pub(super) struct Merge {
 
 impl Merge {
     /// Returns false if it was overtaken: a flush has cut or dropped an input.
-    pub(super) fn run(&mut self, tree: &Tree) -> Result<bool, String> {
+    pub(super) fn run(&mut self, tree: &Tree) -> Result<bool, StoreError> {
         // A merge would give the rows of a foreign table a sound checksum.
         tree.tables().check_names()?;
-        tree.limiter.check_room(&tree.folder.path).map_err(|error| failure(&tree.folder.path, &error))?;
+        tree.limiter
+            .check_room(&tree.folder.path)
+            .map_err(|error| StoreError::io(&tree.folder.path, &error))?;
         let mut low = Vec::new();
         while low != END {
             let next = self.inputs.last().and_then(|oldest| oldest.get(SLICE_EXTENTS));
@@ -49,7 +52,7 @@ impl Merge {
         Ok(true)
     }
 
-    fn write(&self, tree: &Tree, keys: Keys) -> Result<Run, String> {
+    fn write(&self, tree: &Tree, keys: Keys) -> Result<Run, StoreError> {
         let is_moved = |extent: &Extent| {
             !self.rewrites_all
                 && extent.is_whole()
@@ -81,7 +84,7 @@ impl Merge {
     }
 
     /// Puts the output of the slice that ends at `high` in the place of its inputs.
-    fn commit(&mut self, tree: &Tree, output: Run, high: &[u8]) -> Result<bool, String> {
+    fn commit(&mut self, tree: &Tree, output: Run, high: &[u8]) -> Result<bool, StoreError> {
         let (mut list, tables) = (tree.list.lock(), tree.tables());
         let listed = BTreeSet::from_iter(tables.extents().map(|extent| extent.id));
         if self.inputs.iter().flatten().any(|extent| !listed.contains(&extent.id)) {

@@ -1,22 +1,23 @@
 //! Opens a tree, and removes what a crash has left.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::ffi::OsStr;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::{fs, io};
 
 use super::folder::Folder;
 use super::list::{List, sync};
-use super::verify::Flaw;
 use super::{TABLES, Tables, Tree, TreeResources};
+use crate::error::StoreError;
 
 /// What one start reads of tables without a noted identity, as after an upgrade. The scrub checks the others.
 pub(super) const UNKNOWN_BYTES_MAX: u64 = 1 << 30;
 
 impl Tree {
     /// Opens a tree that was made before.
-    pub(crate) fn open(dir: &Path, shared: &TreeResources) -> Result<Self, String> {
+    pub(crate) fn open(dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
         Self::load(dir, shared, &shared.unknown_bytes_left)
     }
 
@@ -24,11 +25,13 @@ impl Tree {
         dir: &Path,
         shared: &TreeResources,
         unknown_bytes_left: &AtomicU64,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, StoreError> {
         let folder = Folder::new(dir, &shared.files);
         let list = List::open(&folder, unknown_bytes_left)?;
         let mut tables = list.tables(&folder);
-        clear_up(&folder, &list, &tables.numbers().collect()).map_err(Flaw::reading(dir, 0))?;
+        let listed = BTreeSet::from_iter(tables.numbers());
+        folder.next_table.store(listed.last().map_or(0, |last| last.saturating_add(1)), Relaxed);
+        clear_up(&folder, &list, &listed);
         if let Some(flushed) = tables.flushed.take() {
             tables = Tables::new(&folder, list.fit(&tables.runs, &flushed.keys), Some(flushed));
         }
@@ -38,27 +41,52 @@ impl Tree {
 
 /// Removes other lists, and tables that aren't listed. Anything else among the tables is moved aside: it may be an
 /// operator's copy, and releases up to 0.3.0 fail at it.
-fn clear_up(folder: &Folder, list: &List, listed: &BTreeSet<u64>) -> io::Result<()> {
+///
+/// None of this affects the tree's contents, so errors are only logged, and the next start tries again.
+fn clear_up(folder: &Folder, list: &List, listed: &BTreeSet<u64>) {
     let number = |name: &str| name.parse().ok().filter(|number: &u64| number.to_string() == name);
-    let names = |dir| fs::read_dir(dir).into_iter().flatten().flatten().map(|it| (it.path(), it.file_name()));
-    let (dir, mut left) = (&folder.path, Vec::new());
-    for (path, name) in names(dir.join(TABLES)) {
-        match name.to_str().and_then(number) {
-            Some(table) if listed.contains(&table) => {
-                _ = folder.next_table.fetch_max(table.saturating_add(1), Relaxed)
-            }
-            Some(_) if !path.is_dir() => left.push(path),
-            _ => {
-                let to = dir.join(format!("stray-{}", name.display()));
-                tracing::warn!(from = %path.display(), to = %to.display(), "a file that is no table is moved aside");
-                fs::rename(&path, to)?;
-            }
+    let dir = &folder.path;
+    let mut obsolete = Vec::from_iter(list.outdated_files(dir));
+    for entry in fs::read_dir(dir.join(TABLES)).into_iter().flatten().flatten() {
+        let path = entry.path();
+        match entry.file_name().to_str().and_then(number) {
+            Some(table) if listed.contains(&table) => {}
+            Some(_) if !path.is_dir() => obsolete.push(path),
+            _ => move_aside(&path, &unused_stray_name(dir, &entry.file_name())),
         }
     }
-    left.extend(list.outdated_files(dir));
-    if !left.is_empty() {
-        // A kill may have come before the list's name was synced.
-        sync(dir)?;
+    if obsolete.is_empty() {
+        return;
     }
-    left.iter().try_for_each(|path| folder.files.remove(path))
+    // A kill may have come before the list's name was synced. Until it is, a power cut can bring an older list back.
+    if let Err(error) = sync(dir) {
+        return tracing::warn!(dir = %dir.display(), %error, "cannot sync the directory; its obsolete files stay");
+    }
+    for path in obsolete {
+        if let Err(error) = folder.files.remove(&path) {
+            tracing::warn!(path = %path.display(), %error, "cannot remove an obsolete file");
+        }
+    }
+}
+
+fn move_aside(from: &Path, to: &Path) {
+    match fs::rename(from, to) {
+        Ok(()) => {
+            tracing::warn!(from = %from.display(), to = %to.display(), "moved aside a file that is not a table")
+        }
+        Err(error) => {
+            tracing::warn!(path = %from.display(), %error, "cannot move aside a file that is not a table")
+        }
+    }
+}
+
+/// `stray-NAME`, with a number appended if an earlier start has used that name.
+pub(super) fn unused_stray_name(dir: &Path, name: &OsStr) -> PathBuf {
+    let mut path = dir.join(format!("stray-{}", name.display()));
+    let mut attempt = 1;
+    while path.symlink_metadata().is_ok() {
+        attempt += 1;
+        path = dir.join(format!("stray-{}.{attempt}", name.display()));
+    }
+    path
 }

@@ -144,8 +144,8 @@ impl Tables {
     fn on_scrubbed(&self, number: u64, is_sound: bool) {
         if !is_sound {
             _ = verify::open(&self.path_of(number)).map(|file| fadvise(file, 0, None, Advice::DontNeed));
-            if let Err(flaw) = self.check_table(number) {
-                tracing::error!("the scrub can't read a table: {flaw}");
+            if let Err(error) = self.check_table(number) {
+                tracing::error!("the scrub can't read a table: {error}");
             }
         }
         self.folder.examine_list();

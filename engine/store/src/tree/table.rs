@@ -15,7 +15,8 @@ use super::damage::stamp_of;
 use super::files::Reach;
 use super::folder::Folder;
 use super::index::Partitions;
-use super::verify::{self, Flaw, Sections};
+use super::verify::{self, Sections};
+use crate::error::StoreError;
 use crate::format::Place;
 use crate::format::block::{self, Compressed, Kind};
 use crate::format::filter::Filter;
@@ -60,7 +61,7 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    fn read(file: &File, path: &Path) -> Result<(Self, Summary), Flaw> {
+    fn read(file: &File, path: &Path) -> Result<(Self, Summary), StoreError> {
         let sections = Sections::read(file, path)?;
         let Metadata { summary, blocks, compressed } = sections.metadata(file)?;
         let partitions = |kind: Kind, names: [&str; 2]| match names.map(|name| sections.find(name)) {
@@ -69,7 +70,8 @@ impl Layout {
             }
             [all, listing] => all.or(listing).map(|place| Partitions::only(place, kind)),
         };
-        let index = partitions(Kind::Index, ["index", "tli"]).ok_or_else(|| Flaw::foreign(path))?;
+        let index =
+            partitions(Kind::Index, ["index", "tli"]).ok_or_else(|| StoreError::foreign_table(path))?;
         let filter = partitions(Kind::Filter, ["filter", "filter_tli"]);
         Ok((Self { index, filter, metadata: sections.need("meta")?, compressed }, summary))
     }
@@ -86,7 +88,7 @@ impl Table {
     }
 
     /// For a table of which nothing more is known. Reads its metadata.
-    pub(super) fn open(folder: &Arc<Folder>, number: u64, checksum: u128) -> Result<Self, Flaw> {
+    pub(super) fn open(folder: &Arc<Folder>, number: u64, checksum: u128) -> Result<Self, StoreError> {
         let path = folder.path_of(number);
         let file = verify::open(&path)?;
         let stamp = rustix::fs::fstat(&file).map_or(0, |it| stamp_of(&it));
@@ -102,21 +104,21 @@ impl Table {
     }
 
     #[inline]
-    pub(super) fn layout(&self, reach: Reach) -> Result<&Layout, Flaw> {
+    pub(super) fn layout(&self, reach: Reach) -> Result<&Layout, StoreError> {
         match self.layout.get() {
             Some(layout) => Ok(layout),
-            None if reach == Reach::Disk => self.read_layout().inspect_err(|flaw| self.note(flaw)),
-            None => Err(Flaw::OUT_OF_REACH),
+            None if reach == Reach::Disk => self.read_layout().inspect_err(|error| self.note(error)),
+            None => Err(StoreError::WOULD_BLOCK),
         }
     }
 
-    fn read_layout(&self) -> Result<&Layout, Flaw> {
+    fn read_layout(&self) -> Result<&Layout, StoreError> {
         let path = self.path();
-        let file = self.folder.files.get(self, Reach::Disk).map_err(Flaw::reading(&path, 0))?;
+        let file = self.folder.files.get(self, Reach::Disk).map_err(StoreError::reading(&path, 0))?;
         let (layout, Summary { identity, .. }) = Layout::read(&file, &path)?;
         (identity == self.summary.identity)
             .then(|| self.layout.get_or_init(|| layout))
-            .ok_or_else(|| Flaw::foreign(&path))
+            .ok_or_else(|| StoreError::foreign_table(&path))
     }
 
     pub(super) fn path(&self) -> PathBuf {
@@ -136,12 +138,12 @@ impl Table {
     }
 
     /// A block from the cache, or else from the file.
-    pub(super) fn block(&self, place: Place, kind: Kind, reach: Reach) -> Result<Arc<Decoded>, Flaw> {
+    pub(super) fn block(&self, place: Place, kind: Kind, reach: Reach) -> Result<Arc<Decoded>, StoreError> {
         self.cache().get_or_load((self.id, place.offset), || self.load(place, kind, reach))
     }
 
     /// A block from the file.
-    pub(super) fn load(&self, place: Place, kind: Kind, reach: Reach) -> Result<Arc<Decoded>, Flaw> {
+    pub(super) fn load(&self, place: Place, kind: Kind, reach: Reach) -> Result<Arc<Decoded>, StoreError> {
         self.decode(&self.read(place, reach, |_| {})?, place, kind, reach)
     }
 
@@ -151,7 +153,7 @@ impl Table {
         place: Place,
         reach: Reach,
         before_read: impl FnOnce(&File),
-    ) -> Result<Vec<u8>, Flaw> {
+    ) -> Result<Vec<u8>, StoreError> {
         let metadata = self.layout(reach)?.metadata;
         let read = || {
             let file = self.folder.files.get(self, reach)?;
@@ -169,7 +171,7 @@ impl Table {
         place: Place,
         kind: Kind,
         reach: Reach,
-    ) -> Result<Arc<Decoded>, Flaw> {
+    ) -> Result<Arc<Decoded>, StoreError> {
         let compressed =
             self.layout(reach)?.compressed.get(kind as usize).copied().unwrap_or(Compressed::None);
         let decode = |content| match kind {
@@ -182,15 +184,15 @@ impl Table {
 
     /// Notes the damage that a read has met; `None` = the file is another table. A read that may not wait leaves that
     /// to the one that follows it.
-    fn judge<T>(&self, read: io::Result<Option<T>>, place: Place, reach: Reach) -> Result<T, Flaw> {
-        let flaw = match read {
+    fn judge<T>(&self, read: io::Result<Option<T>>, place: Place, reach: Reach) -> Result<T, StoreError> {
+        let error = match read {
             Ok(Some(found)) => return Ok(found),
-            _ if reach != Reach::Disk => return Err(Flaw::OUT_OF_REACH),
-            Ok(None) => Flaw::foreign(&self.path()),
-            Err(error) => Flaw::of(&self.path(), place.offset, &error),
+            _ if reach != Reach::Disk => return Err(StoreError::WOULD_BLOCK),
+            Ok(None) => StoreError::foreign_table(&self.path()),
+            Err(error) => StoreError::read(&self.path(), place.offset, &error),
         };
-        self.note(&flaw);
-        Err(flaw)
+        self.note(&error);
+        Err(error)
     }
 }
 

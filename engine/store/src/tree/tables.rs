@@ -7,8 +7,8 @@ use super::extent::{Extent, Run, common, overlapping, tables_of};
 use super::folder::Folder;
 use super::list::Flushed;
 use super::table::Table;
-use super::verify::Flaw;
 use super::{RUNS_MAX, users};
+use crate::error::StoreError;
 use crate::format::Keys;
 use crate::format::metadata::Size;
 
@@ -91,13 +91,13 @@ impl Tables {
     }
 
     /// An estimate for some keys, from the indexes. Waits for the disk.
-    pub(crate) fn size_of(&self, keys: &Keys) -> Result<Size, Flaw> {
+    pub(crate) fn size_of(&self, keys: &Keys) -> Result<Size, StoreError> {
         let extents = self.runs.iter().flat_map(|run| overlapping(run, keys));
         extents.map(|extent| extent.table.size_of(&common(&extent.keys, keys))).sum()
     }
 
     /// Shows one key of each block, with the bytes that it stands for. Waits for the disk.
-    pub(crate) fn sample(&self, see: &mut dyn FnMut(&[u8], u64)) -> Result<(), String> {
+    pub(crate) fn sample(&self, see: &mut dyn FnMut(&[u8], u64)) -> Result<(), StoreError> {
         for Extent { table, keys, .. } in self.extents().map(Arc::as_ref) {
             table.visit_blocks(keys, |key, bytes| see(&users(key), table.summary.size.part(bytes).bytes))?;
         }
@@ -105,10 +105,14 @@ impl Tables {
     }
 
     /// The version and the user's bytes of a stored value.
-    pub(crate) fn split_version<'a>(&self, value: &'a [u8]) -> Result<(u64, &'a [u8]), String> {
-        let short =
-            || format!("{}: a value of {} bytes has no version", self.folder.path.display(), value.len());
-        let (version, value) = value.split_first_chunk().ok_or_else(short)?;
+    pub(crate) fn split_version<'a>(&self, value: &'a [u8]) -> Result<(u64, &'a [u8]), StoreError> {
+        let Some((version, value)) = value.split_first_chunk() else {
+            let dir = self.folder.path.display();
+            let error =
+                StoreError::corruption(format!("{dir}: a value of {} bytes has no version", value.len()));
+            self.folder.note(&error);
+            return Err(error);
+        };
         Ok((u64::from_le_bytes(*version), value))
     }
 }

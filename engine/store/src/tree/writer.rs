@@ -8,7 +8,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::extent::{Extent, Run};
 use super::folder::Folder;
 use super::table::Table;
-use super::{TABLES, Tree, failure, new_identity, stored};
+use super::{TABLES, Tree, new_identity, stored};
+use crate::error::StoreError;
 use crate::format::builder::Builder;
 use crate::format::filter::Layout;
 use crate::limiter::{Reason, Writing};
@@ -36,12 +37,12 @@ struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    fn new(Tree { folder, limiter, .. }: &'a Tree, first: &[u8]) -> Result<Self, String> {
+    fn new(Tree { folder, limiter, .. }: &'a Tree, first: &[u8]) -> Result<Self, StoreError> {
         let number = folder.next_table.fetch_add(1, Relaxed);
         let path = folder.path_of(number);
         let file = File::create_new(&path)
             .and_then(|file| SummedFile::new(file, 0))
-            .map_err(|it| failure(&path, &it))?;
+            .map_err(|it| StoreError::io(&path, &it))?;
         let layout = if limiter.is_upgraded() { Layout::OneLine } else { Layout::Spread };
         Ok(Self {
             folder,
@@ -57,13 +58,15 @@ impl<'a> Draft<'a> {
         writing.wrote(self.builder.out.drain(..).len() as u64, &self.file.file, &self.folder.path)
     }
 
-    fn failure(&self, error: &io::Error) -> String {
-        failure(&self.folder.path_of(self.number), error)
+    fn io_error(&self, error: &io::Error) -> StoreError {
+        StoreError::io(&self.folder.path_of(self.number), error)
     }
 
-    fn finish(mut self, last: &[u8], writing: &mut Writing) -> Result<Table, String> {
+    fn finish(mut self, last: &[u8], writing: &mut Writing) -> Result<Table, StoreError> {
         self.builder.finish(last, self.number, new_identity());
-        self.write(writing).and_then(|()| self.file.file.sync_all()).map_err(|error| self.failure(&error))?;
+        self.write(writing)
+            .and_then(|()| self.file.file.sync_all())
+            .map_err(|error| self.io_error(&error))?;
         let table = Table::open(self.folder, self.number, self.file.checksum())?;
         table.set_listed(false);
         self.is_whole = true;
@@ -90,19 +93,20 @@ impl<'a> Rows<'a> {
         }
     }
 
-    pub(crate) fn put(&mut self, key: &[u8], version: u64, value: &[u8]) -> Result<(), String> {
+    pub(crate) fn put(&mut self, key: &[u8], version: u64, value: &[u8]) -> Result<(), StoreError> {
         self.add(&stored(key), Some(&[&version.to_le_bytes(), value]))
     }
 
-    pub(crate) fn delete(&mut self, key: &[u8]) -> Result<(), String> {
+    pub(crate) fn delete(&mut self, key: &[u8]) -> Result<(), StoreError> {
         self.add(&stored(key), None)
     }
 
     /// Adds a row as it is stored. The value comes in parts; `None` = the key is deleted.
     #[inline]
-    pub(super) fn add(&mut self, key: &[u8], value: Option<&[&[u8]]>) -> Result<(), String> {
+    pub(super) fn add(&mut self, key: &[u8], value: Option<&[&[u8]]>) -> Result<(), StoreError> {
         if *key <= *self.last_key {
-            return Err(format!("{}: the rows of a table are not in order", self.tree.folder.path.display()));
+            let dir = self.tree.folder.path.display();
+            return Err(StoreError::other(format!("{dir}: the rows of a table are not in order")));
         }
         key.clone_into(&mut self.last_key);
         let draft = match &mut self.draft {
@@ -113,27 +117,27 @@ impl<'a> Rows<'a> {
         if draft.builder.bytes() >= self.tree.limiter.table_bytes() {
             self.end_table()?;
         } else if draft.builder.out.len() >= WRITE_BYTES {
-            draft.write(&mut self.writing).map_err(|error| draft.failure(&error))?;
+            draft.write(&mut self.writing).map_err(|error| draft.io_error(&error))?;
         }
         Ok(())
     }
 
     /// Adds rows that lie in a table already.
-    pub(super) fn add_extent(&mut self, extent: Arc<Extent>) -> Result<(), String> {
+    pub(super) fn add_extent(&mut self, extent: Arc<Extent>) -> Result<(), StoreError> {
         self.end_table().map(|()| self.done.push(extent))
     }
 
     /// Returns the run, whose tables are durable.
-    pub(super) fn finish(mut self) -> Result<Run, String> {
+    pub(super) fn finish(mut self) -> Result<Run, StoreError> {
         self.end_table()?;
         if !self.last_key.is_empty() {
             let dir = self.tree.folder.path.join(TABLES);
-            File::open(&dir).and_then(|dir| dir.sync_all()).map_err(|error| failure(&dir, &error))?;
+            File::open(&dir).and_then(|dir| dir.sync_all()).map_err(|error| StoreError::io(&dir, &error))?;
         }
         Ok(self.done)
     }
 
-    fn end_table(&mut self) -> Result<(), String> {
+    fn end_table(&mut self) -> Result<(), StoreError> {
         if let Some(draft) = self.draft.take() {
             self.done.push(Extent::whole(&Arc::new(draft.finish(&self.last_key, &mut self.writing)?)));
         }

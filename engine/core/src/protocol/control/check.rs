@@ -57,8 +57,8 @@ pub struct ReplicaSum {
 pub enum Contents {
     /// Their number, and a CRC-64 of the state hash and of each key, version and value.
     Rows(u64, u64),
-    /// They can't be read, for this reason.
+    /// They are corrupt, for this reason.
     Unreadable(String),
-    /// The state machine has no views of rows.
+    /// They can't be compared: the state machine has no views of rows, or reading them failed with an I/O error.
     Opaque,
 }

@@ -11,18 +11,22 @@
 //! Invariant: a file is overwritten only while the other one durably has the last change that has succeeded.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::sync;
+use crate::error::{ErrorKind, StoreError};
 use crate::tree::new_identity;
-use crate::tree::verify::{self, Flaw};
+use crate::tree::verify;
 
 /// A file's length is a multiple of this. So it seldom changes, and a sync needn't wait for the file system's journal.
 const PAGE_BYTES: usize = 4096;
+const READ_RETRIES: u32 = 3;
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) struct Pair {
     identity: u64,
@@ -95,19 +99,23 @@ pub(super) struct Found {
     pub(super) pair: Pair,
     pub(super) content: Bytes,
     /// The sequence number of the other file, or what is wrong with it.
-    other: Result<u64, Flaw>,
+    other: Result<u64, StoreError>,
 }
 
 impl Found {
-    pub(super) fn read(dir: &Path) -> Result<Self, Flaw> {
-        let mut both = [0, 1].map(|file| read_one(dir, file));
+    pub(super) fn read(dir: &Path) -> Result<Self, StoreError> {
+        let mut both = [0, 1].map(|file| read_with_retries(dir, file));
         both.sort_by_key(|file| file.as_ref().ok().map(|(pair, _)| pair.sequence));
         match both {
-            // It may be the newer one.
-            [Err(flaw), _] | [_, Err(flaw)] if !flaw.is_damage => Err(flaw),
-            [Err(flaw), Err(_)] | [Ok(_), Err(flaw)] => Err(flaw),
+            // The file that can't be read may be the newer one. A bad sector in one file is what the copy is for.
+            [Err(error), Ok(_)] if !matches!(error.kind(), ErrorKind::Corruption | ErrorKind::ReadFailed) => {
+                Err(error)
+            }
+            [_, Err(error)] if !error.is_corruption() => Err(error),
+            [Err(error), Err(_)] | [Ok(_), Err(error)] => Err(error),
             [Ok((older, _)), Ok((newer, _))] if older.identity != newer.identity => {
-                Err(Flaw::at(&path_of(dir, 0), 0, "it is the list of another tree").or_in(&path_of(dir, 1)))
+                Err(StoreError::corrupt_at(&path_of(dir, 0), 0, "it is the list of another tree")
+                    .or_in(&path_of(dir, 1)))
             }
             [other, Ok((pair, content))] => {
                 Ok(Self { pair, content, other: other.map(|(it, _)| it.sequence) })
@@ -115,16 +123,15 @@ impl Found {
         }
     }
 
-    pub(super) fn is_only_copy(&self) -> bool {
-        self.other.is_err()
+    /// What is wrong with the other file, if anything.
+    pub(super) fn invalid_copy(&self) -> Option<&StoreError> {
+        self.other.as_ref().err()
     }
 
     /// If the files differ, this one is made durable, and is copied over the other.
     pub(super) fn settle(&self, dir: &Path) -> io::Result<()> {
-        match &self.other {
-            Ok(sequence) if *sequence == self.pair.sequence => return Ok(()),
-            Ok(_) => {}
-            Err(flaw) => tracing::warn!("a list of tables is restored from its copy: {flaw}"),
+        if self.other == Ok(self.pair.sequence) {
+            return Ok(());
         }
         sync(&path_of(dir, 1 - self.pair.next))?;
         // The disk may be full.
@@ -134,7 +141,18 @@ impl Found {
     }
 }
 
-fn read_one(dir: &Path, file: usize) -> Result<(Pair, Bytes), Flaw> {
+/// Retries after `EIO`, so that a transient error does not make the older file win.
+fn read_with_retries(dir: &Path, file: usize) -> Result<(Pair, Bytes), StoreError> {
+    for _ in 0..READ_RETRIES {
+        match read_one(dir, file) {
+            Err(error) if error.kind() == ErrorKind::ReadFailed => std::thread::sleep(RETRY_PAUSE),
+            read => return read,
+        }
+    }
+    read_one(dir, file)
+}
+
+fn read_one(dir: &Path, file: usize) -> Result<(Pair, Bytes), StoreError> {
     let path = path_of(dir, file);
     let decode = |bytes: Bytes| {
         let mut head = bytes.get(..40)?;
@@ -142,8 +160,8 @@ fn read_one(dir: &Path, file: usize) -> Result<(Pair, Bytes), Flaw> {
         let summed = bytes.get(16..(len as usize).checked_add(40)?).filter(|it| xxh3_128(it) == checksum)?;
         Some((Pair { identity, sequence, next: 1 - file, is_settled: false }, bytes.slice_ref(&summed[24..])))
     };
-    let wrong = || io::Error::new(ErrorKind::InvalidData, "it has the wrong checksum");
+    let wrong = || io::Error::new(io::ErrorKind::InvalidData, "it has the wrong checksum");
     let mut bytes = Vec::new();
     let read = verify::open(&path)?.read_to_end(&mut bytes);
-    read.and_then(|_| decode(bytes.into()).ok_or_else(wrong)).map_err(Flaw::reading(&path, 0))
+    read.and_then(|_| decode(bytes.into()).ok_or_else(wrong)).map_err(StoreError::reading(&path, 0))
 }

@@ -30,12 +30,13 @@ use floe_shard::open_dump_with;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Head, sync};
+use crate::error::StoreError;
 use crate::format::sections;
 use crate::tree::extent::{Extent, Run, tables_of};
 use crate::tree::folder::Folder;
 use crate::tree::lookup::{around, find};
 use crate::tree::table::Table;
-use crate::tree::verify::{self, Flaw, Sections};
+use crate::tree::verify::{self, Sections};
 use crate::tree::{END, Reach};
 
 pub(super) const CURRENT: &str = "current";
@@ -78,7 +79,7 @@ pub(super) fn open(
     folder: &Arc<Folder>,
     listed: Listed,
     unknown_bytes_left: &AtomicU64,
-) -> Result<Vec<Run>, Flaw> {
+) -> Result<Vec<Run>, StoreError> {
     let noted = read_identities(&folder.path).unwrap_or_default();
     let noted = |table: &Table| noted.get(&(table.checksum as u64)).copied();
     let open = |(number, checksum)| {
@@ -94,23 +95,23 @@ pub(super) fn open(
     Ok(runs)
 }
 
-pub(super) fn head_in(dir: &Path, runs: &[Run]) -> Result<Option<Head>, String> {
+pub(super) fn head_in(dir: &Path, runs: &[Run]) -> Result<Option<Head>, StoreError> {
     let found = find(around(runs, &END), &END, Reach::Disk, Bytes::copy_from_slice)?;
     let Some(snapshot) = found.flatten() else { return Ok(None) };
-    let (head, ..) =
-        open_dump_with(&snapshot).map_err(|error| format!("{}: its flush is {error}", dir.display()))?;
+    let (head, ..) = open_dump_with(&snapshot)
+        .map_err(|error| StoreError::corruption(format!("{}: its flush is {error}", dir.display())))?;
     Ok(Some(Head::new(&head, snapshot)))
 }
 
 /// Fails if the table is another one. A bad block is only noted, since it spoils no other rows.
-fn check(table: &Table, noted: Option<u64>, unknown_bytes_left: &AtomicU64) -> Result<(), Flaw> {
+fn check(table: &Table, noted: Option<u64>, unknown_bytes_left: &AtomicU64) -> Result<(), StoreError> {
     let afford = |left: u64| left.checked_sub(table.summary.size.disk_bytes);
     match noted {
         Some(noted) if noted == table.summary.identity => {}
         Some(_) => verify::check_whole(&table.path(), table.checksum)?,
         None if unknown_bytes_left.fetch_update(Relaxed, Relaxed, afford).is_err() => {}
         None => match verify::check_whole(&table.path(), table.checksum) {
-            Err(flaw) if verify::check_blocks(&table.path()).is_err() => table.folder.note(&flaw),
+            Err(error) if verify::check_blocks(&table.path()).is_err() => table.folder.note(&error),
             checked => checked?,
         },
     }
@@ -189,17 +190,19 @@ fn decode(mut bytes: &[u8]) -> Option<Listed> {
 }
 
 /// The number and the content of the list that `current` names.
-pub(super) fn read(dir: &Path) -> Result<(u64, Listed), Flaw> {
+pub(super) fn read(dir: &Path) -> Result<(u64, Listed), StoreError> {
     let path = dir.join(CURRENT);
-    let current = fs::read(&path).map_err(Flaw::reading(&path, 0))?;
-    let number =
-        (&current[..]).try_get_u64_le().map_err(|_| Flaw::at(&path, 0, "the file ends too early"))?;
+    let current = fs::read(&path).map_err(StoreError::reading(&path, 0))?;
+    let number = (&current[..])
+        .try_get_u64_le()
+        .map_err(|_| StoreError::corrupt_at(&path, 0, "the file ends too early"))?;
     let named = dir.join(name_of(number));
-    let list = fs::read(&named).map_err(Flaw::reading(&named, 0)).map_err(|flaw| flaw.or_in(&path))?;
+    let list =
+        fs::read(&named).map_err(StoreError::reading(&named, 0)).map_err(|error| error.or_in(&path))?;
     if current_for(number, &list) != current {
-        return Err(Flaw::at(&named, 0, "it has the wrong checksum").or_in(&path));
+        return Err(StoreError::corrupt_at(&named, 0, "it has the wrong checksum").or_in(&path));
     }
     let offset = Sections::read(&verify::open(&named)?, &named)?.need("tables")?.offset;
     let listed = list.get(offset as usize..).and_then(decode);
-    Ok((number, listed.ok_or_else(|| Flaw::at(&named, offset, "it lists no tables"))?))
+    Ok((number, listed.ok_or_else(|| StoreError::corrupt_at(&named, offset, "it lists no tables"))?))
 }

@@ -1,0 +1,102 @@
+//! I/O errors are reported and clear again. Only a sector that stays unreadable counts as corruption.
+
+use super::file_calls::{Call, watch};
+use super::*;
+use std::fs;
+
+/// Returns the snapshot of a store that has one row in a table.
+fn flush_one_row(dir: &Path) -> Bytes {
+    let (stores, _janitor) = stores(dir);
+    let mut store = LsmStore::new(shard(), &stores);
+    put(&mut store, 1, "key", "value");
+    saved(store.flush(&head(1)).unwrap())
+}
+
+/// A store that has cached nothing. Without its janitor, only the test probes.
+fn reopen(dir: &Path, snapshot: &Bytes) -> (LsmStore, Arc<Stores>) {
+    let stores = stores(dir).0;
+    let mut store = LsmStore::new(shard(), &stores);
+    store.restore(snapshot).unwrap();
+    (store, stores)
+}
+
+/// Probes as if it were done once a minute.
+fn probe(stores: &Stores, minutes: std::ops::Range<u64>) {
+    for minute in minutes {
+        stores.probe_io_errors(Instant::now() + Duration::from_secs(60 * minute));
+    }
+}
+
+#[test]
+fn failed_reads_are_reported_until_they_clear_and_are_not_corruption() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot = flush_one_row(dir.path());
+    for errno in [libc::EIO, libc::EACCES, libc::EMFILE, libc::ENOMEM] {
+        let (store, stores) = reopen(dir.path(), &snapshot);
+        let view = store.view().unwrap();
+        let Some(read) = watch(|| view.get(b"key"), |call| call.is_read.then_some(errno)) else { return };
+        assert_eq!((store.io_error(), store.damage()), (Some(read.unwrap_err()), None), "error {errno}");
+
+        // However long the whole disk fails, no file is to blame.
+        watch(|| probe(&stores, 1..100), |_| Some(errno));
+        assert_eq!((store.io_error().is_some(), store.damage()), (true, None), "error {errno}");
+
+        probe(&stores, 100..101);
+        assert_eq!((store.io_error(), store.damage()), (None, None), "error {errno}");
+        assert!(view.get(b"key").unwrap().is_some());
+    }
+}
+
+#[test]
+fn a_sector_that_stays_unreadable_on_a_working_disk_is_corruption() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, stores) = reopen(dir.path(), &flush_one_row(dir.path()));
+    let view = store.view().unwrap();
+    let fail_reads = |call: &Call| call.is_read.then_some(libc::EIO);
+    let Some(read) = watch(|| view.get(b"key"), fail_reads) else { return };
+    assert!(read.is_err());
+    watch(|| probe(&stores, 1..10), fail_reads);
+    assert_eq!(store.damage(), None);
+    watch(|| probe(&stores, 10..40), fail_reads);
+    assert!(store.damage().unwrap().contains("tables/0 is damaged"));
+}
+
+#[test]
+fn a_failed_flush_is_an_io_error_unless_the_disk_is_full() {
+    for (errno, is_reported) in [(libc::EROFS, true), (libc::EIO, true), (libc::ENOSPC, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut store, stores) = reopen(dir.path(), &flush_one_row(dir.path()));
+        put(&mut store, 2, "other", "value");
+        let flush = store.flush(&head(2)).unwrap();
+        let fail_writes = |call: &Call| call.is_change.then_some(errno);
+        let Some(flushed) = watch(|| flush.write(&mut Vec::new()), fail_writes) else { return };
+        assert!(flushed.is_err());
+        watch(|| probe(&stores, 1..2), fail_writes);
+        assert_eq!((store.io_error().is_some(), store.damage()), (is_reported, None), "error {errno}");
+        probe(&stores, 2..3);
+        assert_eq!(store.io_error(), None);
+    }
+}
+
+#[test]
+fn no_io_error_while_a_tree_is_opened_looks_like_corruption() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot = flush_one_row(dir.path());
+    for failing_call in 1.. {
+        // An obsolete table and a stray directory give the start something to clean up.
+        fs::write(dir.path().join("store/t1/tables/77"), "").unwrap();
+        fs::create_dir_all(dir.path().join("store/t1/tables/copy/inner")).unwrap();
+        let mut store = LsmStore::new(shard(), &stores(dir.path()).0);
+        let mut calls = 0;
+        let fail = |call: &Call| {
+            calls = call.number;
+            (calls == failing_call).then_some(libc::EIO)
+        };
+        let Some(restored) = watch(|| store.restore(&snapshot), fail) else { return };
+        assert!(restored.is_ok() || store.io_error().is_some(), "call {failing_call}: {restored:?}");
+        if calls < failing_call {
+            assert!(restored.is_ok() && !dir.path().join("store/t1/tables/copy").exists());
+            break;
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! [`IoFaults`]: the trees whose files currently fail with I/O errors.
+//!
+//! An I/O error says nothing about the data, so the replica is kept. It only leaves leading and reads to other
+//! replicas (`shard/src/repair.rs`). It then touches few files, so a *probe* finds out when the error has cleared: it
+//! opens the tables that failed, and writes a small file next to them.
+//!
+//! A bad sector also shows up as an I/O error, and never clears. A table therefore counts as corrupt once reading it
+//! has failed with `EIO` in [`BAD_SECTOR_PROBES`] consecutive probes, while the disk accepted the probe's write.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Release;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::TABLES;
+use super::files::Files;
+use super::list;
+use crate::error::{ErrorKind, StoreError};
+
+/// A tree is probed this long after its last error or probe.
+const PROBE_AFTER: Duration = Duration::from_secs(1);
+const BAD_SECTOR_PROBES: u32 = 30;
+/// If a crash leaves this file behind, the next start removes it like the draft of a list.
+const PROBE_FILE: &str = ".tmp-probe";
+
+/// Keyed by the tree's directory, because a first flush can fail before the tree exists.
+#[derive(Default)]
+pub(crate) struct IoFaults(Mutex<BTreeMap<PathBuf, IoFault>>);
+
+#[derive(Clone)]
+struct IoFault {
+    /// The first error.
+    error: String,
+    probe_at: Instant,
+    /// The tables that could not be read, and whether a read itself failed with `EIO`.
+    tables: BTreeMap<PathBuf, bool>,
+    /// Consecutive probes that found only unreadable sectors.
+    bad_sector_probes: u32,
+}
+
+enum Probed {
+    Healthy,
+    Failing,
+    BadSector(StoreError),
+}
+
+impl Files {
+    /// Records an error of the tree in `dir` if it is an I/O error. `table` is the file that could not be read.
+    pub(crate) fn note_io_error(&self, dir: &Path, table: Option<PathBuf>, error: &StoreError) {
+        if !matches!(error.kind(), ErrorKind::Io | ErrorKind::ReadFailed) {
+            return;
+        }
+        let probe_at = Instant::now() + PROBE_AFTER;
+        let mut faults = self.io_faults.0.lock();
+        let fault = faults.entry(dir.into()).or_insert_with(|| {
+            self.damage_count.fetch_add(1, Release);
+            IoFault { error: error.to_string(), probe_at, tables: BTreeMap::new(), bad_sector_probes: 0 }
+        });
+        // While errors keep coming, no probe is needed. The exception is `EIO`, whose probes must be counted.
+        if error.kind() == ErrorKind::Io {
+            fault.probe_at = probe_at;
+        }
+        if let Some(table) = table {
+            *fault.tables.entry(table).or_default() |= error.kind() == ErrorKind::ReadFailed;
+        }
+    }
+
+    /// The I/O error of the tree in `dir`, until a probe finds that it has cleared.
+    pub(crate) fn io_error(&self, dir: impl FnOnce() -> PathBuf) -> Option<String> {
+        let faults = self.io_faults.0.lock();
+        if faults.is_empty() { None } else { Some(faults.get(&dir())?.error.clone()) }
+    }
+
+    pub(crate) fn has_io_errors(&self) -> bool {
+        !self.io_faults.0.lock().is_empty()
+    }
+
+    /// Probes the trees that are due at `now`. Waits for the disk.
+    pub(crate) fn probe_io_errors(&self, now: Instant) {
+        let mut due = self.io_faults.0.lock().clone();
+        due.retain(|_, fault| fault.probe_at <= now);
+        for (dir, before) in due {
+            let probed = probe(&dir, &before.tables);
+            let mut faults = self.io_faults.0.lock();
+            // An error during the probe overrules its result.
+            let Some(fault) = faults.get_mut(&dir).filter(|it| it.probe_at == before.probe_at) else {
+                continue;
+            };
+            fault.probe_at = now + PROBE_AFTER;
+            match probed {
+                Probed::Failing => fault.bad_sector_probes = 0,
+                Probed::BadSector(_) if fault.bad_sector_probes + 1 < BAD_SECTOR_PROBES => {
+                    fault.bad_sector_probes += 1;
+                }
+                Probed::BadSector(error) => {
+                    faults.remove(&dir);
+                    drop(faults);
+                    for tree in self.trees().iter().filter(|tree| tree.folder.path == dir) {
+                        tree.folder.note_damage(error.to_string());
+                    }
+                }
+                Probed::Healthy => {
+                    faults.remove(&dir);
+                    self.damage_count.fetch_add(1, Release);
+                }
+            }
+        }
+    }
+}
+
+fn probe(dir: &Path, tables: &BTreeMap<PathBuf, bool>) -> Probed {
+    // A full disk is handled by backpressure, and must not keep an unrelated error from clearing.
+    if probe_writes(dir).is_err_and(|error| StoreError::io(dir, &error).kind() != ErrorKind::DiskFull) {
+        return Probed::Failing;
+    }
+    for (path, &has_failed_read) in tables {
+        let mut file = match File::open(path) {
+            Ok(file) => file,
+            // A compaction or a repair has removed the table. If it is lost instead, the next read finds that.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(_) => return Probed::Failing,
+        };
+        if has_failed_read && let Err(error) = io::copy(&mut file, &mut io::sink()) {
+            let offset = io::Seek::stream_position(&mut file).unwrap_or(0);
+            return match StoreError::read(path, offset, &error).kind() {
+                ErrorKind::ReadFailed | ErrorKind::Corruption => {
+                    Probed::BadSector(StoreError::corrupt_at(path, offset, error))
+                }
+                _ => Probed::Failing,
+            };
+        }
+    }
+    Probed::Healthy
+}
+
+/// Checks that a flush could write the tree's files, or create the tree.
+fn probe_writes(dir: &Path) -> io::Result<()> {
+    if !dir.try_exists()? {
+        return write_and_remove(&dir.with_file_name(PROBE_FILE));
+    }
+    list::check_writable(dir)?;
+    write_and_remove(&dir.join(PROBE_FILE))?;
+    // A start removes this name as well, because it is a table number that no list contains.
+    write_and_remove(&dir.join(TABLES).join(u64::MAX.to_string()))
+}
+
+fn write_and_remove(path: &Path) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    let written = file.write_all(b"probe").and_then(|()| file.sync_data());
+    written.and(fs::remove_file(path))
+}
