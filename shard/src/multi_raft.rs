@@ -37,6 +37,7 @@ use crate::split::{self, Splits};
 use crate::table::Table;
 use crate::transaction::Watch;
 use floe_raft::{Nanos, ReplicaId, WriteId};
+use std::io;
 use std::sync::Arc;
 use submit::Admission;
 use turn::Turn;
@@ -326,7 +327,10 @@ impl MultiRaft {
                 self.splits.finder.on_job(shard, token, done.map(|_| key.get()?.clone()), table)
             }
             Waiter::Merge(shard, snapshot) => {
-                snapshot.get_or_init(|| Err(std::io::Error::other(done.err().unwrap_or_default())));
+                // If the job has met a bad file, this replica is already transferring its leadership.
+                let may_retry = table.get(shard).is_some_and(|replica| replica.defers_to_others());
+                let kind = if may_retry { io::ErrorKind::Interrupted } else { io::ErrorKind::Other };
+                snapshot.get_or_init(|| Err(io::Error::new(kind, done.err().unwrap_or_default())));
                 table.running(shard).into_iter().for_each(|slot| table.touch(slot));
             }
             Waiter::Size(id, size) => match size.get() {

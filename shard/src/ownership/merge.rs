@@ -64,7 +64,7 @@ pub struct Frozen {
     pub snapshot: Bytes,
 }
 
-/// Where a job leaves a snapshot.
+/// Where a job leaves a snapshot. An error of kind `Interrupted` means that another replica may be able to write it.
 pub(crate) type Awaited = JobResult<io::Result<Bytes>>;
 
 /// The merge into its left neighbour that a replica carries out as the leader.
@@ -168,6 +168,9 @@ impl Measurement {
         let is_still = cx.applied == cx.raft.last_mark() && may_freeze(cx.system);
         if let Some((index, snapshot)) = self.job.take_if(|(_, snapshot)| snapshot.get().is_some()) {
             if let Some(Err(error)) = snapshot.get() {
+                if error.kind() == io::ErrorKind::Interrupted {
+                    return Err(NOT_NOW);
+                }
                 let reason = format!("the right side, shard {}, {error}", cx.descriptor.shard.0);
                 return Err(Refusal::BadCommand { reason });
             }

@@ -406,3 +406,14 @@ fn an_io_error_at_the_start_stops_the_node_instead_of_condemning_a_replica() {
     cluster.restart(1).unwrap();
     assert_all_rows(&cluster.client(1));
 }
+
+#[test]
+fn a_merge_that_meets_a_bad_block_is_retried_on_a_healthy_replica() {
+    let cluster = filled(3, &[]);
+    cluster.split("a").unwrap();
+    lead(&cluster, "a", 1);
+    // The split has linked the table into both shards.
+    flip(&largest_table(&cluster, 1));
+    cluster.client(2).admin().merge_blocking("a").unwrap();
+    assert_all_rows(&cluster.client(2));
+}
