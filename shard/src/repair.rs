@@ -23,12 +23,13 @@
 //! - A lost state is never read, applied to, or sent. Its replica never campaigns: without its snapshot it may not know
 //!   the shard's members.
 //! - A replica that awaits its repair doesn't become the only voter, since the others would then destroy their states.
+//!   A leader that knows of the damage rejects such a change. Otherwise the replica ignores it until it is repaired.
 //! - The old files go only when the record of the new snapshot is durable.
 
 use crate::leadership::{Peers, Successor, successors};
 use std::collections::{BTreeMap, BTreeSet};
 
-use floe_raft::{Body, EntryKind, Index, Membership, Nanos, ReplicaId, RoleKind};
+use floe_raft::{Body, Change, EntryKind, Index, Membership, Nanos, ReplicaId, RoleKind};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::group::{Fetching, OnDurable, Replica};
@@ -41,6 +42,8 @@ use crate::table::Table;
 const UNLED_TIMEOUTS: u64 = 3;
 /// Election timeouts for which a replica isn't asked again that couldn't help.
 const UNABLE_TIMEOUTS: u64 = 20;
+/// Election timeouts for which a replica counts as damaged after a request. It repeats that once per timeout.
+const REQUEST_VALID_TIMEOUTS: u64 = 3;
 /// I/O errors that last this long make the whole core leave leading to others.
 const PERSISTENT_AFTER_NS: Nanos = 3_000_000_000;
 /// The replicas that wait for a repair may fill this part of the core's memory for logs.
@@ -120,6 +123,8 @@ pub(crate) struct Damage {
 #[derive(Default)]
 pub(crate) struct Repairs {
     slots: BTreeSet<usize>,
+    /// The replicas that know of damaged members.
+    asked_slots: BTreeSet<usize>,
     /// [`crate::StateMachine::damage_count`] when all machines were last asked.
     count_seen: u64,
     pub(crate) events: Vec<RepairEvent>,
@@ -227,6 +232,12 @@ impl Repairs {
     /// Takes the next step of each repair. O(damaged replicas).
     pub(crate) fn advance_all(&mut self, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
         self.slots.clone().into_iter().for_each(|slot| self.advance(slot, peers, table, outbox));
+        let now = table.now();
+        self.asked_slots.retain(|&slot| {
+            let members = &mut table[slot].work.damaged_members;
+            members.retain(|_, until| now < *until);
+            !members.is_empty()
+        });
     }
 
     fn advance(&mut self, slot: usize, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
@@ -279,15 +290,21 @@ impl Repairs {
         message: RepairMessage,
         table: &mut Table,
     ) -> bool {
-        let (until, replica) =
-            (unable_until(table.now(), table.config().raft.election_timeout_max_ns), &mut table[slot]);
+        let now = table.now();
+        let timeout = table.config().raft.election_timeout_max_ns;
+        let replica = &mut table[slot];
         if !replica.raft.membership().contains(from) && replica.raft.leader() != Some(from) {
             return false;
         }
         if let Some(damage) = &mut replica.work.damage {
-            damage.unable.insert(from, until);
+            damage.unable.insert(from, unable_until(now, timeout));
         }
         let RepairBody::Request(applied) = message.body else { return false };
+        // No message says that a repair is done, so the sender counts as damaged until well after its next request is
+        // due. That takes much longer if this one is declined.
+        let timeouts = if replica.is_damaged() { 2 * UNABLE_TIMEOUTS } else { REQUEST_VALID_TIMEOUTS };
+        replica.work.damaged_members.insert(from, now.saturating_add(timeout.saturating_mul(timeouts)));
+        self.asked_slots.insert(slot);
         if replica.is_damaged() {
             self.events.push(RepairEvent::Send(core, message.declined()));
             return false;
@@ -312,6 +329,7 @@ impl Repairs {
     /// The replica was destroyed.
     pub(crate) fn forget(&mut self, slot: usize) {
         self.slots.remove(&slot);
+        self.asked_slots.remove(&slot);
     }
 
     /// Whether the replica applies nothing, and holds all the log that it may.
@@ -385,6 +403,36 @@ impl Replica {
         let Body::Append { entries, commit, .. } = body else { return false };
         let changes = entries.iter().filter(|it| it.kind == EntryKind::Membership && it.mark.index > *commit);
         changes.filter_map(|it| Membership::decode(&it.data)).any(|(next, _)| next.voters == [self.id])
+    }
+
+    /// Rejects a change of members that removes voters and leaves only damaged ones.
+    pub(crate) fn check_keeps_healthy_voter(&self, changes: &[Change], force: bool) -> Result<(), Refusal> {
+        let before = &self.raft.membership().voters;
+        let mut after = BTreeSet::from_iter(before.iter().copied());
+        for change in changes {
+            match change {
+                Change::AddVoter(id) => after.insert(*id),
+                Change::AddLearner(id) | Change::Remove(id) => after.remove(id),
+            };
+        }
+        let is_damaged = |id: &ReplicaId| {
+            if *id == self.id { self.is_damaged() } else { self.work.damaged_members.contains_key(id) }
+        };
+        let removed = Vec::from_iter(before.iter().copied().filter(|id| !after.contains(id)));
+        if removed.is_empty() || after.is_empty() || !after.iter().all(is_damaged) {
+            return Ok(());
+        }
+        // A damaged leader keeps serving what it can, so it may drop voters that are no better off. A damaged follower
+        // may never be able to lead, which not even `force` can change.
+        if after.contains(&self.id) && (force || removed.iter().all(is_damaged)) {
+            return Ok(());
+        }
+        let nodes = after.iter().filter_map(|&id| self.descriptor.node_of(id));
+        let nodes = Vec::from_iter(nodes.map(|node| format!("node {}", node.0))).join(", ");
+        let reason = format!(
+            "only damaged voters would remain ({nodes}): wait for their repair, or remove them instead"
+        );
+        Err(Refusal::BadChange { reason })
     }
 
     /// What operators are told of its damage.

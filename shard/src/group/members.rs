@@ -84,6 +84,7 @@ impl Replica {
             return Err(Refusal::Busy(BusyReason::MemberChange));
         }
         let (changes, newcomers) = self.plan(&asked.changes)?;
+        self.check_keeps_healthy_voter(&changes, asked.force)?;
         let step = match changes[..] {
             [change] => MembershipChange::Simple(change),
             _ => MembershipChange::EnterJoint { changes, auto_leave: true },

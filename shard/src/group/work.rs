@@ -15,7 +15,7 @@ use crate::snapshot::Outgoing;
 use crate::split::{SplitOrder, Splitting};
 use crate::transaction::Participant;
 use floe_raft::{Nanos, Part, ReplicaId, WriteId};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// A replica's unfinished business.
 #[derive(Default)]
@@ -35,6 +35,8 @@ pub(crate) struct Work {
     pub(crate) broken: String,
     /// What is wrong with its state, until a snapshot has replaced that.
     pub(crate) damage: Option<Box<Damage>>,
+    /// The members that have asked for a repair, and until when they count as damaged.
+    pub(crate) damaged_members: BTreeMap<ReplicaId, Nanos>,
     /// Who has asked to hand the leadership over, and to whom.
     pub(super) handing_over: Option<(RequestId, ReplicaId)>,
     /// A change of members that waits for its voters to be heard.
@@ -74,6 +76,7 @@ impl Part for Work {
             fetching: None,
             broken: String::new(),
             damage: None,
+            damaged_members: BTreeMap::new(),
             handing_over: None,
             asked_change: None,
             moving: None,
@@ -97,6 +100,7 @@ impl Part for Work {
             && self.fetching.is_none()
             && self.broken.is_empty()
             && self.damage.is_none()
+            && self.damaged_members.is_empty()
             && self.handing_over.is_none()
             && self.asked_change.is_none()
             && self.moving.is_none()

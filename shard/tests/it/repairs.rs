@@ -131,3 +131,29 @@ fn the_last_sound_voters_leave_only_after_the_repair() {
         assert_eq!(value_of(&cluster.get(damaged, S1, b"key")), Some(&b"value"[..]));
     }
 }
+
+#[test]
+fn a_change_that_leaves_only_a_damaged_voter_is_rejected() {
+    let mut cluster = Cluster::supporting(3, 1);
+    let leader = cluster.await_leader(S1);
+    let [damaged, other] = others(leader);
+    cluster.put(leader, S1, b"key", b"value");
+    cluster.nodes[damaged].multi.note_damage(S1, "its rows differ".into());
+    // The leader gets the request for a repair, but the snapshot doesn't get through.
+    cluster.held.insert((leader, damaged));
+    run(&mut cluster, 10);
+    let changes = vec![seat(leader, Seat::Vacant), seat(other, Seat::Vacant)];
+    let change = Request::ChangeMembers { shard: S1, changes, force: true };
+    let answer = cluster.ask(leader, change.clone());
+    let Answer::Refused(Refusal::BadChange { reason }) = &answer else { panic!("{answer:?}") };
+    assert!(reason.contains("only damaged voters would remain"), "{reason}");
+    cluster.put(leader, S1, b"key", b"later");
+
+    cluster.held.clear();
+    run(&mut cluster, 5000);
+    let leader = cluster.await_leader(S1);
+    cluster.submit(leader, change);
+    run(&mut cluster, 3000);
+    assert!(!has_replica(&cluster, other));
+    assert_eq!(value_of(&cluster.get(damaged, S1, b"key")), Some(&b"later"[..]));
+}
