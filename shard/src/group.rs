@@ -17,6 +17,7 @@ mod context;
 mod detach;
 mod interner;
 mod members;
+mod preread;
 mod proposals;
 mod reads;
 mod refusals;

@@ -301,6 +301,12 @@ impl MultiRaft {
                     table.touch(slot);
                 }
             }
+            Waiter::Preread(shard, replica, id) => {
+                let Some(slot) = table.slot_of(shard, replica) else { return };
+                let now = table.now();
+                table[slot].finish_preread(now, id, done.err(), outbox);
+                table.touch(slot);
+            }
             Waiter::Chunk(shard, replica) => {
                 if let Some(slot) = table.slot_of(shard, replica) {
                     self.snapshots.receiver.on_staged(table.now(), &mut table[slot], token, done, outbox);

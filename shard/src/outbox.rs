@@ -51,6 +51,8 @@ pub enum Event {
 pub(crate) enum Waiter {
     /// A replica can't apply its next command before.
     Command(ShardId, ReplicaId),
+    /// A replica holds this request's command until the job has read its rows.
+    Preread(ShardId, ReplicaId, RequestId),
     /// A caller has asked this. `state` is what the job reads, if a scan can go on in it.
     Read { id: RequestId, query: Query, state: Option<StateView> },
     /// A caller has asked a query of the machine's own.

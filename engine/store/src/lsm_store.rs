@@ -5,6 +5,7 @@
 //! makes the command `Pending`: a background thread reads that key, and the command is applied again with what was
 //! found ([`Fetched`]).
 
+mod preread;
 #[cfg(test)]
 mod probes;
 mod restore;
@@ -542,6 +543,10 @@ impl StateMachine for LsmStore {
 
     fn damage_count(&self) -> u64 {
         self.stores.damage_count()
+    }
+
+    fn preread(&self, payload: &[u8]) -> Option<Job> {
+        self.preread_job(payload)
     }
 
     fn takes_despite_damage(&self, payload: &[u8]) -> bool {

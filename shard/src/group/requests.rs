@@ -76,7 +76,7 @@ impl Replica {
     ) -> Result<(), Refusal> {
         let fits = self.fits_turn(&command, config.turn_bytes_max) && self.work.held.is_empty();
         // The placement driver awaits no answer, so it wouldn't learn that a held write was refused later.
-        if fits || self.shard == ShardId::META {
+        if self.shard == ShardId::META || fits && !self.start_preread(id, &command, outbox) {
             return self.propose_command(now, (id, command), outbox);
         }
         if self.work.held_bytes + command.len() > config.raft.uncommitted_bytes_max {
@@ -96,7 +96,11 @@ impl Replica {
         while let Some((id, command)) = self.work.held.front()
             && (self.fits_turn(command, bytes_max) || !self.raft.is_leader())
         {
-            let (id, held) = (*id, self.work.held.pop_front().expect("the front was just looked at"));
+            let (id, command) = (*id, command.clone());
+            if self.raft.is_leader() && self.start_preread(id, &command, outbox) {
+                return;
+            }
+            let held = self.work.held.pop_front().expect("the front was just looked at");
             self.work.held_bytes -= held.1.len();
             if let Err(refusal) = self.propose_command(now, held, outbox) {
                 outbox.answer(id, Answer::Refused(refusal));
@@ -106,10 +110,10 @@ impl Replica {
 
     fn fits_turn(&self, command: &[u8], bytes_max: usize) -> bool {
         (self.turn_bytes == 0 || self.turn_bytes as usize + command.len() <= bytes_max)
-            && !self.work.merge.holds_writers()
+            && !self.is_holding_commands()
     }
 
-    fn propose_command(
+    pub(super) fn propose_command(
         &mut self,
         now: Nanos,
         (id, command): Held,

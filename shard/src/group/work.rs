@@ -29,6 +29,8 @@ pub(crate) struct Work {
     /// Commands that wait for a later turn, and their bytes.
     pub(crate) held: VecDeque<Held>,
     pub(super) held_bytes: usize,
+    /// The first held command, while a job reads its rows (`preread.rs`).
+    pub(super) prereading: Option<RequestId>,
     /// What the entry after `applied` waits for.
     pub(crate) fetching: Option<Fetching>,
     /// Why the replica is [`super::replica::Lifecycle::Broken`], if it is.
@@ -73,6 +75,7 @@ impl Part for Work {
             reads: Reads::new(),
             held: VecDeque::new(),
             held_bytes: 0,
+            prereading: None,
             fetching: None,
             broken: String::new(),
             damage: None,
@@ -97,6 +100,7 @@ impl Part for Work {
             && self.own_writes.is_empty()
             && self.reads.len() == 0
             && self.held.is_empty()
+            && self.prereading.is_none()
             && self.fetching.is_none()
             && self.broken.is_empty()
             && self.damage.is_none()

@@ -289,6 +289,12 @@ pub trait StateMachine: Send {
         0
     }
 
+    /// A job that checks that the rows which this command depends on can be read. `None` = they can.
+    #[doc(hidden)]
+    fn preread(&self, _payload: &[u8]) -> Option<Job> {
+        None
+    }
+
     /// Whether a damaged machine can surely apply and flush this command.
     #[doc(hidden)]
     fn takes_despite_damage(&self, _payload: &[u8]) -> bool {

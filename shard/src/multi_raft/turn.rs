@@ -227,7 +227,7 @@ impl MultiRaft {
         self.leadership.note_progress(slot, table);
         let replica = &mut table[slot];
         let has_more = replica.raft.has_ready()
-            || !replica.work.held.is_empty() && !replica.work.merge.holds_writers()
+            || !replica.work.held.is_empty() && !replica.is_holding_commands()
             || !replica.work.own_records.is_empty();
         if replica.raft.is_quiet() || replica.raft.is_at_rest() {
             replica.shrink();

@@ -4,7 +4,10 @@
 
 use crate::fixture::ask_until;
 use floe::testing::Cluster;
-use floe::{CheckOptions, Client, Engine, FindingKind, KeyRange, NodeId, ReadError, ScanOptions, WriteBatch};
+use floe::{
+    CheckOptions, Client, Engine, FindingKind, KeyRange, NodeId, ReadError, ScanOptions, WriteBatch,
+    WriteError,
+};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -416,4 +419,28 @@ fn a_merge_that_meets_a_bad_block_is_retried_on_a_healthy_replica() {
     flip(&largest_table(&cluster, 1));
     cluster.client(2).admin().merge_blocking("a").unwrap();
     assert_all_rows(&cluster.client(2));
+}
+
+/// The row in the block that [`flip`] corrupts.
+const CORRUPT_ROW: usize = IN_SECOND_PAGE / (VALUE.len() + 50);
+
+#[test]
+fn an_addition_that_meets_a_bad_block_does_not_stop_an_only_copy() {
+    let mut cluster = filled(1, &[]);
+    cluster.stop(1);
+    flip(&largest_table(&cluster, 1));
+    cluster.restart(1).unwrap();
+    let client = cluster.client(1);
+
+    // A write that waits for its rows keeps its place before later ones.
+    let first = client.write(WriteBatch::new().if_equals(key(0), VALUE.to_vec()).put("b", "first"));
+    client.put_blocking("b", "second").unwrap();
+    first.wait().unwrap();
+
+    let error = client.write(WriteBatch::new().add(key(CORRUPT_ROW), 1)).wait().unwrap_err();
+    assert!(matches!(&error, WriteError::Unavailable(why) if why.contains("is damaged")), "{error:?}");
+    client.put_blocking("c", "").unwrap();
+    cluster.restart(1).unwrap();
+    assert!(cluster.client(1).get_blocking(key(0)).unwrap().is_some());
+    assert_eq!(cluster.client(1).get_blocking("b").unwrap().unwrap(), "second");
 }

@@ -1,0 +1,58 @@
+//! A shard's only voter reads the rows that a command depends on *before* it proposes the command.
+//!
+//! A committed command must be applied, and one with a condition or an addition can't be applied without its rows. If
+//! they are in a corrupt block, a replicated shard gets a snapshot from another replica. An only copy would stop at
+//! that entry, also after every restart. Skipping the entry is not safe either, because a replay can't tell whether it
+//! was applied and acknowledged while the block was still intact.
+//!
+//! So the command is held until a job has read its rows, and is rejected if that fails. Later commands queue behind
+//! it, which keeps writes in order. Rows in memory or in the page cache need no job.
+
+use super::replica::Replica;
+use crate::command::CommandHead;
+use crate::outbox::{Outbox, Waiter};
+use crate::request::{Answer, Refusal, RequestId};
+use crate::transaction::STEP_VERSION;
+use floe_raft::Nanos;
+
+impl Replica {
+    /// Starts reading the command's rows if that is needed. Returns whether the command has to wait for it.
+    #[inline]
+    pub(super) fn start_preread(&mut self, id: RequestId, command: &[u8], outbox: &mut Outbox) -> bool {
+        if self.raft.membership().voters.len() > 1 || CommandHead::version_of(command) >= STEP_VERSION {
+            return false;
+        }
+        let job = CommandHead::split(command).and_then(|(_, payload)| self.machine.preread(payload));
+        let Some(job) = job else { return false };
+        outbox.start_job(Waiter::Preread(self.shard, self.id, id), job);
+        self.work.prereading = Some(id);
+        true
+    }
+
+    /// Proposes or rejects the command whose rows a job has read.
+    pub(crate) fn finish_preread(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        error: Option<String>,
+        outbox: &mut Outbox,
+    ) {
+        self.work.prereading.take_if(|waiting| *waiting == id);
+        // The command was rejected meanwhile if the replica stopped leading.
+        let Some(held) = self.work.held.pop_front_if(|(first, _)| *first == id) else { return };
+        self.work.held_bytes -= held.1.len();
+        let proposed = match error {
+            Some(reason) => Err(Refusal::Unavailable { reason }),
+            None => self.propose_command(now, held, outbox),
+        };
+        if let Err(refusal) = proposed {
+            outbox.answer(id, Answer::Refused(refusal));
+        }
+    }
+
+    /// Whether held commands wait for more than the next turn.
+    #[inline]
+    pub(crate) fn is_holding_commands(&self) -> bool {
+        self.work.merge.holds_writers() || self.work.prereading.is_some()
+    }
+}
