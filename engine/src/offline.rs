@@ -1,11 +1,14 @@
 //! Inspects the data directory of a stopped node, and changes nothing. `floe wal` uses it.
 
+#[doc(hidden)]
+pub mod salvage;
+
 use crate::dir_lock::{LOCK, lock_or_holder};
 use crate::files;
 use floe_core::boot_record::{BootRecord, StreamSet, stream_name};
 use floe_wal::disk::{DiskCall, DiskDone, DiskError, DiskErrorKind, DiskResult};
 use floe_wal::{Finding, Survey, survey};
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -71,7 +74,11 @@ impl DirectorySurvey {
 /// A node is running on the directory, it belongs to no node, or a file can't be read. Damage within the log is no
 /// error: the survey reports it.
 pub fn survey_directory(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
-    let _lock = lock(dir)?;
+    let _lock = lock(dir, File::try_lock_shared)?;
+    survey_locked(dir)
+}
+
+fn survey_locked(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
     let path = dir.join("node.floe");
     let bytes = fs::read(&path).map_err(|source| match is_missing(&source) {
         true => OfflineError::NoNode { dir: dir.to_owned() },
@@ -93,14 +100,14 @@ pub fn survey_directory(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
 }
 
 /// Keeps a node from starting while the directory is read. Its lock file stays as it is.
-fn lock(dir: &Path) -> Result<Option<File>, OfflineError> {
+fn lock(dir: &Path, try_lock: fn(&File) -> Result<(), TryLockError>) -> Result<Option<File>, OfflineError> {
     let path = dir.join(LOCK);
     let file = match File::open(&path) {
         Ok(file) => file,
         Err(error) if is_missing(&error) => return Ok(None),
         Err(source) => return Err(OfflineError::Io { path, source }),
     };
-    match lock_or_holder(&path, || file.try_lock_shared()) {
+    match lock_or_holder(&path, || try_lock(&file)) {
         Ok(None) => Ok(Some(file)),
         Ok(Some(holder)) => Err(OfflineError::InUse { dir: dir.to_owned(), holder }),
         Err(source) => Err(OfflineError::Io { path, source }),

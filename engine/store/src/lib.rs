@@ -9,7 +9,7 @@
 //! - `manifest`, `export`, `unflushed`, `download`: how tables and memtables travel to a follower as they are;
 //! - `checkpoint`: how a small memtable is saved without a table;
 //! - `tree`, `format`, `limiter`: the tables, their bytes, and the pace at which they are written;
-//! - `error`: tells corruption, a full disk and other I/O errors apart;
+//! - `error`: tells corruption, a full disk and other I/O errors apart; `salvage`: drops unreadable rows;
 //! - `stores`, `compactors`: what the shards of a node share, and the threads that compact.
 //!
 //! A command changes only the memtable. A flush writes the memtable into the shard's tables together with the
@@ -41,6 +41,7 @@ pub mod manifest;
 mod memtable;
 mod ranges;
 mod removal;
+mod salvage;
 mod settings;
 mod snapshot_format;
 mod staging;
@@ -54,6 +55,7 @@ mod view;
 mod tests;
 
 pub use lsm_store::LsmStore;
+pub use salvage::salvage;
 pub use settings::{Compaction, Compression, LsmSettings};
 pub use stores::{Figures, Janitor, Stores};
-pub use tree::tables_of_tree;
+pub use tree::{Corruption, tables_of_tree};

@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 /// Directory of the trees, below the node's directory.
-const DIR: &str = "store";
+pub(super) const DIR: &str = "store";
 
 /// A node is idle after so long without a new row, a flush or a read of a table.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
@@ -243,7 +243,7 @@ impl Stores {
     }
 
     fn path(&self, number: u64) -> PathBuf {
-        self.dir.join(format!("t{number}"))
+        tree_path(&self.dir, number)
     }
 
     /// Removes a tree that nothing names any more, as soon as nobody writes into it, compacts it or has a view of it.
@@ -374,6 +374,10 @@ impl Drop for Janitor {
         self.stores.shared.files.remover.finish();
         self.stores.tree_remover.finish();
     }
+}
+
+pub(super) fn tree_path(store_dir: &Path, number: u64) -> PathBuf {
+    store_dir.join(format!("t{number}"))
 }
 
 /// Where a shard's tree is, or will be.

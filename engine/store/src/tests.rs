@@ -28,6 +28,7 @@ mod merges;
 mod partitions;
 mod power;
 mod runs;
+mod salvage;
 mod splits;
 mod staging;
 mod transfers;

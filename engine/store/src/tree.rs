@@ -8,7 +8,8 @@
 //! - `lookup`, `cursor`: gets and scans; `cache`, `files`, `page_cache`: where their blocks come from;
 //! - `list`, `folder`, `opening`, `copies`: the tree's directory;
 //! - `policy`, `garbage`, `choice`, `merge`: which runs are merged, and how;
-//! - `verify`, `damage`, `scrub`: how corrupt files are found; `io_faults`: files that fail with I/O errors.
+//! - `verify`, `damage`, `scrub`: how corrupt files are found; `io_faults`: files that fail with I/O errors;
+//! - `salvage`: how an operator drops what is corrupt.
 //!
 //! ```text
 //! key    as the user's; one that begins with 0xFF has a 0x00 behind that
@@ -36,6 +37,7 @@ mod merge;
 mod opening;
 mod page_cache;
 mod policy;
+mod salvage;
 mod scrub;
 mod table;
 mod tables;
@@ -49,6 +51,7 @@ pub(super) use files::{Reach, read_at};
 pub(super) use list::Head;
 pub use list::tables_of_tree;
 pub(super) use policy::{Lag, RUNS_MAX};
+pub use salvage::Corruption;
 pub(super) use scrub::Scrub;
 pub(super) use tables::Tables;
 pub(super) use verify::check_whole;

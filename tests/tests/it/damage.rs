@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "what fails in a helper is a failed test")]
 
-use crate::fixture::ask_until;
+use crate::fixture::{ask_until, floe};
 use floe::testing::Cluster;
 use floe::{
     CheckOptions, Client, Engine, FindingKind, KeyRange, NodeId, ReadError, ScanOptions, WriteBatch,
@@ -443,4 +443,46 @@ fn an_addition_that_meets_a_bad_block_does_not_stop_an_only_copy() {
     cluster.restart(1).unwrap();
     assert!(cluster.client(1).get_blocking(key(0)).unwrap().is_some());
     assert_eq!(cluster.client(1).get_blocking("b").unwrap().unwrap(), "second");
+}
+
+/// Returns the exit status and the output of `floe salvage` for node 1.
+fn salvage(cluster: &Cluster, options: &[&str]) -> (Option<i32>, String) {
+    let output = floe().arg("salvage").arg(cluster.dir(1)).args(options).output().unwrap();
+    (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+#[test]
+fn an_operator_drops_the_unreadable_range_of_an_only_copy_and_carries_on() {
+    let mut cluster = filled(1, &[]);
+    // A restart replays this condition, and gets stuck once its row is corrupt.
+    cluster
+        .client(1)
+        .write_blocking(WriteBatch::new().if_equals(key(CORRUPT_ROW), VALUE.to_vec()).put("b", ""))
+        .unwrap();
+    let (status, said) = salvage(&cluster, &["--drop", "1"]);
+    assert!(status == Some(2) && said.contains("in use"), "{said}");
+    cluster.stop(1);
+    assert_eq!(salvage(&cluster, &[]), (Some(0), "no table is corrupt\n".into()));
+    flip(&largest_table(&cluster, 1));
+    let (status, said) = salvage(&cluster, &[]);
+    assert!(status == Some(1) && said.contains(&key(CORRUPT_ROW)) && said.contains("--drop 1"), "{said}");
+
+    assert_eq!(salvage(&cluster, &["--drop", "1"]).0, Some(0));
+    cluster.restart(1).unwrap();
+    let client = cluster.client(1);
+    let left = client.scan_blocking(ScanOptions::prefix("a")).unwrap().into_iter().map(|row| row.key);
+    assert!(left.eq((0..ROWS).filter(|&row| row != CORRUPT_ROW).map(key)));
+    client.write_blocking(WriteBatch::new().add(key(CORRUPT_ROW), 1)).unwrap();
+    client.admin().compact_blocking(.., |_| ()).unwrap();
+    assert_eq!(faults(cluster.engine(1)), "");
+}
+
+#[test]
+fn nothing_is_dropped_from_a_shard_with_other_replicas() {
+    let mut cluster = filled(3, &[]);
+    cluster.stop(1);
+    let table = largest_table(&cluster, 1);
+    flip(&table);
+    let (status, said) = salvage(&cluster, &["--drop", "1"]);
+    assert!(status == Some(1) && said.contains("has other replicas") && table.exists(), "{said}");
 }

@@ -99,7 +99,7 @@ pub(super) struct List {
 }
 
 impl List {
-    /// Reads the list of a tree, and checks that its tables are there.
+    /// Reads the list of a tree.
     pub(super) fn open(folder: &Arc<Folder>, unknown_bytes_left: &AtomicU64) -> Result<Self, StoreError> {
         let dir = &folder.path;
         let (format, head, runs) = if let Some(found) = find_pair(dir)? {
@@ -234,7 +234,6 @@ fn decode(folder: &Arc<Folder>, bytes: &[u8]) -> Result<(Option<Head>, Vec<Run>)
     let unknown = || StoreError::corrupt_at(&path, 0, "it is no list of tables that this release knows");
     let Content { tables, runs, head } = unpack_behind(MAGIC, bytes).ok_or_else(unknown)?;
     let tables = Vec::from_iter(tables.into_iter().map(|listed| Arc::new(Table::new(folder, listed))));
-    tables.iter().try_for_each(|table| table.check_name())?;
     let extent = |ListedExtent { table, part }| {
         let table = &tables[tables.binary_search_by_key(&table, |it| it.number).ok()?];
         Some(part.map_or_else(|| Extent::whole(table), |part| Extent::new(table, part.0, part.1)))

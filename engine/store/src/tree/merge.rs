@@ -52,7 +52,8 @@ impl Merge {
         Ok(true)
     }
 
-    fn write(&self, tree: &Tree, keys: Keys) -> Result<Run, StoreError> {
+    /// Merges the inputs within `keys` into new tables, which no list names yet.
+    pub(super) fn write(&self, tree: &Tree, keys: Keys) -> Result<Run, StoreError> {
         let is_moved = |extent: &Extent| {
             !self.rewrites_all
                 && extent.is_whole()

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -28,14 +29,29 @@ impl Tree {
     ) -> Result<Self, StoreError> {
         let folder = Folder::new(dir, &shared.files);
         let list = List::open(&folder, unknown_bytes_left)?;
-        let mut tables = list.tables(&folder);
+        // This comes before the cleanup, so a tree that can't be opened keeps all its files.
+        list.tables(&folder).files.iter().try_for_each(|table| table.check_name())?;
+        Ok(Self::from_list(&folder, list, shared))
+    }
+
+    /// Opens a tree even if tables are missing, for [`Tree::salvage`]. New tables get the formats that its list has.
+    pub(crate) fn open_corrupt(dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
+        let folder = Folder::new(dir, &shared.files);
+        let tree = Self::from_list(&folder, List::open(&folder, &0.into())?, shared);
+        let is_upgraded = tree.list.lock().takes_cuts(&tree);
+        shared.limiter.is_upgraded.store(is_upgraded, Relaxed);
+        Ok(tree)
+    }
+
+    fn from_list(folder: &Arc<Folder>, list: List, shared: &TreeResources) -> Self {
+        let mut tables = list.tables(folder);
         let listed = BTreeSet::from_iter(tables.numbers());
         folder.next_table.store(listed.last().map_or(0, |last| last.saturating_add(1)), Relaxed);
-        clear_up(&folder, &list, &listed);
+        clear_up(folder, &list, &listed);
         if let Some(flushed) = tables.flushed.take() {
-            tables = Tables::new(&folder, list.fit(&tables.runs, &flushed.keys), Some(flushed));
+            tables = Tables::new(folder, list.fit(&tables.runs, &flushed.keys), Some(flushed));
         }
-        Ok(Self::new(list, tables, shared))
+        Self::new(list, tables, shared)
     }
 }
 

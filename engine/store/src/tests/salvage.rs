@@ -1,0 +1,73 @@
+//! A salvaged tree loses only the ranges that are reported, and never goes back to an older value.
+
+use super::*;
+use std::fs;
+
+const ROWS: u64 = 600;
+
+fn key(row: u64) -> String {
+    format!("k{row:04}")
+}
+
+/// Three runs: all rows are "old", then all are "new", and then every tenth is "newest". Returns the snapshot.
+fn three_runs(dir: &Path, is_upgraded: bool) -> Bytes {
+    let (stores, _) = if is_upgraded { stores(dir) } else { stores_before_the_upgrade(dir) };
+    let mut store = LsmStore::new(shard(), &stores);
+    let mut snapshot = Bytes::new();
+    for (index, value, step) in [(1, "old", 1), (2, "new", 1), (3, "newest", 10)] {
+        let mut batch = WriteBatch::new();
+        for row in (0..ROWS).step_by(step) {
+            batch.put(key(row), format!("{value} {:0100}", row * row * 7919));
+        }
+        apply(&mut store, index, &payload(&batch));
+        snapshot = saved(store.flush(&head(index)).unwrap());
+    }
+    snapshot
+}
+
+/// Salvages the tree, and checks its rows. Returns how many are lost.
+fn salvage_and_check(dir: &Path, snapshot: &Bytes) -> usize {
+    let listed = crate::salvage(dir, snapshot, false).unwrap();
+    let dropped = crate::salvage(dir, snapshot, true).unwrap();
+    assert_eq!((dropped.errors.len(), &dropped.lost_ranges), (1, &listed.lost_ranges));
+    assert_eq!(crate::salvage(dir, snapshot, false).unwrap().errors, [""; 0]);
+
+    let mut store = LsmStore::new(shard(), &stores(dir).0);
+    assert_eq!(restore_at(&mut store, 3, snapshot), 3);
+    let found = all_rows(&*store.view().unwrap());
+    let is_lost = |row: u64| dropped.lost_ranges.iter().any(|range| range.contains(key(row).as_bytes()));
+    let expected = (0..ROWS).filter(|&row| row.is_multiple_of(10) || !is_lost(row));
+    let expected = expected.map(|row| (Bytes::from(key(row)), if row.is_multiple_of(10) { 3 } else { 2 }));
+    assert!(found.iter().map(|row| (row.key.clone(), row.value.version)).eq(expected), "{dropped:?}");
+    ROWS as usize - found.len()
+}
+
+#[test]
+fn whichever_byte_is_corrupt_only_the_reported_ranges_are_lost() {
+    let mut losses = std::collections::BTreeSet::new();
+    for is_upgraded in [true, false] {
+        // The rows come first in a table. Its index, filter and metadata follow.
+        for from_end in [1, 300, 700, 1000, 1400, 4000, 8000, usize::MAX] {
+            let dir = tempfile::tempdir().unwrap();
+            let snapshot = three_runs(dir.path(), is_upgraded);
+            let table = dir.path().join(if is_upgraded { "store/t1/tables/1" } else { "store/t1/tables/2" });
+            let mut bytes = fs::read(&table).unwrap();
+            let at = bytes.len().saturating_sub(from_end);
+            bytes[at] ^= 1;
+            fs::write(&table, bytes).unwrap();
+            // A list of an earlier release doesn't have the key range of a table whose metadata is corrupt.
+            if is_upgraded || from_end >= 4000 {
+                losses.insert(salvage_and_check(dir.path(), &snapshot));
+            }
+        }
+    }
+    assert!(losses.iter().any(|lost| (1..100).contains(lost)), "one block costs few rows: {losses:?}");
+}
+
+#[test]
+fn a_missing_table_costs_its_range() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot = three_runs(dir.path(), true);
+    fs::remove_file(dir.path().join("store/t1/tables/1")).unwrap();
+    assert_eq!(salvage_and_check(dir.path(), &snapshot), 540);
+}

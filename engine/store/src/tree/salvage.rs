@@ -1,0 +1,183 @@
+//! Finds the key ranges that a corrupt tree can't read, and rewrites the tree without them.
+//!
+//! A corrupt block may hold the newest value of any key in its range, or that key's deletion. So the rows of *older*
+//! runs in that range are dropped, too: keeping them could bring back an overwritten value. Rows of newer runs stay.
+//!
+//! ```text
+//! run 0, newest    a . . . . k . . . . z     kept
+//! run 1            a . . [ g - m ] . . z     the block from g to m is corrupt
+//! run 2, oldest    a . . x x x x x . . z     x: dropped
+//! ```
+//!
+//! What remains is merged into one new run, and the list is replaced in one step. After a crash the tree is therefore
+//! either unchanged or salvaged, and it never refers to a corrupt file afterwards.
+
+use std::fs;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use floe_shard::KeyRange;
+
+use super::cache::Use;
+use super::extent::{Extent, Run, common, tables_of};
+use super::merge::Merge;
+use super::opening::unused_stray_name;
+use super::table::Table;
+use super::{END, Reach, Rows, Tree, users, verify};
+use crate::error::{ErrorKind, StoreError};
+use crate::format::Keys;
+use crate::format::block::Kind;
+use crate::format::rows::RowBlock;
+use crate::limiter::Reason;
+
+/// The corruption in a shard's tables.
+#[derive(Debug, Default)]
+pub struct Corruption {
+    /// One message per corrupt table.
+    pub errors: Vec<String>,
+    /// The ranges in which rows are lost, ascending. There are none if only filters or unused rows are corrupt.
+    pub lost_ranges: Vec<KeyRange>,
+}
+
+impl Tree {
+    /// Reads all tables. With `drops_rows` it also rewrites the tree, if any is corrupt.
+    pub(crate) fn salvage(&self, drops_rows: bool) -> Result<Corruption, StoreError> {
+        let runs = self.tables().runs.clone();
+        let mut errors = Vec::new();
+        let mut corrupt = Vec::new();
+        for table in tables_of(&runs) {
+            match verify::check_whole(&table.path(), table.checksum) {
+                Ok(()) => continue,
+                Err(error) if is_unreadable(&error) => errors.push(error.to_string()),
+                Err(error) => return Err(error),
+            }
+            corrupt.push(table);
+        }
+        let mut lost: Vec<Keys> = Vec::new();
+        let mut remaining = Vec::new();
+        for run in &runs {
+            let lost_in_newer_runs = lost.len();
+            let mut kept = Run::new();
+            for extent in run {
+                if !corrupt.iter().any(|table| Arc::ptr_eq(table, &extent.table)) {
+                    kept.push(extent.clone());
+                } else if drops_rows {
+                    kept.extend(self.copy_readable_rows(extent, &mut lost)?);
+                } else {
+                    read_blocks(extent, &mut lost, |_| Ok(()))?;
+                }
+            }
+            remaining
+                .push(lost[..lost_in_newer_runs].iter().fold(kept, |run, keys| without_keys(&run, keys)));
+        }
+        if drops_rows && !corrupt.is_empty() {
+            self.replace_runs(remaining, &corrupt)?;
+        }
+        Ok(Corruption { errors, lost_ranges: user_ranges(lost) })
+    }
+
+    fn copy_readable_rows(&self, extent: &Extent, lost: &mut Vec<Keys>) -> Result<Run, StoreError> {
+        let mut rows = Rows::new(self, Reason::Flush);
+        read_blocks(extent, lost, |block| {
+            for row in block.rows_from(None) {
+                let key = row.key.map(|part| &block.0[part]).concat();
+                let value = row.value.map(|value| &block.0[value]);
+                if extent.keys.contains(&key) {
+                    rows.add(&key, value.as_ref().map(std::slice::from_ref))?;
+                }
+            }
+            Ok(())
+        })?;
+        rows.finish()
+    }
+
+    fn replace_runs(&self, runs: Vec<Run>, corrupt: &[Arc<Table>]) -> Result<(), StoreError> {
+        let merge = Merge { inputs: runs, is_deepest: true, rewrites_all: true };
+        let merged = merge.write(self, Vec::new()..END.to_vec())?;
+        // The corrupt files are kept under other names, in case an expert can get more out of them.
+        for table in corrupt.iter().filter(|table| table.path().is_file()) {
+            let aside = unused_stray_name(&self.folder.path, table.number.to_string().as_ref());
+            if let Err(error) = fs::hard_link(table.path(), &aside) {
+                tracing::warn!(path = %aside.display(), %error, "cannot keep a corrupt table");
+            }
+        }
+        self.commit(&mut self.list.lock(), vec![merged], None)
+    }
+}
+
+fn is_unreadable(error: &StoreError) -> bool {
+    matches!(error.kind(), ErrorKind::Corruption | ErrorKind::ReadFailed)
+}
+
+/// `None` if the data is unreadable. Any other error must not cost rows, so it ends the salvage.
+fn if_readable<T>(read: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
+    match read {
+        Err(error) if is_unreadable(&error) => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+/// Visits the readable blocks of an extent in order, and adds the keys of all others to `lost`.
+fn read_blocks(
+    extent: &Extent,
+    lost: &mut Vec<Keys>,
+    mut visit: impl FnMut(&RowBlock) -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    let table = &*extent.table;
+    let index = table.layout(Reach::Disk).map(|layout| &layout.index);
+    let listed = index.and_then(|index| Ok((index, index.listing(table, Reach::Disk)?)));
+    let Some((index, partitions)) = if_readable(listed)? else {
+        lost.push(extent.keys.clone());
+        return Ok(());
+    };
+    // The index has only the last key of each block, so a block covers all keys after the previous one.
+    let mut start = extent.keys.start.clone();
+    let mut keys_up_to = |last_key: &[u8]| {
+        let end = [last_key, &[0]].concat();
+        common(&extent.keys, &(std::mem::replace(&mut start, end.clone())..end))
+    };
+    for at in partitions.span(&extent.keys) {
+        let Some(partition) = if_readable(index.get(table, at, Reach::Disk, Use::Once))? else {
+            lost.push(keys_up_to(partitions.last_key(at)));
+            continue;
+        };
+        let blocks = partition.listing();
+        for at in blocks.span(&extent.keys) {
+            let keys = keys_up_to(blocks.last_key(at));
+            match if_readable(table.load(blocks.place(at), Kind::Rows, Reach::Disk))? {
+                Some(block) => visit(block.rows())?,
+                None => lost.push(keys),
+            }
+        }
+    }
+    Ok(())
+}
+
+fn without_keys(run: &Run, keys: &Keys) -> Run {
+    let mut left = Run::new();
+    for extent in run {
+        if common(&extent.keys, keys).is_empty() {
+            left.push(extent.clone());
+        } else {
+            left.extend(extent.with(extent.keys.start.clone()..keys.start.clone()));
+            left.extend(extent.with(keys.end.clone()..extent.keys.end.clone()));
+        }
+    }
+    left
+}
+
+/// Sorts ranges of stored keys, joins those that touch, and converts them to the user's keys.
+fn user_ranges(mut ranges: Vec<Keys>) -> Vec<KeyRange> {
+    ranges.retain(|keys| !keys.is_empty());
+    ranges.sort_by(|one, other| one.start.cmp(&other.start));
+    let mut joined: Vec<Keys> = Vec::new();
+    for keys in ranges {
+        match joined.last_mut() {
+            Some(last) if keys.start <= last.end => last.end = keys.end.max(last.end.clone()),
+            _ => joined.push(keys),
+        }
+    }
+    let user_key =
+        |key: &[u8]| if *key < END[..] { Bytes::from(users(key).into_owned()) } else { Bytes::new() };
+    joined.iter().map(|keys| KeyRange { start: user_key(&keys.start), end: user_key(&keys.end) }).collect()
+}
