@@ -24,6 +24,7 @@ mod pin;
 mod placement;
 mod ranges;
 mod recover;
+mod salvage;
 mod scrape;
 mod spinner;
 mod status;
@@ -118,6 +119,7 @@ enum Command {
     Evict(members::EvictArgs),
     Admit(members::AdmitArgs),
     Recover(recover::RecoverArgs),
+    Salvage(salvage::SalvageArgs),
     Cert(cert::CertArgs),
     /// Prints the default settings with their meaning, as a file for `floe node --config`.
     Config,
@@ -182,6 +184,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Evict(args) => members::evict(&args)?,
         Command::Admit(args) => members::admit(&args)?,
         Command::Recover(args) => recover::run(&args)?,
+        Command::Salvage(args) => salvage::run(&args)?,
         Command::Cert(args) => cert::run(args)?,
         Command::Config => print(&floe::config_file::explain_settings(&node::of_new_node()))?,
         Command::Tune(command) => tune::run(&command)?,
