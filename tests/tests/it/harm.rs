@@ -2,6 +2,9 @@
 //! the operator does meanwhile, and what happens to which file (`files.rs`). Threads interleave as they like, so a seed
 //! that fails may have to run several times.
 //!
+//! Each seed begins with transient and persistent I/O errors, which must get no replica replaced. The caller also
+//! follows a watch and writes rows that expire, while another thread keeps a CPU busy.
+//!
 //! ```sh
 //! HARM_SEEDS=0..200 HARM_JOBS=4 cargo test --workspace --test it harm::
 //! ```
@@ -10,11 +13,13 @@ mod caller;
 mod files;
 
 use self::files::Harm;
+use crate::damage::{IoErrors, metric};
 use crate::fixture::{GUARD, ask_until, floe, temp_dir};
 use crate::full_disk::Mount;
 use floe::testing::Cluster;
 use floe::{Admin, CheckOptions, FindingKind, NodeId};
 use floe_checker::random::Random;
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -38,6 +43,8 @@ struct Operator {
     /// One per node, or none where file systems can't be mounted.
     disks: Vec<Mount>,
     random: Random,
+    /// The nodes whose files were corrupted. No other node may ever need a repair.
+    corrupted: BTreeSet<u64>,
     /// What has happened, for the report of a failure.
     story: Vec<String>,
     /// Has an item for each call that the caller has finished.
@@ -67,10 +74,11 @@ impl Operator {
         })
         .unwrap();
         let admin = cluster.connect().unwrap().with_timeout(Duration::from_secs(3)).admin();
-        Self { cluster, admin, dirs, disks, random, story: Vec::new(), calls }
+        Self { cluster, admin, dirs, disks, random, corrupted: BTreeSet::new(), story: Vec::new(), calls }
     }
 
     fn run(&mut self) {
+        self.inject_io_errors();
         for _ in 0..2 {
             let victim = self.random.between(1, NODES);
             self.operate(3);
@@ -87,6 +95,45 @@ impl Operator {
             self.reopen(victim);
             within_guard("the cluster isn't whole", || self.check_whole(Some(victim)));
         }
+    }
+
+    fn inject_io_errors(&mut self) {
+        // The nodes need tables first.
+        self.await_calls(30);
+        let victim = self.random.between(1, NODES);
+        let dir = self.dirs[victim as usize - 1].clone();
+        // Tables that are open would keep working.
+        self.reopen(victim);
+        self.story.push(format!("node {victim} has transient I/O errors"));
+        for _ in 0..5 {
+            let errors = IoErrors::begin(&dir);
+            sleep(Duration::from_millis(self.random.between(1, 100)));
+            drop(errors);
+            self.await_calls(2);
+        }
+        self.story.push(format!("node {victim} has persistent I/O errors"));
+        let errors = IoErrors::begin(&dir);
+        self.await_calls(40);
+        self.assert_no_healthy_replica_is_replaced();
+        within_guard("no check succeeds", || self.admin.check_blocking(&CheckOptions::default(), |_| {}));
+        drop(errors);
+        within_guard("the cluster doesn't recover from I/O errors", || self.check_whole(None));
+        // This removes the files whose removal has failed.
+        self.reopen(victim);
+    }
+
+    /// Metrics end with their node, so this is also checked before each stop.
+    fn assert_no_healthy_replica_is_replaced(&self) {
+        for engine in self.cluster.engines().filter(|it| !self.corrupted.contains(&it.node().0)) {
+            let counts = ["replicas_damaged", "replicas_repaired"].map(|name| metric(engine, name));
+            assert_eq!(counts, [0, 0], "node {} was not corrupted: {:?}", engine.node(), engine.status());
+        }
+    }
+
+    /// Waits until the caller has finished so many more calls.
+    fn await_calls(&self, count: usize) {
+        self.calls.try_iter().count();
+        (0..count).for_each(|_| self.calls.recv().expect("the caller has failed"));
     }
 
     /// Gives some orders. The cluster may refuse them, but the caller must get on after each.
@@ -115,17 +162,19 @@ impl Operator {
                 }
             };
             self.story.push(told);
-            self.calls.try_iter().count();
-            (0..15).for_each(|_| self.calls.recv().expect("the caller has failed"));
+            self.await_calls(15);
         }
     }
 
     fn reopen(&mut self, node: u64) {
+        self.assert_no_healthy_replica_is_replaced();
         self.story.push(format!("node {node} is opened again"));
         self.cluster.restart(node).unwrap();
     }
 
     fn harm(&mut self, node: u64) {
+        self.assert_no_healthy_replica_is_replaced();
+        self.corrupted.insert(node);
         let (harm, dir) = (Harm::draw(&mut self.random), &self.dirs[node as usize - 1]);
         let is_stopped = harm.may_stop_node() || self.random.one_in(2);
         if is_stopped {
@@ -156,6 +205,7 @@ impl Operator {
 
     /// Only the replicas of `victim` may need a repair.
     fn check_whole(&self, victim: Option<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        self.assert_no_healthy_replica_is_replaced();
         let status = self.admin.status().wait()?;
         let replicas = self.cluster.engines().flat_map(|engine| engine.status().shards);
         let faulty = Vec::from_iter(replicas.filter(|replica| !replica.fault.is_empty()));
@@ -189,7 +239,7 @@ fn run(seed: u64) -> bool {
             caller.call();
             sleep(Duration::from_millis(10));
         }
-        caller.read_all();
+        caller.finish();
     });
     let has_run = catch_unwind(AssertUnwindSafe(|| operator.run())).is_ok();
     operator.calls = mpsc::channel().1;
@@ -217,6 +267,8 @@ fn a_harmed_minority_costs_no_row_and_heals() {
             .join()
             .unwrap_or(false)
     };
+    let (_keep_busy, until_dropped) = mpsc::channel::<()>();
+    thread::spawn(move || while until_dropped.try_recv() == Err(mpsc::TryRecvError::Empty) {});
     thread::scope(|scope| {
         for _ in 0..setting("HARM_JOBS", "2").parse().unwrap() {
             let seeds = std::iter::from_fn(|| seeds.lock().unwrap().next());

@@ -2,6 +2,7 @@
 
 use super::within_guard;
 use crate::fixture::{GUARD, temp_dir};
+use floe::watch::{Change, Cursor, Event};
 use floe::{
     Bytes, Client, Consistency, Engine, KeyRange, ReadError, Row, ScanOptions, Snapshot, WriteBatch, backup,
 };
@@ -10,6 +11,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub const KEYS: u64 = 300;
+/// Rows with this prefix expire, so they are not in the model.
+const EXPIRING: &str = "temp/";
 
 pub fn key(number: u64) -> String {
     format!("row {number:03}")
@@ -23,6 +26,9 @@ pub struct Caller {
     model: Rows,
     /// With the rows that it must have.
     snapshot: Option<(Snapshot, Rows)>,
+    /// The rows according to a watch, and how far it has got.
+    watched: Rows,
+    cursor: Option<Cursor>,
 }
 
 /// Repeats a call for as long as its error invites that.
@@ -34,7 +40,8 @@ fn insist<T, E: Into<floe::Error>>(what: &str, mut call: impl FnMut() -> Result<
 }
 
 #[track_caller]
-fn assert_rows(found: Vec<Row>, model: &Rows) {
+fn assert_rows(mut found: Vec<Row>, model: &Rows) {
+    found.retain(|row| !row.key.starts_with(EXPIRING.as_bytes()));
     let count = found.len();
     let found =
         Rows::from_iter(found.into_iter().map(|row| (row.key.escape_ascii().to_string(), row.value.value)));
@@ -47,16 +54,46 @@ fn assert_rows(found: Vec<Row>, model: &Rows) {
     );
 }
 
+fn apply_event(rows: &mut Rows, event: Event) {
+    let text = |key: &Bytes| key.escape_ascii().to_string();
+    match event {
+        Event::Rows { range, rows: found } => {
+            rows.retain(|key, _| !range.contains(key.as_bytes()));
+            rows.extend(found.into_iter().map(|row| (text(&row.key), row.value.value)));
+        }
+        Event::Changes { changes, .. } => {
+            for change in changes {
+                match change {
+                    Change::Put { key, value } => _ = rows.insert(text(&key), value),
+                    Change::Delete { key } => _ = rows.remove(&text(&key)),
+                    Change::DeleteRange { range } => rows.retain(|key, _| !range.contains(key.as_bytes())),
+                    other => panic!("{other:?}"),
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
 impl Caller {
     pub fn new(client: Client, random: Random) -> Self {
-        Self { client: client.exactly_once(), random, model: Rows::new(), snapshot: None }
+        let ttl = Some(Duration::from_secs(1));
+        within_guard("the TTL", || client.admin().set_ttl_blocking(EXPIRING.."temp0", ttl));
+        let client = client.exactly_once();
+        Self { client, random, model: Rows::new(), snapshot: None, watched: Rows::new(), cursor: None }
     }
 
     pub fn call(&mut self) {
         let number = self.random.below(KEYS);
         let (key, other, value) = (key(number), key(self.random.below(KEYS)), self.value());
         match self.random.below(100) {
-            0..30 => {
+            0..4 => {
+                _ = insist("put with a TTL", || {
+                    self.client.put_blocking(format!("{EXPIRING}{number}"), &value)
+                })
+            }
+            4..8 => self.catch_up_watch(),
+            8..30 => {
                 insist("put", || self.client.put_blocking(&key, &value));
                 self.model.insert(key, value);
             }
@@ -104,7 +141,37 @@ impl Caller {
         insist("batch", || self.client.write_across_blocking(&batch)).committed().unwrap();
     }
 
-    pub fn read_all(&self) {
+    /// Checks the final state: the watch has seen everything, and exactly the rows with a TTL expire.
+    pub fn finish(&mut self) {
+        self.catch_up_watch();
+        within_guard("rows don't expire", || {
+            match self.client.scan_blocking(ScanOptions::prefix(EXPIRING)) {
+                Ok(rows) if rows.is_empty() => Ok(()),
+                left => Err(left.map(|rows| rows.len())),
+            }
+        });
+        self.read_all();
+    }
+
+    /// Resumes the watch until it has caught up. A gap is fine, because the rows of its range follow.
+    fn catch_up_watch(&mut self) {
+        insist("watch", || {
+            let watch = self.client.watch_prefix("row ");
+            let mut events =
+                self.cursor.iter().cloned().fold(watch, |it, cursor| it.resume(cursor)).into_iter();
+            loop {
+                let event = events.next().expect("a watch has no end")?;
+                self.cursor = Some(events.cursor());
+                if event == Event::CaughtUp {
+                    return Ok::<_, ReadError>(());
+                }
+                apply_event(&mut self.watched, event);
+            }
+        });
+        assert!(self.watched == self.model, "the watch has other rows than the model");
+    }
+
+    fn read_all(&self) {
         assert_rows(insist("scan", || self.client.scan_blocking(ScanOptions::default())), &self.model);
     }
 
