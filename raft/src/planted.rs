@@ -428,6 +428,10 @@ bugs! {
     RangeDeleteNotClipped,
     /// A mark gets the time of the tick before its version came in.
     MarkStampedEarly,
+    /// When buffers are full, the largest one loses its changes, however new they are.
+    LargestBufferEvicted,
+    /// A poll that arrives with an old version and finds no change is not told the current version.
+    IdlePollNotTold,
     /// Marks fall due by a clock that isn't committed.
     DueBeforeTick [hunted: false],
     /// A sweep deletes rows that were written since it has read them.
