@@ -5,18 +5,21 @@
 //! | state | where | module |
 //! |---|---|---|
 //! | whether the shard records | replicated, and saved with the rows | `replica` |
-//! | what it has written lately | each replica's memory | `buffer`, `records` |
+//! | what it has written lately | each replica's memory | `buffer`, `records`, `net_effect` |
 //! | polls that wait for a write | the leader's memory | `parked` |
 //! | the memory and the timers of all these | the core | `recorders` |
 //!
 //! Invariant: a buffer has all changes above its floor. Nothing waits for a consumer.
 
 mod buffer;
+mod net_effect;
 mod parked;
 mod recorders;
 mod records;
 mod replica;
 mod request;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use buffer::Buffer;
 pub use parked::PARKED_NS_MAX;

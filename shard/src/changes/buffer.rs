@@ -1,17 +1,30 @@
 //! [`Buffer`]: a copy of what a replica has written lately. It pins no log, frame or view.
 
+use super::net_effect::net_effect;
 use super::records::{Record, Records, Written, append_record};
 use super::request::{Found, Patience, Piece, SHORT_REPLY_BYTES};
 use crate::KeyRange;
 use crate::transaction::Span;
 use bytes::Bytes;
-use floe_raft::{Bug, if_planted};
+use floe_raft::{Bug, Nanos, if_planted};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-const CHUNK_BYTES: usize = 8 << 10;
-/// What one poll looks at, unless its first record is longer.
-const LOOKED_BYTES_MAX: usize = 1 << 20;
+pub(super) const CHUNK_BYTES: usize = 8 << 10;
+/// The record of a put is at most this much longer than the put's payload.
+const RECORD_OVERHEAD_BYTES: usize = 32;
+/// The most that one poll looks at and brings, apart from its first entry. Clipping may make that entry longer by this
+/// much; beyond that, its [`net_effect`] is sent.
+const LONG_REPLY_BYTES: usize = 1 << 20;
+
+/// Consecutive records, which are evicted together.
+#[derive(Clone, Debug, Default)]
+struct Chunk<B> {
+    records: B,
+    last_version: u64,
+    /// When the last record was added. `None` until the end of the turn that added it.
+    written_at: Option<Nanos>,
+}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Buffer {
@@ -19,10 +32,10 @@ pub(crate) struct Buffer {
     pub(super) floor: u64,
     /// Merges have brought the keys from each of these on, at this version.
     absorbed: Vec<(Bytes, u64)>,
-    /// Records, oldest first, each chunk with its last version. A split child shares its parent's.
-    full: VecDeque<(u64, Arc<Vec<u8>>)>,
+    /// Oldest first. A split child shares its parent's chunks.
+    full: VecDeque<Chunk<Arc<Vec<u8>>>>,
     full_bytes: usize,
-    open: (u64, Vec<u8>),
+    open: Chunk<Vec<u8>>,
 }
 
 impl Buffer {
@@ -31,26 +44,55 @@ impl Buffer {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.full_bytes + self.open.1.capacity()
+        self.full_bytes + self.open.records.capacity()
     }
 
     /// Adds what `fill` appends, which is about `len` bytes.
     #[inline]
     pub(super) fn add(&mut self, version: u64, len: usize, fill: impl FnOnce(&mut Vec<u8>)) {
-        if self.open.1.len() + len > CHUNK_BYTES && !self.open.1.is_empty() {
-            let (last, chunk) =
-                std::mem::replace(&mut self.open, (0, Vec::with_capacity(CHUNK_BYTES.max(len))));
-            self.full_bytes += chunk.capacity();
-            self.full.push_back((last, chunk.into()));
+        if self.open.records.len() + len > CHUNK_BYTES && !self.open.records.is_empty() {
+            let Chunk { records, last_version, written_at } = std::mem::take(&mut self.open);
+            self.full_bytes += records.capacity();
+            self.full.push_back(Chunk { records: records.into(), last_version, written_at });
+            self.open.records.reserve_exact(CHUNK_BYTES.max(len + RECORD_OVERHEAD_BYTES));
         }
-        self.open.0 = version;
-        append_record(&mut self.open.1, version, fill);
+        self.open.last_version = version;
+        self.open.written_at = None;
+        append_record(&mut self.open.records, version, fill);
+        if self.open.records.len() >= CHUNK_BYTES {
+            // The chunk takes no more records, and the budget would charge for its spare capacity.
+            self.open.records.shrink_to_fit();
+        }
+    }
+
+    /// Dates the chunks that were written since the last call. Returns the size of the largest one.
+    pub(super) fn date_new_chunks(&mut self, now: Nanos) -> usize {
+        if self.open.written_at.is_some() {
+            return 0;
+        }
+        self.open.written_at = Some(now);
+        let mut largest = self.open.records.len();
+        for chunk in self.full.iter_mut().rev().take_while(|chunk| chunk.written_at.is_none()) {
+            chunk.written_at = Some(now);
+            largest = largest.max(chunk.records.len());
+        }
+        largest
+    }
+
+    /// When the chunk that [`Buffer::evict`] would drop was last written.
+    pub(super) fn oldest_written_at(&self) -> Nanos {
+        self.full.front().map_or(self.open.written_at, |chunk| chunk.written_at).unwrap_or(Nanos::MAX)
     }
 
     /// Drops the oldest chunk.
     pub(super) fn evict(&mut self) {
-        let oldest = self.full.pop_front().inspect(|(_, chunk)| self.full_bytes -= chunk.capacity());
-        let last = oldest.map_or_else(|| std::mem::take(&mut self.open).0, |(last, _)| last);
+        let last = match self.full.pop_front() {
+            Some(chunk) => {
+                self.full_bytes -= chunk.records.capacity();
+                chunk.last_version
+            }
+            None => std::mem::take(&mut self.open).last_version,
+        };
         if_planted!(Bug::EvictionKeepsFloor => return);
         self.floor = self.floor.max(last);
         self.absorbed.retain(|(_, floor)| *floor > last);
@@ -62,9 +104,9 @@ impl Buffer {
     }
 
     pub(super) fn records_above(&self, version: u64) -> impl Iterator<Item = (u64, Record<'_>)> {
-        let full = self.full.range(self.full.partition_point(|(last, _)| *last <= version)..);
-        let chunks =
-            full.map(|(_, chunk)| &chunk[..]).chain((self.open.0 > version).then_some(&self.open.1[..]));
+        let full = self.full.range(self.full.partition_point(|chunk| chunk.last_version <= version)..);
+        let open = (self.open.last_version > version).then_some(&self.open.records[..]);
+        let chunks = full.map(|chunk| &chunk.records[..]).chain(open);
         chunks.flat_map(Records).skip_while(move |(own, _)| *own <= version)
     }
 
@@ -83,16 +125,24 @@ impl Buffer {
             return (newest, Found::Gap(gap));
         }
         let mut through = pieces.iter().map(|(_, version)| *version).min().unwrap_or(newest);
-        let (mut out, mut looked) = (Vec::new(), 0);
+        let mut out = Vec::new();
+        let mut looked = 0;
         for (version, record) in self.records_above(through) {
-            let (before, is_first) = (out.len(), looked == 0);
+            let before = out.len();
+            // A poll that doesn't park always gets past its first entry, however large that is.
+            let must_fit = looked == 0 && patience != Patience::Write;
+            let is_too_far = looked > 0 && looked + record.0.len() > LONG_REPLY_BYTES;
             looked += record.0.len();
-            let is_too_far = looked > LOOKED_BYTES_MAX && !is_first;
-            let room = if patience == Patience::Write { SHORT_REPLY_BYTES } else { usize::MAX };
-            let mut fits = !is_too_far;
-            append_record(&mut out, version, |out| {
-                fits = fits && record.into_iter().all(|it| select(it, version, pieces, room, out))
-            });
+            let room = match patience {
+                Patience::Write => SHORT_REPLY_BYTES,
+                _ if must_fit => record.0.len() + LONG_REPLY_BYTES,
+                _ => LONG_REPLY_BYTES,
+            };
+            let mut fits = !is_too_far && append_selected(Record(record.0), version, pieces, room, &mut out);
+            if !fits && must_fit {
+                out = Vec::new();
+                fits = append_selected(net_effect(record), version, pieces, usize::MAX, &mut out);
+            }
             if !fits {
                 out.truncate(before);
                 return (through, Found::Records { records: out.into(), has_more: true });
@@ -110,7 +160,22 @@ impl Buffer {
     }
 }
 
-/// Appends what the pieces lack of a change. Returns whether all of `out` is still within `room`.
+/// Appends a record of what the pieces lack of an entry's changes. Returns whether `out` is still within `room`.
+fn append_selected<'a>(
+    mut changes: impl Iterator<Item = Written<'a>>,
+    version: u64,
+    pieces: &[Piece],
+    room: usize,
+    out: &mut Vec<u8>,
+) -> bool {
+    let mut fits = true;
+    append_record(out, version, |out| {
+        fits = changes.all(|change| select(change, version, pieces, room, out))
+    });
+    fits
+}
+
+/// The same for one change.
 fn select(change: Written<'_>, version: u64, pieces: &[Piece], room: usize, out: &mut Vec<u8>) -> bool {
     let span = change.span();
     let from_first = pieces[pieces.partition_point(|(piece, _)| !piece.reaches(span.start()))..].iter();
@@ -124,6 +189,9 @@ fn select(change: Written<'_>, version: u64, pieces: &[Piece], room: usize, out:
             }
             change => change.append_to(out),
         }
+        if out.len() > room {
+            return false;
+        }
     }
-    out.len() <= room
+    true
 }

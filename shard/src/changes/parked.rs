@@ -1,7 +1,12 @@
 //! [`ParkedPolls`]: the polls that wait at a leader for a write to their keys. A write costs only those that it wakes.
 //!
-//! Invariant: a parked poll has all changes up to `seen`. It is told so before a hand-over, or it might fall below the
-//! floor of a successor that has just got its snapshot.
+//! Invariant: a parked poll has all changes up to `seen`.
+//!
+//! A consumer is *behind* if the version in its cursor is lower than that, even though it lacks no change. Every log
+//! entry raises the version, so this also happens without a write, for example after a split or an election. A replica
+//! that restarts or installs a snapshot has no changes below that snapshot's version, and if it then leads, it has to
+//! report a gap to a consumer that is behind. So consumers are told the current version at once by a new leader, before
+//! a leadership transfer, and otherwise within a second.
 
 use super::Buffer;
 use super::request::{Found, Patience, Piece};
@@ -9,11 +14,11 @@ use crate::LeaderReply;
 use crate::outbox::Outbox;
 use crate::request::RequestId;
 use crate::transaction::SpanIndex;
-use floe_raft::{Nanos, Term};
+use floe_raft::{Bug, Nanos, Term};
 use std::collections::{BTreeMap, BTreeSet};
 
 const SECOND: Nanos = 1_000_000_000;
-/// How long a poll parks in a quiet shard. Where other keys are written it parks for a second.
+/// How long a poll parks in a quiet shard. If its consumer is behind, it parks for a second.
 pub const PARKED_NS_MAX: Nanos = 10 * SECOND;
 /// Polls end at multiples of this, so that their replies share frames.
 const GRID_NS: Nanos = SECOND / 4;
@@ -32,17 +37,23 @@ pub(crate) struct ParkedPolls {
     pub(super) tenure: (Term, u64),
     /// When the last request of a watch came, or was parked.
     pub(super) used_at: Nanos,
+    /// The shard's version when the tenure began.
+    first_version: u64,
     seen: u64,
+    /// The polls with numbers below this one are treated as behind. Answering a poll early is harmless, so one bound
+    /// serves for all, and polls always end in the order of their arrival.
+    behind_below: u64,
     /// In order of arrival.
     polls: BTreeMap<u64, Poll>,
     index: SpanIndex<u64>,
 }
 
 impl ParkedPolls {
-    pub(super) fn new(now: Nanos, tenure: (Term, u64)) -> Self {
-        Self { tenure, used_at: now, ..Self::default() }
+    pub(super) fn new(now: Nanos, tenure: (Term, u64), version: u64) -> Self {
+        Self { tenure, used_at: now, first_version: version, ..Self::default() }
     }
 
+    /// Takes a poll that has found nothing up to `version`, which is the shard's current one.
     pub(super) fn park(
         &mut self,
         now: Nanos,
@@ -51,16 +62,34 @@ impl ParkedPolls {
         version: u64,
         outbox: &mut Outbox,
     ) {
+        let mut known = pieces.iter().map(|(_, known)| *known).min().unwrap_or(version);
+        if known < version && Bug::IdlePollNotTold.is_planted() {
+            known = version;
+        }
+        // This happens once per consumer and tenure. If every poll that is behind were answered at once, an idle
+        // consumer would poll in a loop while other keys are written.
+        if known < self.first_version {
+            return outbox.reply_changes(id, version, Found::Nothing);
+        }
         let number = outbox.next_number();
+        if known < version {
+            self.behind_below = number + 1;
+        }
         pieces.iter().for_each(|(span, _)| self.index.insert(span.clone(), number));
         self.seen = if self.polls.is_empty() { version } else { self.seen };
         self.polls.insert(number, Poll { id, pieces, since: now / GRID_NS * GRID_NS, version });
     }
 
+    fn is_oldest_behind(&self) -> bool {
+        self.polls
+            .first_key_value()
+            .is_some_and(|(number, oldest)| *number < self.behind_below || oldest.version < self.seen)
+    }
+
     /// When the oldest poll ends.
     pub(super) fn deadline(&self) -> Option<Nanos> {
         let oldest = self.polls.values().next()?;
-        Some(oldest.since + if oldest.version < self.seen { SECOND } else { PARKED_NS_MAX })
+        Some(oldest.since + if self.is_oldest_behind() { SECOND } else { PARKED_NS_MAX })
     }
 
     /// Answers the polls whose keys were written, and those whose time is over.
@@ -93,9 +122,9 @@ impl ParkedPolls {
         }
     }
 
-    /// Answers the polls whose consumers don't know how far they are.
+    /// Answers the polls whose consumers are behind.
     pub(super) fn before_hand_over(&mut self, outbox: &mut Outbox) {
-        while self.polls.values().next().is_some_and(|oldest| oldest.version < self.seen) {
+        while self.is_oldest_behind() {
             self.end_oldest(outbox);
         }
     }

@@ -1,15 +1,28 @@
 //! [`Recorders`]: the replicas of a core that record. It bounds their buffers, and gives their leaders a turn when a
 //! poll ends or nobody has asked for long.
+//!
+//! Buffers are full in the steady state, because no replica knows what consumers have read. Eviction therefore decides
+//! who gets a gap, and it makes three promises:
+//!
+//! - The oldest changes of the core go first, whatever their shard. A consumer that keeps up lacks only new ones.
+//! - Half of the budget is divided evenly among the buffers, and a buffer within its *reserve* loses nothing. So a busy
+//!   shard cannot push out the few changes that the absent consumer of a quiet shard still needs.
+//! - One entry that is large compared with the budget may exceed it for a few seconds (an [`Overdraft`]). A core's part
+//!   of the node's budget can be smaller than a single value, which would otherwise be evicted before anyone reads it.
 
+use super::buffer::{Buffer, CHUNK_BYTES};
 use crate::outbox::Outbox;
 use crate::table::Table;
-use floe_raft::Nanos;
+use floe_raft::{Nanos, if_planted};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// How long consumers have to fetch an entry that exceeds the budget.
+const OVERDRAFT_NS: Nanos = 10_000_000_000;
 
 /// The settings `watch.buffer_bytes` and `watch.keep_for`.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchLimits {
-    /// Beyond this, the largest buffer loses its oldest entries.
+    /// Beyond this, the oldest changes are evicted.
     pub buffer_bytes: usize,
     /// A shard stops recording after this time without a request.
     pub keep_for_ns: Nanos,
@@ -29,8 +42,7 @@ struct Ranking {
 }
 
 impl Ranking {
-    /// Returns the slot's former number.
-    fn set(&mut self, slot: usize, number: Option<u64>) -> Option<u64> {
+    fn set(&mut self, slot: usize, number: Option<u64>) {
         let before = match number {
             Some(number) => self.by_slot.insert(slot, number),
             None => self.by_slot.remove(&slot),
@@ -39,21 +51,33 @@ impl Ranking {
             before.into_iter().for_each(|before| _ = self.in_order.remove(&(before, slot)));
             self.in_order.extend(number.map(|number| (number, slot)));
         }
-        before
     }
+}
+
+/// Memory that is temporarily allowed beyond the budget.
+struct Overdraft {
+    bytes: u64,
+    until: Nanos,
 }
 
 #[derive(Default)]
 pub(crate) struct Recorders {
     pub(crate) limits: WatchLimits,
     pub(crate) bytes: u64,
-    sizes: Ranking,
+    /// The size of each buffer, by slot.
+    sizes: BTreeMap<usize, u64>,
+    /// Buffers that were within their reserve when they were last counted, by size.
+    protected: Ranking,
+    /// All other buffers, by the time of their oldest chunk.
+    evictable: Ranking,
+    overdraft: Option<Overdraft>,
     timers: Ranking,
 }
 
 impl Recorders {
     pub(crate) fn deadline(&self) -> Nanos {
-        self.timers.in_order.first().map_or(Nanos::MAX, |(at, _)| *at)
+        let timer = self.timers.in_order.first().map_or(Nanos::MAX, |(at, _)| *at);
+        timer.min(self.overdraft.as_ref().map_or(Nanos::MAX, |overdraft| overdraft.until))
     }
 
     pub(crate) fn tick(&mut self, table: &mut Table) {
@@ -61,33 +85,75 @@ impl Recorders {
             self.timers.set(slot, None);
             table.enqueue(slot);
         }
+        self.overdraft.take_if(|overdraft| overdraft.until <= table.now());
         self.evict(table);
     }
 
     #[inline]
     pub(crate) fn after_turn(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
-        if table[slot].system.recording.is_some() || self.sizes.by_slot.contains_key(&slot) {
+        if table[slot].system.recording.is_some() || self.sizes.contains_key(&slot) {
             let now = table.now();
             let due = table[slot].look_after_polls(now, self.limits.keep_for_ns, outbox);
             // A timer that is too early costs one turn, and moving it would cost each write.
             if due.is_some_and(|due| self.timers.by_slot.get(&slot).is_none_or(|set| due < *set)) {
                 self.timers.set(slot, due);
             }
+            if let Some(buffer) = &mut table[slot].system.recording {
+                self.maybe_overdraw(now, buffer.date_new_chunks(now));
+            }
             self.count(slot, table);
             self.evict(table);
         }
     }
 
+    fn maybe_overdraw(&mut self, now: Nanos, chunk_bytes: usize) {
+        if chunk_bytes > CHUNK_BYTES.max(self.limits.buffer_bytes / 4) {
+            if_planted!(Bug::LargestBufferEvicted => return);
+            let bytes = self.overdraft_bytes().max(chunk_bytes as u64);
+            self.overdraft = Some(Overdraft { bytes, until: now + OVERDRAFT_NS });
+        }
+    }
+
+    fn overdraft_bytes(&self) -> u64 {
+        self.overdraft.as_ref().map_or(0, |overdraft| overdraft.bytes)
+    }
+
+    /// What each buffer may keep, however old its changes are.
+    fn reserve_bytes(&self) -> u64 {
+        (self.limits.buffer_bytes / 2 / self.sizes.len().max(1)) as u64
+    }
+
+    /// Notes the current size and age of a replica's buffer, or that it has none.
     pub(crate) fn count(&mut self, slot: usize, table: &Table) {
-        let bytes = table[slot].system.recording.as_ref().map(|buffer| buffer.bytes() as u64);
-        self.bytes = self.bytes + bytes.unwrap_or(0) - self.sizes.set(slot, bytes).unwrap_or(0);
+        let buffer = table[slot].system.recording.as_deref();
+        let bytes = buffer.map(|buffer| buffer.bytes() as u64);
+        let before = match bytes {
+            Some(bytes) => self.sizes.insert(slot, bytes),
+            None => self.sizes.remove(&slot),
+        };
+        self.bytes = self.bytes + bytes.unwrap_or(0) - before.unwrap_or(0);
+
+        let is_protected = bytes.is_some_and(|bytes| bytes <= self.reserve_bytes());
+        self.protected.set(slot, bytes.filter(|_| is_protected));
+        let mut rank = buffer.filter(|_| !is_protected).map(Buffer::oldest_written_at);
+        if_planted!(Bug::LargestBufferEvicted if rank.is_some() => rank = bytes.map(|bytes| !bytes));
+        self.evictable.set(slot, rank);
     }
 
     fn evict(&mut self, table: &mut Table) {
-        while self.bytes > self.limits.buffer_bytes as u64
-            && let Some(&(_, slot)) = self.sizes.in_order.last()
-        {
-            table[slot].system.recording.iter_mut().for_each(|buffer| buffer.evict());
+        while self.bytes.saturating_sub(self.overdraft_bytes()) > self.limits.buffer_bytes as u64 {
+            // The reserve shrinks when the budget does, and when more shards record.
+            if let Some(&(bytes, slot)) = self.protected.in_order.last()
+                && bytes > self.reserve_bytes()
+            {
+                self.count(slot, table);
+                continue;
+            }
+            // The reserves add up to half of the budget, so some buffer exceeds its own.
+            let Some(&(_, slot)) = self.evictable.in_order.first() else { return };
+            if let Some(buffer) = &mut table[slot].system.recording {
+                buffer.evict();
+            }
             self.count(slot, table);
         }
     }

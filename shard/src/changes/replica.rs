@@ -113,6 +113,10 @@ impl Replica {
         match request {
             ChangesRequest::LastWrite => outbox.reply_changes(id, self.last_write, Found::Nothing),
             ChangesRequest::Expired { span, through } => self.read_page(id, span, Some(through), outbox),
+            ChangesRequest::Sweep { span, .. } if !span.reaches(span.start()) => {
+                return Err(Refusal::BadCommand { reason: "the span of a sweep is empty".into() });
+            }
+            ChangesRequest::Sweep { .. } => outbox.reply(id, LeaderReply::Done),
             ChangesRequest::Load { span, with_rows: true, .. } => self.read_page(id, span, None, outbox),
             ChangesRequest::Load { span, .. } => {
                 outbox.reply_changes(
@@ -160,7 +164,8 @@ impl Replica {
         let tenure = serves.then(|| (self.raft.term(), epoch));
         if self.work.polls.as_ref().map(|polls| polls.tenure) != tenure {
             self.work.polls.take().into_iter().for_each(|polls| polls.refuse_all(outbox));
-            self.work.polls = tenure.map(|tenure| ParkedPolls::new(now, tenure).into());
+            let version = self.version();
+            self.work.polls = tenure.map(|tenure| ParkedPolls::new(now, tenure, version).into());
         }
     }
 

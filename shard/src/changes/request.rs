@@ -1,4 +1,5 @@
-//! What watches and expiry ask of a shard's leader, and what it replies. The archived layouts are part of protocol 7.
+//! What watches and expiry ask of a shard's leader, and what it replies. The archived layouts are part of protocol 7,
+//! and `Sweep` and `Swept` of protocol 8.
 
 // The derive makes types for the variants' fields without carrying the docs over.
 #![allow(missing_docs)]
@@ -35,12 +36,17 @@ pub enum ChangesRequest {
     LastWrite,
     /// The rows of a span's first page that have at most this version, without their values.
     Expired { span: Span, through: u64 },
+    /// Has the leader's node delete those rows for about a second, with up to `window` batches in flight. The replica
+    /// only confirms that it leads, and the node then replies [`Found::Swept`]. It needs cluster version 0.5.
+    Sweep { span: Span, through: u64, window: u32 },
 }
 
 impl ChangesRequest {
     pub fn spans(&self) -> impl Iterator<Item = &Span> {
         let (span, pieces) = match self {
-            Self::Load { span, .. } | Self::Expired { span, .. } => (Some(span), &[][..]),
+            Self::Load { span, .. } | Self::Expired { span, .. } | Self::Sweep { span, .. } => {
+                (Some(span), &[][..])
+            }
             Self::Poll { pieces, .. } => (None, &pieces[..]),
             Self::LastWrite => (None, &[][..]),
         };
@@ -73,13 +79,21 @@ pub enum Found {
     },
     /// The changes of these keys are lost. The next poll may find a further gap.
     Gap(Span),
+    /// A sweep has deleted this many rows, and has not reached the keys in `rest`.
+    Swept {
+        deleted: u32,
+        rest: Option<Span>,
+    },
 }
+
+// Release 0.4 reads it within a larger archive, so no variant may be larger than `Page`.
+const _: () = assert!(size_of::<ArchivedFound>() == 8 + size_of::<<Page as Archive>::Archived>());
 
 impl Found {
     /// What it counts for in byte budgets.
     pub(crate) fn size(&self) -> usize {
         match self {
-            Self::Nothing => 0,
+            Self::Nothing | Self::Swept { .. } => 0,
             Self::Page(page) => page.size(),
             Self::Records { records, .. } => records.len(),
             Self::Gap(span) => span.size(),

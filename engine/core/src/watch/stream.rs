@@ -399,6 +399,7 @@ impl WatchStream {
 fn fits(found: &Found, asked: &KeyRange) -> bool {
     match found {
         Found::Nothing => true,
+        Found::Swept { .. } => false,
         Found::Gap(span) | Found::Page(Page { covered: span, .. }) => {
             span.overlaps(span) && span.lies_in(asked)
         }

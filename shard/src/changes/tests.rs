@@ -1,0 +1,277 @@
+//! What polls get from shards with one replica. The simulator judges what consumers see.
+
+use super::*;
+use crate::transaction::Span;
+use crate::*;
+use floe_raft::Nanos;
+use std::collections::BTreeMap;
+
+const SECOND: Nanos = 1_000_000_000;
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+
+/// One core that leads all its shards, which record.
+struct Core {
+    multi: MultiRaft,
+    shards: Vec<Descriptor>,
+    now: Nanos,
+    requests: u64,
+    answers: BTreeMap<RequestId, Answer>,
+    replies: BTreeMap<RequestId, LeaderReply>,
+}
+
+impl Core {
+    fn new(shards: u32, buffer_bytes: usize) -> Self {
+        let mut core = Self {
+            multi: MultiRaft::new(CoreAddr { node: NodeId(1), core: 0 }, ShardConfig::default(), 1, 1),
+            shards: pre_split(&[NodeId(1)], shards, 1),
+            now: 0,
+            requests: 0,
+            answers: BTreeMap::new(),
+            replies: BTreeMap::new(),
+        };
+        core.multi.set_origin(1);
+        core.multi.limit_watches(WatchLimits { buffer_bytes, ..WatchLimits::default() });
+        for shard in &core.shards {
+            core.multi.bootstrap(0, shard.clone(), Box::new(MemoryStore::new()));
+        }
+        core.pass(SECOND);
+        for shard in 0..core.shards.len() {
+            core.send_poll(shard, vec![(core.span(shard), 0)], Patience::None);
+        }
+        core
+    }
+
+    fn pass(&mut self, ns: Nanos) {
+        for _ in 0..20 {
+            let mut out = Output::default();
+            self.now += ns / 20;
+            self.multi.tick(self.now);
+            self.multi.collect(self.now, &mut out);
+            self.multi.persisted(&out.persists);
+            self.answers.extend(out.answers);
+            for event in self.multi.take_events() {
+                if let Event::Reply(id, reply) = event {
+                    self.replies.insert(id, reply);
+                }
+            }
+        }
+    }
+
+    fn next_id(&mut self) -> RequestId {
+        self.requests += 1;
+        RequestId(self.requests)
+    }
+
+    fn span(&self, shard: usize) -> Span {
+        self.shards[shard].range.clone().into()
+    }
+
+    fn write(&mut self, shard: usize, batch: &WriteBatch) -> Answer {
+        let id = self.next_id();
+        self.multi.submit_write(self.now, id, self.shards[shard].shard, encode(batch, 1).unwrap()).unwrap();
+        self.pass(1000);
+        self.answers.remove(&id).unwrap()
+    }
+
+    fn commit(&mut self, shard: usize, batch: &WriteBatch) -> u64 {
+        match self.write(shard, batch) {
+            Answer::Written { version } => version,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn put(&mut self, shard: usize, value_bytes: usize) -> u64 {
+        let key = [&self.shards[shard].range.start[..], b"k"].concat();
+        self.commit(shard, WriteBatch::new().put(key, vec![7; value_bytes]))
+    }
+
+    fn send_poll(&mut self, shard: usize, pieces: Vec<Piece>, patience: Patience) -> RequestId {
+        let id = self.next_id();
+        let request = LeaderRequest::Changes(ChangesRequest::Poll { pieces, patience });
+        self.multi.submit_to_leader(self.now, id, self.shards[shard].route(), request).unwrap();
+        self.pass(1000);
+        id
+    }
+
+    /// `None` = the poll is parked.
+    fn reply(&mut self, id: RequestId) -> Option<(u64, Found)> {
+        match self.replies.remove(&id)? {
+            LeaderReply::Changes(reply) => Some((reply.version, reply.found)),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn poll(&mut self, shard: usize, pieces: Vec<Piece>) -> (u64, Found) {
+        let id = self.send_poll(shard, pieces, Patience::None);
+        self.reply(id).unwrap()
+    }
+
+    /// Whether a consumer that lacks the write with this version still gets it.
+    fn keeps(&mut self, shard: usize, version: u64) -> bool {
+        matches!(self.poll(shard, vec![(self.span(shard), version - 1)]).1, Found::Records { .. })
+    }
+
+    fn buffer_bytes(&self) -> usize {
+        self.multi.watch_stats().0 as usize
+    }
+}
+
+#[test]
+fn full_buffers_evict_old_changes_and_not_a_new_large_one() {
+    let mut core = Core::new(16, MIB);
+    for shard in (0..16).cycle().take(400) {
+        core.put(shard, 4000);
+    }
+    assert!(core.buffer_bytes() > MIB - 16 * KIB);
+
+    // It is larger than all else in its buffer, and too small for an overdraft.
+    let large = core.put(3, 200 * KIB);
+    for shard in 0..16 {
+        core.put(shard, 4000);
+    }
+    assert!(core.keeps(3, large));
+    assert!(core.buffer_bytes() <= MIB);
+}
+
+#[test]
+fn a_busy_shard_does_not_evict_the_few_changes_of_a_quiet_one() {
+    let mut core = Core::new(2, 256 * KIB);
+    let quiet = core.put(0, 100);
+    let busy = core.put(1, 100);
+    for _ in 0..100 {
+        core.put(1, 8000);
+    }
+    assert!(core.keeps(0, quiet));
+    assert!(!core.keeps(1, busy));
+}
+
+#[test]
+fn a_lower_budget_also_applies_to_buffers_that_were_within_their_reserve() {
+    let mut core = Core::new(4, 4 * MIB);
+    for shard in (0..4).cycle().take(40) {
+        core.put(shard, 8000);
+    }
+    core.multi.limit_watches(WatchLimits { buffer_bytes: 64 * KIB, ..WatchLimits::default() });
+    core.pass(1000);
+    assert!((48 * KIB..=64 * KIB).contains(&core.buffer_bytes()), "{}", core.buffer_bytes());
+}
+
+#[test]
+fn an_entry_larger_than_the_budget_is_kept_for_a_while() {
+    let mut core = Core::new(1, 64 * KIB);
+    let large = core.put(0, 500 * KIB);
+    core.put(0, 100);
+    assert!(core.keeps(0, large));
+    assert!(core.buffer_bytes() <= 564 * KIB);
+    core.pass(11 * SECOND);
+    assert!(core.buffer_bytes() <= 64 * KIB);
+}
+
+#[test]
+fn an_idle_consumer_learns_a_version_that_rose_before_its_poll_arrived() {
+    let mut core = Core::new(1, MIB);
+    let known = core.put(0, 1);
+    core.write(0, WriteBatch::new().if_absent("k").put("k", ""));
+    let [current, behind] =
+        [known + 1, known].map(|version| core.send_poll(0, vec![(core.span(0), version)], Patience::Write));
+    assert_eq!([core.reply(current), core.reply(behind)], [None, None], "no consumer polls in a loop");
+    core.pass(SECOND);
+    assert_eq!(core.reply(behind), Some((known + 1, Found::Nothing)));
+
+    let again = core.send_poll(0, vec![(core.span(0), known + 1)], Patience::Write);
+    core.pass(PARKED_NS_MAX - SECOND);
+    assert_eq!(core.reply(again), None);
+}
+
+#[test]
+fn a_new_tenure_tells_an_idle_consumer_its_version_at_once() {
+    let mut core = Core::new(1, MIB);
+    let known = core.put(0, 1);
+    core.shards[0].epoch.range += 1;
+    let id = core.next_id();
+    core.multi.change_descriptor(core.now, id, core.shards[0].clone()).unwrap();
+    core.pass(1000);
+    let poll = core.send_poll(0, vec![(core.span(0), known)], Patience::Write);
+    assert_eq!(core.reply(poll), Some((known + 1, Found::Nothing)));
+}
+
+#[test]
+fn range_deletes_that_are_clipped_to_long_bounds_make_a_short_reply() {
+    let mut core = Core::new(1, 4 * MIB);
+    let prefix = KeyRange::prefix(vec![b'k'; 16_000].into());
+    let mut batch = WriteBatch::new();
+    for _ in 0..1000 {
+        batch.delete_range("k", "l");
+    }
+    let first = core.commit(0, batch.put(prefix.start.clone(), "last"));
+    let second = core.commit(0, &batch);
+
+    // The second entry would fit into the same reply, if it weren't clipped.
+    for version in [first, second] {
+        let (through, found) = core.poll(0, vec![(prefix.clone().into(), version - 1)]);
+        let Found::Records { records, .. } = found else { panic!("there are no records") };
+        assert_eq!(through, version);
+        assert!(records.len() < 64 * KIB, "{} bytes", records.len());
+        let changes = Vec::from_iter(Records(&records).flat_map(|(_, record)| record));
+        let [Written::Delete(deleted), Written::Put(_, b"last")] = changes[..] else {
+            panic!("these are other changes")
+        };
+        assert!(deleted == Span::Range(&prefix.start[..], &prefix.end[..]));
+    }
+}
+
+#[test]
+fn the_net_effect_of_any_short_entry_leaves_the_same_rows() {
+    const KEYS: [&[u8]; 4] = [b"", b"a", b"b", b"c"];
+    fn rows_after<'a>(changes: impl Iterator<Item = Written<'a>>) -> BTreeMap<&'a [u8], &'a [u8]> {
+        let mut rows = BTreeMap::from(KEYS.map(|key| (key, &b"old"[..])));
+        for change in changes {
+            match change {
+                Written::Put(key, value) => _ = rows.insert(key, value),
+                Written::Delete(span) => rows.retain(|key, _| !span.overlaps(&Span::Key(key))),
+            }
+        }
+        rows
+    }
+    let mut choices = Vec::new();
+    for key in KEYS {
+        choices.extend([Written::Put(key, b"new"), Written::Delete(Span::Key(key))]);
+        choices.extend(KEYS.map(|end| Written::Delete(Span::Range(key, end))));
+    }
+    for number in 0..choices.len().pow(3) {
+        let mut entry = Vec::new();
+        for digit in 0..3 {
+            choices[number / choices.len().pow(digit) % choices.len()].append_to(&mut entry);
+        }
+        let net = Vec::from_iter(net_effect::net_effect(Record(&entry)));
+        assert_eq!(rows_after(net.iter().copied()), rows_after(Record(&entry)), "entry {number}");
+        let ranges = net.iter().map(|change| change.span()).filter(|span| matches!(span, Span::Range(..)));
+        assert!(ranges.is_sorted_by(|low, high| !low.reaches(high.start())), "entry {number}");
+    }
+}
+
+#[test]
+fn a_sweep_of_an_empty_span_is_rejected() {
+    let mut core = Core::new(1, MIB);
+    let sweep = ChangesRequest::Sweep { span: Span::Range("b".into(), "a".into()), through: 1, window: 1 };
+    let id = core.next_id();
+    let at_once =
+        core.multi.submit_to_leader(core.now, id, core.shards[0].route(), LeaderRequest::Changes(sweep));
+    core.pass(1000);
+    let answer = at_once.err().or(core.answers.remove(&id));
+    assert!(matches!(answer, Some(Answer::Refused(Refusal::BadCommand { .. }))), "{answer:?}");
+}
+
+#[test]
+#[cfg(feature = "planted")]
+fn planted_bugs_fail_their_tests() {
+    use floe_raft::Bug;
+    Bug::plant(Some(Bug::LargestBufferEvicted));
+    assert!(std::panic::catch_unwind(full_buffers_evict_old_changes_and_not_a_new_large_one).is_err());
+    Bug::plant(Some(Bug::IdlePollNotTold));
+    assert!(
+        std::panic::catch_unwind(an_idle_consumer_learns_a_version_that_rose_before_its_poll_arrived)
+            .is_err()
+    );
+}
