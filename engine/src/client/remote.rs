@@ -40,6 +40,7 @@ mod pool;
 mod recover;
 mod routes;
 mod slab;
+mod usage;
 
 #[cfg(test)]
 mod tests;
@@ -91,8 +92,6 @@ struct Inner {
     /// client.
     for_rows: bool,
     connector: Connector,
-    /// Each poll that is parked holds a clone. Those are no load that frames should gather for.
-    polls: Arc<()>,
     /// The endpoints' clusters, if none of them could be chosen.
     discord: OnceLock<Vec<(String, String)>>,
 }
@@ -126,7 +125,7 @@ impl Remote {
         bytes: usize,
         append: impl FnOnce(&mut Vec<u8>),
     ) -> Result<Completion, Refusal> {
-        self.lane_of(request.shard()).admit(OP_BYTES + bytes, |table| {
+        self.lane_of(request.shard()).admit(OP_BYTES + bytes, false, |table| {
             let mut payload = table.spare_buffers.take();
             append(&mut payload);
             let completion = table.places.next(deadline, || Arc::<Self>::downgrade(self));
@@ -153,7 +152,7 @@ impl Remote {
     fn await_ranges(&self, position: Position, is_sweep: bool, deadline: Nanos) {
         let wait = Wait { slot: Slot::new(), deadline };
         let waiter = Waiter { position, is_sweep, bytes: 0, deadline, slot: wait.slot.clone() };
-        if self.lanes[0].admit(0, |table| table.look_up(waiter)).is_ok() {
+        if self.lanes[0].admit(0, false, |table| table.look_up(waiter)).is_ok() {
             wait.wait();
         }
     }
@@ -192,11 +191,9 @@ impl RequestSink for Remote {
                 .try_for_each(|(node, protocol)| check_protocol(&request, node, protocol))
                 .map_err(|reason| Refusal::Disabled { reason })?;
         }
-        let slot = match request.parks().then(|| lane.0.polls.clone()) {
-            Some(counted) => Slot::calling(Box::new(move |reply| (drop(counted), slot.answer(reply)).1)),
-            None => slot,
-        };
-        lane.admit(request.size(), |table| table.start(Call::Op(Box::new(request), slot), deadline))
+        lane.admit(request.size(), request.parks(), |table| {
+            table.start(Call::Op(Box::new(request), slot), deadline)
+        })
     }
 
     fn look_up(
@@ -206,8 +203,9 @@ impl RequestSink for Remote {
         deadline: Nanos,
         slot: Arc<Slot>,
     ) -> Result<(), Refusal> {
-        self.lanes[0]
-            .admit(bytes, |table| table.look_up(Waiter { position, is_sweep: false, bytes, deadline, slot }))
+        self.lanes[0].admit(bytes, false, |table| {
+            table.look_up(Waiter { position, is_sweep: false, bytes, deadline, slot })
+        })
     }
 }
 

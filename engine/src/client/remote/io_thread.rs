@@ -328,8 +328,8 @@ impl IoThread {
                 let mut table = self.inner.table.lock();
                 let mut outgoing = table.take_requests(at, now);
                 outgoing.encoded.extend(table.take_questions(at, &self.inner.routing_table.map()));
-                let under_way =
-                    (table.requests.len() + 1).saturating_sub(Arc::strong_count(&self.inner.polls));
+                // Parked polls are not a load that frames should gather for.
+                let under_way = table.usage.requests.calls;
                 if outgoing.message_count() > 0 && under_way >= GATHER_FROM {
                     self.send_at = now + (under_way as Nanos * GATHER_EACH_NS).min(GATHER_MAX_NS);
                 }

@@ -4,22 +4,19 @@ use super::call::deliver;
 use super::io_thread::IoThread;
 use super::pool::SILENT_AFTER_NS;
 use super::routes::Table;
-use super::{ConnectError, Connector, Inner, slab};
+use super::usage::Tally;
+use super::{ConnectError, Connector, Inner};
 use floe_core::routing::routing_table::RoutingTable;
 use floe_os::clock;
 use floe_os::sys::poll::Bell;
 use floe_raft::Nanos;
-use floe_shard::request::{BusyReason, Refusal};
+use floe_shard::request::Refusal;
 use parking_lot::{Condvar, Mutex};
 use std::net::ToSocketAddrs;
 use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
-/// Most requests under way; further ones are refused as busy.
-const REQUESTS_MAX: usize = slab::LEN_MAX;
-/// Most bytes of requests under way.
-const REQUEST_BYTES_MAX: usize = 256 << 20;
 /// How long [`Lane::connect`] waits for the first node.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 
@@ -46,7 +43,6 @@ impl Lane {
             routing_table,
             for_rows,
             connector,
-            polls: Arc::default(),
             discord: OnceLock::new(),
         });
         // From here on, an error drops `lane`, which ends the thread.
@@ -91,15 +87,16 @@ impl Lane {
     }
 
     /// Adds a call of `size` bytes to the table, if there is room for it, and has the I/O thread look.
-    pub(super) fn admit<T>(&self, size: usize, add: impl FnOnce(&mut Table) -> T) -> Result<T, Refusal> {
+    /// `parks` says whether it is a poll that may wait for long.
+    pub(super) fn admit<T>(
+        &self,
+        size: usize,
+        parks: bool,
+        add: impl FnOnce(&mut Table) -> T,
+    ) -> Result<T, Refusal> {
         let mut table = self.0.table.lock();
-        if table.requests.len() + table.lookups.len() >= REQUESTS_MAX {
-            return Err(Refusal::Busy(BusyReason::Requests));
-        }
-        let held = table.bytes + table.lookups.bytes();
-        if held > 0 && held + size > REQUEST_BYTES_MAX {
-            return Err(Refusal::Busy(BusyReason::Transport));
-        }
+        let lookups = Tally { calls: table.lookups.len(), bytes: table.lookups.bytes() };
+        table.usage.check_room(size, parks, lookups).map_err(Refusal::Busy)?;
         let added = add(&mut table);
         let was_asleep = std::mem::take(&mut table.is_asleep);
         drop(table);

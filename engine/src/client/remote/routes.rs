@@ -7,6 +7,7 @@ use super::link::{MISFIT, is_turned_away};
 use super::lookups::{Lookups, Waiter};
 use super::pool::{PageState, Pool, SILENT_AFTER_NS};
 use super::slab::Slab;
+use super::usage::Usage;
 use crate::mailbox::completions::Places;
 use crate::session::frames::Outgoing;
 use bytes::Bytes;
@@ -67,7 +68,7 @@ pub(super) struct Pending {
 #[derive(Default)]
 pub(super) struct Table {
     pub(super) requests: Slab<Pending>,
-    pub(super) bytes: usize,
+    pub(super) usage: Usage,
     /// Where the answers to plain calls go.
     pub(super) places: Places,
     pub(super) spare_buffers: SpareBuffers,
@@ -98,7 +99,7 @@ pub(super) struct Table {
 impl Table {
     /// Takes a new call, and routes it.
     pub(super) fn start(&mut self, call: Call, deadline: Nanos) {
-        self.bytes += call.size();
+        self.usage.add(&call);
         self.earliest = if self.requests.is_empty() { deadline } else { self.earliest.min(deadline) };
         let id = self.requests.insert(Pending {
             call,
@@ -113,7 +114,7 @@ impl Table {
     #[inline]
     fn remove(&mut self, id: u64) -> Option<Pending> {
         let pending = self.requests.remove(id)?;
-        self.bytes -= pending.call.size();
+        self.usage.remove(&pending.call);
         Some(pending)
     }
 

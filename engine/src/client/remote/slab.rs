@@ -1,12 +1,12 @@
 //! [`Slab`]: the requests under way, by their ids on the wire.
 //!
 //! ```text
-//! id = sequence number (48 bits) | place in the slab (16 bits)
+//! id = sequence number (46 bits) | place in the slab (18 bits)
 //! ```
 //!
 //! So an answer finds its request without a search, a late answer never finds a newer request, and ids sort by age.
 
-const PLACE_BITS: u32 = 16;
+const PLACE_BITS: u32 = 18;
 /// The most values in a slab.
 pub(super) const LEN_MAX: usize = 1 << PLACE_BITS;
 /// The most places that an empty slab keeps.
@@ -16,7 +16,7 @@ const IDLE_PLACES_MAX: usize = 4096;
 pub(super) struct Slab<T> {
     places: Vec<Option<(u64, T)>>,
     /// The place that was freed last is used first, while it is in the cache.
-    free: Vec<u16>,
+    free: Vec<u32>,
     inserted: u64,
 }
 
@@ -26,8 +26,8 @@ impl<T> Default for Slab<T> {
     }
 }
 
-fn place_of(id: u64) -> u16 {
-    id as u16
+fn place_of(id: u64) -> usize {
+    id as usize % LEN_MAX
 }
 
 impl<T> Slab<T> {
@@ -46,34 +46,35 @@ impl<T> Slab<T> {
     #[inline]
     pub(super) fn insert(&mut self, value: T) -> u64 {
         let place = self.free.pop().unwrap_or_else(|| {
+            assert!(self.places.len() < LEN_MAX, "the caller keeps within the bound");
             self.places.push(None);
-            u16::try_from(self.places.len() - 1).expect("the caller keeps within the bound")
+            self.places.len() as u32 - 1
         });
         self.free.last().into_iter().for_each(|&next| self.prefetch(next.into()));
         self.inserted += 1;
         let id = self.inserted << PLACE_BITS | u64::from(place);
-        self.places[usize::from(place)] = Some((id, value));
+        self.places[place as usize] = Some((id, value));
         id
     }
 
     pub(super) fn prefetch(&self, id: u64) {
-        self.places.get(usize::from(place_of(id))).into_iter().for_each(floe_raft::prefetch);
+        self.places.get(place_of(id)).into_iter().for_each(floe_raft::prefetch);
     }
 
     pub(super) fn get(&self, id: u64) -> Option<&T> {
-        let (held, value) = self.places.get(usize::from(place_of(id)))?.as_ref()?;
+        let (held, value) = self.places.get(place_of(id))?.as_ref()?;
         (*held == id).then_some(value)
     }
 
     pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut T> {
-        let (held, value) = self.places.get_mut(usize::from(place_of(id)))?.as_mut()?;
+        let (held, value) = self.places.get_mut(place_of(id))?.as_mut()?;
         (*held == id).then_some(value)
     }
 
     #[inline]
     pub(super) fn remove(&mut self, id: u64) -> Option<T> {
-        let (_, value) = self.places.get_mut(usize::from(place_of(id)))?.take_if(|(held, _)| *held == id)?;
-        self.free.push(place_of(id));
+        let (_, value) = self.places.get_mut(place_of(id))?.take_if(|(held, _)| *held == id)?;
+        self.free.push(place_of(id) as u32);
         if self.is_empty() && self.places.len() > IDLE_PLACES_MAX {
             (self.places, self.free) = Default::default();
         }

@@ -94,7 +94,7 @@ fn a_plain_answer_counts_only_from_where_the_request_was_sent_and_only_if_it_fit
         assert!(
             matches!(&answered(&mut table, 0, fitting.clone())[..], [Done::Succeeded(.., it)] if it == fitting)
         );
-        assert_eq!((table.requests.len(), table.bytes), (0, 0));
+        assert_eq!((table.requests.len(), &table.usage), (0, &Usage::default()));
         let [Done::Ended(.., answer)] = &answered(&mut sent(plain(request)), 0, other.clone())[..] else {
             panic!("{other:?} was taken for the answer to {request:?}")
         };
