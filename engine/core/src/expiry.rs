@@ -4,6 +4,9 @@
 //! span, a version, and a time that was taken afterwards. While there are marks, one batch per interval, the *tick*,
 //! advances a clock and saves the new ones. When a mark is a TTL old, a *sweep* deletes its rows up to its version.
 //!
+//! The placement driver only schedules sweeps. The node that leads a shard reads and deletes its rows (`sweep.rs`), one
+//! slice per request (`leader_sweeps.rs`), so expiry scales with shards and nodes as writing does.
+//!
 //! ```text
 //! "ttl/rules"                                  the rules and the clock
 //! "ttl/mark/" time u64, number u32, big-endian   a mark
@@ -15,11 +18,14 @@
 //!   removed.
 //! - A mark goes only when all its span is swept, when a newer due mark covers it, or with its rule.
 
+mod leader_sweeps;
+mod sweep;
 mod tasks;
 #[cfg(test)]
 mod tests;
 
-pub use tasks::ExpiryTask;
+pub(crate) use leader_sweeps::LeaderSweeps;
+pub use tasks::{ExpiryTask, Sweeper};
 
 use crate::placement::ttl::{Rule, Rules};
 use bytes::Bytes;
@@ -35,12 +41,28 @@ use tasks::{Survey, Sweep};
 pub(crate) const RULES_KEY: &[u8] = b"ttl/rules";
 pub(crate) const MARKS_PREFIX: &[u8] = b"ttl/mark/";
 /// Sweeps at a time, of the shards that one node leads.
-const SWEEPS_MAX: usize = 2;
+const SWEEPS_MAX: usize = 16;
+/// The same while the placement driver does all sweeps itself, and so holds their pages in its own memory.
+const DRIVER_SWEEPS_MAX: usize = 2;
+/// How many batches a sweep has in flight while it is on time, and at most.
+const WINDOW_MIN: usize = 2;
+const WINDOW_MAX: usize = 64;
 /// A tick saves no further mark beyond this, and deletes so many.
 const TICK_BYTES: usize = 1 << 20;
 const TICK_DELETES: usize = 16_384;
 /// A little more than ten per TTL make up for the slow clock.
 const SURVEYS_PER_TTL: Nanos = 12;
+
+/// How many batches a sweep may have in flight.
+///
+/// A shard applies entries in order, so sweeps and writers share it in proportion to what each has in flight. A small
+/// window keeps the writers' latency low. A sweep that is still running when the next mark falls due is losing ground,
+/// so the window doubles with each such period until the sweep keeps pace.
+fn window(overdue_ns: Nanos, ttl_ns: Nanos) -> usize {
+    let mark_period_ns = (ttl_ns / SURVEYS_PER_TTL).max(1_000_000_000);
+    let doublings = (overdue_ns / mark_period_ns).min((WINDOW_MAX / WINDOW_MIN).ilog2().into());
+    WINDOW_MIN << doublings
+}
 
 /// A rule's id, a span, and a version.
 type Finding = (u64, Span, u64);
@@ -64,6 +86,8 @@ struct Track {
     /// The newest version that was heard of, and when to ask again.
     version: u64,
     ask_at: Nanos,
+    /// The [`window`] for the sweep of its oldest mark.
+    window: usize,
 }
 
 /// The state of expiry in one term of the meta shard.
@@ -111,7 +135,7 @@ impl Expiry {
         self.clock.0 + (now - self.clock.1) / 100 * 99
     }
 
-    /// Takes the committed row. Sweeps under other rules end after their batch.
+    /// Takes the committed row. Sweeps under other rules end with their current slice.
     pub fn on_committed(&mut self, rules: Rules) {
         if rules.version != self.rules.version {
             (self.sweeps, self.survey_at, self.surveys, self.unheard_since) = Default::default();
@@ -126,7 +150,7 @@ impl Expiry {
         let clock = if Bug::DueBeforeTick.is_planted() { self.clock_at(now) } else { self.rules.clock };
         let mut due = Vec::new();
         (self.due, self.overdue_ns) = Default::default();
-        self.tracks.retain(|id, Track { marks, ask_at, .. }| {
+        self.tracks.retain(|id, Track { marks, ask_at, window: own_window, .. }| {
             let Some(&ttl_ns) = ttls.get(&id.0) else {
                 self.dropped.extend(marks.drain(..).map(|mark| mark.row));
                 return false;
@@ -144,6 +168,7 @@ impl Expiry {
                 let (overdue_ns, most) =
                     (clock - oldest.waits_since - ttl_ns, self.overdue_ns.entry(id.0).or_default());
                 *most = overdue_ns.max(*most);
+                *own_window = window(overdue_ns, ttl_ns);
                 // One that has failed goes behind the others, or two stuck shards would hold up their whole node.
                 due.extend(
                     (!is_swept).then(|| (std::cmp::Reverse(oldest.failed_at), overdue_ns, id.clone())),
@@ -212,7 +237,7 @@ impl Expiry {
     }
 
     /// Takes in what tasks have brought, and begins the next sweeps. Returns how many rows were deleted.
-    pub fn follow_tasks(&mut self, now: Nanos, mut start: impl FnMut(ExpiryTask)) -> u64 {
+    pub fn follow_tasks(&mut self, now: Nanos, sweeper: Sweeper, start: impl FnMut(ExpiryTask)) -> u64 {
         // A task that was dropped has failed, and is begun again.
         let is_over = |survey: &Arc<Survey>| survey.found.get().is_some() || Arc::strong_count(survey) == 1;
         for (rule, (ask_at, survey)) in self.surveys.extract_if(.., |_, (_, it)| is_over(it)) {
@@ -230,7 +255,9 @@ impl Expiry {
         self.sweeps.retain(|id, (_, sweep)| {
             let (has_task, rest) = (Arc::weak_count(sweep) > 0, sweep.rest.get());
             deleted += sweep.deleted.swap(0, Relaxed);
-            let marks = &mut self.tracks.get_mut(id).expect("a track stays while it is swept").marks;
+            let Track { marks, window, .. } =
+                self.tracks.get_mut(id).expect("a track stays while it is swept");
+            sweep.window.store(*window, Relaxed);
             match rest {
                 Some(Some(rest)) if !Bug::MarkDroppedEarly.is_planted() => {
                     (marks[0].rest, marks[0].failed_at) = (rest.clone(), now)
@@ -240,16 +267,28 @@ impl Expiry {
             }
             rest.is_none() && has_task
         });
+        self.start_sweeps(sweeper, start);
+        deleted
+    }
+
+    fn start_sweeps(&mut self, sweeper: Sweeper, mut start: impl FnMut(ExpiryTask)) {
+        let sweeps_max = match sweeper {
+            Sweeper::PlacementDriver => DRIVER_SWEEPS_MAX,
+            Sweeper::Leader => SWEEPS_MAX,
+        };
+        let mut running = BTreeMap::<Option<u64>, usize>::new();
+        for (node, _) in self.sweeps.values() {
+            *running.entry(*node).or_default() += 1;
+        }
         for (&node, due) in &mut self.due {
-            while self.sweeps.values().filter(|it| it.0 == node).count() < SWEEPS_MAX
-                && let Some(id) = due.pop()
-            {
-                let Mark { rest, version, .. } = &self.tracks[&id].marks[0];
-                let sweep = Arc::new(Sweep::default());
-                start(ExpiryTask::Sweep(rest.clone(), *version, Arc::downgrade(&sweep)));
+            for _ in running.get(&node).copied().unwrap_or(0)..sweeps_max {
+                let Some(id) = due.pop() else { break };
+                let track = &self.tracks[&id];
+                let Mark { rest, version, .. } = &track.marks[0];
+                let sweep = Arc::new(Sweep { window: track.window.into(), ..Sweep::default() });
+                start(ExpiryTask::Sweep(rest.clone(), *version, sweeper, Arc::downgrade(&sweep)));
                 self.sweeps.insert(id, (node, sweep));
             }
         }
-        deleted
     }
 }

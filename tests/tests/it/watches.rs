@@ -228,3 +228,31 @@ fn the_command_prints_events_and_resumes_from_its_last_line() {
     std::fs::write(&file, "floe1.0").unwrap();
     assert!(fails(address, &words).contains("cursor: the cursor is damaged"));
 }
+
+#[test]
+fn expired_keys_do_not_pass_through_the_placement_driver() {
+    let cluster = start_cluster(3, |it| it.set("shards", 1));
+    let client = cluster.connect().unwrap();
+    await_rest(&client, 3);
+    said(cluster.address(1), "balance --mode off");
+    let driver = client.admin().status().wait().unwrap().meta_leader;
+    let leader = driver % 3 + 1;
+    eventually(|| client.admin().transfer_leadership(client.shard_of("k"), NodeId(leader)).wait());
+    let mut batch = WriteBatch::new();
+    for row in 0..10_000 {
+        batch.put(format!("k{row}"), "");
+    }
+    cluster.client(leader).write_blocking(&batch).unwrap().written().unwrap();
+
+    let metrics = || cluster.engine(driver).metrics();
+    let forwarded = metrics().forwarded;
+    client.admin().set_ttl_blocking("k".."l", Some(Duration::from_secs(1))).unwrap();
+    eventually(|| {
+        holds(cluster.client(leader).scan_prefix("k").limit(1).into_iter().next(), Option::is_none)
+    });
+    // Under load the leadership may move while a few batches are in flight, but all ten are never forwarded.
+    assert!(metrics().forwarded < forwarded + 10, "the driver's node has sent the deletes");
+    eventually(|| {
+        holds(cluster.engines().map(|it| it.metrics().ttl_deleted_rows).sum::<u64>(), |rows| *rows > 0)
+    });
+}

@@ -1,20 +1,19 @@
 //! What expiry asks of the shards. A sweep deletes by ordinary batches, so locks, pauses, watches and full disks treat
 //! it as they treat any delete.
 
-use crate::op::{Op, Outcome, Reply};
+use super::sweep::sweep_slice;
+use crate::op::{Outcome, Reply};
 use crate::routing::port::{MS, Port, UNAWAITED_NS};
 use crate::routing::routing_table::Position;
-use floe_raft::if_planted;
 use floe_shard::changes::{ChangesReply, ChangesRequest, Found};
-use floe_shard::transaction::{SmallBytes, Span};
-use floe_shard::{Descriptor, KeyRange, LeaderReply, LeaderRequest, Route, WriteBatch};
-use std::sync::atomic::AtomicU64;
+use floe_shard::transaction::Span;
+use floe_shard::{Descriptor, KeyRange, LeaderReply, LeaderRequest, Route};
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 
 /// Shards that are asked at a time.
 const ASKED_MAX: usize = 1024;
-const BATCH_ROWS: usize = 256;
 
 pub struct Survey {
     pub(super) shards: Vec<(Route, Span)>,
@@ -22,37 +21,55 @@ pub struct Survey {
     pub(super) found: OnceLock<Vec<(Span, u64)>>,
 }
 
+/// What the task of a sweep shares with the core that waits for it. The task stops when the core drops this.
 #[derive(Default)]
 pub struct Sweep {
+    /// How many batches may be in flight.
+    pub(super) window: AtomicUsize,
     pub(super) deleted: AtomicU64,
-    /// Is set at its end: what is left after a failure.
+    /// Is set at its end: the keys that it has not swept.
     pub(super) rest: OnceLock<Option<Span>>,
+}
+
+/// Which node reads and deletes the rows of a sweep.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Sweeper {
+    /// The placement driver's node, because leaders of release 0.4 can't.
+    #[default]
+    PlacementDriver,
+    /// The node that leads the shard.
+    Leader,
 }
 
 pub enum ExpiryTask {
     Survey(Arc<Survey>),
-    /// Deletes a span's rows up to a version, for as long as somebody waits for that.
-    Sweep(Span, u64, Weak<Sweep>),
+    /// Has a span's rows deleted up to a version, slice by slice, until none is left or a slice gets nowhere.
+    Sweep(Span, u64, Sweeper, Weak<Sweep>),
+    /// One slice that the placement driver has asked this node for.
+    Slice(Span, u64, Weak<Sweep>),
 }
 
 impl ExpiryTask {
     pub async fn run(self, port: Arc<dyn Port>) {
-        match self {
-            Self::Survey(survey) => _ = survey.found.set(last_writes(&*port, &survey.shards).await),
-            Self::Sweep(span, through, sweep) => {
-                let mut rest = Some(span);
-                while let Some(span) = &rest
-                    && let Some(next) = sweep_page(&*port, span, through, &sweep).await
-                {
-                    rest = next;
-                }
-                sweep.upgrade().inspect(|sweep| _ = sweep.rest.set(rest));
+        let (rest, sweep) = match self {
+            Self::Survey(survey) => {
+                _ = survey.found.set(last_writes(&*port, &survey.shards).await);
+                return;
             }
+            Self::Sweep(span, through, sweeper, sweep) => {
+                (sweep_span(&*port, span.to_range(), through, sweeper, &sweep).await, sweep)
+            }
+            Self::Slice(span, through, sweep) => {
+                (sweep_slice(&*port, span.to_range(), through, &sweep).await, sweep)
+            }
+        };
+        if let Some(sweep) = sweep.upgrade() {
+            _ = sweep.rest.set(rest.map(Span::from));
         }
     }
 }
 
-fn changes_of(reply: Reply) -> Outcome<ChangesReply> {
+pub(super) fn changes_of(reply: Reply) -> Outcome<ChangesReply> {
     if let LeaderReply::Changes(reply) = reply.of_leader()? { Ok(*reply) } else { Err(Reply::MISFIT) }
 }
 
@@ -73,49 +90,53 @@ async fn last_writes(port: &dyn Port, shards: &[(Route, Span)]) -> Vec<(Span, u6
     found
 }
 
-/// Returns what is left of the span after its first page. `None` = it has failed, or isn't wanted any more.
-async fn sweep_page(port: &dyn Port, span: &Span, through: u64, sweep: &Weak<Sweep>) -> Option<Option<Span>> {
-    let (range, deadline) = (span.to_range(), sweep.upgrade().map(|_| port.now() + UNAWAITED_NS)?);
-    let ask = |shard: &Descriptor| {
-        let mut own = span.clip(&shard.range).expect("the shard has the first key");
-        if_planted!(Bug::MarkKeptByShard => own.end = shard.range.end.clone());
-        port.ask_leader(
-            shard.route(),
-            LeaderRequest::Changes(ChangesRequest::Expired { span: own.into(), through }),
-            deadline,
-        )
-    };
-    let (route, reply) = port.route(&Position::At(range.start.clone()), deadline, ask).await.ok()?;
-    let Found::Page(page) = changes_of(reply).ok()?.found else { return None };
-    for rows in page.rows.chunks(BATCH_ROWS) {
-        let deleted =
-            delete(port, route, rows.iter().map(|(key, version, _)| (key, *version)).collect()).await?;
-        sweep.upgrade()?.deleted.fetch_add(deleted as u64, Relaxed);
+/// Returns the keys that are left after a failure.
+async fn sweep_span(
+    port: &dyn Port,
+    mut range: KeyRange,
+    through: u64,
+    sweeper: Sweeper,
+    sweep: &Weak<Sweep>,
+) -> Option<KeyRange> {
+    loop {
+        let rest = match sweeper {
+            Sweeper::PlacementDriver => sweep_slice(port, range.clone(), through, sweep).await?,
+            Sweeper::Leader => {
+                ask_for_slice(port, &range, through, sweep).await.unwrap_or(Some(range.clone()))?
+            }
+        };
+        if rest.start <= range.start {
+            return Some(range);
+        }
+        range = rest;
     }
-    let start = page.covered.to_range().end;
-    Some((start > range.start && range.contains(&start)).then(|| KeyRange { start, end: range.end }.into()))
 }
 
-/// Deletes those of the rows that still have their versions, and returns how many these were.
-async fn delete(
+/// Has the leader of the range's first shard sweep one slice. Returns the rest of the range. `None` = it has failed, or
+/// nobody waits for the sweep any more.
+async fn ask_for_slice(
     port: &dyn Port,
-    Route { shard, range_epoch }: Route,
-    mut rows: Vec<(&SmallBytes, u64)>,
-) -> Option<usize> {
-    while !rows.is_empty() {
-        let mut batch = WriteBatch::new();
-        for (key, version) in rows.iter().map(|(key, version)| (key.to_bytes(), *version)) {
-            batch.delete(key.clone());
-            if_planted!(Bug::DeleteUnconditional => continue);
-            batch.if_version(key, version);
-        }
-        let command = floe_shard::encode(&batch, range_epoch).ok()?;
-        match port.send(Op::Write { shard, command }, port.now() + UNAWAITED_NS).await.outcome().ok()? {
-            Reply::ConditionFailed { condition } if (condition as usize) < rows.len() => {
-                rows.remove(condition as usize)
-            }
-            reply => return (reply == Reply::Done).then_some(rows.len()),
-        };
-    }
-    Some(0)
+    range: &KeyRange,
+    through: u64,
+    sweep: &Weak<Sweep>,
+) -> Option<Option<KeyRange>> {
+    let window = sweep.upgrade()?.window.load(Relaxed) as u32;
+    // The slice's last batch may be sent after its second is over, and then wait for its own deadline.
+    let deadline = port.now() + 2 * UNAWAITED_NS;
+    let span = Span::from(range.clone());
+    let mut asked = range.clone();
+    let ask = |shard: &Descriptor| {
+        asked = span.clip(&shard.range).expect("the shard has the first key");
+        let request = ChangesRequest::Sweep { span: asked.clone().into(), through, window };
+        port.ask_leader(shard.route(), LeaderRequest::Changes(request), deadline)
+    };
+    let (_, reply) = port.route(&Position::At(range.start.clone()), deadline, ask).await.ok()?;
+    let Found::Swept { deleted, rest } = changes_of(reply).ok()?.found else { return None };
+    sweep.upgrade()?.deleted.fetch_add(deleted.into(), Relaxed);
+    let start = match rest {
+        Some(rest) => rest.clip(&asked)?.start,
+        None if asked.end == range.end => return Some(None),
+        None => asked.end,
+    };
+    Some(Some(KeyRange { start, end: range.end.clone() }))
 }

@@ -1,3 +1,5 @@
+mod sweeps;
+
 use super::*;
 use floe_shard::KeyRange;
 
@@ -17,8 +19,8 @@ fn sweep_at(expiry: &mut Expiry, clock: Nanos) -> Option<(Span, Arc<Sweep>)> {
     let mut task = None;
     expiry.on_committed(Rules { clock, ..expiry.rules.clone() });
     expiry.review(3 * TTL_NS, |_| None);
-    expiry.follow_tasks(3 * TTL_NS, |begun| task = Some(begun));
-    let ExpiryTask::Sweep(span, 7, sweep) = task? else { panic!("it is another task") };
+    expiry.follow_tasks(3 * TTL_NS, Sweeper::Leader, |begun| task = Some(begun));
+    let ExpiryTask::Sweep(span, 7, _, sweep) = task? else { panic!("it is another task") };
     Some((span, sweep.upgrade()?))
 }
 
@@ -34,7 +36,7 @@ fn a_mark_stays_until_all_its_span_is_swept() {
     for (asked, left) in [(KeyRange::all().into(), Some(rest.clone())), (rest, None)] {
         let (span, sweep) = sweep_at(&mut expiry, TTL_NS).unwrap();
         assert_eq!((span, sweep.rest.set(left), expiry.dropped.len()), (asked, Ok(()), 0));
-        expiry.follow_tasks(TTL_NS, drop);
+        expiry.follow_tasks(TTL_NS, Sweeper::Leader, drop);
     }
     assert!(sweep_at(&mut expiry, TTL_NS).is_none() && expiry.dropped.len() == 1);
 }
@@ -46,7 +48,7 @@ fn tasks_that_are_dropped_are_begun_again() {
     for _ in 0..2 {
         assert!(sweep_at(&mut expiry, TTL_NS).is_some());
         expiry.survey(0, &map, |_| surveys += 1);
-        expiry.follow_tasks(0, drop);
+        expiry.follow_tasks(0, Sweeper::Leader, drop);
     }
     assert_eq!(surveys, 2);
 }
@@ -59,8 +61,22 @@ fn a_rule_is_overdue_while_a_shard_does_not_answer() {
             let ExpiryTask::Survey(survey) = task else { panic!("it is another task") };
             survey.found.set(vec![(KeyRange::all().into(), 7); answers]).unwrap();
         });
-        expiry.follow_tasks(now, drop);
+        expiry.follow_tasks(now, Sweeper::Leader, drop);
         assert_eq!(expiry.overdue_ns(now, &expiry.rules.all[0]), overdue_ns);
+    }
+}
+
+#[test]
+fn a_sweep_that_falls_behind_gets_more_batches_in_flight() {
+    let mut expiry = marked();
+    let mut tasks = Vec::new();
+    for (late_seconds, expected) in [(0, WINDOW_MIN), (2, 4 * WINDOW_MIN), (1000, WINDOW_MAX)] {
+        let clock = TTL_NS + late_seconds * 1_000_000_000;
+        expiry.on_committed(Rules { clock, ..expiry.rules.clone() });
+        expiry.review(clock, |_| None);
+        expiry.follow_tasks(clock, Sweeper::Leader, |task| tasks.push(task));
+        let [ExpiryTask::Sweep(.., sweep)] = &tasks[..] else { panic!("there is not exactly one sweep") };
+        assert_eq!(sweep.upgrade().unwrap().window.load(Relaxed), expected);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::context::Context;
 use super::placement::{rows, write};
-use crate::expiry::{Expiry, MARKS_PREFIX, RULES_KEY};
+use crate::expiry::{Expiry, MARKS_PREFIX, RULES_KEY, Sweeper};
 use crate::metrics::{add, set};
 use crate::placement::ttl::Rules;
 use crate::placement::{ClusterVersion, MetaReply, MetaRequest, PlacementDriver};
@@ -50,9 +50,12 @@ impl ExpirySeat {
     /// Called regularly.
     pub fn look_after(&mut self, driver: &PlacementDriver, interval_ns: Nanos, cx: &mut Context) {
         let Some(may_write) = self.read(driver, cx) else { return };
+        let version = cx.config.cluster_state.as_ref().map(|state| state.cluster_version());
+        let sweeper =
+            if version >= Some(ClusterVersion::V0_5) { Sweeper::Leader } else { Sweeper::PlacementDriver };
         let (metrics, mut start) =
             (&cx.config.metrics, |task| cx.effects.tasks.push(BackgroundTask::Expiry(task)));
-        add(&metrics.ttl_deleted_rows, self.expiry.follow_tasks(cx.now, &mut start));
+        add(&metrics.ttl_deleted_rows, self.expiry.follow_tasks(cx.now, sweeper, &mut start));
         let overdue_ns = self.expiry.rules.all.iter().map(|rule| self.expiry.overdue_ns(cx.now, rule)).max();
         set(&metrics.ttl_overdue_seconds, overdue_ns.unwrap_or(0) / 1_000_000_000);
         if cx.now >= self.survey_at {

@@ -13,11 +13,12 @@ use super::placement::{self, DriverSeat};
 use super::requests::{Origin, Pending, Place, Requests};
 use super::splits::CommandGate;
 use super::{WorkerConfig, ownership, repairs};
+use crate::expiry::LeaderSweeps;
 use crate::metrics::{CoreMetrics, add, set};
 use crate::op::{Lane, Op, Reply};
 use crate::protocol::control::{ControlError, MetaResult};
 use crate::protocol::ops::{Message, check_protocol};
-use crate::seam::{Misrouted, SHARED_COMMAND_BYTES_MAX};
+use crate::seam::{BackgroundTask, Misrouted, SHARED_COMMAND_BYTES_MAX};
 use bytes::Bytes;
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::request::{BusyReason, Refusal, RequestId, UnknownReason};
@@ -46,6 +47,7 @@ pub(super) struct Router {
     is_closed: bool,
     /// The registry says that shards may have merged.
     has_merges: bool,
+    sweeps: LeaderSweeps,
     gate: CommandGate,
     brake: Brake<(Origin, Lane, Reply)>,
     latencies: Vec<u64>,
@@ -284,6 +286,12 @@ impl Router {
             return self.finish(id, better, cx);
         }
         match answer {
+            Reply::Leader(_) if from.is_none() && LeaderSweeps::is_asked_by(&pending.op) => {
+                match self.sweeps.start(id, &pending.op) {
+                    Some(task) => cx.effects.tasks.push(BackgroundTask::Expiry(task)),
+                    None => self.finish(id, Reply::busy(BusyReason::Requests), cx),
+                }
+            }
             Reply::Value(_) if is_meta => self.ask_placement_driver(id, cx),
             // That replica may have been removed long ago, and only the placement driver can tell it.
             Reply::Refused(Refusal::NotLeader { leader: None }) if is_local && is_meta => {
@@ -411,8 +419,11 @@ impl Router {
         }
     }
 
-    /// Tries all parked requests again. Called regularly.
+    /// Tries all parked requests again, and answers the sweeps that have ended. Called regularly.
     pub(super) fn unpark_all(&mut self, cx: &mut Context) {
+        for (id, reply) in self.sweeps.take_replies(|id| self.requests.get(id).is_some()) {
+            self.finish(id, reply, cx);
+        }
         for id in std::mem::take(&mut self.parked) {
             match self.requests.get(id).filter(|pending| pending.place == Place::Parked) {
                 Some(pending) if pending.park_until <= cx.now && cx.now < pending.deadline => {

@@ -1,0 +1,186 @@
+//! Deletes the expired rows of a span. This runs on the node of the shard's leader, so keys cross the network only in
+//! the Raft log. Before cluster version 0.5, the placement driver runs it.
+//!
+//! A sweep reads the keys page by page, and deletes them in batches that are conditional on the rows' versions. Reading
+//! and deleting are pipelined, because a writer may also have many batches in flight.
+//!
+//! If a row was renewed after it was read, its whole batch fails. The sweep then reads that batch's keys again, which
+//! drops all rows that were renewed so far, and deletes the others in smaller batches. So renewals in bulk cost one log
+//! entry per batch, and constant renewals cannot keep a large batch failing forever.
+
+use super::tasks::{Sweep, changes_of};
+use crate::op::{Op, Reply};
+use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
+use crate::routing::routing_table::Position;
+use crate::routing::slot::Wait;
+use floe_raft::{Nanos, if_planted};
+use floe_shard::changes::{ChangesRequest, Found};
+use floe_shard::transaction::{SmallBytes, Span};
+use floe_shard::{Descriptor, KeyRange, LeaderRequest, Refusal, Route, WriteBatch};
+use std::collections::VecDeque;
+use std::sync::Weak;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// A *slice* of a sweep begins no new page after this time. The placement driver then learns how far it got, and
+/// decides whether to continue.
+const SLICE_NS: Nanos = 1000 * MS;
+const BATCH_ROWS: usize = 1024;
+/// No further batch is sent while this many bytes are in flight.
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
+
+/// Keys that are yet to be read.
+struct Unread {
+    range: KeyRange,
+    /// How many of their rows go into one batch.
+    batch_rows: usize,
+}
+
+/// Expired rows of one shard, in the order of their keys. There is at least one.
+struct Batch {
+    route: Route,
+    rows: Vec<(SmallBytes, u64)>,
+}
+
+impl Batch {
+    fn range(&self) -> KeyRange {
+        let (first, _) = &self.rows[0];
+        let (last, _) = &self.rows[self.rows.len() - 1];
+        KeyRange { start: first.to_bytes(), end: last.successor().to_bytes() }
+    }
+}
+
+/// A batch that was sent.
+struct InFlight {
+    range: KeyRange,
+    rows: usize,
+    bytes: usize,
+    reply: Wait,
+}
+
+/// One slice. Each key of its span is either swept or in exactly one of `unread`, `retries`, `ready` and `in_flight`.
+struct Slice<'a> {
+    port: &'a dyn Port,
+    through: u64,
+    sweep: &'a Weak<Sweep>,
+    ends_at: Nanos,
+    unread: Option<KeyRange>,
+    /// The keys of batches that were rejected.
+    retries: Vec<Unread>,
+    ready: VecDeque<Batch>,
+    in_flight: VecDeque<InFlight>,
+    backoff: Backoff,
+}
+
+/// Sweeps the rows up to version `through` for about a second. Returns the part of `range` that is left.
+pub(super) async fn sweep_slice(
+    port: &dyn Port,
+    range: KeyRange,
+    through: u64,
+    sweep: &Weak<Sweep>,
+) -> Option<KeyRange> {
+    let mut slice = Slice {
+        port,
+        through,
+        sweep,
+        ends_at: port.now() + SLICE_NS,
+        unread: Some(range.clone()),
+        retries: Vec::new(),
+        ready: VecDeque::new(),
+        in_flight: VecDeque::new(),
+        backoff: Backoff::default(),
+    };
+    slice.run().await;
+    let unread = slice.unread.into_iter().chain(slice.retries.into_iter().map(|retry| retry.range));
+    let unsent = slice.ready.front().map(Batch::range);
+    let unanswered = slice.in_flight.into_iter().map(|batch| batch.range);
+    let start = unread.chain(unsent).chain(unanswered).map(|left| left.start).min()?;
+    Some(KeyRange { start, end: range.end })
+}
+
+impl Slice<'_> {
+    /// Returns when the span is swept, the time is over, a request has failed, or nobody waits for the sweep any more.
+    async fn run(&mut self) -> Option<()> {
+        loop {
+            let window = self.sweep.upgrade()?.window.load(Relaxed).max(1);
+            let in_flight_bytes: usize = self.in_flight.iter().map(|batch| batch.bytes).sum();
+            let has_room = self.in_flight.len() < window && in_flight_bytes < IN_FLIGHT_BYTES_MAX;
+            // Pages are read only when `ready` is empty, so it holds one page at most.
+            let may_read = self.ready.is_empty();
+            if has_room && !may_read {
+                self.send_next()?;
+            } else if may_read && let Some(Unread { range, batch_rows }) = self.retries.last() {
+                let batch_rows = *batch_rows;
+                let rest = self.read_page(range.clone(), batch_rows).await?;
+                self.retries.pop();
+                self.retries.extend(rest.map(|range| Unread { range, batch_rows }));
+            } else if may_read
+                && self.port.now() < self.ends_at
+                && let Some(range) = self.unread.clone()
+            {
+                self.unread = self.read_page(range, BATCH_ROWS).await?;
+            } else {
+                let oldest = self.in_flight.pop_front()?;
+                self.settle(oldest).await?;
+            }
+        }
+    }
+
+    /// Queues the expired rows of the range's first page, and returns the rest of the range. `None` = it has failed.
+    async fn read_page(&mut self, range: KeyRange, batch_rows: usize) -> Option<Option<KeyRange>> {
+        let (port, through) = (self.port, self.through);
+        let deadline = port.now() + UNAWAITED_NS;
+        let span = Span::from(range.clone());
+        let ask = |shard: &Descriptor| {
+            let mut own = span.clip(&shard.range).expect("the shard has the first key");
+            if_planted!(Bug::MarkKeptByShard => own.end = shard.range.end.clone());
+            let request = ChangesRequest::Expired { span: own.into(), through };
+            port.ask_leader(shard.route(), LeaderRequest::Changes(request), deadline)
+        };
+        let (route, reply) = port.route(&Position::At(range.start.clone()), deadline, ask).await.ok()?;
+        let Found::Page(page) = changes_of(reply).ok()?.found else { return None };
+        for rows in page.rows.chunks(batch_rows) {
+            let rows = rows.iter().map(|(key, version, _)| (key.clone(), *version)).collect();
+            self.ready.push_back(Batch { route, rows });
+        }
+        let start = page.covered.to_range().end;
+        Some((start > range.start && range.contains(&start)).then_some(KeyRange { start, end: range.end }))
+    }
+
+    fn send_next(&mut self) -> Option<()> {
+        let batch = self.ready.front()?;
+        let mut deletes = WriteBatch::new();
+        for (key, version) in &batch.rows {
+            let key = key.to_bytes();
+            deletes.delete(key.clone());
+            if_planted!(Bug::DeleteUnconditional => continue);
+            deletes.if_version(key, *version);
+        }
+        let command = floe_shard::encode(&deletes, batch.route.range_epoch).ok()?;
+        let bytes = command.len();
+        let reply =
+            self.port.send(Op::Write { shard: batch.route.shard, command }, self.port.now() + UNAWAITED_NS);
+        self.in_flight.push_back(InFlight { range: batch.range(), rows: batch.rows.len(), bytes, reply });
+        self.ready.pop_front();
+        Some(())
+    }
+
+    /// Waits for a batch's outcome. `None` = the slice has to end.
+    async fn settle(&mut self, InFlight { range, rows, reply, .. }: InFlight) -> Option<()> {
+        match reply.await {
+            Reply::Written { .. } => _ = self.sweep.upgrade()?.deleted.fetch_add(rows as u64, Relaxed),
+            Reply::ConditionFailed { .. } => {
+                self.retries.push(Unread { range, batch_rows: rows.div_ceil(4) })
+            }
+            failure => {
+                self.retries.push(Unread { range, batch_rows: rows });
+                // Writers that overload the shard try again, so the sweep has to as well, or it would fall behind them.
+                let is_busy = matches!(failure, Reply::Refused(Refusal::Busy(_)));
+                if !is_busy && !failure.is_of_routing() {
+                    return None;
+                }
+                self.backoff.wait(self.port, self.ends_at).await.ok()?;
+            }
+        }
+        Some(())
+    }
+}

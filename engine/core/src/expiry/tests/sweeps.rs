@@ -1,0 +1,214 @@
+//! Sweeps against a model of one shard, which applies a batch only once the sweep waits for it.
+
+use crate::expiry::tasks::Sweep;
+use crate::expiry::{ExpiryTask, Sweeper};
+use crate::op::{Op, Reply};
+use crate::routing::port::{MS, Port};
+use crate::routing::routing_table::{Position, RoutingTable};
+use crate::routing::slot::{Slot, Wait};
+use crate::routing::task::spawn;
+use bytes::Bytes;
+use floe_raft::{Mark, Nanos};
+use floe_shard::changes::{ChangesReply, ChangesRequest, Found};
+use floe_shard::transaction::{Page, Span, Token};
+use floe_shard::{
+    BusyReason, CommandResult, KeyRange, LeaderReply, LeaderRequest, MemoryStore, NodeId, Query, QueryResult,
+    StateMachine, UnknownReason, WriteBatch, encode, pre_split, split_head,
+};
+use parking_lot::Mutex;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+const ROWS: u32 = 20_000;
+const PAGE_ROWS: u32 = 8000;
+/// The version of all rows at first.
+const OLD: u64 = 1;
+
+#[derive(Default)]
+struct State {
+    store: MemoryStore,
+    version: u64,
+    now: Nanos,
+    in_flight: Vec<(Bytes, Arc<Slot>)>,
+}
+
+struct Shard {
+    routing_table: RoutingTable,
+    state: Mutex<State>,
+}
+
+fn key(row: u32) -> Bytes {
+    Bytes::copy_from_slice(&row.to_be_bytes())
+}
+
+fn ready(reply: Reply) -> Wait {
+    let slot = Slot::new();
+    slot.answer(reply);
+    Wait { slot, deadline: 0 }
+}
+
+impl State {
+    fn apply(&mut self, command: &[u8]) -> Reply {
+        self.version += 1;
+        let at = Mark { term: 1, index: self.version };
+        match self.store.apply(at, split_head(command).unwrap().1, &KeyRange::all()) {
+            CommandResult::Written => Reply::Written { version: self.version },
+            CommandResult::ConditionFailed(condition) => Reply::ConditionFailed { condition },
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn put(&mut self, rows: Range<u32>) {
+        let mut batch = WriteBatch::new();
+        for row in rows {
+            batch.put(key(row), "");
+        }
+        self.apply(&encode(&batch, 1).unwrap());
+    }
+
+    fn page(&self, span: &Span, limit: u32, through: u64) -> Page {
+        let KeyRange { start, end } = span.to_range();
+        let scan = Query::Scan { start, end, limit, bytes_max: u32::MAX, reverse: false, view: None };
+        let QueryResult::Rows(rows, is_cut) = StateMachine::read(&self.store, &scan, &KeyRange::all()) else {
+            panic!("a scan brings rows")
+        };
+        let mut covered = span.to_range();
+        if is_cut {
+            covered.end = [&rows[rows.len() - 1].key[..], &[0]].concat().into();
+        }
+        let expired = rows.into_iter().filter(|row| row.value.version <= through);
+        let rows = expired.map(|row| (row.key.into(), row.value.version, "".into())).collect();
+        Page { lock: Token::default(), covered: covered.into(), rows }
+    }
+
+    fn rows_through(&self, version: u64) -> usize {
+        self.page(&KeyRange::all().into(), 0, version).rows.len()
+    }
+}
+
+impl Port for Shard {
+    fn now(&self) -> Nanos {
+        self.state.lock().now
+    }
+    fn wall(&self) -> u64 {
+        0
+    }
+    fn random(&self) -> u64 {
+        0
+    }
+    fn sleep(&self, _: Nanos) -> Wait {
+        ready(Reply::Done)
+    }
+    fn routing_table(&self) -> &RoutingTable {
+        &self.routing_table
+    }
+    fn look_up(&self, _: Position, _: Nanos) -> Wait {
+        ready(Reply::Done)
+    }
+    fn send(&self, op: Op, deadline: Nanos) -> Wait {
+        let mut state = self.state.lock();
+        match op {
+            Op::Write { command, .. } => {
+                let slot = Slot::new();
+                state.in_flight.push((command, slot.clone()));
+                Wait { slot, deadline }
+            }
+            Op::Leader(_, request) => {
+                let LeaderRequest::Changes(ChangesRequest::Expired { span, through }) = &*request else {
+                    panic!("{request:?}")
+                };
+                let found = Found::Page(state.page(span, PAGE_ROWS, *through));
+                let reply = LeaderReply::Changes(ChangesReply { origin: 1, version: 0, found }.into());
+                ready(Reply::Leader(reply.into()))
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+/// What a sweep has done.
+struct Run {
+    shard: Arc<Shard>,
+    round_trips: usize,
+    batches: usize,
+    deleted: u64,
+    rest: Option<Span>,
+}
+
+/// Sweeps all old rows. Each round trip takes 300 ms, so there are several slices. `intervene` is called with each
+/// batch's number before it is applied, and may reply in its place.
+fn sweep(window: usize, mut intervene: impl FnMut(usize, &mut State) -> Option<Reply>) -> Run {
+    let routing_table = RoutingTable::new(&pre_split(&[NodeId(1)], 1, 1));
+    let shard = Arc::new(Shard { routing_table, state: Mutex::default() });
+    shard.state.lock().put(0..ROWS);
+    let sweep = Arc::new(Sweep { window: window.into(), ..Sweep::default() });
+    let task =
+        ExpiryTask::Sweep(KeyRange::all().into(), OLD, Sweeper::PlacementDriver, Arc::downgrade(&sweep));
+    spawn(task.run(shard.clone()));
+    let mut round_trips = 0;
+    let mut batches = 0;
+    while sweep.rest.get().is_none() {
+        round_trips += 1;
+        assert!(round_trips < 1000, "the sweep does not end");
+        let in_flight = std::mem::take(&mut shard.state.lock().in_flight);
+        shard.state.lock().now += 300 * MS;
+        for (command, slot) in in_flight {
+            let mut state = shard.state.lock();
+            let reply = intervene(batches, &mut state).unwrap_or_else(|| state.apply(&command));
+            batches += 1;
+            drop(state);
+            slot.answer(reply);
+        }
+    }
+    let rest = sweep.rest.get().unwrap().clone();
+    Run { shard, round_trips, batches, deleted: sweep.deleted.load(Relaxed), rest }
+}
+
+#[test]
+fn a_sweep_fills_its_window_across_pages() {
+    for (window, round_trips) in [(2, 10..=12), (64, 1..=1)] {
+        let run = sweep(window, |_, _| None);
+        assert!(round_trips.contains(&run.round_trips), "{} round trips", run.round_trips);
+        assert_eq!((run.deleted, run.rest), (ROWS.into(), None));
+        assert_eq!(run.shard.state.lock().rows_through(u64::MAX), 0);
+    }
+}
+
+#[test]
+fn rows_that_are_renewed_together_cost_a_few_batches_and_stay() {
+    let run = sweep(2, |batch, state| {
+        if batch == 0 {
+            state.put(3500..6500);
+        }
+        None
+    });
+    assert!(run.batches <= 30, "{} batches", run.batches);
+    assert_eq!((run.deleted, run.rest), (u64::from(ROWS) - 3000, None));
+    let state = run.shard.state.lock();
+    assert_eq!((state.rows_through(OLD), state.rows_through(u64::MAX)), (0, 3000));
+}
+
+#[test]
+fn a_sweep_ends_although_a_row_is_renewed_before_each_batch() {
+    let run = sweep(8, |batch, state| {
+        let row = batch as u32 * 7919 % ROWS;
+        state.put(row..row + 1);
+        None
+    });
+    assert!(run.batches <= 200, "{} batches", run.batches);
+    let state = run.shard.state.lock();
+    assert_eq!((state.rows_through(OLD), state.rows_through(u64::MAX)), (0, run.batches));
+}
+
+#[test]
+fn a_batch_that_is_rejected_as_busy_is_sent_again() {
+    let run = sweep(4, |batch, _| (batch % 3 == 0).then(|| Reply::busy(BusyReason::Requests)));
+    assert_eq!((run.deleted, run.rest), (ROWS.into(), None));
+}
+
+#[test]
+fn a_sweep_that_fails_names_all_rows_that_may_be_left() {
+    let run = sweep(4, |batch, _| (batch >= 5).then_some(Reply::Unknown(UnknownReason::Disconnected)));
+    assert_eq!(run.rest, Some(Span::Range(key(5 * 1024).into(), "".into())));
+}
