@@ -179,8 +179,8 @@ table! {
     /// exactly-once writes as busy, except those that free older results.
     "sessions.core_bytes_max": [core.sessions.core_bytes_max], Bytes, 64 * KIB..=ANY, Live;
 
-    /// Memory for the recent changes of all watched shards of this node. Beyond it the largest buffer loses its oldest
-    /// changes, and a consumer that still needs them gets a gap.
+    /// Memory for the recent changes of all watched shards of this node. Beyond it the oldest changes are evicted, and
+    /// a consumer that still needs them gets a gap.
     "watch.buffer_bytes": [core.watch.buffer_bytes], Bytes, 64 * KIB..=ANY, Live;
     /// A shard goes on recording for this long after the last request of a watch, so that its consumer can come back.
     "watch.keep_for": [core.watch.keep_for_ns], Time, 1000 * MS..=ANY, Live;
