@@ -21,6 +21,16 @@ impl MultiRaft {
         self.table.get(shard)?.view()
     }
 
+    /// The version of the last entry that the shard's replica here has applied.
+    pub fn version(&self, shard: ShardId) -> Option<u64> {
+        self.table.get(shard).map(|replica| replica.system.ownership.versioned(replica.applied).index)
+    }
+
+    /// Whether the shard's replica here records its writes for watches.
+    pub fn is_recording(&self, shard: ShardId) -> bool {
+        self.table.get(shard).is_some_and(|replica| replica.system.recording.is_some())
+    }
+
     /// Whether the shard is led here, and has too many requests to merge by itself.
     pub fn is_busy(&self, shard: ShardId) -> bool {
         self.splits.finder.is_busy(shard)

@@ -87,6 +87,15 @@ fn versions_in(cursor: &str) -> impl Fn(&Bytes) -> Option<u64> {
     }
 }
 
+/// The lowest version that a cursor's text gives any key of a range.
+pub fn lowest_version(cursor: &str, range: &KeyRange) -> Option<u64> {
+    let (start, end) = (format!("{:x}", range.start), format!("{:x}", range.end));
+    let pieces = cursor.split('.').filter_map(|piece| piece.split_once('-'));
+    let further = pieces.filter(|(first, _)| *start < **first && (end.is_empty() || **first < *end));
+    let versions = further.filter_map(|(_, version)| u64::from_str_radix(version, 16).ok());
+    versions.chain(versions_in(cursor)(&range.start)).min()
+}
+
 impl Mirror {
     /// Applies an event, after which the stream has this cursor.
     ///

@@ -3,19 +3,35 @@
 use super::calls::fail;
 use super::port::SimPort;
 use super::workload::found;
-use crate::checker::mirrors::Mirror;
+use crate::checker::Violation;
+use crate::checker::gaps::GapCauses;
+use crate::checker::mirrors::{Mirror, lowest_version};
 use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Traffic};
+use crate::node::Node;
+use floe_core::error::ReadError;
 use floe_core::routing::port::Port;
-use floe_core::watch::Event;
-use floe_shard::KeyRange;
-use std::pin::pin;
+use floe_core::routing::slot::Wait;
+use floe_core::watch::{Event, WatchStream};
+use floe_shard::{CoreAddr, KeyRange};
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Poll;
 
 pub(super) const CONSUMERS: usize = 3;
 
 impl Cluster {
+    /// Tells the checker of gaps what a node's replicas have forgotten.
+    pub(super) fn observe_gap_causes(&self, node: usize, causes: &mut GapCauses) {
+        let Node { id, incarnation, process: Some(process), .. } = &self.nodes[node] else { return };
+        causes.has_recovery = self.disaster.has_begun;
+        for (core, state) in (0..).zip(&process.cores) {
+            if let Some(multi) = state.worker.multi() {
+                causes.observe(CoreAddr { node: *id, core }, *incarnation, multi, state.worker.turned());
+            }
+        }
+    }
+
     /// Begins a consumer's next stream. The last one comes after healing, and has to catch up.
     pub(super) fn consume(&mut self, consumer: usize) {
         if self.disaster.awaits_recovery {
@@ -34,6 +50,30 @@ impl Cluster {
     }
 }
 
+/// The stream's next item, unless `end` is answered first.
+pub(super) async fn next_before(
+    stream: &mut WatchStream,
+    mut end: Pin<&mut Wait>,
+) -> Option<Result<Event, ReadError>> {
+    std::future::poll_fn(|context| match end.as_mut().poll(context) {
+        Poll::Ready(_) => Poll::Ready(None),
+        Poll::Pending => pin!(stream.next()).poll(context),
+    })
+    .await
+}
+
+/// Checks that a gap has a cause. `cursor` is the one before the event.
+fn check_cause(event: &Event, cursor: &str, causes: &GapCauses) -> Result<(), Violation> {
+    match event {
+        Event::Gap { range }
+            if !lowest_version(cursor, range).is_some_and(|at| causes.explain(range, at)) =>
+        {
+            Err(Violation::new("gap without a cause", format!("{range:?} is lost after {cursor}")))
+        }
+        _ => Ok(()),
+    }
+}
+
 async fn follow(port: Arc<SimPort>, consumer: usize, is_last: bool) {
     let (range, (rows, cursor)) =
         (if consumer == 0 { KeyRange::all() } else { port.any_range(8) }, Default::default());
@@ -44,16 +84,12 @@ async fn follow(port: Arc<SimPort>, consumer: usize, is_last: bool) {
         text => watch.resume(text.parse().expect("it is a cursor's text")).stream(),
     };
     let (mut end, mut is_caught_up) = (pin!(port.sleep(port.below(3 * SEC))), false);
-    while let Some(item) = std::future::poll_fn(|context| match end.as_mut().poll(context) {
-        Poll::Ready(_) => Poll::Ready(None),
-        Poll::Pending => pin!(stream.next()).poll(context),
-    })
-    .await
-    {
+    while let Some(item) = next_before(&mut stream, end.as_mut()).await {
         match item {
             Ok(event) => {
                 let shared = &mut *port.world.lock();
-                let broken = mirror.follow(&event, &stream.cursor(), &shared.history).err();
+                let unexplained = check_cause(&event, &mirror.cursor, &shared.gap_causes).err();
+                let broken = mirror.follow(&event, &stream.cursor(), &shared.history).err().or(unexplained);
                 shared.checker.violation = shared.checker.violation.take().or(broken);
                 shared.events += 1;
                 is_caught_up |= event == Event::CaughtUp;

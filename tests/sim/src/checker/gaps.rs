@@ -1,0 +1,102 @@
+//! Every gap of a watch has a cause that the manual lists.
+//!
+//! Each cause makes some replica forget the changes of a range up to a version. The checker notes these *losses* as it
+//! observes the replicas, without looking at their buffers. A gap is explained if the consumer's version is below that
+//! of a loss in the same keys.
+//!
+//! | cause | the changes are lost up to |
+//! |---|---|
+//! | a replica starts, or installs a snapshot | its snapshot |
+//! | a merge, for the right shard's keys | the merge |
+//! | nobody has asked for `watch.keep_for` | the last entry that was not recorded |
+//!
+//! Two causes excuse any gap: a recovery, and a `watch.buffer_bytes` so small that the run's writes exceed it.
+//! `transactions/keeping_up.rs` checks what the manual promises even with such a budget.
+
+use bytes::Bytes;
+use floe_shard::changes::WatchLimits;
+use floe_shard::transaction::Span;
+use floe_shard::{CoreAddr, KeyRange, MultiRaft, ShardId};
+use std::collections::BTreeMap;
+
+/// What was last seen of a core.
+struct Seen {
+    incarnation: u64,
+    installs: u64,
+    ranges: BTreeMap<ShardId, KeyRange>,
+}
+
+/// What may explain a gap.
+#[derive(Default)]
+pub struct GapCauses {
+    /// The buffers' budget is small enough to be exceeded.
+    may_evict: bool,
+    /// `watch.keep_for` is short enough to pass.
+    may_stop_recording: bool,
+    /// Nodes were lost, and the cluster is being recovered or has been.
+    pub has_recovery: bool,
+    /// The highest version that was lost, by the start and the end of a range.
+    losses: BTreeMap<(Bytes, Bytes), u64>,
+    cores: BTreeMap<CoreAddr, Seen>,
+}
+
+impl GapCauses {
+    /// For a run whose nodes have these limits. No run writes enough or lasts long enough to reach the default ones.
+    pub fn new(limits: WatchLimits) -> Self {
+        let defaults = WatchLimits::default();
+        Self {
+            may_evict: limits.buffer_bytes < defaults.buffer_bytes,
+            may_stop_recording: limits.keep_for_ns < defaults.keep_for_ns,
+            ..Self::default()
+        }
+    }
+
+    /// Looks at a core after a step, in which the `turned` shards have had a turn.
+    pub fn observe(&mut self, core: CoreAddr, incarnation: u64, multi: &MultiRaft, turned: &[ShardId]) {
+        let installs = multi.stats().installs;
+        let before = self.cores.remove(&core).filter(|seen| seen.incarnation == incarnation);
+        let has_new_snapshots = before.as_ref().is_none_or(|seen| seen.installs != installs);
+        let mut ranges = before.map(|seen| seen.ranges).unwrap_or_default();
+        let shards = match has_new_snapshots {
+            true => multi.statuses().map(|status| status.shard).collect(),
+            false => turned.to_vec(),
+        };
+        for shard in shards.into_iter().filter(|shard| *shard != ShardId::META) {
+            let (Some(descriptor), Some(version)) = (multi.descriptor(shard), multi.version(shard)) else {
+                continue;
+            };
+            let range = &descriptor.range;
+            if has_new_snapshots && let Some(status) = multi.status(shard) {
+                self.lose(range, version - status.applied.index + status.flushed.index);
+            }
+            if self.may_stop_recording && !multi.is_recording(shard) {
+                self.lose(range, version);
+            }
+            if let Some(former) = ranges.insert(shard, range.clone())
+                && !former.covers(range)
+            {
+                self.lose(&KeyRange { start: former.end, end: range.end.clone() }, version);
+            }
+        }
+        self.cores.insert(core, Seen { incarnation, installs, ranges });
+    }
+
+    fn lose(&mut self, range: &KeyRange, version: u64) {
+        let highest = self.losses.entry((range.start.clone(), range.end.clone())).or_default();
+        *highest = version.max(*highest);
+    }
+
+    /// Whether anything explains a gap in these keys, for a consumer that had them at this version.
+    pub fn explain(&self, gap: &KeyRange, version: u64) -> bool {
+        self.may_evict || self.explain_without_eviction(gap, version)
+    }
+
+    /// The same for a consumer that has kept up, so that full buffers are no excuse.
+    pub fn explain_without_eviction(&self, gap: &KeyRange, version: u64) -> bool {
+        let gap = Span::Range(&gap.start, &gap.end);
+        let is_cause = |((start, end), lost): (&(Bytes, Bytes), &u64)| {
+            version < *lost && gap.overlaps(&Span::Range(start, end))
+        };
+        self.has_recovery || self.losses.iter().any(is_cause)
+    }
+}
