@@ -2,6 +2,7 @@
 //! how it works, only what it promises. Whether what clients saw is linearizable is judged by `floe-checker`.
 
 pub mod durability;
+pub mod gaps;
 pub mod intent;
 pub mod mirrors;
 pub mod moves;

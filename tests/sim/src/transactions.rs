@@ -1,17 +1,19 @@
 //! Transactions in the simulator. The engine's own coordinator and its client's `Transaction` run here, over ports
 //! whose time and requests are the simulator's (`port.rs`). `workload.rs` has what they do. `calls.rs` has those that
 //! wait in line, and `races.rs` those that aim at one rule. Their keys lie between those of the other clients.
-//! Watches and expiry use the same ports: `consumers.rs` and `expiry.rs`.
+//! Watches and expiry use the same ports: `consumers.rs`, `keeping_up.rs` and `expiry.rs`.
 
 mod calls;
 mod consumers;
 mod expiry;
+mod keeping_up;
 mod port;
 mod races;
 mod workload;
 
 use self::port::{Job, SimPort, World};
 use crate::checker::Violation;
+use crate::checker::gaps::GapCauses;
 use crate::client::{Call, ClientId};
 use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event, Traffic};
@@ -51,7 +53,11 @@ impl Transactions {
     pub(crate) fn new(plan: &Plan, mut foreign_keys: Vec<Bytes>) -> Self {
         foreign_keys.extend(expiry::keys().filter(|_| plan.watches()));
         foreign_keys.sort();
-        Self { world: plan.load.transacts.then(|| World::new(plan.seed, foreign_keys)), ..Self::default() }
+        let world = plan.load.transacts.then(|| World::new(plan.seed, foreign_keys));
+        if let Some(world) = &world {
+            world.lock().gap_causes = GapCauses::new(plan.tuning(plan.shard.clone()).watch);
+        }
+        Self { world, ..Self::default() }
     }
 
     fn next_number(&mut self) -> ClientId {
@@ -125,6 +131,9 @@ impl Cluster {
                 }
                 puts.into_iter()
                     .for_each(|(writer, key)| world.lock().checker.on_applied(writer, key, index));
+            }
+            if cluster.plan.watches() {
+                cluster.observe_gap_causes(node, &mut world.lock().gap_causes);
             }
             tasks.into_iter().for_each(|task| cluster.do_task(node, task, world));
         });
@@ -267,6 +276,7 @@ impl Cluster {
         if self.runs_watches() {
             self.demand_expiry()?;
             self.demand_no_locks()?;
+            self.demand_no_gaps()?;
             // The last polls end, and with them the recording, which wakes quiet groups.
             self.run_for(floe_shard::changes::PARKED_NS_MAX + SEC)?;
         }

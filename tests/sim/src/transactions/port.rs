@@ -3,6 +3,7 @@
 //! While faults are on, a request may be late, also beyond a part's time to live, and so may a reply. A client's
 //! connection may break at any moment of a commit.
 
+use crate::checker::gaps::GapCauses;
 use crate::checker::mirrors::{Mirror, RowHistory};
 use crate::checker::transactions::CommittedState;
 use crate::client::Call;
@@ -51,6 +52,7 @@ pub(super) struct Shared {
     pub(super) history: RowHistory,
     /// Of the consumers that have no stream at the moment.
     pub(super) mirrors: BTreeMap<usize, Mirror>,
+    pub(super) gap_causes: GapCauses,
     pub(super) events: u64,
     pub(super) expired_rows: u64,
 }
@@ -71,6 +73,7 @@ impl World {
             snapshots: 0,
             history: RowHistory::default(),
             mirrors: BTreeMap::new(),
+            gap_causes: GapCauses::default(),
             events: 0,
             expired_rows: 0,
         })))
