@@ -57,10 +57,10 @@ const SURVEYS_PER_TTL: Nanos = 12;
 ///
 /// A shard applies entries in order, so sweeps and writers share it in proportion to what each has in flight. A small
 /// window keeps the writers' latency low. A sweep that is still running when the next mark falls due is losing ground,
-/// so the window doubles with each such period until the sweep keeps pace.
+/// so the window quadruples with each such period until the sweep keeps pace.
 fn window(overdue_ns: Nanos, ttl_ns: Nanos) -> usize {
     let mark_period_ns = (ttl_ns / SURVEYS_PER_TTL).max(1_000_000_000);
-    let doublings = (overdue_ns / mark_period_ns).min((WINDOW_MAX / WINDOW_MIN).ilog2().into());
+    let doublings = (overdue_ns / mark_period_ns * 2).min((WINDOW_MAX / WINDOW_MIN).ilog2().into());
     WINDOW_MIN << doublings
 }
 
@@ -88,6 +88,8 @@ struct Track {
     ask_at: Nanos,
     /// The [`window`] for the sweep of its oldest mark.
     window: usize,
+    /// The version of its newest due mark.
+    due_through: u64,
 }
 
 /// The state of expiry in one term of the meta shard.
@@ -150,7 +152,7 @@ impl Expiry {
         let clock = if Bug::DueBeforeTick.is_planted() { self.clock_at(now) } else { self.rules.clock };
         let mut due = Vec::new();
         (self.due, self.overdue_ns) = Default::default();
-        self.tracks.retain(|id, Track { marks, ask_at, window: own_window, .. }| {
+        self.tracks.retain(|id, Track { marks, ask_at, window: own_window, due_through, .. }| {
             let Some(&ttl_ns) = ttls.get(&id.0) else {
                 self.dropped.extend(marks.drain(..).map(|mark| mark.row));
                 return false;
@@ -169,6 +171,7 @@ impl Expiry {
                     (clock - oldest.waits_since - ttl_ns, self.overdue_ns.entry(id.0).or_default());
                 *most = overdue_ns.max(*most);
                 *own_window = window(overdue_ns, ttl_ns);
+                *due_through = marks.iter().take_while(is_due).last().unwrap_or(oldest).version;
                 // One that has failed goes behind the others, or two stuck shards would hold up their whole node.
                 due.extend(
                     (!is_swept).then(|| (std::cmp::Reverse(oldest.failed_at), overdue_ns, id.clone())),
@@ -255,8 +258,9 @@ impl Expiry {
         self.sweeps.retain(|id, (_, sweep)| {
             let (has_task, rest) = (Arc::weak_count(sweep) > 0, sweep.rest.get());
             deleted += sweep.deleted.swap(0, Relaxed);
-            let Track { marks, window, .. } =
+            let Track { marks, window, due_through, .. } =
                 self.tracks.get_mut(id).expect("a track stays while it is swept");
+            sweep.through.store(*due_through, Relaxed);
             sweep.window.store(*window, Relaxed);
             match rest {
                 Some(Some(rest)) if !Bug::MarkDroppedEarly.is_planted() => {
@@ -284,9 +288,8 @@ impl Expiry {
             for _ in running.get(&node).copied().unwrap_or(0)..sweeps_max {
                 let Some(id) = due.pop() else { break };
                 let track = &self.tracks[&id];
-                let Mark { rest, version, .. } = &track.marks[0];
-                let sweep = Arc::new(Sweep { window: track.window.into(), ..Sweep::default() });
-                start(ExpiryTask::Sweep(rest.clone(), *version, sweeper, Arc::downgrade(&sweep)));
+                let sweep = Arc::new(Sweep::new(track.due_through, track.window));
+                start(ExpiryTask::Sweep(track.marks[0].rest.clone(), sweeper, Arc::downgrade(&sweep)));
                 self.sweeps.insert(id, (node, sweep));
             }
         }

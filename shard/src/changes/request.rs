@@ -36,7 +36,7 @@ pub enum ChangesRequest {
     LastWrite,
     /// The rows of a span's first page that have at most this version, without their values.
     Expired { span: Span, through: u64 },
-    /// Has the leader's node delete those rows for about a second, with up to `window` batches in flight. The replica
+    /// Has the leader's node delete those rows for two seconds, with up to `window` batches in flight. The replica
     /// only confirms that it leads, and the node then replies [`Found::Swept`]. It needs cluster version 0.5.
     Sweep { span: Span, through: u64, window: u32 },
 }

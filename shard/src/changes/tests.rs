@@ -82,7 +82,7 @@ impl Core {
     }
 
     fn put(&mut self, shard: usize, value_bytes: usize) -> u64 {
-        let key = [&self.shards[shard].range.start[..], b"k"].concat();
+        let key = [&self.shards[shard].range.start[..], b"\0"].concat();
         self.commit(shard, WriteBatch::new().put(key, vec![7; value_bytes]))
     }
 
@@ -172,7 +172,7 @@ fn an_entry_larger_than_the_budget_is_kept_for_a_while() {
 fn an_idle_consumer_learns_a_version_that_rose_before_its_poll_arrived() {
     let mut core = Core::new(1, MIB);
     let known = core.put(0, 1);
-    core.write(0, WriteBatch::new().if_absent("k").put("k", ""));
+    core.write(0, WriteBatch::new().if_absent("\0").put("\0", ""));
     let [current, behind] =
         [known + 1, known].map(|version| core.send_poll(0, vec![(core.span(0), version)], Patience::Write));
     assert_eq!([core.reply(current), core.reply(behind)], [None, None], "no consumer polls in a loop");

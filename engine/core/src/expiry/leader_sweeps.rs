@@ -34,8 +34,8 @@ impl LeaderSweeps {
         if self.running.len() >= RUNNING_MAX {
             return None;
         }
-        let sweep = Arc::new(Sweep { window: WINDOW_MAX.min(*window as usize).into(), ..Sweep::default() });
-        let task = ExpiryTask::Slice(span.clone(), *through, Arc::downgrade(&sweep));
+        let sweep = Arc::new(Sweep::new(*through, WINDOW_MAX.min(*window as usize)));
+        let task = ExpiryTask::Slice(span.clone(), Arc::downgrade(&sweep));
         self.running.push((id, sweep));
         Some(task)
     }

@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// A *slice* of a sweep begins no new page after this time. The placement driver then learns how far it got, and
 /// decides whether to continue.
-const SLICE_NS: Nanos = 1000 * MS;
+const SLICE_NS: Nanos = 2000 * MS;
 const BATCH_ROWS: usize = 1024;
 /// No further batch is sent while this many bytes are in flight.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
@@ -60,7 +60,6 @@ struct InFlight {
 /// One slice. Each key of its span is either swept or in exactly one of `unread`, `retries`, `ready` and `in_flight`.
 struct Slice<'a> {
     port: &'a dyn Port,
-    through: u64,
     sweep: &'a Weak<Sweep>,
     ends_at: Nanos,
     unread: Option<KeyRange>,
@@ -71,16 +70,10 @@ struct Slice<'a> {
     backoff: Backoff,
 }
 
-/// Sweeps the rows up to version `through` for about a second. Returns the part of `range` that is left.
-pub(super) async fn sweep_slice(
-    port: &dyn Port,
-    range: KeyRange,
-    through: u64,
-    sweep: &Weak<Sweep>,
-) -> Option<KeyRange> {
+/// Sweeps for about two seconds. Returns the part of `range` that is left.
+pub(super) async fn sweep_slice(port: &dyn Port, range: KeyRange, sweep: &Weak<Sweep>) -> Option<KeyRange> {
     let mut slice = Slice {
         port,
-        through,
         sweep,
         ends_at: port.now() + SLICE_NS,
         unread: Some(range.clone()),
@@ -90,10 +83,13 @@ pub(super) async fn sweep_slice(
         backoff: Backoff::default(),
     };
     slice.run().await;
+    // After a failure, the other batches may still succeed.
+    while let Some(batch) = slice.in_flight.pop_front() {
+        slice.settle(batch).await;
+    }
     let unread = slice.unread.into_iter().chain(slice.retries.into_iter().map(|retry| retry.range));
     let unsent = slice.ready.front().map(Batch::range);
-    let unanswered = slice.in_flight.into_iter().map(|batch| batch.range);
-    let start = unread.chain(unsent).chain(unanswered).map(|left| left.start).min()?;
+    let start = unread.chain(unsent).map(|left| left.start).min()?;
     Some(KeyRange { start, end: range.end })
 }
 
@@ -127,7 +123,8 @@ impl Slice<'_> {
 
     /// Queues the expired rows of the range's first page, and returns the rest of the range. `None` = it has failed.
     async fn read_page(&mut self, range: KeyRange, batch_rows: usize) -> Option<Option<KeyRange>> {
-        let (port, through) = (self.port, self.through);
+        let port = self.port;
+        let through = self.sweep.upgrade()?.through.load(Relaxed);
         let deadline = port.now() + UNAWAITED_NS;
         let span = Span::from(range.clone());
         let ask = |shard: &Descriptor| {

@@ -22,13 +22,21 @@ pub struct Survey {
 }
 
 /// What the task of a sweep shares with the core that waits for it. The task stops when the core drops this.
-#[derive(Default)]
 pub struct Sweep {
+    /// Rows up to this version are deleted. It rises when newer marks fall due during the sweep, so that a long pass
+    /// does not read past rows that have expired in the meantime.
+    pub(super) through: AtomicU64,
     /// How many batches may be in flight.
     pub(super) window: AtomicUsize,
     pub(super) deleted: AtomicU64,
     /// Is set at its end: the keys that it has not swept.
     pub(super) rest: OnceLock<Option<Span>>,
+}
+
+impl Sweep {
+    pub(super) fn new(through: u64, window: usize) -> Self {
+        Self { through: through.into(), window: window.into(), deleted: 0.into(), rest: OnceLock::new() }
+    }
 }
 
 /// Which node reads and deletes the rows of a sweep.
@@ -43,10 +51,10 @@ pub enum Sweeper {
 
 pub enum ExpiryTask {
     Survey(Arc<Survey>),
-    /// Has a span's rows deleted up to a version, slice by slice, until none is left or a slice gets nowhere.
-    Sweep(Span, u64, Sweeper, Weak<Sweep>),
+    /// Has a span's expired rows deleted, slice by slice, until none is left or a slice gets nowhere.
+    Sweep(Span, Sweeper, Weak<Sweep>),
     /// One slice that the placement driver has asked this node for.
-    Slice(Span, u64, Weak<Sweep>),
+    Slice(Span, Weak<Sweep>),
 }
 
 impl ExpiryTask {
@@ -56,12 +64,10 @@ impl ExpiryTask {
                 _ = survey.found.set(last_writes(&*port, &survey.shards).await);
                 return;
             }
-            Self::Sweep(span, through, sweeper, sweep) => {
-                (sweep_span(&*port, span.to_range(), through, sweeper, &sweep).await, sweep)
+            Self::Sweep(span, sweeper, sweep) => {
+                (sweep_span(&*port, span.to_range(), sweeper, &sweep).await, sweep)
             }
-            Self::Slice(span, through, sweep) => {
-                (sweep_slice(&*port, span.to_range(), through, &sweep).await, sweep)
-            }
+            Self::Slice(span, sweep) => (sweep_slice(&*port, span.to_range(), &sweep).await, sweep),
         };
         if let Some(sweep) = sweep.upgrade() {
             _ = sweep.rest.set(rest.map(Span::from));
@@ -94,16 +100,13 @@ async fn last_writes(port: &dyn Port, shards: &[(Route, Span)]) -> Vec<(Span, u6
 async fn sweep_span(
     port: &dyn Port,
     mut range: KeyRange,
-    through: u64,
     sweeper: Sweeper,
     sweep: &Weak<Sweep>,
 ) -> Option<KeyRange> {
     loop {
         let rest = match sweeper {
-            Sweeper::PlacementDriver => sweep_slice(port, range.clone(), through, sweep).await?,
-            Sweeper::Leader => {
-                ask_for_slice(port, &range, through, sweep).await.unwrap_or(Some(range.clone()))?
-            }
+            Sweeper::PlacementDriver => sweep_slice(port, range.clone(), sweep).await?,
+            Sweeper::Leader => ask_for_slice(port, &range, sweep).await.unwrap_or(Some(range.clone()))?,
         };
         if rest.start <= range.start {
             return Some(range);
@@ -114,14 +117,10 @@ async fn sweep_span(
 
 /// Has the leader of the range's first shard sweep one slice. Returns the rest of the range. `None` = it has failed, or
 /// nobody waits for the sweep any more.
-async fn ask_for_slice(
-    port: &dyn Port,
-    range: &KeyRange,
-    through: u64,
-    sweep: &Weak<Sweep>,
-) -> Option<Option<KeyRange>> {
+async fn ask_for_slice(port: &dyn Port, range: &KeyRange, sweep: &Weak<Sweep>) -> Option<Option<KeyRange>> {
+    let through = sweep.upgrade()?.through.load(Relaxed);
     let window = sweep.upgrade()?.window.load(Relaxed) as u32;
-    // The slice's last batch may be sent after its second is over, and then wait for its own deadline.
+    // The slice's last batch may be sent after its time is over, and then wait for its own deadline.
     let deadline = port.now() + 2 * UNAWAITED_NS;
     let span = Span::from(range.clone());
     let mut asked = range.clone();

@@ -20,8 +20,10 @@ fn sweep_at(expiry: &mut Expiry, clock: Nanos) -> Option<(Span, Arc<Sweep>)> {
     expiry.on_committed(Rules { clock, ..expiry.rules.clone() });
     expiry.review(3 * TTL_NS, |_| None);
     expiry.follow_tasks(3 * TTL_NS, Sweeper::Leader, |begun| task = Some(begun));
-    let ExpiryTask::Sweep(span, 7, _, sweep) = task? else { panic!("it is another task") };
-    Some((span, sweep.upgrade()?))
+    let ExpiryTask::Sweep(span, _, sweep) = task? else { panic!("it is another task") };
+    let sweep = sweep.upgrade()?;
+    assert_eq!(sweep.through.load(Relaxed), 7);
+    Some((span, sweep))
 }
 
 #[test]
@@ -70,13 +72,30 @@ fn a_rule_is_overdue_while_a_shard_does_not_answer() {
 fn a_sweep_that_falls_behind_gets_more_batches_in_flight() {
     let mut expiry = marked();
     let mut tasks = Vec::new();
-    for (late_seconds, expected) in [(0, WINDOW_MIN), (2, 4 * WINDOW_MIN), (1000, WINDOW_MAX)] {
+    for (late_seconds, expected) in [(0, WINDOW_MIN), (1, 4 * WINDOW_MIN), (1000, WINDOW_MAX)] {
         let clock = TTL_NS + late_seconds * 1_000_000_000;
         expiry.on_committed(Rules { clock, ..expiry.rules.clone() });
         expiry.review(clock, |_| None);
         expiry.follow_tasks(clock, Sweeper::Leader, |task| tasks.push(task));
         let [ExpiryTask::Sweep(.., sweep)] = &tasks[..] else { panic!("there is not exactly one sweep") };
         assert_eq!(sweep.upgrade().unwrap().window.load(Relaxed), expected);
+    }
+}
+
+#[test]
+fn a_running_sweep_also_deletes_what_falls_due_meanwhile_and_nothing_younger() {
+    let mut expiry = marked();
+    for (now, version) in [(TTL_NS / 4, 8), (TTL_NS / 2, 9)] {
+        expiry.unsaved.push((1, KeyRange::all().into(), version));
+        expiry.maybe_tick(now, |_| true);
+    }
+    let mut tasks = Vec::new();
+    for (clock, through) in [(TTL_NS, 7), (TTL_NS + TTL_NS / 4, 8)] {
+        expiry.on_committed(Rules { clock, ..expiry.rules.clone() });
+        expiry.review(clock, |_| None);
+        expiry.follow_tasks(clock, Sweeper::Leader, |task| tasks.push(task));
+        let [ExpiryTask::Sweep(.., sweep)] = &tasks[..] else { panic!("there is not exactly one sweep") };
+        assert_eq!(sweep.upgrade().unwrap().through.load(Relaxed), through);
     }
 }
 

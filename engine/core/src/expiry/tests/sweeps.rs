@@ -142,9 +142,8 @@ fn sweep(window: usize, mut intervene: impl FnMut(usize, &mut State) -> Option<R
     let routing_table = RoutingTable::new(&pre_split(&[NodeId(1)], 1, 1));
     let shard = Arc::new(Shard { routing_table, state: Mutex::default() });
     shard.state.lock().put(0..ROWS);
-    let sweep = Arc::new(Sweep { window: window.into(), ..Sweep::default() });
-    let task =
-        ExpiryTask::Sweep(KeyRange::all().into(), OLD, Sweeper::PlacementDriver, Arc::downgrade(&sweep));
+    let sweep = Arc::new(Sweep::new(OLD, window));
+    let task = ExpiryTask::Sweep(KeyRange::all().into(), Sweeper::PlacementDriver, Arc::downgrade(&sweep));
     spawn(task.run(shard.clone()));
     let mut round_trips = 0;
     let mut batches = 0;
