@@ -8,6 +8,7 @@
 //! drops all rows that were renewed so far, and deletes the others in smaller batches. So renewals in bulk cost one log
 //! entry per batch, and constant renewals cannot keep a large batch failing forever.
 
+use super::WINDOW_MAX;
 use super::tasks::{Sweep, changes_of};
 use crate::op::{Op, Reply};
 use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
@@ -27,6 +28,10 @@ const SLICE_NS: Nanos = 2000 * MS;
 const BATCH_ROWS: usize = 1024;
 /// No further batch is sent while this many bytes are in flight.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
+/// Writers queue behind the batches in flight. So a slice begins with at most this many, even if its window is larger,
+/// and adds one for each batch that is applied within [`PROMPT_NS`]. It takes one away for each that is slower.
+const SLOW_START_BATCHES: usize = 8;
+const PROMPT_NS: Nanos = 500 * MS;
 
 /// Keys that are yet to be read.
 struct Unread {
@@ -54,6 +59,7 @@ struct InFlight {
     range: KeyRange,
     rows: usize,
     bytes: usize,
+    sent_at: Nanos,
     reply: Wait,
 }
 
@@ -67,6 +73,8 @@ struct Slice<'a> {
     retries: Vec<Unread>,
     ready: VecDeque<Batch>,
     in_flight: VecDeque<InFlight>,
+    /// How many batches the shard has shown that it applies promptly.
+    prompt_batches: usize,
     backoff: Backoff,
 }
 
@@ -80,6 +88,7 @@ pub(super) async fn sweep_slice(port: &dyn Port, range: KeyRange, sweep: &Weak<S
         retries: Vec::new(),
         ready: VecDeque::new(),
         in_flight: VecDeque::new(),
+        prompt_batches: SLOW_START_BATCHES,
         backoff: Backoff::default(),
     };
     slice.run().await;
@@ -97,7 +106,7 @@ impl Slice<'_> {
     /// Returns when the span is swept, the time is over, a request has failed, or nobody waits for the sweep any more.
     async fn run(&mut self) -> Option<()> {
         loop {
-            let window = self.sweep.upgrade()?.window.load(Relaxed).max(1);
+            let window = self.sweep.upgrade()?.window.load(Relaxed).clamp(1, self.prompt_batches);
             let in_flight_bytes: usize = self.in_flight.iter().map(|batch| batch.bytes).sum();
             let has_room = self.in_flight.len() < window && in_flight_bytes < IN_FLIGHT_BYTES_MAX;
             // Pages are read only when `ready` is empty, so it holds one page at most.
@@ -154,17 +163,25 @@ impl Slice<'_> {
         }
         let command = floe_shard::encode(&deletes, batch.route.range_epoch).ok()?;
         let bytes = command.len();
-        let reply =
-            self.port.send(Op::Write { shard: batch.route.shard, command }, self.port.now() + UNAWAITED_NS);
-        self.in_flight.push_back(InFlight { range: batch.range(), rows: batch.rows.len(), bytes, reply });
+        let sent_at = self.port.now();
+        let reply = self.port.send(Op::Write { shard: batch.route.shard, command }, sent_at + UNAWAITED_NS);
+        let rows = batch.rows.len();
+        self.in_flight.push_back(InFlight { range: batch.range(), rows, bytes, sent_at, reply });
         self.ready.pop_front();
         Some(())
     }
 
     /// Waits for a batch's outcome. `None` = the slice has to end.
-    async fn settle(&mut self, InFlight { range, rows, reply, .. }: InFlight) -> Option<()> {
+    async fn settle(&mut self, InFlight { range, rows, sent_at, reply, .. }: InFlight) -> Option<()> {
         match reply.await {
-            Reply::Written { .. } => _ = self.sweep.upgrade()?.deleted.fetch_add(rows as u64, Relaxed),
+            Reply::Written { .. } => {
+                self.sweep.upgrade()?.deleted.fetch_add(rows as u64, Relaxed);
+                self.prompt_batches = if self.port.now() - sent_at <= PROMPT_NS {
+                    WINDOW_MAX.min(self.prompt_batches + 1)
+                } else {
+                    SLOW_START_BATCHES.max(self.prompt_batches - 1)
+                };
+            }
             Reply::ConditionFailed { .. } => {
                 self.retries.push(Unread { range, batch_rows: rows.div_ceil(4) })
             }

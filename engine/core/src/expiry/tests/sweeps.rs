@@ -166,12 +166,22 @@ fn sweep(window: usize, mut intervene: impl FnMut(usize, &mut State) -> Option<R
 
 #[test]
 fn a_sweep_fills_its_window_across_pages() {
-    for (window, round_trips) in [(2, 10..=12), (64, 1..=1)] {
+    for (window, round_trips) in [(2, 10..=12), (64, 2..=2)] {
         let run = sweep(window, |_, _| None);
         assert!(round_trips.contains(&run.round_trips), "{} round trips", run.round_trips);
         assert_eq!((run.deleted, run.rest), (ROWS.into(), None));
         assert_eq!(run.shard.state.lock().rows_through(u64::MAX), 0);
     }
+}
+
+#[test]
+fn a_slow_shard_gets_few_batches_at_a_time_whatever_the_window() {
+    let run = sweep(64, |_, state| {
+        state.now += 300 * MS;
+        None
+    });
+    assert!(run.round_trips >= run.batches.div_ceil(8), "{} round trips", run.round_trips);
+    assert_eq!((run.deleted, run.rest), (ROWS.into(), None));
 }
 
 #[test]
