@@ -79,9 +79,8 @@ pub enum Found {
     },
     /// The changes of these keys are lost. The next poll may find a further gap.
     Gap(Span),
-    /// A sweep has deleted this many rows, and has not reached the keys in `rest`.
+    /// A sweep has not reached the keys in `rest`.
     Swept {
-        deleted: u32,
         rest: Option<Span>,
     },
 }

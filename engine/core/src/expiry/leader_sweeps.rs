@@ -6,6 +6,7 @@
 
 use super::tasks::Sweep;
 use super::{ExpiryTask, SWEEPS_MAX, WINDOW_MAX};
+use crate::metrics::{CoreMetrics, add};
 use crate::op::{Op, Reply};
 use floe_shard::changes::{ChangesReply, ChangesRequest, Found};
 use floe_shard::{LeaderReply, LeaderRequest, Refusal, RequestId};
@@ -41,15 +42,21 @@ impl LeaderSweeps {
     }
 
     /// Returns the replies of the slices that have ended, and stops those whose request is no longer open.
-    pub fn take_replies(&mut self, is_open: impl Fn(RequestId) -> bool) -> Vec<(RequestId, Reply)> {
+    /// Deleted rows are counted here, because a reply may be lost or find the placement driver gone.
+    pub fn take_replies(
+        &mut self,
+        metrics: &CoreMetrics,
+        is_open: impl Fn(RequestId) -> bool,
+    ) -> Vec<(RequestId, Reply)> {
         let mut replies = Vec::new();
         self.running.retain(|(id, sweep)| {
             // This is read first, because a task sets `rest` before it ends.
             let has_task = Arc::weak_count(sweep) > 0;
-            let reply = match sweep.rest.get() {
+            let rest = sweep.rest.get();
+            add(&metrics.ttl_deleted_rows, sweep.deleted.swap(0, Relaxed));
+            let reply = match rest {
                 Some(rest) => {
-                    let deleted = u32::try_from(sweep.deleted.load(Relaxed)).unwrap_or(u32::MAX);
-                    let found = Found::Swept { deleted, rest: rest.clone() };
+                    let found = Found::Swept { rest: rest.clone() };
                     Reply::Leader(
                         LeaderReply::Changes(ChangesReply { origin: 0, version: 0, found }.into()).into(),
                     )

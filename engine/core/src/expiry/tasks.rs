@@ -130,8 +130,7 @@ async fn ask_for_slice(port: &dyn Port, range: &KeyRange, sweep: &Weak<Sweep>) -
         port.ask_leader(shard.route(), LeaderRequest::Changes(request), deadline)
     };
     let (_, reply) = port.route(&Position::At(range.start.clone()), deadline, ask).await.ok()?;
-    let Found::Swept { deleted, rest } = changes_of(reply).ok()?.found else { return None };
-    sweep.upgrade()?.deleted.fetch_add(deleted.into(), Relaxed);
+    let Found::Swept { rest } = changes_of(reply).ok()?.found else { return None };
     let start = match rest {
         Some(rest) => rest.clip(&asked)?.start,
         None if asked.end == range.end => return Some(None),

@@ -287,10 +287,7 @@ impl Router {
         }
         match answer {
             Reply::Leader(_) if from.is_none() && LeaderSweeps::is_asked_by(&pending.op) => {
-                match self.sweeps.start(id, &pending.op) {
-                    Some(task) => cx.effects.tasks.push(BackgroundTask::Expiry(task)),
-                    None => self.finish(id, Reply::busy(BusyReason::Requests), cx),
-                }
+                self.sweep(id, cx)
             }
             Reply::Value(_) if is_meta => self.ask_placement_driver(id, cx),
             // That replica may have been removed long ago, and only the placement driver can tell it.
@@ -318,6 +315,14 @@ impl Router {
             },
             Reply::Unknown(reason) => self.retry_or(id, Reply::Unknown(reason), cx),
             answer => self.finish(id, answer, cx),
+        }
+    }
+
+    /// The replica has confirmed that it leads, so the slice of a sweep can begin.
+    fn sweep(&mut self, id: RequestId, cx: &mut Context) {
+        match self.requests.get(id).and_then(|pending| self.sweeps.start(id, &pending.op)) {
+            Some(task) => cx.effects.tasks.push(BackgroundTask::Expiry(task)),
+            None => self.finish(id, Reply::busy(BusyReason::Requests), cx),
         }
     }
 
@@ -421,7 +426,8 @@ impl Router {
 
     /// Tries all parked requests again, and answers the sweeps that have ended. Called regularly.
     pub(super) fn unpark_all(&mut self, cx: &mut Context) {
-        for (id, reply) in self.sweeps.take_replies(|id| self.requests.get(id).is_some()) {
+        for (id, reply) in self.sweeps.take_replies(&cx.config.metrics, |id| self.requests.get(id).is_some())
+        {
             self.finish(id, reply, cx);
         }
         for id in std::mem::take(&mut self.parked) {
