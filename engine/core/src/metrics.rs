@@ -259,7 +259,7 @@ numbers! {
         gauge watch_buffer_bytes,
         /// Times that a watch was told of lost changes, by the shards that are led here.
         counter watch_gaps,
-        /// Expired rows that this node has had deleted, as the meta shard's leader.
+        /// Expired rows that this node has deleted. Add it up over all nodes.
         counter ttl_deleted_rows,
         /// For how long the oldest rows have been waiting for their sweep. Only the meta shard's leader knows it.
         highest ttl_overdue_seconds,
