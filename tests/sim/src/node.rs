@@ -29,6 +29,8 @@ use std::sync::Arc;
 pub struct Core {
     /// The production code.
     pub worker: Worker,
+    /// The worker's metrics.
+    pub metrics: Arc<CoreMetrics>,
     /// What it will be given at its next step.
     pub inbox: Vec<Input>,
     /// What it wants done; reused.
@@ -255,6 +257,7 @@ impl Process {
             plan.machine.factory(plan, &node.disk.machine_files)
         };
         let start = |core| {
+            let metrics = Arc::new(CoreMetrics::default());
             let config = WorkerConfig {
                 me: CoreAddr { node: node.id, core },
                 cores,
@@ -268,7 +271,7 @@ impl Process {
                 requests_max: plan.requests_max,
                 send_queue_bytes_max: 64 << 20,
                 cells: cells.clone(),
-                metrics: Arc::new(CoreMetrics::default()),
+                metrics: metrics.clone(),
                 disk: node.disk_space.clone(),
                 commons: Arc::clone(&commons),
                 descriptors_lacked: || 0,
@@ -279,6 +282,7 @@ impl Process {
             let worker = Worker::new(config, node.random.next_u64(), node.clock.local(now), &mut effects);
             Core {
                 worker,
+                metrics,
                 inbox: Vec::from_iter(plan.splits.then(|| Input::Tune(Arc::new(tuning)))),
                 effects,
                 is_scheduled: false,

@@ -50,6 +50,7 @@ impl Cluster {
             .follow_merges(node, core)
             .and_then(|()| self.follow_registry(node))
             .and_then(|()| self.follow_upgrade(node))
+            .and_then(|()| self.log_losses_have_a_cause(node, core))
             .and_then(|()| self.look_at_core(node, core, looks_at_all))
         {
             self.break_promise(violation);

@@ -461,10 +461,13 @@ fn pass_events_on(router: &mut Router, cx: &mut Context) {
                 let Some(shard) = router.requests().get(id).map(|it| it.op.shard()) else { continue };
                 router.finish(id, transactions::hold_view(shard, *resumed, cx).into(), cx);
             }
-            Event::EntriesLost(shard, peer) => tracing::warn!(
-                %shard, %peer,
-                "a follower has lost entries that it had acknowledged, and gets them again; check its disk"
-            ),
+            Event::EntriesLost(shard, peer) => {
+                add(&cx.config.metrics.follower_log_losses, 1);
+                tracing::warn!(
+                    %shard, %peer,
+                    "a follower has lost entries that it had acknowledged, and gets them again; check its disk"
+                );
+            }
             Event::Recover(recovery) => recoveries.push(recovery),
             Event::Frozen(frozen) => absorbs.push(BackgroundTask::Absorb(*frozen)),
             Event::Checked(state) => match cx.config.cells.checks.offer(*state) {

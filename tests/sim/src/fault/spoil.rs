@@ -4,6 +4,7 @@ use crate::checker::Violation;
 use crate::cluster::Cluster;
 use crate::plan::FaultKind;
 use floe_shard::{MultiRaft, ShardId};
+use std::sync::atomic::Ordering::Relaxed;
 
 const REASON: &str = "the simulator has spoiled it";
 
@@ -37,9 +38,12 @@ impl Cluster {
         }
     }
 
+    fn may_have_lost_data(&self) -> bool {
+        !self.damaged.is_empty() || self.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::Wipe)
+    }
+
     fn may_lack_a_node(&self) -> bool {
-        let wipes = self.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::Wipe);
-        wipes || !self.damaged.is_empty() || self.nodes.iter().any(|node| node.is_condemned)
+        self.may_have_lost_data() || self.nodes.iter().any(|node| node.is_condemned)
     }
 
     /// Whether the node has a damaged replica that the others may be too few to repair. A restart makes it sound.
@@ -52,6 +56,19 @@ impl Cluster {
     fn saw_disk_errors(&self, node: usize) -> bool {
         let node = &self.nodes[node];
         node.process.as_ref().is_some_and(|process| node.disk.errors > process.disk_errors_before)
+    }
+
+    /// A leader may report that a follower has lost acknowledged entries only after a fault that loses durable data.
+    /// Crashes, power cuts and reordered messages must never cause that warning.
+    pub(crate) fn log_losses_have_a_cause(&self, node: usize, core: u16) -> Result<(), Violation> {
+        let Some(process) = &self.nodes[node].process else { return Ok(()) };
+        let losses = process.cores[usize::from(core)].metrics.follower_log_losses.load(Relaxed);
+        if losses == 0 || self.may_have_lost_data() {
+            return Ok(());
+        }
+        let detail =
+            format!("node {} reports a follower that has lost entries, but no disk was harmed", node + 1);
+        Err(Violation::new("entries lost", detail))
     }
 
     /// A repair must not hide a file that the node itself has lost.
