@@ -235,7 +235,7 @@ numbers! {
         gauge replicas_damaged,
         /// Replicas whose files currently fail with I/O errors. They are not replaced, and count as stalled, too.
         gauge replicas_with_io_errors,
-        /// Times that a follower of a leader here had lost entries that it had acknowledged. The log names the follower.
+        /// Times that a follower had lost entries that it had acknowledged. The log names the follower.
         counter follower_log_losses,
         /// Damaged replicas that a leader's snapshot has replaced.
         counter replicas_repaired,

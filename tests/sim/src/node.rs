@@ -241,12 +241,7 @@ impl Process {
         node.clock = NodeClock::new(now, node.random.between(1, 1_000) * SEC, drift);
         let cores = node.cores_next;
         let uuid = u128::from(node.random.next_u64()) << 64 | u128::from(node.id.0);
-        // Each start may be with another setting, and so with other promises.
-        let mut shard = plan.shard.clone();
-        let least = 2 * shard.raft.heartbeat_interval_ns + 1;
-        let tuned = &mut shard.raft.election_timeout_min_ns;
-        let other = if plan.retunes { (*tuned * 2 / 3).max(least) } else { *tuned };
-        *tuned = *node.random.pick(&[*tuned, other]);
+        let shard = draw_shard_config(node, plan);
         let cells = ReadCells::new(node.id, node.incarnation, shards);
         let (founding, commons) = (plan.founding(), Arc::default());
         let cluster_state = node.new_cluster_state(plan, &founding);
@@ -304,4 +299,14 @@ impl Process {
             disk_errors_before: node.disk.errors,
         }
     }
+}
+
+/// Each start may have another election timeout, and so make other promises.
+fn draw_shard_config(node: &mut Node, plan: &Plan) -> ShardConfig {
+    let mut shard = plan.shard.clone();
+    let least = 2 * shard.raft.heartbeat_interval_ns + 1;
+    let tuned = &mut shard.raft.election_timeout_min_ns;
+    let other = if plan.retunes { (*tuned * 2 / 3).max(least) } else { *tuned };
+    *tuned = *node.random.pick(&[*tuned, other]);
+    shard
 }
