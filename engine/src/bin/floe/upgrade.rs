@@ -19,5 +19,13 @@ pub fn run(UpgradeCommand::Finish(cluster): &UpgradeCommand) -> Result<(), Failu
     admin.finish_upgrade().wait()?;
     let version = admin.status().wait()?.version;
     crate::output::tell(&format!("the cluster's version is {version}\n"));
+    // The meta shard's leader decides, and it only knows the versions up to its own release.
+    let newest = floe::ClusterVersion::NEWEST;
+    if version < newest {
+        eprintln!(
+            "warning: the meta shard's leader runs release {version}. To reach version {newest}, upgrade all nodes and \
+             run this command again"
+        );
+    }
     Ok(())
 }

@@ -111,8 +111,7 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
             cluster[node].start_with(release());
             assert!(await_rest(&client, 3).version <= version);
             if node == 2 {
-                let refused = client.with_timeout(GUARD / 6).admin().finish_upgrade().wait().unwrap_err();
-                assert!(refused.to_string().contains(" release"), "{refused}");
+                check_upgrade_cannot_finish(&client, version);
                 check_watches_and_expiry(&cluster, version, &mut mirror);
             }
         }
@@ -150,6 +149,16 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
     }
     let older_client = || former().args(["status", "--endpoints", &addresses[2]]).output().unwrap();
     eventually(|| holds(older_client(), |it| it.status.success()));
+}
+
+/// While releases are mixed, the request is rejected. The exception is a meta shard leader of release 0.4, which
+/// reports success because the cluster already has the newest version that it knows.
+fn check_upgrade_cannot_finish(client: &Client, version: ClusterVersion) {
+    match client.with_timeout(GUARD / 6).admin().finish_upgrade().wait() {
+        Ok(()) => assert_eq!(version, ClusterVersion::V0_4),
+        Err(rejection) => assert!(rejection.to_string().contains(" release"), "{rejection}"),
+    }
+    assert!(await_rest(client, 3).version <= version);
 }
 
 /// Waits until a node has saved a copy of the registry that has the newest cluster version.
