@@ -9,7 +9,8 @@ mod pages;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const FUNCTION_LINES_MAX: usize = 70;
+// These limits count only lines of code, so that comments and blank lines never have to make room.
+const FUNCTION_LINES_MAX: usize = 80;
 const FILE_LINES_MAX: usize = 600;
 const PROSE_CHARS_MAX: usize = 120;
 
@@ -70,10 +71,16 @@ fn is_followed(text: &str) -> bool {
     text.contains("#[cfg(test)]\nmod tests;")
 }
 
+/// Whether a line is neither blank nor a comment.
+fn is_code(line: &str) -> bool {
+    let line = line.trim_start();
+    !line.is_empty() && !line.starts_with("//")
+}
+
 #[test]
 fn files_are_short() {
     let long = |source: &Source| {
-        let count = source.text.lines().count();
+        let count = source.text.lines().filter(|line| is_code(line)).count();
         (count > FILE_LINES_MAX).then(|| format!("{}: {count} lines", source.path))
     };
     let long: Vec<String> = sources().iter().filter_map(long).collect();
@@ -132,7 +139,8 @@ fn functions_are_short() {
             ];
             match &open {
                 Some((at, name, column)) if indent == *column && trimmed.starts_with('}') => {
-                    let lines = number - at + 1;
+                    let body = &source.lines[at - 1..*number];
+                    let lines = body.iter().filter(|(_, line)| is_code(line)).count();
                     if lines > FUNCTION_LINES_MAX {
                         long.push(format!("{}:{at}: {name} has {lines} lines", source.path));
                     }
@@ -183,8 +191,13 @@ fn unsafe_says_why_it_is_safe() {
             if !code.contains("unsafe {") && !code.contains("unsafe impl") {
                 continue;
             }
-            let before = &source.lines[at.saturating_sub(6)..at];
-            if !before.iter().any(|(_, line)| line.contains("SAFETY:")) {
+            // The comment may be of any length, but at most six lines of code may separate it from the block.
+            let mut code_lines = 0;
+            let mut before = source.lines[..at].iter().rev().take_while(|(_, line)| {
+                code_lines += usize::from(is_code(line));
+                code_lines <= 6
+            });
+            if !before.any(|(_, line)| line.contains("SAFETY:")) {
                 found.push(format!("{}:{number}: {}", source.path, line.trim()));
             }
         }

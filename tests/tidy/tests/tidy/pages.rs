@@ -10,9 +10,21 @@ pub fn pages() -> Vec<PathBuf> {
         ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "bench/results/README.md"]
             .map(|page| root.join(page))
             .into();
-    let guide = std::fs::read_dir(root.join("docs/src")).unwrap();
-    pages.extend(guide.map(|entry| entry.unwrap().path()).filter(|path| path.extension().unwrap() == "md"));
+    pages.extend(pages_below(&root.join("docs/src")));
     assert!(pages.len() > 8, "{pages:?}");
+    pages
+}
+
+fn pages_below(dir: &Path) -> Vec<PathBuf> {
+    let mut pages = Vec::new();
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            pages.extend(pages_below(&path));
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            pages.push(path);
+        }
+    }
     pages
 }
 
@@ -93,8 +105,8 @@ fn dead_links_are_recognised() {
 fn the_summary_names_every_page_of_the_guide() {
     let guide = workspace().join("docs/src");
     let summary = std::fs::read_to_string(guide.join("SUMMARY.md")).unwrap();
-    for entry in std::fs::read_dir(&guide).unwrap() {
-        let name = entry.unwrap().file_name().into_string().unwrap();
+    for page in pages_below(&guide) {
+        let name = page.strip_prefix(&guide).unwrap().to_str().unwrap();
         assert!(
             name == "SUMMARY.md" || summary.contains(&format!("({name})")),
             "{name} is not in the summary"
