@@ -1,5 +1,5 @@
-//! [`Error`]: the one type into which all public errors convert. It is apart from `error.rs`, because it names errors
-//! of the client and of offline tools, which themselves use `error.rs`.
+//! [`Error`] is the catch-all type into which every public error converts. It is separate from `error.rs` to avoid
+//! a module cycle: it refers to errors of the client and the offline tools, which themselves depend on `error.rs`.
 
 use crate::backup::BackupError;
 use crate::client::remote::ConnectError;
@@ -12,7 +12,7 @@ use crate::tls::TlsError;
 use floe_raft::ConfigError;
 use floe_shard::{BadDescriptor, CommandError};
 
-/// Any error of Floe. Each call returns the error type of its own kind, and `?` converts that into this one.
+/// Any Floe error. Each call returns its own specific error type, and `?` converts that into this one.
 ///
 /// ```no_run
 /// use floe::{Client, WriteBatch};
@@ -28,58 +28,58 @@ use floe_shard::{BadDescriptor, CommandError};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A node can't be opened.
+    /// A node could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// A client can't connect.
+    /// A client could not connect.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// A read has no result.
+    /// A read failed.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// A write is not known to be done.
+    /// A write failed, or its outcome is unknown.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// A condition of a write didn't hold.
+    /// A condition of a write did not hold.
     #[error(transparent)]
     ConditionFailed(#[from] ConditionFailed),
     /// A range delete stopped before the end of its range.
     #[error(transparent)]
     DeleteRange(#[from] DeleteRangeError),
-    /// A leadership is not known to have moved.
+    /// A leadership transfer failed, or its outcome is unknown.
     #[error(transparent)]
     Transfer(#[from] TransferError),
-    /// A call about the cluster has no result.
+    /// An administrative call failed, or its outcome is unknown.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// A setting is unknown or breaks its bound.
+    /// A setting is unknown or invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// A key, a value or a batch breaks a limit.
+    /// A key, a value or a batch violates a limit.
     #[error(transparent)]
     Invalid(#[from] CommandError),
-    /// The files for TLS can't be used.
+    /// The TLS certificate, key or CA file cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The directory of a stopped node can't be inspected.
+    /// The directory of a stopped node could not be inspected.
     #[error(transparent)]
     Offline(#[from] OfflineError),
-    /// Bytes are not a shard's descriptor.
+    /// A shard descriptor could not be decoded.
     #[error(transparent)]
     Descriptor(#[from] BadDescriptor),
-    /// A transaction is not known to have committed.
+    /// A transaction failed, or its outcome is unknown.
     #[error(transparent)]
     Transact(#[from] TransactError),
-    /// A backup or a restore has failed.
+    /// A backup or a restore failed.
     #[error(transparent)]
     Backup(#[from] BackupError),
 }
 
 impl Error {
-    /// Whether the same call may succeed later, and making it again can't apply a write twice. It is `false` for
-    /// permanent errors, for a failed condition, and for a write whose outcome is unknown.
+    /// Whether the same call may succeed later and can be repeated without applying a write twice. This is `false`
+    /// for permanent errors, for a failed condition, and for a write whose outcome is unknown.
     ///
-    /// It speaks of the one call that failed. Writes that your function made before that call stay done.
+    /// It applies only to the call that failed. Writes that your code made before that call remain applied.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Open(error) => error.is_retryable(),
@@ -100,8 +100,8 @@ impl Error {
         }
     }
 
-    /// Whether the call that failed surely changed nothing. If not, its write or change may have been made, or may yet
-    /// be.
+    /// Whether the failed call is guaranteed to have changed nothing. If this is `false`, its write or change may
+    /// have been applied, or may still be applied later.
     pub fn is_surely_not_done(&self) -> bool {
         match self {
             Self::Write(error) => error.is_surely_not_done(),
@@ -109,7 +109,7 @@ impl Error {
             // A restore may have written some rows.
             Self::Backup(_) => false,
             Self::DeleteRange(error) => error.is_surely_not_done(),
-            // A transfer that ends as unavailable may have moved the leadership to a third node.
+            // A transfer that fails as unavailable may have moved the leadership to a third node.
             Self::Transfer(error) => {
                 !matches!(error, TransferError::OutcomeUnknown(_) | TransferError::Unavailable(_))
             }

@@ -1,4 +1,7 @@
-//! Backups: one state of a running cluster, across all shards, in a directory of files.
+//! Online backup and restore.
+//!
+//! A backup is a consistent snapshot of a running cluster, across all shards, stored as a directory of files.
+//! `create` makes one, `verify` checks its checksums, and `restore` loads it into a cluster of any size.
 //!
 //! ```no_run
 //! use floe::backup::{self, Options};
@@ -8,7 +11,8 @@
 //! # Ok::<(), floe::Error>(())
 //! ```
 //!
-//! These calls wait on their thread, for minutes or hours. With TLS they need the role `admin` on all keys.
+//! These functions block the calling thread, possibly for hours, and report progress through a callback. With TLS,
+//! the client needs the `admin` role on all keys.
 
 mod copy;
 mod files;
@@ -34,22 +38,23 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fmt, io};
 
-/// The pause before a call is made again. It grows with the time for which the call has failed.
+/// The minimum delay before a retry. The delay grows with the time for which the call has been failing.
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 
-/// What is copied, and how.
+/// Options for a backup or a restore.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// Only these keys. Default: all, which for a restore is all that the backup has.
+    /// Limits the operation to these keys. The default is all keys, which for a restore means everything in the
+    /// backup.
     pub range: KeyRange,
-    /// How long a node or a shard may be away before the call fails. Default: an hour.
+    /// How long a node or a shard may be unavailable before the call fails. The default is one hour.
     pub patience: Duration,
-    /// A restore goes on after a break: it accepts rows in the cluster that the backup has, too. A backup always goes
-    /// on.
+    /// Resumes an interrupted restore: the cluster may already have rows in the range, as long as they match the
+    /// backup. This has no effect on backups, which always resume.
     pub resume: bool,
-    /// A restore doesn't set the backup's TTLs. The cluster's own rules still apply to the restored rows.
+    /// Makes a restore skip the backup's TTL rules. The cluster's own rules still apply to the restored rows.
     pub without_ttls: bool,
 }
 
@@ -64,28 +69,30 @@ impl Default for Options {
     }
 }
 
-/// How far a call is. It is told several times per second, and is also the call's result.
+/// The progress of a backup, verification or restore. It is passed to the callback several times per second, and
+/// its final value is the call's result.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {
-    /// What is being done, such as "copying". The counts begin anew with each stage.
+    /// The current stage, such as "copying". The counters restart with each stage.
     pub stage: &'static str,
-    /// Files that are done. Each has the rows of one shard.
+    /// The number of files completed. Each file holds the rows of one shard.
     pub files: usize,
-    /// Files in all.
+    /// The total number of files.
     pub files_total: usize,
-    /// Rows so far.
+    /// The number of rows processed so far.
     pub rows: u64,
-    /// Why nothing moves at the moment.
+    /// The reason the operation is currently stalled, if it is.
     pub waits_for: Option<String>,
-    /// The pins that the cluster has refused in a restore, each with the reason.
+    /// The pins that the cluster rejected during a restore, each with the reason.
     pub refused_pins: Vec<String>,
-    /// The moment whose state the backup holds, in seconds since 1970, by the clock of the machine that made it.
-    /// `None` before the snapshot is taken, and for a backup of release 0.3.0.
+    /// The time of the backup's snapshot, in seconds since the Unix epoch, according to the clock of the machine
+    /// that ran the backup. It is `None` before the snapshot is taken, and for backups made by release 0.3.0.
     pub taken_at: Option<u64>,
-    /// Whether [`create`] goes on with an earlier call's backup. That lacks what was written since `taken_at`.
+    /// Whether [`create`] resumed a backup started by an earlier call. Such a backup lacks the writes made since
+    /// `taken_at`.
     pub is_resumed: bool,
-    /// What an operator should know although the call goes on. New ones are added at the end.
+    /// Warnings for the operator that did not stop the operation. New warnings are appended.
     pub warnings: Vec<String>,
 }
 
@@ -96,19 +103,19 @@ impl fmt::Display for Progress {
     }
 }
 
-/// Why a backup or a restore isn't complete.
+/// The reason a backup or a restore did not complete.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// A file can't be read or written.
+    /// A file cannot be read or written.
     #[error("{}: {source}", path.display())]
     File {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// A file of the backup isn't what was written.
+    /// A file in the backup is corrupt.
     #[error("{} is damaged: {why}; use another copy of the backup", path.display())]
     Damaged {
         /// The file.
@@ -116,44 +123,45 @@ pub enum BackupError {
         /// What is wrong with it.
         why: String,
     },
-    /// The directory doesn't suit the call. Nothing was changed.
+    /// The directory is unsuitable, for example because it is not empty or holds no backup. Nothing was changed.
     #[error("{} {why}", dir.display())]
     Directory {
         /// The directory.
         dir: PathBuf,
-        /// What it holds, and what to do.
+        /// What the directory contains, and what to do.
         why: &'static str,
     },
-    /// This node no longer serves its part of the backup's state. A backup begins anew then, and fails only when that
-    /// has happened five times.
+    /// This node no longer serves its part of the backup's snapshot. The backup restarts with a new snapshot when
+    /// this happens, and returns this error only after five attempts.
     #[error("node {} is away, or has lost its part of the snapshot; `floe status` and its log say why", .0.0)]
     CheckpointLost(NodeId),
-    /// The cluster has this row where the restore would write. Nothing was changed.
+    /// The range to be restored is not empty: the cluster has a row with this key. Nothing was changed.
     #[error("the cluster already has the row \"{}\": restore into an empty range, or resume", escape(.0))]
     NotEmpty(Bytes),
-    /// A restore was to go on, but this row in the cluster isn't the backup's. Nothing was changed.
+    /// The restore cannot be resumed, because the cluster's row with this key does not match the backup. Nothing
+    /// was changed.
     #[error("the cluster's row \"{}\" isn't from this backup: restore into an empty range", escape(.0))]
     ForeignRow(Bytes),
-    /// A restore was asked for these keys only, and the backup has none of them. Nothing was changed.
+    /// The restore was limited to this range, but the backup has no rows in it. Nothing was changed.
     #[error("the backup has no row in {}, so nothing is restored: check the prefix", keys_of(.0))]
     NoRows(KeyRange),
-    /// The cluster can't be read.
+    /// Reading from the cluster failed.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The cluster can't be written.
+    /// Writing to the cluster failed.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// The cluster doesn't tell or change its ranges.
+    /// An administrative call failed, such as listing or splitting the cluster's ranges.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
 }
 
 impl BackupError {
-    /// Whether the call may go on later although nobody changes anything. A restore needs [`Options::resume`] then.
+    /// Whether a later attempt may succeed without operator action. To retry a restore, set [`Options::resume`].
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Read(error) => error.is_retryable(),
-            // To write a row of the backup twice does no harm.
+            // An unknown outcome is safe to retry, because writing a row from the backup twice is harmless.
             Self::Write(error) => error.is_retryable() || matches!(error, WriteError::OutcomeUnknown(_)),
             Self::Cluster(error) => error.is_retryable(),
             Self::File { .. }
@@ -178,7 +186,7 @@ fn keys_of(range: &KeyRange) -> String {
     }
 }
 
-/// Tells a caller of progress, and waits for a cluster that is away.
+/// Reports progress to the caller, and retries calls while the cluster is unavailable.
 struct Reporter<'a> {
     progress: Progress,
     tell: &'a mut dyn FnMut(&Progress),
@@ -213,7 +221,8 @@ impl<'a> Reporter<'a> {
         self.add(0, 0);
     }
 
-    /// Makes a call until it succeeds, can't succeed, or has used up the patience.
+    /// Repeats `call` with backoff until it succeeds, fails permanently, or has been failing for longer than
+    /// `patience`.
     fn retry<T, E: Into<BackupError>>(
         &mut self,
         mut call: impl FnMut() -> Result<T, E>,

@@ -1,8 +1,9 @@
-//! The settings of a node, with their defaults and bounds.
+//! A node's settings, with their defaults and bounds.
 //!
-//! [`Config`] has the settings that programs set as fields. It is released, and programs may build it by a literal, so
-//! it gets no further fields. [`Settings`] wraps it and reaches all settings by name, through the one `table`. That is
-//! also why [`Config::tls`] returns [`Settings`].
+//! [`Config`] exposes settings as struct fields. It is part of the released API, and applications may construct it
+//! with a struct literal, so no fields can be added to it. [`Settings`] wraps a `Config`, holds all newer settings,
+//! and provides access to every setting by name through `table`. This is also why [`Config::tls`] returns
+//! [`Settings`].
 
 mod boundaries;
 pub(crate) mod budgets;
@@ -26,21 +27,22 @@ use floe_shard::NodeId;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// One node of a cluster and where it listens.
+/// The id and address of a cluster node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// The node.
+    /// The node's id.
     pub node: NodeId,
-    /// `host:port`. Names are resolved when a connection is made.
+    /// The node's address, as `host:port`. Host names are resolved each time a connection is made.
     pub address: String,
 }
 
-/// Where the shards' state is kept.
+/// The built-in store that holds the shards' state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Store {
-    /// In memory, saved whole from time to time. For tests, and for states that are small against the memory.
+    /// Keeps all rows in memory and periodically saves a full snapshot. Use it for tests, or when the data is small
+    /// compared with the available memory.
     Memory,
-    /// In tables on disk, with recent writes in memory.
+    /// Keeps rows in an LSM tree: SSTables on disk, with recent writes in memory.
     Lsm(LsmSettings),
 }
 
@@ -50,84 +52,96 @@ impl Default for Store {
     }
 }
 
-/// Settings of a node. Start from [`Config::embedded`], [`Config::joining`] or [`Config::member`].
-/// [`crate::Engine::open`] checks every bound and names the field that breaks one. [`Settings`] has further
-/// settings, of batching and compaction.
+/// The configuration of a node. Start from [`Config::embedded`], [`Config::joining`] or [`Config::member`], and
+/// change fields as needed.
+///
+/// [`crate::Engine::open`] validates the configuration and names any invalid field. [`Settings`] has additional
+/// settings, for example for batching and compaction.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The cluster's id: any number. Nodes of different clusters refuse each other.
+    /// The cluster's id, which can be any number. Nodes with different cluster ids reject each other's connections.
     pub cluster: u128,
-    /// This node's id, above 0.
+    /// This node's id. It must be greater than 0.
     pub node: NodeId,
-    /// The data directory; created if it is missing. Only one process at a time can use it.
+    /// The data directory, which is created if it is missing. Only one process can use it at a time.
     pub dir: PathBuf,
-    /// The nodes that found the cluster together, this one included; empty for a node that founds alone. The nodes must
-    /// be the same at every start; their addresses may change. Members with the number 0 are addresses to join at: see
-    /// [`Config::joining`].
+    /// The nodes that bootstrap the cluster together, including this one, or empty if this node bootstraps it
+    /// alone. The ids must be the same on every start, but the addresses may change. Entries with id 0 are join
+    /// addresses (see [`Config::joining`]).
     pub members: Vec<Member>,
-    /// Where to listen, `host:port`, if not at this node's address in `members`. A node without `members` has a port
-    /// only if this is set; others can join it then.
+    /// The `host:port` to listen on, if it differs from this node's address in `members`. A node without `members`
+    /// listens only if this is set, and other nodes can then join it.
     pub listen: Option<String>,
-    /// Where the shards' state is kept; the same at each start of a node. Default [`Store::Lsm`].
+    /// The store for the shards' state. It cannot change after the node's first start. The default is
+    /// [`Store::Lsm`].
     pub store: Store,
-    /// The I/O backend of the cores. Default [`Driver::Ring`], which falls back to epoll.
+    /// The I/O backend of the cores. The default is [`Driver::Ring`], which uses io_uring and falls back to epoll.
     pub driver: Driver,
-    /// Threads that own shards. May change between starts. Default 1. [`Settings::set`] also takes `auto`: one for
-    /// each processor that the process may use.
+    /// The number of threads that own shards. It may change between starts. The default is 1. [`Settings::set`]
+    /// also accepts `auto`, which means one per CPU available to the process.
     pub cores: u16,
-    /// Shards into which the key space is split evenly when the cluster first starts; the same on all
-    /// nodes and at every start. Default 1.
+    /// The number of shards into which the key space is evenly divided when the cluster is bootstrapped. It must be
+    /// the same on all nodes and on every start. The default is 1.
     pub shards: u32,
-    /// Replicas that a shard begins with, at most the number of nodes; the same on all nodes and at every start.
-    /// Default 3.
+    /// The initial number of replicas per shard, capped at the number of nodes. It must be the same on all nodes
+    /// and on every start. The default is 3.
     pub replication: usize,
-    /// Pin each core's thread to one of the processors that the opening thread may use, in their order. Default off.
+    /// Whether to pin each core's thread to a CPU. CPUs are taken in order from the affinity mask of the thread
+    /// that opens the node. Off by default.
     pub pin_cores: bool,
-    /// How long a core spins before it sleeps. Spinning wakes it within 5 us instead of 25-55 us, but keeps a processor
-    /// busy. Default 0.
+    /// How long an idle core busy-polls before it sleeps. A spinning core reacts within 5 µs instead of 25 to 55
+    /// µs, but keeps a CPU busy. The default is 0.
     pub spin_before_park: Duration,
-    /// Lower bound of the randomized election timeout. Default 150 ms.
+    /// The lower bound of the randomized election timeout. The default is 150 ms.
     pub election_timeout_min: Duration,
-    /// Upper bound of the randomized election timeout. Default 300 ms.
+    /// The upper bound of the randomized election timeout. The default is 300 ms.
     pub election_timeout_max: Duration,
-    /// Time between two heartbeats of a core. Default 30 ms; below half of `election_timeout_min`.
+    /// The interval between a core's heartbeats. It must be less than half of `election_timeout_min`. The default
+    /// is 30 ms.
     pub heartbeat_interval: Duration,
-    /// Within this time, and 1 s at most, followers learn of the last commit of a shard that has become idle. A shard
-    /// with a member on an older release stops its heartbeats after this long without use. Default 1 s; `Duration::MAX`
-    /// = never.
+    /// When a shard becomes idle, its followers learn of the last commit within this time, or within 1 s if that is
+    /// shorter. A shard with a member on an older release has per-shard heartbeats, and stops sending them after
+    /// being idle for this long; `Duration::MAX` means never. The default is 1 s.
     pub quiet_after: Duration,
-    /// Whether to read under leader leases: on the caller's own thread, without a network round trip. Without leases,
-    /// each batch of reads takes one ReadIndex round. Turn leases off where machines may be suspended, because their
-    /// clocks stop meanwhile, or where hardware clocks run more than 1 % apart. Default on.
+    /// Whether leaders serve reads under a lease, on the caller's thread and without a network round trip. Without
+    /// leases, each batch of reads needs one ReadIndex round. On by default.
+    ///
+    /// Turn leases off if machines may be suspended, because their clocks stop during the suspension, or if the
+    /// rates of their hardware clocks differ by more than 1 %.
     pub leases: bool,
-    /// Timeout of calls that don't set their own. Default 10 s.
+    /// The timeout for calls that do not set their own. The default is 10 s.
     pub timeout: Duration,
-    /// Requests under way per core; further ones are refused as `Busy`. Default 65,536.
+    /// The maximum number of in-flight requests per core. Further requests are rejected as `Busy`. The default is
+    /// 65,536.
     pub requests_max: usize,
-    /// Remote clients at once; further ones are refused. Each takes a file descriptor. Default 128.
+    /// The maximum number of connected remote clients. Further connections are rejected. Each client uses a file
+    /// descriptor. The default is 128.
     pub clients_max: usize,
-    /// Bytes that may wait to be sent to one core of another node. Frames beyond that are dropped, and Raft sends
-    /// again. Default 64 MiB.
+    /// The maximum number of bytes queued for one core of another node. Frames beyond this limit are dropped, and
+    /// Raft retransmits them. The default is 64 MiB.
     pub send_queue_bytes_max: usize,
-    /// Bytes of log after which a shard flushes its state. 0 = by need: when its memtable is large, when memory is
-    /// short, or when it keeps an old part of the log. Other bounds then take this one for 4 MiB. Default 0.
+    /// The size of Raft log at which a shard flushes its state. With the default of 0, a shard flushes on demand
+    /// instead: when its memtable is large, when memory is short, or when it pins an old part of the WAL. Limits
+    /// that are derived from this setting then assume 4 MiB.
     pub flush_log_bytes: usize,
-    /// Size of a shard's in-memory log above which slow followers must catch up by a snapshot. A log that is smaller
-    /// than half of the shard's state is still kept for them. A large shard flushes when its log has reached half of
-    /// its state, or this size. Default 128 MiB.
+    /// The size of a shard's in-memory Raft log above which slow followers must catch up from a snapshot. The log
+    /// is still kept for them while it is smaller than half of the shard's state. A large shard flushes when its
+    /// log reaches half of its state or this size. The default is 128 MiB.
     pub log_bytes_max: usize,
-    /// Memory for the logs of all shards of this node; each core has an equal part, and borrows what the
-    /// others leave. At half of it, replication to slow
-    /// followers is throttled, and the entries that only they need are dropped: they catch up by a snapshot. When it is
-    /// used up, writes are refused as [`BusyReason::LogMemory`](crate::BusyReason). At least twice `flush_log_bytes`
-    /// per core. Default 512 MiB.
+    /// The memory budget for the Raft logs of all shards on this node. Each core has an equal share and can borrow
+    /// what the other cores are not using. It must be at least twice `flush_log_bytes` per core. The default is 512
+    /// MiB.
+    ///
+    /// When half of the budget is in use, replication to slow followers is throttled and entries that only they
+    /// need are dropped, so they catch up from a snapshot. When all of it is in use, writes are rejected with
+    /// [`BusyReason::LogMemory`](crate::BusyReason).
     pub log_memory_bytes: usize,
     /// Settings of the write-ahead log.
     pub wal: WalSettings,
 }
 
 impl Config {
-    /// A single node that needs nothing but a directory.
+    /// The default configuration: a standalone node that needs only a data directory and opens no port.
     pub fn embedded(dir: impl Into<PathBuf>) -> Self {
         Self {
             cluster: 1,
@@ -158,16 +172,18 @@ impl Config {
         }
     }
 
-    /// A member of a cluster.
+    /// The configuration of the node with id `node`, which bootstraps a cluster together with the other `members`.
     pub fn member(dir: impl Into<PathBuf>, node: NodeId, members: Vec<Member>) -> Self {
         Self { node, members, ..Self::embedded(dir) }
     }
 
-    /// A node that joins a running cluster. It listens at `listen`, and `addresses` are those of one or more of the
-    /// cluster's nodes. The cluster gives the node its `node`, `cluster` and `shards`.
+    /// The configuration of a node that listens on `listen` and joins a running cluster. `addresses` are the
+    /// addresses of one or more of the cluster's nodes. The cluster supplies the values of `node`, `cluster` and
+    /// `shards`.
     ///
-    /// Later starts take the same configuration, and don't need `addresses` to answer. Any node of a cluster may be
-    /// started like this. A node that founded alone must be, once others have joined it.
+    /// Use the same configuration on later starts; `addresses` do not need to be reachable then. Any node of a
+    /// cluster may be restarted this way. A node that bootstrapped a cluster alone must be, once other nodes have
+    /// joined it.
     pub fn joining(
         dir: impl Into<PathBuf>,
         listen: impl Into<String>,
@@ -178,23 +194,24 @@ impl Config {
         config
     }
 
-    /// Makes this the configuration of a node that joins at these addresses, in place of its `members`.
+    /// Replaces `members` with these join addresses, so that the node joins a cluster instead of bootstrapping one.
     pub fn join_at(&mut self, addresses: &[impl AsRef<str>]) {
+        // The listen address may come from `members`, so save it before they are replaced.
         self.listen = self.listen_address().map(str::to_owned);
         let seed = |address: &str| Member { node: NodeId(0), address: address.into() };
         self.members = addresses.iter().map(|address| seed(address.as_ref())).collect();
         if self.members.is_empty() {
-            // Without members the node would found a cluster. With this one it is refused.
+            // With no members, the node would bootstrap a new cluster. This invalid entry fails validation instead.
             self.members.push(seed(""));
         }
     }
 
-    /// The addresses to join at.
+    /// The join addresses.
     pub(crate) fn seeds(&self) -> impl Iterator<Item = &str> {
         self.members.iter().filter(|member| member.node.0 == 0).map(|member| &*member.address)
     }
 
-    /// The members with numbers.
+    /// The members that have node ids, that is, the founders.
     pub(crate) fn listed(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| member.node.0 > 0)
     }
@@ -203,20 +220,20 @@ impl Config {
         !self.members.is_empty() && self.listed().next().is_none()
     }
 
-    /// Checks every bound.
+    /// Validates the configuration without opening a node.
     ///
     /// # Errors
-    /// Names the first field that breaks its bound, and the bound.
+    /// The error names the first invalid field and the bound that it violates.
     pub fn validate(&self) -> Result<(), ConfigError> {
         Settings::from(self.clone()).validate()
     }
 
-    /// The least size at which a shard flushes.
+    /// The smallest Raft log size at which a shard flushes.
     pub(crate) fn flush_bytes_min(&self) -> usize {
         floe_shard::ShardConfig::flush_bytes_min(self.flush_log_bytes)
     }
 
-    /// Checks the rules that the bounds in the table can't state.
+    /// Checks the rules that cannot be expressed as simple bounds in the settings table.
     fn validate_relations(&self) -> Result<(), ConfigError> {
         let check = |field, ok: bool, reason: &str| {
             if ok { Ok(()) } else { Err(ConfigError { field, reason: reason.into() }) }
@@ -232,6 +249,7 @@ impl Config {
             self.log_memory_bytes / usize::from(self.cores) / 2 >= self.flush_bytes_min(),
             "must be at least twice flush_log_bytes for each core, or 8 MiB if that is 0",
         )?;
+
         check(
             "wal.segment_bytes_min",
             self.wal.segment_bytes_min.is_multiple_of(4096),
@@ -257,6 +275,7 @@ impl Config {
             self.wal.stuck_after.is_none_or(|after| after >= self.heartbeat_interval),
             "must be at least heartbeat_interval: otherwise leaders step down because of slow writes",
         )?;
+
         check("listen", self.listen.as_deref().is_none_or(has_port), "must be host:port")?;
         if !self.is_joining() {
             return self.validate_members();
@@ -307,13 +326,13 @@ impl Config {
         Ok(())
     }
 
-    /// Where this node listens, if it has a port: for other nodes and for clients.
+    /// The address on which this node listens for peers and clients, if any.
     pub fn listen_address(&self) -> Option<&str> {
         let own = self.members.iter().find(|member| member.node == self.node);
         self.listen.as_deref().or(own.map(|own| &*own.address))
     }
 
-    /// The settings that the shards are made from.
+    /// The parameters from which the cluster's initial shards are created.
     pub(crate) fn founding(&self) -> Founding {
         let mut members: Vec<_> = self.members.iter().map(|member| member.node).collect();
         if members.is_empty() {

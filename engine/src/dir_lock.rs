@@ -1,4 +1,4 @@
-//! The lock that keeps a second process out of a data directory.
+//! The file lock that prevents two processes from using the same data directory.
 
 use crate::error::OpenError;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -8,22 +8,24 @@ use std::thread;
 use std::time::Duration;
 
 pub(crate) const LOCK: &str = "LOCK";
-/// A process that was killed keeps its locks until the system has ended its writes and freed its memory.
+/// Locking is retried, because a killed process keeps its locks until the kernel has completed its writes and freed
+/// its memory.
 const TRIES: u32 = 100;
 const PAUSE: Duration = Duration::from_millis(30);
 
-/// A directory's locked file. To close it isn't enough: a child process that another thread is starting has a copy of
-/// every descriptor for a moment, and the lock lasts as long as any copy.
+/// Holds a directory's lock, and explicitly unlocks it when dropped. Closing the file is not enough: a child
+/// process that another thread is spawning briefly has a copy of every descriptor, and the lock lasts as long as
+/// any copy.
 pub(crate) struct DirLock(File);
 
 impl Drop for DirLock {
     fn drop(&mut self) {
-        // After a failure the lock still ends with the last copy.
+        // If this fails, the lock is still released when the last copy of the descriptor is closed.
         let _ = self.0.unlock();
     }
 }
 
-/// Takes the directory's lock, which the system drops with the process.
+/// Creates the directory if necessary and locks it. The kernel releases the lock if the process dies.
 pub(crate) fn lock_dir(dir: &Path) -> Result<DirLock, OpenError> {
     let fail = |source| OpenError::Dir { dir: dir.to_owned(), source };
     fs::create_dir_all(dir).map_err(fail)?;
@@ -33,15 +35,17 @@ pub(crate) fn lock_dir(dir: &Path) -> Result<DirLock, OpenError> {
     if let Some(holder) = lock_or_holder(&path, || file.try_lock()).map_err(fail)? {
         return Err(OpenError::Locked { dir: dir.to_owned(), holder });
     }
+
     file.set_len(0).map_err(fail)?;
     match writeln!(file, "process {}", std::process::id()) {
-        // The number only tells others who holds the lock, so a full disk doesn't matter here.
+        // The process id is only used in other processes' error messages, so a full disk is harmless here.
         Err(error) if error.kind() != ErrorKind::StorageFull => Err(fail(error)),
         _ => Ok(DirLock(file)),
     }
 }
 
-/// Tries to lock the file at `path` for three seconds. Returns who holds it, if somebody else still does.
+/// Tries for three seconds to lock the file at `path`. Returns `None` on success, or else a description of the
+/// holder.
 pub(crate) fn lock_or_holder(
     path: &Path,
     mut try_lock: impl FnMut() -> Result<(), TryLockError>,

@@ -1,5 +1,11 @@
-//! Runs [`RoutedRequest`]s. The thread that brings an answer sends the next copy, so a call goes on whether or not its
-//! caller waits for it. Copies that have to pause are sent by one thread per process, which ends when there are none.
+//! Drives [`RoutedRequest`]s to completion, for both embedded and remote clients.
+//!
+//! `RoutedRequest` decides where to send a request and whether to retry it. This module supplies the clock, the
+//! timers and the I/O. Retries are driven by callbacks: the thread that delivers a response also sends the next
+//! attempt, so a call makes progress whether or not its future is polled. For example, if a shard has split and
+//! rejects a write, the core that delivers the rejection reroutes the write to the new shard.
+//!
+//! Attempts that need a backoff are sent by one timer thread per process, which exits when it has no more timers.
 
 pub(crate) mod change;
 
@@ -18,29 +24,30 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Where a caller's requests go: a node's mailboxes, or a remote client's connections.
+/// The destination of a caller's requests: a node's mailboxes, or a remote client's connections.
 pub(crate) trait RequestSink: Send + Sync + 'static {
-    /// Whether a request that is aimed at a gap waits for [`RequestSink::look_up`]. A node's routing table fills its
-    /// gaps by itself.
+    /// Whether a request whose key falls in a gap of the routing table must wait for [`RequestSink::look_up`]. This
+    /// is false on a node, whose routing table fills its gaps automatically.
     const LOOKS_UP: bool = false;
 
     fn routing_table(&self) -> &RoutingTable;
-    /// Sends one copy. Its answer goes into the slot.
+    /// Sends one attempt. The response is delivered to `slot`, unless the request is rejected immediately.
     fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal>;
-    /// [`RequestSink::send`] with a slot that also gets a refusal that comes at once.
+    /// Like [`RequestSink::send`], but also delivers an immediate rejection to the slot.
     fn ask(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) {
         self.send(request, deadline, slot.clone())
             .unwrap_or_else(|refusal| slot.answer(Reply::Refused(refusal)));
     }
-    /// Has the routing table learn what a node knows of the ranges at `position`. The slot then gets [`Reply::Done`],
-    /// or else a refusal. A request of `bytes` waits for that.
+    /// Asks a node for the ranges at `position` and adds them to the routing table. The slot then receives
+    /// [`Reply::Done`] or a rejection. `bytes` is the size of the request that is waiting for the lookup.
     fn look_up(&self, _: Position, _bytes: usize, _deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
         slot.answer(Reply::Done);
         Ok(())
     }
 }
 
-/// Sends a routed request's first copy. `done` gets the outcome, unless that copy is refused at once.
+/// Sends the first attempt of a request. `done` receives the final outcome, unless this function returns an error
+/// because the attempt was rejected immediately.
 pub(crate) fn start(
     sink: &Arc<impl RequestSink>,
     routed_request: RoutedRequest,
@@ -57,15 +64,17 @@ impl<W: RequestSink> Rerouter for W {
     }
 }
 
+/// A call in progress. It is owned by whichever slot or timer will advance it next.
 struct Run<W, F> {
-    /// Weak, because a sink holds the slots of its requests.
+    /// Weak to avoid a reference cycle, because a sink holds the slots of its requests.
     sink: Weak<W>,
     routed_request: RoutedRequest,
     done: F,
 }
 
 impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> Run<W, F> {
-    /// Sends the next copy, or looks its range up first. A refusal comes with the slot that would have got the answer.
+    /// Sends the next attempt, or first looks up its range. An immediate rejection is returned together with the
+    /// slot that owns the call.
     fn send(self, sink: &W) -> Result<(), (Refusal, Arc<Slot>)> {
         if W::LOOKS_UP
             && let Some(position) = self.routed_request.position_in_gap()
@@ -74,6 +83,7 @@ impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> Run<W, F> {
             let slot = Slot::calling(Box::new(|answer| self.on_lookup(answer)));
             return sink.look_up(position, bytes, deadline, slot.clone()).map_err(|refusal| (refusal, slot));
         }
+
         let (request, deadline) = self.routed_request.copy(clock::now);
         let slot = Slot::calling(Box::new(|answer| self.on_answer(answer)));
         sink.send(request, deadline, slot.clone()).map_err(|refusal| (refusal, slot))
@@ -95,14 +105,15 @@ impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> Run<W, F> {
             && let Reply::Refused(Refusal::NoSuchShard { .. }) = answer
             && let Some(position) = self.routed_request.position()
         {
-            // The shard may be gone since before the node's start. A later copy goes by what this brings.
+            // The shard may have been removed before the node started. Refresh the route in the background, so that
+            // a later attempt can use it.
             _ = sink.look_up(position, 0, self.routed_request.deadline(), Slot::new());
         }
         let next = self.routed_request.on_answer(clock::now(), answer, sink.routing_table());
         self.go_on(next);
     }
 
-    /// Sends the next copy after a pause, or ends the call.
+    /// Sends the next attempt after the given delay, or finishes the call with the given reply.
     fn go_on(self, next: Result<Nanos, Reply>) {
         match next {
             Ok(0) => self.send_again(),
@@ -130,16 +141,16 @@ impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> Run<W, F> {
 
     fn end(self, answer: Reply) {
         let answer = self.routed_request.end_with(answer);
-        // The write's number is free before its caller can begin the next one.
+        // Release the write's sequence number before the caller can start its next write.
         drop(self.routed_request);
         (self.done)(answer);
     }
 }
 
-/// A sink with this process's clocks, as transactions need it.
+/// Combines a sink with this process's clocks to implement `Port`, which transactions use.
 pub(crate) struct SinkPort<S>(pub(crate) Arc<S>);
 
-/// A slot that gets the refusal, too, if there is one at once.
+/// Calls `send` with a new slot, and delivers an immediate rejection to that slot too.
 fn begin(deadline: Nanos, send: impl FnOnce(Arc<Slot>) -> Result<(), Refusal>) -> Wait {
     let slot = Slot::new();
     send(slot.clone()).unwrap_or_else(|refusal| slot.answer(Reply::Refused(refusal)));
@@ -189,19 +200,22 @@ struct Timers {
 
 type Due = Vec<Box<dyn FnOnce() + Send>>;
 
-/// How long the timers' thread outlasts its last timer, so that a stream of short pauses starts only one thread.
+/// How long the timer thread stays alive after its last timer, so that a series of short backoffs reuses one
+/// thread.
 const LINGER: Duration = Duration::from_millis(100);
 
 static TIMERS: Mutex<Timers> = Mutex::new(Timers { due: BTreeMap::new(), has_thread: false });
 static CHANGED: Condvar = Condvar::new();
 
-/// What is called at this time. The timers' thread looks at it once it is unlocked.
+/// Returns the locked list of callbacks to run at time `at`, for the caller to add to. The timer thread cannot see
+/// the list until the guard is dropped.
 fn alarm(at: Nanos) -> std::io::Result<MappedMutexGuard<'static, Due>> {
     let mut timers = TIMERS.lock();
     if !timers.has_thread {
         std::thread::Builder::new().name("floe-retry".into()).spawn(serve_timers)?;
         timers.has_thread = true;
     }
+    // Wake the thread only if this timer is earlier than the one it is waiting for.
     if timers.due.first_key_value().is_none_or(|(first, _)| at < *first) {
         CHANGED.notify_one();
     }
@@ -214,6 +228,7 @@ fn serve_timers() {
         match first.key().saturating_sub(clock::now()) {
             0 => {
                 let due = first.remove();
+                // Run the callbacks without the lock, because they may set new timers.
                 MutexGuard::unlocked(&mut timers, || due.into_iter().for_each(|send| send()));
                 if timers.due.is_empty() {
                     CHANGED.wait_for(&mut timers, LINGER);

@@ -1,4 +1,16 @@
-//! A node: opens its directory, runs its cores, hands out clients.
+//! `Engine` is a running node. It owns the node's threads and its data directory, and creates embedded clients.
+//!
+//! `Engine::open_locked` starts a node in these steps:
+//!
+//! 1. Resolve and validate the settings, lock the directory, and bind the listen address.
+//! 2. Determine the node's id and cluster, joining a cluster if necessary (`entry`).
+//! 3. Start one thread per core (`parts`), and wait until each has recovered its replicas from disk.
+//! 4. Start transactions, connect to peers, accept connections, and start the background threads
+//!    (`registry_watcher`, `row_scrub`).
+//!
+//! Two orderings matter. Connections to the cores are made only after recovery, because the handshake carries the
+//! node's identity, which must be durable first. And `Engine::stop` releases the directory lock last, so that the
+//! next process cannot open the directory while this one still writes to it.
 
 mod builder;
 mod checkpoint_files;
@@ -59,15 +71,16 @@ pub struct Engine {
     report: StartReport,
     bound: Option<SocketAddr>,
     local: Arc<LocalNode>,
-    /// Serves remote clients, from when the node has started until it stops.
+    /// Serves remote clients. It is set from the end of startup until the node stops.
     gateway: Mutex<Option<Arc<Gateway>>>,
-    /// Does the background work of the durable stores. It outlives the cores.
+    /// Owns the background threads of the durable stores. It outlives the cores.
     janitor: Mutex<Option<Janitor>>,
-    /// Locked while the node stops, so that everybody who stops it waits until it has. Nobody else needs this lock.
+    /// Held for the whole shutdown, so that concurrent callers of `stop` all wait for it. Nothing else takes this
+    /// lock.
     running: Mutex<Running>,
 }
 
-/// Parts that end when the node stops.
+/// The threads and resources that are released when the node stops.
 #[derive(Default)]
 struct Running {
     threads: Vec<JoinHandle<()>>,
@@ -75,63 +88,66 @@ struct Running {
     peer_prober: Option<PeerProber>,
     registry_watcher: Option<RegistryWatcher>,
     row_scrub: Option<Sender<()>>,
-    /// Watches the free space of the disk.
+    /// Monitors free disk space.
     disk_watch: Option<space::Watch>,
-    /// Held until the cores are gone.
+    /// Held until the cores have exited.
     lock: Option<DirLock>,
 }
 
 impl Engine {
-    /// Begins to configure a node whose data is in `dir`. The directory is created if it is missing.
+    /// Returns a builder for a node with the data directory `dir`. Opening the node creates the directory if
+    /// necessary.
     pub fn builder(dir: impl Into<PathBuf>) -> EngineBuilder {
         Config::embedded(dir).into()
     }
 
-    /// Opens a node: alone with [`Config::embedded`], or in a cluster with [`Config::joining`] or [`Config::member`].
-    /// [`Engine::builder`] does the same, and all that the other `open` functions do.
+    /// Opens a node, either standalone with [`Config::embedded`], or in a cluster with [`Config::joining`] or
+    /// [`Config::member`]. [`Engine::builder`] covers this and all the other `open` functions.
     ///
-    /// Returns when recovery is done. Leaders may still have to be elected, and requests wait for them up to their
-    /// deadline. In a new cluster they also wait until all of its `members` have run once: see [`Engine::notice`].
+    /// Returns when the node has recovered its data. Leaders may not have been elected yet, in which case requests
+    /// wait for them until their deadline. In a new cluster, requests also wait until every node in `members` has
+    /// started once (see [`Engine::notice`]).
     ///
     /// # Errors
-    /// Says which setting, file or port is the reason, and what to do.
+    /// The error names the setting, file or port that caused the failure, and says what to do.
     pub fn open(config: Config) -> Result<Self, OpenError> {
         Self::open_tuned(config.into())
     }
 
-    /// [`Engine::open`] with a state machine of your own, which takes the place of `config.store`. One extra machine is
-    /// made to ask it for its [kind](floe_shard::StateMachine::kind_name), and dropped.
+    /// Like [`Engine::open`], but with a custom state machine instead of `config.store`. The factory is called one
+    /// extra time to get the machine's [kind](floe_shard::StateMachine::kind_name), and that instance is dropped.
     ///
     /// # Errors
-    /// As [`Engine::open`].
+    /// The same as for [`Engine::open`].
     pub fn open_with(config: Config, machines: MachineFactory) -> Result<Self, OpenError> {
         Self::open_tuned_with(config.into(), machines)
     }
 
-    /// [`Engine::open`] with all [`Settings`], also those that [`Config`] has no field for.
+    /// Like [`Engine::open`], but takes [`Settings`], which include the settings that [`Config`] has no field for.
     ///
     /// # Errors
-    /// As [`Engine::open`].
+    /// The same as for [`Engine::open`].
     pub fn open_tuned(settings: Settings) -> Result<Self, OpenError> {
         Self::open_locked(settings, None)
     }
 
-    /// [`Engine::open_with`] with all [`Settings`].
+    /// Like [`Engine::open_with`], but takes [`Settings`].
     ///
     /// # Errors
-    /// As [`Engine::open`].
+    /// The same as for [`Engine::open`].
     pub fn open_tuned_with(settings: Settings, machines: MachineFactory) -> Result<Self, OpenError> {
         Self::open_locked(settings, Some(machines))
     }
 
-    /// Clears the mark that an earlier release put on a directory which it took for an outdated copy. Such a release
-    /// also marked a healthy node that had got another node's address. Returns whether there was such a mark. A mark
-    /// made by this release stays.
+    /// Clears the flag with which an earlier release marked a directory as an outdated copy, and returns whether
+    /// the flag was set. Those releases could also flag a healthy node that had been given another node's address.
+    /// A flag set by this release is not cleared.
     ///
-    /// Open the node afterwards while all other nodes run: one that knows a later start refuses a true copy again.
+    /// Afterwards, open the node while all other nodes are running. If the directory really is an outdated copy, a
+    /// peer that has seen a later start of this node will reject it again.
     ///
     /// # Errors
-    /// A node runs on the directory, or `peers.floe` can't be read or written.
+    /// Fails if a node is running on the directory, or if `peers.floe` cannot be read or written.
     pub fn recheck_directory(dir: impl AsRef<Path>) -> Result<bool, OpenError> {
         let _lock = lock_dir(dir.as_ref())?;
         Ok(PeerStores::recheck(dir.as_ref()).map_err(Failure::Boot)?)
@@ -142,23 +158,28 @@ impl Engine {
         fit::resolve_budgets(&mut settings);
         settings.validate()?;
         settings.config.clients_max = open_files::clients_served(&settings.config);
+
         let config = &settings.config;
         let driver = driver::choose(settings.named_driver())?;
         let keyring = settings.keyring()?;
         let lock = lock_dir(&config.dir)?;
+        // Free the space that the previous start reserved, so that this start succeeds even on a full disk.
         space::release_spare(&config.dir);
         let listener = listen(config, keyring.as_deref())?;
         let (machines, janitor) = match machines {
             Some(machines) => (machines, None),
             None => own_machines(&settings)?,
         };
+
         let stores = PeerStores::open(&config.dir).map_err(Failure::Boot)?;
+        // A throwaway instance tells us the state machine's kind and capabilities.
         let empty = machines(ShardId(1));
         let kind = empty.kind_name();
         let noted = machine_kind::check_machine(&config.dir, &*empty).map_err(Failure::Boot)?;
         let entry = entry::enter(&mut settings, listener.as_ref(), &*empty, keyring)?;
         drop(empty);
         fit::report(&settings, entry.cluster_state.members().len().saturating_sub(1));
+
         let (config, parts) = (&settings.config, Parts::new(&settings, machines, stores, entry));
         let tuner =
             Arc::new(Tuner::new(&settings, parts.mailboxes.clone(), janitor.as_ref().map(Janitor::stores)));
@@ -167,16 +188,19 @@ impl Engine {
             None => Box::new(Needs::default),
         };
         let disk_watch = space::Watch::start(&config.dir, &parts.disk, needs).map_err(OpenError::Spawn)?;
+
         let (events, arrived) = channel();
         let cores = (0..).zip(fit::pins(config).map_err(OpenError::Spawn)?);
         let threads = cores.map(|(core, pin)| spawn(driver, parts.core(config, core, pin, events.clone())));
         let threads = threads.collect::<io::Result<_>>().map_err(OpenError::Spawn)?;
+        // With only the cores holding senders, `await_start` sees a disconnect if they all exit.
         drop(events);
         let shared = parts.access(config, driver);
 
         let local = Arc::new(LocalNode { tuner, keyring: parts.entry.keyring.clone() });
         let (disk_watch, lock) = (Some(disk_watch), Some(lock));
         let running = Running { threads, disk_watch, lock, ..Running::default() };
+        // Build the engine before waiting for the cores, so that its `Drop` stops them if a later step fails.
         let mut engine = Self {
             shared,
             metrics: parts.metrics.clone(),
@@ -188,19 +212,24 @@ impl Engine {
             janitor: Mutex::new(janitor),
             running: Mutex::new(running),
         };
+
         let started = engine.await_start(&arrived);
+        // Reserve space for the next start, even if this one has failed.
         space::keep_spare(&config.dir);
         engine.report = started?;
+        // The snapshots were restored successfully, which shows that this kind of state machine wrote them.
         if noted == Noted::AfterStart {
             machine_kind::note(&config.dir, kind).map_err(Failure::Boot)?;
         }
+
+        // Only now that all replicas are restored is it known which store files are unused.
         engine.janitor.get_mut().iter().for_each(|janitor| parts.remove_strays(janitor));
         parts.start_transactions(&engine.shared, &engine.report);
         engine.connect(config, listener, parts).map_err(OpenError::Spawn)?;
         Ok(engine)
     }
 
-    /// Connects the node with others, and lets others connect to it. Its identity is durable by now.
+    /// Connects to the node's peers and starts accepting connections. The node's identity must already be durable.
     fn connect(&mut self, config: &Config, listener: Option<TcpListener>, parts: Parts) -> io::Result<()> {
         let Parts { identity, mailboxes, metrics: cores, stores, .. } = parts;
         let (tuner, keyring) = (self.local.tuner.clone(), self.keyring());
@@ -215,6 +244,7 @@ impl Engine {
         for mailbox in &mailboxes {
             mailbox.control(Control::Connect);
         }
+
         let gateway = Gateway::new(
             &own,
             config,
@@ -227,8 +257,9 @@ impl Engine {
         *self.gateway.get_mut() = Some(gateway.clone());
         // A node without an address has no peers, and no replicas to compare its own with.
         let Some(listener) = listener else { return Ok(()) };
-        // The boot record has the directory id by now. Only a node that has just joined has this file.
+        // The boot record now holds the directory id, so the file left by a first join is no longer needed.
         let _ = fs::remove_file(config.dir.join(notes::JOIN.0));
+
         let (cluster_state, client) = (self.shared.cluster_state.clone(), self.client());
         let setup = &cluster_state.setup;
         let known = setup.founding.members.iter().copied().filter(|&node| node != config.node).collect();
@@ -240,6 +271,7 @@ impl Engine {
             Acceptor::start(listener, own, known, mailboxes, Some(gateway.clone()), stores, keyring.clone())?;
         let bound = running.acceptor.insert(acceptor).address();
         self.bound = Some(bound);
+
         let connector = Connector::of_node(keyring);
         running.registry_watcher =
             Some(RegistryWatcher::start(config, &cluster_state, gateway, connector, bound)?);
@@ -248,21 +280,23 @@ impl Engine {
         Ok(())
     }
 
-    /// The driver that this node runs on.
+    /// The I/O driver that this node uses.
     pub fn driver(&self) -> DriverKind {
         self.shared.driver
     }
 
-    /// A client of this node, for any thread and any async runtime.
+    /// Returns an embedded client for this node. It can be used from any thread and with any async runtime.
     pub fn client(&self) -> Client {
         Client::embedded(self.shared.clone(), &self.local, self.local.tuner.timeout())
     }
 
-    /// Changes settings of this node while it runs: all of `changes`, or none. Each is a name and a value, as for
-    /// [`Settings::set`]. Every core takes them with its next turn. They last until the node stops.
+    /// Changes this node's settings at run time. Each change is a name and a value, as for [`Settings::set`], and
+    /// either all changes are applied or none. Every core picks them up in its next event loop iteration. They are
+    /// not persisted, so they last until the node stops.
     ///
-    /// No change breaks a lease or loses a write, and nodes may differ in their settings. But keep each node's
-    /// `heartbeat_interval` below half of every node's `election_timeout_min`, or there are needless elections.
+    /// No change can violate a lease or lose a write, and nodes may have different settings. However, keep each
+    /// node's `heartbeat_interval` below half of every node's `election_timeout_min` to avoid unnecessary
+    /// elections.
     ///
     /// ```no_run
     /// # let engine = floe::Engine::builder("data").open()?;
@@ -271,33 +305,34 @@ impl Engine {
     /// ```
     ///
     /// # Errors
-    /// Names a setting that is unknown, breaks a bound, or can't change while the node runs.
+    /// The error names a setting that is unknown, is out of bounds, or cannot be changed at run time.
     pub fn tune(&self, changes: &[(&str, &str)]) -> Result<(), ConfigError> {
         self.local.tuner.tune(changes)
     }
 
-    /// The settings in force. For cores and budgets that were "auto" they have the numbers that were chosen.
+    /// The settings currently in effect. Core counts and budgets configured as "auto" show their resolved values.
     pub fn settings(&self) -> Settings {
         self.local.tuner.settings()
     }
 
-    /// This node's number. A node that joins gets it from the cluster.
+    /// This node's id. A node that joins a cluster is assigned its id by the cluster.
     pub fn node(&self) -> NodeId {
         self.shared.node
     }
 
-    /// The address at which others reach this node, if it has one.
+    /// The address that this node advertises to peers and clients, if it has one.
     pub fn address(&self) -> Option<&str> {
         Some(&*self.shared.cluster_state.setup.node_info.address).filter(|address| !address.is_empty())
     }
 
-    /// The address that this node has bound, if it listens. Unlike [`Engine::address`] it is never a name.
+    /// The socket address that this node has bound, if it listens. Unlike [`Engine::address`], it is never a host
+    /// name.
     pub fn local_addr(&self) -> Option<SocketAddr> {
         self.bound
     }
 
-    /// The cluster's status as of this node's last report; `None` if the meta shard hasn't answered for five seconds.
-    /// Unlike [`Admin::status`](crate::Admin::status) it sends no request.
+    /// The cluster status received in response to this node's last report, or `None` if the meta shard has not
+    /// responded for five seconds. Unlike [`Admin::status`](crate::Admin::status), this sends no request.
     pub fn cluster(&self) -> Option<ClusterStatus> {
         self.shared.cluster_state.status(clock::now())
     }
@@ -307,7 +342,7 @@ impl Engine {
         &self.report
     }
 
-    /// Counters and latencies of all cores, added up.
+    /// Counters and latency histograms, summed over all cores.
     pub fn metrics(&self) -> Metrics {
         let mut sum = Metrics::sum(self.metrics.iter().map(|core| &**core));
         if let Some(janitor) = &*self.janitor.lock() {
@@ -330,58 +365,67 @@ impl Engine {
         sum
     }
 
-    /// The last replicas that were found damaged since the start, each with the reason. They may be repaired by now.
+    /// The replicas most recently found to be corrupt since startup, each with the reason. They may have been
+    /// repaired since.
     #[doc(hidden)]
     pub fn damage_found(&self) -> Vec<(ShardId, String)> {
         self.metrics.iter().flat_map(|core| core.damage.lock().clone()).collect()
     }
 
-    /// The status of the node's cores and replicas. Asks each core, and waits for up to 2 s for one that is stuck.
-    /// Empty after the node was stopped.
+    /// The status of the node's cores and replicas. This queries each core, and blocks for up to 2 s if one is
+    /// stuck. The result is empty once the node has been stopped.
     pub fn status(&self) -> NodeStatus {
         self.gateway().map(|gateway| gateway.status()).unwrap_or_default()
     }
 
-    /// Why a core of this node has ended by itself, for example because its log's disk failed; `None` while all work.
-    /// Requests for the core's shards are then refused as `Unavailable`, and other nodes lead these shards. The other
-    /// cores go on. The core doesn't come back by itself: shut the node down, and open it again once the reason is
-    /// gone.
+    /// The reason a core of this node has failed, for example an I/O error on its WAL, or `None` if all cores are
+    /// healthy.
+    ///
+    /// Requests for a failed core's shards are rejected as `Unavailable`, and other nodes take over their
+    /// leadership. The remaining cores keep running. A failed core does not restart automatically: fix the cause,
+    /// shut the node down, and open it again.
     pub fn failure(&self) -> Option<String> {
         let mut cores = self.metrics.iter().enumerate();
         cores.find_map(|(core, metrics)| Some(format!("core {core} has ended: {}", metrics.failure.get()?)))
     }
 
-    /// What the node's operator should know, and what to do. There is a notice if the node's peers keep it out, for
-    /// example because it has lost its directory. There is also one if the node has no replicas: it waits for the other
-    /// nodes of a new cluster, or it came to an existing cluster with an empty directory.
+    /// A condition that needs the operator's attention, with advice on what to do.
+    ///
+    /// There is a notice if the node's peers reject it, for example because it has lost its data directory. There
+    /// is also one if the node has no replicas, either because it is waiting for the other nodes of a new cluster
+    /// or because it was started with an empty directory in an existing cluster.
     pub fn notice(&self) -> Option<Notice> {
         self.gateway()?.notice()
     }
 
-    /// Why the node is cut off from its cluster, for the command's `/health`.
+    /// The reason the node is cut off from its cluster, if it is. The `/health` endpoint of `floe node` reports
+    /// this.
     #[doc(hidden)]
     pub fn isolation(&self) -> Option<String> {
         self.shared.cluster_state.isolation(clock::now())
     }
 
-    /// Why this new node may stand in the place of a lost one, for the command's `/health`.
+    /// A warning if this new node may be the replacement of a node that lost its directory and that shards still
+    /// count on. The `/health` endpoint of `floe node` reports this.
     #[doc(hidden)]
     pub fn unmet_predecessor(&self) -> Option<String> {
         self.shared.cluster_state.unmet_predecessor()
     }
 
-    /// The status of the node's TLS, and when its certificate expires; `None` if it has no TLS, or was stopped.
+    /// The node's TLS status, including when its certificate expires. Returns `None` if TLS is off or the node has
+    /// been stopped.
     pub fn tls_status(&self) -> Option<TlsStatus> {
         self.gateway()?.tls_status()
     }
 
-    /// The node's certificate, for the command's own server of metrics.
+    /// The node's TLS credentials, for the metrics server of `floe node`.
     #[doc(hidden)]
     pub fn keyring(&self) -> Option<Arc<Keyring>> {
         self.local.keyring.clone()
     }
 
-    /// Reaches the nodes of this cluster in this node's name, for the command's `/ready` and `/may-stop`.
+    /// A connector that reaches this cluster's nodes with this node's identity. The `/ready` and `/may-stop`
+    /// endpoints of `floe node` use it.
     #[doc(hidden)]
     pub fn connector(&self) -> Connector {
         Connector::of_node(self.keyring()).for_origin(self.shared.cluster_state.origin())
@@ -391,26 +435,30 @@ impl Engine {
         self.gateway.lock().clone()
     }
 
-    /// The leading node of each shard that has a replica here, as far as this node knows it.
+    /// The leader of each shard that has a replica on this node, or `None` for a shard whose leader is not known
+    /// here.
     pub fn leaders(&self) -> BTreeMap<ShardId, Option<NodeId>> {
         self.metrics.iter().flat_map(|core| core.leaders.lock().clone()).collect()
     }
 
-    /// A number that rises whenever [`Engine::leaders`] changes. It costs the same with any number of shards. To follow
-    /// the leaders, poll this number, and call `leaders` after it has risen.
+    /// A counter that increases whenever [`Engine::leaders`] changes. Its cost does not depend on the number of
+    /// shards, so to track leaders, poll this counter and call `leaders` only when it has increased.
     pub fn leader_changes(&self) -> u64 {
         self.metrics.iter().map(|core| core.leader_changes.load(Ordering::Acquire)).sum()
     }
 
-    /// Shuts down cleanly: hands leaderships over to other nodes, finishes what is under way (for up to three seconds),
-    /// seals the log, and returns when every thread has ended. Callers are served until the leaderships are gone. For
-    /// an engine that is shared, in an `Arc` say, there is [`Engine::stop`].
+    /// Shuts the node down gracefully. It transfers its leaderships to other nodes, finishes in-flight work (for up
+    /// to three seconds), seals the WAL, and returns when the node has stopped. Requests are still served while
+    /// leaderships are being transferred.
+    ///
+    /// If the engine is shared, for example in an `Arc`, use [`Engine::stop`].
     pub fn shutdown(self) {
         self.stop();
     }
 
-    /// [`Engine::shutdown`] by reference. Returns when the node has stopped, even if others stop it at the same time or
-    /// did so before. Then the directory can be opened again, and clients' calls fail.
+    /// Like [`Engine::shutdown`], but takes a reference. It is safe to call repeatedly or from several threads, and
+    /// every call returns only once the node has stopped. After that, clients' calls fail and the directory can be
+    /// opened again.
     ///
     /// ```no_run
     /// # use std::sync::Arc;
@@ -425,6 +473,7 @@ impl Engine {
         running.row_scrub = None;
         running.disk_watch = None;
         running.acceptor = None;
+
         for mailbox in &self.shared.mailboxes {
             mailbox.control(Control::Shutdown);
         }
@@ -433,8 +482,8 @@ impl Engine {
                 tracing::error!("a core's thread panicked");
             }
         }
-        // Both are taken out before they are ended. So a thread that asks for the node's status meanwhile doesn't wait
-        // for that.
+        // Take both out of their mutexes before closing them, so that a concurrent status or metrics call does not
+        // block on the shutdown.
         let (gateway, janitor) = (self.gateway.lock().take(), self.janitor.lock().take());
         if let Some(gateway) = gateway {
             gateway.close();
@@ -443,11 +492,13 @@ impl Engine {
         drop(self.shared.cells.checks.take_unused(u64::MAX));
         self.checkpoints.close();
         janitor.into_iter().for_each(Janitor::close);
+
+        // The registry watcher writes to the directory, so it must exit before the lock is released.
         running.registry_watcher = None;
         running.lock = None;
     }
 
-    /// Waits until every core has started; fails with the first that can't.
+    /// Waits until every core has started. Returns the first failure, if there is one.
     fn await_start(&self, arrived: &Receiver<(u16, Event)>) -> Result<StartReport, OpenError> {
         let mut sum = StartReport::default();
         let mut waiting = self.shared.mailboxes.len();
@@ -468,7 +519,7 @@ impl Engine {
 }
 
 impl Driver {
-    /// Operations of io_uring that the driver needs.
+    /// The io_uring operations that this driver requires.
     pub fn needs(self) -> &'static [probe::Need] {
         probe::needs(self)
     }
@@ -491,7 +542,8 @@ impl Drop for Engine {
     }
 }
 
-/// The factory of the state machines that the configuration asks for, and the janitor if they are durable stores.
+/// Returns the factory for the configured built-in store. For the durable store it also returns the `Janitor`,
+/// which owns the store's background threads.
 fn own_machines(settings: &Settings) -> Result<(MachineFactory, Option<Janitor>), OpenError> {
     let config = &settings.config;
     let Store::Lsm(lsm) = &config.store else {
@@ -502,6 +554,7 @@ fn own_machines(settings: &Settings) -> Result<(MachineFactory, Option<Janitor>)
     Ok((Arc::new(move |shard| Box::new(LsmStore::new(shard, &stores))), Some(janitor)))
 }
 
+/// Binds the listen address, if the node has one. Warns if it is reachable from other hosts without mandatory TLS.
 fn listen(config: &Config, keyring: Option<&Keyring>) -> Result<Option<TcpListener>, OpenError> {
     let Some(address) = config.listen_address() else { return Ok(None) };
     let listener = TcpListener::bind(address)

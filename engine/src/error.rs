@@ -1,4 +1,4 @@
-//! Why a node can't be opened, or a range isn't deleted. The other errors are those of `floe-core`.
+//! The errors for opening a node and for deleting a range. All other errors are re-exported from `floe-core`.
 
 pub use floe_core::error::*;
 
@@ -7,19 +7,19 @@ use floe_shard::KeyRange;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
-/// Why a node can't be opened. Nothing is left running, and nothing that matters was changed.
+/// The reason a node could not be opened. Nothing is left running, and no stored data was changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// A setting breaks its bound.
+    /// A setting is invalid or out of bounds.
     #[error("configuration: {0}")]
     Config(#[from] ConfigError),
-    /// The data directory can't be made or used.
+    /// The data directory cannot be created or used.
     #[error("data directory {}: {source}; `dir` must name a directory in which this process may write", dir.display())]
     Dir {
         /// The directory.
         dir: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
     /// Another process has the directory open.
@@ -30,34 +30,35 @@ pub enum OpenError {
         /// The process that holds the lock, if the lock file names it.
         holder: String,
     },
-    /// The listening port can't be taken.
+    /// The listen address cannot be bound.
     #[error("can't listen on {address}: {source}; {}", what_to_do(source))]
     Listen {
         /// The address.
         address: String,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// The kernel refuses io_uring, or there is too little locked memory.
+    /// The configured driver needs io_uring, but the kernel does not allow it or too little memory can be locked.
     #[error(transparent)]
     Uring(#[from] ProbeError),
     /// A thread could not be started.
     #[error("can't start a core: {0}")]
     Spawn(std::io::Error),
-    /// The node has an empty directory, and no cluster has taken it in.
+    /// The node has an empty directory and could not join a cluster.
     #[error("can't join the cluster: {0}")]
     Join(String),
-    /// The files for TLS can't be used.
+    /// The TLS certificate, key or CA file cannot be used.
     #[error("TLS: {0}")]
     Tls(#[from] crate::tls::TlsError),
-    /// A core could not recover. The text names the file and says what to do.
+    /// Startup recovery failed. The message names the file and says what to do.
     #[error("{0}")]
     Start(#[from] floe_core::seam::Failure),
 }
 
 impl OpenError {
-    /// Whether opening again may succeed although nobody changes anything. That is so only if the system lacked the
-    /// resources for a thread. A node that joins has already retried until its `timeout`.
+    /// Whether a later attempt may succeed without operator action. This is true only if the system lacked the
+    /// resources to start a thread. A failed join is not retryable, because the node has already retried until its
+    /// `timeout`.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Spawn(error) => matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::OutOfMemory),
@@ -73,62 +74,64 @@ impl OpenError {
     }
 }
 
-/// Why io_uring can't be used, and what to change.
+/// The reason io_uring is unavailable. The message says how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProbeError {
-    /// The kernel doesn't have it, or a seccomp profile hides it.
+    /// The kernel lacks io_uring, or a seccomp profile hides it.
     #[error(
         "io_uring is missing: the kernel is older than 5.11 or built without it, or a seccomp profile hides it; \
          in a container allow io_uring_setup, io_uring_enter and io_uring_register (Docker: --security-opt \
          seccomp=PROFILE; the default profile forbids them)"
     )]
     Missing,
-    /// The sysctl forbids it.
+    /// The sysctl `kernel.io_uring_disabled` has this nonzero value.
     #[error("io_uring is switched off: set sysctl kernel.io_uring_disabled=0 (it is {0})")]
     Disabled(u8),
-    /// Something else forbids it, most likely a seccomp profile.
+    /// Permission was denied for another reason, most likely a seccomp profile.
     #[error(
         "io_uring is forbidden, most likely by the container's seccomp profile: allow io_uring_setup, \
          io_uring_enter and io_uring_register (Docker: --security-opt seccomp=PROFILE), or grant it in SELinux \
          or AppArmor"
     )]
     Forbidden,
-    /// Not enough memory may be locked.
+    /// The limit on locked memory (`RLIMIT_MEMLOCK`) is too low.
     #[error(
         "io_uring finds no memory that it may lock: raise RLIMIT_MEMLOCK (`ulimit -l 8192`, LimitMEMLOCK= in \
          a systemd unit, --ulimit memlock= for a container)"
     )]
     LockedMemory,
-    /// The kernel is too old.
+    /// The kernel is too old and lacks the named feature.
     #[error("this kernel's io_uring lacks {0}: Linux 5.11 or newer is needed")]
     Lacks(&'static str),
-    /// Anything else.
+    /// Any other error.
     #[error("setting io_uring up: {0}")]
     Other(String),
 }
 
-/// Why [`Client::delete_range`](crate::Client::delete_range) stopped before the end of its range.
+/// The reason [`Client::delete_range`](crate::Client::delete_range) stopped before the end of its range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the range delete stopped at key \"{}\": {cause}", floe_core::key_text::escape(&remaining.start))]
 #[non_exhaustive]
 pub struct DeleteRangeError {
-    /// The error of the shard in which `remaining` begins.
+    /// The error returned by the shard in which `remaining` begins.
     pub cause: WriteError,
-    /// The part of the range that isn't known to be deleted. Pass it to `delete_range` to go on.
+    /// The part of the range that is not known to have been deleted. Pass it to `delete_range` to continue.
     pub remaining: KeyRange,
-    /// Whether a part of the range, below `remaining`, was deleted.
+    /// Whether some of the range, below `remaining`, was deleted.
     pub is_partial: bool,
 }
 
 impl DeleteRangeError {
-    /// Whether the same call may succeed later, and surely deleted nothing. After a partial delete, a second call would
-    /// also remove keys that were written in between: ask `cause` then, and go on with `remaining`.
+    /// Whether the call deleted nothing and may succeed if it is repeated.
+    ///
+    /// This is false after a partial delete, because repeating the whole call would also remove keys written in the
+    /// meantime. In that case, check whether `cause` is retryable and continue with `remaining`.
     pub fn is_retryable(&self) -> bool {
         !self.is_partial && self.cause.is_retryable()
     }
 
-    /// Whether surely nothing was deleted.
+    /// Whether it is guaranteed that nothing was deleted.
     pub fn is_surely_not_done(&self) -> bool {
         !self.is_partial && self.cause.is_surely_not_done()
     }

@@ -1,4 +1,4 @@
-//! Blocking file calls that several parts of a node make.
+//! Blocking file system helpers shared by several parts of a node.
 
 use bytes::Bytes;
 use floe_wal::disk::DirEntry;
@@ -8,19 +8,19 @@ use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Makes a file's contents durable, or the names in a directory.
+/// Fsyncs a file or a directory.
 pub(crate) fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Writes a small file and syncs it. Its name isn't durable yet.
+/// Writes and fsyncs a small file. Its directory entry is not durable until the caller syncs the directory.
 pub(crate) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = File::create(path)?;
     file.write_all(bytes)?;
     file.sync_all()
 }
 
-/// Replaces a small file durably. A crash leaves the old contents or the new ones.
+/// Replaces a small file atomically and durably. After a crash it has either the old or the new contents.
 pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let new = dir.join(format!("{name}.new"));
     write(&new, bytes)?;
@@ -28,7 +28,7 @@ pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     sync(dir)
 }
 
-/// Turns the error for a missing file into `None`.
+/// Maps a `NotFound` error to `None`.
 pub(crate) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -36,12 +36,12 @@ pub(crate) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// The entries of a directory, by name. A missing directory has none.
+/// Lists a directory, sorted by name. A missing directory is treated as empty.
 pub(crate) fn list(dir: &Path) -> io::Result<Vec<DirEntry>> {
     let mut entries = Vec::new();
     for entry in if_found(fs::read_dir(dir))?.into_iter().flatten() {
         let entry = entry?;
-        // The file may have been removed since the directory was read, as another core's probe file is.
+        // The file may have been removed since the directory was read, for example another core's probe file.
         let Some(metadata) = if_found(entry.metadata())? else { continue };
         let (name, is_dir) = (entry.file_name().to_string_lossy().into_owned(), metadata.is_dir());
         entries.push(DirEntry { name, len: if is_dir { 0 } else { metadata.len() }, is_dir });
@@ -57,6 +57,7 @@ pub(crate) fn read(path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
     let len = len.min(usize::try_from(left).unwrap_or(usize::MAX));
     let mut buffer = AlignedVec::<16>::with_capacity(len);
     buffer.resize(len, 0);
+
     let mut have = 0;
     while have < len {
         match file.read_at(&mut buffer[have..], offset + have as u64) {

@@ -1,7 +1,9 @@
-//! Fits a node to the machine, or to the part of it that the process was given.
+//! Sizes a node to the resources available to its process.
 //!
-//! A container, a unit of systemd or `taskset` leaves a process some of the processors, a quota of their time, and a
-//! limit of memory. A node looks at these once, when it opens.
+//! A container, a systemd unit or `taskset` can restrict a process to some of the CPUs, a CPU quota and a memory
+//! limit. When a node opens, it reads these limits to resolve the settings that are "auto", and warns if its memory
+//! budgets exceed them. Later changes to the limits are not noticed. The budget formulas are in
+//! `config/budgets.rs`.
 
 use crate::config::budgets::Machine;
 use crate::config::{CORES_MAX, Config, Settings, Store};
@@ -11,25 +13,25 @@ use rustix::thread::{CpuSet, sched_getaffinity};
 use std::path::{Path, PathBuf};
 use std::{fs, io, thread};
 
-/// What `statfs` calls a tmpfs.
+/// The file system type that `statfs` reports for tmpfs.
 const TMPFS_MAGIC: i128 = 0x0102_1994;
 const MEMORY_IF_UNKNOWN: u64 = 2 << 30;
 
-/// Puts a number in the place of `cores = "auto"`.
+/// Resolves `cores = "auto"` to a number.
 pub(crate) fn resolve_cores(settings: &mut Settings) {
     if settings.has_auto_cores() {
-        // The standard library counts the allowed processors, and rounds the cgroup's quota down.
+        // The standard library respects the CPU affinity mask and the cgroup's quota, which it rounds down.
         let processors = thread::available_parallelism().map_or(1, usize::from);
         settings.set_cores(cores_for(&settings.config, processors));
     }
 }
 
-/// The same for the budgets, once the cores are known.
+/// Resolves the budgets that are "auto". Call it after `resolve_cores`, because they depend on the core count.
 pub(crate) fn resolve_budgets(settings: &mut Settings) {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let total =
         meminfo.strip_prefix("MemTotal:").and_then(|it| it.split_whitespace().next()?.parse::<u64>().ok());
-    // The directory may not exist yet.
+    // The directory may not exist yet, so use its nearest existing ancestor.
     let disk =
         settings.config.dir.ancestors().chain([Path::new(".")]).find_map(|dir| sys::disk_bytes(dir).ok());
     settings.fit_budgets(Machine {
@@ -46,14 +48,14 @@ fn own_memory_limit() -> Option<u64> {
     memory_limit(&fs::read_to_string("/proc/self/cgroup").ok()?, Path::new("/sys/fs/cgroup"))
 }
 
-/// One core for each processor, as far as `log_memory_bytes` allows.
+/// Chooses one core per CPU, but no more than `log_memory_bytes` has room for.
 fn cores_for(config: &Config, processors: usize) -> u16 {
     let with_room = config.log_memory_bytes / 2 / config.flush_bytes_min();
     processors.min(with_room).clamp(1, CORES_MAX as usize) as u16
 }
 
-/// The processor of each core; `None` without `pin_cores`. Cores take the processors that the calling thread may use,
-/// in their order, and share them if they are too few.
+/// Returns the CPU to pin each core to, or `None` for each if `pin_cores` is off. Cores are assigned round-robin to
+/// the CPUs in the calling thread's affinity mask, so they share CPUs if there are too few.
 pub(crate) fn pins(config: &Config) -> io::Result<Vec<Option<usize>>> {
     let cores = usize::from(config.cores);
     if !config.pin_cores {
@@ -65,11 +67,13 @@ pub(crate) fn pins(config: &Config) -> io::Result<Vec<Option<usize>>> {
     Ok((0..CpuSet::MAX_CPU).filter(|&cpu| allowed.is_set(cpu)).cycle().take(cores).map(Some).collect())
 }
 
-/// Logs what a node with so many peers may take, and warns if the machine doesn't suit it.
+/// Logs the node's memory bound for this number of peers. Warns if it exceeds the cgroup's limit, or if the data
+/// directory is on tmpfs.
 pub(crate) fn report(settings: &Settings, peers: usize) {
     let config = &settings.config;
     let bounds_mib = memory_bounds(settings, peers) >> 20;
     tracing::info!(cores = config.cores, peers, "the bounds of memory add up to {bounds_mib} MiB");
+
     let limit_mib = own_memory_limit().map(|bytes| bytes >> 20);
     if let Some(limit_mib) = limit_mib.filter(|&limit_mib| limit_mib < bounds_mib) {
         tracing::warn!(
@@ -77,6 +81,7 @@ pub(crate) fn report(settings: &Settings, peers: usize) {
              killed under load. Raise the limit, or lower log_memory_bytes, store.write_buffer_bytes or cores"
         );
     }
+
     if rustix::fs::statfs(&config.dir).is_ok_and(|found| i128::from(found.f_type) == TMPFS_MAGIC) {
         tracing::warn!(
             "{} is on tmpfs: its files take memory, and are gone when the machine restarts. For data that is to \
@@ -86,8 +91,9 @@ pub(crate) fn report(settings: &Settings, peers: usize) {
     }
 }
 
-/// Bytes that logs, write buffer, cache, sessions and queues may take together. Each core is taken to have one
-/// connection to each peer. What remote clients, snapshots and a state in memory take comes on top.
+/// The total bytes that the Raft logs, write buffer, block cache, sessions and queues may use, assuming one
+/// connection from each core to each peer. This excludes remote clients, snapshots and the state of an in-memory
+/// store.
 fn memory_bounds(settings: &Settings, peers: usize) -> u64 {
     let config = &settings.config;
     let of_store = match &config.store {
@@ -104,10 +110,11 @@ fn memory_bounds(settings: &Settings, peers: usize) -> u64 {
     of_cores.into_iter().chain([config.log_memory_bytes as u64, of_store]).fold(0, u64::saturating_add)
 }
 
-/// The lowest limit in bytes of the process's cgroup and of those above it, in version 1 or 2. `groups` is the text of
-/// `/proc/self/cgroup`. A container may have its own group at the top of `mounted`, so the way up finds that, too.
+/// Returns the lowest memory limit, in bytes, of the process's cgroup (v1 or v2) and its ancestors. `groups` is the
+/// contents of `/proc/self/cgroup`. A container may have its own cgroup at the root of `mounted`; walking up the
+/// ancestors finds that one too.
 ///
-/// `memory.high` counts as a limit, because the kernel throttles a process beyond it until it barely runs.
+/// `memory.high` counts as a limit, because the kernel throttles a process that exceeds it until it barely runs.
 fn memory_limit(groups: &str, mounted: &Path) -> Option<u64> {
     let limit_of = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;

@@ -1,8 +1,16 @@
-//! Floe: a multi-Raft sharded storage engine, to build a distributed database on.
+//! Floe is a multi-Raft sharded storage engine for building distributed databases.
 //!
-//! A node is one [`Engine`] on one directory. Its key space is divided into shards. Each shard is a Raft group of its
-//! own, with replicas on several nodes. A node has one or more cores, each a thread that owns some of the shards and
-//! one write-ahead log for all of them.
+//! A cluster divides its key space into ranges, called *shards*. Each shard is an independent Raft group with
+//! replicas on several nodes, and by default each replica stores its rows in an LSM tree. A *node* is one
+//! [`Engine`] with one data directory, and it can run inside your own process. Nodes use a thread-per-core design:
+//! each *core* is a thread that owns some of the node's replicas and group-commits their writes to one shared
+//! write-ahead log (WAL).
+//!
+//! Besides reads, scans and conditional writes, Floe provides transactions and snapshots across shards, watches
+//! that stream the changes to a key range, TTLs that expire old rows, and online backups. You can also replace the
+//! built-in key-value store with a custom state machine.
+//!
+//! This example opens a single node, writes two rows and scans them:
 //!
 //! ```no_run
 //! use floe::{Engine, WriteBatch};
@@ -18,39 +26,50 @@
 //! # Ok::<(), floe::Error>(())
 //! ```
 //!
-//! | to | see |
+//! | Task | Start at |
 //! |---|---|
-//! | open a node, alone or in a cluster, with TLS or with your own state machine | [`EngineBuilder`] |
-//! | reach a cluster in other processes | [`Client::connect`], [`Client::connect_with`] |
-//! | read | [`Client::get`], [`Client::get_many`], [`Client::scan_range`] |
-//! | write | [`Client::put`], [`WriteBatch`], [`Client::delete_range`], [`Client::exactly_once`] |
-//! | work across shards | [`Client::transact`], [`Client::write_across`], [`Client::snapshot`], [`backup`] |
-//! | handle errors and retry | [`Error`], [`Error::is_retryable`] |
-//! | drain, move, split, pin and tune | [`Admin`] |
-//! | test against a cluster | `floe::testing`, with the cargo feature `testing` |
+//! | Open a node, standalone or in a cluster, optionally with TLS | [`EngineBuilder`] |
+//! | Connect to a cluster that runs in other processes | [`Client::connect`], [`Client::connect_with`] |
+//! | Read | [`Client::get`], [`Client::get_many`], [`Client::scan_range`] |
+//! | Write | [`Client::put`], [`WriteBatch`], [`Client::delete_range`], [`Client::exactly_once`] |
+//! | Work across shards | [`Client::transact`], [`Client::write_across`], [`Client::snapshot`], [`backup`] |
+//! | Watch a key range for changes | `Client::watch` and the `watch` module |
+//! | Expire rows after a TTL | `Admin::set_ttl` |
+//! | Handle errors and retry | [`Error`], [`Error::is_retryable`] |
+//! | Drain nodes; move, split and pin shards; change settings | [`Admin`] |
+//! | Replicate a custom state machine | the `machine` module |
+//! | Test against a cluster | `floe::testing`, with the cargo feature `testing` |
 //!
-//! A [`Client`] works on any thread and any async runtime; every call is a plain future, and can block instead. Keys
-//! and values are `&x` of anything that holds bytes, or an owned `Vec<u8>`, `String` or [`Bytes`]: [`Data`].
+//! A [`Client`] can be used from any thread and with any async runtime. Calls return ordinary futures, and you can
+//! also block on them. Keys and values can be passed as a reference to anything that holds bytes, or as an owned
+//! `Vec<u8>`, `String` or [`Bytes`] (see [`Data`]).
 //!
-//! # What is promised
-//! - An acknowledged write is durable on a majority of its shard's replicas, and survives any minority
-//!   of them failing in any way, and the power failing on all of them at once.
-//! - Reads see every write that was acknowledged before they began, unless [`Consistency::Stale`] is asked for by name;
-//!   [`Consistency::LinearizableLocal`] reads this node's own replica. A scan is one view per shard.
-//! - An error says whether the write surely didn't happen ([`Error::is_surely_not_done`]) or may have. With
-//!   [`Client::exactly_once`] a write is sent again until that is known.
-//! - Every queue has a bound; at the bound a call is refused at once as `Busy`.
-//! - Corruption is reported by file, offset and shard, never served and never cut away in silence.
+//! # Guarantees
+//!
+//! - An acknowledged write is durable on a majority of its shard's replicas. It survives the loss of any minority
+//!   of them, and a simultaneous power failure on all of them, provided that the disks keep what they have synced.
+//! - Reads are linearizable: they see every write that was acknowledged before they began, unless you explicitly
+//!   choose [`Consistency::Stale`]. [`Consistency::LinearizableLocal`] gives the same guarantee but reads this
+//!   node's own replica. A scan reads one consistent view of each shard.
+//! - An error tells you whether the write is guaranteed not to have been applied ([`Error::is_surely_not_done`]) or
+//!   whether its outcome is unknown. With [`Client::exactly_once`], the client retries a write until its outcome is
+//!   known or its deadline passes, and the write is applied at most once.
+//! - Every queue is bounded. When a limit is reached, calls fail immediately with `Busy`.
+//! - Corruption is reported with its file, offset and shard. Corrupt data is never served or silently truncated.
+//!   The exception is the very end of the WAL after a crash, where corruption cannot be told from a torn write.
 //!
 //! # Reading the code
-//! ARCHITECTURE.md has the map. In short: `client` posts into a core's `mailbox`; a `driver` carries inputs to
-//! the core's `worker` and its effects to the disk and the network, across the `seam`; a turn of the worker steps the
-//! replicas (crate `floe-shard`), writes one frame to the `wal`, and sends one frame (`codec`) per peer.
+//!
+//! ARCHITECTURE.md in the repository is the guide to the code. In short, a `client` posts a request to the
+//! `mailbox` of the core that owns the shard. The core's `driver` performs all I/O: it feeds inputs to the `worker`
+//! and executes the worker's effects on the disk and the network, through the interface in `seam`. In each
+//! iteration of this event loop (a *turn*), the worker steps its replicas (crate `floe-shard`), writes one frame to
+//! the `wal`, and sends one frame (`codec`) to each peer.
 
 #![deny(unsafe_code)]
 
-// Users of the crate need what is re-exported below and the modules that have a page of their own. The hidden modules
-// are public for the command, the tests and the benchmarks.
+// The supported API consists of the re-exports below and the modules that appear in the documentation. The hidden
+// modules are public only because the `floe` command, the tests and the benchmarks use them.
 mod any_error;
 pub mod backup;
 #[cfg(feature = "cli")]
@@ -144,6 +163,6 @@ pub use floe_shard::{
 };
 pub use hdrhistogram::Histogram;
 
-/// The types in which cores answer with a [`state_machine::QueryResult`].
+/// The types that cores use to respond with a [`state_machine::QueryResult`].
 #[doc(hidden)]
 pub use floe_shard::{Answer, Refusal, Rest, StateView};

@@ -1,4 +1,7 @@
-//! Replicate a state machine of your own: implement [`Machine`], and hand it to a node with [`Machines`].
+//! Custom state machines. To replicate your own logic instead of the built-in key-value store, implement
+//! [`Machine`] and pass it to a node with [`Machines`].
+//!
+//! This example replicates a single register per shard:
 //!
 //! ```no_run
 //! use floe::machine::{Machine, Machines, Result, Snapshot};
@@ -36,8 +39,9 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! With [`Split`] the machine's shards can split, and with [`Merge`] they can merge. With [`Files`] it keeps its state
-//! in files of its own. [`StateMachine`] is the full interface below these traits; it also serves gets and scans.
+//! Three optional traits add capabilities. [`Split`] lets shards split, [`Merge`] lets them merge, and [`Files`]
+//! lets the machine keep its state in its own files. All of these are implemented on top of [`StateMachine`], the
+//! full low-level interface, which can also serve gets and scans.
 
 mod adapter;
 mod files;
@@ -54,54 +58,63 @@ use std::sync::Arc;
 
 pub use floe_shard::Dump as Snapshot;
 
-/// The result of a machine's method. Only the text of an error is passed on.
+/// The result type of a machine's methods. Only an error's message is passed on.
 pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// Work for a background thread. It may wait for the disk.
+/// Work that runs on a background thread, and may therefore block on disk I/O.
 pub type Task<T> = Box<dyn FnOnce() -> Result<T> + Send>;
 
-/// The state of one shard. Each replica has its own instance.
+/// The replicated state of one shard. Each replica has its own instance.
 ///
-/// The methods run on a core's thread, which serves many shards. They must not wait, and must not panic on any input.
+/// The methods run on a core's thread, which serves many shards. They must not block, and must not panic on any
+/// input.
 pub trait Machine: Send + 'static {
-    /// The name of this kind of machine. A node refuses to open a directory that a machine of another name wrote.
+    /// Identifies this kind of machine. A node refuses to open a directory written by a machine with a different
+    /// name.
     const NAME: &'static str;
 
-    /// Applies a committed command, and returns the reply for [`Client::execute`](crate::Client::execute): at most
-    /// 8 KiB. `version` is above that of every earlier command on the shard's keys.
+    /// Applies a committed command, and returns the reply for [`Client::execute`](crate::Client::execute), which is
+    /// limited to 8 KiB. `version` is greater than the version of every earlier command on the shard's keys.
     ///
-    /// All replicas must come to the same state and the same result. So use no clock, no randomness and no order of a
-    /// hash map.
+    /// This method must be deterministic, because all replicas must reach the same state and result. Do not use
+    /// clocks, randomness or the iteration order of a hash map.
     ///
     /// # Errors
-    /// The command is invalid, and the state must be unchanged. The caller gets the text as
-    /// [`WriteError::Refused`](crate::WriteError::Refused). The session table doesn't keep errors, so return an outcome
-    /// that depends on the state ("no funds") as a reply.
+    /// Return an error if the command is invalid, and leave the state unchanged. The caller receives the message as
+    /// [`WriteError::Refused`](crate::WriteError::Refused).
+    ///
+    /// The session table, which deduplicates exactly-once retries, does not record errors. An outcome that depends
+    /// on the state, such as "insufficient funds", should therefore be returned as a reply.
     fn apply(&mut self, version: u64, command: &[u8]) -> Result<Bytes>;
 
-    /// Answers a [`Client::query`](crate::Client::query), with at most 8 MiB. `key` belongs to this shard.
+    /// Answers a [`Client::query`](crate::Client::query) for a `key` that belongs to this shard. The result is
+    /// limited to 8 MiB.
     ///
     /// # Errors
-    /// The query is invalid. The caller gets the text as [`ReadError::Refused`](crate::ReadError::Refused).
+    /// Return an error if the query is invalid. The caller receives the message as
+    /// [`ReadError::Refused`](crate::ReadError::Refused).
     fn read(&self, key: &[u8], query: &[u8]) -> Result<Bytes>;
 
-    /// A copy of the whole state, which later commands don't change. It is written on a background thread.
+    /// Returns a point-in-time copy of the whole state, which later commands must not affect. Floe writes it out on
+    /// a background thread.
     ///
-    /// [`Bytes`] are a snapshot. For a large state, return a cheap clone that implements [`Snapshot`].
+    /// [`Bytes`] implements [`Snapshot`], so a small state can simply be serialized here. For a large state, return
+    /// a cheap clone that implements the trait.
     fn snapshot(&self) -> Box<dyn Snapshot>;
 
-    /// Loads the bytes of a snapshot into this machine, which is empty.
+    /// Loads a serialized snapshot into this machine, which is empty.
     ///
     /// # Errors
-    /// The bytes are no snapshot of this machine. The node doesn't start, or the replica stops.
+    /// Return an error if the bytes are not a valid snapshot for this machine. The node then fails to start, or the
+    /// replica stops.
     fn restore(&mut self, snapshot: &[u8]) -> Result<()>;
 
-    /// The rough size of the state. `None` = take the size of the last snapshot or flush.
+    /// The approximate size of the state. With `None`, Floe uses the size of the last snapshot or flush.
     fn size_bytes(&self) -> Option<u64> {
         None
     }
 
-    /// Whether the command only frees space. A node whose disk is nearly full takes no other commands.
+    /// Whether the command only frees space. A node whose disk is nearly full rejects all other commands.
     fn only_deletes(&self, _command: &[u8]) -> bool {
         false
     }
@@ -109,21 +122,21 @@ pub trait Machine: Send + 'static {
 
 /// A machine whose shards can split. Enable it with [`Machines::with_splits`].
 pub trait Split: Machine + Sized {
-    /// A machine for `shard` with a copy of the state that lies in `range`. Later commands to one of the two machines
-    /// must not change the other.
+    /// Returns a new machine for `shard` with a copy of the state within `range`. The two machines must be
+    /// independent: later commands to one must not affect the other.
     fn split(&self, shard: ShardId, range: &KeyRange) -> Self;
 
-    /// Drops the state that lies outside of `range`.
+    /// Drops the state outside `range`.
     fn shrink(&mut self, range: &KeyRange);
 
-    /// The keys that a command touches. If one of them belongs to another shard, the command fails as
-    /// [`WriteError::Rerouted`](crate::WriteError::Rerouted). Splits by load go by these keys, too.
+    /// Returns the keys that a command touches. If any of them belongs to another shard, the command fails with
+    /// [`WriteError::Rerouted`](crate::WriteError::Rerouted). Load-based splitting also uses these keys.
     fn keys<'a>(&self, _command: &'a [u8]) -> Vec<&'a [u8]> {
         Vec::new()
     }
 
-    /// The keys of the state with their sizes, to find the middle of a large shard. Implement [`Machine::size_bytes`]
-    /// as well. `None` = shards don't split by size.
+    /// Returns the state's keys with their sizes, which Floe uses to find the midpoint of a large shard. Implement
+    /// [`Machine::size_bytes`] as well. With `None`, shards are not split by size.
     fn rows(&self) -> Option<Rows> {
         None
     }
@@ -131,63 +144,70 @@ pub trait Split: Machine + Sized {
 
 /// A machine whose shards can merge. Enable it with [`Machines::with_merges`].
 pub trait Merge: Split {
-    /// Takes in the state of the right neighbour, which has had `range`. `right` was restored from a snapshot of at
-    /// most 8 MiB. Whatever [`Split::shrink`] has left here of that range must be dropped.
+    /// Absorbs the state of the right neighbor, which owned `range`. `right` was restored from a snapshot of at
+    /// most 8 MiB. If [`Split::shrink`] left any state of that range in this machine, it must be dropped.
     fn merge(&mut self, range: &KeyRange, right: Self);
 }
 
-/// A machine that keeps its state in files. Enable it with [`Machines::with_files`].
+/// A machine that keeps its state in its own files. Enable it with [`Machines::with_files`].
 ///
-/// Each flush goes into a new directory. Floe creates that directory, fsyncs its files, makes it the current one, and
-/// deletes the one before. After a restart Floe opens the current directory and replays the later commands. So the
-/// machine needs no log and no crash recovery. [`Machine::snapshot`] is only used to send the state to another node.
+/// Each flush writes to a new directory. Floe creates that directory, fsyncs its files, atomically makes it the
+/// current one, and deletes the previous one. After a restart, Floe opens the current directory and replays the
+/// later commands from the Raft log, so the machine needs no WAL or crash recovery of its own.
+/// [`Machine::snapshot`] is used only to send the state to another node.
 ///
-/// Never change a file after its flush. Keep the files open that the machine reads: their directory may be deleted.
+/// Never modify a file after it has been flushed. Keep open any files that the machine still reads, because their
+/// directory may be deleted.
 pub trait Files: Machine {
-    /// Returns the task that writes the state, as it is now, into `dir`. The directory exists and is empty when the
-    /// task runs. Files that haven't changed may be hard links. A flush that fails is repeated with another directory.
+    /// Returns a task that writes the state as of this call into `dir`. The directory exists and is empty when the
+    /// task runs. Unchanged files can be added as hard links. A failed flush is retried with a new directory.
     fn flush(&mut self, dir: &Path) -> Task<()>;
 
-    /// Loads the state in `dir` into this machine, which is empty. It may wait for the disk.
+    /// Loads the state in `dir` into this machine, which is empty. This method may block on disk I/O.
     ///
     /// # Errors
-    /// The files can't be read, or are damaged. The node doesn't start, or the transfer of a snapshot is repeated.
+    /// Return an error if the files are unreadable or corrupt. The node then fails to start or, if the files came
+    /// from a snapshot transfer, the transfer is retried.
     fn open(&mut self, dir: &Path) -> Result<()>;
 
-    /// Called when the flush into `dir` is durable. The machine may now free the memory of what it has flushed.
+    /// Called once the flush into `dir` is durable. The machine may now free the memory that held the flushed data.
     fn flushed(&mut self, _dir: &Path) {}
 
-    /// Converts the file `snapshot`, which holds a leader's snapshot, into files in the empty directory `dir`. It runs
-    /// on a background thread, on an empty machine that is dropped afterwards.
+    /// Converts a snapshot received from the leader, stored in the file `snapshot`, into files in the empty
+    /// directory `dir`. It runs on a background thread, on an empty machine that is dropped afterwards.
     ///
-    /// The default restores and flushes the snapshot, so the state must fit into memory.
+    /// The default implementation restores the snapshot and then flushes it, so the state must fit in memory.
     ///
     /// # Errors
-    /// The snapshot is invalid, or the disk fails. The transfer is repeated.
+    /// Return an error if the snapshot is invalid or if I/O fails. The transfer is then retried.
     fn import(&mut self, snapshot: &Path, dir: &Path) -> Result<()> {
         self.restore(&std::fs::read(snapshot)?)?;
         self.flush(dir)()
     }
 
-    /// Called before [`Machine::apply`]. If the command needs data from the disk, returns the task that loads it. The
-    /// shard waits for the task, and then calls this method again. The data must stay in memory until then.
+    /// Called before [`Machine::apply`]. If the command needs data from disk, return a task that loads it. The
+    /// shard waits for the task and then calls this method again, and the loaded data must stay in memory until
+    /// that call.
     fn fetch(&mut self, _command: &[u8]) -> Option<Task<()>> {
         None
     }
 
-    /// Called before [`Machine::read`]. If the query needs the disk, returns the task that answers it from the state
-    /// as it is now. The caller gets the task's error as [`ReadError::Unavailable`](crate::ReadError::Unavailable).
+    /// Called before [`Machine::read`]. If the query needs data from disk, return a task that answers it from the
+    /// state as of this call. The caller receives the task's error as
+    /// [`ReadError::Unavailable`](crate::ReadError::Unavailable).
     fn read_from_disk(&self, _key: &[u8], _query: &[u8]) -> Option<Task<Bytes>> {
         None
     }
 }
 
-/// Says how a node makes its [`Machine`]s, and what they can do. All nodes of a cluster must say the same.
+/// Describes how a node creates its [`Machine`]s and which optional capabilities they have. All nodes of a cluster
+/// must use the same description.
 #[must_use]
 pub struct Machines<M>(Kind<M>);
 
 impl<M: Machine> Machines<M> {
-    /// `make` returns an empty machine for a shard. It is called often, also on cores, so it must be quick.
+    /// `make` returns an empty machine for a shard. It is called often, including on the cores' threads, so it must
+    /// be fast.
     pub fn new(make: impl Fn(ShardId) -> M + Send + Sync + 'static) -> Self {
         Self(Kind { make: Arc::new(make), split: None, merge: None, files: None })
     }
@@ -208,7 +228,8 @@ impl<M: Machine> Machines<M> {
         Self(Kind { merge: Some(M::merge), ..self.with_splits().0 })
     }
 
-    /// Keeps the machines' files below `dir`, which nothing else may use. The choice is final once a node has data.
+    /// Stores the machines' files under `dir`, which must not be used for anything else. Once a node has data, it
+    /// cannot switch between using files and not using them.
     pub fn with_files(self, dir: impl Into<PathBuf>) -> Self
     where
         M: Files,
@@ -216,8 +237,8 @@ impl<M: Machine> Machines<M> {
         Self(Kind { files: Some(FileStore::new(dir.into())), ..self.0 })
     }
 
-    /// The function that the builder's `state_machine` takes. [`Engine::open_with`](crate::Engine::open_with) takes it
-    /// in an `Arc`.
+    /// Returns the factory function to pass to the builder's `state_machine` method. For
+    /// [`Engine::open_with`](crate::Engine::open_with), wrap it in an `Arc`.
     pub fn build(self) -> impl Fn(ShardId) -> Box<dyn StateMachine> + Clone + Send + Sync + 'static {
         let kind = Arc::new(self.0);
         move |shard| Box::new(Adapter::new(&kind, shard, (kind.make)(shard))) as Box<dyn StateMachine>

@@ -1,8 +1,8 @@
-//! Which kind of state machine a data directory's state belongs to.
+//! Records which kind of state machine wrote a data directory, and prevents any other kind from opening it.
 //!
-//! A state machine of another kind can't read this state, and would ignore commands that it doesn't know. So the kind
-//! is noted before the first start, in a small file beside `node.floe`. Each later start with another kind is refused.
-//! The file:
+//! A different state machine could not read the stored state, and would ignore commands that it does not know. The
+//! kind is therefore written to `machine.floe`, next to `node.floe`, before the first start, and checked on every
+//! later start. The file's format is:
 //!
 //! ```text
 //! +-----------+---------+-----------------------------+--------------------------+
@@ -10,8 +10,9 @@
 //! +-----------+---------+-----------------------------+--------------------------+
 //! ```
 //!
-//! A directory of an older build has no such file. It gets one once a start has restored a snapshot, which shows the
-//! kind. Until then, a snapshot that can't be restored shows which kind wrote it (`kinds::unreadable`).
+//! Directories from older builds lack this file. It is created after a start has successfully restored a snapshot,
+//! which proves the kind. Until then, a mismatch is detected when a snapshot cannot be restored
+//! (`kinds::unreadable`).
 
 use crate::files;
 use crate::machine::check_files;
@@ -26,21 +27,21 @@ const MAGIC: &[u8; 8] = b"FLOEKIND";
 const VERSION: u32 = 1;
 const FILE: &str = "machine.floe";
 
-/// Whether a directory has its note of the kind.
+/// Whether a directory has a record of its kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Noted {
-    /// The note is there.
+    /// The kind is recorded.
     Yes,
-    /// There is no note yet. Once the directory's snapshots are restored, [`note`] must be called.
+    /// The kind is not recorded yet. Call [`note`] once the directory's snapshots have been restored.
     AfterStart,
-    /// There is no note, and nothing in the directory shows the kind.
+    /// The kind is not recorded, and the directory has no snapshot that could confirm it.
     Unknown,
 }
 
-/// Checks that machines like this one can open the directory.
+/// Checks that this kind of machine can open the directory.
 ///
 /// # Errors
-/// They can't, or the note can't be used. The text says what to do.
+/// Fails if it cannot, or if `machine.floe` is unusable. The message says what to do.
 pub(crate) fn check_machine(dir: &Path, machine: &dyn StateMachine) -> Result<Noted, String> {
     let noted = check(dir, machine.kind_name())?;
     if !is_built_in(machine.kind_name()) {
@@ -49,12 +50,13 @@ pub(crate) fn check_machine(dir: &Path, machine: &dyn StateMachine) -> Result<No
     Ok(noted)
 }
 
-/// Compares `kind` with the kind that wrote the directory. Notes `kind` if the directory holds nothing yet.
+/// Compares `kind` with the kind that wrote the directory. Records `kind` if the directory is new.
 fn check(dir: &Path, kind: &str) -> Result<Noted, String> {
     let holds = |name: &str| dir.join(name).exists();
     if !["node.floe", "wal", "dump"].into_iter().any(holds) {
         return note(dir, kind).map(|()| Noted::Yes);
     }
+
     let bytes = match fs::read(dir.join(FILE)) {
         Ok(bytes) if is_sealed(MAGIC, &bytes) => bytes,
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -71,21 +73,22 @@ fn check(dir: &Path, kind: &str) -> Result<Noted, String> {
             return Ok(if has_snapshots { Noted::AfterStart } else { Noted::Unknown });
         }
     };
+
     let noted = decode(&bytes).map_err(|why| {
         format!("{FILE} can't be used: {why}. Restore it, or remove it: it only guards against a start with another store")
     })?;
     match noted {
-        // A machine that had no name may be given one.
+        // A custom machine that had no name may be given one later.
         "" if !is_built_in(kind) => note(dir, kind).map(|()| Noted::Yes),
         _ if noted == kind => Ok(Noted::Yes),
         _ => Err(refusal(noted, kind)),
     }
 }
 
-/// Notes durably which kind of state machine the directory belongs to.
+/// Durably records the directory's kind of state machine.
 ///
 /// # Errors
-/// The disk's.
+/// Fails on an I/O error.
 pub(crate) fn note(dir: &Path, kind: &str) -> Result<(), String> {
     files::replace(dir, FILE, &encode(kind)).map_err(|error| format!("{FILE} can't be written: {error}"))
 }

@@ -1,10 +1,18 @@
-//! How callers' threads hand requests to a core.
+//! The queue through which other threads pass requests to a core.
 //!
-//! A [`Mailbox`] is one bounded queue, so the core takes requests in the order in which they came. A short put is
-//! encoded straight into the `Writes` at the queue's end, under the queue's lock. Any other request is a [`Post`].
+//! Each core has one [`Mailbox`]. It is a single bounded FIFO queue for both reads and writes, so the core sees
+//! requests in the order in which they were made. A short put is encoded directly into the `Writes` batch at the
+//! tail of the queue, under the queue's lock. Any other request is a [`Post`]. Control messages have a separate,
+//! unbounded queue.
 //!
-//! A core that is about to sleep says so. Whoever then posts the first request that is due wakes it. Writes
-//! aren't due while the core lets them gather (`driver/pacer.rs`).
+//! # Waking the core
+//!
+//! A core that is about to sleep sets `asleep`, issues a fence, and checks the queues once more. A sender adds its
+//! request, issues a fence, and checks `asleep`. At least one of them sees the other's store, so no wake-up is
+//! lost.
+//!
+//! Only the sender of the first *due* request wakes the core. Writes are not due while the core is holding them
+//! back to form a larger batch (`driver/pacer.rs`). Any other request is due immediately.
 
 pub(crate) mod completions;
 pub(crate) mod load_shedder;
@@ -31,15 +39,16 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
-/// From this many requests in a turn on, a new group of writes is expected to fill.
+/// With at least this many requests per turn, a new batch of writes is expected to fill, and is allocated at full
+/// size.
 const BUSY_FROM: usize = 8;
 
-/// Whoever gets the answers to requests. Each request has a place there.
+/// Receives the responses to requests. `place` is the index that identifies a request within its recipient.
 pub trait Recipient: Send + Sync {
-    /// Takes an answer. This runs on a core's thread, so it must be quick.
+    /// Delivers a response. This runs on a core's thread, so it must be fast.
     fn receive(&self, place: u32, answer: Reply);
 
-    /// Takes a request back that took an outdated route.
+    /// Hands back a request that was sent by a stale route. By default, the request simply fails.
     fn reroute(self: Arc<Self>, place: u32, misrouted: Misrouted) {
         self.receive(place, Reply::Refused(misrouted.refusal));
     }
@@ -51,35 +60,35 @@ impl Recipient for Slot {
     }
 }
 
-/// Takes over a request that was sent without a [`RoutedRequest`], and has come back.
+/// Retries a request that was sent on the fast path, without a [`RoutedRequest`], and turned out to be misrouted.
 pub(crate) trait Rerouter: Send + Sync {
-    /// Routes the request anew by the keys in it. `done` gets the outcome.
+    /// Routes the request again, by the keys that it contains. `done` receives the outcome.
     fn resume(self: Arc<Self>, misrouted: Misrouted, done: Box<dyn FnOnce(Reply) + Send>);
 }
 
 /// A caller's request.
 pub struct Post {
-    /// What is asked.
+    /// The operation.
     pub request: Op,
-    /// When the caller stops waiting, by [`floe_os::clock::now`].
+    /// When the caller stops waiting, on the clock of [`floe_os::clock::now`].
     pub deadline: Nanos,
-    /// Until when the request may wait here for a leader to be known. After that it is refused as
+    /// How long the request may wait on this node for a leader to become known. After this time it is rejected with
     /// [`Refusal::NotLeader`].
     pub park_until: Nanos,
-    /// Where the answer goes.
+    /// Receives the response.
     pub slot: Arc<Slot>,
 }
 
-/// What a core takes from its mailbox.
+/// An item in the mailbox's queue.
 pub enum Posting {
     /// One request.
     One(Post),
-    /// Short writes.
+    /// A batch of short writes.
     Writes(Writes),
 }
 
 impl Posting {
-    /// How many requests it has.
+    /// The number of requests in this item.
     pub fn count(&self) -> usize {
         if let Self::Writes(writes) = self { writes.count() } else { 1 }
     }
@@ -89,7 +98,7 @@ impl Posting {
         matches!(self, Self::Writes(_) | Self::One(Post { request: Op::Write { .. }, .. }))
     }
 
-    /// Keeps the first `count` requests, and refuses the others. `None` = none is left.
+    /// Keeps the first `count` requests and rejects the rest. Returns `None` if none is left.
     pub fn keep(mut self, count: usize, refusal: &Refusal) -> Option<Self> {
         match &mut self {
             Self::One(post) if count == 0 => post.slot.answer(Reply::Refused(refusal.clone())),
@@ -100,17 +109,17 @@ impl Posting {
     }
 }
 
-/// Begins a [`BackgroundTask`]. It is called on a core's thread, so it must be quick.
+/// Starts a [`BackgroundTask`]. It is called on a core's thread, so it must be fast.
 pub type TaskRunner = Arc<dyn Fn(BackgroundTask) + Send + Sync>;
 
-/// A connection with a core of another node, both hellos exchanged.
+/// A connection to a core of another node, after the handshake has completed.
 #[derive(Debug)]
 pub struct PeerSocket {
     /// The connection.
     pub socket: OwnedFd,
-    /// Its TLS, if it has any.
+    /// The TLS state, if the connection is encrypted.
     pub cipher: Option<Cipher>,
-    /// Who is at the other end.
+    /// The core at the other end.
     pub peer: CoreAddr,
     /// How many cores the peer's node has.
     pub cores: u16,
@@ -118,33 +127,34 @@ pub struct PeerSocket {
     pub version: u16,
 }
 
-/// A message to a core that is no request to a shard. The queue has no bound of its own; the senders bound what they
-/// send.
+/// A message to a core, other than a request for a shard. The control queue itself is unbounded, so each sender
+/// must limit what it sends.
 pub enum Control {
-    /// A caller's op that isn't of [`Lane::Shard`].
+    /// A caller's operation whose lane is not [`Lane::Shard`].
     Post(Post),
-    /// The node has booted, and does the core's background tasks from now on.
+    /// The node has booted, and this runner executes the core's background tasks from now on.
     RunTasks(TaskRunner),
-    /// Another core of this node.
+    /// A message from another core of this node.
     Core {
         /// The other core's number.
         from: u16,
-        /// What the other core says.
+        /// The message.
         message: CoreMessage,
     },
     /// A connection with a core of another node is up.
     Accepted(PeerSocket),
-    /// Remote clients for the core to serve. It comes once, with the first of them.
+    /// The poller for the remote clients that this core should serve. It is sent once, with the first client.
     Serve(PollerLoan),
-    /// Asks for the status of this core's replicas. If the core doesn't run, the sender is dropped without an answer.
+    /// Requests the status of this core's replicas. If the core is not running, the sender is dropped without a
+    /// response.
     Status(Sender<Vec<ShardStatus>>),
     /// The node has booted and its identity is set: connect to the peers.
     Connect,
-    /// These are the cluster's nodes and their addresses from now on.
+    /// The cluster's current nodes and their addresses.
     Peers(Vec<(floe_shard::NodeId, String)>),
-    /// The node runs on an older copy of its directory: close the connections with peers.
+    /// The node turned out to be running on an outdated copy of its directory, so close all peer connections.
     LeavePeers,
-    /// The core has these settings from now on.
+    /// New settings for the core.
     Tune(Arc<CoreTuning>),
     /// Shut down cleanly.
     Shutdown,
@@ -154,24 +164,24 @@ pub enum Control {
 struct Queue {
     postings: VecDeque<Posting>,
     places: Places,
-    /// How many requests the core took last.
+    /// The number of requests that the core took last time.
     taken: usize,
 }
 
-/// The way into one core.
+/// The request queue and the control queue of one core.
 pub struct Mailbox {
-    /// Refuses writes while the core is overloaded.
+    /// Rejects writes while the core is overloaded.
     pub load_shedder: LoadShedder,
-    /// The writes that the core has taken and not answered, for the other cores to see.
+    /// The number of writes that the core has taken but not yet answered, published for the other cores.
     pub(crate) in_worker: AtomicUsize,
     queue: Mutex<Queue>,
     capacity: usize,
-    /// Requests in the queue. It changes only under the queue's lock, as `closed` does.
+    /// The number of queued requests. Like `closed`, it is modified only under the queue's lock.
     len: AtomicUsize,
     closed: AtomicBool,
-    /// The queue may have a request that is no write. It changes only under the queue's lock.
+    /// Whether the queue may contain a request other than a write. It is modified only under the queue's lock.
     is_urgent: AtomicBool,
-    /// Writes alone don't wake the core.
+    /// While this is set, writes alone do not wake the core.
     writes_wait: AtomicBool,
     control: SegQueue<Control>,
     asleep: AtomicBool,
@@ -179,7 +189,7 @@ pub struct Mailbox {
 }
 
 impl Mailbox {
-    /// A mailbox that holds up to `capacity` requests.
+    /// Creates a mailbox that holds up to `capacity` requests.
     pub fn new(capacity: usize) -> Self {
         Self {
             load_shedder: LoadShedder::new(),
@@ -196,26 +206,29 @@ impl Mailbox {
         }
     }
 
-    /// Hands a request in.
+    /// Enqueues a request.
     ///
     /// # Errors
-    /// The mailbox is full or the core is overloaded (`Busy`), or the mailbox is closed (`Unavailable`).
+    /// Returns `Busy` if the mailbox is full or the core is overloaded, and `Unavailable` if the mailbox is closed.
     pub fn post(&self, post: Post) -> Result<(), Refusal> {
         if post.request.lane() != Lane::Shard {
+            // A request that releases a lock, a pause or frozen keys is exempt from backpressure.
             let has_room = self.control.len() < self.capacity || post.request.frees();
             return has_room
                 .then(|| self.control(Control::Post(post)))
                 .ok_or(Refusal::Busy(BusyReason::Requests));
         }
+
         let posting = Posting::One(post);
         self.admit_write_if(posting.is_write())?;
         self.push(posting).map_err(|(refusal, _)| refusal)
     }
 
-    /// Hands a write in whose command `append` encodes, in about `bytes`.
+    /// Enqueues a short write. `append` encodes its command, of about `bytes` bytes, directly into the batch's
+    /// buffer.
     ///
     /// # Errors
-    /// As [`Mailbox::post`].
+    /// The same as for [`Mailbox::post`].
     pub(crate) fn write(
         &self,
         (shard, deadline): (ShardId, Nanos),
@@ -228,6 +241,9 @@ impl Mailbox {
         let queue = &mut *guard;
         let completion = queue.places.next(deadline, rerouter);
         let (block, place) = (completion.block(), completion.place());
+
+        // A batch's responses go to consecutive places in one block, so extend the last batch only if it uses the
+        // same block.
         match queue.postings.back_mut() {
             Some(Posting::Writes(writes))
                 if std::ptr::addr_eq(&*writes.recipient, &**block) && !writes.is_full() =>
@@ -246,7 +262,7 @@ impl Mailbox {
         Ok(completion)
     }
 
-    /// Hands writes in. Their recipient gets the refusals of [`Mailbox::post`].
+    /// Enqueues a batch of writes. Rejections, as for [`Mailbox::post`], are delivered to the batch's recipient.
     pub(crate) fn post_writes(&self, writes: Writes) {
         let fitting = writes.count().min(self.capacity.saturating_sub(self.len()));
         let admitted = (0..fitting).filter(|_| self.admit_write_if(true).is_ok()).count();
@@ -275,7 +291,7 @@ impl Mailbox {
         }
     }
 
-    /// Locks the queue, if so many more requests may come in.
+    /// Locks the queue, provided that it is open and has room for `count` more requests.
     fn lock_for(&self, count: usize) -> Result<MutexGuard<'_, Queue>, Refusal> {
         let queue = self.queue.lock();
         if self.is_closed() {
@@ -284,14 +300,16 @@ impl Mailbox {
         if self.len() + count > self.capacity { Err(Refusal::Busy(BusyReason::Requests)) } else { Ok(queue) }
     }
 
-    /// Unlocks the queue after requests were added, and wakes the core if they are the first that are due.
+    /// Accounts for newly added requests, unlocks the queue, and wakes the core if they are the first ones that are
+    /// due.
     fn count_in(&self, queue: MutexGuard<'_, Queue>, count: usize, is_write: bool) {
         let before = self.len();
         self.len.store(before + count, Ordering::Relaxed);
         let is_first = if is_write { before == 0 } else { !self.is_urgent.swap(true, Ordering::Relaxed) };
         drop(queue);
         if is_first {
-            // Either this thread sees that writes wait no longer, or the core sees the request before it sleeps.
+            // This pairs with the fence in `sleep`. Either this thread sees that `writes_wait` has been cleared, or
+            // the core sees the request before it sleeps.
             fence(Ordering::SeqCst);
             if self.has_requests_due() {
                 self.wake();
@@ -299,8 +317,9 @@ impl Mailbox {
         }
     }
 
-    /// The core says whether writes are to wait. It then looks for them by itself. Any other request is due at once,
-    /// and with it the writes before it.
+    /// Called by the core to start or stop holding back writes. While they are held back, writes do not wake the
+    /// core, so it must check for them itself. Any other request is due immediately, together with the writes ahead
+    /// of it.
     pub fn let_writes_wait(&self, wait: bool) {
         if self.writes_wait.load(Ordering::Relaxed) != wait {
             self.writes_wait.store(wait, Ordering::Relaxed);
@@ -313,38 +332,39 @@ impl Mailbox {
             && (!self.writes_wait.load(Ordering::Relaxed) || self.is_urgent.load(Ordering::Relaxed))
     }
 
-    /// Whether the core should take anything.
+    /// Whether the core should take any requests or control messages.
     pub fn has_due(&self) -> bool {
         self.has_requests_due() || !self.control.is_empty()
     }
 
-    /// Whether a write would be refused for overload. Its caller can then spare the encoding.
+    /// Whether a write would be rejected because of overload. This lets the caller skip encoding it.
     pub(crate) fn is_overloaded(&self) -> bool {
         !self.is_closed() && self.load_shedder.refuses()
     }
 
-    /// Whether no further request fits.
+    /// Whether the request queue is at capacity.
     pub fn is_full(&self) -> bool {
         self.len() >= self.capacity
     }
 
-    /// Refuses all requests that still wait in a closed mailbox.
+    /// Rejects all requests that remain in a closed mailbox.
     pub fn refuse_posts(&self) {
         let (mut postings, refusal) = (Vec::new(), core_stopped());
         self.take(usize::MAX, &mut postings);
         postings.into_iter().for_each(|posting| drop(posting.keep(0, &refusal)));
     }
 
-    /// Hands in something that isn't a request. A closed mailbox drops it.
+    /// Enqueues a control message. If the mailbox is closed, the message is dropped.
     pub fn control(&self, control: Control) {
         self.control.push(control);
         self.wake();
+        // Check after pushing, because the core may have closed and drained the mailbox concurrently.
         if self.is_closed() {
             self.drop_controls();
         }
     }
 
-    /// Drops the control messages in a closed mailbox, and refuses the ops among them.
+    /// Drops the control messages in a closed mailbox, and rejects the callers' operations among them.
     pub(crate) fn drop_controls(&self) {
         while let Some(control) = self.take_control() {
             if let Control::Post(post) = control {
@@ -353,7 +373,7 @@ impl Mailbox {
         }
     }
 
-    /// The core takes what waits, until it has `count` requests or a few more.
+    /// Moves up to `count` queued requests into `postings`. It may take a few more, because a batch is never split.
     pub fn take(&self, count: usize, postings: &mut Vec<Posting>) {
         if !self.has_requests() {
             return;
@@ -365,12 +385,13 @@ impl Mailbox {
             taken += posting.count();
             postings.push(posting);
         }
+
         queue.taken = taken;
         self.is_urgent.fetch_and(!queue.postings.is_empty(), Ordering::Relaxed);
         self.len.store(self.len() - taken, Ordering::Relaxed);
     }
 
-    /// Takes the next request, if it came by [`Mailbox::post`].
+    /// Takes the next request, if it was enqueued by [`Mailbox::post`].
     pub fn take_post(&self) -> Option<Post> {
         let mut queue = self.queue.lock();
         let Posting::One(post) = queue.postings.pop_front_if(|next| matches!(next, Posting::One(_)))? else {
@@ -380,12 +401,12 @@ impl Mailbox {
         Some(post)
     }
 
-    /// The core takes its next control message.
+    /// Takes the next control message.
     pub fn take_control(&self) -> Option<Control> {
         self.control.pop()
     }
 
-    /// Requests that wait.
+    /// The number of queued requests.
     pub fn len(&self) -> usize {
         self.len.load(Ordering::Relaxed)
     }
@@ -394,13 +415,14 @@ impl Mailbox {
         self.len.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether nothing at all waits.
+    /// Whether both queues are empty.
     pub fn is_empty(&self) -> bool {
         !self.has_requests() && self.control.is_empty()
     }
 
-    /// Refuses requests from now on. Those that are already in can still be taken.
+    /// Rejects all future requests. Requests that are already queued can still be taken.
     pub fn close(&self) {
+        // Senders check `closed` under this lock, so nothing can be added to the queue after this returns.
         let _queue = self.queue.lock();
         self.closed.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
@@ -411,11 +433,13 @@ impl Mailbox {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// The core is about to sleep: from now on, whoever posts wakes `waker`. Returns false if something waits already;
-    /// then the core must not sleep.
+    /// Announces that the core is about to sleep, so that the next sender wakes `waker`. Returns false if work is
+    /// already due, in which case the core must not sleep.
     pub fn sleep(&self, waker: &Waker) -> bool {
         self.waker.lock().clone_from(waker);
         self.asleep.store(true, Ordering::SeqCst);
+        // This pairs with the fence in `wake`: either the sender sees `asleep`, or the check below sees its
+        // message.
         fence(Ordering::SeqCst);
         if !self.has_due() {
             return true;
@@ -424,28 +448,29 @@ impl Mailbox {
         false
     }
 
-    /// The core is awake again.
+    /// Announces that the core is awake again.
     pub fn awake(&self) {
         self.asleep.store(false, Ordering::SeqCst);
     }
 
-    /// Wakes the core even if it hasn't said that it sleeps. This is for a watchdog: a runtime may have lost a wake-up
-    /// of its own, and its thread sleeps with work to do.
+    /// Wakes the core even if it has not announced that it is sleeping. A watchdog uses this when a runtime may
+    /// have lost one of its own wake-ups, leaving its thread asleep with work to do.
     pub fn nudge(&self) {
         let waker = self.waker.lock().clone();
         waker.wake();
     }
 
-    /// Wakes the core if it sleeps. Drivers call this when they have something else for it.
+    /// Wakes the core if it is sleeping. Drivers also call this when they have other work for it.
     pub fn wake(&self) {
         fence(Ordering::SeqCst);
+        // The load avoids a contended write in the common case, and the swap lets only one sender do the wake-up.
         if self.asleep.load(Ordering::SeqCst) && self.asleep.swap(false, Ordering::SeqCst) {
             self.nudge();
         }
     }
 }
 
-/// The refusal of a request that a core leaves undone when it stops.
+/// The rejection for a request that a core leaves unprocessed when it stops.
 pub(crate) fn core_stopped() -> Refusal {
     Refusal::Unavailable { reason: "the core has stopped".into() }
 }

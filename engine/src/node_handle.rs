@@ -1,5 +1,8 @@
-//! [`NodeHandle`]: what callers' threads reach of a node. Requests go in through mailboxes. Views that a core has
-//! published are read without asking the core.
+//! [`NodeHandle`] is the entry point to a node for other threads, such as those of embedded clients.
+//!
+//! It routes each request to one of three places. A read that a published view can answer goes to the reader
+//! threads, without involving the core. A request that needs coordination across shards goes to the transaction
+//! service. Everything else goes to the mailbox of the core that owns the shard.
 
 pub(crate) mod readers;
 #[cfg(test)]
@@ -21,11 +24,11 @@ use floe_raft::Nanos;
 use floe_shard::{MemberChange, NodeId, Refusal, Seat, ShardId};
 use std::sync::{Arc, OnceLock};
 
-/// How long a request may wait for a leader to be known here: longer than an election takes. The client can ask a node
-/// that isn't cut off from the others.
+/// How long a request may wait on this node for a leader to become known. This is longer than an election takes.
+/// After it, the client can try another node, in case this one is partitioned from the others.
 pub(crate) const PARK_NS: Nanos = 1_000_000_000;
 
-/// What callers' threads reach of a node.
+/// The parts of a node that other threads can access.
 pub(crate) struct NodeHandle {
     pub mailboxes: Vec<Arc<Mailbox>>,
     pub cores: u16,
@@ -35,7 +38,7 @@ pub(crate) struct NodeHandle {
     pub readers: Vec<Arc<Readers>>,
     pub node: NodeId,
     pub cluster_state: Arc<ClusterState>,
-    /// Is set when the node has booted.
+    /// Set once the node has booted.
     pub transactions: OnceLock<Arc<Service>>,
 }
 
@@ -52,7 +55,7 @@ impl dispatch::RequestSink for NodeHandle {
     }
 }
 
-/// The way from a node's coordinator to its cores.
+/// The sink through which a node's transaction coordinator reaches its cores.
 pub(crate) struct Cores {
     pub mailboxes: Vec<Arc<Mailbox>>,
     pub cells: Arc<ReadCells>,
@@ -69,7 +72,8 @@ impl dispatch::RequestSink for Cores {
     }
 }
 
-/// Only a closed mailbox is unavailable, and an embedded client has no other node to turn to.
+/// Maps `Unavailable` to `Stopped`. Here it means that the mailbox is closed, and an embedded client has no other
+/// node to fail over to.
 fn for_embedded(refusal: Refusal) -> Refusal {
     match refusal {
         Refusal::Unavailable { .. } => Refusal::Stopped,
@@ -78,7 +82,7 @@ fn for_embedded(refusal: Refusal) -> Refusal {
 }
 
 impl NodeHandle {
-    /// Hands a short write to the core that owns its shard. `append` encodes its command, in at most `bytes`.
+    /// Passes a short write to the core that owns its shard. `append` encodes its command in at most `bytes` bytes.
     pub(crate) fn write(
         self: &Arc<Self>,
         shard: ShardId,
@@ -90,8 +94,8 @@ impl NodeHandle {
         self.mailbox_of(shard).write((shard, deadline), bytes, append, rerouter).map_err(for_embedded)
     }
 
-    /// Hands a request to the core that owns its shard. There the request may wait until `park_until` for a leader to
-    /// be known. A read that a view can answer goes to the node's readers instead.
+    /// Passes a request to the core that owns its shard, where it may wait until `park_until` for a leader to
+    /// become known. A read that a published view can answer goes to the node's readers instead.
     pub(crate) fn post(
         &self,
         request: Op,
@@ -102,6 +106,7 @@ impl NodeHandle {
         self.check_nodes(&request)?;
         let core = usize::from(request.shard().core(self.cores));
         let mailbox = &self.mailboxes[core];
+
         if request.lane() == Lane::Coordination {
             let service = self.transactions.get().filter(|_| !mailbox.is_closed()).ok_or(Refusal::Stopped)?;
             if service.passes(&request) {
@@ -111,6 +116,7 @@ impl NodeHandle {
             spawn(async move { slot.answer(service.serve(request, deadline).await.into()) });
             return Ok(());
         }
+
         let post = Post { request, deadline, park_until, slot };
         match self.cells.state_for(&post.request, clock::now) {
             Some(state) => self.readers[core].take(post, state, mailbox),
@@ -122,8 +128,8 @@ impl NodeHandle {
         &self.mailboxes[usize::from(shard.core(self.cores))]
     }
 
-    /// Refuses to place a replica on a node that the cluster doesn't have, or that is draining. Such a node's replicas
-    /// may still be removed.
+    /// Rejects a membership change that would place a replica on an unknown or draining node. Removing a replica
+    /// from such a node is allowed.
     fn check_nodes(&self, request: &Op) -> Result<(), Refusal> {
         let Op::ChangeMembers { changes, .. } = request else { return Ok(()) };
         let nodes = Vec::from_iter(self.cluster_state.members().into_keys());

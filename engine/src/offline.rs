@@ -1,4 +1,7 @@
-//! Inspects the data directory of a stopped node, and changes nothing. `floe wal` uses it.
+//! Read-only inspection of a stopped node's data directory.
+//!
+//! `survey_directory` reads every write-ahead log (WAL) in the directory and reports its contents and any
+//! corruption. The `floe wal` command is built on it.
 
 #[doc(hidden)]
 pub mod salvage;
@@ -12,7 +15,7 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why a directory can't be inspected.
+/// The reason a directory cannot be inspected.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OfflineError {
@@ -24,13 +27,13 @@ pub enum OfflineError {
         /// The process that holds the lock, if the lock file names it.
         holder: String,
     },
-    /// The directory has no boot record, so it belongs to no node.
+    /// The directory has no boot record (`node.floe`), so it is not a node's data directory.
     #[error("{} is no data directory of a node: it has no file node.floe; name the `dir` of the node's configuration", dir.display())]
     NoNode {
         /// The directory.
         dir: PathBuf,
     },
-    /// A file or directory can't be read.
+    /// A file or directory cannot be read.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file or directory.
@@ -38,7 +41,7 @@ pub enum OfflineError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// The boot record, which names the directory's node, is invalid.
+    /// The boot record, which identifies the directory's node, is invalid.
     #[error("{}: {reason}; without it the log can't be read", path.display())]
     BootRecord {
         /// The file.
@@ -46,17 +49,18 @@ pub enum OfflineError {
         /// What is wrong with it.
         reason: String,
     },
-    /// A stream's directory can't be listed.
+    /// The directory of a WAL stream cannot be listed.
     #[error(transparent)]
     Disk(#[from] DiskError),
 }
 
-/// The contents of a data directory's write-ahead logs, and any damage in them.
+/// The contents of a data directory's write-ahead logs, and any corruption found in them.
 #[derive(Clone, Debug)]
 pub struct DirectorySurvey {
-    /// The boot record, which says whose directory this is.
+    /// The boot record, which identifies the node that owns the directory.
     pub record: BootRecord,
-    /// The directory's log streams, one per core, ascending by number: those of older core counts first.
+    /// The WAL streams, one per core, in ascending order of their numbers. If the node's core count has changed,
+    /// streams left from earlier core counts come first.
     pub streams: Vec<Survey>,
 }
 
@@ -67,12 +71,12 @@ impl DirectorySurvey {
     }
 }
 
-/// Inspects every log stream of a node's data directory. Reads the whole log, one segment at a time, and goes on after
-/// the first damage.
+/// Inspects every WAL stream in a node's data directory. It reads the whole WAL, one segment at a time, and
+/// continues past any corruption. No node can open the directory in the meantime.
 ///
 /// # Errors
-/// A node is running on the directory, it belongs to no node, or a file can't be read. Damage within the log is no
-/// error: the survey reports it.
+/// Fails if a node is running on the directory, if it is not a data directory, or if the boot record or a directory
+/// listing cannot be read. Corruption in the WAL is not an error; it is reported in the result.
 pub fn survey_directory(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
     let _lock = lock(dir, File::try_lock_shared)?;
     survey_locked(dir)
@@ -85,6 +89,7 @@ fn survey_locked(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
         false => OfflineError::Io { path: path.clone(), source },
     })?;
     let record = BootRecord::decode(&bytes).map_err(|reason| OfflineError::BootRecord { path, reason })?;
+
     let mut streams = Vec::new();
     for stream in record.sets.iter().flat_map(StreamSet::ids) {
         let wal_dir = format!("wal/{}", stream_name(stream)).into();
@@ -99,7 +104,8 @@ fn survey_locked(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
     Ok(DirectorySurvey { record, streams })
 }
 
-/// Keeps a node from starting while the directory is read. Its lock file stays as it is.
+/// Locks the directory so that no node can start while it is being read. The lock file is neither created nor
+/// modified.
 fn lock(dir: &Path, try_lock: fn(&File) -> Result<(), TryLockError>) -> Result<Option<File>, OfflineError> {
     let path = dir.join(LOCK);
     let file = match File::open(&path) {
@@ -114,7 +120,7 @@ fn lock(dir: &Path, try_lock: fn(&File) -> Result<(), TryLockError>) -> Result<O
     }
 }
 
-/// Whether an error means that the path is missing, or isn't in a directory.
+/// Whether an error means that the path does not exist, or that one of its parents is not a directory.
 fn is_missing(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }

@@ -1,5 +1,5 @@
-//! Paths that the first release showed in its documentation. The crate's root re-exports them, so that programs which
-//! use them still compile. `tests/tests/api` checks that none is missing.
+//! Compatibility aliases for module paths that were documented in the first release. The crate root re-exports them
+//! so that applications that use them still compile. `tests/tests/api` checks that none is missing.
 
 #[cfg(feature = "cli")]
 #[doc(hidden)]

@@ -1,8 +1,9 @@
-//! File descriptors: how many this process may have, how many a node needs, and what happens when none is left.
+//! File descriptor limits: how many descriptors a node needs, and what happens when the process runs out.
 //!
-//! When none is left, files of the log, snapshots and connections wait and try again, as on a full disk. The log says
-//! so, and so do `floe status` and `/health` ([`are_lacking`]). Thousands of clients would take the most descriptors,
-//! so a node serves only as many as leave enough for its files (`clients_served`).
+//! A node treats running out of descriptors like a full disk: opening WAL files, snapshots and connections waits
+//! and retries. The condition is logged, and reported by `floe status` and `/health` (see [`are_lacking`]). Remote
+//! clients can use thousands of descriptors, so a node lowers `clients_max` if necessary to leave enough for its
+//! own files.
 
 pub use floe_os::open_files::{PAUSE, are_lacking, lacked_here, note, patiently};
 
@@ -11,27 +12,28 @@ use floe_os::open_files::REMEDY;
 use floe_os::sys;
 use std::io;
 
-/// Descriptors of a node besides those of its store, its cores and its clients.
+/// The descriptors a node needs in addition to those of its store, cores and clients.
 const OF_NODE: u64 = 64;
-/// Descriptors of a core: open segments, a ring, and files that background threads work on.
+/// The descriptors each core needs for WAL segments, its io_uring, and files used by background threads.
 const OF_CORE: u64 = 32;
-/// Clients that are served whatever the limit is. Few nodes need all the descriptors that they may have, and running
-/// out costs time only.
+/// The descriptor limit never reduces `clients_max` below this. Few nodes reach their worst-case descriptor use,
+/// and running out only causes delays.
 const CLIENTS_MIN: usize = 128;
 
-/// Raises this process's soft limit of open files to its hard limit, and returns it.
+/// Raises this process's soft limit on open files to its hard limit, and returns the new limit.
 ///
-/// `floe node` does so. [`crate::Engine::open`] doesn't, because the limit is the whole process's: a program that calls
-/// `select` must not have descriptors above 1023. Other programs can call this before they open a node.
+/// `floe node` calls this. [`crate::Engine::open`] does not, because the limit affects the whole process, and an
+/// application that uses `select` cannot handle descriptors above 1023. Other applications can call it before they
+/// open a node.
 ///
 /// # Errors
-/// The operating system's error. The limit is unchanged.
+/// Returns the operating system's error, in which case the limit is unchanged.
 pub fn raise_limit() -> io::Result<u64> {
     sys::raise_open_files()
 }
 
-/// How many clients the node serves with the descriptors that this process may have. Logs a warning if these are too
-/// few for the node's settings.
+/// Returns the effective `clients_max` under the process's descriptor limit. Logs a warning if the limit is too low
+/// for the node's settings.
 pub(crate) fn clients_served(config: &Config) -> usize {
     let limit = sys::open_files_max();
     let (served, needed) = (clients_within(limit, config), needed(config) + config.clients_max as u64);
@@ -52,7 +54,7 @@ fn clients_within(limit: u64, config: &Config) -> usize {
     config.clients_max.min(usize::try_from(left).unwrap_or(usize::MAX).max(CLIENTS_MIN))
 }
 
-/// Descriptors that a node needs at the most, without clients.
+/// The maximum number of descriptors that a node needs, excluding clients.
 fn needed(config: &Config) -> u64 {
     let tables = match &config.store {
         Store::Lsm(settings) => settings.open_files_max as u64,

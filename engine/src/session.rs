@@ -1,15 +1,18 @@
-//! One remote client's connection on a node: what is under way for the client, and what waits to be sent to it.
+//! The node's side of one remote client's connection: the client's in-flight requests, and the responses waiting to
+//! be sent. This is unrelated to the client sessions that deduplicate exactly-once writes.
 //!
-//! Requests under way are bounded by number and bytes; more are refused as `Busy`. Answers that a client doesn't take
-//! are bounded, too: beyond that, reads get `Busy(Transport)` as their answer, and nothing more is read from the
-//! client.
+//! The gateway admits each request with `Session::begin`, which returns a `Ticket`, and later passes that ticket to
+//! `Session::finish` with the response. Responses to gets and writes are encoded directly into the next outgoing
+//! frame, unless the value is large.
 //!
-//! Invariant: only the answer to a read of rows is ever replaced. Any other request may have had an effect, which a
-//! refusal would deny.
+//! Memory is bounded in both directions. In-flight requests are limited by count and by size, and further ones are
+//! rejected as `Busy`. If a client is slow to read its responses and they reach their limit, the results of reads
+//! are replaced by `Busy(Transport)`, and the node stops reading from that client.
 //!
-//! The answer to a get or a write goes straight into the frame that leaves next, unless its value is long.
+//! Invariant: only the response to a read is ever replaced. Any other request may have had an effect, which a
+//! rejection would wrongly deny.
 //!
-//! Any thread may send, one at a time. None of them ever waits for the socket or for another sender.
+//! Any thread may send, but only one at a time. A sender never blocks on the socket or on another sender.
 
 pub(crate) mod client_poller;
 pub(crate) mod frames;
@@ -32,22 +35,23 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Requests of one session under way.
+/// The maximum number of in-flight requests per session.
 const REQUESTS_MAX: usize = if cfg!(test) { 96 } else { 16_384 };
-/// Bytes of the requests of one session under way.
+/// The maximum total size of a session's in-flight requests.
 const REQUEST_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 64 << 20 };
-/// Bytes of answers that wait for the client to take them.
+/// The maximum total size of the responses waiting for the client to read them.
 const ANSWER_BYTES_MAX: usize = if cfg!(test) { 32 << 10 } else { 32 << 20 };
-/// The most answers to writes that a new frame has room for.
+/// The maximum number of write responses for which a new frame preallocates space.
 const ANSWERS_RESERVED_MAX: usize = 128;
-/// Questions about the node whose replies have not left. A client has one or two.
+/// The maximum number of info requests ("questions") whose replies have not been sent. A normal client has one or
+/// two.
 const QUESTIONS_MAX: usize = 16;
 
-/// A remote client's connection, with its requests under way and its unsent answers.
+/// A remote client's connection, with its in-flight requests and unsent responses.
 pub(crate) struct Session {
-    /// Unique on the node.
+    /// The session's id, which is unique within the node.
     pub(crate) number: u64,
-    /// It doesn't block.
+    /// A non-blocking socket.
     pub(super) socket: TcpStream,
     pub(crate) cipher: Option<Cipher>,
     /// Whether the client speaks protocol 6 or a later one.
@@ -59,42 +63,43 @@ pub(crate) struct Session {
 
 #[derive(Default)]
 struct State {
-    /// Answers and replies that `writer` is yet to get.
+    /// Responses that have not been passed to `writer` yet.
     waiting: Outgoing,
     /// Bytes of rows and of control messages in `waiting`.
     waiting_bytes: usize,
     /// Bytes of rows in `writer`.
     leaving_bytes: usize,
-    /// `None` while a thread sends. That thread looks for more before it gives the writer back.
+    /// `None` while a thread is sending. That thread checks for more responses before it puts the writer back.
     writer: Option<FrameWriter>,
-    /// What the client poller waits for on the socket.
+    /// The socket events that the client poller is waiting for.
     interest: Interest,
-    /// The client poller was told that there is something to send.
+    /// Whether the client poller has been notified that there is something to send.
     is_called: bool,
     requests: usize,
     request_bytes: usize,
     questions: usize,
-    /// How many replies in `waiting` are to `questions`.
+    /// The number of replies in `waiting` that answer `questions`.
     questions_replied: usize,
-    /// The session ends: nothing more is read, and what waits is still sent.
+    /// Whether the session is closing. Nothing more is read, but queued responses are still sent.
     is_closed: bool,
 }
 
-/// A request that a session has counted in.
+/// The receipt for an admitted request, which is needed to respond to it.
 #[derive(Clone, Copy)]
 pub(crate) struct Ticket {
     id: u64,
     bytes: usize,
-    /// The request changes nothing, so it may be refused after it was served.
+    /// Whether the request has no side effects, so that it may be rejected even after it was served.
     only_reads: bool,
     is_keys_only: bool,
-    /// It is a poll that parks, which only its core bounds.
+    /// Whether the request is a long poll. These do not count toward the session's limits, because the core limits
+    /// them.
     parks: bool,
     lane: Lane,
 }
 
 impl Ticket {
-    /// The ticket for a plain request with this key or command. [`Session::begin_all`] counts it in.
+    /// Creates the ticket for a plain get or write with this key or command. [`Session::begin_all`] admits it.
     pub(crate) fn of_plain(id: u64, payload: &[u8], is_get: bool) -> Self {
         Self {
             id,
@@ -112,7 +117,7 @@ impl State {
         self.waiting_bytes + self.leaving_bytes
     }
 
-    /// Whether an answer with so many bytes of rows may wait for the client.
+    /// Whether a response with `bytes` of rows may be queued. One response always fits, however large it is.
     fn has_room_for(&self, bytes: usize) -> bool {
         let held = self.held_bytes();
         bytes == 0 || held == 0 || held + bytes <= ANSWER_BYTES_MAX
@@ -133,7 +138,7 @@ impl State {
         }
     }
 
-    /// Returns whether there was room for the answer.
+    /// Queues a response and releases its ticket. Returns false if it was replaced by `Busy` for lack of room.
     fn finish(&mut self, ticket: Ticket, mut answer: Reply) -> bool {
         if ticket.is_keys_only {
             answer.drop_values();
@@ -190,7 +195,7 @@ impl Session {
         Arc::new(Self { number, socket, cipher, has_control_frames, poller_handle, heard_at, state })
     }
 
-    /// Counts a request in, or says why not.
+    /// Admits a request, or returns the reason for rejecting it.
     pub(crate) fn begin(&self, id: u64, request: &Op) -> Result<Ticket, Refusal> {
         self.count_in(Ticket {
             id,
@@ -202,7 +207,7 @@ impl Session {
         })
     }
 
-    /// Counts a control request in, or says why not.
+    /// Admits a control request, or returns the reason for rejecting it.
     pub(crate) fn begin_control(&self, id: u64, bytes: usize) -> Result<Ticket, Refusal> {
         self.count_in(Ticket {
             id,
@@ -218,7 +223,8 @@ impl Session {
         self.state.lock().count_in(ticket).map(|()| ticket).map_err(Refusal::Busy)
     }
 
-    /// Counts requests in. Those that are too many are refused and taken out. The caller sends the refusals later.
+    /// Admits several requests under one lock. Those over the limit are removed from `requests` and their
+    /// rejections are queued. The caller must call `send` later.
     pub(crate) fn begin_all<T>(&self, requests: &mut Vec<T>, ticket_of: impl Fn(&T) -> Ticket) {
         if requests.is_empty() {
             return;
@@ -233,13 +239,13 @@ impl Session {
         });
     }
 
-    /// Replies to a control request that came in a control frame. The client poller sends the reply.
+    /// Responds to a request that arrived in a control frame. The client poller sends the response.
     pub(crate) fn finish_control(&self, ticket: Ticket, reply: Result<ControlReply, ControlError>) {
         self.state.lock().count_out(ticket);
         self.send_control(&ControlMessage::Reply(ticket.id, reply));
     }
 
-    /// Has the client poller send a control frame, behind all answers so far.
+    /// Queues a control frame behind all responses so far. The client poller sends it.
     pub(crate) fn send_control(&self, message: &ControlMessage) {
         let frame = message.encode();
         self.queue(|state| {
@@ -248,7 +254,7 @@ impl Session {
         });
     }
 
-    /// Tells the client that all its requests without an answer are refused.
+    /// Tells the client that all of its unanswered requests are rejected.
     pub(crate) fn say_farewell(&self) {
         if self.has_control_frames {
             return self.send_control(&ControlMessage::Farewell);
@@ -257,13 +263,14 @@ impl Session {
         self.queue(|state| state.push(id, Lane::Shard, answer.into()));
     }
 
-    /// Answers a request that was counted in. The client poller sends the answer.
+    /// Responds to an admitted request. The client poller sends the response.
     pub(crate) fn finish(&self, ticket: Ticket, answer: Reply) {
         self.queue(|state| _ = state.finish(ticket, answer));
     }
 
-    /// [`Session::finish`] for a read. If nothing else is under way, this thread sends the answer. A lone read then
-    /// doesn't wait for the client poller to wake. Returns whether there was room for the answer.
+    /// Like [`Session::finish`], for a read. If no other request is in flight, this thread sends the response
+    /// itself, so that a lone read does not wait for the client poller to wake up. Returns whether there was room
+    /// for the response.
     pub(crate) fn finish_read(&self, ticket: Ticket, answer: Reply) -> bool {
         let mut state = self.state.lock();
         let has_room = state.finish(ticket, answer);
@@ -276,7 +283,7 @@ impl Session {
         has_room
     }
 
-    /// Answers gets that were counted in. The caller sends the answers later.
+    /// Queues the responses to admitted gets. The caller must call `send` later.
     pub(crate) fn finish_gets(&self, gets: Vec<(Ticket, Option<Versioned>)>) {
         let bytes_of = |found: &Option<Versioned>| found.as_ref().map_or(0, |found| found.value.len());
         let Some((_, first)) = gets.first() else { return };
@@ -294,7 +301,7 @@ impl Session {
         }
     }
 
-    /// Refuses an op that wasn't counted in. The client poller sends the refusal.
+    /// Rejects an operation that was not admitted. The client poller sends the rejection.
     pub(crate) fn refuse(&self, id: u64, lane: Lane, refusal: Refusal) {
         match Message::of_reply(id, lane, Reply::Refused(refusal)) {
             Message::Control(message) => self.send_control(&message),
@@ -302,7 +309,7 @@ impl Session {
         }
     }
 
-    /// Adds something to what waits, and has the client poller send it.
+    /// Runs `add` to queue something, and notifies the client poller.
     fn queue(&self, add: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         add(&mut state);
@@ -317,7 +324,7 @@ impl Session {
         }
     }
 
-    /// Counts in a question about the node. [`Session::reply`] follows.
+    /// Admits a request for information about the node. The caller must follow up with [`Session::reply`].
     pub(crate) fn begin_question(&self) -> Result<(), String> {
         let mut state = self.state.lock();
         state.questions += 1;
@@ -327,7 +334,7 @@ impl Session {
         }
     }
 
-    /// Sends the encoded reply to a question; `None` = it was too long for a frame.
+    /// Sends the encoded reply to such a request. `None` means that the reply was too long for a frame.
     pub(crate) fn reply(&self, frame: Option<Vec<u8>>) {
         let mut state = self.state.lock();
         state.waiting.encoded.push(frame);
@@ -336,11 +343,14 @@ impl Session {
         self.send();
     }
 
-    /// Sends what waits, as far as the socket takes it. The client poller goes on when the socket is writable again.
+    /// Sends as much of the queued data as the socket accepts. The client poller sends the rest when the socket
+    /// becomes writable again.
     pub(crate) fn send(&self) {
         let mut state = self.state.lock();
         state.is_called = false;
+        // If another thread has the writer, it will also send what was just queued.
         let Some(mut writer) = state.writer.take() else { return };
+
         loop {
             let mut outgoing = Outgoing::default();
             if writer.is_empty() {
@@ -351,6 +361,7 @@ impl Session {
                     break;
                 }
             }
+            // Encode and write without the lock, so that other threads can keep queuing responses.
             MutexGuard::unlocked(&mut state, || {
                 writer.push(outgoing);
                 writer.write(&self.socket);
@@ -359,17 +370,19 @@ impl Session {
                 break;
             }
         }
+
+        // Stop reading while the client is over its limits, and wait for writability only if data is left.
         let interest = Interest { read: state.takes_more(), write: !writer.is_empty() };
         state.writer = Some(writer);
         let is_watched = std::mem::replace(&mut state.interest, interest) == interest
             || self.poller_handle.sockets.change(self.socket.as_fd(), self.number, interest).is_ok();
         if !is_watched || state.is_closed && !interest.write {
-            // The client poller notices that the connection is over.
+            // The shutdown makes the client poller see the connection as closed and remove the session.
             sys::shutdown(self.socket.as_fd());
         }
     }
 
-    /// Whether more is read from the client.
+    /// Whether the node should continue reading from the client.
     pub(super) fn takes_more(&self) -> bool {
         self.state.lock().takes_more()
     }
@@ -378,7 +391,7 @@ impl Session {
         self.heard_at.store(now, Ordering::Relaxed);
     }
 
-    /// When bytes last came from the client.
+    /// The time at which data was last received from the client.
     pub(crate) fn heard_at(&self) -> Nanos {
         self.heard_at.load(Ordering::Relaxed)
     }
@@ -387,13 +400,14 @@ impl Session {
         self.state.lock().is_closed
     }
 
-    /// Reads nothing more, and ends the connection when all that waits is sent.
+    /// Stops reading, and closes the connection once all queued data has been sent.
     pub(crate) fn close(&self) {
         self.state.lock().is_closed = true;
         self.send();
     }
 
-    /// The client poller lets go of the session. Requests under way may keep the socket open for a while.
+    /// Removes the session from the client poller. In-flight requests may keep the socket's descriptor open for a
+    /// while.
     pub(super) fn end(&self) {
         self.state.lock().is_closed = true;
         sys::shutdown(self.socket.as_fd());

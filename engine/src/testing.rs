@@ -1,4 +1,4 @@
-//! A cluster of real nodes for your tests, in this process. It needs the cargo feature `testing`.
+//! Runs a cluster of real nodes inside the test process. This module requires the cargo feature `testing`.
 //!
 //! ```
 //! let mut cluster = floe::testing::Cluster::start(3)?;
@@ -24,20 +24,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// The deadline of calls. Tests that run in parallel can keep a machine very busy.
+/// The timeout for calls. It is generous, because tests that run in parallel can keep a machine very busy.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause between two attempts.
+/// The delay between retries.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Nodes with temporary directories and ports of `127.0.0.1`. They are numbered from 1. Dropping the cluster stops them
-/// and removes their directories.
+/// A test cluster whose nodes use temporary directories and listen on `127.0.0.1`. Node ids start at 1. Dropping
+/// the cluster stops the nodes and removes their directories.
 ///
-/// The nodes found the cluster together, with the default settings: one shard, with up to three replicas. Only the
-/// setting `timeout` is raised, to 60 s. Each port stays reserved while its node is stopped, so tests can run in
-/// parallel, in one process or in many.
+/// The nodes bootstrap the cluster together with the default settings, which give one shard with up to three
+/// replicas. The only exception is `timeout`, which is raised to 60 s. A node's port stays reserved while the node
+/// is stopped, so tests can run in parallel, in one process or in many.
 ///
 /// # Panics
-/// A method that takes a node's number panics if there is no such node.
+/// Methods that take a node id panic if there is no such node.
 #[derive(Debug)]
 pub struct Cluster {
     /// Declared before `dir`, so that the nodes stop before their files are removed.
@@ -47,22 +47,25 @@ pub struct Cluster {
 
 #[derive(Debug)]
 struct Node {
-    /// `None` while it is stopped.
+    /// `None` while the node is stopped.
     engine: Option<Engine>,
     builder: EngineBuilder,
     port: Port,
 }
 
 impl Cluster {
-    /// Starts `nodes` nodes. Returns when the cluster is founded, so that any node may be stopped right away.
+    /// Starts a cluster of `nodes` nodes. Returns once the cluster is bootstrapped, so any node can be stopped
+    /// right away.
     ///
     /// # Errors
-    /// `nodes` is 0, a node can't be opened, or the cluster isn't founded within the nodes' `timeout`.
+    /// Fails if `nodes` is 0, if a node cannot be opened, or if bootstrapping takes longer than the nodes'
+    /// `timeout`.
     pub fn start(nodes: u64) -> Result<Self, Error> {
         Self::start_with(nodes, |_, builder| builder)
     }
 
-    /// [`Cluster::start`] with other settings, TLS or a state machine. `configure` gets each node's number and builder.
+    /// Like [`Cluster::start`], but with custom settings, TLS or a custom state machine. `configure` is called with
+    /// each node's id and builder.
     ///
     /// ```
     /// let cluster = floe::testing::Cluster::start_with(1, |_node, builder| builder.set("shards", 4))?;
@@ -71,7 +74,7 @@ impl Cluster {
     /// ```
     ///
     /// # Errors
-    /// As [`Cluster::start`].
+    /// The same as for [`Cluster::start`].
     pub fn start_with(
         nodes: u64,
         configure: impl FnMut(u64, EngineBuilder) -> EngineBuilder,
@@ -79,10 +82,11 @@ impl Cluster {
         Self::start_in(std::env::temp_dir(), nodes, configure)
     }
 
-    /// [`Cluster::start_with`] with the temporary directories below `parent`, on a real disk for example.
+    /// Like [`Cluster::start_with`], but creates the temporary directories under `parent`, for example to use a
+    /// real disk.
     ///
     /// # Errors
-    /// As [`Cluster::start`].
+    /// The same as for [`Cluster::start`].
     pub fn start_in(
         parent: impl AsRef<Path>,
         nodes: u64,
@@ -93,12 +97,14 @@ impl Cluster {
                 ConfigError { field: "members", reason: "a cluster needs at least one node".into() }.into()
             );
         }
+
         let parent = parent.as_ref();
         let dir =
             tempfile::tempdir_in(parent).map_err(|source| OpenError::Dir { dir: parent.into(), source })?;
         let ports = (0..nodes).map(|_| Port::reserve()).collect::<io::Result<Vec<_>>>();
         let ports = ports.map_err(|source| OpenError::Listen { address: "127.0.0.1:0".into(), source })?;
         let founders = Vec::from_iter((1..).zip(ports.iter().map(|port| port.address.clone())));
+
         let mut cluster = Self { nodes: Vec::new(), dir };
         for (node, port) in (1..).zip(ports) {
             let builder = Engine::builder(cluster.dir_of(node)).founders(node, founders.clone());
@@ -110,45 +116,46 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The embedded client of a running node. It works until that node is stopped.
+    /// Returns an embedded client for a running node. The client works until that node is stopped.
     ///
     /// # Panics
-    /// The node is stopped.
+    /// Panics if the node is stopped.
     #[track_caller]
     pub fn client(&self, node: u64) -> Client {
         self.engine(node).client()
     }
 
-    /// A remote client without TLS. It outlives stops and restarts.
+    /// Connects a remote client without TLS. The client remains usable when nodes are stopped and restarted.
     ///
     /// # Errors
-    /// No node runs, or the nodes demand TLS: pass [`Cluster::addresses`] to [`Client::connect_with`] then.
+    /// Fails if no node is running, or if the nodes require TLS. For TLS, pass [`Cluster::addresses`] to
+    /// [`Client::connect_with`] instead.
     pub fn connect(&self) -> Result<Client, ConnectError> {
         Ok(Client::connect(&self.addresses())?.with_timeout(TIMEOUT))
     }
 
-    /// A running node.
+    /// Returns the engine of a running node.
     ///
     /// # Panics
-    /// The node is stopped.
+    /// Panics if the node is stopped.
     #[track_caller]
     pub fn engine(&self, node: u64) -> &Engine {
         let Some(engine) = &self.nodes[self.index(node)].engine else { panic!("node {node} is stopped") };
         engine
     }
 
-    /// The nodes that run, in the order of their numbers.
+    /// The running nodes, ordered by id.
     pub fn engines(&self) -> impl Iterator<Item = &Engine> {
         self.nodes.iter().filter_map(|node| node.engine.as_ref())
     }
 
-    /// A node's address, which restarts keep.
+    /// A node's address, which stays the same across restarts.
     #[track_caller]
     pub fn address(&self, node: u64) -> &str {
         &self.nodes[self.index(node)].port.address
     }
 
-    /// The addresses of all nodes, also of those that are stopped.
+    /// The addresses of all nodes, including stopped ones.
     pub fn addresses(&self) -> Vec<&str> {
         self.nodes.iter().map(|node| &*node.port.address).collect()
     }
@@ -160,26 +167,27 @@ impl Cluster {
         self.dir_of(node)
     }
 
-    /// Shuts a node down cleanly, if it runs. Its directory and its address stay.
+    /// Shuts a node down gracefully, if it is running. The node keeps its directory and its address.
     #[track_caller]
     pub fn stop(&mut self, node: u64) {
         let index = self.index(node);
         self.nodes[index].engine = None;
     }
 
-    /// Opens a node again, and stops it first if it runs.
+    /// Starts a node again, stopping it first if it is running.
     ///
     /// # Errors
-    /// The node can't be opened. It stays stopped.
+    /// Fails if the node cannot be opened, in which case it remains stopped.
     #[track_caller]
     pub fn restart(&mut self, node: u64) -> Result<(), OpenError> {
         self.restart_with(node, |builder| builder)
     }
 
-    /// [`Cluster::restart`] with changed settings. If the node opens with them, later restarts keep them.
+    /// Like [`Cluster::restart`], but with changed settings. If the node opens successfully, later restarts keep
+    /// these settings.
     ///
     /// # Errors
-    /// As [`Cluster::restart`].
+    /// The same as for [`Cluster::restart`].
     #[track_caller]
     pub fn restart_with(
         &mut self,
@@ -194,10 +202,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Makes `key` the first key of a shard. Returns when that shard has a leader.
+    /// Splits the key space so that a shard starts at `key`. Returns when that shard has a leader.
     ///
     /// # Errors
-    /// No node runs, or as [`Admin::split`](crate::Admin::split).
+    /// Fails if no node is running, or for the same reasons as [`Admin::split`](crate::Admin::split).
     pub fn split(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
         let engine =
             self.engines().next().ok_or_else(|| ClusterError::Refused("all nodes are stopped".into()))?;
@@ -216,8 +224,8 @@ impl Cluster {
     }
 }
 
-/// Opens a node. A child process that another test is starting may still have the listener of a start that has failed,
-/// so a port that is in use is tried again for a few seconds.
+/// Opens a node, retrying for a few seconds if its port is in use. A child process that another test is spawning
+/// may briefly hold an inherited copy of the listener from an earlier, failed start.
 fn open(builder: &EngineBuilder) -> Result<Engine, OpenError> {
     for _ in 0..500 {
         match builder.clone().open() {
@@ -230,7 +238,7 @@ fn open(builder: &EngineBuilder) -> Result<Engine, OpenError> {
     builder.clone().open()
 }
 
-/// Waits until a node has its replicas, and the meta shard answers it.
+/// Waits until a node has its replicas and can reach the meta shard.
 fn await_founding(engine: &Engine) -> Result<(), ClusterError> {
     let client = engine.client();
     let deadline = client.deadline();
@@ -244,10 +252,11 @@ fn await_founding(engine: &Engine) -> Result<(), ClusterError> {
     }
 }
 
-/// A port that the kernel gives to nobody else, neither for port 0 nor for an outgoing connection.
+/// A reserved port, which the kernel will not assign to a bind on port 0 or to an outgoing connection.
 ///
-/// A socket that is bound and never listens holds it. That socket has `SO_REUSEADDR`, as a node's listener has, so the
-/// node can bind the port too. While the node is stopped, connections to the port are refused.
+/// The port is held by a socket that is bound but never listens. Both that socket and the node's listener set
+/// `SO_REUSEADDR`, so the node can bind the port too. While the node is stopped, connections to the port are
+/// refused.
 #[derive(Debug)]
 struct Port {
     address: String,
@@ -258,7 +267,7 @@ impl Port {
     fn reserve() -> io::Result<Self> {
         let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
         net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0))?;
-        // Set after the bind, so that the kernel has chosen a port that no other socket shares.
+        // Set this only after binding, so that the kernel picks a port that no other socket shares.
         net::sockopt::set_socket_reuseaddr(&socket, true)?;
         let address = SocketAddrV4::try_from(net::getsockname(&socket)?)?;
         Ok(Self { address: address.to_string(), _socket: socket })

@@ -1,7 +1,8 @@
-//! Changes the settings of a running node, for [`Engine::tune`](crate::Engine::tune) and for remote clients.
+//! Changes the settings of a running node, on behalf of [`Engine::tune`](crate::Engine::tune) and remote clients.
 //!
-//! The [`Tuner`] checks a change as a whole, and then hands the new settings to each core and to the stores. It waits
-//! for none of them, so any thread may call it. Nothing is stored: a restart begins with the node's configuration.
+//! The [`Tuner`] validates a set of changes as a whole, and then passes the new settings to each core and to the
+//! stores. It does not wait for them to be applied, so it can be called from any thread. Changes are not persisted:
+//! after a restart, the node uses its configuration again.
 
 use crate::config::{Setting, Settings, Store};
 use crate::mailbox::{Control, Mailbox};
@@ -12,21 +13,22 @@ use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Changes in one request: far more than there are settings.
+/// The maximum number of changes per request, which is far more than there are settings.
 const CHANGES_MAX: usize = 256;
 
-/// Holds the settings in force.
+/// Holds the settings currently in effect.
 pub(crate) struct Tuner {
     at_start: Settings,
-    /// Locked until a change is handed on, so that all cores get changes in the same order.
+    /// Held until a change has been passed on, so that all cores receive changes in the same order.
     current: Mutex<Settings>,
     mailboxes: Vec<Arc<Mailbox>>,
-    /// `None` if the node keeps no tables.
+    /// `None` if the node does not use the durable store.
     stores: Option<Weak<Stores>>,
 }
 
 impl Tuner {
-    /// Hands valid settings to cores that are yet to start.
+    /// Creates the tuner and queues the initial settings, which must be valid, for the cores that are about to
+    /// start.
     pub(crate) fn new(
         settings: &Settings,
         mailboxes: Vec<Arc<Mailbox>>,
@@ -38,7 +40,8 @@ impl Tuner {
         tuner
     }
 
-    /// Carries out a client's request. Returns the settings in force afterwards, or why the changes are refused.
+    /// Handles a remote client's request, which may be a dry run. Returns the settings in effect afterwards, or the
+    /// reason the changes were rejected.
     pub(crate) fn serve(&self, tune: &Tune) -> Result<Vec<SettingStatus>, String> {
         if tune.changes.len() > CHANGES_MAX {
             return Err(format!("a node takes at most {CHANGES_MAX} changes at once"));
@@ -49,24 +52,27 @@ impl Tuner {
         {
             return Err("the changes are too long".into());
         }
+
         let done =
             if tune.is_trial { self.settings().tuned(&changes).map(drop) } else { self.tune(&changes) };
         done.map(|()| self.statuses()).map_err(|error| error.to_string())
     }
 
-    /// Makes all changes, or none.
+    /// Applies all of the changes or none of them.
     pub(crate) fn tune(&self, changes: &[(&str, &str)]) -> Result<(), ConfigError> {
         let mut current = self.current.lock();
         let mut tuned = current.tuned(changes)?;
         if tuned.config.clients_max != current.config.clients_max {
             tuned.config.clients_max = crate::open_files::clients_served(&tuned.config);
         }
+
         for setting in Settings::list() {
             let (from, to) = (setting.value(&current), setting.value(&tuned));
             if from != to {
                 tracing::info!(node = %tuned.config.node, setting = setting.name(), from, to, "tuned");
             }
         }
+
         self.hand_on(&tuned);
         *current = tuned;
         Ok(())

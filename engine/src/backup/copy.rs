@@ -1,7 +1,11 @@
-//! Makes a backup: has checkpoints taken, and copies each into a file.
+//! Creates a backup: takes a checkpoint of every shard (`take.rs`), and copies each checkpoint into a file.
 //!
-//! Invariant: all files are of one snapshot. If a checkpoint is lost before it is copied, all files are removed, and
-//! the backup begins anew. It keeps its id then, so that the nodes don't take it for a second one.
+//! Progress is recorded in the unfinished manifest, so an interrupted backup continues with the first file that is
+//! not recorded. Each checkpoint is released once its file is durable.
+//!
+//! Invariant: all files belong to the same snapshot. If a checkpoint is lost before it has been copied, all files
+//! are removed and the backup restarts. It keeps its id, so that the nodes do not mistake it for a second,
+//! concurrent backup.
 
 use super::holders::{Holders, waits_for};
 use super::manifest::{Contents, DRAFT, MANIFEST, Manifest};
@@ -15,20 +19,24 @@ use floe_shard::{Consistency, KeyRange, Row};
 use std::fs::{self, File};
 use std::path::Path;
 
-/// Snapshots whose checkpoints may get lost before a call gives up.
+/// The number of snapshots to try before giving up because their checkpoints were lost.
 const ATTEMPTS_MAX: usize = 5;
-/// A backup notes its progress at most so often, since each note takes two syncs.
+/// The maximum number of times a backup records its progress, because each record costs two fsyncs.
 const NOTES_MAX: usize = 1000;
 
-/// Writes one state of a running cluster into `dir`, which must be new or empty. The backup has every write that was
-/// acknowledged before [`Progress::taken_at`], and all or nothing of each transaction. Shards may split and move
-/// meanwhile, and nodes may restart. If a node loses its part of that state, or stays away, the backup begins anew.
+/// Writes a consistent backup of a running cluster to `dir`, which must be new or empty.
 ///
-/// If `dir` has an unfinished backup, that goes on, with its own state: see [`Progress::is_resumed`]. The nodes keep
-/// that state for an hour, and it may double the disk space that their shards take. One backup runs at a time.
+/// The backup contains every write acknowledged before [`Progress::taken_at`], and either all or none of each
+/// transaction. Shards may split and move during the backup, and nodes may restart. If a node loses its part of the
+/// snapshot or stays unavailable, the backup restarts with a new snapshot.
+///
+/// If `dir` holds an unfinished backup, that backup is resumed with its original snapshot (see
+/// [`Progress::is_resumed`]). The nodes keep an interrupted backup's snapshot for an hour, and it can double the
+/// disk space that their shards use. Only one backup can run in a cluster at a time.
 ///
 /// # Errors
-/// See [`BackupError`]. `dir` has no `manifest` then, so no restore takes it for whole.
+/// See [`BackupError`]. After an error, `dir` has no `manifest` file, so a restore cannot mistake it for a complete
+/// backup.
 pub fn create(
     client: &Client,
     dir: impl AsRef<Path>,
@@ -40,6 +48,7 @@ pub fn create(
     let (_lock, mut manifest) =
         open(dir.as_ref(), client.caller().port.random_id(), &options.range, &mut reporter)?;
     let mut holders = Holders::new(client, manifest.id, options.patience);
+
     for attempts_left in (0..ATTEMPTS_MAX).rev() {
         match attempt(client, &mut manifest, &mut holders, &mut reporter) {
             Err(lost @ BackupError::CheckpointLost(_)) => {
@@ -55,6 +64,7 @@ pub fn create(
             Ok(()) => break,
         }
     }
+
     holders.drop_all();
     if reporter.progress.rows == 0 {
         reporter.warn(format!("the cluster has no row in {}", super::keys_of(&options.range)));
@@ -62,7 +72,7 @@ pub fn create(
     Ok(reporter.progress)
 }
 
-/// Locks the directory, and finds its unfinished backup or begins one.
+/// Locks the directory, and loads its unfinished backup or starts a new one.
 fn open(
     dir: &Path,
     id: u128,
@@ -71,12 +81,13 @@ fn open(
 ) -> Result<(File, Manifest), BackupError> {
     let refuse = |why| Err(BackupError::Directory { dir: dir.into(), why });
     let lock = files::create_dir(dir).and_then(|()| File::open(dir)).map_err(BackupError::file(dir))?;
-    // Not every file system has locks.
+    // Ignore other errors, because some file systems do not support locks.
     if matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)) {
         return refuse("is being written by another backup");
     } else if dir.join(MANIFEST).exists() {
         return refuse("has a whole backup already: name a new directory");
     }
+
     let (mut manifest, damaged) = match Manifest::read_unfinished(dir)? {
         Some((it, _)) if it.range != *range => {
             return refuse("has an unfinished backup of other keys: name a new directory");
@@ -87,6 +98,7 @@ fn open(
         }
         None => (Manifest::new(dir, id, range.clone()), None),
     };
+
     if let Some(path) = &damaged {
         reporter.warn(format!("the backup begins anew: {} isn't what was written", path.display()));
     }
@@ -97,6 +109,7 @@ fn open(
     Ok((lock, manifest))
 }
 
+/// Takes a snapshot unless the manifest already has one, and copies the checkpoints that have no file yet.
 fn attempt(
     client: &Client,
     manifest: &mut Manifest,
@@ -107,16 +120,19 @@ fn attempt(
     if manifest.shards.is_empty() {
         take_checkpoints(client, manifest, holders, reporter).inspect_err(|_| holders.drop_all())?;
     }
+
     reporter.progress.taken_at = manifest.taken_at;
     holders.begin(&manifest.shards[manifest.files.len()..]);
     reporter.begin("copying", manifest.shards.len());
     reporter.add(manifest.files.len(), manifest.files.iter().map(|file| file.rows).sum());
+
     let left = manifest.shards[manifest.files.len()..].to_vec();
     for shards in left.chunks(1 + manifest.shards.len() / NOTES_MAX) {
         let files = (manifest.files.len()..).zip(shards).map(|(file, shard)| {
             copy(client.pages_of(shard.clone()), shard, Writer::create(manifest, file)?, holders, reporter)
         });
         manifest.add_files(files.collect::<Result<_, _>>()?)?;
+        // Release the checkpoints only after their files are recorded, because a resumed backup needs all others.
         shards.iter().for_each(|shard| holders.drop_one(shard));
         reporter.add(shards.len(), 0);
     }
@@ -140,7 +156,7 @@ fn copy(
     file.finish().inspect(|_| holders.on_progress())
 }
 
-/// The rows of a checkpoint that follow the key `reached`.
+/// Reads a checkpoint's next page, which follows the key `reached`. Waits if the checkpoint is unavailable.
 fn next_page(
     pages: &mut Pages,
     checkpoint: &HeldView,
@@ -149,7 +165,7 @@ fn next_page(
     reporter: &mut Reporter<'_>,
 ) -> Result<Option<Vec<Row>>, BackupError> {
     match pages.next_blocking().transpose() {
-        // To find out more may take seconds.
+        // Report the stall right away, because finding the cause may take seconds.
         Err(error) if error.is_retryable() => reporter.wait_for(&waits_for(checkpoint, "it isn't served")),
         page => return Ok(page?),
     }

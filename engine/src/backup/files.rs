@@ -1,4 +1,5 @@
-//! How a backup's files are made: durably, and for their owner alone. They have rows that roles keep from others.
+//! File helpers for backups. Files are created durably and are accessible only to their owner, because they contain
+//! rows that the cluster protects with roles.
 
 use super::BackupError;
 use std::fs::{self, DirBuilder, File};
@@ -6,7 +7,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
-/// Makes a directory and those above it, and syncs the parent of each. One that exists keeps its mode.
+/// Creates a directory and any missing ancestors, and syncs the parent of each. An existing directory keeps its
+/// mode.
 pub(super) fn create_dir(dir: &Path) -> io::Result<()> {
     create_dir_with(dir, sync_dir)
 }
@@ -14,10 +16,10 @@ pub(super) fn create_dir(dir: &Path) -> io::Result<()> {
 fn create_dir_with(dir: &Path, mut sync: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     let missing = std::path::absolute(dir)?.ancestors().take_while(|it| !it.exists()).count();
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    // Whoever has made `dir` a moment ago may not have synced its parent.
+    // Always sync at least one parent, because someone may have just created `dir` without doing so.
     for parent in dir.canonicalize()?.ancestors().skip(1).take(missing.max(1)) {
         match sync(parent).map_err(|error| (error.kind(), error)) {
-            // The parent may be closed to this user, or lie on a read-only file system.
+            // The parent may be inaccessible to this user, or on a read-only file system.
             Ok(())
             | Err((
                 ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::ReadOnlyFilesystem,
@@ -33,7 +35,7 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Makes an empty file. One of that name is removed first, since it would keep its mode.
+/// Creates an empty file. An existing file is removed first, because truncating it would keep its old mode.
 pub(super) fn create(path: &Path) -> io::Result<File> {
     if_there(fs::remove_file(path))?;
     File::options().write(true).create_new(true).mode(0o600).open(path)

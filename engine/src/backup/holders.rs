@@ -1,7 +1,10 @@
-//! [`Holders`]: the nodes that hold a backup's checkpoints, and for how long the backup waits for one of them.
+//! [`Holders`] tracks the nodes that hold a backup's checkpoints, keeps those checkpoints alive, and decides how
+//! long to wait for a node that is unavailable.
 //!
-//! A node that restarts still has its checkpoints, so waiting may save all that was copied. It pays for as long as the
-//! copying has taken. After that the backup does without the node, if the cluster serves the keys without it, too.
+//! Checkpoints survive a restart, so waiting for a node may save everything copied so far. Waiting is worthwhile
+//! for about as long as the copying has taken. For example, ten minutes into a backup, it waits ten minutes for a
+//! node. It then starts over without that node, but only if the cluster can serve the keys without it, because
+//! otherwise a new snapshot would not help.
 
 use super::BackupError;
 use crate::client::Client;
@@ -18,11 +21,12 @@ use floe_shard::{NodeId, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How often each node is told that the backup still runs.
+/// The interval between keep-alive requests to each node.
 const KEEP_ALIVE_NS: Nanos = 5_000_000_000;
-/// A node gets this long for a restart, however little is copied.
+/// The minimum time allowed for a node to restart, however little has been copied.
 const RESTART_NS: Nanos = 30_000_000_000;
-/// So many pages show that the cluster serves what a checkpoint doesn't. A scan's first pages may be short.
+/// The number of pages read to confirm that the cluster serves keys that a checkpoint does not. One is not enough,
+/// because a scan's first pages may be short.
 const TRIAL_PAGES: usize = 8;
 
 pub(super) struct Holders {
@@ -32,7 +36,7 @@ pub(super) struct Holders {
     patience: Duration,
     nodes: BTreeSet<u64>,
     told_at: Nanos,
-    /// When this call began to work on the present snapshot, and when it last got on.
+    /// When this call started working on the current snapshot. `moved_at` is when it last made progress.
     began_at: Nanos,
     moved_at: Nanos,
 }
@@ -43,14 +47,14 @@ impl Holders {
         Self { client, caller, backup, patience, nodes, told_at: 0, began_at: 0, moved_at: 0 }
     }
 
-    /// A snapshot is about to be taken. It may leave checkpoints on any node that runs, even if it fails.
+    /// Called before taking a snapshot, which may leave checkpoints on any running node even if it fails.
     pub(super) fn expect_any_of(&mut self, cluster: &ClusterStatus) {
         let running =
             cluster.nodes.iter().filter(|it| matches!(it.state, NodeState::Up | NodeState::Draining));
         self.nodes.extend(running.map(|it| it.node));
     }
 
-    /// The work on these checkpoints begins.
+    /// Called when work on these checkpoints starts.
     pub(super) fn begin(&mut self, checkpoints: &[HeldView]) {
         self.nodes.extend(checkpoints.iter().map(|it| it.node));
         (self.began_at, self.moved_at) = (clock::now(), clock::now());
@@ -75,7 +79,8 @@ impl Holders {
         }
     }
 
-    /// The checkpoints of a node that must have this one, and whether each is durable.
+    /// Lists the checkpoints on the node that should hold `checkpoint`, and whether each is durable. Fails with
+    /// `CheckpointLost` if the node no longer has it.
     pub(super) fn list_with(&mut self, checkpoint: &HeldView) -> Result<BTreeMap<u64, bool>, BackupError> {
         self.keep_alive();
         let HeldView { node, number, .. } = *checkpoint;
@@ -92,15 +97,18 @@ impl Holders {
                 error => return Err(error.into()),
             },
         };
+
         let error = match self.has_left(node) {
             true => BackupError::CheckpointLost(NodeId(node)),
             false => self.wait_or_give_up(checkpoint, checkpoint.span.start(), &why),
         };
+        // Once the backup gives up on a node, stop sending it requests.
         self.nodes.retain(|other| *other != node || error.is_retryable());
         Err(error)
     }
 
-    /// What follows from a checkpoint that isn't served from the key `next` on.
+    /// Decides what to do about a checkpoint that cannot be read from the key `next` onward. Returns a retryable
+    /// error to keep waiting, or `CheckpointLost` to start over.
     pub(super) fn wait_or_give_up(&self, checkpoint: &HeldView, next: &[u8], why: &str) -> BackupError {
         let pays = Duration::from_nanos(RESTART_NS.max(self.moved_at - self.began_at)).min(self.patience / 2);
         let is_served = || {
@@ -124,7 +132,7 @@ impl Holders {
         self.ask(checkpoint.node, HolderRequest::DropCheckpoints(self.backup, Some(vec![checkpoint.number])));
     }
 
-    /// A node that doesn't hear it drops them after an hour.
+    /// Releases all of the backup's checkpoints. A node that misses the request drops them after an hour.
     pub(super) fn drop_all(&self) {
         let ask = |node: &u64| self.ask(*node, HolderRequest::DropCheckpoints(self.backup, None));
         Vec::from_iter(self.nodes.iter().map(ask)).into_iter().for_each(|asked| drop(asked.wait()));

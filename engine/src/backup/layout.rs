@@ -1,7 +1,9 @@
-//! Carries the boundaries and the pins of a backup's source into the cluster that is restored.
+//! Recreates the source cluster's shard boundaries and pins in the cluster being restored.
 //!
-//! All of them are in place before the first row, so no pinned range splits while it fills. A boundary that the source
-//! had made by itself is *automatic*. It is kept until the last row is written: empty shards would merge meanwhile.
+//! Boundaries and pins are set before the first row is written, so that a pinned range does not split while it
+//! fills. An *automatic* boundary is one that the source created on its own, and that may therefore be merged away.
+//! The restore marks such boundaries as automatic only after the last row, because the empty shards would otherwise
+//! merge during the restore.
 
 use super::manifest::{Manifest, Splitting};
 use super::{BackupError, Reporter};
@@ -14,11 +16,12 @@ use floe_shard::KeyRange;
 use floe_shard::transaction::Span;
 use std::collections::BTreeSet;
 
-/// Boundaries in one request, and their bytes. That is half of what may wait in the registry.
+/// Limits on the number and total size of the boundaries in one request. They are half of what may be pending in
+/// the registry.
 const KEYS_MAX: usize = 256;
 const KEYS_BYTES_MAX: usize = 128 << 10;
 
-/// Those of the boundaries between these shards that the cluster has made by itself.
+/// Returns the boundaries between these shards that the cluster created automatically.
 pub(super) fn automatic_boundaries(
     client: &Client,
     shards: &[HeldView],
@@ -31,7 +34,7 @@ pub(super) fn automatic_boundaries(
     Ok(automatic)
 }
 
-/// Splits and pins `range` as the source was. The cluster's own pins and settings stay.
+/// Splits and pins `range` as in the source. The cluster's own pins and settings are kept.
 pub(super) fn lay_out(
     client: &Client,
     manifest: &Manifest,
@@ -48,6 +51,7 @@ pub(super) fn lay_out(
             split_bytes >> 20
         ));
     }
+
     let starts = manifest.shards.iter().map(|it| it.span.start());
     let wanted = BTreeSet::from_iter(starts.filter(|key| lies_within(key, range)));
     reporter.begin("splitting", wanted.len() + 1);
@@ -56,11 +60,13 @@ pub(super) fn lay_out(
         reporter.retry(|| client.split_all_blocking(&keys))?;
         reporter.add(keys.len(), 0);
     }
+
     let pins = set_pins(client, manifest, range, &cluster.pins, reporter)?;
+    // The cluster may already have boundaries inside a restored pin that forbids splits. Try to merge them away.
     let present = if pins.iter().all(|pin| pin.may_split) { Vec::new() } else { client.shards() };
     for key in present.iter().map(|(_, range)| &range.start[..]).filter(|key| !wanted.contains(key)) {
         let Some(pin) = pins.iter().find(|pin| forbids(pin, key)) else { continue };
-        // A merge would shut older releases out, which is for the operator to decide.
+        // A merge would lock out older releases, and that decision belongs to the operator.
         let refusal = match cluster.version >= ClusterVersion::V0_4 {
             true => refusal_of(reporter.retry(|| client.admin().merge_blocking(key)))?,
             false => Some("`floe merge` removes it".into()),
@@ -73,7 +79,8 @@ pub(super) fn lay_out(
     Ok(())
 }
 
-/// Sets the backup's pins, except on ranges that the cluster has pinned differently. Returns those that are in force.
+/// Sets the backup's pins, except on ranges that the cluster has pinned differently. Returns the pins that were
+/// set.
 fn set_pins<'a>(
     client: &Client,
     manifest: &'a Manifest,
@@ -106,7 +113,7 @@ fn set_pins<'a>(
     Ok(set)
 }
 
-/// Lets the source's automatic boundaries within `range` go by themselves again.
+/// Marks the source's automatic boundaries within `range` as automatic again, so that their shards may merge.
 pub(super) fn release_automatic(
     client: &Client,
     manifest: &Manifest,
@@ -122,7 +129,7 @@ pub(super) fn release_automatic(
     Ok(())
 }
 
-/// The reason why the cluster rejected a call, if it did. Other errors are passed on.
+/// Returns the reason if the cluster rejected the call. Other errors are propagated.
 pub(super) fn refusal_of(result: Result<(), BackupError>) -> Result<Option<String>, BackupError> {
     match result {
         Err(BackupError::Cluster(ClusterError::Refused(why) | ClusterError::Denied(why))) => Ok(Some(why)),

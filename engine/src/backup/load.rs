@@ -1,4 +1,9 @@
-//! Restores a backup. It notes nothing: after a break, the cluster's own rows say how far it was.
+//! Verifies and restores a backup.
+//!
+//! A restore checks the files, raises the cluster's versions (`versions.rs`), recreates boundaries and pins
+//! (`layout.rs`), writes the rows as ordinary batches, and finally sets the TTLs (`ttls.rs`). It never writes to
+//! the backup and records no progress. To resume, it compares the cluster's rows with the files, and rewrites each
+//! file that is not completely present.
 
 use super::manifest::Manifest;
 use super::rows_file::{Chunk, Reader};
@@ -12,32 +17,35 @@ use floe_shard::{Consistency, KeyRange, WriteBatch};
 use std::collections::VecDeque;
 use std::path::Path;
 
-/// Batches under way at a time.
+/// The maximum number of batches in flight.
 const BATCHES_MAX: usize = 16;
 const OLD_CLUSTER: &str = "the cluster's upgrade isn't finished, so rows may get versions that they had before, and no \
                            restored boundary goes by itself; `floe upgrade finish` before a restore avoids both";
 
-/// A file, by its number, with those of its keys that are wanted.
+/// The index of a file, and the range of its keys to restore.
 type Piece = (usize, KeyRange);
 
-/// Checks that `dir` has a whole backup, and reads all its files against their checksums. It needs no cluster.
+/// Checks that `dir` holds a complete backup, and verifies the checksums of all its files. This needs no cluster.
 ///
 /// # Errors
-/// [`BackupError::Damaged`] names the first file that isn't what was written.
+/// [`BackupError::Damaged`] names the first corrupt file.
 pub fn verify(dir: impl AsRef<Path>, mut progress: impl FnMut(&Progress)) -> Result<Progress, BackupError> {
     let mut reporter = Reporter::new(&Options::default(), &mut progress);
     check_files(&Manifest::read(dir.as_ref())?, &KeyRange::all(), &mut reporter).map(|_| reporter.progress)
 }
 
-/// Writes a backup's rows into a cluster of any size, which must have no rows in the backup's range. It checks all
-/// files first. Then it splits the cluster where the backup's shards began, and sets the pins within the range.
-/// It never replaces a pin of the cluster, and never shortens one of its TTLs.
+/// Restores a backup into a cluster of any size, which must have no rows in the range being restored.
 ///
-/// A restore isn't atomic, so keep programs away until it ends. The rows get new versions, above those that
-/// the source has given out. [`Progress::warnings`] says in what else the cluster differs from the source.
+/// The restore first verifies all files. It then splits the cluster at the backup's shard boundaries, sets the pins
+/// within the range, and writes the rows. It never replaces one of the cluster's pins, and never shortens one of
+/// its TTLs.
+///
+/// A restore is not atomic, so keep applications away from the range until it finishes. Restored rows get new
+/// versions, higher than any that the source cluster assigned. [`Progress::warnings`] lists the remaining
+/// differences between the cluster and the source.
 ///
 /// # Errors
-/// See [`BackupError`]. After a break, call it again with [`Options::resume`].
+/// See [`BackupError`]. If the restore is interrupted, call it again with [`Options::resume`].
 pub fn restore(
     client: &Client,
     dir: impl AsRef<Path>,
@@ -49,6 +57,8 @@ pub fn restore(
     let range = range
         .ok_or(BackupError::Directory { dir: manifest.dir.clone(), why: "has a backup of other keys" })?;
     let client = &client.with_consistency(Consistency::Linearizable).exactly_once();
+
+    // Run all checks before changing anything. Unless this is a resumed restore, the range must be empty.
     let mut pages = client.pages(ScanOptions::range(range.start.clone(), range.end.clone()).limit(1));
     while !options.resume
         && let Some(mut rows) = reporter.retry(|| pages.next_blocking().transpose())?
@@ -58,8 +68,10 @@ pub fn restore(
     if check_files(&manifest, &range, &mut reporter)? == 0 && options.range != KeyRange::all() {
         return Err(BackupError::NoRows(range));
     }
+
     let pieces =
         Vec::from_iter((0..).zip(&manifest.shards).filter_map(|(at, it)| Some((at, it.span.clip(&range)?))));
+    // For each piece that the cluster already has in full, this holds its row count.
     let mut present = vec![None; pieces.len()];
     if options.resume {
         reporter.begin("comparing with the cluster", pieces.len());
@@ -68,17 +80,19 @@ pub fn restore(
             .map(|it| compare(client, &manifest, it, &mut reporter))
             .collect::<Result<_, _>>()?;
     }
+
     let cluster = reporter.retry(|| client.cluster().wait())?;
     let is_upgraded = cluster.version >= ClusterVersion::V0_4;
     match is_upgraded.then(|| versions::raise(client, &manifest, &range, &mut reporter)) {
         None => reporter.warn(OLD_CLUSTER.into()),
-        // A program's own state machine may take batches, and no such request. So may a role with a prefix.
+        // A custom state machine may accept batches but not this request, and so may a role limited to a prefix.
         Some(Err(BackupError::Read(ReadError::Refused(why) | ReadError::Denied(why)))) => {
             reporter.warn(format!("rows may get versions that they had before: {why}"));
         }
         Some(raised) => raised?,
     }
     layout::lay_out(client, &manifest, &range, &cluster, &mut reporter)?;
+
     reporter.begin("writing", pieces.len());
     let mut under_way = VecDeque::new();
     for ((file, range), present) in pieces.iter().zip(present) {
@@ -93,6 +107,7 @@ pub fn restore(
         reporter.add(1, present.unwrap_or(0));
     }
     settle(client, &mut under_way, 0, &mut reporter)?;
+
     if is_upgraded {
         layout::release_automatic(client, &manifest, &range, &mut reporter)?;
     }
@@ -102,7 +117,7 @@ pub fn restore(
     Ok(reporter.progress)
 }
 
-/// Reads all files. Returns how many of their rows lie in `range`.
+/// Reads and verifies all files. Returns the number of their rows within `range`.
 fn check_files(
     manifest: &Manifest,
     range: &KeyRange,
@@ -122,7 +137,8 @@ fn check_files(
     Ok(within)
 }
 
-/// Checks that the cluster has only the file's rows in a range. Returns their number if it has all of them.
+/// Checks that every row the cluster has in the range matches the file. Returns the row count if the cluster has
+/// all of the file's rows in that range.
 fn compare(
     client: &Client,
     manifest: &Manifest,
@@ -139,6 +155,8 @@ fn compare(
         let Some(next) = reader.next()? else { return Ok(None) };
         chunk = next.into_iter();
     };
+
+    // Both sides are sorted, so walk them together. The cluster may lack rows, but must not have others.
     while let Some(rows) = reporter.retry(|| pages.next_blocking().transpose())? {
         reporter.add(0, rows.len() as u64);
         for row in rows {
@@ -163,7 +181,7 @@ fn send(client: &Client, rows: &Chunk) -> Sent {
     client.write(&batch)
 }
 
-/// Waits until only so many batches are under way. A batch is cut where the cluster has another boundary.
+/// Waits until at most `left` batches are in flight. A batch that spans a shard boundary is split there and resent.
 fn settle(
     client: &Client,
     under_way: &mut VecDeque<(Sent, Chunk)>,

@@ -1,5 +1,5 @@
-//! [`Manifest`]: what a backup consists of. It is text, with tabs between the columns, and keys escaped as in an
-//! export.
+//! [`Manifest`] describes the contents of a backup. It is a text file with tab-separated columns, in which keys are
+//! escaped as in an export:
 //!
 //! ```text
 //! floe backup 2
@@ -15,10 +15,12 @@
 //! end        CRC-64/NVME of all before this line
 //! ```
 //!
-//! Format 1 lacks what has a star. Its moment is in a file of that name, which release 0.3.0 neither writes nor reads.
+//! The starred lines and columns do not exist in format 1. That format stores the snapshot's time in a separate
+//! file named `moment`, which release 0.3.0 neither writes nor reads.
 //!
-//! While the backup runs the file is called `unfinished`. It lacks the last line, and gets a line for each file that is
-//! durable. So a directory with a `manifest` has a whole backup.
+//! While the backup is running, the manifest is named `unfinished` and lacks the `end` line. A `file` line is
+//! appended for each file once it is durable. A directory that contains a file named `manifest` therefore holds a
+//! complete backup.
 
 use super::BackupError;
 use super::files::{self, read_if_there};
@@ -37,13 +39,13 @@ const HEAD: &str = "floe backup ";
 pub(super) const MANIFEST: &str = "manifest";
 const UNFINISHED: &str = "unfinished";
 const MOMENT: &str = "moment";
-/// A file that is about to be one of the three.
+/// The temporary file that is renamed to one of the three above.
 pub(super) const DRAFT: &str = "manifest.new";
 
-/// The formats of a backup, by their numbers.
+/// The backup formats. The discriminant is the format's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
-    /// Release 0.3.0 restores it.
+    /// Uncompressed. Release 0.3.0 can restore this format.
     Plain = 1,
     Compressed = 2,
 }
@@ -64,7 +66,7 @@ impl Format {
     }
 }
 
-/// The settings by which a cluster moves its boundaries: see [`Policy`].
+/// The settings that control automatic splits and merges (see [`Policy`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Splitting {
     pub(super) split_bytes: u64,
@@ -78,30 +80,30 @@ impl Splitting {
     }
 }
 
-/// What a file of rows holds.
+/// A summary of one file of rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Contents {
     pub(super) rows: u64,
     pub(super) bytes: u64,
     pub(super) checksum: u64,
-    /// The highest version that one of the rows had; 0 in format 1.
+    /// The highest version among the rows, or 0 in format 1.
     pub(super) version_max: u64,
 }
 
-/// What a backup consists of.
+/// Describes the contents of a backup.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Manifest {
     pub(super) format: Format,
     pub(super) dir: PathBuf,
     pub(super) id: u128,
     pub(super) range: KeyRange,
-    /// Seconds since 1970, just before the snapshot was asked for.
+    /// The time just before the snapshot was requested, in seconds since the Unix epoch.
     pub(super) taken_at: Option<u64>,
     pub(super) splitting: Option<Splitting>,
     pub(super) pins: Vec<RangePin>,
     pub(super) ttls: Vec<(KeyRange, Duration)>,
     pub(super) automatic: BTreeSet<Vec<u8>>,
-    /// The checkpoints, each with its keys within `range`.
+    /// The checkpoints, with their spans clipped to `range`.
     pub(super) shards: Vec<HeldView>,
     pub(super) files: Vec<Contents>,
 }
@@ -128,7 +130,7 @@ impl Manifest {
         self.dir.join(self.format.name_of(file + 1))
     }
 
-    /// That of a whole backup.
+    /// Reads and verifies the manifest of a complete backup.
     pub(super) fn read(dir: &Path) -> Result<Self, BackupError> {
         let path = dir.join(MANIFEST);
         let Some(text) = read_if_there(&path)? else {
@@ -138,6 +140,7 @@ impl Manifest {
             };
             return Err(BackupError::Directory { dir: dir.into(), why });
         };
+
         let (body, last) = text.split_at(text.len().saturating_sub(last_line(b"").len()));
         if last != last_line(body).as_bytes() {
             let why = match text.ends_with(b"\r\n") {
@@ -146,26 +149,30 @@ impl Manifest {
             };
             return Err(BackupError::Damaged { path, why: why.into() });
         }
+
         check_format(dir, body)?;
         let whole = Self::parse(dir, body).filter(|it| it.files.len() == it.shards.len());
         whole.ok_or(BackupError::Damaged { path, why: "its lines make no sense".into() })?.with_moment()
     }
 
-    /// That of a backup which was cut off, if there is one, and a file of it that isn't what was written. A crash may
-    /// have torn its last line.
+    /// Reads the manifest of an interrupted backup, if there is one. If the manifest or one of its files is
+    /// corrupt, that file's path is returned too.
     pub(super) fn read_unfinished(dir: &Path) -> Result<Option<(Self, Option<PathBuf>)>, BackupError> {
         let path = dir.join(UNFINISHED);
         let Some(text) = read_if_there(&path)? else { return Ok(None) };
         check_format(dir, &text)?;
+        // Ignore a last line without a newline, because a crash may have torn it.
         let lines =
             Vec::from_iter(text.split_inclusive(|byte| *byte == b'\n').filter(|it| it.ends_with(b"\n")));
         let Some(it) = Self::parse(dir, &lines.concat()) else {
-            // Without its first lines, nothing shows that the directory's files are a backup's.
+            // If even the first two lines are invalid, there is no evidence that the directory's files belong to a
+            // backup.
             return Ok(lines
                 .get(..2)
                 .and_then(|first| Self::parse(dir, &first.concat()))
                 .map(|it| (it, Some(path))));
         };
+
         for (path, contents) in (0..).map(|file| it.path_of(file)).zip(&it.files) {
             let found = files::if_there(path.metadata()).map_err(BackupError::file(&path))?;
             if found.is_none_or(|found| found.len() != contents.bytes) {
@@ -183,7 +190,7 @@ impl Manifest {
         Ok(self)
     }
 
-    /// Reads all lines but the last one, with the checksum.
+    /// Parses a manifest without its final checksum line.
     pub fn parse(dir: &Path, text: &[u8]) -> Option<Self> {
         let key = |text: &str| unescape(text.as_bytes()).ok();
         let range = |start, end| Some(KeyRange { start: key(start)?.into(), end: key(end)?.into() });
@@ -245,9 +252,10 @@ impl Manifest {
         (it.shards.is_empty() || it.has_each_key_once()).then_some(it)
     }
 
+    /// Whether the shards cover `range` exactly, in order and without gaps or overlaps.
     fn has_each_key_once(&self) -> bool {
         let mut ranges = self.shards.iter().map(|it| it.span.to_range());
-        // `None` = no key is left.
+        // The accumulator is the next key to cover, or `None` once the end of the key space is reached.
         let rest = ranges.try_fold(Some(self.range.start.clone()), |next, range| {
             (next? == range.start && range.contains(&range.start))
                 .then(|| Some(range.end).filter(|it| !it.is_empty()))
@@ -305,7 +313,8 @@ impl Manifest {
         self.replace(UNFINISHED, &self.text())
     }
 
-    /// Forgets the snapshot, and then removes its files.
+    /// Discards the snapshot. The manifest is reset before the files are removed, so that it never lists a missing
+    /// file.
     pub(super) fn begin_anew(&mut self) -> Result<(), BackupError> {
         *self = Self::new(&self.dir, self.id, self.range.clone());
         self.save_unfinished()?;
@@ -320,7 +329,7 @@ impl Manifest {
         Ok(())
     }
 
-    /// Notes that the next files are durable.
+    /// Records that the next files are durable. The directory is synced first, so that their names are durable too.
     pub(super) fn add_files(&mut self, contents: Vec<Contents>) -> Result<(), BackupError> {
         let path = self.dir.join(UNFINISHED);
         let appended = files::sync_dir(&self.dir).and_then(|()| {

@@ -1,12 +1,12 @@
-//! A backup's file of rows. Each row is a line: the key, a tab, and the value.
+//! Reads and writes a backup's row files. Each row is one line, consisting of the key, a tab and the value.
 //!
 //! ```text
 //! format 1   <n>.tsv        what `floe export --format tsv` writes
 //! format 2   <n>.rows.zst   one zstd frame of such lines, in which only \t, \n and \\ are escaped
 //! ```
 //!
-//! Escapes for all bytes that aren't text would take room that compression doesn't give back. The manifest has the
-//! length and the checksum of the file as it is stored.
+//! Format 2 escapes as little as possible, because escaping every non-text byte adds more than compression can
+//! recover. The manifest holds the length and checksum of each file as stored.
 
 use super::manifest::{Contents, Format, Manifest};
 use super::{BackupError, files};
@@ -18,18 +18,18 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::PathBuf;
 
-/// An escape takes four bytes.
+/// An escaped byte takes up to four bytes.
 const LINE_BYTES_MAX: u64 = 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) as u64 + 2;
-/// How much of a file is read at a time, and becomes one batch. A row counts for some bytes more.
+/// The amount of a file that is read at a time and restored as one batch. `ROW_BYTES` limits the batch's row count.
 const CHUNK_BYTES: usize = 256 << 10;
 const ROW_BYTES: usize = 32;
-/// One thread compresses all rows.
+/// A fast level, because a single thread compresses all rows.
 const ZSTD_LEVEL: i32 = 1;
 
 /// Keys and values.
 pub(super) type Chunk = Vec<(Bytes, Bytes)>;
 
-/// A file, with the checksum of what has gone into it or come out of it.
+/// A file, with a running checksum of the bytes written to it or read from it.
 struct Summed(File, Box<Digest>);
 
 impl Summed {
@@ -66,7 +66,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Begins one of the manifest's files.
+    /// Creates the file with this index in the manifest.
     pub(super) fn create(manifest: &Manifest, file: usize) -> Result<Self, BackupError> {
         let path = manifest.path_of(file);
         let sink = files::create(&path).map(Summed::new).and_then(|file| match manifest.format {
@@ -153,7 +153,7 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// Opens the manifest's file with this number.
+    /// Opens the file with this index in the manifest, and checks its length.
     pub(super) fn open(manifest: &Manifest, file: usize) -> Result<Self, BackupError> {
         let (path, expected) = (manifest.path_of(file), manifest.files[file]);
         let opened = File::open(&path).and_then(|file| match (file.metadata()?.len(), manifest.format) {
@@ -172,7 +172,8 @@ impl Reader {
         Ok(Self { path, source: BufReader::with_capacity(CHUNK_BYTES, source), rows: 0, expected })
     }
 
-    /// The next rows; `None` = the file has ended, and was what the manifest says.
+    /// Returns the next rows, or `None` at the end of the file. The row count and checksum are verified only at the
+    /// end.
     pub(super) fn next(&mut self) -> Result<Option<Chunk>, BackupError> {
         let (mut text, mut rows) = (Vec::new(), Vec::new());
         let damaged = |why| BackupError::Damaged { path: self.path.clone(), why };
@@ -180,6 +181,7 @@ impl Reader {
             Some(_) => BackupError::file(&self.path)(error),
             None => damaged(format!("it can't be decompressed ({error})")),
         };
+
         while let begins @ ..CHUNK_BYTES = text.len()
             && rows.len() < CHUNK_BYTES / ROW_BYTES
             && (&mut self.source).take(LINE_BYTES_MAX).read_until(b'\n', &mut text).map_err(unread)? > 0
@@ -189,6 +191,7 @@ impl Reader {
                 parse(&text[begins..]).ok_or_else(|| damaged(format!("line {} is no row", self.rows)))?,
             );
         }
+
         match (self.rows, self.source.get_ref().checksum()) {
             _ if !rows.is_empty() => Ok(Some(rows)),
             found if found == (self.expected.rows, self.expected.checksum) => Ok(None),

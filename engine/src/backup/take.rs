@@ -1,5 +1,5 @@
-//! The first half of a backup: takes a snapshot whose views are durable checkpoints, and notes what a restore needs
-//! besides the rows.
+//! The first phase of a backup: takes a snapshot across shards whose views are saved as durable checkpoints, and
+//! records the metadata that a restore needs, such as pins and TTLs.
 
 use super::holders::{Holders, waits_for};
 use super::manifest::{Format, Manifest, Splitting};
@@ -17,15 +17,16 @@ use floe_shard::{BusyReason, KeyRange, Refusal};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What each shard adds to the client's timeout, for the snapshot. That leaves time for a second attempt.
+/// The snapshot's timeout is the client's timeout plus this much per shard, which leaves time for a second attempt.
 const TIMEOUT_PER_SHARD_NS: Nanos = 3_000_000;
-/// A leader whose disk is full gets this long to hand over. Each attempt takes space on the other nodes.
+/// How long to keep retrying while a leader with a full disk transfers its leadership. This is short because each
+/// attempt uses space on the other nodes.
 const FULL_DISK_NS: Nanos = 15_000_000_000;
-/// Shards that are asked at a time whether they serve.
+/// The number of shards probed concurrently when diagnosing a timeout.
 const TRIALS_MAX: usize = 256;
 
-/// Takes a snapshot, notes its checkpoints, and waits until all are durable. The nodes go on saving them if this is
-/// cut off, so the next run needn't begin anew.
+/// Takes a snapshot, records its checkpoints in the manifest, and waits until all of them are durable. If the call
+/// is interrupted while it waits, the nodes continue saving them, so the next run can resume.
 pub(super) fn take_checkpoints(
     client: &Client,
     manifest: &mut Manifest,
@@ -37,9 +38,10 @@ pub(super) fn take_checkpoints(
     let mut shards = reporter.retry(|| {
         let cluster = client.cluster().wait()?;
         holders.expect_any_of(&cluster);
+        // Release any checkpoints left by an earlier attempt.
         holders.drop_all();
         manifest.taken_at = Some(Duration::from_nanos(clock::wall()).as_secs());
-        // The inner error isn't tried again.
+        // An outer error may be retried, whereas an inner error is final.
         match snapshot(client, manifest, cluster.shards) {
             Ok(shards) => Ok(Ok(shards)),
             Err(Reply::Refused(Refusal::Disabled { reason: why })) => Ok(Err(ReadError::Unavailable(why))),
@@ -52,10 +54,12 @@ pub(super) fn take_checkpoints(
             },
         }
     })??;
+
     for shard in &mut shards {
         let span = shard.span.clip(&manifest.range);
         shard.span = span.ok_or_else(|| read_failure(Reply::MISFIT))?.into();
     }
+
     let cluster = reporter.retry(|| client.cluster().wait())?;
     (manifest.format, manifest.pins) = (Format::Plain, cluster.pins);
     if cluster.version >= ClusterVersion::V0_4 {
@@ -67,6 +71,7 @@ pub(super) fn take_checkpoints(
             .collect();
         manifest.automatic = layout::automatic_boundaries(client, &shards, reporter)?;
     }
+
     manifest.shards = shards;
     manifest.save_unfinished()?;
     await_durable(&manifest.shards, holders, reporter)
@@ -84,7 +89,7 @@ fn snapshot(client: &Client, manifest: &Manifest, shards: u64) -> Outcome<Vec<He
     }
 }
 
-/// Finds out why a snapshot has timed out, by reading a key of each shard.
+/// Diagnoses a snapshot timeout by reading one key from each shard.
 fn obstacle(client: &Client, range: &KeyRange) -> ReadError {
     for some in client.shards().chunks(TRIALS_MAX) {
         let reads = Vec::from_iter(some.iter().filter_map(|(shard, keys)| {
@@ -112,7 +117,7 @@ fn await_durable(
     reporter.begin("saving the snapshot on the nodes", shards.len());
     holders.begin(shards);
     let mut listed = BTreeMap::<u64, BTreeMap<u64, bool>>::new();
-    // A core makes the list, so a long one is asked for less often.
+    // The list is built on a core, so poll less often when it is long.
     let pause = Duration::from_micros(20_000 + 10 * shards.len() as u64);
     for shard in shards {
         let began = clock::now();

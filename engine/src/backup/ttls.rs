@@ -1,7 +1,7 @@
 //! Reconciles a backup's TTL rules with those of the cluster that it is restored into.
 //!
-//! Rows are often restored because a TTL was too short, and the operator has corrected the rule since. So a restore
-//! never shortens a TTL. It also reports every rule that it changes, and every difference that it leaves.
+//! Rows are often restored because a TTL was too short, and the operator has since corrected the rule. A restore
+//! therefore never shortens a TTL. It also reports every rule that it changes and every difference that remains.
 
 use super::layout::refusal_of;
 use super::manifest::Manifest;
@@ -23,6 +23,7 @@ pub(super) fn restore(
     for (keys, ttl) in &manifest.ttls {
         saved.extend(common_keys(keys, range).map(|keys| TtlRule::new(keys, *ttl)));
     }
+
     let mut own = Vec::new();
     let listed = reporter.retry(|| client.admin().ttls_blocking()).map(|rules| own = rules);
     if let Some(why) = refusal_of(listed)? {
@@ -31,6 +32,7 @@ pub(super) fn restore(
         }
         return Ok(());
     }
+
     for rule in own.iter().filter(|rule| common_keys(&rule.range, range).is_some()) {
         if saved.iter().all(|saved| common_keys(&saved.range, &rule.range).is_none()) {
             reporter.warn(format!(
@@ -38,6 +40,7 @@ pub(super) fn restore(
             ));
         }
     }
+
     for rule in &saved {
         let existing = own.iter().find(|own| common_keys(&own.range, &rule.range).is_some());
         let warning = match existing {

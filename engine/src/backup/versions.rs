@@ -1,8 +1,10 @@
-//! Keeps a restored cluster from giving out a version that a program may remember.
+//! Prevents a restored cluster from reusing a version that an application may still remember, which could make a
+//! stale `if_version` condition succeed.
 //!
-//! Such a version may be the backup's, one that the source gave out later, or one of a cluster that was restored from
-//! the same backup before. Nobody can ask those clusters. So versions jump far ahead of the backup's, and by one more
-//! for each microsecond that has passed. They stay below 2^53, which a number in JSON holds exactly.
+//! The remembered version may come from the backup, from a later write to the source, or from another cluster
+//! restored from the same backup. None of those clusters can be asked. The restore therefore jumps far beyond the
+//! backup's highest version, plus one for each microsecond since the backup was taken. Versions stay below 2^53, so
+//! a JSON number can represent them exactly.
 
 use super::manifest::Manifest;
 use super::{BackupError, Reporter};
@@ -17,10 +19,10 @@ use floe_core::routing::task::block_on;
 use floe_os::clock;
 use floe_shard::{KeyRange, LeaderReply, LeaderRequest, Refusal};
 
-/// More than five recoveries of the source skip.
+/// The size of the jump. It exceeds the versions that five recoveries of the source would skip.
 const AHEAD: u64 = 10_000_000_000_000;
 
-/// Has all shards of the range give out versions above any that the backup's keys may have had.
+/// Makes every shard in `range` assign versions above any that the backup's keys may have had.
 pub(super) fn raise(
     client: &Client,
     manifest: &Manifest,
@@ -32,14 +34,15 @@ pub(super) fn raise(
         manifest.taken_at.map_or(0, |seconds| now_us.saturating_sub(seconds.saturating_mul(1_000_000)));
     let highest = manifest.files.iter().map(|file| file.version_max).max().unwrap_or(0);
     let (floor, mut next) = (now_us.max(highest.saturating_add(AHEAD + age_us)), range.start.clone());
-    // The range may later be lost with all its replicas. A recovery then finds the floor in the meta shard.
+    // Also record the floor in the meta shard, where a recovery can find it if all replicas of the range are lost.
     if reporter.retry(|| client.cluster().wait())?.version >= ClusterVersion::V0_5 {
         match reporter.retry(|| client.record_versions(floor).wait()) {
-            // Such a role can't raise any shard either, which the first request below reports.
+            // Such a role cannot raise a shard's versions either, and the first request below reports that.
             Err(BackupError::Cluster(ClusterError::Denied(_))) => {}
             recorded => recorded?,
         }
     }
+
     loop {
         next = reporter.retry(|| {
             let raised = block_on(raise_at(client, &next, floor), client.deadline());
@@ -51,7 +54,7 @@ pub(super) fn raise(
     }
 }
 
-/// Raises the versions of the shard that has this key, and returns that shard's end.
+/// Raises the versions of the shard that contains `key`, and returns that shard's end key.
 async fn raise_at(client: &Client, key: &Bytes, floor: u64) -> Outcome<Bytes> {
     let (caller, position, mut end) = (client.caller(), Position::At(key.clone()), Bytes::new());
     let deadline = caller.deadline();

@@ -1,4 +1,4 @@
-//! The setting `boundaries`: keys between commas, in which `\xNN` stands for any byte.
+//! The `boundaries` setting: a comma-separated list of split keys, in which `\xNN` escapes any byte.
 
 use super::Settings;
 use floe_core::key_text;
@@ -6,12 +6,12 @@ use floe_raft::ConfigError;
 use floe_shard::KEY_BYTES_MAX;
 use std::collections::BTreeSet;
 
-/// What the boundaries may take of the boot record.
+/// The maximum space that the boundaries may take in the boot record.
 const BYTES_MAX: usize = 48 << 10;
 
 impl Settings {
-    /// Makes a new cluster's shards begin at these keys, in place of [`Config::shards`](super::Config::shards). Give
-    /// the same keys to all founding nodes, and at each later start.
+    /// Pre-splits a new cluster at these keys, overriding [`Config::shards`](super::Config::shards). Pass the same
+    /// keys to all founders, on every start.
     ///
     /// ```
     /// let settings = floe::Settings::from(floe::Config::embedded("data")).with_boundaries(&["orders/", "users/"]);
@@ -29,7 +29,7 @@ impl Settings {
         self
     }
 
-    /// The boundaries, ascending.
+    /// Parses the boundaries, and returns them sorted and without duplicates.
     pub(crate) fn boundaries(&self) -> Result<Vec<Vec<u8>>, ConfigError> {
         let refuse = |reason| ConfigError { field: "boundaries", reason };
         let no_key = |text| {

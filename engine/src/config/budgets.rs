@@ -1,7 +1,9 @@
-//! The settings that may be "auto", and how they are fitted to a machine or to `memory_bytes`.
+//! Resource budgets that can be set to "auto", and the formulas that derive them from the machine or from
+//! `memory_bytes`.
 //!
-//! Their fields are plain numbers, most of them in the released [`Config`](super::Config). So "auto" is noted beside
-//! the field, which keeps its default meanwhile. A program that changes the field has set the value.
+//! The budgets' fields are plain numbers, most of them in the released [`Config`](super::Config), so they cannot
+//! hold "auto". That state is tracked separately in `Budgets`, while the field keeps its default value. If the
+//! application assigns a different value to the field, it counts as explicitly set.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +17,15 @@ const OPEN_FILES: &str = "store.open_files_max";
 const CLIENTS: &str = "clients_max";
 const COMPACTORS: &str = "store.compactors";
 
-/// What takes memory, and its part of [`PARTS`]. The rest is left for queues, threads and the allocator.
+/// The memory budgets, each with its share out of [`PARTS`]. The rest is left for queues, threads and the
+/// allocator.
 const SHARES: [(&str, u64); 3] = [(WRITE_BUFFER, 4), (LOG_MEMORY, 2), ("store.cache_bytes", 7)];
 const PARTS: u64 = 16;
-/// A larger write buffer would save few writes, and make restarts long. It is 8 GiB per TiB of the disk.
+/// Caps the write buffer at 8 GiB per TiB of disk. A larger one would save few writes and make restarts slow.
 const DISK_PER_WRITE_BUFFER: u64 = 128;
 const WRITE_BUFFER_MAX: [u64; 2] = [256 * MIB, 16_384 * MIB];
 
-/// What a process was given.
+/// The resources available to the process.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Machine {
     pub memory_bytes: u64,
@@ -34,7 +37,7 @@ pub(crate) struct Machine {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Budgets {
     pub(super) memory_bytes: Option<u64>,
-    /// Those that were set by name, and whether to "auto".
+    /// The budgets that were set by name. The value is true if the budget was set to "auto".
     named: BTreeMap<&'static str, bool>,
 }
 
@@ -51,7 +54,7 @@ impl Setting {
         (self.field)(&mut settings.clone()).number().unwrap_or(0)
     }
 
-    /// Whether it is a budget that is yet to be fitted.
+    /// Whether this is a budget that is "auto" and has not been resolved yet.
     pub(super) fn is_auto(&self, settings: &Settings) -> bool {
         let Budgets { memory_bytes, named } = &settings.budgets;
         named.get(self.name).copied().unwrap_or(memory_bytes.is_some() && self.follows_memory())
@@ -77,15 +80,17 @@ impl Settings {
         self.budgets.named.extend(Self::list().iter().filter(|it| it.is_budget()).map(|it| (it.name, true)));
     }
 
-    /// Puts numbers in the place of budgets that are "auto". They share the memory that the others leave.
+    /// Resolves the budgets that are "auto" to numbers. They share the memory that explicitly set budgets leave.
     pub(crate) fn fit_budgets(&mut self, machine: Machine) {
-        // The other half is for the page cache, which holds compressed blocks.
+        // By default, leave half of the memory to the page cache, which holds compressed blocks.
         let memory = self.budgets.memory_bytes.unwrap_or(machine.memory_bytes / 2);
         let (auto, set): (Vec<_>, Vec<_>) =
             SHARES.into_iter().partition(|(name, _)| budget(name).is_auto(self));
         let left =
             set.iter().fold(memory, |left, (name, _)| left.saturating_sub(budget(name).number_in(self)));
+        // The size of one share. It never grows beyond its normal size when an explicit budget is small.
         let part = (left / (PARTS - set.iter().map(|(_, share)| share).sum::<u64>())).min(memory / PARTS);
+
         let buffer_max =
             (machine.disk_bytes / DISK_PER_WRITE_BUFFER).clamp(WRITE_BUFFER_MAX[0], WRITE_BUFFER_MAX[1]);
         let log_min = (self.config.flush_bytes_min() as u64).saturating_mul(2 * u64::from(self.config.cores));
@@ -94,12 +99,14 @@ impl Settings {
                 (share * part).min(if name == WRITE_BUFFER { buffer_max } else { u64::MAX }) / MIB * MIB;
             self.fit(name, bytes.max(if name == LOG_MEMORY { log_min } else { 8 * MIB }));
         }
-        // Under an even load a shard is flushed once while the log takes in one write buffer.
+        // Under a uniform load, each shard is flushed once per write buffer's worth of WAL, so the WAL must be a
+        // little larger than the write buffer.
         let log = budget(WRITE_BUFFER).number_in(self).saturating_mul(5) / 4;
         self.fit(
             LOG,
             log.max(self.config.wal.bytes_max).max(self.config.wal.segment_bytes_max.saturating_mul(4)),
         );
+
         self.fit(OPEN_FILES, (machine.open_files.saturating_sub(8192) / 2).clamp(256, 65_536));
         self.fit(CLIENTS, (machine.open_files.saturating_sub(1024) / 3).clamp(128, 65_536));
         self.fit(COMPACTORS, (machine.processors as u64 / 2).clamp(2, 32));

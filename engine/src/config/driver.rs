@@ -1,13 +1,15 @@
-//! The names of the drivers.
+//! The `driver` setting, which selects the I/O backend.
 
 use super::value::Value;
 use super::{DriverKind, Unit};
 
-/// The drivers that [`Config`](super::Config) can ask for. The setting `driver` of [`Settings`](super::Settings) can
-/// name any [`DriverKind`]. The node then gets that one or doesn't open.
+/// The I/O drivers that can be selected in a [`Config`](super::Config).
+///
+/// The `driver` setting of [`Settings`](super::Settings) can instead name any [`DriverKind`]. There is no fallback
+/// in that case: the node uses exactly that driver or fails to open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Driver {
-    /// [`DriverKind::Ring`], or [`DriverKind::Epoll`] where io_uring can't be used.
+    /// [`DriverKind::Ring`], or [`DriverKind::Epoll`] if io_uring is unavailable.
     #[default]
     Ring,
     /// [`DriverKind::Glommio`].
@@ -23,12 +25,12 @@ impl From<Driver> for DriverKind {
     }
 }
 
-/// The value of the setting `driver`; `None` = "auto".
+/// The value of the `driver` setting. `None` means "auto".
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct NamedDriver(pub(super) Option<DriverKind>);
 
 impl NamedDriver {
-    /// What is asked for, if the `Config` has `driver`. That counts where the two disagree.
+    /// Combines this value with the `driver` field of the `Config`. If the two disagree, the field wins.
     pub(super) fn beside(self, driver: Driver) -> Self {
         match driver {
             _ if driver == self.in_config() => self,
@@ -37,7 +39,7 @@ impl NamedDriver {
         }
     }
 
-    /// The part of the value that a `Config` can hold.
+    /// The closest value that a `Config` can represent.
     pub(super) fn in_config(self) -> Driver {
         if self.0 == Some(DriverKind::Glommio) { Driver::Glommio } else { Driver::Ring }
     }

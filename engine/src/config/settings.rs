@@ -1,4 +1,7 @@
-//! All settings of a node, by the names of its file.
+//! Access to all of a node's settings by the names used in its configuration file.
+//!
+//! `Settings` holds the values. Each `Setting` is a row of the table in `table.rs`, and describes how to read,
+//! write and validate one of them.
 
 use super::budgets::{Budgets, Machine};
 use super::driver::NamedDriver;
@@ -13,8 +16,9 @@ use floe_store::Compaction;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// All settings of a node: a [`Config`], and the settings of batching, compaction and TLS, which can be set by name
-/// only. Names and values are those of the file that `floe config` prints, without quotes.
+/// All settings of a node: a [`Config`], plus additional settings, for example for batching, compaction and TLS,
+/// that have no field in it and are set by name. Names and values are those printed by `floe config`, without the
+/// quotes.
 ///
 /// ```
 /// let mut settings = floe::Settings::from(floe::Config::embedded("data"));
@@ -23,12 +27,12 @@ use std::time::Duration;
 /// # Ok::<(), floe::ConfigError>(())
 /// ```
 ///
-/// [`Engine::open_tuned`](crate::Engine::open_tuned) opens a node with them.
+/// Pass the settings to [`Engine::open_tuned`](crate::Engine::open_tuned) to open a node.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The settings that are also struct fields.
+    /// The settings that are also available as struct fields.
     pub config: Config,
-    /// Where `config` has the same setting, `config` counts: see [`Settings::core_tuning`].
+    /// For a setting that exists in both, `config` takes precedence (see [`Settings::core_tuning`]).
     pub(super) core: CoreTuning,
     /// Read it through [`Settings::named_driver`].
     driver: NamedDriver,
@@ -39,14 +43,15 @@ pub struct Settings {
     pub(super) labels: Option<String>,
     pub(super) boundaries: Option<String>,
     pub(super) tls: TlsSettings,
-    /// `cores` was set to `auto`, which left `config.cores` at 1. A program may have changed that since.
+    /// Whether `cores` was set to `auto`, which leaves `config.cores` at 1. The application may have changed that
+    /// field since.
     auto_cores: bool,
     pub(super) budgets: Budgets,
-    /// Takes the settings of tables while the store has none.
+    /// Holds the LSM settings while the in-memory store is selected.
     unused_lsm: LsmSettings,
 }
 
-/// The description of one setting. [`Settings::list`] has all.
+/// The description of one setting. [`Settings::list`] returns all of them.
 #[derive(Debug)]
 pub struct Setting {
     pub(super) name: &'static str,
@@ -60,10 +65,13 @@ pub struct Setting {
 /// When a setting may change.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Changes {
+    /// At run time.
     Live,
-    /// A higher value takes a restart.
+    /// At run time, up to this value. A higher value requires a restart.
     LiveUpTo(u64),
+    /// Only with a restart.
     AtStart,
+    /// Only before the node's first start.
     Never,
 }
 
@@ -88,31 +96,32 @@ impl From<Config> for Settings {
 }
 
 impl Default for Settings {
-    /// The values of settings that a file leaves out.
+    /// The values used for settings that a configuration file omits.
     fn default() -> Self {
         Config::embedded("floe-data").into()
     }
 }
 
 impl Settings {
-    /// Every setting except `members`, in the order of the file.
+    /// Returns every setting except `members`, in the order of the configuration file.
     pub fn list() -> &'static [Setting] {
         TABLE
     }
 
-    /// A setting's value, as [`Settings::set`] takes it.
+    /// Returns a setting's value, in the format that [`Settings::set`] accepts.
     ///
     /// # Errors
-    /// No setting has this name.
+    /// Fails if there is no setting with this name.
     pub fn get(&self, name: &str) -> Result<String, ConfigError> {
         Ok(Setting::named(name)?.value(self))
     }
 
-    /// Changes a setting. Rules between several settings are left to [`Settings::validate`], so that they can be set in
-    /// any order.
+    /// Changes a setting. Constraints that involve several settings are checked only by [`Settings::validate`], so
+    /// settings can be changed in any order.
     ///
     /// # Errors
-    /// No setting has this name, or the value can't be read or is out of bounds. Nothing has changed.
+    /// Fails if there is no setting with this name, or if the value is malformed or out of bounds. The settings are
+    /// then unchanged.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
         let (setting, mut changed) = (Setting::named(name)?, self.clone());
         setting.assign(&mut changed, value)?;
@@ -121,14 +130,15 @@ impl Settings {
         Ok(())
     }
 
-    /// Checks every bound, and the rules between settings.
+    /// Checks each setting's bounds and the constraints between settings.
     ///
     /// # Errors
-    /// Names the first setting that breaks one.
+    /// The error names the first invalid setting.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let mut used = Self { unused_lsm: LsmSettings::default(), ..self.clone() };
         TABLE.iter().try_for_each(|setting| setting.check(&mut used))?;
-        // Budgets that are "auto" are going to suit the other settings, on any machine.
+        // Budgets that are "auto" are consistent with the other settings on any machine, so resolve them for a
+        // dummy machine before checking the constraints.
         used.fit_budgets(Machine::default());
         used.config.validate_relations()?;
         self.validate_node_info()?;
@@ -154,7 +164,7 @@ impl Settings {
         }
     }
 
-    /// Whether the number of cores is yet to be chosen by the machine.
+    /// Whether `cores` is `auto` and has not been resolved yet.
     pub(crate) fn has_auto_cores(&self) -> bool {
         self.auto_cores && self.config.cores == 1
     }
@@ -163,7 +173,7 @@ impl Settings {
         (self.config.cores, self.auto_cores) = (cores, false);
     }
 
-    /// Takes a number or `auto`, for which the field in `Config` has no value.
+    /// Parses a number or `auto`. This needs special handling because `Config::cores` cannot represent `auto`.
     fn assign_cores(&mut self, text: &str) -> Result<(), String> {
         let mut cores: Option<u16> = None;
         cores.set(text, Unit::Count).map_err(|reason| format!("{reason}: write a number, or \"auto\""))?;
@@ -179,7 +189,8 @@ impl Settings {
             .filter(|label| !label.is_empty())
     }
 
-    /// These settings with changes that a running node can take. A value that stays as it is counts as no change.
+    /// Returns a copy with `changes` applied, if all of them are allowed at run time. Assigning a setting its
+    /// current value does not count as a change.
     pub(crate) fn tuned(&self, changes: &[(&str, &str)]) -> Result<Self, ConfigError> {
         let mut tuned = self.clone();
         for (name, value) in changes {
@@ -192,10 +203,11 @@ impl Settings {
         Ok(tuned)
     }
 
-    /// A setting whose value would be lost if only `config` were kept.
+    /// Returns the name of a setting, if any, whose value would be lost if only `config` were kept.
     #[cfg(feature = "cli")]
     pub(crate) fn beyond_config(&self) -> Option<&'static str> {
-        // Files of earlier releases name the ring, and a `Config` takes that wherever it can.
+        // Files from earlier releases specify "ring". Treat that as kept, because a `Config` uses the ring driver
+        // whenever it is available.
         let driver = NamedDriver(self.named_driver().filter(|named| *named == DriverKind::Ring));
         let kept = Self {
             unused_lsm: self.unused_lsm,
@@ -206,7 +218,7 @@ impl Settings {
         TABLE.iter().find(|setting| setting.value(self) != setting.value(&kept)).map(Setting::name)
     }
 
-    /// The settings of one core.
+    /// Derives the settings of a single core, dividing the node-wide budgets by the number of cores.
     pub(crate) fn core_tuning(&self) -> CoreTuning {
         let (config, mut core) = (&self.config, self.core.clone());
         let shard = &mut core.shard;
@@ -219,8 +231,10 @@ impl Settings {
         shard.log_bytes_max = config.log_bytes_max;
         shard.core_log_bytes_max = config.log_memory_bytes / usize::from(config.cores);
         shard.quiet_after_ns = nanos(config.quiet_after);
+
         let part = config.wal.bytes_max / u64::from(config.cores);
-        // One core keeps the sizes that were set.
+        // With several cores, shrink the segments to suit each core's share of the WAL. A single core keeps the
+        // configured sizes.
         let fitting =
             if config.cores > 1 { 1 << (part / SEGMENTS_PER_LOG).max(1 << 20).ilog2() } else { u64::MAX };
         let segment_bytes_min = config.wal.segment_bytes_min.min(fitting);
@@ -232,7 +246,7 @@ impl Settings {
         core
     }
 
-    /// The driver that is asked for by name.
+    /// The explicitly requested driver, or `None` for "auto".
     pub(crate) fn named_driver(&self) -> Option<DriverKind> {
         self.driver.beside(self.config.driver).0
     }
@@ -250,7 +264,7 @@ impl Settings {
     }
 }
 
-/// Gives an error of the layers below the names of the file.
+/// Translates the field names in an error from a lower layer to those of the configuration file.
 fn rename_field(error: ConfigError) -> ConfigError {
     let field = match error.field {
         "dump_chunk_bytes" => "dump.chunk_bytes",
@@ -260,10 +274,10 @@ fn rename_field(error: ConfigError) -> ConfigError {
 }
 
 impl Setting {
-    /// Finds a setting.
+    /// Looks up a setting by name.
     ///
     /// # Errors
-    /// No setting has this name. The error names similar ones.
+    /// Fails if there is no setting with this name. The error suggests similar names.
     pub fn named(name: &str) -> Result<&'static Self, ConfigError> {
         TABLE.iter().find(|setting| setting.name == name).ok_or_else(|| {
             let key = name.rsplit('.').next().unwrap_or(name);
@@ -276,7 +290,7 @@ impl Setting {
         })
     }
 
-    /// The name, with its section in the file: `wal.frames_in_flight`.
+    /// The name, including its section in the configuration file, for example `wal.frames_in_flight`.
     pub fn name(&self) -> &'static str {
         self.name
     }
@@ -305,7 +319,8 @@ impl Setting {
         self.value(&Settings::default())
     }
 
-    /// The setting's own bounds in words, such as `1 to 64`; `None` if it has none.
+    /// The setting's bounds as text, such as `1 to 64`, or `None` if it is unbounded. Constraints that involve
+    /// other settings are not included.
     pub fn bounds(&self) -> Option<String> {
         match (*self.bounds.start(), *self.bounds.end()) {
             (0, u64::MAX) => None,
@@ -320,7 +335,7 @@ impl Setting {
         matches!(self.changes, Changes::Live | Changes::LiveUpTo(_))
     }
 
-    /// When the setting may change, in words.
+    /// A description of when the setting may change, such as `at a restart`.
     pub fn changes(&self) -> String {
         match self.changes {
             Changes::Live => "while running".into(),
@@ -330,8 +345,9 @@ impl Setting {
         }
     }
 
-    /// Reads a value into `settings`, whatever the bounds are.
+    /// Parses a value and stores it in `settings`, without checking the bounds.
     pub(crate) fn assign(&self, settings: &mut Settings, value: &str) -> Result<(), ConfigError> {
+        // Pick up any direct change to `config.driver` first, because that field is overwritten below.
         settings.driver();
         let assigned = match self.name {
             "cores" => settings.assign_cores(value),
@@ -376,7 +392,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    /// A valid value that isn't the default.
+    /// A valid value that differs from the default.
     fn other_value(setting: &Setting) -> String {
         let number = (setting.field)(&mut Settings::default()).number().unwrap_or(1);
         let numbers = [number + 1, number * 2, number / 2].map(|number| setting.unit.print(number));

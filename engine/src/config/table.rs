@@ -1,8 +1,10 @@
-//! The table of all settings. The configuration file, `floe config`, validation and tuning all use it.
+//! The table of all settings. The configuration file, `floe config`, validation and run-time tuning are all driven
+//! by it.
 //!
-//! A row is: meaning and trade-off, name, field of [`Settings`](super::Settings), unit, bounds, and when the setting
-//! may change. The default is that of the field. Rules between two settings are in `Config::validate_relations`. The
-//! rows of a section stand together.
+//! Each row consists of a doc comment (which is shown to users), the name, the field in
+//! [`Settings`](super::Settings), the unit, the bounds, and when the setting may change. The default is the field's
+//! default. Constraints between settings are in `Config::validate_relations`. Keep the rows of each section
+//! together.
 
 use super::Setting;
 use super::Unit::{Bytes, Count, Switch, Text, Time};
@@ -13,8 +15,8 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 const MS: u64 = 1_000_000;
 const ANY: u64 = u64::MAX;
-/// A voter's promise lasts an election timeout, and not even a restart takes it back. So a typo must not make it last
-/// for hours.
+/// Limits run-time changes to election timeouts. A voter's promise not to vote for anyone else lasts one election
+/// timeout, even across a restart, so a typo must not be able to extend it to hours.
 const MINUTE: u64 = 60_000 * MS;
 pub(crate) const CORES_MAX: u64 = 1024;
 const FRAMES_MAX: u64 = floe_core::tuning::FRAMES_IN_FLIGHT_MAX as u64;

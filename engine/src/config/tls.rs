@@ -1,4 +1,4 @@
-//! The settings `tls.*`.
+//! The `tls.*` settings.
 
 use super::value::Value;
 use super::{Config, Settings, Unit};
@@ -7,7 +7,7 @@ use floe_raft::ConfigError;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The rows `tls.*` of the table explain the fields.
+/// The fields are documented in the `tls.*` rows of the settings table.
 #[derive(Clone, Debug)]
 pub(super) struct TlsSettings {
     pub ca: TlsFile,
@@ -17,13 +17,13 @@ pub(super) struct TlsSettings {
     pub default_role: Role,
 }
 
-/// A file's name, or "off".
+/// A file path, or "off".
 #[derive(Clone, Debug)]
 pub(super) struct TlsFile(Option<PathBuf>);
 
 impl Value for TlsFile {
     fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
-        // Files that earlier releases have printed say "auto".
+        // Configuration files printed by earlier releases use "auto" instead of "off".
         self.0 = (!["off", "auto"].contains(&text)).then(|| text.into());
         Ok(())
     }
@@ -41,7 +41,7 @@ impl Default for TlsSettings {
 }
 
 impl Config {
-    /// Makes the node talk to peers and clients by mutual TLS only. Its certificate must name its node id.
+    /// Requires mutual TLS for all connections with peers and clients. The certificate must contain the node's id.
     ///
     /// ```no_run
     /// use floe::{Config, Engine, Tls};
@@ -64,7 +64,7 @@ impl Settings {
         self
     }
 
-    /// The files for TLS, if all three are set.
+    /// The TLS file paths, if all three are set.
     pub fn tls(&self) -> Option<Tls> {
         Some(Tls::new(self.tls.ca.0.as_ref()?, self.tls.cert.0.as_ref()?, self.tls.key.0.as_ref()?))
     }
@@ -81,7 +81,7 @@ impl Settings {
         }
     }
 
-    /// Loads the files for TLS, if there are any.
+    /// Loads the TLS files, if TLS is configured.
     pub(crate) fn keyring(&self) -> Result<Option<Arc<Keyring>>, TlsError> {
         let load = |files| Keyring::of_node(&files, self.tls.is_required, self.tls.default_role.clone());
         self.tls().map(|files| load(files).map(Arc::new)).transpose()

@@ -1,4 +1,5 @@
-//! Values of settings as text: `150ms`, `64 MiB`, `true`. The file and the command line use the same texts.
+//! Parses and prints the values of settings, such as `150ms`, `64 MiB` or `true`. The configuration file and the
+//! command line use the same syntax.
 
 use super::Store;
 use crate::tls::Role;
@@ -28,7 +29,7 @@ pub enum Unit {
 }
 
 impl Unit {
-    /// Reads a number of this unit. Durations are in nanoseconds, and `never` is the largest number.
+    /// Parses a number in this unit. Durations are returned in nanoseconds, and `never` is `u64::MAX`.
     fn parse(self, text: &str) -> Result<u64, String> {
         let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
         let scaled = |units: &[(&str, u64)]| {
@@ -50,7 +51,7 @@ impl Unit {
         number.ok_or_else(|| format!("`{text}` is {otherwise}"))
     }
 
-    /// Prints a number with the largest unit that divides it.
+    /// Formats a number using the largest unit that divides it exactly.
     pub(super) fn print(self, number: u64) -> String {
         let (units, space) = match self {
             Self::Time if number == u64::MAX => return "never".into(),
@@ -64,21 +65,21 @@ impl Unit {
     }
 }
 
-/// A duration in nanoseconds; the largest number if it has more.
+/// Converts a duration to nanoseconds, saturating at `u64::MAX`.
 pub(super) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// A field that holds a setting.
 pub(super) trait Value {
-    /// Takes a new value. After an error the old one stays.
+    /// Parses and stores a new value. On error, the old value is kept.
     fn set(&mut self, text: &str, unit: Unit) -> Result<(), String>;
 
     fn text(&self, unit: Unit) -> String {
         self.number().map(|number| unit.print(number)).unwrap_or_default()
     }
 
-    /// The number that bounds apply to. A value without one has a `text` of its own.
+    /// The number that the setting's bounds apply to. A type that returns `None` must override `text`.
     fn number(&self) -> Option<u64> {
         None
     }
@@ -125,7 +126,7 @@ impl Value for Duration {
     }
 }
 
-/// The number of a cluster.
+/// The cluster id.
 impl Value for u128 {
     fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
         let number =

@@ -1,8 +1,10 @@
-//! Sends an operator's change of the registry or split, so that a late copy of it has no effect.
+//! Sends an administrative request, such as a registry change or a split, in a way that makes delayed duplicates
+//! harmless.
 //!
-//! A request may wait in a frozen node's socket while another copy is answered elsewhere. So the sender first asks for
-//! the registry's version, and then for the change in that version. Only the sender asks again in a newer one, and only
-//! until its deadline.
+//! A request can sit in a frozen node's socket while its retry succeeds elsewhere. If the node later wakes up, the
+//! old copy could undo a newer change. To prevent this, the request works like a compare-and-swap: the sender first
+//! obtains the registry's version, and then requests the change conditionally on that version. Only the sender
+//! retries with a newer version, and only until its deadline.
 
 use crate::dispatch::RequestSink;
 use floe_core::op::{Op, Reply};
@@ -14,9 +16,9 @@ use floe_raft::Nanos;
 use floe_shard::Refusal;
 use std::sync::Arc;
 
-/// Sends a request that names no version yet, and those that follow from it. `slot` gets the last reply.
+/// Sends `request`, which initially has no version, and all follow-up requests. `slot` receives the final reply.
 pub(crate) fn ask(sink: &Arc<impl RequestSink>, request: MetaRequest, deadline: Nanos, slot: Arc<Slot>) {
-    // Weak, because a sink holds the slots of its requests.
+    // Weak to avoid a reference cycle, because a sink holds the slots of its requests.
     let (asked, weak) = (request.clone(), Arc::downgrade(sink));
     let on_reply = Slot::calling(Box::new(move |reply| {
         let (sink, reply) = (weak.upgrade(), reply.into_meta());
@@ -31,7 +33,8 @@ pub(crate) fn ask(sink: &Arc<impl RequestSink>, request: MetaRequest, deadline: 
     sink.ask(Op::Meta(request.into()), deadline, on_reply);
 }
 
-/// What to ask after this reply; `None` = it is the last one. The routing table learns the shards of a split.
+/// Returns the follow-up request for this reply, or `None` if the reply is final. Also adds the shards that result
+/// from a split or merge to the routing table.
 fn next(asked: MetaRequest, reply: &MetaResult, routing_table: Option<&RoutingTable>) -> Option<MetaRequest> {
     use MetaRequest::{Change, ChangeAt, Split, SplitAt};
     match (asked, reply) {
@@ -51,9 +54,10 @@ fn next(asked: MetaRequest, reply: &MetaResult, routing_table: Option<&RoutingTa
             routing_table?.learn_encoded(merged);
             None
         }
-        // The meta shard's leader runs an older release, which checks no version.
+        // The meta shard's leader runs an older release, so fall back to the unversioned request.
         (ChangeAt(_, change), Err(ControlError::Unsupported)) => Some(Change(change)),
-        // An older node lets only the admin of all keys ask what it doesn't know. A newer one denies both requests.
+        // An older node denies requests that it does not know unless the client is admin for all keys, so a denial
+        // may also mean "unsupported". A newer node that denies this request will deny the fallback too.
         (SplitAt(_, keys), Err(ControlError::Unsupported | ControlError::Denied(_))) => Some(Split(keys)),
         _ => None,
     }

@@ -1,4 +1,4 @@
-//! [`EngineBuilder`]: collects a node's settings and its state machine, and opens the node.
+//! [`EngineBuilder`] collects a node's settings and state machine, and opens the node.
 
 use super::Engine;
 use crate::config::{Config, Member, Settings};
@@ -10,9 +10,11 @@ use floe_shard::{NodeId, ShardId, StateMachine};
 use std::fmt;
 use std::sync::Arc;
 
-/// Configures and opens a node. [`Engine::builder`] makes one; so does `from` with a [`Config`] or with [`Settings`].
+/// Configures and opens a node. Create one with [`Engine::builder`], or convert a [`Config`] or [`Settings`] with
+/// `from`.
 ///
-/// Only the directory is needed. The calls may come in any order, and [`open`](Self::open) reports what is wrong.
+/// Only the data directory is required. The methods can be called in any order, and configuration errors are
+/// reported by [`open`](Self::open).
 ///
 /// ```no_run
 /// use floe::{Engine, Tls};
@@ -31,35 +33,37 @@ use std::sync::Arc;
 pub struct EngineBuilder {
     settings: Settings,
     machines: Option<MachineFactory>,
-    /// The first error of [`EngineBuilder::set`].
+    /// The first error from [`EngineBuilder::set`], which `open` returns.
     error: Option<ConfigError>,
 }
 
 impl EngineBuilder {
-    /// Listens at `host:port` for other nodes and for remote clients. With port 0 the system chooses one, which
-    /// [`Engine::address`] tells.
+    /// Listens on `host:port` for other nodes and for remote clients. With port 0, the operating system chooses a
+    /// port, and [`Engine::address`] returns it.
     ///
-    /// Without [`join`](Self::join) or [`founders`](Self::founders), the node founds a cluster that others can join.
+    /// Without [`join`](Self::join) or [`founders`](Self::founders), the node bootstraps a new cluster that other
+    /// nodes can join.
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.settings.config.listen = Some(address.into());
         self
     }
 
-    /// Joins the running cluster that has nodes at these addresses. The cluster gives the node its number. The node
+    /// Joins a running cluster through the nodes at these addresses. The cluster assigns the node's id. The node
     /// also needs [`listen`](Self::listen).
     ///
-    /// Later starts take the same calls, and don't need the addresses to answer. A node that founded a cluster alone
-    /// must be started like this once others have joined it.
+    /// Use the same calls on later starts; the addresses do not need to be reachable then. A node that bootstrapped
+    /// a cluster alone must also be started this way once other nodes have joined it.
     pub fn join(mut self, addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         self.settings.config.join_at(&Vec::from_iter(addresses));
         self
     }
 
-    /// Founds a cluster together with other nodes, in place of joining one. `founders` has the number and the address
-    /// of each, and `node` says which of them this one is. It listens at its own address, unless
-    /// [`listen`](Self::listen) names another.
+    /// Bootstraps a new cluster together with other nodes, instead of joining one. `founders` lists the id and
+    /// address of each initial node, and `node` is the id of this one. The node listens on its address in that
+    /// list, unless [`listen`](Self::listen) specifies another.
     ///
-    /// Give the same numbers to all founders, and at every start. The cluster takes writes once all have been opened.
+    /// Pass the same ids to all founders, on every start. The cluster accepts writes once all of them have been
+    /// opened.
     ///
     /// ```no_run
     /// let founders = [(1, "10.0.0.1:7401"), (2, "10.0.0.2:7401"), (3, "10.0.0.3:7401")];
@@ -79,13 +83,14 @@ impl EngineBuilder {
         self
     }
 
-    /// Talks to peers and clients by mutual TLS only. The certificate must name the node's number.
+    /// Requires mutual TLS for all connections with peers and clients. The certificate must contain the node's id.
     pub fn tls(self, files: Tls) -> Self {
         Self { settings: self.settings.with_tls(files), ..self }
     }
 
-    /// Replicates a state machine of your own, in place of the built-in store. `make` returns an empty machine for a
-    /// shard. One extra machine is made to ask it for its [kind](StateMachine::kind_name), and dropped.
+    /// Replicates a custom state machine instead of the built-in store. `make` returns an empty machine for a
+    /// shard. It is called one extra time to get the machine's [kind](StateMachine::kind_name), and that instance
+    /// is dropped.
     pub fn state_machine(
         self,
         make: impl Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync + 'static,
@@ -93,21 +98,21 @@ impl EngineBuilder {
         self.machine_factory(Arc::new(make))
     }
 
-    /// [`state_machine`](Self::state_machine) with a function that is already shared.
+    /// Like [`state_machine`](Self::state_machine), but takes a function that is already in an `Arc`.
     pub fn machine_factory(self, machines: MachineFactory) -> Self {
         Self { machines: Some(machines), ..self }
     }
 
-    /// Makes a new cluster's shards begin at these keys, in place of the even split that the setting `shards` gives.
-    /// Give the same keys to all founders, and at every start.
+    /// Pre-splits a new cluster at these keys, instead of dividing the key space evenly according to the `shards`
+    /// setting. Pass the same keys to all founders, on every start.
     pub fn boundaries(self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
         Self { settings: self.settings.with_boundaries(&Vec::from_iter(keys)), ..self }
     }
 
-    /// Changes a setting by its name. Names and values are those that `floe config` prints, without quotes:
-    /// `set("shards", 12)`, `set("timeout", "30s")`. [`Settings::list`] has all of them.
+    /// Sets a setting by name, for example `set("shards", 12)` or `set("timeout", "30s")`. Names and values are
+    /// those printed by `floe config`, without the quotes. [`Settings::list`] describes all of them.
     ///
-    /// An unknown name or a bad value makes [`open`](Self::open) fail.
+    /// An unknown name or an invalid value makes [`open`](Self::open) fail.
     pub fn set(mut self, name: &str, value: impl fmt::Display) -> Self {
         if self.error.is_none() {
             self.error = self.settings.set(name, &value.to_string()).err();
@@ -121,11 +126,11 @@ impl EngineBuilder {
         self
     }
 
-    /// Opens the node, and returns when recovery is done. Leaders may still have to be elected; requests wait for them
-    /// until their deadline.
+    /// Opens the node, and returns when it has recovered its data. Leaders may not have been elected yet, in which
+    /// case requests wait for them until their deadline.
     ///
     /// # Errors
-    /// Says which setting, file or port is the reason, and what to do.
+    /// The error names the setting, file or port that caused the failure, and says what to do.
     pub fn open(self) -> Result<Engine, OpenError> {
         match self.error {
             Some(error) => Err(error.into()),

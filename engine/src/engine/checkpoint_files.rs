@@ -1,11 +1,15 @@
-//! Makes a backup's checkpoints durable, opens them at a start, and removes them.
+//! Saves a backup's checkpoints to disk, reopens them at startup, and removes them.
 //!
-//! A checkpoint is saved as a split child is: hard links to the shard's tables and one small table, or the whole state
-//! of a memory store. A small shard without tables saves only its rows. The file, `checkpoints/<backup>-<number>`, has
-//! the format of a shard's snapshot.
+//! A checkpoint is a shard's state as of the backup's snapshot. The node keeps it until the backup has copied it,
+//! even across restarts. Cores request saves and removals as background tasks (`Parts::start_transactions`).
 //!
-//! Invariant: a file is durably gone before the tree that it names is removed. Otherwise it might name another tree
-//! later.
+//! A checkpoint is saved in the same way as the child of a split. For the durable store, that means hard links to
+//! the shard's SSTables plus one small new SSTable, or just the rows if the shard is small and has no SSTables. For
+//! the in-memory store it is the whole state. The file `checkpoints/<backup>-<number>` has the format of a shard's
+//! snapshot.
+//!
+//! Invariant: a checkpoint's file is durably removed before the LSM tree that it refers to. Otherwise the file
+//! could survive a crash and later refer to a different tree.
 
 use crate::files;
 use floe_core::views::read_cell::ReadCells;
@@ -23,10 +27,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 const DIR: &str = "checkpoints";
-/// A shard can't flush until its checkpoint is saved, so several are saved at a time.
+/// A shard cannot flush until its checkpoint has been saved, so several are saved in parallel.
 const THREADS_MAX: usize = 4;
 
-/// A checkpoint's file, and the machine that has its state.
+/// The path of a checkpoint's file, and the state machine that holds its state.
 type Saved = (PathBuf, Box<dyn StateMachine>);
 
 /// The files of a node's checkpoints.
@@ -39,7 +43,8 @@ pub(super) struct CheckpointFiles {
 }
 
 impl CheckpointFiles {
-    /// Opens the checkpoints that an earlier start has saved. Call it before any tree is made or removed.
+    /// Opens the checkpoints saved before the last restart, and deletes any that cannot be opened. Call this before
+    /// any LSM tree is created or removed.
     pub(super) fn open(node_dir: &Path, cells: &Arc<ReadCells>, machines: &MachineFactory) -> Arc<Self> {
         let threads = Pool::new("floe-checkpoint", THREADS_MAX);
         let files = Arc::new(Self {
@@ -66,6 +71,7 @@ impl CheckpointFiles {
             .file_name()
             .and_then(|it| parse(it.to_str()?.split_once('-')?))
             .ok_or("its name is none of Floe's")?;
+
         let bytes = fs::read(path).map_err(|error| error.to_string())?;
         let (head, body) = open_dump(&bytes.into()).map_err(|error| error.to_string())?;
         let mut machine = machines(head.shard);
@@ -76,13 +82,16 @@ impl CheckpointFiles {
         Ok(())
     }
 
-    /// Saves a checkpoint in the background. It is served from then on, or dropped if that fails.
+    /// Saves a checkpoint in the background and then starts serving it. If saving fails, the checkpoint is
+    /// released.
     pub(super) fn save(self: &Arc<Self>, backup: u128, number: u64, checkpoint: Box<Checkpoint>) {
         let this = Arc::clone(self);
         let started = self.threads.run(move || {
+            // The backup may have released the checkpoint while this task was queued.
             if !this.cells.views.checkpoints.has(number) {
                 return;
             }
+
             let Checkpoint { head, machine, flush_guard } = *checkpoint;
             let mut machine = machine.into_inner().expect("nobody has locked it");
             let path = this.dir.join(format!("{backup:x}-{number:x}"));
@@ -90,7 +99,9 @@ impl CheckpointFiles {
                 tracing::error!(path = %path.display(), %error, "a backup's checkpoint can't be saved");
                 this.cells.views.checkpoints.release(backup, Some(&[number]));
             }
+
             drop(flush_guard);
+            // If the checkpoint has been released, `serve` removes its files again.
             this.serve(number, head, (path, machine));
         });
         if started.is_err() {
@@ -104,6 +115,7 @@ impl CheckpointFiles {
             (if machine.has_files() { machine.flush(head) } else { Some(machine.dump()) }, Vec::new());
         state.ok_or_else(|| io::Error::other("the state machine doesn't flush"))?.write(&mut body)?;
         machine.flush_ended();
+
         if !self.is_dir_durable.load(Ordering::Relaxed) || !self.dir.exists() {
             fs::create_dir_all(&self.dir)?;
             files::sync(&self.dir.join(".."))?;
@@ -113,6 +125,7 @@ impl CheckpointFiles {
         files::sync(&self.dir)
     }
 
+    /// Makes a saved checkpoint readable, or removes it if it is no longer wanted.
     fn serve(&self, number: u64, head: DumpHead, saved: Saved) {
         let state = saved.1.view().map(|view| StateView { view, range: head.descriptor.range });
         self.saved.lock().insert(number, saved);
@@ -121,21 +134,22 @@ impl CheckpointFiles {
         }
     }
 
-    /// Removes a checkpoint in the background. One that is still being saved is removed right after that.
+    /// Removes a checkpoint in the background. If it is still being saved, it is removed as soon as that finishes.
     pub(super) fn remove(self: &Arc<Self>, number: u64) {
         let this = Arc::clone(self);
-        // Without a thread it stays until an hour after the next start.
+        // If no thread can be started, the checkpoint remains until it expires an hour after the next start.
         let _ = self.threads.run(move || this.remove_now(number));
     }
 
     fn remove_now(&self, number: u64) {
         let saved = self.saved.lock().remove(&number);
+        // Destroy the tree only if the file that refers to it is durably gone.
         if let Some((_, mut machine)) = saved.filter(|(path, _)| self.unlink(path)) {
             machine.destroy();
         }
     }
 
-    /// Returns whether the file is durably gone.
+    /// Deletes a checkpoint's file. Returns whether it is durably gone.
     fn unlink(&self, path: &Path) -> bool {
         let removed = files::if_found(fs::remove_file(path).and_then(|()| files::sync(&self.dir)));
         if let Err(error) = &removed {
@@ -144,7 +158,7 @@ impl CheckpointFiles {
         removed.is_ok()
     }
 
-    /// Returns when no thread works on the files any more.
+    /// Waits for the background threads to finish, and closes the checkpoints without deleting them.
     pub(super) fn close(&self) {
         self.threads.close();
         self.saved.lock().clear();

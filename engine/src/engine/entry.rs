@@ -1,9 +1,15 @@
-//! How a node finds its place in a cluster before its cores start: by its configuration, by its directory, or by asking
-//! to join.
+//! Determines a node's identity (its id and its cluster) before its cores start.
 //!
-//! A node that joins notes a new store id in `join.floe`, and asks any member for a number. After a crash it asks again
-//! with the same id, and gets the same number. The file goes once the boot record has the id. With TLS it
-//! gets only the number that its certificate names.
+//! A founder takes its identity from its configuration. A node configured to join reads it from the boot record
+//! (`node.floe`) or, if the directory is new, asks the cluster:
+//!
+//! 1. The node generates a random store id, which identifies its data directory, and saves it in `join.floe`.
+//! 2. It sends a join request to any member, and receives a copy of the registry that assigns it a node id. With
+//!    TLS, it can only get the id in its certificate.
+//! 3. Once the boot record holds the store id, `join.floe` is deleted.
+//!
+//! Joining is idempotent: after a crash, the node repeats the request with the saved store id and gets the same
+//! node id.
 
 use super::notes::{self, COPY, JOIN};
 use super::random;
@@ -31,14 +37,15 @@ const SPLIT_LOAD: u32 = 10_000;
 const ASK_LIMIT: Duration = Duration::from_secs(3);
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
-/// A node's place in its cluster.
+/// A node's identity and its view of the cluster.
 pub(super) struct Entry {
     pub cluster_state: Arc<ClusterState>,
-    /// The node's TLS, with a certificate that names its number.
+    /// The node's TLS credentials. The certificate has been checked against the node's id.
     pub keyring: Option<Arc<Keyring>>,
 }
 
-/// Finds the node's place. A node that joins gets its `node`, `cluster` and `shards` here.
+/// Determines the node's identity. For a joining node, this fills in `node`, `cluster` and `shards` in `settings`.
+/// `empty` is an empty state machine, which is used only to query its capabilities.
 pub(super) fn enter(
     settings: &mut Settings,
     listener: Option<&TcpListener>,
@@ -51,6 +58,7 @@ pub(super) fn enter(
     let labels = settings.labels().map(str::to_owned).collect();
     let mut node_info =
         NodeInfo { store, address: address.unwrap_or_default(), labels, ..NodeInfo::default() };
+
     let config = &mut settings.config;
     let mut copy: Option<Registry> = notes::read(&config.dir, COPY).map_err(Failure::Boot)?;
     let founding = if config.is_joining() {
@@ -73,6 +81,7 @@ pub(super) fn enter(
         }
         Founding { boundaries, ..config.founding() }
     };
+
     keyring.iter().try_for_each(|keyring| keyring.check_node(config.node))?;
     let policy = first_policy(config, listener.is_some(), &founding);
     let setup = ClusterStateSetup {
@@ -89,17 +98,19 @@ pub(super) fn enter(
         policy,
         interval_ns: REPORT_EVERY_NS,
     };
+
     let cluster_state = ClusterState::new(setup, copy);
     super::recoveries::load(&cluster_state, &config.dir).map_err(Failure::Boot)?;
     Ok(Entry { cluster_state, keyring })
 }
 
-/// The settings of a cluster that this node founds.
+/// The initial placement policy of a cluster that this node bootstraps.
 fn first_policy(config: &Config, listens: bool, founding: &Founding) -> Policy {
     let mut policy = Policy::new(Balance::Full, config.replication as u32);
     match config.listed().count() {
         0 if listens => policy.split_load = SPLIT_LOAD,
-        // A node without an address has nowhere to spread to, and its program may rely on one shard.
+        // No other node can join a node without an address, so there is nowhere to move shards to. The application
+        // may also rely on having a single shard.
         0 => policy.split_bytes = 0,
         _ => {
             policy = Policy::new(Balance::Off, founding.replication);
@@ -109,13 +120,14 @@ fn first_policy(config: &Config, listens: bool, founding: &Founding) -> Policy {
     policy
 }
 
-/// Where others reach this node.
+/// The address that this node advertises: its entry in `members`, else `advertise`, else its listen address.
 fn address(settings: &Settings, listener: &TcpListener) -> Result<String, OpenError> {
     let config = &settings.config;
     let listed = config.listed().find(|member| member.node == config.node).map(|member| &member.address);
     if let Some(address) = listed.or(settings.advertise.as_ref()) {
         return Ok(address.clone());
     }
+
     let listen = config.listen.clone().unwrap_or_default();
     let bound =
         listener.local_addr().map_err(|source| OpenError::Listen { address: listen.clone(), source })?;
@@ -126,10 +138,12 @@ fn address(settings: &Settings, listener: &TcpListener) -> Result<String, OpenEr
         }
         tracing::warn!("advertise: {reason}");
     }
+    // Keep the configured host name, but use the bound port, because the configured one may be 0.
     Ok(format!("{}:{}", listen.rsplit_once(':').map_or("", |(host, _)| host), bound.port()))
 }
 
-/// Such a configuration would found a second cluster on the day that the directory is lost.
+/// Rejects a single-founder configuration once other nodes have joined. If the directory were ever lost, that
+/// configuration would bootstrap a second cluster.
 fn refuse_lone_founder(config: &Config, copy: Option<&Registry>) -> Result<(), Failure> {
     let other = copy.and_then(|copy| copy.members().find(|other| other.node_info.node != config.node.0));
     match other.filter(|_| config.members.len() <= 1) {
@@ -142,7 +156,7 @@ fn refuse_lone_founder(config: &Config, copy: Option<&Registry>) -> Result<(), F
     }
 }
 
-/// `None` if the directory is new.
+/// Reads the boot record. Returns `None` if the directory is new.
 fn boot_record(config: &Config) -> Result<Option<BootRecord>, Failure> {
     let record = match std::fs::read(config.dir.join("node.floe")) {
         Err(error) if error.kind() == ErrorKind::NotFound && !config.dir.join("wal").exists() => {
@@ -154,7 +168,8 @@ fn boot_record(config: &Config) -> Result<Option<BootRecord>, Failure> {
     record.map(Some).map_err(|why| Failure::Boot(format!("node.floe can't be used: {why}. {advice}")))
 }
 
-/// Asks for a number until the configuration's `timeout` is over. Returns a registry that has the node info's store.
+/// Asks the cluster for a node id, retrying until the configured `timeout`. Returns a registry that contains the
+/// store id in `node_info`.
 fn join(
     config: &Config,
     node_info: &mut NodeInfo,
@@ -164,14 +179,17 @@ fn join(
 ) -> Result<Registry, OpenError> {
     let unwritable = |source| OpenError::Dir { dir: config.dir.clone(), source };
     let fresh = node_info.clone();
+    // Persist the store id before the first request, so that a retry after a crash does not register a second node.
     match notes::read(&config.dir, JOIN).map_err(Failure::Boot)? {
         Some(noted) => node_info.store = noted,
         None => notes::write(&config.dir, JOIN, &floe_core::placement::pack(&node_info.store))
             .map_err(unwritable)?,
     }
+
     node_info.node = connector.keyring.as_ref().and_then(|keyring| keyring.node()).map_or(0, |node| node.0);
     let (meta_request, began) =
         (MetaRequest::Change(Change::Join(node_info.clone(), machine.into())), clock::now());
+
     let mut has_told = false;
     loop {
         let (mut reasons, mut addresses) = (Vec::new(), Vec::new());
@@ -185,6 +203,8 @@ fn join(
         for (seed, address) in addresses {
             match connector.ask_meta(&address, &meta_request, ASK_LIMIT) {
                 Ok(MetaReply::Changed(registry)) => {
+                    // A saved store id that has booted before belongs to a node whose data this directory lacks.
+                    // Join as a new node instead of assuming that identity.
                     let owner = registry.owner_of(node_info.store).filter(|_| node_info.store != fresh.store);
                     if owner.is_some_and(|owner| owner.node_info.boot_epoch > 0) {
                         tracing::warn!(
@@ -205,6 +225,7 @@ fn join(
                 Err(error) => reasons.push(format!("{seed}: {error}")),
             }
         }
+
         if Duration::from_nanos(clock::now() - began) >= config.timeout {
             return Err(OpenError::Join(format!(
                 "{}. Name a node that runs, and start again",
@@ -218,14 +239,15 @@ fn join(
     }
 }
 
-/// All addresses that a name stands for, except the one that this node has bound: a name may stand for all nodes of a
-/// cluster. A name that can't be resolved stays as it is, so that the attempt to connect says why.
+/// Resolves a name to all of its addresses except this node's own, because one DNS name may cover all nodes of a
+/// cluster. A name that cannot be resolved is returned unchanged, so that the connection attempt reports the error.
 pub(super) fn addresses_of(name: &str, bound: impl Into<Option<SocketAddr>>) -> Vec<String> {
     let Ok(all) = name.to_socket_addrs() else { return vec![name.to_owned()] };
     let bound = bound.into();
     all.filter(|address| Some(*address) != bound).map(|address| address.to_string()).collect()
 }
 
+/// Finds the node id assigned to `store`, the cluster id, and the cluster's bootstrap parameters.
 fn place_in(registry: &Registry, store: u128) -> Result<(NodeId, u128, Founding), OpenError> {
     let place =
         || Some((NodeId(registry.owner_of(store)?.node_info.node), registry.cluster, registry.founding()?));

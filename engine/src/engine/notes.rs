@@ -1,4 +1,5 @@
-//! Small files in which a node notes what it knows of its cluster. Each is replaced atomically.
+//! Small metadata files ("notes") in which a node persists what it knows about its cluster. Each file is replaced
+//! atomically and has this format:
 //!
 //! ```text
 //! | "floemet2" to "floemet4" | rkyv archive | CRC-32C of all before, 4 bytes, little-endian |
@@ -12,22 +13,23 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// A file's name, and how to read what it holds.
+/// A file name, and the function that decodes the file's contents.
 pub(super) struct Note<T>(pub &'static str, fn(&[u8]) -> Option<T>);
 
 /// The node's copy of the registry.
 pub(super) const COPY: Note<Registry> = Note("cluster.floe", Registry::decode);
-/// The plan of the last recovery, with the nodes that it has barred.
+/// The plan of the last recovery from a lost majority, including the nodes that it barred.
 pub(super) const RECOVERY: Note<Plan> = Note("recovery.floe", unpack);
-/// The cluster's origin, and its lost nodes as far as this node has heard.
+/// The cluster's origin (its unique identity), and the nodes that this node knows to have been declared lost.
 pub(super) const LOSSES: Note<(u128, Losses)> = Note("lost.floe", unpack);
-/// The store id with which the node asks to join.
+/// The store id that the node uses in its join request.
 pub(super) const JOIN: Note<u128> = Note("join.floe", unpack);
 
-/// Magics from this one on may stand before what only a later release reads.
+/// A file with this magic or a later one may contain data that only a later release can decode.
 const MAGIC_NEWEST: &[u8] = b"floemet4";
 
-/// `None` if there is no such file, or if it is damaged: the cluster can tell the node all of it again.
+/// Reads a note. Returns `None` if the file is missing or corrupt, which is safe because the node can learn its
+/// contents from the cluster again.
 pub(super) fn read<T>(dir: &Path, Note(name, decode): Note<T>) -> Result<Option<T>, String> {
     let bytes = match fs::read(dir.join(name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -36,6 +38,7 @@ pub(super) fn read<T>(dir: &Path, Note(name, decode): Note<T>) -> Result<Option<
     let sound = bytes.split_last_chunk().filter(|(body, crc)| checksum(body).to_le_bytes() == **crc);
     let noted = sound.and_then(|(body, _)| decode(body));
     if noted.is_none() {
+        // A valid checksum with contents that cannot be decoded indicates a newer format, not corruption.
         if name == COPY.0
             && sound.is_some_and(|(body, _)| body.starts_with(b"floemet") && body >= MAGIC_NEWEST)
         {

@@ -1,4 +1,5 @@
-//! What the cores of a node share, and what each of them is started with.
+//! Builds the state that a node's cores share, and the setup that each core starts with. `Parts` exists only while
+//! `Engine` is opening.
 
 use super::checkpoint_files::CheckpointFiles;
 use super::entry::Entry;
@@ -28,7 +29,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 
-/// What the cores of a node share.
+/// The state shared by the cores of a node.
 pub(super) struct Parts {
     pub mailboxes: Vec<Arc<Mailbox>>,
     pub metrics: Vec<Arc<CoreMetrics>>,
@@ -70,7 +71,7 @@ impl Parts {
         }
     }
 
-    /// What callers' threads reach of the node.
+    /// Creates the handle through which callers' threads access the node.
     pub fn access(&self, config: &Config, driver: DriverKind) -> Arc<NodeHandle> {
         Arc::new(NodeHandle {
             mailboxes: self.mailboxes.clone(),
@@ -86,7 +87,8 @@ impl Parts {
         })
     }
 
-    /// The node has booted: it takes transactions, and does its cores' background tasks.
+    /// Starts the transaction service, and gives each core a runner for its background tasks. Called once the node
+    /// has booted.
     pub fn start_transactions(&self, node: &NodeHandle, start: &StartReport) {
         let cores = Arc::new(SinkPort(Arc::new(Cores {
             mailboxes: node.mailboxes.clone(),
@@ -94,6 +96,7 @@ impl Parts {
         })));
         let service = Service::new(cores.clone(), node.cluster_state.clone(), start, self.metrics[0].clone());
         let service = node.transactions.get_or_init(|| Arc::new(service)).clone();
+
         let files = self.checkpoints.clone();
         let runner: TaskRunner = Arc::new(move |task| match task {
             BackgroundTask::Recover(recoveries) => service.recover(recoveries),
@@ -108,8 +111,8 @@ impl Parts {
         self.mailboxes.iter().for_each(|mailbox| mailbox.control(Control::RunTasks(runner.clone())));
     }
 
-    /// Has the files removed that no replica needs. One that has lost its snapshot can't say which tree is its own, so
-    /// all trees stay until it is repaired.
+    /// Removes store files that no replica needs. A replica that has lost its snapshot cannot tell which LSM tree
+    /// is its own, so no tree is removed while any replica is awaiting repair.
     pub fn remove_strays(&self, janitor: &Janitor) {
         let cores = self.metrics.clone();
         janitor.remove_strays_once(move || {
@@ -118,7 +121,8 @@ impl Parts {
         janitor.keep_staged(|shard| self.metrics.iter().any(|core| core.leaders.lock().contains_key(&shard)));
     }
 
-    /// The store's part of the regular look at the disk.
+    /// Returns the callback for the periodic disk space check. It reports how much space the store needs, and also
+    /// switches the store to the newer file formats once the cluster version allows them.
     pub fn look_after(&self, janitor: &Janitor) -> impl Fn() -> Needs + Send + use<> {
         let (needs, stores, cluster_state) =
             (janitor.needs(), janitor.stores(), self.entry.cluster_state.clone());

@@ -1,5 +1,8 @@
-//! A node's part in recoveries, outside its cores: it keeps what it knows of them on its disk, and compares its list of
-//! lost nodes with those of others (`placement/recovery/losses.rs`). The registry watcher's threads do both.
+//! The part of recovery from a lost majority that runs outside the cores.
+//!
+//! A recovery declares some nodes permanently lost, and these must never serve again, even if they come back. Each
+//! node therefore persists the recovery plan and the list of lost nodes (`RecoveryNotes`), and exchanges that list
+//! with other nodes (`Gossip`; see `placement/recovery/losses.rs`). Both run on the registry watcher's threads.
 
 use crate::files;
 use std::collections::BTreeSet;
@@ -14,19 +17,19 @@ use floe_core::placement::recovery::{Losses, given_up};
 use floe_core::placement::{ClusterState, pack};
 use floe_os::clock;
 
-/// An empty file, which says that this node is lost.
+/// An empty marker file that means this node has been declared lost.
 const BARRED: &str = "barred.floe";
-/// Addresses that are asked side by side, so that a dead one delays no other.
+/// The number of addresses contacted in parallel, so that a dead one does not delay the others.
 const ASKED_AT_ONCE: usize = 16;
-/// Lost nodes mostly stay away. They are called in so many first rounds, and then once in so many.
+/// Lost nodes rarely return. They are contacted in every round for this many rounds, and then once per this many.
 const CALL_LOST_EVERY: usize = 30;
 
-/// Reads the notes at a start.
+/// Loads the persisted recovery state at startup.
 ///
 /// # Errors
-/// This node is lost, or a note can't be read.
+/// Fails if this node has been declared lost, or if a file cannot be read.
 pub(super) fn load(cluster_state: &ClusterState, dir: &Path) -> Result<(), String> {
-    // A file from another cluster would bar the nodes that have its numbers.
+    // Ignore files from another cluster, which would bar the nodes that happen to have the same ids here.
     let is_own = |origin| origin == 0 || cluster_state.registry().is_none_or(|own| own.origin == origin);
     if let Some((_, losses)) = notes::read(dir, LOSSES)?.filter(|(origin, _)| is_own(*origin)) {
         cluster_state.hear_losses(losses);
@@ -36,13 +39,14 @@ pub(super) fn load(cluster_state: &ClusterState, dir: &Path) -> Result<(), Strin
     {
         cluster_state.on_plan_saved(plan.into(), 0);
     }
+
     if dir.join(BARRED).exists() {
         return Err(format!("{}: {}", BARRED, given_up(NodeId(cluster_state.setup.node_info.node))));
     }
     cluster_state.why_lost().map_or(Ok(()), |why| Err(format!("{}: {why}", LOSSES.0)))
 }
 
-/// What this process has noted.
+/// Tracks the recovery state that this process has already persisted.
 #[derive(Default)]
 pub(super) struct RecoveryNotes {
     losses: Losses,
@@ -51,6 +55,7 @@ pub(super) struct RecoveryNotes {
 }
 
 impl RecoveryNotes {
+    /// Persists anything new. Of several consecutive failures, only the first is logged.
     pub fn maybe_save(&mut self, cluster_state: &ClusterState, dir: &Path) {
         match self.save_news(cluster_state, dir) {
             Ok(()) => self.has_failed = false,
@@ -63,16 +68,18 @@ impl RecoveryNotes {
 
     fn save_news(&mut self, cluster_state: &ClusterState, dir: &Path) -> io::Result<()> {
         if let Some(why) = cluster_state.why_lost().filter(|_| !self.is_barred) {
-            // An empty file needs no block of a full disk.
+            // An empty file needs no data block, so this works on a full disk.
             files::write(&dir.join(BARRED), &[])?;
             files::sync(dir)?;
             self.is_barred = true;
             tracing::error!("{why}");
         }
+
         if let Some(plan) = cluster_state.unsaved_plan() {
             notes::write(dir, RECOVERY, &pack(&*plan))?;
             cluster_state.on_plan_saved(plan, clock::wall());
         }
+
         let losses = cluster_state.losses();
         if losses != self.losses {
             notes::write(dir, LOSSES, &pack(&(cluster_state.origin(), losses.clone())))?;
@@ -82,17 +89,17 @@ impl RecoveryNotes {
     }
 }
 
-/// How far this node is with spreading its list.
+/// Tracks this node's progress in spreading its list of lost nodes.
 #[derive(Default)]
 pub(super) struct Gossip {
     losses: Losses,
-    /// The nodes that have been shown that list.
+    /// The nodes that have already been sent `losses`.
     agree: BTreeSet<NodeId>,
     rounds: usize,
 }
 
 impl Gossip {
-    /// Compares lists once. `seeds` finds the addresses to join at, where a survivor may be by now.
+    /// Runs one round of exchanging lists. `seeds` resolves the join addresses, where a survivor may have moved.
     pub fn round(
         &mut self,
         connector: &Connector,
@@ -100,9 +107,11 @@ impl Gossip {
         seeds: impl FnOnce() -> Vec<String>,
     ) {
         let losses = cluster_state.losses();
+        // A changed list has to be sent to every node again.
         if losses != self.losses {
             *self = Self { losses, ..Self::default() };
         }
+
         self.rounds += 1;
         let calls_lost = self.rounds < CALL_LOST_EVERY || self.rounds.is_multiple_of(CALL_LOST_EVERY);
         let mut nodes = cluster_state.whom_to_compare_with(&self.agree);
@@ -110,10 +119,11 @@ impl Gossip {
         if nodes.is_empty() {
             return;
         }
+
         let addresses = Vec::from_iter(BTreeSet::from_iter(nodes.into_values().chain(seeds())));
         for some in addresses.chunks(ASKED_AT_ONCE) {
             thread::scope(|scope| {
-                // Whatever fails here is tried again in a later round.
+                // Failures are retried in a later round.
                 let asked = Vec::from_iter(some.iter().flat_map(|address| {
                     let thread = thread::Builder::new().name("floe-gossip".into());
                     thread.spawn_scoped(scope, || compare(connector, cluster_state, address))
@@ -124,10 +134,10 @@ impl Gossip {
     }
 }
 
-/// Returns the node that has answered.
+/// Exchanges lists with the node at `address`. Returns its id if it responded.
 fn compare(connector: &Connector, cluster_state: &ClusterState, address: &str) -> Option<NodeId> {
     let (node, losses) = connector.compare_losses(address, cluster_state.origin(), cluster_state.losses())?;
-    // The certificate of a node that is gone may be in any hands.
+    // With TLS, do not trust a node that has left the cluster, because anyone may hold its certificate by now.
     if connector.keyring.is_none() || !cluster_state.is_gone(node) {
         cluster_state.hear_losses(losses);
     }

@@ -1,10 +1,15 @@
-//! Keeps a node's connections and its directory in step with the registry.
+//! Keeps a node's connections and its on-disk copy of the registry up to date, using two threads.
 //!
-//! Of two nodes the one with the lower number connects. It may have been away while the other one joined, or got a new
-//! address. So a node swaps node infos and copies of the registry with each member that it isn't connected to. That
-//! needs no meta shard, which may be waiting for these very connections.
+//! The *follow* thread watches the in-memory registry. It tells the gateway about membership changes, and saves the
+//! registry and the recovery state in the data directory.
 //!
-//! A node that has a cluster needs no address to join at. But it says so if another cluster answers at one of them.
+//! The *swap* thread repairs missing connections. Of any two nodes, the one with the lower id dials, but it may
+//! have been down when the other one joined or changed its address. Each node therefore exchanges addresses and
+//! registry copies directly with every member that it is not connected to. This does not involve the meta shard,
+//! which may be unable to elect a leader without those very connections.
+//!
+//! A node that already belongs to a cluster does not need its join addresses (the *seeds*) to respond, but it logs
+//! a warning if a different cluster responds at one of them.
 
 use super::entry::addresses_of;
 use super::notes::{self, COPY};
@@ -24,14 +29,16 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// While shards split, remote clients up to protocol 5 are sent the map no more often.
+/// The minimum interval between shard maps sent to remote clients of protocol 5 or older while shards are
+/// splitting.
 const ANNOUNCE_EVERY_NS: u64 = 1_000_000_000;
 const SWAP_EVERY: Duration = Duration::from_secs(1);
 
-/// Its threads end when this is dropped.
+/// A handle to the two threads. Dropping it stops them.
 pub(super) struct RegistryWatcher {
     until_dropped: Vec<Sender<()>>,
-    /// The thread that writes to the directory. Nobody waits for the other one, which may wait for a dead node.
+    /// The follow thread, which is joined because it writes to the directory. The swap thread is not joined,
+    /// because it may be waiting for a dead node.
     follower: Option<JoinHandle<()>>,
 }
 
@@ -53,11 +60,13 @@ impl RegistryWatcher {
                 if shared.why_lost().is_none() {
                     swap(&connector, &shared, &seeds, bound, round);
                 }
+                // Check the remaining seeds with exponential backoff.
                 if (round + 1).is_power_of_two() {
                     unchecked.retain(|seed| !check_seed(&connector, &shared, seed, bound));
                 }
             }
         })?;
+
         let (cluster_state, dir) = (cluster_state.clone(), config.dir.clone());
         let follower = thread("follow").spawn(move || follow(&cluster_state, &dir, &gateway, &following))?;
         Ok(Self { until_dropped: vec![swaps, follows], follower: Some(follower) })
@@ -73,6 +82,7 @@ impl Drop for RegistryWatcher {
     }
 }
 
+/// Sleeps for `pause`. Returns false, without waiting further, once the watcher has been dropped.
 fn goes_on(until_dropped: &Receiver<()>, pause: Duration) -> bool {
     until_dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout)
 }
@@ -92,6 +102,8 @@ fn follow(cluster_state: &ClusterState, dir: &Path, gateway: &Gateway, until_dro
             (learned, told_at) = (gateway.routing_table().learned(), clock::now());
             gateway.announce_map();
         }
+
+        // Save after the wait even when stopping, so that the latest state reaches the disk.
         let goes_on = goes_on(until_dropped, LOOK_EVERY);
         recovery_notes.maybe_save(cluster_state, dir);
         match cluster_state.why_lost() {
@@ -104,7 +116,9 @@ fn follow(cluster_state: &ClusterState, dir: &Path, gateway: &Gateway, until_dro
     }
 }
 
-/// What the copy on the disk says. It tells which nodes may connect; moves come with the first report after a start.
+/// The parts of the registry that were last saved. Only changes to the nodes or the cluster version cause a save,
+/// because the copy on disk serves to decide which nodes may connect. Moves arrive with the response to the first
+/// report after a restart.
 struct Saved {
     nodes: Vec<NodeRecord>,
     version: ClusterVersion,
@@ -126,7 +140,7 @@ impl Saved {
     }
 }
 
-/// Warns if another cluster answers at an address to join at. Returns whether it is known which one answers.
+/// Warns if a different cluster responds at a join address. Returns true if the address needs no further checks.
 fn check_seed(connector: &Connector, cluster_state: &ClusterState, seed: &str, bound: SocketAddr) -> bool {
     let (own, addresses) = (cluster_state.origin(), addresses_of(seed, bound));
     let Some(hello) = addresses.iter().find_map(|address| connector.identify(address).ok()) else {
@@ -147,6 +161,7 @@ fn resolve(seeds: &[String], bound: SocketAddr) -> Vec<String> {
     seeds.iter().flat_map(|seed| addresses_of(seed, bound)).collect()
 }
 
+/// Exchanges addresses and registry copies with the nodes that are due to be contacted in this round.
 fn swap(
     connector: &Connector,
     cluster_state: &ClusterState,

@@ -1,7 +1,9 @@
-//! The scrub of rows: once per `scrub_period` a node compares the replicas of each shard that it leads.
+//! The background consistency check. Once per `scrub_period`, a node compares the replicas of each shard that it
+//! leads, and repairs a replica that differs from the majority.
 //!
-//! A shard's turn is a point in the period, which follows from its id and the time of day. So nothing is stored, and
-//! neither a restart nor a new leader begins the period anew. A turn that is missed comes again a period later.
+//! Each shard is checked at a fixed offset within the period, derived from its id and measured on the wall clock.
+//! The schedule therefore needs no stored state, and neither a restart nor a leader change resets it. A missed
+//! check is simply done one period later.
 
 use crate::client::Client;
 use crate::client::check::{CheckOptions, FindingKind};
@@ -17,9 +19,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel}
 use std::time::{Duration, UNIX_EPOCH};
 
 const WAKE_EVERY: Duration = Duration::from_secs(1);
-/// How often in a period the node looks which shards have had their turn.
+/// How many times per period the node looks for shards that are due.
 const LOOKS: u32 = 1000;
-/// A slower check would hold its views for too long.
+/// The minimum check rate. A slower check would hold its views for too long.
 const BYTES_PER_SECOND_MIN: u64 = 2 << 20;
 
 pub(super) struct RowScrub {
@@ -31,7 +33,8 @@ pub(super) struct RowScrub {
 }
 
 impl RowScrub {
-    /// The thread ends soon after the result is dropped. Nobody waits for it, since it may wait for a dead node.
+    /// Starts the thread, which exits soon after the returned sender is dropped. It is never joined, because it may
+    /// be waiting for a dead node.
     pub fn start(self) -> io::Result<Sender<()>> {
         let (running, until_dropped) = channel();
         std::thread::Builder::new()
@@ -48,23 +51,25 @@ impl RowScrub {
             if now.abs_diff(looked_at) < period / LOOKS || period.as_nanos() >= u64::MAX.into() {
                 continue;
             }
+
             let Some(cluster) = self.cluster_state.status(clock::now()) else { continue };
             let since = std::mem::replace(&mut looked_at, now);
             let due = self.led(&cluster).into_iter().filter(|&shard| has_turn(shard, period, since..now));
             let bytes = cluster.node(self.node.0).map_or(0, |node| node.bytes);
             for shard in due.take_while(|_| until_dropped.try_recv() == Err(TryRecvError::Empty)) {
+                // Read fast enough to cover all of the node's data in half a period.
                 self.check(shard, (2 * bytes / period.as_secs()).max(BYTES_PER_SECOND_MIN));
             }
         }
     }
 
-    /// The shards that this node scrubs.
+    /// The shards that this node is responsible for checking.
     fn led(&self, cluster: &ClusterStatus) -> Vec<ShardId> {
         if cluster.version < ClusterVersion::V0_4 || cluster.nodes.len() < 2 {
             return Vec::new();
         }
         let leaders = self.cores.iter().flat_map(|core| core.leaders.lock().clone());
-        // A program's own views may not be made for scans.
+        // A custom state machine's views may not support scans, so in that case only the meta shard is checked.
         let is_built_in = self.cluster_state.check_machine().is_ok();
         let leaders =
             leaders.filter(|_| is_built_in).chain([(ShardId::META, Some(NodeId(cluster.meta_leader)))]);
@@ -83,9 +88,9 @@ impl RowScrub {
     }
 }
 
-/// Whether the shard's turn lies within these times since 1970.
+/// Whether the shard's scheduled time falls within `times`, which are measured from the Unix epoch.
 fn has_turn(shard: ShardId, period: Duration, times: Range<Duration>) -> bool {
-    // Multiples of the golden ratio spread evenly, however many there are.
+    // Fibonacci hashing spreads consecutive ids evenly over the period, for any number of shards.
     let offset = (u128::from(shard.0.wrapping_mul(0x9E37_79B9_7F4A_7C15)) * period.as_millis()) >> 64;
     let turns_until = |time: Duration| (time.as_millis() + offset) / period.as_millis();
     turns_until(times.start) < turns_until(times.end)

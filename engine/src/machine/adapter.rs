@@ -1,4 +1,8 @@
-//! [`Adapter`]: a [`Machine`] as the [`StateMachine`] that a replica calls.
+//! [`Adapter`] implements the full [`StateMachine`] interface, which replicas call, on top of an application's
+//! [`Machine`].
+//!
+//! The optional traits are captured as function pointers in `Kind` when the application enables them, so that one
+//! adapter type works for every combination.
 
 use super::files::{FileStore, ShardFiles};
 use super::{Machine, Split};
@@ -13,12 +17,12 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Most characters of a machine's error that are passed on. The text may quote a command of 16 MiB.
+/// A machine's error messages are truncated to this many characters, because they may quote a 16 MiB command.
 const REASON_CHARS_MAX: usize = 1024;
 
 pub(super) type Make<M> = Arc<dyn Fn(ShardId) -> M + Send + Sync>;
 
-/// What all machines of a node share.
+/// The factory and the optional capabilities, shared by all machines of a node.
 pub(super) struct Kind<M> {
     pub(super) make: Make<M>,
     pub(super) split: Option<SplitMethods<M>>,
@@ -26,7 +30,7 @@ pub(super) struct Kind<M> {
     pub(super) files: Option<Arc<FileStore<M>>>,
 }
 
-/// The methods of [`Split`], for code that only knows `M` to be a [`Machine`].
+/// The methods of [`Split`] as function pointers, for code whose only bound on `M` is [`Machine`].
 pub(super) struct SplitMethods<M> {
     split: fn(&M, ShardId, &KeyRange) -> M,
     shrink: fn(&mut M, &KeyRange),
@@ -40,17 +44,17 @@ impl<M: Split> SplitMethods<M> {
     }
 }
 
-/// One replica's machine, with what [`StateMachine`] needs besides.
+/// One replica's machine, plus the extra state needed to implement [`StateMachine`].
 pub(super) struct Adapter<M> {
     kind: Arc<Kind<M>>,
     shard: ShardId,
     machine: M,
     files: Option<ShardFiles<M>>,
-    /// The reply to the last command, or why it was refused.
+    /// The reply to the last command, or the reason it was rejected.
     outcome: Result<Bytes, String>,
     /// The job that a pending command waits for.
     fetch: Option<Job>,
-    /// The length of the snapshot that was written or restored last.
+    /// The size of the most recently written or restored snapshot.
     snapshot_bytes: Arc<AtomicU64>,
 }
 
@@ -87,18 +91,22 @@ impl<M: Machine> StateMachine for Adapter<M> {
         if self.check(payload, range).is_err() {
             return CommandResult::OutOfRange;
         }
+
+        // If the command needs data from disk, the replica runs the job from `fetch` and then applies it again.
         if let Some(task) =
             self.kind.files.as_ref().and_then(|files| (files.fetch)(&mut self.machine, payload))
         {
             self.fetch = Some(Box::new(|| task().map(|()| JobDone::Done).map_err(reason)));
             return CommandResult::Pending;
         }
+
         self.outcome = self.machine.apply(at.index, payload).map_err(reason);
         if self.outcome.is_ok() { CommandResult::Written } else { CommandResult::Malformed }
     }
 
     fn fetch(&mut self) -> Job {
-        // After a failed job there is none. The command is then applied again, and gets a new one.
+        // If the previous job failed, none is stored. Return a no-op, so that the command is applied again and
+        // creates a new job.
         self.fetch.take().unwrap_or_else(|| Box::new(|| Ok(JobDone::Done)))
     }
 
@@ -137,6 +145,7 @@ impl<M: Machine> StateMachine for Adapter<M> {
 
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
         self.fetch = None;
+        // `Machine::restore` expects an empty machine.
         self.machine = (self.kind.make)(self.shard);
         self.snapshot_bytes = Arc::new(AtomicU64::new(snapshot.len() as u64));
         let restored = match &mut self.files {
@@ -238,7 +247,7 @@ impl<M: Machine> StateMachine for Adapter<M> {
     }
 }
 
-/// A snapshot that notes its length once it is written.
+/// Wraps a snapshot to record its size once it has been written.
 struct Measured {
     snapshot: Box<dyn Dump>,
     bytes: Arc<AtomicU64>,

@@ -1,16 +1,23 @@
-//! The directories of machines with [`Files`], and what keeps them consistent through a crash.
+//! Manages the directories of machines that implement [`Files`], and keeps them consistent across crashes.
 //!
 //! ```text
 //! <dir>/<shard>/<history>/CURRENT     a snapshot file: log position, session table, and a flush's name as its body
 //! <dir>/<shard>/<history>/<flush>/    the machine's files
 //! ```
 //!
-//! A *history* is a state and all flushes of it. A replica begins one when it is created, and with each snapshot of a
-//! leader. The shard's log names the history, and `CURRENT` names its newest flush. So after a crash the files may be
-//! ahead of the log's record, and the replica then skips the entries that they hold.
+//! A *history* is an initial state together with its successive flushes. A replica starts a new history when it is
+//! created, and whenever it installs a snapshot from the leader. The shard's WAL record identifies the history, and
+//! the history's `CURRENT` file identifies its newest flush.
 //!
-//! Invariants: a flush is durable before `CURRENT` names it. A history that a durable record may name is never deleted.
-//! Cores do no I/O here, except to open the files at start.
+//! For example, suppose that a flush at index 200 updates `CURRENT`, and the node crashes while the WAL still
+//! records the flush at index 100. Both belong to the same history, so the restart opens the newer flush, and the
+//! replica skips the entries up to 200.
+//!
+//! Invariants:
+//!
+//! - A flush is durable before `CURRENT` refers to it.
+//! - A history is never deleted while a durable WAL record may refer to it.
+//! - Cores do no I/O in this module, except to open the files at startup.
 
 use super::adapter::Make;
 use super::{Files, Machine, Result, Task};
@@ -27,12 +34,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 const CURRENT: &str = "CURRENT";
-/// The file in which a leader's snapshot is gathered.
+/// The file that collects the chunks of a leader's snapshot.
 const RECEIVED: &str = "snapshot";
 
 type ReadFromDisk<M> = fn(&M, &[u8], &[u8]) -> Option<Task<Bytes>>;
 
-/// A node's directory for machines, and the methods of [`Files`].
+/// The root directory for a node's machines, and the methods of [`Files`] as function pointers.
 pub(super) struct FileStore<M> {
     root: Arc<Root>,
     flush: fn(&mut M, &Path) -> Task<()>,
@@ -45,7 +52,7 @@ pub(super) struct FileStore<M> {
 
 struct Root {
     dir: PathBuf,
-    /// The names of the histories that this process begins start with this.
+    /// A random prefix for the names of the histories that this process creates.
     prefix: String,
     deleter: Arc<Pool>,
 }
@@ -69,12 +76,13 @@ fn random_name() -> String {
     format!("{:016x}", random())
 }
 
-/// Whether the bytes are a name as [`History::begin`] makes it.
+/// Whether `name` has the format that [`History::begin`] generates.
 pub(super) fn is_history_name(name: &[u8]) -> bool {
     parse_name(name).is_ok_and(|name| name.split('-').map(str::len).eq([16, 16]))
 }
 
-/// The directory of one history. Unless it is kept, it is deleted once neither its replica nor a job uses it.
+/// The directory of one history. Unless `is_kept` is set, it is deleted when neither its replica nor any job uses
+/// it.
 struct History {
     root: Arc<Root>,
     name: String,
@@ -82,7 +90,7 @@ struct History {
     is_kept: AtomicBool,
     /// The size of the newest flush.
     bytes: AtomicU64,
-    /// A durable flush that the machine hasn't been told of.
+    /// A durable flush that has not been reported to the machine yet.
     flushed: Mutex<Option<PathBuf>>,
 }
 
@@ -101,7 +109,8 @@ impl History {
         self.is_kept.store(is_kept, Ordering::Relaxed);
     }
 
-    /// Has `write` fill the directory `flush`, makes that the current one, and deletes all else in the history.
+    /// Runs `write` to fill the directory `flush`, makes that the current flush, and deletes everything else in the
+    /// history.
     fn commit(&self, flush: &str, head: &DumpHead, results: &[u8], write: Task<()>) -> Result<()> {
         let (dir, next) = (self.dir.join(flush), self.dir.join("CURRENT.new"));
         let prepare = || -> Result<u64> {
@@ -109,19 +118,24 @@ impl History {
             write()?;
             let bytes = visit(&dir, &sync)?;
             fs::write(&next, encode_dump_with(head, results, &Bytes::copy_from_slice(flush.as_bytes())))?;
-            // The file, its history, the shard's directory, the root, and the directory that holds the root.
+            // Sync the file and four levels of directories, any of which may be new: the history, the shard, the
+            // root, and the root's parent.
             next.ancestors().take(5).try_for_each(sync)?;
             Ok(bytes)
         };
         let bytes = prepare().inspect_err(|_| delete(&dir))?;
+
+        // The rename is the commit point. The previous flush may be deleted only after it is durable.
         fs::rename(&next, self.dir.join(CURRENT))?;
         sync(&self.dir)?;
+
         self.bytes.store(bytes, Ordering::Relaxed);
         delete_within(&self.dir, |name| name != CURRENT && name != flush);
         Ok(())
     }
 
-    /// Deletes the shard's other histories that earlier processes have left behind.
+    /// Deletes the shard's other histories that earlier processes left behind. Those of this process may still be
+    /// in use, and are deleted when dropped.
     fn delete_leftovers(&self) {
         if let Some(shard_dir) = self.dir.parent() {
             delete_within(shard_dir, |name| name != self.name && !name.starts_with(&self.root.prefix));
@@ -142,7 +156,7 @@ impl Drop for History {
     }
 }
 
-/// Calls `each` for a path and for everything below it. Returns the size of the files.
+/// Calls `each` for a path and, recursively, everything under it. Returns the total size of the files.
 fn visit(path: &Path, each: &dyn Fn(&Path) -> io::Result<()>) -> io::Result<u64> {
     each(path)?;
     let metadata = fs::symlink_metadata(path)?;
@@ -173,10 +187,11 @@ pub(super) struct ShardFiles<M> {
     make: Make<M>,
     shard: ShardId,
     history: Arc<History>,
-    /// Histories that a leader's snapshot has replaced. The log names one of them until that snapshot is installed.
+    /// Histories superseded by a leader's snapshot. They are kept until that snapshot is installed, because the WAL
+    /// still refers to one of them.
     replaced: Vec<Arc<History>>,
     incoming: Option<Arc<Incoming<M>>>,
-    /// The log position and the encoded session table of the flush that was opened at start.
+    /// The log position and the encoded session table of the flush that was opened at startup.
     pub(super) opened: Option<(DumpHead, Bytes)>,
 }
 
@@ -202,7 +217,8 @@ impl<M: Machine> ShardFiles<M> {
         flushed.into_iter().for_each(|dir| (self.store.flushed)(machine, &dir));
     }
 
-    /// The machine of the history with this name: the one that was just staged, or at start one from the disk.
+    /// Switches to the named history and returns its machine. The history is either the snapshot that was just
+    /// staged or, at startup, one on disk.
     pub(super) fn restore(&mut self, name: &[u8]) -> Result<M> {
         self.opened = None;
         if let Some(incoming) = self.incoming.take().filter(|it| it.history.name.as_bytes() == name) {
@@ -211,6 +227,7 @@ impl<M: Machine> ShardFiles<M> {
             self.replaced.push(std::mem::replace(&mut self.history, incoming.history.clone()));
             return Ok(machine);
         }
+
         if !is_history_name(name) {
             return Err("it was written without `Machines::with_files`, and that choice is final".into());
         }
@@ -259,7 +276,7 @@ fn parse_name(name: &[u8]) -> Result<&str> {
     }
 }
 
-/// A flush as a snapshot. The snapshot's body is the name of the history.
+/// Presents a flush as a snapshot whose body is only the name of the history.
 struct Flush {
     history: Arc<History>,
     name: String,
@@ -280,13 +297,13 @@ impl Dump for Flush {
     }
 }
 
-/// A leader's snapshot on its way into a new history.
+/// A snapshot from the leader that is being received into a new history.
 struct Incoming<M> {
     store: Arc<FileStore<M>>,
     make: Make<M>,
     shard: ShardId,
     history: Arc<History>,
-    /// The machine with the snapshot's state, once all chunks are staged.
+    /// The machine holding the snapshot's state. It is set once all chunks have been received and imported.
     machine: Mutex<Option<M>>,
 }
 
@@ -297,18 +314,19 @@ impl<M: Machine> Incoming<M> {
     }
 
     fn import(&self, head: &DumpHead) -> Result<JobDone> {
-        // An empty snapshot has no chunk.
+        // An empty snapshot has no chunks, so make sure that the file exists.
         self.append(&[])?;
         let (flush, import) = (random_name(), self.store.import);
         let (received, dir) = (self.history.dir.join(RECEIVED), self.history.dir.join(&flush));
         let (mut importer, target) = ((self.make)(self.shard), dir.clone());
-        // The log's record of this snapshot has the session table.
+        // No session table is stored here, because the WAL's record of this snapshot contains it.
         self.history.commit(
             &flush,
             head,
             &[],
             Box::new(move || import(&mut importer, &received, &target)),
         )?;
+
         let mut machine = (self.make)(self.shard);
         (self.store.open)(&mut machine, &dir)?;
         *self.machine.lock() = Some(machine);

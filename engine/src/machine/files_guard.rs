@@ -1,8 +1,9 @@
-//! Keeps a machine without [`Files`](super::Files) from opening a directory that was written with them.
+//! Prevents a machine without [`Files`](super::Files) from opening a directory that was written with them.
 //!
-//! The snapshots of such a directory hold only the name of a history, and a machine might take that for its state. So a
-//! start without files looks for such snapshots. If there are none it leaves an empty file, [`MARKER`], and later
-//! starts don't look: a real state may be any bytes. A start with files removes the marker.
+//! In such a directory, each snapshot contains only the name of a history, which the machine could mistake for its
+//! state. A node that starts without files therefore first checks for such snapshots. If it finds none, it creates
+//! the empty file [`MARKER`], and later starts skip the check, because a real state could happen to look like a
+//! history name. A start with files removes the marker.
 
 use super::files::is_history_name;
 use floe_shard::open_dump;
@@ -11,13 +12,13 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 const MARKER: &str = "whole-snapshots.floe";
-/// A snapshot that names a history is shorter than this, even with the largest session table.
+/// A snapshot that only names a history is smaller than this, even with the largest session table.
 const NAMING_BYTES_MAX: u64 = 64 << 20;
 
 /// Checks a node's directory before its cores start.
 ///
 /// # Errors
-/// The directory needs a machine with files, or can't be used.
+/// Fails if the directory requires a machine with files, or on an I/O error.
 pub(crate) fn check_files(dir: &Path, has_files: bool) -> Result<(), String> {
     let marker = dir.join(MARKER);
     let sync = |()| crate::files::sync(dir);
@@ -32,14 +33,15 @@ pub(crate) fn check_files(dir: &Path, has_files: bool) -> Result<(), String> {
                 .into())
         }
         _ => {
-            // A node must start on a full disk, too. The next start then looks again.
+            // Ignore errors, because a node must be able to start on a full disk. The next start repeats the check.
             _ = fs::write(marker, "").and_then(sync);
             Ok(())
         }
     }
 }
 
-/// Whether a snapshot names a history. One that can't be read is left to the start, which knows whether it is needed.
+/// Whether any snapshot names a history. Unreadable snapshots are skipped, because only recovery knows whether they
+/// are needed.
 fn names_history(snapshots: &Path) -> io::Result<bool> {
     let entries = match fs::read_dir(snapshots) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),

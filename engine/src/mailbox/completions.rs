@@ -1,10 +1,11 @@
-//! Where the answers to plain calls arrive. Many calls share one block of [`Completions`], and each has a place in it.
-//! So a call allocates nothing, and a put's answer is one word.
+//! Response slots for plain gets and puts. Up to 64 calls share one block of [`Completions`], in which each has a
+//! *place*. A call therefore needs no allocation of its own, and the response to a put is a single word.
 //!
-//! Such a call has no `RoutedRequest` at first. It gets one only if its route turns out to be wrong: the request is
-//! handed back with that refusal.
+//! These calls start without a `RoutedRequest`. One is created only if the route turns out to be stale, when the
+//! request is handed back together with the rejection.
 //!
-//! Invariant: no waker is woken or dropped while a block is locked. Its task may hold another call of that block.
+//! Invariant: no waker is woken or dropped while a block is locked. The waker's task may own another call in the
+//! same block, and polling or dropping that call would deadlock.
 
 use crate::mailbox::{Recipient, Rerouter};
 use floe_core::op::Reply;
@@ -20,7 +21,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-/// Calls that share a block. A call that is kept for long keeps its whole block, which is about 3 KiB.
+/// The number of calls per block. A long-lived call keeps its whole block, about 3 KiB, allocated.
 pub(super) const PLACES: usize = 64;
 
 #[derive(Default)]
@@ -28,12 +29,12 @@ enum Place {
     #[default]
     Empty,
     Awaited(Waker),
-    /// A thread waits for the block's condition variable.
+    /// A thread is blocked on the block's condition variable.
     Blocks,
     Written(u64),
     Value(Option<Versioned>),
     Other(Box<Reply>),
-    /// The call has its answer, or was dropped.
+    /// The response has been taken, or the call was dropped.
     Closed,
 }
 
@@ -63,16 +64,17 @@ impl Place {
     }
 }
 
-/// The places for the answers of up to 64 calls.
+/// A block of response slots for up to 64 calls.
 pub(crate) struct Completions {
     places: Mutex<[Place; PLACES]>,
     arrived: Condvar,
-    /// Weak, because it holds the completions of its requests.
+    /// Weak to avoid a reference cycle, because the rerouter holds the completions of its requests.
     rerouter: Weak<dyn Rerouter>,
 }
 
 impl Completions {
-    /// [`Recipient::receive`] for several calls under one lock. `wakers` is an empty buffer, and is left so.
+    /// Like [`Recipient::receive`], but for several calls under one lock. `wakers` is scratch space, and is empty
+    /// before and after the call.
     pub(crate) fn receive_all(
         &self,
         answers: impl Iterator<Item = (u32, PlainAnswer)>,
@@ -93,6 +95,7 @@ impl Completions {
                 }
             }
         }
+
         drop(places);
         if has_blocked {
             self.arrived.notify_all();
@@ -125,7 +128,7 @@ impl Recipient for Completions {
     }
 }
 
-/// Gives out places, one block after another.
+/// Allocates places sequentially, starting a new block when the current one is used up.
 #[derive(Default)]
 pub(crate) struct Places {
     block: Option<Arc<Completions>>,
@@ -133,7 +136,7 @@ pub(crate) struct Places {
 }
 
 impl Places {
-    /// The place for one more call. `rerouter` is asked only when a new block begins.
+    /// Allocates the place for one call. `rerouter` is called only when a new block is created.
     pub(crate) fn next(
         &mut self,
         deadline: Nanos,
@@ -151,7 +154,7 @@ impl Places {
     }
 }
 
-/// A caller's hold on its place. Dropping it abandons the wait, not the command.
+/// The caller's handle to its place. Dropping it stops waiting for the response, but does not cancel the command.
 pub(crate) struct Completion {
     block: Arc<Completions>,
     place: u32,
@@ -160,7 +163,7 @@ pub(crate) struct Completion {
 }
 
 impl Completion {
-    /// The block, for whoever is to answer.
+    /// The block, to be passed to whoever will respond.
     pub(crate) fn block(&self) -> &Arc<Completions> {
         &self.block
     }
@@ -177,15 +180,18 @@ impl Completion {
             self.is_done = true;
             return Poll::Ready(answer);
         }
+
         if !matches!(place, Place::Awaited(old) if old.will_wake(waker)) {
+            // Keep the old waker alive until the lock is released (see the module's invariant).
             let _before = std::mem::replace(place, Place::Awaited(waker.clone()));
             drop(places);
         }
         Poll::Pending
     }
 
-    /// Waits on this thread: for the answer, or, should it never come, until a second after the deadline.
+    /// Blocks until the response arrives or, if it never does, until one second after the deadline.
     pub(crate) fn wait(mut self) -> Reply {
+        // This may come to hold a waker. It is declared before the guard so that it is dropped after it.
         let mut before = None;
         let mut places = self.block.places.lock();
         loop {
@@ -205,7 +211,7 @@ impl Completion {
 }
 
 impl Drop for Completion {
-    /// The other calls of the block must not keep this one's value or task alive.
+    /// Clears the place, so that the block's other calls do not keep this call's value or task alive.
     fn drop(&mut self) {
         if !self.is_done {
             let before = std::mem::replace(&mut self.block.places.lock()[self.place as usize], Place::Closed);

@@ -1,43 +1,45 @@
-//! Keeps an overloaded core's queue short, by refusing writes before they cost anything.
+//! Admission control. It keeps an overloaded core's queue short by rejecting writes before they cost anything.
 //!
-//! A core takes any burst up to `requests_max`, so a program may begin thousands of calls and wait for them later. But
-//! if more is offered than the core can do, a queue of that length only makes every write late. So once a bound is
-//! reached, the [`AdmissionController`] admits only as many requests as the core finishes in about 10 ms. The
-//! [`LoadShedder`] refuses further writes on their callers' threads, before they are encoded. Shedding ends when hardly
-//! any write was refused for a second.
+//! Normally a core accepts any burst up to `requests_max`, so an application can start thousands of calls and await
+//! them later. Under sustained overload, however, a queue of that length only makes every write slow. So once a
+//! queue limit has been hit, the [`AdmissionController`] admits only as many writes as the core can finish in about
+//! 10 ms. For example, a core that completes 200,000 writes per second is limited to a queue of 2,000. The
+//! [`LoadShedder`] rejects further writes on their callers' threads, before they are encoded. Shedding stops after
+//! a second in which hardly any write was rejected.
 //!
-//! A write that a later one has overtaken doesn't count as queued. It waits for something else, a leader say, and must
-//! not keep the writes of other shards out.
+//! A write no longer counts as queued once a later write has completed. It must be waiting for something else, such
+//! as a leader election, and should not keep out writes to other shards.
 
 use floe_raft::Nanos;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
 const MS: Nanos = 1_000_000;
-/// The budget of a load shedder that refuses no write.
+/// The budget value that means no write is rejected.
 const OPEN: i64 = i64::MAX;
-/// How long a write is to take under overload, unless disk or network are slow.
+/// The target latency of a write under overload, unless the disk or the network is slow.
 const DELAY_NS: Nanos = 10 * MS;
-/// Where they are slow, it may take this many times as long as the fastest write did.
+/// With a slow disk or network, the target latency is this multiple of the fastest write observed.
 const TIMES_FASTEST: u64 = 4;
-/// Requests that are always let in: fewer would make poor batches.
+/// The minimum queue limit. A shorter queue would make batches inefficient.
 const LIMIT_MIN: u64 = if cfg!(test) { 2 } else { 768 };
-/// Bytes of the writes that may wait between a core's mailbox and its worker.
+/// The maximum bytes of writes in the driver's backlog, between a core's mailbox and its worker.
 pub const BACKLOG_BYTES_MAX: usize = if cfg!(test) { 8 << 10 } else { 64 << 20 };
-/// The worker is given at most this many times the limit, overload or not. Further writes wait in the driver's backlog.
+/// Even without overload, the worker is given at most this multiple of the queue limit. Further writes wait in the
+/// driver's backlog.
 const WORKER_TIMES_LIMIT: u64 = 5;
-/// The core's rate is measured over this time.
+/// The window over which the core's throughput is measured.
 const WINDOW_NS: Nanos = 100 * MS;
-/// The overload lasts while at least one write is refused for this many answers.
+/// The core counts as overloaded while more than one write is rejected per this many completed writes.
 const ANSWERS_PER_REFUSAL: u64 = 16;
-/// Shedding ends this long after the overload.
+/// Shedding stops this long after the overload has ended.
 const CALM_NS: Nanos = 1_000 * MS;
 
-/// The callers' side of admission control: refuses writes once the budget for the turn is used up.
+/// The callers' side of admission control. It rejects writes once the budget for the current turn is used up.
 pub struct LoadShedder {
-    /// Writes that may come in before the core's next turn.
+    /// The number of writes that may still be admitted before the core's next turn.
     room: AtomicI64,
-    /// Writes that were refused since the core's last turn.
+    /// The number of writes rejected since the core's last turn.
     refused: AtomicU64,
 }
 
@@ -46,7 +48,7 @@ impl LoadShedder {
         Self { room: AtomicI64::new(OPEN), refused: AtomicU64::new(0) }
     }
 
-    /// Whether a write is refused now. If so, it is counted.
+    /// Whether a write must be rejected now. If so, the rejection is counted.
     pub fn refuses(&self) -> bool {
         let refuses = self.room.load(Relaxed) <= 0;
         if refuses {
@@ -62,7 +64,7 @@ impl LoadShedder {
     }
 }
 
-/// When a request came in, and how many writes had come by then.
+/// The time at which a request arrived, and its position in the sequence of all writes.
 #[derive(Clone, Copy, Default)]
 pub struct Arrival {
     at: Nanos,
@@ -71,38 +73,38 @@ pub struct Arrival {
 }
 
 impl Arrival {
-    /// That of the request which came in with this one, `places` behind it.
+    /// The arrival of the write that is `places` positions behind this one in the same batch.
     pub fn behind(self, places: u32) -> Self {
         Self { writes: self.writes + u64::from(places), ..self }
     }
 }
 
-/// The core's side of admission control: measures the core's rate, and sets the load shedder's budget.
+/// The core's side of admission control. It measures the core's throughput and sets the load shedder's budget.
 #[derive(Default)]
 pub struct AdmissionController {
-    /// Writes that came in.
+    /// The total number of writes that have arrived.
     arrived: u64,
-    /// The first so many of them are done or overtaken.
+    /// All writes up to this position have completed or been overtaken by a later write.
     passed: u64,
     fastest_write_ns: Option<Nanos>,
-    /// No write is shed from this time on.
+    /// The time at which shedding stops.
     open_at: Nanos,
     window_began: Nanos,
     written: u64,
     refused: u64,
-    /// Writes that may be queued during an overload.
+    /// The number of writes that may be queued during an overload.
     limit: u64,
 }
 
 impl AdmissionController {
-    /// The core takes a request in, or several writes. Returns the arrival of the first.
+    /// Records that the core has taken one request or a batch of writes. Returns the arrival of the first.
     pub fn on_requests(&mut self, now: Nanos, writes: usize) -> Arrival {
         let first = Arrival { at: now, writes: self.arrived + 1, is_write: writes > 0 };
         self.arrived += writes as u64;
         first
     }
 
-    /// A request was done. Only writes count.
+    /// Records a completed request. Requests other than writes are ignored.
     pub fn on_written(&mut self, now: Nanos, arrival: Arrival) {
         if !arrival.is_write {
             return;
@@ -113,12 +115,13 @@ impl AdmissionController {
         self.written += 1;
     }
 
-    /// The core had to refuse a request because its queues are full.
+    /// Starts or extends shedding, because the core had to reject a request when its queues were full.
     pub fn on_bound_reached(&mut self, now: Nanos) {
         self.open_at = now + CALM_NS;
     }
 
-    /// How many writes the worker has. Of the `under_way` requests, `held` are in the backlog.
+    /// The number of writes in the worker, given `under_way` requests in flight, of which `held` are in the
+    /// backlog.
     pub fn in_worker(&self, under_way: usize, held: usize) -> usize {
         under_way.min((self.arrived - self.passed) as usize).saturating_sub(held)
     }
@@ -129,25 +132,28 @@ impl AdmissionController {
         ((WORKER_TIMES_LIMIT * self.limit.max(LIMIT_MIN)) as usize).saturating_sub(in_worker)
     }
 
-    /// Sets the load shedder after a turn. Returns how many writes it has refused since the last call.
+    /// Updates the load shedder's budget after a turn. Returns the number of writes rejected since the last call.
     pub fn adjust(&mut self, load_shedder: &LoadShedder, now: Nanos, in_mailbox: usize, held: usize) -> u64 {
         let refused =
             if load_shedder.refused.load(Relaxed) > 0 { load_shedder.refused.swap(0, Relaxed) } else { 0 };
         self.refused += refused;
+
         let window = now - self.window_began;
         if window >= WINDOW_NS {
             let delay = DELAY_NS.max(TIMES_FASTEST * self.fastest_write_ns.unwrap_or(0));
-            // The limit falls slowly, so that one slow moment doesn't cost the next ones their batches.
+            // By Little's law, the queue limit is throughput times target latency. It decays slowly, so that one
+            // slow window does not shrink the batches of the following ones.
             self.limit = (self.written.saturating_mul(delay) / window).max(self.limit / 8 * 7);
             if self.refused * ANSWERS_PER_REFUSAL > self.written {
                 self.open_at = now + CALM_NS;
             }
             if self.written == 0 {
-                // All writes in the worker may be for a shard that is stuck.
+                // Nothing completed, so the writes in the worker may all be for a stuck shard. Stop counting them.
                 self.passed = self.arrived - held as u64;
             }
             (self.window_began, self.written, self.refused) = (now, 0, 0);
         }
+
         let queued = self.arrived - self.passed + in_mailbox as u64;
         let room = if now < self.open_at { self.limit.max(LIMIT_MIN) as i64 - queued as i64 } else { OPEN };
         if load_shedder.room.load(Relaxed) != room {
@@ -162,7 +168,7 @@ mod tests {
     use super::*;
     use std::collections::VecDeque;
 
-    /// Writes per millisecond that the model of a core can do.
+    /// The throughput of the simulated core, in writes per millisecond.
     const CAPACITY: usize = 100;
     const BOUND: usize = 65_536;
 
@@ -170,7 +176,7 @@ mod tests {
         load_shedder: LoadShedder,
         keeper: AdmissionController,
         queue: VecDeque<Arrival>,
-        /// No write is faster than this.
+        /// The minimum latency of a write.
         floor_ns: Nanos,
         now: Nanos,
     }
@@ -186,7 +192,7 @@ mod tests {
             }
         }
 
-        /// Returns how many writes were done and refused, and how long the slowest took.
+        /// Returns the numbers of completed and rejected writes, and the highest latency.
         fn run(&mut self, ms: usize, offered_per_ms: usize) -> (usize, u64, Nanos) {
             let (mut done, mut refused, mut slowest) = (0, 0, 0);
             for _ in 0..ms {

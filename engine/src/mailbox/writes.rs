@@ -1,4 +1,5 @@
-//! [`Writes`]: short writes that travel to a core together, with their commands in one buffer.
+//! [`Writes`] is a batch of short writes for one core. Their commands share one buffer, which saves an allocation
+//! per write.
 
 use crate::mailbox::Recipient;
 use bytes::Bytes;
@@ -8,26 +9,26 @@ use floe_raft::{Nanos, prefetch};
 use floe_shard::{Refusal, ShardId};
 use std::sync::Arc;
 
-/// A core keeps one bit for each write of a group.
+/// The maximum number of writes in a batch. The core tracks them with one bit each in a `u64`.
 pub const WRITES_MAX: usize = u64::BITS as usize;
-/// Each command keeps the whole buffer alive.
+/// The buffer is kept small, because any one command keeps all of it allocated.
 const BUFFER_BYTES_MAX: usize = 32 << 10;
 const PREFETCHED_BYTES: usize = 384;
-/// Commands are read in place.
+/// Commands are aligned, because they are read in place.
 const ALIGNMENT: usize = 8;
 
 struct Write {
     shard: ShardId,
     deadline: Nanos,
-    /// Where its command ends in the buffer.
+    /// The offset in the buffer at which this write's command ends.
     end: usize,
 }
 
-/// Writes for one core whose answers go to consecutive places of one recipient.
+/// A batch of writes for one core, whose responses go to consecutive places of one recipient.
 pub struct Writes {
-    /// Who gets the answers.
+    /// Receives the responses.
     pub recipient: Arc<dyn Recipient>,
-    /// The place of the first answer.
+    /// The place of the first write's response.
     pub first: u32,
     /// As in a [`Post`](crate::mailbox::Post).
     pub park_until: Nanos,
@@ -40,13 +41,13 @@ impl Writes {
         Self { recipient, first, park_until, writes: Vec::new(), commands: Vec::new() }
     }
 
-    /// Makes room for so many writes with commands of this length.
+    /// Reserves capacity for `writes` commands of `command_bytes` each.
     pub(crate) fn reserve(&mut self, writes: usize, command_bytes: usize) {
         self.writes.reserve_exact(writes);
         self.commands.reserve_exact(BUFFER_BYTES_MAX.min(writes * command_bytes.next_multiple_of(ALIGNMENT)));
     }
 
-    /// Whether a further write may not fit.
+    /// Whether another write might not fit.
     pub(crate) fn is_full(&self) -> bool {
         self.writes.len() == WRITES_MAX || self.commands.len() + SHARED_COMMAND_BYTES_MAX > BUFFER_BYTES_MAX
     }
@@ -56,17 +57,18 @@ impl Writes {
         self.push_with(shard, deadline, |buffer| buffer.extend_from_slice(command));
     }
 
-    /// Adds a write whose command `append` puts behind the buffer's bytes.
+    /// Adds a write whose command `append` encodes at the end of the buffer.
     pub(super) fn push_with(&mut self, shard: ShardId, deadline: Nanos, append: impl FnOnce(&mut Vec<u8>)) {
         self.commands.resize(self.commands.len().next_multiple_of(ALIGNMENT), 0);
         append(&mut self.commands);
         self.writes.push(Write { shard, deadline, end: self.commands.len() });
-        // Otherwise the next caller waits for these bytes while it holds the mailbox's lock.
+        // Prefetch the next bytes, so that the next caller does not take a cache miss while holding the mailbox's
+        // lock.
         let spare = self.commands.spare_capacity_mut();
         prefetch(&spare[..spare.len().min(PREFETCHED_BYTES)]);
     }
 
-    /// Keeps the first `count` writes, and refuses the others.
+    /// Keeps the first `count` writes and rejects the rest.
     pub fn refuse_from(&mut self, count: usize, refusal: &Refusal) {
         for place in self.first + count as u32..self.first + self.writes.len() as u32 {
             self.recipient.receive(place, Reply::Refused(refusal.clone()));
@@ -74,12 +76,12 @@ impl Writes {
         self.writes.truncate(count);
     }
 
-    /// How many writes there are.
+    /// The number of writes in the batch.
     pub fn count(&self) -> usize {
         self.writes.len()
     }
 
-    /// The recipient, and the requests with their deadlines.
+    /// Returns the recipient, and the requests with their deadlines.
     pub fn unpack(self) -> (Arc<dyn Recipient>, impl ExactSizeIterator<Item = (Op, Nanos)>) {
         let (commands, mut start) = (Bytes::from(self.commands), 0);
         let requests = self.writes.into_iter().map(move |Write { shard, deadline, end }| {

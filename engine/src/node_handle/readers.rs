@@ -1,13 +1,14 @@
-//! The node's readers: threads that wait for the disk, so that neither a future nor a core does.
+//! A thread pool for reads that need the disk, so that neither a caller's future nor a core has to block.
 //!
-//! A read comes here with the state that answers it (`ReadCells::state_for`), so it needs no lease by the time that a
-//! thread is free. Each thread has one read at the disk. Under load a thread takes its next read without sleeping, so
-//! the hand-off costs two locks and no system call.
+//! A read arrives together with the view that answers it (`ReadCells::state_for`). It is therefore still
+//! linearizable if the lease has expired by the time a thread is free. Each thread performs one read at a time.
+//! Under load, a thread takes its next read without sleeping, so the hand-off costs two lock acquisitions and no
+//! system call.
 //!
-//! A future has no clock, and a thread that waits for the disk can't look at one. So a watchdog answers the reads whose
-//! deadline has passed. It runs only while reads are under way.
+//! Floe's futures have no timers, and a thread that is blocked on the disk cannot check a deadline. A watchdog
+//! thread therefore fails the reads whose deadline has passed. It runs only while reads are in flight.
 //!
-//! A read that fails goes on to the shard's core, which knows what follows from a damaged file.
+//! A read that fails is forwarded to the shard's core, which handles corrupt files.
 
 use crate::mailbox::{Mailbox, Post};
 use floe_core::op::{Op, Reply};
@@ -23,11 +24,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Reads at the disk at once. At 100 µs each, these are more than the processors of a node can ask for.
+/// The number of concurrent disk reads per node. At 100 µs each, this is more than a node's CPUs can issue.
 const THREADS_MAX: usize = 64;
-/// The cores share those, but each may have so many.
+/// The threads are divided among the cores, but each core may use at least this many.
 const CORE_THREADS_MIN: usize = 16;
-/// How often the watchdog looks at the deadlines.
+/// How often the watchdog checks deadlines.
 const WATCH_EVERY: Duration = Duration::from_millis(10);
 
 /// The threads that read one core's shards for callers, local and remote.
@@ -41,19 +42,20 @@ pub(crate) struct Readers {
 
 #[derive(Default)]
 struct Reads {
-    /// Reads that are queued or at the disk, also if their deadline has passed.
+    /// The number of queued or running reads, including those whose deadline has passed.
     under_way: usize,
-    /// Those whose callers still wait, by deadline and number.
+    /// The reads whose callers are still waiting, keyed by deadline and sequence number.
     awaited: BTreeMap<(Nanos, u64), Arc<Slot>>,
     last_number: u64,
     is_watched: bool,
 }
 
-/// A read's place among those under way. Dropping it frees the place, also if a view has panicked.
+/// A permit for one in-flight read. Dropping it releases the permit, even if the view panics.
 struct Place {
     readers: Arc<Readers>,
     key: (Nanos, u64),
-    /// The caller has its answer, or will get it from the core. Otherwise the watchdog gives it one.
+    /// Whether the reader thread or the core will respond. If not, the read stays in `awaited` and the watchdog
+    /// fails it.
     is_settled: bool,
 }
 
@@ -68,7 +70,7 @@ impl Drop for Place {
 }
 
 impl Readers {
-    /// Readers that take up to `reads_max` reads at a time. No thread runs until the first one.
+    /// Creates a pool that accepts up to `reads_max` reads at a time. No thread starts until the first read.
     pub(crate) fn new(cells: &Arc<ReadCells>, reads_max: usize, cores: u16) -> Arc<Self> {
         Arc::new(Self {
             cells: cells.clone(),
@@ -79,10 +81,12 @@ impl Readers {
         })
     }
 
-    /// Has a thread answer a read from `state`. `mailbox` is that of the shard's core.
+    /// Queues a read to be answered from `state`. `mailbox` belongs to the shard's core, which gets the read if it
+    /// fails.
     ///
     /// # Errors
-    /// Too many reads are under way (`Busy`). Or the node has stopped, or has no thread (`Unavailable`).
+    /// Returns `Busy` if too many reads are in flight, and `Unavailable` if the node has stopped or no thread can
+    /// be started.
     pub(crate) fn take(
         self: &Arc<Self>,
         post: Post,
@@ -104,6 +108,7 @@ impl Readers {
             self.watchdog.run(move || readers.watch()).map_err(|reason| Refusal::Unavailable { reason })?;
             reads.is_watched = true;
         }
+
         reads.under_way += 1;
         reads.last_number += 1;
         let key = (post.deadline, reads.last_number);
@@ -111,13 +116,13 @@ impl Readers {
         Ok(Place { readers: self.clone(), key, is_settled: false })
     }
 
-    /// Refuses a read that no thread will do, unless its slot has been answered meanwhile.
+    /// Rejects a read that no thread will run, unless it has already been answered.
     fn refuse(&self, key: (Nanos, u64), reason: String) -> Result<(), Refusal> {
         let slot = self.reads.lock().awaited.remove(&key);
         slot.map_or(Ok(()), |_| Err(Refusal::Unavailable { reason }))
     }
 
-    /// Answers reads at their deadlines, until none is awaited.
+    /// The watchdog's loop. It fails reads at their deadlines, and exits when no caller is waiting.
     fn watch(&self) {
         loop {
             std::thread::sleep(WATCH_EVERY);
@@ -134,7 +139,7 @@ impl Readers {
         }
     }
 
-    /// Refuses the reads that are queued, and returns when the threads have ended.
+    /// Rejects the queued reads, and waits for the threads to exit.
     pub(crate) fn close(&self) {
         self.threads.close();
         let awaited = std::mem::take(&mut self.reads.lock().awaited);
@@ -156,7 +161,7 @@ impl Place {
                 state.read(query).map(|page| views.hold_rest(clock::now(), post.request.view(), page.into()))
             }
         };
-        // The place is free before the caller can begin its next read.
+        // Release the permit before responding, so that it is available for the caller's next read.
         self.is_settled = true;
         drop(self);
         match answer {
@@ -180,7 +185,7 @@ mod tests {
     const GUARD_NS: Nanos = 30_000_000_000;
     const NOTHING: Reply = Reply::Value(None);
 
-    /// A view whose gets do this, and find nothing.
+    /// A view whose gets run this function and find nothing.
     struct Slow<F>(F);
 
     impl<F: Fn() -> Result<(), String> + Send + Sync> View for Slow<F> {

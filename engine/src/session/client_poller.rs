@@ -1,15 +1,18 @@
-//! A client poller is the set of remote clients that one thread serves. That thread is usually a core, which waits for
-//! the poller along with everything else. Before a turn the core reads what the clients have sent. Gets that hit memory
-//! are answered right then. After the turn the core gives each client all its other answers in one write.
+//! A client poller is the set of remote clients served by one thread.
 //!
-//! The sockets are in an epoll set and not in the core's ring. So an idle client holds no buffer, and another thread
-//! can take the set over.
+//! That thread is usually a core, which waits for the poller together with its other I/O. Before each turn, the
+//! core reads what the clients have sent, and immediately answers the gets that hit memory. After the turn, it
+//! sends each client all of its remaining responses in one write.
 //!
-//! When a core drops its [`PollerLoan`], the poller gets a thread of its own. So clients are still answered, and can
-//! ask for the node's status, after a core has ended. glommio can't wait for a foreign descriptor, so with that driver
-//! a thread has the poller from the start.
+//! The sockets are in an epoll set rather than in the core's io_uring. An idle client therefore holds no receive
+//! buffer, and another thread can take over the whole set.
 //!
-//! Other threads reach a client poller through its [`PollerHandle`]. The gateway decides what a client's frames mean.
+//! When a core drops its [`PollerLoan`], the poller moves to a dedicated thread, so clients still get responses and
+//! can query the node's status after a core has exited. glommio cannot wait on a foreign file descriptor, so with
+//! that driver the poller has a dedicated thread from the start.
+//!
+//! Other threads interact with a poller through its [`PollerHandle`]. The poller does not interpret frames; it
+//! passes them to the gateway.
 
 use crate::session::Session;
 use crate::session::frames::{BUFFER_BYTES, Frame, FrameError, FrameReader};
@@ -23,23 +26,23 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The token of the bell. Sessions have their numbers as tokens.
+/// The epoll token of the `Bell`, the eventfd that wakes the poller. Sessions use their numbers as tokens.
 const BELL: u64 = u64::MAX;
-/// Bytes that are read before one turn. The clients that are ready have equal parts of it.
+/// The maximum number of bytes read per turn, divided equally among the clients that are ready.
 const TURN_BYTES_MAX: usize = 1 << 20;
 
-/// Takes a client's frame and the time at which the poller began to read in this turn. It must not wait. An error ends
-/// the session. It is dropped when the session has ended.
+/// The callback for a client's frames. Its second argument is the time at which the poller started reading in this
+/// turn. It must not block, and returning an error closes the session. It is dropped when the session ends.
 pub(crate) type OnFrame = Box<dyn FnMut(Frame, Nanos) -> Result<(), String> + Send>;
 
-/// A session, with what only the client poller's thread needs of it.
+/// A client connection: the shared session, plus the state that only the poller's thread uses.
 struct Guest {
     session: Arc<Session>,
     reader: FrameReader,
     on_frame: OnFrame,
 }
 
-/// A handle to a client poller, for any thread. Its descriptor is readable while the poller has work.
+/// A thread-safe handle to a client poller. Its descriptor is readable while the poller has work.
 pub struct PollerHandle {
     pub(super) sockets: Epoll,
     bell: Bell,
@@ -49,15 +52,15 @@ pub struct PollerHandle {
 #[derive(Default)]
 struct News {
     arrived: Vec<Guest>,
-    /// Numbers of the sessions that have something to send.
+    /// The numbers of the sessions that have something to send.
     due: Vec<u64>,
-    /// The client poller will look at `due` without another ring of the bell.
+    /// Whether the poller will check `due` without another wake-up.
     is_noticed: bool,
     is_closed: bool,
 }
 
 impl PollerHandle {
-    /// Makes a client poller.
+    /// Creates a client poller.
     pub(crate) fn open() -> io::Result<(Arc<Self>, PollerLoan)> {
         let poller_handle =
             Arc::new(Self { sockets: Epoll::new()?, bell: Bell::new()?, news: Mutex::default() });
@@ -70,7 +73,7 @@ impl PollerHandle {
         Ok((poller_handle, PollerLoan(Some(client_poller))))
     }
 
-    /// Adds a session that was made with this handle to the poller.
+    /// Adds a session to the poller. The session must have been created with this handle.
     pub(crate) fn enter(&self, session: Arc<Session>, on_frame: OnFrame) -> io::Result<()> {
         let mut news = self.news.lock();
         if news.is_closed {
@@ -81,7 +84,7 @@ impl PollerHandle {
         Ok(())
     }
 
-    /// A session has something to send.
+    /// Notifies the poller that a session has something to send.
     pub(super) fn call(&self, number: u64) {
         let mut news = self.news.lock();
         news.due.push(number);
@@ -92,12 +95,12 @@ impl PollerHandle {
         }
     }
 
-    /// Wakes whoever waits for the client poller.
+    /// Wakes the thread that waits for the client poller.
     pub fn ring(&self) {
         self.bell.ring();
     }
 
-    /// Ends the client poller's own thread, and with it all sessions.
+    /// Stops the poller's dedicated thread, which ends all of its sessions.
     pub(crate) fn close(&self) {
         self.news.lock().is_closed = true;
         self.ring();
@@ -114,21 +117,23 @@ impl AsFd for PollerHandle {
     }
 }
 
-/// The sessions of remote clients that one thread reads from and answers.
+/// The client sessions that one thread reads from and responds to.
 pub struct ClientPoller {
-    /// What to wait for.
+    /// The handle whose descriptor the owning thread waits on.
     pub poller_handle: Arc<PollerHandle>,
     guests: BTreeMap<u64, Guest>,
     buffer: Vec<u8>,
 }
 
 impl ClientPoller {
-    /// Suppresses wake-ups by answers. The caller must call [`ClientPoller::send`] before it sleeps.
+    /// Suppresses the wake-ups that new responses would cause. The caller must call [`ClientPoller::send`] before
+    /// it sleeps.
     pub fn attend(&self) {
         self.poller_handle.news.lock().is_noticed = true;
     }
 
-    /// Takes in what clients have sent. With `waits` it first waits until there is something to do.
+    /// Reads and dispatches what clients have sent. If `waits` is true, it first blocks until there is something to
+    /// do.
     pub fn receive(&mut self, waits: bool) {
         let all = self.poller_handle.sockets.ready(if waits { Duration::MAX } else { Duration::ZERO });
         let (part, began) = (TURN_BYTES_MAX / all.len().max(1), clock::now());
@@ -147,7 +152,7 @@ impl ClientPoller {
         }
     }
 
-    /// Sends the answers that have come.
+    /// Sends the responses that have been queued.
     pub fn send(&mut self) {
         let mut news = self.poller_handle.news.lock();
         news.is_noticed = false;
@@ -157,6 +162,7 @@ impl ClientPoller {
         due.iter().filter_map(|number| self.guests.get(number)).for_each(|guest| guest.session.send());
     }
 
+    /// Takes ownership of newly added sessions.
     fn seat_arrived(&mut self) {
         let arrived = std::mem::take(&mut self.poller_handle.news.lock().arrived);
         self.guests.extend(arrived.into_iter().map(|guest| (guest.session.number, guest)));
@@ -178,7 +184,8 @@ impl Drop for ClientPoller {
 }
 
 impl Guest {
-    /// Reads about `bytes_max` bytes, or fewer. Closes the session if the client has gone or sends nonsense.
+    /// Reads at most about `bytes_max` bytes. Closes the session if the client has disconnected or sent invalid
+    /// data.
     fn receive(&mut self, buffer: &mut [u8], bytes_max: usize, began: Nanos) {
         let mut frames = Vec::new();
         self.session.note_heard(began);
@@ -204,7 +211,7 @@ impl Drop for Guest {
     }
 }
 
-/// A client poller that is lent to a core. Dropping the loan gives the poller a thread of its own.
+/// A client poller on loan to a core. Dropping the loan moves the poller to a dedicated thread.
 pub struct PollerLoan(Option<ClientPoller>);
 
 impl PollerLoan {

@@ -1,5 +1,7 @@
-//! Reads and writes the frames of a connection between a client and a node, as far as its socket takes and gives bytes
-//! without waiting.
+//! Non-blocking frame I/O for a connection between a client and a node, with optional TLS.
+//!
+//! `FrameReader` reassembles frames from whatever bytes have arrived. `FrameWriter` sends as much as the socket
+//! accepts and keeps the rest for the next call.
 
 use crate::tls::{Cipher, TlsError};
 use bytes::{Buf, Bytes};
@@ -18,20 +20,20 @@ use std::io::{self, ErrorKind, Read};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
 
-/// A good length for the buffer of [`FrameReader::read`].
+/// The recommended buffer size for [`FrameReader::read`].
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 
-/// A frame that came in.
+/// A received frame.
 pub(crate) enum Frame {
-    /// Requests or answers.
+    /// Requests or responses.
     Batch(ClientBatch),
-    /// Something about a node.
+    /// A request for information about a node, or the response to one.
     Info(Info),
-    /// A control message, and the bytes that it took.
+    /// A control message and its encoded size in bytes.
     Control(Box<ControlMessage>, usize),
 }
 
-/// Why no more frames can be read.
+/// The reason no more frames can be read.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
     /// The other end has closed the connection.
@@ -40,21 +42,22 @@ pub enum FrameError {
     /// The socket has failed.
     #[error("{0}")]
     Io(io::Error),
-    /// The bytes are no frame.
+    /// The bytes are not a valid frame.
     #[error(transparent)]
     Codec(#[from] CodecError),
-    /// The records around the frames are damaged, or the other end isn't trusted any more.
+    /// A TLS record is corrupt, or the other end is no longer trusted.
     #[error("TLS: {0}")]
     Tls(#[from] TlsError),
 }
 
-/// What was received of the next frame.
+/// Holds the partially received next frame.
 #[derive(Default)]
 pub(crate) struct FrameReader {
     cipher: Option<Cipher>,
     header: [u8; HEADER_LEN],
     header_have: usize,
-    /// Present once the header is complete. It grows with the bytes that came, not with the announced length.
+    /// Present once the header is complete. The buffer grows as bytes arrive, so a header cannot force a large
+    /// allocation just by announcing a long body.
     body: Option<(FrameHead, FrameKind, AlignedVec)>,
 }
 
@@ -63,8 +66,8 @@ impl FrameReader {
         Self { cipher, ..Self::default() }
     }
 
-    /// Reads once through `buffer`, and adds the frames that are complete to `frames`, also before an error. Returns
-    /// how many bytes came; 0 = the socket has none.
+    /// Reads from the socket once, using `buffer`, and appends all complete frames to `frames`. Frames that precede
+    /// an error are still appended. Returns the number of bytes read, which is 0 if the read would block.
     pub(crate) fn read(
         &mut self,
         mut socket: impl Read,
@@ -115,7 +118,7 @@ impl FrameReader {
         Ok(())
     }
 
-    /// Returns the bytes behind the header.
+    /// Consumes header bytes, and returns the rest of `bytes`.
     fn feed_header<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], CodecError> {
         let (taken, rest) = bytes.split_at((HEADER_LEN - self.header_have).min(bytes.len()));
         self.header[self.header_have..][..taken.len()].copy_from_slice(taken);
@@ -128,13 +131,13 @@ impl FrameReader {
     }
 }
 
-/// What a connection sends next, in the order of these fields.
+/// The messages that a connection will send next. They are sent in the order of these fields.
 #[derive(Default)]
 pub(crate) struct Outgoing {
     pub(crate) plain: PlainFrames,
     pub(crate) messages: Vec<PeerMessage>,
     pub(crate) transactions: Vec<TransactionMessage>,
-    /// Whole frames; `None` = one that was too long.
+    /// Frames that are already encoded. `None` stands for a frame that was too long to encode.
     pub(crate) encoded: Vec<Option<Vec<u8>>>,
 }
 
@@ -147,7 +150,7 @@ impl Outgoing {
         }
     }
 
-    /// How many requests or answers there are, besides those in `encoded`.
+    /// The number of requests or responses, excluding those in `encoded`.
     pub(crate) fn message_count(&self) -> usize {
         self.plain.len() + self.messages.len() + self.transactions.len()
     }
@@ -157,11 +160,11 @@ impl Outgoing {
     }
 }
 
-/// Frames that the socket has yet to take.
+/// Buffers encoded frames until the socket accepts them.
 pub(crate) struct FrameWriter {
     parts: VecDeque<Bytes>,
     cipher: Option<Cipher>,
-    /// Records that the socket has yet to take. They hold what came before `parts`.
+    /// Encrypted TLS records that have not been sent yet. They precede everything in `parts`.
     sealed: Bytes,
 }
 
@@ -187,8 +190,9 @@ impl FrameWriter {
         }
     }
 
-    /// Sends what the socket takes at once. Returns whether it took something. If it fails, the frames are dropped and
-    /// the connection is shut down: its reader gets what had arrived, and then the end.
+    /// Sends as much as the socket accepts without blocking, and returns whether anything was sent. On error, it
+    /// drops the frames and shuts the connection down, so the reader sees the data that has already arrived and
+    /// then end-of-file.
     pub(crate) fn write(&mut self, socket: &TcpStream) -> bool {
         let mut has_moved = false;
         while !self.is_empty() {
