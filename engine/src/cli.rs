@@ -1,4 +1,5 @@
-//! Parts of the command `floe` that other programs can use, too: its settings file, rows as lines, its CA, and signals.
+//! The parts of the `floe` command that other programs can reuse: the configuration file, parsing and formatting of
+//! rows, the certificate authority, and signal handling.
 
 pub mod authority;
 pub mod config_file;

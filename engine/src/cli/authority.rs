@@ -1,13 +1,13 @@
-//! [`Authority`]: a CA in a directory, as `floe cert` keeps it.
+//! [`Authority`] is the certificate authority (CA) that `floe cert` keeps in a directory.
 //!
-//! | file | what |
+//! | File | Contents |
 //! |---|---|
-//! | `ca.crt` | the CA's certificate, and its list of revoked certificates |
-//! | `ca.key` | the CA's key |
-//! | `node-3.crt`, `node-3.key`, `client-app.crt`, `client-app.key` | what it has issued |
-//! | `replaced/node-3-SERIAL.crt` | certificates that were renewed, so that they can still be revoked |
+//! | `ca.crt` | The CA's certificate and its certificate revocation list |
+//! | `ca.key` | The CA's private key |
+//! | `node-3.crt`, `node-3.key`, `client-app.crt`, `client-app.key` | Issued certificates and their keys |
+//! | `replaced/node-3-SERIAL.crt` | Certificates that were renewed, kept so that they can still be revoked |
 //!
-//! Keys are ECDSA on P-256, and only their owner may read their files. Each file is replaced in one step.
+//! Keys are ECDSA P-256, and their files are readable only by their owner. Each file is replaced atomically.
 
 use crate::tls::ca_file::CaFile;
 use crate::tls::pem::{self, Pem};
@@ -28,9 +28,9 @@ use x509_parser::x509::X509Name;
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 use zeroize::Zeroizing;
 
-/// Seconds of a day.
+/// The number of seconds in a day.
 pub const DAY_S: i64 = 24 * 3600;
-/// Certificates are valid this long before they are made, for clocks that are behind.
+/// Certificates are backdated by this many seconds, to tolerate clocks that are behind.
 const SKEW_S: i64 = 3600;
 const NAME_BYTES_MAX: usize = 64;
 
@@ -39,24 +39,24 @@ const NAME_BYTES_MAX: usize = 64;
 pub struct Authority {
     dir: PathBuf,
     key: Zeroizing<KeyPair>,
-    /// The certificate in `ca.crt` that belongs to the key. There are two while the CA is being replaced.
+    /// The certificate in `ca.crt` that matches the key. The file holds two while the CA is being rotated.
     own: Vec<u8>,
     expires_at: i64,
-    /// Two commands at once would lose one's revocations.
+    /// Prevents concurrent commands from overwriting each other's revocations.
     _lock: File,
 }
 
 impl Authority {
-    /// Makes a CA that lasts so many seconds.
+    /// Creates a CA that is valid for `lasts_s` seconds.
     ///
     /// # Errors
-    /// The directory has a CA already, or can't be written.
+    /// Fails if the directory already has a CA or cannot be written.
     pub fn create(dir: &Path, lasts_s: i64) -> Result<Self, String> {
         let (file, key_file) = (dir.join("ca.crt"), dir.join("ca.key"));
         if let Some(there) = [&file, &key_file].into_iter().find(|path| path.exists()) {
             return Err(format!("{} exists already: use that CA, or choose another --dir", there.display()));
         }
-        // Lists of revoked certificates are found by their CA's name, so no two CAs may share one.
+        // Revocation lists are matched to their CA by name, so the name must be unique.
         let holder = Holder::Authority(format!("Floe CA {:016x}", random()));
         let (key, mut params) = (new_key()?, params(&holder, &[], wall_s().saturating_add(lasts_s))?);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -67,10 +67,10 @@ impl Authority {
         Self::open(dir)
     }
 
-    /// Opens the CA in a directory. Waits while another process has it open.
+    /// Opens the CA in a directory. Blocks while another process has it open.
     ///
     /// # Errors
-    /// There is none, or its files don't belong together.
+    /// Fails if the directory has no CA, or if the key does not match a certificate in `ca.crt`.
     pub fn open(dir: &Path) -> Result<Self, String> {
         let (file, key_file) = (dir.join("ca.crt"), dir.join("ca.key"));
         let lock = File::open(&key_file).and_then(|lock| lock.lock().map(|()| lock)).map_err(|error| {
@@ -79,9 +79,11 @@ impl Authority {
                 key_file.display()
             )
         })?;
+
         let key =
             Pem::read("CA's key", &key_file)?.with_key(|key| KeyPair::try_from(key).map(Zeroizing::new))?;
         let key = key.map_err(|error| format!("{} can't be used: {error}", key_file.display()))?;
+
         let is_own = |bytes: &Vec<u8>| {
             let parsed = parse_x509_certificate(bytes);
             parsed.is_ok_and(|(_, it)| it.public_key().subject_public_key.data == key.public_key_raw())
@@ -93,7 +95,7 @@ impl Authority {
         Ok(Self { dir: dir.to_owned(), key, own, expires_at, _lock: lock })
     }
 
-    /// Where the files of a holder are in a CA's directory, whether or not they exist.
+    /// The paths of a holder's files in a CA's directory. The files do not need to exist.
     pub fn files_in(dir: &Path, holder: &Holder) -> Tls {
         let stem = match holder {
             Holder::Node(node) => format!("node-{}", node.0),
@@ -103,11 +105,11 @@ impl Authority {
         Tls::new(dir.join("ca.crt"), dir.join(format!("{stem}.crt")), dir.join(format!("{stem}.key")))
     }
 
-    /// Makes a new key and a certificate, in place of those that the holder had. It lasts so many seconds, but no
-    /// longer than the CA. A node's certificate names `hosts`, too, for HTTPS.
+    /// Issues a new key and certificate, replacing any that the holder had. The certificate is valid for `lasts_s`
+    /// seconds, but no longer than the CA. A node's certificate also covers `hosts`, for HTTPS.
     ///
     /// # Errors
-    /// A name or a role can't be used, the CA has expired, or the directory can't be written.
+    /// Fails if a name or role is invalid, if the CA has expired, or if the directory cannot be written.
     pub fn issue(&self, holder: &Holder, hosts: &[String], lasts_s: i64) -> Result<Tls, String> {
         let (mut names, mut uses) = (Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth]);
         match holder {
@@ -121,12 +123,14 @@ impl Authority {
         if self.expires_at < wall_s() {
             return Err(format!("the CA has expired on {}: make a new one", date(self.expires_at)));
         }
+
         let key = new_key()?;
         let mut params = params(holder, &names, wall_s().saturating_add(lasts_s).min(self.expires_at))?;
         (params.key_usages, params.extended_key_usages) = (vec![KeyUsagePurpose::DigitalSignature], uses);
         params.use_authority_key_identifier_extension = true;
         let certificate = params.signed_by(&*key, &self.issuer()?).map_err(unmade)?;
         self.check_name(parse_x509_certificate(certificate.der()).map_err(unmade)?.1.issuer())?;
+
         let files = Self::files_in(&self.dir, holder);
         self.keep_replaced(&files.cert)?;
         save(&files.key, &pem::section(pem::KEY, key.serialized_der()), 0o600)?;
@@ -138,8 +142,8 @@ impl Authority {
         Issuer::from_ca_cert_der(&self.own[..].into(), &*self.key).map_err(unmade)
     }
 
-    /// Fails unless what was just signed bears the CA's name. rcgen keeps only one attribute of each type, and nobody
-    /// would find the CA by the rest of its name.
+    /// Checks that the issuer name in a newly signed object equals the CA's name. rcgen keeps only one attribute of
+    /// each type, so it can alter the name of an externally created CA, and verifiers would then not find that CA.
     fn check_name(&self, written: &X509Name<'_>) -> Result<(), String> {
         let (_, own) = parse_x509_certificate(&self.own).map_err(unmade)?;
         if written.as_raw() == own.subject().as_raw() {
@@ -152,7 +156,7 @@ impl Authority {
         ))
     }
 
-    /// When the CA expires, in seconds since 1970.
+    /// The time at which the CA expires, in seconds since the Unix epoch.
     pub fn expires_at(&self) -> i64 {
         self.expires_at
     }
@@ -165,10 +169,10 @@ impl Authority {
         save(&self.dir.join(format!("replaced/{stem}-{}.crt", before[0].serial)), &text, 0o644)
     }
 
-    /// The serial number of a certificate that this CA has issued.
+    /// Returns the serial number of a certificate issued by this CA.
     ///
     /// # Errors
-    /// The file has no certificate, or one of another CA.
+    /// Fails if the file contains no node or client certificate issued by this CA.
     pub fn serial_of(&self, file: &Path) -> Result<Vec<u8>, String> {
         let bytes: Vec<u8> = Pem::read("certificate", file)?.certificates()?.swap_remove(0);
         let ((_, own), (_, it)) = (
@@ -185,16 +189,18 @@ impl Authority {
         Ok(it.serial.to_bytes_be())
     }
 
-    /// Adds serial numbers to the CA's list in `ca.crt`. Returns how many the list has then.
+    /// Adds serial numbers to the CA's revocation list in `ca.crt`. Returns the new length of the list.
     ///
     /// # Errors
-    /// The file can't be read or written, or the list would have no effect in it.
+    /// Fails if the file cannot be read or written, or if the resulting list would have no effect.
     pub fn revoke(&self, serials: &[Vec<u8>]) -> Result<usize, String> {
         let path = self.dir.join("ca.crt");
         let (file, (_, own)) =
             (Pem::read("CA file", &path)?, parse_x509_certificate(&self.own).map_err(unmade)?);
-        // The file is written anew, which would drop such a list.
+        // The file is about to be rewritten, which would drop any list that the parser skips.
         file.check_no_list_is_skipped()?;
+
+        // Merge this CA's existing revocations into the new list, and keep other CAs' lists unchanged.
         let mut lists = Vec::new();
         let (now, mut revoked) = (moment(wall_s())?, BTreeMap::new());
         for bytes in file.all::<Vec<u8>>(pem::REVOKED)? {
@@ -209,6 +215,7 @@ impl Authority {
             }
         }
         serials.iter().for_each(|serial| _ = revoked.entry(serial.clone()).or_insert(now));
+
         let count = revoked.len();
         let entry = |(serial, revocation_time): (Vec<u8>, _)| RevokedCertParams {
             serial_number: serial.into(),
@@ -231,6 +238,7 @@ impl Authority {
         let list = list.signed_by(&self.issuer()?).map_err(unmade)?;
         self.check_name(parse_x509_crl(list.der()).map_err(unmade)?.1.issuer())?;
         lists.push(list.der().clone());
+
         let certificates = file.certificates()?;
         let new = CaFile::new(certificates.clone(), lists)
             .map_err(|why| format!("nothing was revoked, because then {}", file.fault(why)))?;
@@ -273,12 +281,12 @@ fn unmade(error: impl std::fmt::Display) -> String {
     format!("the certificate can't be made: {error}")
 }
 
-/// Replaces a file in one step, durably.
+/// Replaces a file atomically and durably.
 fn save(path: &Path, text: &str, mode: u32) -> Result<(), String> {
     let (dir, new) = (path.parent().unwrap_or(path), path.with_added_extension("new"));
     let write = || -> io::Result<()> {
         fs::create_dir_all(dir)?;
-        // A leftover would keep its own mode.
+        // Remove any leftover temporary file, which would keep its old mode.
         let _ = fs::remove_file(&new);
         let mut file = File::options().write(true).create_new(true).mode(mode).open(&new)?;
         file.write_all(text.as_bytes())?;

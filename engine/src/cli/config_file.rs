@@ -1,6 +1,8 @@
-//! A node's settings as a TOML file: `floe node` reads one, `floe config` prints one with the defaults.
+//! Reads and prints a node's TOML configuration file. `floe node --config` reads such a file, and `floe config`
+//! prints one with the default values.
 //!
-//! Both follow the table of settings ([`Settings::list`]), so every setting that can be read is explained, too.
+//! Both directions are driven by the table of settings ([`Settings::list`]), so every setting that can be read is
+//! also documented in the printed file.
 
 use crate::config::{Config, Member, Setting, Settings, Unit};
 use floe_shard::NodeId;
@@ -8,9 +10,9 @@ use std::io;
 use std::path::Path;
 use toml::{Table, Value};
 
-/// More bytes than any configuration has. A larger file is refused before it is parsed.
+/// A file larger than this cannot be a configuration, and is rejected without being parsed.
 const FILE_BYTES_MAX: usize = 1 << 20;
-/// Characters in a line of a printed comment.
+/// The line width of the comments in a printed file.
 const COMMENT_WIDTH: usize = 110;
 
 #[derive(serde::Deserialize)]
@@ -20,18 +22,18 @@ struct MemberSection {
     address: String,
 }
 
-/// Reads a node's configuration file.
+/// Reads and validates a node's configuration file.
 ///
 /// # Errors
-/// A sentence that names the file, the field, and what is wrong with it.
+/// The message names the file and the field, and says what is wrong.
 pub fn read_settings(path: &Path) -> Result<Settings, String> {
     read_file(path, true)
 }
 
-/// [`read_settings`] for a node that gets its `members` or `join` from elsewhere, such as the command line.
+/// Like [`read_settings`], for a node that gets `members` or `join` from elsewhere, such as the command line.
 ///
 /// # Errors
-/// As [`read_settings`], but the file needs neither `members` nor `join`.
+/// The same as for [`read_settings`], except that the file may omit both `members` and `join`.
 pub fn read_partial(path: &Path) -> Result<Settings, String> {
     read_file(path, false)
 }
@@ -57,10 +59,11 @@ fn read_file(path: &Path, needs_members: bool) -> Result<Settings, String> {
     Ok(settings)
 }
 
-/// Parses the text of a configuration file. Its values are yet to be validated.
+/// Parses the text of a configuration file, without validating its values.
 ///
 /// # Errors
-/// The text isn't TOML, has an unknown field or a value of the wrong type, or names no members.
+/// Fails if the text is not valid TOML, has an unknown field or a value of the wrong type, or has neither `members`
+/// nor `join`.
 pub fn parse_settings(text: &str) -> Result<Settings, String> {
     parse_text(text, true)
 }
@@ -71,6 +74,7 @@ fn parse_text(text: &str, needs_members: bool) -> Result<Settings, String> {
     if let Some(members) = file.remove("members") {
         settings.config.members = parse_members(members)?;
     }
+
     let join = file.remove("join");
     for (name, value) in &file {
         match value {
@@ -82,6 +86,8 @@ fn parse_text(text: &str, needs_members: bool) -> Result<Settings, String> {
             value => assign(&mut settings, name, value)?,
         }
     }
+
+    // Apply `join` last, because it derives the listen address from the other settings.
     if let Some(join) = join {
         let addresses: Vec<String> =
             join.try_into().map_err(|_| "join: must be a list, as [\"10.0.0.1:7401\"]")?;
@@ -117,7 +123,7 @@ fn assign(settings: &mut Settings, name: &str, value: &Value) -> Result<(), Stri
     setting.assign(settings, &text).map_err(|error| error.to_string())
 }
 
-/// Advice for a setting of the node that stands below the heading of another section.
+/// Returns advice if `key` is a top-level setting that was mistakenly placed under a section heading.
 fn misplaced(key: &str) -> Option<String> {
     (key == "join" || Setting::named(key).is_ok()).then_some(())?;
     Some(format!(
@@ -125,12 +131,12 @@ fn misplaced(key: &str) -> Option<String> {
     ))
 }
 
-/// A setting's section, and its key there.
+/// Splits a setting's name into its section and its key.
 fn place(setting: &Setting) -> (&str, &str) {
     setting.name().split_once('.').unwrap_or(("", setting.name()))
 }
 
-/// Prints settings as a TOML file, each with its meaning, its default and its bounds.
+/// Formats settings as a TOML file, with comments that give each setting's meaning, default and bounds.
 pub fn explain_settings(settings: &Settings) -> String {
     let mut out = String::from(
         "# Configuration of a Floe node. A setting that is left out has its default.\n\
@@ -142,6 +148,7 @@ pub fn explain_settings(settings: &Settings) -> String {
         seeds if seeds.is_empty() => "# join = [\"10.0.0.1:7401\"]\n\n".into(),
         seeds => format!("join = [{seeds}]\n\n"),
     };
+
     let mut current = "";
     for setting in Settings::list() {
         let (section, key) = place(setting);
@@ -157,6 +164,7 @@ pub fn explain_settings(settings: &Settings) -> String {
             setting.unit() == Unit::Switch || setting.unit() != Unit::Text && value.parse::<i64>().is_ok();
         out += &format!("{key} = {}\n\n", if is_bare { value } else { quoted(&value) });
     }
+
     out += "# The nodes that found the cluster together, this one included; the same on all of them.\n";
     for Member { node, address } in settings.config.listed() {
         out += &format!("[[members]]\nnode = {}\naddress = {}\n\n", node.0, quoted(address));
@@ -164,7 +172,7 @@ pub fn explain_settings(settings: &Settings) -> String {
     out
 }
 
-/// A text as lines of a comment.
+/// Wraps text into TOML comment lines.
 fn comment(text: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
@@ -176,23 +184,23 @@ fn comment(text: &str) -> String {
     lines.join("\n") + "\n"
 }
 
-/// [`read_settings`] for a program that needs a [`Config`]. What is "auto" is resolved for this process.
+/// Like [`read_settings`], but returns a [`Config`]. Values that are "auto" are resolved for this process.
 ///
 /// # Errors
-/// As [`read_settings`]. A file that changes a setting which `Config` lacks is refused, too.
+/// The same as for [`read_settings`]. A file that changes a setting that `Config` cannot hold is also rejected.
 pub fn read(path: &Path) -> Result<Config, String> {
     only_config(read_settings(path)?).map_err(|reason| format!("configuration {}: {reason}", path.display()))
 }
 
-/// [`parse_settings`] for a program that needs a [`Config`].
+/// Like [`parse_settings`], but returns a [`Config`].
 ///
 /// # Errors
-/// As [`parse_settings`]. A text that changes a setting which `Config` lacks is refused, too.
+/// The same as for [`parse_settings`]. Text that changes a setting that `Config` cannot hold is also rejected.
 pub fn parse(text: &str) -> Result<Config, String> {
     only_config(parse_settings(text)?)
 }
 
-/// [`explain_settings`] for a [`Config`].
+/// Like [`explain_settings`], but takes a [`Config`].
 pub fn explain(config: &Config) -> String {
     explain_settings(&config.clone().into())
 }
@@ -210,7 +218,8 @@ fn only_config(mut settings: Settings) -> Result<Config, String> {
     }
 }
 
-/// A single node that clients can reach. `floe config` prints it, with `cores = "auto"`.
+/// The configuration of a single node that listens on `127.0.0.1:7401`. `floe config` prints it, with the core
+/// count and the budgets set to "auto".
 pub fn defaults() -> Config {
     let mut config = Settings::default().config;
     config.members = vec![Member { node: config.node, address: "127.0.0.1:7401".into() }];

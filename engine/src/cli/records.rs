@@ -1,88 +1,93 @@
-//! The records of a text, one after the other, each with the place where the text goes on after it.
+//! Splits text into records: lines, CSV rows or JSON values.
+//!
+//! Each record comes with the position that follows it, including a checksum of all input so far. `floe import`
+//! saves that position, so that it can resume there and detect whether the file has changed.
 
 use crc_fast::{CrcAlgorithm, Digest};
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder, Terminator};
 use floe_shard::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use std::io::{BufRead, Read};
 
-/// Longest record: the largest row as `floe export` writes it, in which a byte may take six ("\u0001").
+/// The maximum size of a record. This fits the largest row written by `floe export`, where escaping can turn one
+/// byte into six (`\u0001`).
 pub const RECORD_BYTES_MAX: usize = 6 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + 4096;
 
-/// A place between two records of a file's text.
+/// A position between two records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Place {
-    /// Bytes before it.
+    /// The number of bytes before this position.
     pub offset: u64,
-    /// Lines before it.
+    /// The number of lines before this position.
     pub lines: u64,
-    /// A checksum of all that comes before it.
+    /// A checksum of all input before this position.
     pub hash: u64,
 }
 
-/// Packed data that can't be unpacked, or doesn't match its checksum.
+/// Compressed data that cannot be decompressed, or that fails its checksum.
 #[derive(Debug, thiserror::Error)]
 #[error("its packed data is damaged or cut off ({0})")]
 pub struct Damaged(pub std::io::Error);
 
-/// What a record is.
+/// How the text is divided into records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
-    /// A line.
+    /// Each line is a record.
     Lines,
-    /// Columns with a byte between them, of which those in quotes may hold line ends.
+    /// Each record is a row of separated columns. A quoted column may contain line breaks.
     Csv {
-        /// The byte between two columns.
+        /// The byte that separates columns.
         separator: u8,
-        /// Spaces that follow a separator belong to no column.
+        /// Whether spaces after a separator are ignored.
         is_spaced: bool,
     },
-    /// An element of a JSON array, or one of several JSON objects; over any number of lines.
+    /// Each record is an element of a JSON array or one of a sequence of JSON objects, and may span any number of
+    /// lines.
     Values,
 }
 
-/// Reads them.
+/// A reader of records.
 pub struct Records<R> {
     reader: R,
     layout: Layout,
-    /// All of what was read last.
+    /// The raw bytes consumed for the last record.
     text: Vec<u8>,
     cells: Cells,
     is_in_array: bool,
     count: u64,
     lines: u64,
-    /// Whether what was read ends within a line, which isn't counted yet.
+    /// Whether the input so far ends in the middle of a line, which has not been counted yet.
     is_in_line: bool,
-    /// Of all that was read.
+    /// The checksum of all input so far.
     digest: Digest,
 }
 
-/// One of them.
+/// One record, borrowed from its reader.
 pub struct Record<'a> {
-    /// Counted from 0.
+    /// The record's index, starting at 0.
     pub number: u64,
-    /// In which it begins, counted from 1.
+    /// The line on which the record starts, counting from 1.
     pub line: u64,
-    /// Without its line end.
+    /// The record's text, without its line ending.
     pub text: &'a [u8],
-    /// Where the text goes on after it.
+    /// The position after the record.
     pub end: Place,
     cells: &'a Cells,
 }
 
 impl<'a> Record<'a> {
-    /// A column of CSV, counted from 0.
+    /// Returns the CSV column with this zero-based index.
     pub fn cell(&self, at: usize) -> Option<&'a [u8]> {
         let Cells { text, ends, count, .. } = self.cells;
         let end = *ends[..*count].get(at)?;
         text.get(at.checked_sub(1).map_or(0, |before| ends[before])..end)
     }
 
-    /// How many columns of CSV it has.
+    /// The number of CSV columns.
     pub fn width(&self) -> usize {
         self.cells.count
     }
 
-    /// Whether all its columns are empty.
+    /// Whether the record is blank, or has only blank columns.
     pub fn is_blank(&self) -> bool {
         let is_empty = |text: &[u8]| text.trim_ascii().is_empty();
         match self.width() {
@@ -93,7 +98,7 @@ impl<'a> Record<'a> {
 }
 
 impl<R: BufRead> Records<R> {
-    /// Begins at the start of a text.
+    /// Creates a reader at the start of the text.
     pub fn new(reader: R, layout: Layout) -> Self {
         let (separator, is_spaced) = match layout {
             Layout::Csv { separator, is_spaced } => (separator, is_spaced),
@@ -112,15 +117,15 @@ impl<R: BufRead> Records<R> {
         }
     }
 
-    /// Where the text goes on.
+    /// The position after the last record read.
     pub fn place(&self) -> Place {
         Place { offset: self.digest.get_amount(), lines: self.lines, hash: self.digest.get_state() }
     }
 
-    /// The next one; `None` at the end.
+    /// Reads the next record, or returns `None` at the end of the input.
     ///
     /// # Errors
-    /// It can't be read, has no end, or is too long to be a row.
+    /// Fails on a read error, or if the record is unterminated or too long to be a row.
     #[allow(clippy::should_implement_trait, reason = "a record borrows from its reader")]
     pub fn next(&mut self) -> Result<Option<Record<'_>>, String> {
         self.text.clear();
@@ -129,6 +134,7 @@ impl<R: BufRead> Records<R> {
             Layout::Csv { .. } => self.read_cells()?.then_some((0, self.text.len())),
             Layout::Values => self.read_value()?,
         };
+
         let before = self.lines;
         self.lines += lines(&self.text);
         self.digest.update(&self.text);
@@ -137,6 +143,7 @@ impl<R: BufRead> Records<R> {
             self.lines += u64::from(std::mem::take(&mut self.is_in_line));
             return Ok(None);
         };
+
         let line = before + lines(&self.text[..from]) + 1;
         self.count += 1;
         let text = &self.text[from..to];
@@ -145,7 +152,7 @@ impl<R: BufRead> Records<R> {
         Ok(Some(Record { number: self.count - 1, line, text, end: self.place(), cells: &self.cells }))
     }
 
-    /// Adds a line to the text; false at the end.
+    /// Appends the next line to `text`. Returns false at the end of the input.
     fn read_line(&mut self) -> Result<bool, String> {
         let room = (RECORD_BYTES_MAX - self.text.len()) as u64;
         let taken = (&mut self.reader).take(room).read_until(b'\n', &mut self.text).map_err(unreadable)?;
@@ -169,13 +176,14 @@ impl<R: BufRead> Records<R> {
         })
     }
 
-    /// Reads a line, and more of them as long as a column isn't closed.
+    /// Reads a CSV row, which continues over further lines while a quoted column is open.
     fn read_cells(&mut self) -> Result<bool, String> {
         self.cells.clear();
         loop {
             let from = self.text.len();
             let is_there = self.read_line()?;
-            // The parser drops a byte-order mark, and would take the nothing behind it for the end of the text.
+            // Handle blank lines here, because the CSV parser strips a byte-order mark and would treat the empty
+            // remainder as the end of the input.
             if from == 0 && (!is_there || unmarked(&self.text).trim_ascii().is_empty()) {
                 return Ok(is_there);
             }
@@ -194,7 +202,7 @@ impl<R: BufRead> Records<R> {
         }
     }
 
-    /// Reads a JSON value and what comes before it; tells where in the text it is.
+    /// Reads a JSON value and the delimiters before it. Returns the value's start and end offsets in `text`.
     fn read_value(&mut self) -> Result<Option<(usize, usize)>, String> {
         let mut scan = Scan { is_in_array: self.is_in_array, ..Scan::default() };
         loop {
@@ -224,7 +232,7 @@ impl<R: BufRead> Records<R> {
     }
 }
 
-/// Without a byte-order mark. Files that were joined, or converted twice, have more than one.
+/// Strips a leading byte-order mark. Files that were concatenated or converted twice have more than one.
 fn unmarked(text: &[u8]) -> &[u8] {
     text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
 }
@@ -239,19 +247,19 @@ fn unreadable(error: std::io::Error) -> String {
     format!("reading the file: {error}")
 }
 
-/// How many line ends a text has.
+/// Counts the line feeds in `text`.
 pub fn lines(text: &[u8]) -> u64 {
     text.iter().filter(|byte| **byte == b'\n').count() as u64
 }
 
-/// Where in a record of CSV one is.
+/// The state of a scan through a CSV record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum At {
-    /// Before a column, or before its quote.
+    /// At the start of a column, before any opening quote.
     Begin,
     Column,
     Quoted,
-    /// After a quote that ends the column, unless another one follows.
+    /// After a quote, which closes the column unless another quote follows.
     Quote,
 }
 
@@ -267,7 +275,7 @@ impl At {
     }
 }
 
-/// Whether a space follows each separator of CSV, except before columns that are empty or in quotes.
+/// Whether every CSV separator is followed by a space, except before empty or quoted columns.
 pub fn is_spaced(text: &[u8], separator: u8) -> bool {
     let (mut at, mut is_spaced) = (At::Begin, false);
     for pair in text.windows(2) {
@@ -282,7 +290,8 @@ pub fn is_spaced(text: &[u8], separator: u8) -> bool {
     is_spaced
 }
 
-/// Where in a record of CSV text follows a closing quote. The parser would drop the quotes and go on.
+/// Returns the offset at which text follows a closing quote in a CSV record, if any. The parser would silently drop
+/// the quotes and continue.
 pub fn stray_quote(text: &[u8], separator: u8, is_spaced: bool) -> Option<usize> {
     if !text.contains(&b'"') {
         return None;
@@ -299,14 +308,14 @@ pub fn stray_quote(text: &[u8], separator: u8, is_spaced: bool) -> Option<usize>
     })
 }
 
-/// The columns of a record of CSV, without their quotes.
+/// The columns of a CSV record, with their quotes removed.
 struct Cells {
     reader: Reader,
     separator: u8,
     is_spaced: bool,
     at: At,
     text: Vec<u8>,
-    /// Where in `text` each column ends.
+    /// The offset in `text` at which each column ends.
     ends: Vec<usize>,
     count: usize,
     len: usize,
@@ -323,11 +332,11 @@ impl Cells {
         (self.at, self.count, self.len) = (At::Begin, 0, 0);
     }
 
-    /// Takes a line, or more of a record. Tells whether that is whole.
+    /// Parses one more line of a record. Returns whether the record is complete.
     fn add(&mut self, line: &[u8]) -> bool {
         let unspaced = self.is_spaced.then(|| self.unspaced(line));
         let mut line = unspaced.as_deref().unwrap_or(line);
-        // Columns are never longer than they stand in the line.
+        // Unquoting never makes a column longer, so this is enough space.
         self.text.resize(self.text.len().max(self.len + line.len() + 1), 0);
         loop {
             let (out, ends) = (&mut self.text[self.len..], &mut self.ends[self.count..]);
@@ -343,7 +352,7 @@ impl Cells {
         }
     }
 
-    /// Without spaces before columns.
+    /// Removes the spaces at the start of each column.
     fn unspaced(&mut self, line: &[u8]) -> Vec<u8> {
         let is_kept = |byte: &u8| {
             let before = self.at;
@@ -353,7 +362,7 @@ impl Cells {
         line.iter().copied().filter(is_kept).collect()
     }
 
-    /// Takes the first half of a line end from the last column.
+    /// Removes the `\r` of a `\r\n` line ending from the last column.
     fn drop_return(&mut self) {
         if let Some(last) = self.count.checked_sub(1) {
             self.ends[last] -= 1;
@@ -361,7 +370,7 @@ impl Cells {
     }
 }
 
-/// Finds where a JSON value begins and ends, and nothing else: whether it is sound is seen when it is read.
+/// Finds the start and end of a JSON value without validating it. Validation happens when the value is parsed.
 #[derive(Default)]
 struct Scan {
     is_in_array: bool,
@@ -374,7 +383,7 @@ struct Scan {
 }
 
 impl Scan {
-    /// Whether the value ends with this byte, or before it.
+    /// Consumes one byte, and returns whether the value ends with it or just before it.
     fn ends_with(&mut self, byte: u8) -> bool {
         self.at += 1;
         if self.is_in_text {
@@ -382,6 +391,7 @@ impl Scan {
             self.is_escaped = !self.is_escaped && byte == b'\\';
             return false;
         }
+
         if self.from.is_none() {
             match byte {
                 b',' => return false,
@@ -393,6 +403,7 @@ impl Scan {
                 _ => self.from = Some(self.at - 1),
             }
         }
+
         match byte {
             b'"' => self.is_in_text = true,
             b'{' | b'[' => self.depth += 1,
@@ -419,7 +430,7 @@ mod tests {
 
     const CSV: Layout = Layout::Csv { separator: b';', is_spaced: false };
 
-    /// Line and text of each record, and the columns of CSV.
+    /// Returns each record's line number and text, and its CSV columns.
     fn all(text: &str, layout: Layout) -> Result<Vec<(u64, String, Vec<String>)>, String> {
         let mut records = Records::new(text.as_bytes(), layout);
         let mut found = Vec::new();

@@ -1,4 +1,4 @@
-//! Lines of files and the keys and values in them: what `import` takes and `export` writes.
+//! Converts between lines of TSV or NDJSON and key-value pairs, for `floe import` and `floe export`.
 
 use clap::ValueEnum;
 pub use floe_core::key_text::{escape, unescape};
@@ -19,7 +19,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// By a file's ending: `.tsv`, `.ndjson` or `.jsonl`.
+    /// Detects the format from a file's extension: `.tsv`, `.ndjson` or `.jsonl`.
     pub fn of_file(file: &Path) -> Option<Self> {
         match file.extension()?.to_str()? {
             "tsv" => Some(Self::Tsv),
@@ -29,28 +29,28 @@ impl Format {
     }
 }
 
-/// Key and value, where they can be as they stand in the line.
+/// A key and a value, borrowed from the line where possible.
 pub type Row<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 
-/// Where in a line the key is, and what of it is the value.
+/// Says which parts of a line are the key and the value.
 #[derive(Clone, Debug)]
 pub struct Shape {
     /// The file's format.
     pub format: Format,
-    /// Column, counted from 1, or field.
+    /// The key's column number, starting at 1, or its field name.
     pub key: String,
-    /// Column or field; `None` = the whole line, without the `\n` at its end. A column never ends with the `\r` of
-    /// `\r\n`.
+    /// The value's column or field. With `None`, the value is the whole line without its trailing `\n`. A column
+    /// never includes the `\r` of a `\r\n` line ending.
     pub value: Option<String>,
-    /// Columns hold \t, \n, \r, \\ and \xNN for what they stand for.
+    /// Whether columns use the escapes `\t`, `\n`, `\r`, `\\` and `\xNN`.
     pub escaped: bool,
 }
 
 impl Shape {
-    /// Whether columns are named by numbers, where they must be.
+    /// Checks that columns are given by number, if the format requires that.
     ///
     /// # Errors
-    /// Which one isn't.
+    /// The message names the invalid column.
     pub fn check(&self) -> Result<(), String> {
         let columns = [Some(&self.key), self.value.as_ref()];
         match columns.into_iter().flatten().find(|column| column_number(column).is_none()) {
@@ -61,10 +61,10 @@ impl Shape {
         }
     }
 
-    /// Key and value of a line without its end.
+    /// Extracts the key and value from a line without its line ending.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The message says what is wrong with the line.
     pub fn row<'a>(&self, line: &'a [u8]) -> Result<Row<'a>, String> {
         let (key, value) = match self.format {
             Format::Tsv => {
@@ -79,10 +79,10 @@ impl Shape {
         Ok((key, value.transpose()?.unwrap_or(Cow::Borrowed(line))))
     }
 
-    /// Further columns or fields of a line.
+    /// Extracts additional columns or fields from a line.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The message says what is wrong with the line.
     pub fn cells<'a>(&self, line: &'a [u8], names: &[String]) -> Result<Vec<Cow<'a, [u8]>>, String> {
         if self.format == Format::Tsv {
             return names.iter().map(|name| self.column(line, name)).collect();
@@ -93,7 +93,8 @@ impl Shape {
 
     fn column<'a>(&self, line: &'a [u8], column: &str) -> Result<Cow<'a, [u8]>, String> {
         let at = column_number(column).ok_or("columns are numbered from 1")?;
-        // The half of a line end that some systems write. (`escape` writes one that is meant as an escape.)
+        // Strip the `\r` of a `\r\n` line ending. A carriage return that is part of the data is escaped by
+        // `escape`.
         let line = line.strip_suffix(b"\r").unwrap_or(line);
         let mut columns = line.split(|&byte| byte == b'\t');
         let text = columns.nth(at - 1).ok_or_else(|| format!("it has no column {at}"))?;
@@ -105,7 +106,7 @@ fn column_number(column: &str) -> Option<usize> {
     column.parse().ok().filter(|&number| number > 0)
 }
 
-/// A row of JSON, whose values are the text that stands there: numbers keep their digits.
+/// A JSON row. Its values are kept as raw text, so that numbers keep their exact digits.
 enum Json<'a> {
     Object(BTreeMap<String, &'a RawValue>),
     Array(Vec<&'a RawValue>),
@@ -121,8 +122,8 @@ impl<'a> Json<'a> {
         object.map_err(|error| format!("it is no JSON object: {}", mistake(text, &error)))
     }
 
-    /// The text of a field, or of a column by its number; bytes that are no text stand under the field's name with
-    /// `_hex` behind it.
+    /// Returns a field by name, or an array element by number. Binary data is read from the field with the suffix
+    /// `_hex`.
     fn field(&self, name: &str) -> Result<Vec<u8>, String> {
         let object = match self {
             Self::Object(object) => object,
@@ -141,7 +142,8 @@ impl<'a> Json<'a> {
     }
 }
 
-/// What is wrong with a text, and where: by what stands there, since places in a row are none in its file.
+/// Describes a JSON syntax error. It quotes the offending text, because the parser's line and column are relative
+/// to the row rather than to the file.
 fn mistake(text: &[u8], error: &serde_json::Error) -> String {
     const SHOWN_MAX: usize = 20;
     let reason = error.to_string();
@@ -156,7 +158,7 @@ fn mistake(text: &[u8], error: &serde_json::Error) -> String {
     }
 }
 
-/// Of a string its content, of anything else its JSON; `None` for null.
+/// Returns the contents of a string, the raw JSON of any other value, or `None` for null.
 fn text(value: &RawValue) -> Result<Option<Vec<u8>>, String> {
     match value.get() {
         "null" => Ok(None),
@@ -168,13 +170,13 @@ fn text(value: &RawValue) -> Result<Option<Vec<u8>>, String> {
     }
 }
 
-/// The bytes that hexadecimal digits stand for, two for each.
+/// Decodes hexadecimal digits, two per byte.
 pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     let digits: Vec<_> = text.chars().map(|digit| digit.to_digit(16)).collect::<Option<_>>()?;
     digits.len().is_multiple_of(2).then(|| digits.chunks(2).map(|two| (two[0] * 16 + two[1]) as u8).collect())
 }
 
-/// One row as a line, its end included.
+/// Formats a row as a line, including the line ending.
 pub fn line(format: Format, key: &[u8], value: &[u8]) -> String {
     match format {
         Format::Tsv => floe_core::key_text::tsv_line(key, value),
@@ -191,11 +193,11 @@ pub fn line(format: Format, key: &[u8], value: &[u8]) -> String {
     }
 }
 
-/// Bytes as hexadecimal digits, two for each.
+/// Encodes bytes as hexadecimal digits, two per byte.
 pub fn hex(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(2 * bytes.len());
     for byte in bytes {
-        // Writing to a String can't fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(out, "{byte:02x}");
     }
     out

@@ -1,20 +1,21 @@
-//! SIGINT and SIGTERM as something to wait for. The only unsafe code of the command.
+//! Synchronous handling of SIGINT and SIGTERM: the signals are blocked, and a thread waits for them. This is the
+//! only unsafe code in the `floe` command.
 
 use std::io;
 use std::time::Duration;
 
-/// The two signals by which a process is asked to stop, kept from their default action.
+/// The blocked stop signals, SIGINT and SIGTERM.
 pub struct StopSignals(libc::sigset_t);
 
 impl StopSignals {
-    /// Blocks the two signals. Must be called before any other thread is started: new threads inherit the blocked
-    /// signals.
+    /// Blocks the two signals. This must be called before any other thread is started, because threads inherit the
+    /// signal mask.
     ///
     /// # Errors
-    /// What the system says.
+    /// Returns the operating system's error.
     pub fn block() -> io::Result<Self> {
-        // A shell starts background jobs with SIGINT ignored, and an ignored signal may not reach a thread that waits
-        // for it.
+        // Restore the default dispositions first. A shell starts background jobs with SIGINT ignored, and an
+        // ignored signal may not reach a thread that waits for it.
         // SAFETY: all-zero bytes are a valid sigset_t, which sigemptyset and sigaddset then fill; the set
         // lives across all calls, and no old mask is asked for. `signal` takes no pointers.
         unsafe {
@@ -34,7 +35,7 @@ impl StopSignals {
     /// Waits for one of the signals and returns its name.
     ///
     /// # Errors
-    /// What the system says.
+    /// Returns the operating system's error.
     pub fn wait(&self) -> io::Result<&'static str> {
         let mut signal = 0;
         // SAFETY: the set was filled by `block`, and the signal's number is written to a live integer.
@@ -45,10 +46,10 @@ impl StopSignals {
         }
     }
 
-    /// Waits for one of the signals, up to `limit`. Returns its name if one came.
+    /// Waits up to `limit` for one of the signals, and returns its name if one arrived.
     ///
     /// # Errors
-    /// What the system says.
+    /// Returns the operating system's error.
     pub fn wait_for(&self, limit: Duration) -> io::Result<Option<&'static str>> {
         let limit = libc::timespec {
             tv_sec: limit.as_secs().try_into().map_err(io::Error::other)?,
@@ -66,13 +67,13 @@ impl StopSignals {
     }
 }
 
-/// Ignores SIGHUP. Tools send it to have files read again, which a node does by itself.
+/// Ignores SIGHUP. Tools send it to request a reload of files, which a node does automatically.
 pub fn ignore_hangup() {
     // SAFETY: no pointers. It fails only for a number that is no signal.
     unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) };
 }
 
-/// Asks a process to stop. An error means that it is already gone.
+/// Sends SIGTERM to a process. An error means that it has already exited.
 pub fn terminate(process: u32) -> io::Result<()> {
     let process = libc::pid_t::try_from(process).map_err(io::Error::other)?;
     // SAFETY: no pointers.

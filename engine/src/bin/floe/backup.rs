@@ -1,4 +1,5 @@
-//! `floe backup`, `floe restore`, and `floe enable transactions`, which an upgraded cluster needs for the first.
+//! `floe backup` and `floe restore`. Also `floe enable transactions`, which a cluster upgraded from an older
+//! release needs before it can be backed up.
 
 use crate::Failure;
 use crate::cluster::Cluster;
@@ -119,7 +120,7 @@ impl Common {
     }
 }
 
-/// A line that says which moment a backup holds.
+/// Formats the time and age of the backup's snapshot.
 fn moment_of(done: &Progress) -> String {
     let known = done.taken_at.and_then(|seconds| {
         let at = time::OffsetDateTime::from_unix_timestamp(seconds.try_into().ok()?).ok()?;
@@ -130,7 +131,8 @@ fn moment_of(done: &Progress) -> String {
     format!("the backup holds the state of {date} {hour:02}:{minute:02}:{second:02} UTC, and is {age} old\n")
 }
 
-/// Shows the progress of some work. After a passing failure, the operator is to go on with `again`.
+/// Runs `work` with a progress spinner. After a transient failure, the error tells the operator to continue with
+/// `again`.
 fn with_progress(
     again: &str,
     work: impl FnOnce(&mut dyn FnMut(&Progress)) -> Result<Progress, BackupError>,

@@ -1,8 +1,8 @@
-//! Keys and values on the command line and on a terminal: one rule for all commands.
+//! The encoding of keys and values in arguments and output, shared by all commands.
 //!
-//! Keys and values are any bytes, but a command line and a terminal hold text. So bytes that aren't plain text are
-//! printed as escapes (\t, \n, \r, \\, \xNN), and a key on the command line may be written with these escapes. A value
-//! on the command line is taken as it is.
+//! Keys and values are arbitrary bytes, but command lines and terminals handle text. Bytes that are not plain text
+//! are therefore printed as escapes (`\t`, `\n`, `\r`, `\\`, `\xNN`). A key argument may use the same escapes,
+//! whereas a value argument is taken literally.
 
 use clap::Args;
 use floe::rows::{escape, from_hex, hex, unescape};
@@ -21,18 +21,18 @@ pub struct Form {
 }
 
 impl Form {
-    /// The key that an argument stands for.
+    /// Decodes a key argument.
     ///
     /// # Errors
-    /// The argument isn't hexadecimal.
+    /// Fails if `--hex` is set and the argument is not hexadecimal.
     pub fn key(self, argument: OsString) -> Result<Vec<u8>, String> {
         if self.raw || self.hex { self.value(argument) } else { Ok(key(argument)) }
     }
 
-    /// The value that an argument stands for.
+    /// Decodes a value argument.
     ///
     /// # Errors
-    /// The argument isn't hexadecimal.
+    /// Fails if `--hex` is set and the argument is not hexadecimal.
     pub fn value(self, argument: OsString) -> Result<Vec<u8>, String> {
         let bytes = argument.into_vec();
         if !self.hex {
@@ -44,7 +44,7 @@ impl Form {
         })
     }
 
-    /// What is printed for a key or a value.
+    /// Encodes a key or a value for output.
     pub fn write(self, bytes: &[u8]) -> Vec<u8> {
         match self {
             Self { raw: true, .. } => bytes.to_vec(),
@@ -54,8 +54,7 @@ impl Form {
     }
 }
 
-/// The key that an argument stands for, with escapes replaced by their bytes. If a backslash begins no escape, the
-/// whole argument is taken as it is.
+/// Unescapes a key argument. If it contains an invalid escape, the whole argument is taken literally.
 fn key(argument: OsString) -> Vec<u8> {
     let bytes = argument.into_vec();
     unescape(&bytes).unwrap_or(bytes)

@@ -1,4 +1,5 @@
-//! `floe cert`: a CA in a directory, and its certificates for nodes and clients.
+//! `floe cert` manages a certificate authority (CA) in a directory, and issues and revokes certificates for nodes
+//! and clients. The work is done by `cli/authority.rs`.
 
 use crate::Failure;
 use crate::output::tell;
@@ -8,10 +9,10 @@ use floe::cli::authority::{Authority, DAY_S};
 use floe::tls::{Certificate, Holder, RevocationList, date};
 use std::path::{Path, PathBuf};
 
-/// How long certificates last unless `--days` says otherwise.
+/// The default lifetime of a certificate, in days.
 pub const DAYS: u16 = 365;
 pub const CA_DAYS: u16 = 3650;
-/// What a node's certificate names for HTTPS unless `--host` says otherwise.
+/// The host names in a node's certificate, for HTTPS, unless `--host` overrides them.
 pub const HOSTS: [&str; 2] = ["localhost", "127.0.0.1"];
 
 /// Makes a CA, and certificates for nodes and clients.
@@ -130,7 +131,7 @@ pub fn run(CertArgs { dir, command }: CertArgs) -> Result<(), Failure> {
     }
 }
 
-/// The role of a client for which none was given: the one that it has, or admin for a new client.
+/// The role for a client when `--role` is not given: its current role on renewal, or admin for a new client.
 fn role_of(dir: &Path, name: &str, terms: &Terms) -> Result<Option<String>, String> {
     let file = Authority::files_in(dir, &Holder::Client { name: name.into(), role: None }).cert;
     if !terms.renew || !file.exists() {
@@ -138,7 +139,7 @@ fn role_of(dir: &Path, name: &str, terms: &Terms) -> Result<Option<String>, Stri
     }
     match Certificate::read(&file)?.swap_remove(0).holder {
         Holder::Client { role: Some(role), .. } => Ok(Some(role)),
-        // It has had `tls.default_role`, which may be less than admin.
+        // The old certificate relied on `tls.default_role`, which may be less than admin, so do not escalate it.
         _ => {
             eprintln!(
                 "floe: {} has no role, and is renewed without one; --role gives it one",
@@ -155,6 +156,7 @@ fn issue(dir: &Path, holders: &[Holder], hosts: &[String], terms: &Terms) -> Res
     if let Some(file) = files.find(|file| !terms.renew && file.exists()) {
         return Err(format!("{} exists already; --renew replaces it", file.display()).into());
     }
+
     let lasts_s = i64::from(terms.days) * DAY_S;
     let mut is_capped = false;
     for holder in holders {

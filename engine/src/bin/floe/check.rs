@@ -1,4 +1,4 @@
-//! `floe check`: compares the rows of all replicas.
+//! `floe check` runs a consistency check that compares the rows of each shard's replicas.
 
 use crate::Failure;
 use crate::cluster::Cluster;
@@ -39,6 +39,7 @@ pub fn run(args: &CheckArgs) -> Result<(), Failure> {
     (options.repair, options.bytes_per_second) = (!args.no_repair, u64::from(args.rate.unwrap_or(0)) << 20);
     let (admin, mut spinner) = (args.cluster.administer()?.admin(), Spinner::new());
     let report = admin.check_blocking(&options, move |it| spinner.show(it))?;
+
     let findings = String::from_iter(report.findings.iter().map(|finding| format!("{finding}\n")));
     let agree = if findings.is_empty() { ": all replicas agree" } else { "" };
     crate::print(&if args.json {
@@ -46,6 +47,7 @@ pub fn run(args: &CheckArgs) -> Result<(), Failure> {
     } else {
         format!("{findings}{report}{agree}\n")
     })?;
+
     let repair = if args.no_repair { "" } else { ", and are being replaced" };
     let minority = format!("differ from a majority{repair}");
     let summary = [

@@ -1,5 +1,5 @@
-//! The options that all commands for a running cluster share, and the commands `put`, `get`, `delete`, `add` and
-//! `scan`.
+//! The connection options shared by all commands that talk to a cluster, and the basic data commands: `put`, `get`,
+//! `delete`, `add` and `scan`.
 
 use crate::Failure;
 use crate::bytes::Form;
@@ -63,7 +63,7 @@ impl Cluster {
         Duration::from_secs_f64(self.timeout)
     }
 
-    /// The endpoints that were given.
+    /// The endpoints given on the command line or in the environment. Fails if there are none.
     pub fn named(&self) -> Result<&[String], String> {
         if self.endpoints.is_empty() {
             return Err(
@@ -75,7 +75,8 @@ impl Cluster {
         Ok(&self.endpoints)
     }
 
-    /// How the nodes are reached.
+    /// Returns the connector for reaching nodes. It is cached, so that all of a command's requests go to one
+    /// cluster.
     pub fn connector(&self) -> Result<Connector, String> {
         if let Some(connector) = self.connector.get() {
             return Ok(connector.clone());
@@ -84,7 +85,7 @@ impl Cluster {
         Ok(self.connector.get_or_init(|| connector).clone())
     }
 
-    /// A variable that is empty counts as one that isn't set.
+    /// Builds a connector from the TLS options. An empty environment variable counts as unset.
     fn new_connector(&self) -> Result<Connector, String> {
         let files =
             [&self.ca, &self.cert, &self.tls_key].map(|file| file.as_ref().filter(|name| !name.is_empty()));
@@ -100,13 +101,13 @@ impl Cluster {
         Err(format!("TLS needs three files, and one is missing: {missing}"))
     }
 
-    /// Connects.
+    /// Connects a client to the cluster.
     pub fn client(&self) -> Result<Client, String> {
         let client = self.connector()?.connect(self.named()?).map_err(|error| error.to_string())?;
         Ok(client.with_timeout(self.limit()))
     }
 
-    /// Connects to change members. That works even while the nodes serve as many clients as they may.
+    /// Connects a client for administrative requests. This works even if the nodes have reached `clients_max`.
     pub fn administer(&self) -> Result<Client, String> {
         let client =
             self.connector()?.connect_to_administer(self.named()?).map_err(|error| error.to_string())?;
@@ -114,7 +115,7 @@ impl Cluster {
     }
 }
 
-/// The message for a failed call. After a timeout it adds where to look.
+/// Formats the error of a failed call, adding a hint after a timeout.
 fn said(error: impl std::fmt::Display, timed_out: bool) -> String {
     let hint = if timed_out { "; `floe status` shows whether nodes or leaders are missing" } else { "" };
     format!("{error}{hint}")
@@ -128,7 +129,7 @@ fn read_failed(error: ReadError) -> String {
     said(&error, error == ReadError::TimedOut)
 }
 
-// The help of `put` names these limits.
+// The help text of `put` quotes these limits.
 const _: () = assert!(KEY_BYTES_MAX == 16 << 10 && VALUE_BYTES_MAX == 8 << 20, "change the help, too");
 
 /// Writes a value. Returns when a majority of the replicas has it on disk.
@@ -189,6 +190,7 @@ pub fn get(args: GetArgs) -> Result<(), Failure> {
     if args.json {
         return crate::show(line(Format::Ndjson, &key, &value).as_bytes());
     }
+
     let is_shown = hex || !raw && std::io::stdout().is_terminal();
     let mut out = if is_shown { args.form.write(&value) } else { value.to_vec() };
     if !raw {
@@ -298,17 +300,19 @@ pub fn scan(args: ScanArgs) -> Result<(), Failure> {
     let options = ScanOptions::range(range.start, range.end);
     let options = ScanOptions { limit: args.limit, reverse: args.reverse, ..options };
     let mut pages = args.cluster.client()?.pages(options);
+
     let (mut printed, mut is_answered) = (0, false);
     while let Some(page) = pages.next_blocking() {
         let rows = match page {
-            // A page was answered a moment ago, so the advice to look for a missing leader would mislead.
+            // The cluster has just served a page, so the hint about missing leaders would be misleading.
             Err(ReadError::TimedOut) if is_answered => {
                 return Err(format!(
                     "the deadline passed after {printed} rows: try again, or raise --timeout"
                 )
                 .into());
             }
-            // A slow reader of the output is no error: the scan goes on in a new view.
+            // The view can expire if the output is read slowly. That is not an error: the scan continues in a new
+            // view.
             Err(error @ ReadError::SnapshotGone) => {
                 eprintln!("{error}");
                 continue;
@@ -322,6 +326,7 @@ pub fn scan(args: ScanArgs) -> Result<(), Failure> {
         crate::show(&rows.iter().flat_map(shown).collect::<Vec<_>>())?;
         (printed, is_answered) = (printed + rows.len(), true);
     }
+
     if args.limit > 0 && printed == args.limit {
         eprintln!("these are the first {} rows; --limit 0 prints all", args.limit);
     }

@@ -1,4 +1,4 @@
-//! `floe compact`: merges the tables of a range now.
+//! `floe compact` triggers a manual compaction of a key range.
 
 use clap::Args;
 

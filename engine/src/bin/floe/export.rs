@@ -1,4 +1,7 @@
-//! `floe export`: all rows of a cluster, or a range of them, as lines.
+//! `floe export` writes all rows of a cluster, or a range of them, with one row per line.
+//!
+//! The export is an ordinary scan that tracks the next key to write. If it is interrupted, it prints the command
+//! line that resumes from that key.
 
 mod output;
 
@@ -66,23 +69,25 @@ pub struct ExportArgs {
     stale: bool,
 }
 
-/// How far an export is.
+/// The progress of an export.
 struct Progress {
-    /// The first key that isn't written yet.
+    /// The first key that has not been written yet.
     start: Vec<u8>,
     /// The first key after the exported range.
     end: Bytes,
     rows: u64,
-    /// The range of the shard that can't be read, if that has ended the export.
+    /// The range of the unreadable shard, if that is what ended the export.
     unreadable: Option<KeyRange>,
 }
 
 pub fn run(args: ExportArgs) -> Result<(), Failure> {
-    // Ctrl-C also ends the program behind a pipe, and nobody knows which rows that one has kept.
+    // Catch signals only when writing to a file. Ctrl-C also kills the program at the other end of a pipe, so there
+    // is no way to know which rows it kept and where to resume.
     let interrupt = match Output::is_file(args.output.as_deref()) {
         true => Interrupt::catch(None).map_err(|error| format!("can't catch signals: {error}"))?,
         false => Interrupt::default(),
     };
+
     let consistency = if args.stale { Consistency::ANY_AGE } else { Consistency::Linearizable };
     let client = args.cluster.client()?.with_consistency(consistency);
     let mut output = Output::open(args.output.as_deref(), args.append)?;
@@ -90,6 +95,7 @@ pub fn run(args: ExportArgs) -> Result<(), Failure> {
     let range = RangeArgs { start: args.start.clone(), end: args.end.clone(), ..RangeArgs::default() };
     let KeyRange { start, end } = range.parse_unchecked()?;
     let mut progress = Progress { start: start.into(), end, rows: 0, unreadable: None };
+
     let done = write(&args, &client, &interrupt, &mut output, &mut progress, &bar);
     bar.finish_and_clear();
     let name = output.name().to_owned();
@@ -100,12 +106,13 @@ pub fn run(args: ExportArgs) -> Result<(), Failure> {
         }
         Err(other) => return Err(other),
     }
+
     let doubt = if args.stale { "; with --stale, acknowledged writes may be missing" } else { "" };
     eprintln!("{} rows exported to {name}{doubt}", progress.rows);
     Ok(())
 }
 
-/// Writes all rows that are still to come, and moves `progress` behind each one.
+/// Writes all remaining rows, advancing `progress` after each one.
 fn write(
     args: &ExportArgs,
     client: &Client,
@@ -118,6 +125,7 @@ fn write(
     if format == Some(Format::Csv) && args.append.is_none() {
         output.write(b"key,value\n")?;
     }
+
     let mut pages = client.pages(ScanOptions::range(progress.start.clone(), progress.end.clone()));
     let patience = Duration::from_secs(args.patience);
     while let Some(rows) = page(&mut pages, patience, interrupt)? {
@@ -135,6 +143,7 @@ fn write(
                     output.write(rows::line(rows::Format::Ndjson, key, value).as_bytes())?
                 }
             }
+            // Resume at this key's immediate successor, which is the key followed by a zero byte.
             progress.start.clear();
             progress.start.extend_from_slice(key);
             progress.start.push(0);
@@ -145,7 +154,7 @@ fn write(
     Ok(())
 }
 
-/// The message for a page that can't be read. It names the shard.
+/// The error message for a page that cannot be read, naming the shard.
 fn unreadable(error: &ReadError, pages: &Pages) -> String {
     let Some((shard, KeyRange { start, end })) = pages.shard() else { return error.to_string() };
     let bound =
@@ -154,13 +163,13 @@ fn unreadable(error: &ReadError, pages: &Pages) -> String {
     format!("can't read shard {} (keys from {start} to {end}): {error}", shard.0)
 }
 
-/// The format of the output; `None` = the values alone.
+/// The output format, or `None` if only the values are written.
 fn format(args: &ExportArgs) -> Option<Format> {
     let by_ending = args.output.as_deref().and_then(Format::of_file);
     (!args.values).then(|| args.format.or(by_ending).unwrap_or(Format::Ndjson))
 }
 
-/// A row as spreadsheets write it.
+/// Formats a row as CSV. Fails if the key or value is not text.
 fn csv_line(key: &[u8], value: &[u8]) -> Result<String, String> {
     let cell = |bytes| {
         let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'))?;
@@ -176,7 +185,7 @@ fn csv_line(key: &[u8], value: &[u8]) -> Result<String, String> {
     }
 }
 
-/// Ends an export early. Returns what it leaves, and how to go on.
+/// Ends an export early. Returns a message that says what was written and how to resume.
 fn cut(args: &ExportArgs, output: Output, progress: &Progress) -> String {
     let (name, rows) = (output.name().to_owned(), progress.rows);
     let has_rows = rows > 0 || args.append.is_some();
@@ -194,6 +203,7 @@ fn cut(args: &ExportArgs, output: Output, progress: &Progress) -> String {
         }
         Left::Printed | Left::Nothing => return "start the export again from the beginning".into(),
     };
+
     let without = |command| {
         format!("if no replica of the shard is left, this command leaves it out:\n  {command}\n  {left}")
     };
@@ -205,13 +215,13 @@ fn cut(args: &ExportArgs, output: Output, progress: &Progress) -> String {
             )
         }
         Some(range) if !range.end.is_empty() => without(command(&range.end, None, append)),
-        // The last shard: an empty range completes the output.
+        // The unreadable shard is the last one, so exporting an empty range is enough to complete the output.
         Some(_) if has_rows => without(command(&progress.start, Some(&progress.start), append)),
         Some(_) => left,
     }
 }
 
-/// The command as it was typed, but beginning at `start`, and ending at `end` if that is given.
+/// Rebuilds the original command line with a new `--start` and, if given, `--end` and `--append`.
 fn command(start: &[u8], end: Option<&[u8]>, append: Option<u64>) -> String {
     let mut words = Vec::new();
     let mut typed = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
@@ -230,7 +240,7 @@ fn command(start: &[u8], end: Option<&[u8]>, append: Option<u64>) -> String {
     words.join(" ")
 }
 
-/// The word, quoted so that a shell reads it back.
+/// Quotes a word for the shell, if necessary.
 fn quoted(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_=.,:/@%+".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
@@ -240,10 +250,10 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// The next page. A read changes nothing, so one that fails is tried again until `patience` is over.
+/// Reads the next page. Reads have no side effects, so a failed one is retried until `patience` runs out.
 ///
 /// # Errors
-/// A signal has come.
+/// Fails if a stop signal arrives.
 fn page(pages: &mut Pages, patience: Duration, interrupt: &Interrupt) -> Result<Option<Page>, String> {
     let since = Instant::now();
     loop {
@@ -258,7 +268,7 @@ fn page(pages: &mut Pages, patience: Duration, interrupt: &Interrupt) -> Result<
     }
 }
 
-/// Whether the fault lies with the cluster, and not with the request.
+/// Whether the error may be transient, because it is caused by the cluster rather than by the request.
 fn may_pass(error: &ReadError) -> bool {
     !matches!(error, ReadError::Invalid(_) | ReadError::Denied(_))
 }

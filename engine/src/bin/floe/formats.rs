@@ -1,4 +1,4 @@
-//! Formats of the files that are imported and exported, by their names.
+//! The file formats for import and export, and their detection from file names.
 
 use clap::ValueEnum;
 use std::path::Path;
@@ -16,7 +16,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// The format that a file's ending names; `.gz` or `.zst` after it doesn't count.
+    /// The format indicated by a file's extension, ignoring a trailing `.gz` or `.zst`.
     pub fn of_file(file: &Path) -> Option<Self> {
         let name = file.file_name()?.to_str()?.to_lowercase();
         let name = [".gz", ".zst"].iter().find_map(|packed| name.strip_suffix(packed)).unwrap_or(&name);

@@ -1,4 +1,14 @@
-//! `floe import`: writes a file's rows into a cluster in parallel batches, and resumes after an interruption.
+//! `floe import` writes a file's rows to a cluster in parallel batches, and can resume after an interruption.
+//!
+//! Rows pass through these stages:
+//!
+//! 1. `source` decompresses the input (`packed`) and converts it to UTF-8.
+//! 2. `form` detects the format, the header and the key columns. `cli/records.rs` splits the text into records, and
+//!    `grid` checks their shape.
+//! 3. `load` tracks which records have been acknowledged, and `lanes` batches the rows per shard.
+//!
+//! `note` saves the progress in a file, `resume` checks that saved progress is still valid, and `repeats` counts
+//! duplicate keys.
 
 mod form;
 mod grid;
@@ -103,6 +113,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     if bar.length().is_some() {
         bar.set_style(style("{bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta} {msg}"));
     }
+
     let client = args.cluster.client()?;
     let lanes = Lanes::new(client.clone(), Duration::from_secs(args.patience));
     let mut load = Load::new(lanes, (args.window as usize) << 20, bar, note(&args));
@@ -110,6 +121,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         load.bar.reset();
         records = Records::new(source::open(&args.file, args.encoding, &load.bar)?.text, form.layout);
     }
+
     let begun = Instant::now();
     let done = load.all(&mut records, &form);
     load.bar.finish_and_clear();
@@ -124,6 +136,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
             }
         }));
     }
+
     load.note.as_ref().map_or(Ok(()), Note::remove)?;
     match load.mark.bad {
         0 => Ok(()),
@@ -137,7 +150,7 @@ pub fn style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).expect("a constant that was tried")
 }
 
-/// Finds out how the file is to be read, and says it.
+/// Opens the input, detects its format, and prints what was detected.
 fn open(args: &ImportArgs, bar: &ProgressBar) -> Result<(Form, Records<Box<dyn BufRead>>), String> {
     let name = args.file.display();
     let source = source::open(&args.file, args.encoding, bar)?;
@@ -153,8 +166,9 @@ fn open(args: &ImportArgs, bar: &ProgressBar) -> Result<(Form, Records<Box<dyn B
     let head = Head { text: &source.head, is_whole: source.is_whole };
     let mut form = Form::find(&head, Format::of_file(&args.file), &asked)
         .map_err(|reason| format!("{name}: {reason}"))?;
+
     if form.is_open() {
-        // What comes through a pipe comes only once.
+        // A pipe can be read only once, so decide from its first part. A file is read a second time, in full.
         let text: Box<dyn BufRead> = if source::is_stream(&args.file) {
             Box::new(Cursor::new(source.head.clone()))
         } else {
@@ -162,6 +176,7 @@ fn open(args: &ImportArgs, bar: &ProgressBar) -> Result<(Form, Records<Box<dyn B
         };
         form.settle_escapes(Records::new(text, form.layout));
     }
+
     let mut told = vec![form.told()];
     told.extend(source.told.iter().map(|told| told.to_string()));
     let mut sample = Records::new(&source.head[..], form.layout);
@@ -177,12 +192,12 @@ fn open(args: &ImportArgs, bar: &ProgressBar) -> Result<(Form, Records<Box<dyn B
     Ok((form, records))
 }
 
-/// Where progress is noted; says so if that isn't beside the file.
+/// Chooses where to save progress, and tells the user if that is not next to the input file.
 fn note(args: &ImportArgs) -> Option<Note> {
     if source::is_stream(&args.file) {
         return None;
     }
-    // The short form is also that of earlier releases, so their imports can be resumed.
+    // Earlier releases used the short form, so keeping it lets their imports be resumed.
     let is_short = args.key.len() <= 1 && args.key_separator == KEY_SEPARATOR;
     let key = if is_short { json!(args.key.first()) } else { json!([args.key, args.key_separator]) };
     let request = json!({
@@ -203,7 +218,8 @@ fn note(args: &ImportArgs) -> Option<Note> {
     note
 }
 
-/// Goes on where an earlier import was cut, and says so; false if the file has to be read anew.
+/// Skips to where an earlier import was interrupted, if possible, and tells the user. Returns false if the file has
+/// to be reopened and read from the start.
 fn resume(
     args: &ImportArgs,
     form: &Form,
@@ -236,7 +252,7 @@ fn resume(
 fn report(file: &Path, load: &Load, took: Duration) {
     let Mark { end, rows, bad } = load.mark;
     let seconds = took.as_secs_f64();
-    // Spreadsheets often end with a sum, which looks like a row.
+    // Show the last key, because spreadsheets often end with a totals line that looks like a row.
     let last = match &load.last[..] {
         [] => String::new(),
         key => format!("; the last key is {}", short(key)),

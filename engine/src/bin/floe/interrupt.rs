@@ -16,7 +16,7 @@ use std::{io, thread};
 /// Signals this close to the first one count as the same request. `timeout`, for example, signals both the process
 /// and its group.
 const DUPLICATES_WITHIN: Duration = Duration::from_secs(1);
-/// How long the last message may take. Standard error may be the same full pipe.
+/// The time allowed for printing the final message, because standard error may be the same full pipe.
 const MESSAGE_LIMIT: Duration = Duration::from_millis(200);
 
 /// The signal that has arrived, if any. The default value catches no signals.
@@ -45,10 +45,11 @@ impl Interrupt {
         Ok(interrupt)
     }
 
-    /// Waits for a future, on the thread that has called [`Interrupt::catch`].
+    /// Blocks on a future until it completes or a signal arrives. It must run on the thread that called
+    /// [`Interrupt::catch`].
     ///
     /// # Errors
-    /// The name of a signal that arrived before or during the wait.
+    /// Returns the name of a signal that arrived before or during the wait.
     pub fn wait<T>(&self, future: impl Future<Output = T>) -> Result<T, &'static str> {
         let mut future = pin!(future);
         let either = poll_fn(|context| match self.0.get() {

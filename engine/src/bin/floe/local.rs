@@ -1,4 +1,5 @@
-//! `floe local`: a cluster on one machine, to try things with. Each node is a process, so that it can be killed.
+//! `floe local` runs a cluster on one machine, for experiments. Each node is a separate process, so that it can be
+//! killed.
 
 mod certs;
 mod resize;
@@ -59,7 +60,7 @@ pub struct LocalArgs {
     drain: Option<u64>,
 }
 
-/// Settings files, by their numbers.
+/// The nodes' configuration files, by node number.
 type Files = BTreeMap<u16, PathBuf>;
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -74,7 +75,7 @@ enum Event {
     Asked(&'static str),
 }
 
-/// Runs the cluster until all nodes have ended.
+/// Runs the cluster until all nodes have exited.
 pub fn run(args: &LocalArgs) -> Result<(), Failure> {
     if let Some(node) = args.drain {
         return resize::drain(&args.dir, node);
@@ -82,12 +83,14 @@ pub fn run(args: &LocalArgs) -> Result<(), Failure> {
     let signals = StopSignals::block().map_err(crate::node::no_signals)?;
     // Otherwise a full pipe would block the loop that passes signals on to the nodes.
     crate::output::spool()?;
+
     fs::create_dir_all(&args.dir)
         .map_err(|error| format!("can't make {}: {error}; choose another --dir", args.dir.display()))?;
     let dir = fs::canonicalize(&args.dir).map_err(|error| format!("{}: {error}", args.dir.display()))?;
     if args.add {
         return Ok(run_nodes(&resize::add(&dir)?, signals)?);
     }
+
     (1..=args.nodes).try_for_each(|node| write_founder(args, &dir, node))?;
     let files = files_in(&dir);
     let addresses = addresses(&files)?;
@@ -100,7 +103,7 @@ fn file_of(dir: &Path, number: u16) -> PathBuf {
     dir.join(format!("node-{number}.toml"))
 }
 
-/// The files of all nodes that weren't drained.
+/// The configuration files of all nodes that have not been drained.
 fn files_in(dir: &Path) -> Files {
     let all = (1..).map(|number| (number, file_of(dir, number))).take_while(|(_, file)| file.exists());
     all.filter(|(_, file)| !file.with_extension("drained").exists()).collect()
@@ -119,14 +122,14 @@ fn run_nodes(files: &Files, signals: StopSignals) -> Result<(), String> {
     }
     spawn("floe-signals", move || {
         while let Ok(signal) = signals.wait() {
-            // The receiver goes when all nodes have ended.
+            // The receiver is dropped once all nodes have exited.
             let _ = events.send(Event::Asked(signal));
         }
     })?;
     follow(&nodes, files, &arrived)
 }
 
-/// Writes a node's settings file, unless it exists.
+/// Writes a founder's configuration file. If the file exists, checks that it matches the arguments instead.
 fn write_founder(args: &LocalArgs, dir: &Path, node: u16) -> Result<(), String> {
     let file = file_of(dir, node);
     if file.exists() {
@@ -143,6 +146,7 @@ fn write_founder(args: &LocalArgs, dir: &Path, node: u16) -> Result<(), String> 
         }
         return Ok(());
     }
+
     let member = |number: u16| Member {
         node: NodeId(u64::from(number)),
         address: format!("127.0.0.1:{}", args.port + number - 1),
@@ -159,7 +163,7 @@ fn write_founder(args: &LocalArgs, dir: &Path, node: u16) -> Result<(), String> 
     write(&file, &config_file::explain_settings(&settings))
 }
 
-/// The files with which a client gets into the cluster in a directory, if `--tls` has founded that.
+/// The TLS files of the admin client, if the cluster in `dir` was created with `--tls`.
 fn admin_of(dir: &Path) -> Result<Option<Tls>, String> {
     let has_tls = config_file::read_settings(&file_of(dir, 1))?.tls().is_some();
     (has_tls && dir.join("certs").exists()).then(|| certs::of_admin(dir)).transpose()
@@ -174,8 +178,8 @@ fn addresses(files: &Files) -> Result<Vec<String>, String> {
     files.iter().map(address).collect()
 }
 
-/// Fails if another process serves on one of the addresses. Otherwise the greeting would send its reader to that
-/// process.
+/// Fails if another process is listening on one of the addresses. Otherwise the greeting would direct the user to
+/// that process.
 fn check_ports(addresses: &[String]) -> Result<(), String> {
     for address in addresses {
         TcpListener::bind(address).map_err(|error| {
@@ -201,7 +205,7 @@ struct Node {
 }
 
 impl Node {
-    /// Starts a node, and a thread that passes on what it prints and waits for its end.
+    /// Starts a node's process, and a thread that forwards its output and waits for it to exit.
     fn start(number: u16, file: &Path, events: &Sender<Event>) -> Result<Self, String> {
         let fail = |error: std::io::Error| format!("can't start node {number}: {error}");
         let floe = std::env::current_exe().map_err(fail)?;
@@ -212,6 +216,7 @@ impl Node {
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log).spawn().map_err(fail)?;
         let process = child.id();
+
         let events = events.clone();
         let waits = move || {
             if let Some(said) = child.stdout.take() {
@@ -227,12 +232,12 @@ impl Node {
     }
 
     fn stop(&self) {
-        // An error means that it has ended.
+        // An error means that the process has already exited.
         let _ = terminate(self.process);
     }
 }
 
-/// Waits until a node ends. Returns how it ended and, if it failed, the last error in its log.
+/// Waits for a node to exit. If it failed, returns its exit status and the last error in its log.
 fn end_of(child: &mut Child, log: &Path) -> String {
     match child.wait() {
         Ok(status) if status.success() => String::new(),
@@ -247,7 +252,7 @@ fn end_of(child: &mut Child, log: &Path) -> String {
     }
 }
 
-/// Says what happens until every node has ended.
+/// Reports events and forwards stop signals until every node has exited.
 fn follow(nodes: &[Node], files: &Files, arrived: &Receiver<Event>) -> Result<(), String> {
     let (mut running, mut asked) = (nodes.len(), false);
     while running > 0 {

@@ -1,6 +1,9 @@
-//! The command `floe`: runs nodes, and looks after them.
+//! The `floe` command, which runs nodes and administers clusters.
+//!
+//! Each subcommand, or group of related ones, has a module with its arguments and its implementation. Results are
+//! printed with `show` or `print`, and other messages through `output`. `Failure` determines the exit status.
 
-// First, so that all other modules get its `eprintln`.
+// This must come first, so that all other modules use its `eprintln`.
 #[macro_use]
 mod output;
 
@@ -38,17 +41,18 @@ use clap::{CommandFactory, Parser, Subcommand};
 use std::io::Write;
 use std::process::ExitCode;
 
-/// Requests are allocated on one thread and freed on another, which the system's allocator does slowly.
+/// Requests are allocated on one thread and freed on another, a pattern for which the system allocator is slow.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Why a command ends early.
+/// The reason a command did not succeed.
 pub enum Failure {
-    /// Exit status 1: the command ran, and its answer is no. There is no such key, a node is down, a line is no row.
+    /// Exit status 1: the command ran, but the result is negative. For example, a key does not exist, a node is
+    /// down, or a line cannot be imported.
     No(String),
     /// Exit status 2: the command failed, or its outcome is unknown.
     Trouble(String),
-    /// Exit status 0: the reader of the output has closed the pipe, so nothing is left to print.
+    /// Exit status 0: the reader of the output has closed the pipe, so there is nothing left to do.
     Unheard,
 }
 
@@ -198,7 +202,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints a result after which the command goes on, even if the reader has closed the pipe.
+/// Prints a result, and lets the command continue even if the reader has closed the pipe.
 fn print(text: &str) -> Result<(), String> {
     match show(text.as_bytes()) {
         Err(Failure::Trouble(reason)) => Err(reason),
@@ -215,7 +219,7 @@ fn show(bytes: &[u8]) -> Result<(), Failure> {
     })
 }
 
-/// Starts a thread that nobody waits for.
+/// Starts a detached thread.
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), String> {
     let thread = std::thread::Builder::new().name(name.into()).spawn(work);
     thread.map(drop).map_err(|error| format!("can't start a thread: {error}"))

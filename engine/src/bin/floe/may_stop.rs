@@ -1,4 +1,4 @@
-//! `floe may-stop`: would every shard keep its majority without these nodes?
+//! `floe may-stop` checks whether every shard would keep its quorum if the given nodes stopped.
 
 pub mod quorums;
 
@@ -41,10 +41,12 @@ pub fn run(args: &MayStopArgs) -> Result<(), Failure> {
         }
         (nodes, _) => nodes.to_vec(),
     };
+
     let members = first_map(&args.cluster, limit)?.nodes;
     if let Some(node) = nodes.iter().find(|node| !members.contains(node)) {
         return Err(format!("node {node} is no member; `floe status` shows the cluster's nodes").into());
     }
+
     let ask = || {
         let map = first_map(&args.cluster, limit)?;
         verdict(&Quorums::survey(&connector, &map, limit.min(ASK_LIMIT))?, &nodes).map_err(Failure::No)
@@ -64,7 +66,7 @@ pub fn run(args: &MayStopArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Yes or no, in words.
+/// Returns a message saying that the nodes may stop (`Ok`), or why they may not (`Err`).
 pub fn verdict(quorums: &Quorums, nodes: &[u64]) -> Result<String, String> {
     let who = format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, listed(nodes));
     match quorums.check_without(nodes) {

@@ -1,14 +1,17 @@
-//! `floe evict` takes a node's replicas out of all shards. `floe admit` gives a node the replicas that shards lack.
+//! `floe evict` removes a node's replicas from all shards. `floe admit` gives a node the replicas that shards are
+//! missing.
 //!
-//! Together they replace a node whose disk is lost. A node's number must not come back with an empty directory while a
-//! shard still counts on the votes that were on the lost disk. So there are three steps:
-//! - All shards decide, without the node, that it is no member.
-//! - Every other node accepts another data directory under that number (`PeerStores::forget`). It does so once it has
-//!   applied the decision for each of its own replicas.
-//! - The number joins anew: as a learner that is fed and then promoted.
+//! Together they replace a node that has lost its disk. The node's id must not come back with an empty directory
+//! while any shard still counts on the votes recorded on the lost disk. The replacement therefore has three steps:
 //!
-//! Both commands look at the cluster, ask for the changes that are missing, and look again. So a command that was
-//! interrupted goes on when it is run again. While a command waits, it says why on standard error.
+//! 1. Every shard removes the node from its membership, without the node's participation.
+//! 2. Every other node agrees to accept a new data directory for that id (`PeerStores::forget`). It does so only
+//!    after all of its own replicas have applied the removal.
+//! 3. The node rejoins each shard as a learner, catches up, and is promoted to voter.
+//!
+//! Both commands are reconciliation loops: they read the cluster's state, request the missing changes, and repeat.
+//! An interrupted command therefore continues when it is run again. While a command is waiting, it prints the
+//! reason on standard error.
 
 use crate::Failure;
 use crate::cluster::Cluster;
@@ -24,9 +27,11 @@ use std::time::{Duration, Instant};
 
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const ASK_LIMIT: Duration = Duration::from_secs(3);
-/// After this long without progress the command says what it waits for, and says it again at the same interval.
+/// After this long without progress, the command prints what it is waiting for, and repeats that at the same
+/// interval.
 const TELL_AFTER: Duration = Duration::from_secs(3);
-/// A new replica has caught up when it lacks at most this many entries. On a busy shard that many are always under way.
+/// A new replica counts as caught up when it is at most this many entries behind. On a busy shard, that many are
+/// always in flight.
 const CAUGHT_UP_WITHIN: u64 = 1024;
 
 /// Takes a node out of all shards. The other nodes then accept it with an empty directory.
@@ -108,6 +113,7 @@ pub fn evict(args: &EvictArgs) -> Result<(), Failure> {
             () => Next::Nothing,
         })?;
     }
+
     for other in task.nodes.iter().filter(|other| other.id != node) {
         if task.is_excused(other) {
             eprintln!(
@@ -119,12 +125,14 @@ pub fn evict(args: &EvictArgs) -> Result<(), Failure> {
             task.until_forgotten(other.id, &other.address)?;
         }
     }
+
     if is_founded && task.cluster.is_none() && task.ask_cluster().is_none() {
         eprintln!(
             "the meta shard doesn't answer, and hasn't noted the eviction. If it comes back, evict and admit node \
              {node} once more"
         );
     }
+
     let left = task.leaders().map(|leader| leader.voters.len()).min().unwrap_or(0);
     let replication = task.map.replication;
     let outcome =
@@ -136,6 +144,7 @@ pub fn evict(args: &EvictArgs) -> Result<(), Failure> {
         );
         return args.tell(&outcome, &text);
     }
+
     let text = format!(
         "node {node} is a member of no shard; each shard has at least {left} of its {replication} replicas. The node \
          may stop for good. To bring it back, even with an empty directory, start it, then run `floe admit {node}`"
@@ -151,9 +160,11 @@ pub fn admit(args: &AdmitArgs) -> Result<(), Failure> {
     {
         return Err(format!("node {node} doesn't answer at {address} ({reason}): start it first").into());
     }
+
     if !task.is_founded() {
         return Err("the cluster isn't founded yet; `floe status` names the nodes that it waits for".into());
     }
+
     task.tell_cluster(|client| client.readmit(NodeId(node)).wait())?;
     let changed = task.change_all(|task, shard, leader| {
         let replica = task.replica(node, shard).filter(|replica| replica.leader > 0);
@@ -176,6 +187,7 @@ pub fn admit(args: &AdmitArgs) -> Result<(), Failure> {
             () => Next::Nothing,
         }
     })?;
+
     let text = match changed {
         0 => format!("no shard lacks a replica that node {node} could have"),
         _ => {
@@ -185,34 +197,34 @@ pub fn admit(args: &AdmitArgs) -> Result<(), Failure> {
     args.tell(&json!({ "node": node, "changes": changed }), &text)
 }
 
-/// What is to be done for a shard.
+/// The next action for a shard.
 enum Next {
     Nothing,
     Change(Seat),
-    /// Something else must happen first; the text names it.
+    /// The change has to wait, for the given reason.
     Wait(String),
-    /// The change is impossible; the text says why.
+    /// The change is impossible, for the given reason.
     Never(String),
 }
 
-/// The result of one look at all shards.
+/// The result of one pass over all shards.
 struct Look {
-    /// Shards that still need a change.
+    /// The number of shards that still need a change.
     left: usize,
-    /// Changes made.
+    /// The number of changes made.
     done: usize,
-    /// Why one of the shards that are left isn't done.
+    /// The reason one of the remaining shards is not done.
     trouble: String,
 }
 
-/// Asks for changes of a node's replicas until none is left to ask for.
+/// The state of an `evict` or `admit` command.
 struct Task<'a> {
     args: &'a MembersArgs,
     client: Client,
     map: MapInfo,
-    /// Each one's replicas are in order of their shards.
+    /// Each node's replicas are sorted by shard.
     nodes: Vec<Node>,
-    /// What the meta shard said before the first change of an eviction.
+    /// The cluster status from the meta shard, as of just before an eviction's first change.
     cluster: Option<ClusterStatus>,
 }
 
@@ -234,8 +246,8 @@ impl<'a> Task<'a> {
         self.client.with_timeout(ASK_LIMIT).cluster().wait().ok()
     }
 
-    /// Whether a node is down, and was told that it may stop for good. Without the meta shard, any node that is in no
-    /// shard counts as such.
+    /// Whether a node is down but does not need to be contacted, because it was evicted and told that it may stop
+    /// permanently. If the meta shard is unavailable, this applies to any node that is in no shard.
     fn is_excused(&self, node: &Node) -> bool {
         let is_member =
             |leader: &ReplicaStatus| leader.voters.iter().chain(&leader.others).any(|&it| it == node.id);
@@ -246,8 +258,8 @@ impl<'a> Task<'a> {
         node.status.is_err() && is_evicted && !self.leaders().any(is_member)
     }
 
-    /// Looks at all shards and asks for changes until `next` wants none. Returns how many changes that took. `next` is
-    /// given the status of a shard's leader.
+    /// Requests changes until `next` wants none for any shard, and returns the number of changes made. `next` is
+    /// given the status of the shard's leader.
     fn change_all(&mut self, next: impl Fn(&Self, ShardId, &ReplicaStatus) -> Next) -> Result<usize, String> {
         let (mut changed, mut progress, mut told) = (0, Instant::now(), Instant::now());
         let mut left_before = usize::MAX;
@@ -257,6 +269,7 @@ impl<'a> Task<'a> {
             if left == 0 {
                 return Ok(changed);
             }
+
             if done > 0 || left < left_before {
                 (progress, told, left_before) = (Instant::now(), Instant::now(), left);
             }
@@ -270,6 +283,7 @@ impl<'a> Task<'a> {
                 told = Instant::now();
                 eprintln!("{trouble}");
             }
+
             thread::sleep(LOOK_EVERY);
             (self.map, self.nodes) = ask_in_order(&self.args.cluster)?;
         }
@@ -295,10 +309,11 @@ impl<'a> Task<'a> {
             }
             look.left += 1;
         }
+
         for (shard, call) in calls {
             match call.wait() {
                 Ok(()) => look.done += 1,
-                // The next look at the shard shows whether the change was made.
+                // The next pass shows whether the change was applied.
                 Err(WriteError::OutcomeUnknown(_)) => {}
                 Err(error @ WriteError::Denied(_)) => return Err(error.to_string()),
                 Err(error) => look.trouble = format!("shard {shard}: {error}"),
@@ -307,8 +322,8 @@ impl<'a> Task<'a> {
         Ok(look)
     }
 
-    /// Tells the meta shard what the command is up to, so that the balancer doesn't work against it. Without a meta
-    /// shard that answers there is no balancer either.
+    /// Informs the meta shard of the operation, so that the balancer does not work against it. A missing response
+    /// is ignored, because without a working meta shard there is no balancer either.
     fn tell_cluster(&self, tell: impl FnOnce(&Client) -> Result<(), ClusterError>) -> Result<(), String> {
         match tell(&self.client.with_timeout(ASK_LIMIT)) {
             Err(ClusterError::Refused(why)) if self.nodes.len() > 1 => Err(why),
@@ -317,8 +332,8 @@ impl<'a> Task<'a> {
         }
     }
 
-    /// Whether the cluster may have shards. It has none if every other node answers, has no replica, and has heard of
-    /// none elsewhere.
+    /// Whether the cluster may have been bootstrapped. It has not if every other node responds, has no replica, and
+    /// has heard of none elsewhere.
     fn is_founded(&self) -> bool {
         let knows_shards = |other: &Node| {
             other.status.as_ref().map_or(true, |status| !status.shards.is_empty())
@@ -328,7 +343,7 @@ impl<'a> Task<'a> {
             || self.nodes.iter().any(|other| other.id != self.args.node && knows_shards(other))
     }
 
-    /// Names the nodes that must run and don't answer, as the end of a sentence.
+    /// Lists the required nodes that do not respond, as a suffix for a message.
     fn absent(&self) -> String {
         let down = self.nodes.iter().filter(|node| node.status.is_err() && node.id != self.args.node);
         down.filter(|node| !self.is_excused(node))
@@ -336,7 +351,7 @@ impl<'a> Task<'a> {
             .collect()
     }
 
-    /// What keeps a node from having replicas.
+    /// The reason a node cannot have replicas yet, if there is one.
     fn hindrance(&self, node: u64) -> Option<String> {
         let notice = self.nodes.iter().find(|other| other.id == node)?.notice.as_ref()?;
         notice.waits.then(|| notice.text.clone())
@@ -351,19 +366,19 @@ impl<'a> Task<'a> {
         replica_of(node.status.as_ref().ok()?, shard)
     }
 
-    /// All replicas that think they lead.
+    /// All replicas that consider themselves leaders.
     fn leaders(&self) -> impl Iterator<Item = &ReplicaStatus> {
         let up = self.nodes.iter().filter_map(|node| node.status.as_ref().ok());
         up.flat_map(|up| &up.shards).filter(|replica| replica.is_leader)
     }
 
-    /// The replica that leads a shard. If two replicas think so, the one with the later term is right.
+    /// A shard's leader. If two replicas claim to lead, the one with the higher term is chosen.
     fn leader_of(&self, shard: ShardId) -> Option<&ReplicaStatus> {
         let replicas = self.nodes.iter().filter_map(|node| replica_of(node.status.as_ref().ok()?, shard));
         replicas.filter(|replica| replica.is_leader).max_by_key(|leader| leader.term)
     }
 
-    /// Asks node `id` to forget the evicted node's directory id, until it does. It does so once it has applied the
+    /// Repeatedly asks node `id` to forget the evicted node's directory id. The node agrees once it has applied the
     /// eviction.
     fn until_forgotten(&self, id: u64, address: &str) -> Result<(), String> {
         let (begun, mut told) = (Instant::now(), Instant::now());
@@ -386,7 +401,7 @@ impl<'a> Task<'a> {
     }
 }
 
-/// Asks all nodes for their status, and sorts their replicas, which they list core by core.
+/// Fetches the status of all nodes, and sorts each node's replicas by shard, because nodes list them by core.
 fn ask_in_order(cluster: &Cluster) -> Result<(MapInfo, Vec<Node>), String> {
     let (map, mut nodes) = ask_nodes(cluster, ASK_LIMIT)?;
     for status in nodes.iter_mut().flat_map(|node| &mut node.status) {
@@ -395,7 +410,7 @@ fn ask_in_order(cluster: &Cluster) -> Result<(MapInfo, Vec<Node>), String> {
     Ok((map, nodes))
 }
 
-/// A node's replica of a shard, in a status that is sorted. O(log shards).
+/// Finds a node's replica of a shard by binary search. The status must be sorted.
 fn replica_of(status: &NodeStatus, shard: ShardId) -> Option<&ReplicaStatus> {
     status.shards.binary_search_by_key(&shard.0, |replica| replica.shard).ok().map(|at| &status.shards[at])
 }

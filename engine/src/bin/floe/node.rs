@@ -1,4 +1,5 @@
-//! `floe node`: one node in a process of its own.
+//! `floe node` runs one node as a server process. It wraps an `Engine` with signal handling, log output and the
+//! HTTP endpoints.
 
 use crate::{output, spawn};
 use clap::Args;
@@ -10,9 +11,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-/// How often the command checks whether a core has ended.
+/// How often the command checks whether a core has failed.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// After a core has failed, the other cores have this long to stop. What made one fail may hold them up for ever.
+/// The time allowed for shutdown after a core has failed. Whatever made that core fail may block the others
+/// forever.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 /// How often the command checks whether there is a new notice for the operator.
 const NOTICE_EVERY: Duration = Duration::from_millis(500);
@@ -90,6 +92,7 @@ impl NodeArgs {
         if self.new && !settings.config.members.iter().all(|member| member.node == settings.config.node) {
             return Err("--new founds a cluster alone, but the configuration names other nodes".into());
         }
+
         let config = &mut settings.config;
         config.dir = self.dir.as_ref().unwrap_or(&config.dir).clone();
         config.listen = self.listen.clone().or(config.listen.take());
@@ -99,6 +102,7 @@ impl NodeArgs {
         } else if names_cluster {
             config.join_at(&self.join);
         }
+
         for (name, file) in [("tls.ca", &self.ca), ("tls.cert", &self.cert), ("tls.key", &self.key)] {
             file.iter().try_for_each(|file| settings.set(name, file)).map_err(|error| error.to_string())?;
         }
@@ -109,6 +113,7 @@ impl NodeArgs {
             settings.set(name.trim(), value.trim()).map_err(|error| format!("--set: {error}"))?;
             names_cores |= name.trim() == "cores";
         }
+
         if !names_cores && let Some(cores) = last_cores(&settings.config.dir) {
             settings.set("cores", &cores.to_string()).map_err(|error| error.to_string())?;
         }
@@ -119,7 +124,7 @@ impl NodeArgs {
     }
 }
 
-/// The settings of a node that has neither a file nor a directory yet.
+/// The default settings for a node without a configuration file, with the core count and budgets set to "auto".
 pub fn of_new_node() -> Settings {
     let mut settings = Settings::from(config_file::defaults());
     settings.set("cores", "auto").expect("the setting takes this value");
@@ -127,7 +132,8 @@ pub fn of_new_node() -> Settings {
     settings
 }
 
-/// The cores of a directory's last start. `None` if it is new, or can't be read: the start says why then.
+/// The core count of the directory's last start. Returns `None` if the directory is new or unreadable; in the
+/// latter case, opening the node reports the error.
 fn last_cores(dir: &Path) -> Option<u16> {
     let record = BootRecord::decode(&std::fs::read(dir.join("node.floe")).ok()?).ok()?;
     Some(record.current().cores)
@@ -135,10 +141,12 @@ fn last_cores(dir: &Path) -> Option<u16> {
 
 /// Runs the node until it stops.
 pub fn run(args: &NodeArgs) -> Result<(), String> {
+    // Block the signals before any thread starts, so that all threads inherit the mask.
     let signals = StopSignals::block().map_err(no_signals)?;
     floe::cli::signals::ignore_hangup();
     output::spool()?;
     crate::logging::start();
+
     let settings = args.settings()?;
     if let Err(error) = floe::open_files::raise_limit() {
         tracing::warn!(%error, "can't raise the limit of open files");
@@ -148,6 +156,7 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
     if args.recheck && Engine::recheck_directory(&settings.config.dir).map_err(|error| error.to_string())? {
         tracing::info!("an earlier release took this directory for an older copy; the peers judge it anew");
     }
+
     let Some(engine) = open(settings, &signals)? else { return Ok(()) };
     let config = engine.settings().config;
     output::tell(&started(&config, &engine, begun.elapsed()));
@@ -159,6 +168,7 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
     if args.until_stdin_ends {
         stop_with_stdin()?;
     }
+
     let failure = loop {
         if let Some(signal) = signals.wait_for(LOOK_EVERY).map_err(no_signals)? {
             output::tell(&format!("node {}: stopping ({signal})\n", config.node.0));
@@ -170,14 +180,16 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
             break Some(reason);
         }
     };
+
     let engine = loop {
         match Arc::try_unwrap(engine) {
             Ok(engine) => break engine,
-            // A thread that answers a request for metrics still holds the engine.
+            // Another thread, such as one serving metrics, still holds the engine.
             Err(still) => engine = still,
         }
         std::thread::sleep(Duration::from_millis(1));
     };
+
     engine.shutdown();
     match failure {
         None => output::tell(&format!("node {}: stopped\n", config.node.0)),
@@ -186,8 +198,8 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
     Ok(())
 }
 
-/// Opens the node, unless a signal comes first: it may wait long to join. The process is to end then, which does no
-/// more harm than a crash.
+/// Opens the node on another thread, so that a signal can interrupt a long wait to join. Returns `None` in that
+/// case. The process then exits in the middle of startup, which is no worse than a crash.
 fn open(settings: Settings, signals: &StopSignals) -> Result<Option<Engine>, String> {
     let (done, opened) = channel();
     spawn("floe-open", move || drop(done.send(Engine::open_tuned(settings))))?;
@@ -204,7 +216,7 @@ fn open(settings: Settings, signals: &StopSignals) -> Result<Option<Engine>, Str
     }
 }
 
-/// Ends the process if the node doesn't stop in time.
+/// Exits the process if the node does not shut down in time.
 fn give_up_later(reason: String) -> Result<(), String> {
     spawn("floe-give-up", move || {
         std::thread::sleep(GIVE_UP_AFTER);
@@ -231,7 +243,7 @@ fn started(config: &Config, engine: &Engine, took: Duration) -> String {
     )
 }
 
-/// Prints each new notice for the operator: why the node has no replicas yet, and what to do.
+/// Starts a thread that prints each new notice for the operator, such as why the node has no replicas yet.
 fn tell_notices(engine: &Arc<Engine>) -> Result<(), String> {
     let engine = Arc::downgrade(engine);
     spawn("floe-notices", move || {
@@ -248,10 +260,10 @@ fn tell_notices(engine: &Arc<Engine>) -> Result<(), String> {
     })
 }
 
-/// Sends this process SIGTERM once standard input ends.
+/// Sends SIGTERM to this process once standard input is closed.
 fn stop_with_stdin() -> Result<(), String> {
     spawn("floe-stdin", || {
-        // An error means the same as the end: the process that started this one is gone.
+        // An error means the same as end-of-file: the parent process is gone.
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         if let Err(error) = floe::cli::signals::terminate(std::process::id()) {
             tracing::error!(%error, "can't send SIGTERM to this process");

@@ -1,26 +1,27 @@
-//! Messages beside a command's result: progress, confirmations, warnings and a node's log. A message that can't be
-//! written is dropped, and the command goes on.
+//! Output other than a command's result: progress, confirmations, warnings and a node's log. A message that cannot
+//! be written is dropped, and the command continues.
 //!
-//! A node must not wait for its output either, which may be a pipe that nobody reads. So after [`spool`], a thread per
-//! stream does the writing. A writer waits for that thread, which keeps the last lines before a crash. If that takes
-//! too long, nobody waits until the thread has caught up.
+//! A node must also never block on its output, which may be a pipe that nobody reads. After [`spool`] is called,
+//! each stream is therefore written by a background thread. A writer still waits briefly for that thread, so that
+//! the last lines before a crash are not lost. Once such a wait has timed out, writers stop waiting until the
+//! thread has caught up.
 
 use parking_lot::{Condvar, Mutex};
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Takes the place of the standard library's macro in all of this command, since that one panics if the write fails.
+/// Replaces the standard library's macro throughout this binary, because that one panics if the write fails.
 macro_rules! eprintln {
     ($($format:tt)+) => {
         $crate::output::STDERR.send((format!($($format)+) + "\n").as_bytes())
     };
 }
 
-/// How long a writer waits for a stream's thread, and how long the process does before it ends.
+/// How long a writer waits for a stream's thread. `DRAIN_LIMIT` is how long the process waits before it exits.
 const WRITE_LIMIT: Duration = Duration::from_millis(20);
 const DRAIN_LIMIT: Duration = Duration::from_secs(2);
-/// Further messages are dropped while so much waits for a stream.
+/// Messages are dropped while this many bytes are queued for a stream.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
 
 static STDOUT: Stream =
@@ -32,7 +33,7 @@ pub fn tell(text: &str) {
     STDOUT.send(text.as_bytes());
 }
 
-/// From now on, no message holds up its writer.
+/// Starts the background threads. From now on, a blocked stream cannot block a writer.
 pub fn spool() -> Result<(), String> {
     for stream in [&STDOUT, &STDERR] {
         crate::spawn("floe-output", || stream.serve())?;
@@ -41,7 +42,7 @@ pub fn spool() -> Result<(), String> {
     Ok(())
 }
 
-/// Gives spooled messages some time to be written. Called before the process ends.
+/// Waits briefly for queued messages to be written. Call it before the process exits.
 pub fn drain() {
     for stream in [&STDOUT, &STDERR] {
         stream.changed.wait_while_for(&mut stream.queue.lock(), |queue| queue.is_busy, DRAIN_LIMIT);
@@ -58,11 +59,11 @@ pub struct Stream {
 
 struct Queue {
     bytes: Vec<u8>,
-    /// Messages that came after these bytes, and found no room.
+    /// The number of messages after `bytes` that were dropped because the queue was full.
     dropped: u64,
-    /// Something is queued, or being written.
+    /// Whether data is queued or being written.
     is_busy: bool,
-    /// A writer has waited in vain since the thread was last idle.
+    /// Whether a writer's wait has timed out since the thread was last idle.
     is_behind: bool,
 }
 

@@ -1,4 +1,4 @@
-//! `floe pin`: placement rules for a range of keys.
+//! `floe pin` sets placement rules for a key range.
 
 use crate::Failure;
 use crate::bytes::Form;
@@ -68,18 +68,20 @@ pub fn run(args: PinArgs) -> Result<(), Failure> {
     if args.remove {
         remove(&client, &range.parse_unchecked()?.start)?;
     } else if args.start.is_some() || args.all {
-        // These rules remove replicas, which must not happen to the whole cluster by accident.
+        // These rules can remove replicas, so an empty argument must not apply them to the whole cluster by
+        // accident.
         let places_replicas = args.replication.is_some() || !args.label.is_empty();
         let empty_start = if places_replicas { EmptyBound::Reject } else { EmptyBound::Warn };
         let range = range.parse(empty_start, EmptyBound::Allow)?;
         let mut pin = RangePin::range(range.start, range.end);
         pin.may_split = !args.no_split;
         pin.replication = args.replication;
-        // Trimmed like the setting `labels`.
+        // Trim the labels in the same way as the `labels` setting.
         pin.labels = args.label.iter().map(|label| label.trim().into()).collect();
         pin.leader = args.leader.map(|label| label.trim().into());
         set(&client, pin, args.keep_rules)?;
     }
+
     let cluster = client.cluster().wait()?;
     for warning in unmatched_labels(&cluster) {
         eprintln!("warning: {warning}");
@@ -120,7 +122,7 @@ fn set(client: &Client, pin: RangePin, keeps_rules: bool) -> Result<(), Failure>
     Ok(())
 }
 
-/// The rules of a pin that its replacement doesn't mention. A rule that only gets a new value isn't among them.
+/// The rules of a pin that its replacement omits. A rule that only gets a new value is not included.
 struct DroppedRules {
     no_split: bool,
     replication: Option<u32>,

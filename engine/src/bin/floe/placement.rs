@@ -1,5 +1,6 @@
-//! `floe move`, `drain`, `cancel`, `explain` and `balance`: where replicas are. The cluster does the work, and a
-//! command only watches it. So the work goes on if the command is interrupted.
+//! The commands that control replica placement: `floe move`, `drain`, `cancel`, `explain` and `balance`.
+//!
+//! The cluster does the work, and a command only monitors it, so the work continues if the command is interrupted.
 
 use crate::Failure;
 use crate::cluster::Cluster;
@@ -141,7 +142,8 @@ pub fn say(line: &str) -> Result<(), Failure> {
     crate::show(format!("{line}\n").as_bytes())
 }
 
-/// Looks until `look` has a result. Meanwhile its text goes to standard error now and then, if that has changed.
+/// Polls `look` until it returns a result. In the meantime, its progress text is printed to standard error
+/// periodically, if it has changed.
 pub fn watch<T>(
     mut look: impl FnMut() -> Result<ControlFlow<T, String>, ClusterError>,
 ) -> Result<T, Failure> {
@@ -169,6 +171,7 @@ pub fn move_replica(args: &MoveArgs) -> Result<(), Failure> {
         let ours = found.moving.filter(|moving| (moving.from, moving.to) == (Some(*from), Some(*to)));
         Ok(ours.map_or(ControlFlow::Break(found.voters), |moving| ControlFlow::Continue(moving.to_string())))
     })?;
+
     let place = format!("its voters are on nodes {}", listed(&voters));
     if voters.contains(from) || !voters.contains(to) {
         return Err(
@@ -224,6 +227,7 @@ pub fn drain_node(client: &Client, node: u64) -> Result<(), Failure> {
             first.replicas
         )))
     })?;
+
     if !is_gone {
         return Err(Failure::No(format!("the drain of node {node} was cancelled")));
     }
@@ -231,7 +235,8 @@ pub fn drain_node(client: &Client, node: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// How long the rest takes at the speed so far. A replica takes some time however small it is.
+/// Estimates the remaining time from the speed so far. Each replica counts as an extra 4 MiB, because even a small
+/// one takes time to move.
 fn estimate(first: &ClusterNode, now: &ClusterNode, so_far: Duration) -> Option<Duration> {
     let work = |node: &ClusterNode| (node.bytes + (node.replicas << 22)) as f64;
     let done = work(first) - work(now);
@@ -276,6 +281,7 @@ pub fn balance(args: &BalanceArgs) -> Result<(), Failure> {
             () => moves.iter().try_for_each(|next| say(&format!("would begin: {next}"))),
         };
     }
+
     let before = client.cluster().wait()?.policy;
     let mut policy = before.clone();
     policy.balance = match args.mode {
@@ -293,6 +299,7 @@ pub fn balance(args: &BalanceArgs) -> Result<(), Failure> {
     policy.split_load = args.split_load.unwrap_or(policy.split_load);
     policy.merge_after_seconds = args.merge_after.unwrap_or(policy.merge_after_seconds);
     policy.balance_after_split &= args.mode.is_none();
+
     if policy != before {
         client.set_policy(policy.clone()).wait()?;
     }

@@ -1,4 +1,4 @@
-//! `floe split` and `floe merge`: where shards end.
+//! `floe split` and `floe merge` add and remove shard boundaries.
 
 use crate::Failure;
 use crate::bytes::Form;
@@ -12,7 +12,7 @@ use std::ffi::OsString;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-/// How long the command waits for splits before it looks how far they are.
+/// How long the command waits for a request before it reports progress and retries.
 const ASK_FOR: Duration = Duration::from_secs(3);
 
 /// Makes each key the first key of a shard, and waits until that is done. Without a key, lists the shards' ranges.
@@ -54,7 +54,8 @@ pub fn split(args: SplitArgs) -> Result<(), Failure> {
     let keys: Vec<_> = args.keys.into_iter().map(|key| args.form.key(key)).collect::<Result<_, _>>()?;
     let client = args.cluster.administer()?;
     if !keys.is_empty() {
-        // Without a meta shard nothing is noted, so there is nothing to wait for.
+        // Fail early if the meta shard is unavailable. No split would be recorded, so there would be nothing to
+        // wait for.
         client.cluster().wait()?;
         watch(|| match client.with_timeout(ASK_FOR).split_all_blocking(&keys) {
             Err(ClusterError::Unanswered(_)) => {
@@ -69,6 +70,7 @@ pub fn split(args: SplitArgs) -> Result<(), Failure> {
             done => done.map(ControlFlow::Break),
         })?;
     }
+
     for (shard, range) in client.shards() {
         if keys.is_empty() || keys.iter().any(|key| range.start == key) {
             let [start, end] = [range.start, range.end]

@@ -1,4 +1,5 @@
-//! `floe recover`: the way back from a lost majority.
+//! `floe recover` restores service after shards have permanently lost their quorum. It prints the plan and, with
+//! `--accept-loss`, executes it. The algorithm is in `placement/recovery.rs` of `floe-core`.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::placement::say;
 
 const TELL_EVERY: Duration = Duration::from_secs(2);
-/// Longer than a restart takes.
+/// Recovery is suggested only after an absence this long, which is longer than a restart takes.
 const LONG_AWAY: Duration = Duration::from_secs(30);
 
 /// Brings shards back whose majority is lost for good. Without --accept-loss it only shows the plan.
@@ -42,18 +43,21 @@ pub fn run(args: &RecoverArgs) -> Result<(), Failure> {
     for key in &args.found_empty {
         options.found_empty.push(args.form.key(key.clone())?.to_vec());
     }
+
     let plan = connector.plan_recovery(endpoints, &options)?;
     if plan.is_empty() && !plan.is_begun {
         return say(
             "no majority is lost, and nothing was changed. `floe drain NODE` replaces a lost node's replicas",
         );
     }
+
     crate::print(&args.describe(&plan, &options))?;
     if !args.accept_loss {
         return say(
             "Nothing was changed. To carry this out, make sure that the lost nodes stay off, and add --accept-loss",
         );
     }
+
     let mut told_at = Instant::now();
     let left = connector.recover(endpoints, &options, |left| {
         if told_at.elapsed() >= TELL_EVERY {
@@ -61,6 +65,7 @@ pub fn run(args: &RecoverArgs) -> Result<(), Failure> {
             told_at = Instant::now();
         }
     })?;
+
     crate::output::tell(
         "The shards are recovered, with one voter each. Let new nodes join: repair then adds the others\n",
     );
@@ -71,7 +76,7 @@ pub fn run(args: &RecoverArgs) -> Result<(), Failure> {
     if missing.is_empty() { Ok(()) } else { Err(Failure::No(missing.join("\n      "))) }
 }
 
-/// What `floe status` says of these absent nodes while shards lack a majority.
+/// The hint that `floe status` prints about these absent nodes while shards lack a quorum.
 pub fn hint(absent: &[(u64, Duration)]) -> Option<String> {
     let seconds = absent.iter().map(|(_, away)| *away).min().filter(|away| *away >= LONG_AWAY)?.as_secs();
     let nodes = Vec::from_iter(absent.iter().map(|(node, _)| node.to_string())).join(",");

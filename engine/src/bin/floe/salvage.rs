@@ -1,4 +1,4 @@
-//! `floe salvage`: drops the key ranges that a shard's only copy can't read.
+//! `floe salvage` finds the unreadable key ranges in a shard's only replica, and drops them on request.
 
 use crate::Failure;
 use clap::Args;

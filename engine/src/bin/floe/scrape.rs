@@ -1,4 +1,5 @@
-//! `/metrics`, `/health`, `/ready` and `/may-stop` over HTTP or HTTPS, for what watches nodes.
+//! A minimal HTTP and HTTPS server for monitoring and orchestration. It serves `/metrics`, `/health`, `/ready` and
+//! `/may-stop`, with one thread and one request per connection.
 
 mod exposition;
 mod probes;
@@ -16,13 +17,14 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// A client has this long to send its request, and as long again to take the answer.
+/// The time a client has to send its request, and then again to read the response.
 const LIMIT: Duration = Duration::from_secs(2);
-/// Clients served at a time. One more takes the place of the oldest, so connections that say nothing hold up nobody.
+/// The maximum number of concurrent clients. A new client evicts the oldest, so idle connections cannot block
+/// others.
 const CLIENTS_MAX: usize = 16;
-/// Bytes of a request's head that are read at the most.
+/// The maximum size of a request's head.
 const HEAD_BYTES_MAX: usize = 8 << 10;
-/// Pause after a connection that couldn't be accepted, for lack of file descriptors say.
+/// The delay after a failed accept, for example when file descriptors have run out.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Binds the address.
@@ -31,7 +33,7 @@ pub fn listen(address: &str) -> Result<TcpListener, String> {
         .map_err(|error| format!("can't serve metrics on {address}: {error}; check --metrics"))
 }
 
-/// Serves until the node is gone, each client on a thread of its own; over TLS if there is a keyring.
+/// Serves requests until the engine is dropped. The server uses TLS if `keyring` is given.
 pub fn start(
     listener: TcpListener,
     node: NodeId,
@@ -52,14 +54,16 @@ pub fn start(
                     continue;
                 }
             };
+
             clients.retain(|client| client.strong_count() > 0);
             if clients.len() >= CLIENTS_MAX
                 && let Some(first) = clients.pop_front().and_then(|first| first.upgrade())
             {
-                // An error means that it is gone already.
+                // An error means that the connection is already closed.
                 let _ = first.shutdown(Shutdown::Both);
             }
             clients.push_back(Arc::downgrade(&client));
+
             let (engine, keyring, probes) = (engine.clone(), keyring.clone(), probes.clone());
             let serve_one = move || {
                 if let Err(error) =
@@ -77,7 +81,7 @@ pub fn start(
     thread.map(drop).map_err(|error| format!("can't start a thread for metrics: {error}"))
 }
 
-/// Reads one request, and sends what `answer` says to its head.
+/// Reads one request, and sends the response that `answer` builds from its head.
 fn converse(
     client: &TcpStream,
     keyring: Option<&Keyring>,
@@ -102,8 +106,8 @@ fn converse(
     client.flush()
 }
 
-/// The answer to a request; empty if the node is gone. The engine is held only while it is asked, because a node that
-/// stops waits until nobody holds it.
+/// Builds the response to a request, or an empty string if the engine is gone. The engine is held only while it is
+/// being queried, because shutdown waits until nobody else holds it.
 fn answer(head: &str, node: NodeId, engine: &Weak<Engine>, probes: &Probes) -> String {
     let mut words = head.split(' ');
     let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
@@ -125,7 +129,8 @@ fn answer(head: &str, node: NodeId, engine: &Weak<Engine>, probes: &Probes) -> S
     said
 }
 
-/// The page at this path, if there is one. An error says what is wrong with the node or its cluster.
+/// Renders the page at `path`, or returns `None` if there is no such page. An error describes what is wrong with
+/// the node or its cluster.
 fn page(path: &str, node: NodeId, engine: Arc<Engine>, probes: &Probes) -> Option<Result<String, String>> {
     let line = |said: Result<String, String>| said.map(|yes| yes + "\n").map_err(|no| no + "\n");
     Some(match path {
@@ -137,7 +142,8 @@ fn page(path: &str, node: NodeId, engine: Arc<Engine>, probes: &Probes) -> Optio
     })
 }
 
-/// Reads all of a request's head. If a part were left, closing would reset the connection before the answer arrives.
+/// Reads a request's entire head. Closing a socket with unread data would reset the connection before the response
+/// arrives.
 fn read_head(client: &mut impl Read) -> io::Result<String> {
     let mut head = Vec::new();
     let mut part = [0; 1024];
@@ -150,7 +156,7 @@ fn read_head(client: &mut impl Read) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&head).into_owned())
 }
 
-/// A connection on which all reading, or all writing, ends in time.
+/// A connection whose reads and writes fail once a deadline has passed.
 struct Timed<'a> {
     client: &'a TcpStream,
     until: &'a Cell<Instant>,

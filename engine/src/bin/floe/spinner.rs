@@ -1,4 +1,4 @@
-//! Shows the progress of long work: by a spinner on a terminal, and else by a line now and then.
+//! Shows the progress of a long operation: a spinner on a terminal, and an occasional line otherwise.
 
 use indicatif::ProgressBar;
 use std::fmt::Display;
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 const LINE_EVERY: Duration = Duration::from_secs(5);
 
-/// It vanishes when it is dropped.
+/// A progress indicator, which disappears when it is dropped.
 pub struct Spinner {
     bar: ProgressBar,
     printed_at: Instant,

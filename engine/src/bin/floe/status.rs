@@ -1,4 +1,7 @@
-//! `floe status`: the state of a cluster's nodes and shards.
+//! `floe status` shows the state of a cluster's nodes and shards.
+//!
+//! It queries every node directly, so it works without a quorum or a meta shard. The responses are combined into a
+//! `Picture`, a summary of the cluster from which the text, the JSON and the exit status are derived.
 
 mod checkpoints;
 mod contention;
@@ -22,9 +25,9 @@ use std::thread;
 use std::time::Duration;
 
 const WATCH_EVERY: Duration = Duration::from_secs(1);
-/// A node that doesn't answer delays the output by this long at most.
+/// The timeout for each request to a node, so that an unresponsive node does not delay the output for long.
 const ASK_LIMIT: Duration = Duration::from_secs(3);
-/// Moves a terminal's cursor to the upper left corner and clears what is below.
+/// Moves the terminal's cursor to the top left corner and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Shows the nodes, which of them leads which shard, what moves, and when certificates expire.
@@ -54,7 +57,7 @@ pub struct StatusArgs {
 }
 
 pub fn run(args: &StatusArgs) -> Result<(), Failure> {
-    // A terminal shows one report at a time; in a file, reports follow one another.
+    // On a terminal, each report replaces the previous one. In a file, reports are appended.
     let before = if std::io::stdout().is_terminal() { CLEAR } else { "\n" };
     loop {
         let picture = Picture::take(args)?;
@@ -68,19 +71,19 @@ pub fn run(args: &StatusArgs) -> Result<(), Failure> {
     }
 }
 
-/// One node, with what it answered.
+/// A node and its responses.
 pub struct Node {
     pub id: u64,
     pub address: String,
     pub status: Result<NodeStatus, String>,
-    /// What the node's operator should know; asked for only if the node has no replicas.
+    /// The node's notice for the operator. It is requested only if the node has no replicas.
     pub notice: Option<Notice>,
     /// Its TLS status, if it has TLS.
     tls: Option<TlsStatus>,
-    /// A node of an older release doesn't say.
+    /// `None` for a node of an older release, which does not report it.
     driver: Option<DriverKind>,
     release: Option<ClusterVersion>,
-    /// Keys that stay locked in the shards that it leads.
+    /// Keys that have been locked for a long time in the shards that this node leads.
     locked: Vec<LockedKey>,
     contended: Vec<ContendedKey>,
     figures: Option<NodeFigures>,
@@ -88,7 +91,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// The fault that all replicas of the node share, which makes it the node's own.
+    /// Returns the fault, if any, that all of the node's replicas share. It is then reported as a fault of the
+    /// node.
     fn fault(&self) -> Option<&str> {
         let replicas = &self.status.as_ref().ok()?.shards;
         let fault = &replicas.first()?.fault;
@@ -97,7 +101,7 @@ impl Node {
     }
 }
 
-/// Asks a cluster's nodes for their status, all at once.
+/// Fetches the status of all of a cluster's nodes in parallel.
 pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Node>), String> {
     let (map, connector) = (first_map(cluster, limit)?, cluster.connector()?);
     let ask = |(id, address): (u64, String)| {
@@ -139,33 +143,34 @@ pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Nod
     Ok((map, nodes.map_err(|_| "a thread that asked a node has panicked")?))
 }
 
-/// One shard, as its replicas see it together.
+/// The combined status of one shard's replicas.
 struct Shard {
     id: u64,
-    /// The leading node; 0 if no leader answers.
+    /// The leader's node id, or 0 if no leader responded.
     leader: u64,
     term: u64,
     commit: u64,
-    /// Nodes of the shard's voters, as its leader knows them; empty without a leader.
+    /// The node ids of the voters according to the leader, or empty if there is no leader.
     voters: Vec<u64>,
-    /// Voters whose replicas answer but know of no leader.
+    /// Voters that responded but know of no leader.
     unled: Vec<u64>,
-    /// Voters that answer but have no replica.
+    /// Voters that responded but have no replica.
     missing: Vec<u64>,
-    /// Each replica's node, its lag behind `commit`, and its fault; an empty fault is none.
+    /// Each replica's node id, its lag behind `commit`, and its fault, which is empty if it is healthy.
     replicas: Vec<(u64, u64, String)>,
 }
 
+/// A summary of the whole cluster.
 struct Picture {
     nodes: Vec<Node>,
     shards: Vec<Shard>,
     ranges: BTreeMap<u64, KeyRange>,
-    /// How many replicas a shard should have.
+    /// The number of replicas that a shard should have.
     replication: usize,
-    /// What the meta shard says.
+    /// The cluster status reported by the meta shard.
     cluster: Result<ClusterStatus, String>,
     stuck: Vec<StuckOrder>,
-    /// The nodes that a working one has no connection to, and for how long.
+    /// The nodes that a healthy node has no connection to, and for how long.
     absent: Vec<(u64, Duration)>,
 }
 
@@ -187,6 +192,7 @@ impl Picture {
                 replicas.entry(replica.shard).or_default().push((node.id, replica));
             }
         }
+
         let mut ranges = BTreeMap::new();
         let shard = |bytes: &Vec<u8>| {
             let floe::Descriptor { shard: floe::ShardId(id), range, .. } =
@@ -195,7 +201,7 @@ impl Picture {
             Ok::<_, String>(shard(id, &replicas.remove(&id).unwrap_or_default(), &nodes))
         };
         let shards = map.shards.iter().map(shard).collect::<Result<_, _>>()?;
-        // The node that leads most is the least likely to be cut off.
+        // Ask the node with the most leaders, because it is the least likely to be partitioned.
         let leads = |node: &&Node| {
             node.status.as_ref().ok().map(|it| it.shards.iter().filter(|it| it.is_leader).count())
         };
@@ -225,10 +231,11 @@ impl Picture {
                  majority of the shard's replicas"
             ));
         }
+
         let is_away = |voter: &&u64| self.absent.iter().any(|(node, _)| node == *voter);
         let lacks_majority =
             |shard: &Shard| 2 * shard.voters.iter().filter(is_away).count() >= shard.voters.len();
-        // The leader of an idle shard doesn't notice that its majority is gone.
+        // The leader of an idle shard does not notice that it has lost its quorum.
         let cut_off = self.shards.iter().filter(|shard| shard.leader > 0 && lacks_majority(shard)).count();
         if cut_off > 0 && !down.is_empty() {
             wrong.push(format!(
@@ -239,6 +246,7 @@ impl Picture {
             crate::recover::hint(&self.absent)
                 .filter(|_| self.shards.iter().any(lacks_majority) || self.cluster.is_err()),
         );
+
         for node in self.nodes.iter().filter(|node| self.is_missed(node)) {
             wrong.push(match &node.notice {
                 Some(notice) => notice.text.clone(),
@@ -255,6 +263,7 @@ impl Picture {
                 ));
             }
         }
+
         let refused =
             |node: &Node| Some(format!("node {}: {}", node.id, node.tls.as_ref()?.refused.as_ref()?));
         wrong.extend(self.nodes.iter().filter_map(refused).chain(self.faults()));
@@ -266,7 +275,7 @@ impl Picture {
         if wrong.is_empty() { Ok(()) } else { Err(wrong.join("\n      ")) }
     }
 
-    /// The replicas' faults, each one once per node. The table shows the fault of every replica.
+    /// Lists the replicas' faults, grouped by node and message. The shard table shows each replica's fault.
     fn faults(&self) -> Vec<String> {
         const NAMED_MAX: usize = 5;
         let mut faulty = BTreeMap::<_, Vec<_>>::new();
@@ -286,7 +295,7 @@ impl Picture {
         faulty.into_iter().map(said).collect()
     }
 
-    /// Whether the node answers but lacks replicas that it should have.
+    /// Whether the node responds but lacks replicas that it should have.
     fn is_missed(&self, node: &Node) -> bool {
         node.notice.as_ref().is_some_and(|notice| notice.waits)
             || self.shards.iter().any(|shard| shard.missing.contains(&node.id))
@@ -308,16 +317,18 @@ impl Picture {
             "driver"
         );
         for node in &self.nodes {
-            // Writing to a String can't fail.
+            // Writing to a `String` cannot fail.
             let _ = match &node.status {
                 Ok(status) => write!(out, "{}", node_line(node, status)),
                 Err(reason) => writeln!(out, "{:>5} {:22} DOWN: {reason}", node.id, node.address),
             };
         }
+
         if self.nodes.iter().any(|node| node.tls.is_some()) {
             let up = self.nodes.iter().filter(|node| node.status.is_ok());
             out += &format!("\n{}", String::from_iter(up.map(|node| tls::text(node.id, node.tls.as_ref()))));
         }
+
         let led = self.shards.iter().filter(|shard| shard.leader > 0).count();
         let _ = writeln!(out, "\n{led} of {} shards have a leader", self.shards.len());
         out += &self.overview();
@@ -328,6 +339,7 @@ impl Picture {
         for notice in spare.filter_map(|node| node.notice.as_ref()) {
             let _ = writeln!(out, "{}", notice.text);
         }
+
         let is_shown = |shard: &&Shard| {
             all || shard.leader == 0
                 || shard.replicas.iter().any(|(_, lag, fault)| *lag > 0 || !fault.is_empty())
@@ -435,7 +447,7 @@ impl Picture {
     }
 }
 
-/// The cluster, as the first endpoint that answers knows it.
+/// Fetches the map of the cluster's nodes and shards from the first endpoint that responds.
 pub fn first_map(cluster: &Cluster, limit: Duration) -> Result<MapInfo, String> {
     let (connector, mut reasons) = (cluster.connector()?, Vec::new());
     connector.choose_cluster(cluster.named()?).map_err(|error| error.to_string())?;
@@ -449,7 +461,7 @@ pub fn first_map(cluster: &Cluster, limit: Duration) -> Result<MapInfo, String> 
 }
 
 fn shard(id: u64, replicas: &[(u64, &ReplicaStatus)], nodes: &[Node]) -> Shard {
-    // If two replicas think that they lead, the one with the later term is right.
+    // If two replicas claim to lead, the one with the higher term is right.
     let leader =
         replicas.iter().filter(|(_, replica)| replica.is_leader).max_by_key(|(_, replica)| replica.term);
     let commit = replicas.iter().map(|(_, replica)| replica.commit).max().unwrap_or(0);

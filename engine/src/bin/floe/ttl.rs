@@ -1,4 +1,4 @@
-//! `floe ttl`: lets the rows of a range expire.
+//! `floe ttl` sets and lists the rules that make the rows of a key range expire.
 
 use crate::Failure;
 use crate::bytes::Form;
@@ -66,15 +66,17 @@ pub fn run(args: TtlArgs) -> Result<(), Failure> {
     }
     let range = RangeArgs::positional(args.form, args.prefix, args.end);
     let range = match ttl {
-        // A removal deletes no rows, and only takes effect if a rule has exactly this range.
+        // Removing a rule deletes no rows and requires an exact match of the range, so empty bounds are harmless.
         None => range.parse(EmptyBound::Allow, EmptyBound::Allow)?,
         Some(_) => range.parse(EmptyBound::Reject, EmptyBound::Warn)?,
     };
+
     let client = args.cluster.administer()?;
     tell_removed(&client.admin());
     if has_range {
         change(&client, range, ttl, args.accept_loss)?;
     }
+
     let as_json = |TtlRule { range, ttl, overdue, .. }: &TtlRule| {
         let [start, end] = [&range.start, &range.end].map(|key| escape(key));
         json!({ "start": start, "end": end, "ttl_seconds": ttl.as_secs_f64(), "overdue_seconds": overdue.as_secs() })
@@ -112,7 +114,8 @@ fn change(
     Ok(client.admin().set_ttl_blocking(range, ttl)?)
 }
 
-/// Names the rules that a recovery has removed. An older cluster has none, and can't be asked.
+/// Prints the rules that a recovery has removed. Errors are ignored, because an older cluster does not support the
+/// request and has no such rules.
 pub fn tell_removed(admin: &Admin) {
     for rule in admin.removed_ttls().wait().unwrap_or_default() {
         eprintln!("the recovery of the meta shard has removed the rule {rule}; `floe ttl` sets it again");

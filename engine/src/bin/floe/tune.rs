@@ -1,4 +1,6 @@
-//! `floe tune`: shows and changes the settings of running nodes.
+//! `floe tune` shows and changes the settings of running nodes.
+//!
+//! A change is first sent to all selected nodes as a dry run, and is applied only if all of them accept it.
 
 use crate::Failure;
 use crate::cluster::Cluster;
@@ -11,7 +13,7 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::Duration;
 
-/// How long a node may take to answer if its answer serves only for a warning.
+/// The timeout for a node whose response is needed only for a warning.
 const WARN_LIMIT: Duration = Duration::from_secs(1);
 
 #[derive(Subcommand)]
@@ -55,7 +57,7 @@ pub struct Nodes {
 
 type Addresses = BTreeMap<u64, String>;
 
-/// What nodes have answered, by node.
+/// The nodes' responses, by node id.
 #[derive(Default)]
 struct Replies {
     settings: BTreeMap<u64, Vec<SettingStatus>>,
@@ -75,7 +77,7 @@ pub fn run(command: &TuneCommand) -> Result<(), Failure> {
 }
 
 impl Nodes {
-    /// The nodes that are meant, and the others.
+    /// Returns the selected nodes and the remaining nodes.
     fn find(&self) -> Result<(Addresses, Addresses), String> {
         let map = first_map(&self.cluster, self.cluster.limit())?;
         if let Some(node) = self.node.iter().find(|node| !map.nodes.contains(node)) {
@@ -111,10 +113,12 @@ fn set(changes: &[(String, String)], nodes: &Nodes) -> Result<(), Failure> {
     let changes: Vec<_> = changes.iter().map(|(name, value)| (&**name, &**value)).collect();
     let ((meant, others), limit) = (nodes.find()?, nodes.cluster.limit());
     let connector = nodes.cluster.connector()?;
+    // Do a dry run first, so that nothing changes if any node would reject the change.
     let before =
         Replies::of(&meant, |node, address| connector.for_node(node).ask_settings(address, &changes, limit));
     let advice = if before.settings.is_empty() { "" } else { "; --node chooses nodes" };
     before.verdict(&format!("nothing was changed{advice}"))?;
+
     let mut after =
         Replies::of(&meant, |node, address| connector.for_node(node).ask_to_tune(address, &changes, limit));
     for (node, settings) in &after.settings {
@@ -127,6 +131,8 @@ fn set(changes: &[(String, String)], nodes: &Nodes) -> Result<(), Failure> {
             }
         }
     }
+
+    // Also fetch the other nodes' settings, because timing constraints apply across nodes.
     after.settings.extend(
         Replies::of(&others, |node, address| connector.for_node(node).ask_settings(address, &[], WARN_LIMIT))
             .settings,
@@ -141,7 +147,7 @@ fn set(changes: &[(String, String)], nodes: &Nodes) -> Result<(), Failure> {
 }
 
 impl Replies {
-    /// Asks all nodes at once, so that their timeouts differ for a moment only.
+    /// Queries all nodes in parallel, so that during a change their timeouts differ only briefly.
     fn of(
         nodes: &Addresses,
         ask: impl Fn(NodeId, &str) -> Result<Vec<SettingStatus>, String> + Sync,
@@ -162,7 +168,8 @@ impl Replies {
         replies
     }
 
-    /// Fails if a node has. The message has a line for each reason below its `head`.
+    /// Fails if any node returned an error. The message consists of `head`, followed by one line per distinct
+    /// error.
     fn verdict(&self, head: &str) -> Result<(), String> {
         let mut reasons = BTreeMap::<&str, Vec<u64>>::new();
         for (node, error) in &self.errors {
@@ -173,11 +180,11 @@ impl Replies {
         if lines.is_empty() { Ok(()) } else { Err(format!("{head}\n{}", lines.join("\n"))) }
     }
 
-    /// A node whose heartbeat interval is too long for another node's election timeout, and that other node.
+    /// Finds a node whose heartbeat interval is too long for some node's election timeout, and returns both ids.
     fn misfits(&self) -> Option<(u64, u64)> {
         let configs = self.settings.iter().map(|(node, told)| {
             let mut settings = Settings::default();
-            // A node of a later release may have settings that are unknown here.
+            // Ignore errors, because a node of a later release may have settings that this one does not know.
             told.iter().for_each(|setting| drop(settings.set(&setting.name, &setting.value)));
             (*node, settings.config)
         });
@@ -198,6 +205,7 @@ impl Replies {
                 }
             }
         }
+
         let mut rows =
             vec![["setting", "nodes", "value", "default", "source", "may change"].map(String::from)];
         rows.extend(shared.iter().map(|(one, nodes)| {

@@ -1,4 +1,4 @@
-//! `floe upgrade`: raises the cluster's version.
+//! `floe upgrade` finalizes a rolling upgrade by raising the cluster version.
 
 use crate::Failure;
 use crate::cluster::Cluster;
@@ -19,7 +19,7 @@ pub fn run(UpgradeCommand::Finish(cluster): &UpgradeCommand) -> Result<(), Failu
     admin.finish_upgrade().wait()?;
     let version = admin.status().wait()?.version;
     crate::output::tell(&format!("the cluster's version is {version}\n"));
-    // The meta shard's leader decides, and it only knows the versions up to its own release.
+    // The meta shard's leader chooses the version, and it knows only the versions up to its own release.
     let newest = floe::ClusterVersion::NEWEST;
     if version < newest {
         eprintln!(

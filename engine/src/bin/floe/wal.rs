@@ -1,4 +1,4 @@
-//! `floe wal`: looks at a stopped node's log.
+//! `floe wal` verifies and inspects the write-ahead log of a stopped node.
 
 use clap::{Args, Subcommand};
 use floe::offline::{DirectorySurvey, survey_directory};
@@ -37,7 +37,7 @@ pub struct Target {
     json: bool,
 }
 
-/// Prints what was found; the exit status says whether the log is sound.
+/// Prints the findings. The exit status says whether the WAL is intact.
 pub fn run(command: &WalCommand) -> Result<ExitCode, crate::Failure> {
     let (target, in_full) = match command {
         WalCommand::Verify(target) => (target, false),
@@ -45,7 +45,7 @@ pub fn run(command: &WalCommand) -> Result<ExitCode, crate::Failure> {
     };
     let found = survey_directory(&target.dir).map_err(|error| error.to_string())?;
     let text = if target.json { format!("{:#}\n", as_json(&found)) } else { as_text(&found, in_full) };
-    // A reader that has seen enough may close the pipe; the status says the rest.
+    // Continue even if the reader has closed the pipe, because the exit status still matters.
     crate::print(&text)?;
     Ok(if found.is_sound() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }

@@ -1,4 +1,4 @@
-//! `floe watch`: prints a range's rows, and then its changes.
+//! `floe watch` prints the rows of a range, and then streams its changes.
 
 mod probe;
 
@@ -13,7 +13,7 @@ use floe::{Bytes, KeyRange, Row};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How long the reader of the output has to take the last lines after a signal.
+/// After a signal, the reader of the output has this long to consume the last lines.
 const GRACE: Duration = Duration::from_secs(3);
 
 /// Prints the rows of a range, and then every change, as one JSON object per line.
@@ -50,11 +50,13 @@ pub fn run(args: WatchArgs) -> Result<(), Failure> {
     let patience = Duration::from_secs_f64(args.patience);
     let client = args.cluster.client()?.with_timeout(patience);
     let probe = Probe::start(&client, range.clone(), patience)?;
+
     let mut watch = client.watch(range);
     if let Some(cursor) = cursor {
         watch = watch.resume(cursor);
     }
     let mut stream = if args.changes_only { watch.changes_only() } else { watch }.stream();
+
     let say = |fields: String| crate::show(format!("{{\"event\":{fields}}}\n").as_bytes());
     let of_cursor = |cursor: Cursor| format!("\"cursor\",\"cursor\":\"{cursor}\"");
     while let Ok(Some(event)) = interrupt.wait(probe.guard(stream.next())) {

@@ -1,7 +1,7 @@
-//! Where an export goes: a file, or standard output.
+//! The destination of an export: a file or standard output, optionally compressed.
 //!
-//! Until the export is complete, its rows are in NAME.floe-part beside the file. So the last good export stays,
-//! whatever happens to the next one.
+//! Rows are written to `NAME.floe-part`, which is renamed to `NAME` only when the export is complete. A failed
+//! export therefore never destroys the previous one.
 
 use crate::Failure;
 use flate2::write::GzEncoder;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 /// The output of one export.
 pub struct Output {
-    /// `None` after a failed write: something is lost, so the output can't go on.
+    /// `None` after a failed write. Some data has been lost then, so the output cannot be continued.
     writer: Option<BufWriter<Packer>>,
     target: Option<Target>,
     name: String,
@@ -22,17 +22,17 @@ pub struct Output {
 struct Target {
     path: PathBuf,
     part: PathBuf,
-    /// The open file `part`.
+    /// An open handle to `part`.
     file: File,
 }
 
-/// What an export that ends early leaves.
+/// What an interrupted export leaves behind.
 pub enum Left {
-    /// A part of this many bytes, in which a later export can go on.
+    /// A partial file of this many bytes, which a later export can append to.
     Part(u64),
-    /// All rows so far, in standard output, a pipe or a device.
+    /// All rows so far have been written to standard output, a pipe or a device.
     Printed,
-    /// Nothing that a later export can go on from.
+    /// Nothing that a later export can resume from.
     Nothing,
 }
 
@@ -43,7 +43,7 @@ enum Packer {
 }
 
 impl Packer {
-    /// Chooses the compression by the file's ending.
+    /// Chooses the compression from the file's extension.
     fn new(path: &Path, sink: Box<dyn Write>) -> std::io::Result<Self> {
         let ends_with =
             |ending: &str| path.extension().is_some_and(|found| found.eq_ignore_ascii_case(ending));
@@ -51,7 +51,7 @@ impl Packer {
             () if ends_with("gz") => Self::Gzip(GzEncoder::new(sink, flate2::Compression::default())),
             () if ends_with("zst") => {
                 let mut packer = zstd::Encoder::new(sink, zstd::DEFAULT_COMPRESSION_LEVEL)?;
-                // Without it, damaged data is often unpacked to other bytes, with no error.
+                // Without a checksum, corrupt data often decompresses to wrong bytes with no error.
                 packer.include_checksum(true)?;
                 Self::Zstd(packer)
             }
@@ -59,7 +59,7 @@ impl Packer {
         })
     }
 
-    /// Writes everything that is still held back.
+    /// Finishes the compressed stream and flushes it.
     fn finish(self) -> std::io::Result<()> {
         match self {
             Self::Plain(sink) => Ok(sink),
@@ -89,7 +89,7 @@ impl Write for Packer {
 }
 
 impl Output {
-    /// Whether the rows go into a regular file, and not to another program or a device.
+    /// Whether the output is a regular file, as opposed to a pipe or a device.
     pub fn is_file(path: Option<&Path>) -> bool {
         match path {
             Some(path) => path.metadata().ok().is_none_or(|found| found.is_file()),
@@ -100,27 +100,29 @@ impl Output {
         }
     }
 
-    /// Opens a file, or standard output. With `append`, the export goes on in the part that an earlier one has left;
-    /// the number is that part's length in bytes.
+    /// Opens a file, or standard output if `path` is `None`. With `append`, the export continues in the partial
+    /// file left by an earlier one, which must have that length in bytes.
     ///
     /// # Errors
-    /// The file can't be written, or the part doesn't exist or has another length.
+    /// Fails if the file cannot be written, or if the partial file is missing or has a different length.
     pub fn open(path: Option<&Path>, append: Option<u64>) -> Result<Self, String> {
         let Some(path) = path else {
             let writer = Some(BufWriter::new(Packer::Plain(Box::new(std::io::stdout()))));
             return Ok(Self { writer, target: None, name: "standard output".into() });
         };
+
         let name = path.display().to_string();
         let fail = |error: std::io::Error| format!("can't write to {name}: {error}");
-        // A symbolic link stays one: its target is replaced.
+        // Resolve symbolic links, so that the rename replaces the target and the link is preserved.
         let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let before = path.metadata().ok();
         if before.as_ref().is_some_and(|before| !before.is_file()) {
-            // A pipe or a device, or a directory, which can't be opened.
+            // A pipe or a device is written directly. For a directory, the open fails.
             let sink = OpenOptions::new().write(true).open(&path).map_err(fail)?;
             let packer = Packer::new(&path, Box::new(sink)).map_err(fail)?;
             return Ok(Self { writer: Some(BufWriter::new(packer)), target: None, name });
         }
+
         let mut part = path.clone().into_os_string();
         part.push(".floe-part");
         let file = open_part(Path::new(&part), append)?;
@@ -138,8 +140,10 @@ impl Output {
         &self.name
     }
 
+    /// Appends bytes to the output.
+    ///
     /// # Errors
-    /// The bytes can't be written. Nothing can be written after them.
+    /// Fails on an I/O error, after which nothing more is written.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         let written = self.writer.as_mut().map_or(Ok(()), |writer| writer.write_all(bytes));
         written.map_err(|error| {
@@ -155,10 +159,10 @@ impl Output {
         }
     }
 
-    /// Completes the output. The part is renamed to the file, which then survives a power failure.
+    /// Completes the output, and durably renames the partial file to its final name.
     ///
     /// # Errors
-    /// The output can't be written.
+    /// Fails on an I/O error.
     pub fn finish(mut self) -> Result<(), Failure> {
         let done = self.flush().and_then(|()| {
             let Some(Target { path, part, .. }) = &self.target else { return Ok(()) };
@@ -172,7 +176,7 @@ impl Output {
         })
     }
 
-    /// Ends the export early. Without `keep`, the part is removed.
+    /// Ends the export early. The partial file is removed unless `keep` is set.
     pub fn cut(mut self, keep: bool) -> Left {
         let is_sound = keep && self.writer.is_some() && self.flush().is_ok();
         match self.target.as_ref().map(|target| target.file.metadata()) {
@@ -193,7 +197,7 @@ impl Output {
     }
 
     fn discard(&self) {
-        // A part that can't be removed is useless, but does no harm.
+        // If the partial file cannot be removed, it is useless but harmless.
         let _ = self.target.as_ref().map(|target| std::fs::remove_file(&target.part));
     }
 }
@@ -205,15 +209,17 @@ fn open_part(part: &Path, append: Option<u64>) -> Result<File, String> {
         Err(error) if append.is_some() => return Err(format!("can't go on in {name}: {error}")),
         file => file.map_err(fail)?,
     };
+
     match file.try_lock() {
         Err(TryLockError::WouldBlock) => {
             return Err(format!(
                 "another export is writing to {name}: wait for its end, or choose another --output"
             ));
         }
-        // Some file systems have no locks.
+        // Ignore other errors, because some file systems do not support locks.
         Err(TryLockError::Error(_)) | Ok(()) => {}
     }
+
     let len = file.metadata().map_err(fail)?.len();
     match append {
         None => file.set_len(0).map_err(fail)?,

@@ -1,7 +1,8 @@
-//! How rows stand in a text: its format, which record names the columns, which column is the key.
+//! Detects how rows are laid out in the input: the format, the header line, and the key and value columns. The
+//! result is a `Form`, which then extracts the key and value from each record.
 //!
-//! What the command line doesn't say is told by the file's ending and by how the text begins. Where that can mean two
-//! things, nothing is guessed: it is asked for.
+//! Anything not specified on the command line is inferred from the file's extension and its first records. If the
+//! input is ambiguous, the import fails and names the option to add, instead of guessing.
 
 use super::grid::Grid;
 use crate::formats::Format;
@@ -14,14 +15,14 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::BufRead;
 
-/// Records that are looked at.
+/// The maximum number of records sampled for detection.
 const SAMPLE_MAX: usize = 100;
 
-/// What the command line says.
+/// The options given on the command line.
 #[derive(Clone, Debug, Default)]
 pub struct Asked {
     pub format: Option<Format>,
-    /// Each is a column, or several with commas between them.
+    /// Each element is a column, or a comma-separated list of columns.
     pub key: Vec<String>,
     pub key_separator: Vec<u8>,
     pub value: Option<String>,
@@ -29,32 +30,33 @@ pub struct Asked {
     pub header: Option<bool>,
 }
 
-/// What was found.
+/// The detected layout of the input.
 #[derive(Clone, Debug)]
 pub struct Form {
     pub layout: Layout,
-    /// Of CSV and TSV.
+    /// The expected column counts, for CSV and TSV.
     pub grid: Option<Grid>,
-    /// Which columns, by number if they have no names in each row. Of CSV it says nothing else.
+    /// The key and value columns, by number unless each row names its fields. For CSV, only these two fields of the
+    /// shape are used.
     shape: Shape,
-    /// The key's columns after the one in `shape`, and what stands before each.
+    /// The key's remaining columns, after the one in `shape`. They are joined with `key_separator`.
     more_keys: Vec<String>,
     key_separator: Vec<u8>,
     is_table: bool,
-    /// The line that names the columns.
+    /// The line number of the header, if there is one.
     header: Option<u64>,
-    /// Records before the first row: titles, and the names of the columns.
+    /// The number of records before the first row, such as titles and the header.
     above: u64,
-    /// Whether backslashes may begin escapes, which only the whole text shows.
+    /// Whether it is still undecided if backslashes are escapes. Deciding that requires the whole text.
     is_open: bool,
 }
 
-/// A record that is looked at.
+/// A record sampled for detection.
 struct Sample {
     number: u64,
     line: u64,
     text: Vec<u8>,
-    /// Its columns; none if it is a JSON object.
+    /// The record's columns. This is empty for a JSON object.
     cells: Vec<String>,
 }
 
@@ -63,13 +65,13 @@ impl Sample {
         self.cells.iter().filter(|cell| !cell.is_empty()).count()
     }
 
-    /// Whether it names such a column, or has such a field.
+    /// Whether the record has a header cell or a JSON field with this name.
     fn has_name(&self, name: &str) -> bool {
         let fields = || serde_json::from_slice::<BTreeMap<String, &RawValue>>(&self.text);
         self.find(name).is_some() || fields().is_ok_and(|fields| fields.contains_key(name))
     }
 
-    /// Where a column is, by its name: letter case counts only if it has to.
+    /// Finds a column by name. An exact match is preferred to a case-insensitive one.
     fn find(&self, name: &str) -> Option<usize> {
         let exact = self.cells.iter().position(|cell| cell == name);
         let name = name.to_lowercase();
@@ -77,7 +79,7 @@ impl Sample {
     }
 }
 
-/// Text to be shown in a line.
+/// Escapes, truncates and quotes text for use in a message.
 pub fn short(text: &[u8]) -> String {
     const SHOWN_MAX: usize = 60;
     let shown = escape(&text[..text.len().min(4 * SHOWN_MAX)]);
@@ -87,15 +89,15 @@ pub fn short(text: &[u8]) -> String {
     }
 }
 
-/// The columns that hold key and value, as they are named or numbered.
+/// The names or numbers of the columns that hold the key and the value.
 struct Columns {
-    /// At least one.
+    /// At least one column.
     key: Vec<String>,
     value: Option<String>,
 }
 
 impl Columns {
-    /// As asked for, or as `floe export` writes them.
+    /// Takes the columns from the options, or uses those of `floe export` if the input looks like an export.
     fn find(asked: &Asked, format: Format, sample: &[Sample]) -> Result<Self, String> {
         let exported = is_exported(format, sample);
         let (key, value) = if format == Format::Tsv { ("1", "2") } else { ("key", "value") };
@@ -122,7 +124,7 @@ impl Columns {
         self.key.iter().chain(&self.value)
     }
 
-    /// With numbers for names, if a record has them all.
+    /// Replaces column names with numbers, if the record `names` contains all of them.
     fn numbered(&self, names: &Sample) -> Option<Self> {
         let find = |name: &String| match number(name) {
             Some(_) => Some(name.clone()),
@@ -145,10 +147,10 @@ fn is_named(columns: &str) -> bool {
 }
 
 impl Form {
-    /// Looks at the beginning of a text, which may be all of it.
+    /// Detects the layout from the beginning of the input.
     ///
     /// # Errors
-    /// What has to be said on the command line, and why.
+    /// Fails if the input is ambiguous or does not match the options. The message says which option to add.
     pub fn find(head: &Head<'_>, by_ending: Option<Format>, asked: &Asked) -> Result<Self, String> {
         let (format, layout) = head.format(asked, by_ending)?;
         let sample = head.sample(layout, format);
@@ -156,6 +158,7 @@ impl Form {
         let is_table = sample.first().is_some_and(|first| !first.cells.is_empty());
         let (columns, header) =
             if is_table { table(columns, format, asked.header, &sample)? } else { (columns, None) };
+
         let above = match header {
             Some(at) => sample[at].number + 1,
             None => sample.first().map_or(0, |first| first.number),
@@ -164,6 +167,7 @@ impl Form {
         let widths: Vec<_> = rows.iter().map(|row| row.cells.len()).collect();
         let grid = (is_table && format != Format::Ndjson)
             .then(|| Grid::new(layout, header.map(|at| sample[at].cells.len()), &widths));
+
         let format = if format == Format::Ndjson { rows::Format::Ndjson } else { rows::Format::Tsv };
         let is_tsv = layout == Layout::Lines && format == rows::Format::Tsv;
         let escaped = asked.escaped.unwrap_or(asked.key.is_empty());
@@ -178,7 +182,8 @@ impl Form {
             is_table,
             above,
         };
-        // An object names its fields itself. A first one that doesn't have them is about the file.
+        // JSON objects need no header. With `--header`, skip the first object only if it lacks the requested
+        // fields, in which case it is probably metadata about the file.
         if asked.header == Some(true)
             && !is_table
             && let Some(first) = sample.first()
@@ -188,8 +193,9 @@ impl Form {
         if sample.is_empty() { Ok(form) } else { form.shape.check().map(|()| form) }
     }
 
-    /// Reads a text to its end to see whether columns of TSV hold escapes: if every backslash begins one, and some
-    /// stand for a backslash. What can't be read is said by the import itself.
+    /// Reads the whole text to decide whether TSV columns contain escapes. They do if every backslash starts a
+    /// valid escape and at least one is an escaped backslash. Read errors are ignored here, because the import
+    /// itself reports them.
     pub fn settle_escapes(&mut self, mut records: Records<impl BufRead>) {
         let mut has_backslashes = false;
         while self.is_open
@@ -208,12 +214,13 @@ impl Form {
         self.is_open = false;
     }
 
-    /// Whether only the whole text shows what backslashes mean.
+    /// Whether `settle_escapes` still has to decide what backslashes mean.
     pub fn is_open(&self) -> bool {
         self.is_open
     }
 
-    /// Key and value of a record that can be written, or what is wrong with it; `None` if it is no row.
+    /// Returns a record's key and value, or the reason it cannot be imported. Returns `None` if the record is not a
+    /// row, for example a header or a blank line.
     pub fn row<'a>(&self, record: &Record<'a>) -> Option<Result<Row<'a>, String>> {
         let is_none = record.number < self.above || record.is_blank();
         (!is_none).then(|| self.columns(record).and_then(check))
@@ -226,11 +233,13 @@ impl Form {
             let cell = at.and_then(|at| record.cell(at)).map(Cow::Borrowed);
             cell.ok_or_else(|| format!("it has no column {column}"))
         };
+
         let is_csv = matches!(self.layout, Layout::Csv { .. });
         let (key, value) = match is_csv {
             true => (cell(&self.shape.key)?, self.shape.value.as_ref().map_or(Ok(record.text.into()), cell)?),
             false => self.shape.row(record.text)?,
         };
+
         let mut parts = match &self.more_keys[..] {
             [] => return Ok((key, value)),
             more if is_csv => more.iter().map(cell).collect::<Result<_, _>>()?,
@@ -243,7 +252,7 @@ impl Form {
         Ok((parts.join(&self.key_separator[..]).into(), value))
     }
 
-    /// Whether a column is taken with quotes that a spreadsheet may have put around it.
+    /// Whether a TSV column is being imported with its quotes, which a spreadsheet may have added.
     pub fn keeps_quotes(&self, (key, value): &Row<'_>) -> bool {
         let is_tsv = self.layout == Layout::Lines && self.shape.format == rows::Format::Tsv;
         is_tsv
@@ -251,7 +260,7 @@ impl Form {
             && (key.starts_with(b"\"") || (value.starts_with(b"\"") && self.shape.value.is_some()))
     }
 
-    /// In words.
+    /// A description of the detected layout for the user.
     pub fn told(&self) -> String {
         let format = match (self.layout, self.shape.format) {
             (Layout::Csv { separator: b'\t', .. }, _) => "TSV with quotes".into(),
@@ -279,7 +288,7 @@ fn check((key, value): Row<'_>) -> Result<Row<'_>, String> {
     Err(error.to_string())
 }
 
-/// The separator that a first line "sep=;" names. Spreadsheets take and write such a line.
+/// Returns the separator declared by a first line such as `sep=;`, a convention that spreadsheets use.
 fn named_separator(text: &[u8]) -> Option<u8> {
     let (separator, rest) = text.strip_prefix(b"sep=")?.split_first()?;
     let mut rest = rest.iter().take_while(|byte| **byte != b'\n');
@@ -287,7 +296,7 @@ fn named_separator(text: &[u8]) -> Option<u8> {
         .then_some(*separator)
 }
 
-/// Whether `floe export` writes such rows.
+/// Whether the sample looks like the output of `floe export`.
 fn is_exported(format: Format, sample: &[Sample]) -> bool {
     let Some(first) = sample.first() else { return false };
     match format {
@@ -301,14 +310,14 @@ fn is_exported(format: Format, sample: &[Sample]) -> bool {
     }
 }
 
-/// Finds the record that names the columns of a table, if there is one, and these columns' numbers.
+/// Finds a table's header, if it has one. Returns the columns as numbers, and the header's index in the sample.
 fn table(
     columns: Columns,
     format: Format,
     asked: Option<bool>,
     sample: &[Sample],
 ) -> Result<(Columns, Option<usize>), String> {
-    // The error names a column that no line has, if there is one.
+    // If any column is given by name, there must be a header. For the error, prefer a name that no line contains.
     let named = columns.all().filter(|column| number(column).is_none());
     if let Some(name) = named.min_by_key(|name| sample.iter().any(|names| names.find(name).is_some())) {
         let found =
@@ -318,6 +327,8 @@ fn table(
             format!("no header names a column \"{name}\": line {} is {}", first.line, short(&first.text))
         });
     }
+
+    // Skip title lines, which fill far fewer columns than the rows do.
     let widest = sample.iter().map(Sample::filled).max().unwrap_or(0);
     let is_title = |row: &Sample| {
         let filled = row.filled();
@@ -343,7 +354,8 @@ fn table(
     Ok((columns, header))
 }
 
-/// Whether the first record names the columns of the others, if that can be told. The first column may have no name.
+/// Guesses whether the first record is a header, by looking for a non-numeric cell above a numeric column. Returns
+/// `None` if that is unclear. The first column's name may be empty.
 fn has_names(sample: &[Sample]) -> Option<bool> {
     let is_number = |cell: &String| {
         cell.contains(|c: char| c.is_ascii_digit())
@@ -358,15 +370,15 @@ fn has_names(sample: &[Sample]) -> Option<bool> {
     match (first.cells.iter().enumerate().any(is_named), first.cells.iter().any(is_number)) {
         (true, false) => Some(true),
         (false, true) => Some(false),
-        // Years above columns, or a row in which a number is missing.
+        // This is ambiguous: it could be a header of years, or a row with a missing number.
         _ => None,
     }
 }
 
-/// The beginning of a text.
+/// The beginning of the input.
 pub struct Head<'a> {
     pub text: &'a [u8],
-    /// Whether that is all of it.
+    /// Whether this is the entire input.
     pub is_whole: bool,
 }
 
@@ -382,10 +394,11 @@ impl Head<'_> {
             }
             _ => false,
         };
-        // Whoever writes names above the columns puts quotes around those that need them.
+        // A program that writes a header usually also quotes the columns that need it.
         let is_named = asked.key.iter().chain(&asked.value).any(|columns| is_named(columns));
         let has_quotes = asked.escaped.is_none() && (is_named || self.is_quoted());
         let tabbed = if has_quotes { Format::Csv } else { Format::Tsv };
+
         let format = match (asked.format, by_ending) {
             (Some(format), _) | (None, Some(format @ (Format::Csv | Format::Ndjson))) => format,
             (None, None) if is_json => Format::Ndjson,
@@ -400,6 +413,7 @@ impl Head<'_> {
                 }
             },
         };
+
         let layout = match format {
             Format::Tsv => Layout::Lines,
             Format::Csv => {
@@ -414,7 +428,7 @@ impl Head<'_> {
         Ok((format, layout))
     }
 
-    /// What stands between the columns of most records, of which there are then as many in each.
+    /// Detects the separator: the byte that splits most of the sampled records into the same number of columns.
     fn separator(&self) -> Option<u8> {
         if let Some(separator) = named_separator(self.text) {
             return Some(separator);
@@ -436,7 +450,7 @@ impl Head<'_> {
         best.2
     }
 
-    /// Whether all columns of the first line are in quotes: then they were written by a program that puts them there.
+    /// Whether every column of the first line is quoted, which indicates that the producer adds quotes.
     fn is_quoted(&self) -> bool {
         let line = self
             .text
@@ -450,7 +464,7 @@ impl Head<'_> {
             && columns.all(|column| column.len() > 1 && column[0] == b'"' && column.ends_with(b"\""))
     }
 
-    /// The first records that aren't blank.
+    /// Returns the first records that are not blank.
     fn sample(&self, layout: Layout, format: Format) -> Vec<Sample> {
         let mut records = Records::new(self.text, layout);
         let mut sample = Vec::new();
@@ -480,7 +494,7 @@ impl Head<'_> {
     }
 }
 
-/// Whether JSON has a row in each line, or rows over several lines, or several in one.
+/// Detects whether JSON has one row per line, or rows that span or share lines.
 fn json_layout(text: &[u8], is_whole: bool) -> Layout {
     let mut lines = text.split(|&byte| byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
     let (first, next) = (lines.next().unwrap_or_default(), lines.next());

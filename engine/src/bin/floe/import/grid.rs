@@ -1,30 +1,32 @@
-//! Whether a record of CSV or TSV fits its table.
+//! Checks that a CSV or TSV record has the shape of its table.
 //!
-//! A stray quote joins rows, and a stray separator shifts columns. A record that is surely malformed is a bad row. One
-//! that is well-formed but looks like such an accident is imported, with a warning.
+//! A stray quote joins rows, and a stray separator shifts columns. A record that is definitely malformed is
+//! rejected as a bad row. One that is well-formed but looks like such an accident is imported with a warning.
 
 use floe::cli::records::{Layout, Record, lines, stray_quote};
 
-/// The columns that a table's rows should have.
+/// The expected number of columns in a table's rows.
 #[derive(Clone, Copy, Debug)]
 pub struct Grid {
     layout: Layout,
-    /// Columns of the header, if there is one.
+    /// The number of columns in the header, if there is one.
     named: Option<usize>,
-    /// Columns of most of the first rows.
+    /// The most common number of columns among the first rows.
     usual: usize,
 }
 
 impl Grid {
-    /// `widths` has the number of columns of each of the first rows.
+    /// `widths` holds the number of columns in each of the first rows.
     pub fn new(layout: Layout, named: Option<usize>, widths: &[usize]) -> Self {
         let count = |width: usize| widths.iter().filter(|other| **other == width).count();
         let usual = widths.iter().copied().max_by_key(|&width| (count(width), Some(width) == named));
         Self { layout, named, usual: usual.or(named).unwrap_or(0) }
     }
 
+    /// Checks a record's quotes and number of columns.
+    ///
     /// # Errors
-    /// Why the record's columns can't be trusted.
+    /// Returns the reason the record's columns cannot be trusted.
     pub fn check(&self, record: &Record<'_>) -> Result<(), String> {
         let Some(fault) = self.quote_fault(record).or_else(|| self.width_fault(record)) else {
             return Ok(());
@@ -56,7 +58,8 @@ impl Grid {
 
     fn width_fault(&self, record: &Record<'_>) -> Option<String> {
         let (named, width) = (self.named?, self.width(record));
-        // Some programs end each row with a separator. In a single row, that is what a shift leaves.
+        // Some programs end every row with a separator, which is harmless. If only this row has one, its columns
+        // have probably been shifted.
         let is_padded = || width <= self.usual && self.is_empty_from(record, named);
         (width > named && !is_padded()).then(|| {
             format!(
@@ -65,7 +68,7 @@ impl Grid {
         })
     }
 
-    /// What is odd about a row that passes [`Grid::check`].
+    /// Returns what is suspicious, if anything, about a row that passes [`Grid::check`].
     pub fn doubt(&self, record: &Record<'_>) -> Option<Doubt> {
         let (width, usual) = (self.width(record), self.usual);
         if width != usual && Some(width) != self.named {
@@ -96,7 +99,7 @@ impl Grid {
     }
 }
 
-/// Why a row may mean something else than it is taken for. Each kind is said once, behind the line's number.
+/// A reason a row may have been misinterpreted. Each kind is reported once, after the line number.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum Doubt {
     #[error("isn't UTF-8, and taken as it is; --encoding windows-1252 or another one converts the text")]

@@ -1,12 +1,13 @@
-//! Rows on their way into a cluster, in batches: a lane per shard, in which one batch is under way while the next one
-//! fills.
+//! Batches the imported rows per shard. Each shard has a *lane*, with at most one batch in flight while the next
+//! one fills.
 //!
-//! What a row costs beside its bytes is thus shared by hundreds of them. And since the rows of a key are of one shard,
-//! they are written in the order in which they came, whatever has to be tried again: a batch is, until it is
-//! acknowledged. That is harmless, as it would write the same again. Within a batch rows are sorted: nodes insert them
-//! faster then.
+//! Batching amortizes the per-write overhead over hundreds of rows. It also preserves the order of rows with the
+//! same key: they use the same lane, and a batch is retried until it is acknowledged before the next one is sent. A
+//! retry is harmless, because it writes the same rows again. Each batch is sorted by key, because nodes insert
+//! sorted rows faster.
 //!
-//! A batch that a split has parted is refused with the boundary. Its lane then becomes two.
+//! If a shard splits, a batch that spans the new boundary is rejected with that boundary, and its lane is split in
+//! two.
 
 use bytes::Bytes;
 use floe::{Call, Client, WriteBatch, WriteError, WriteOutcome};
@@ -16,27 +17,27 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-/// Bytes of a batch that isn't worth waiting for more.
+/// An idle lane sends its batch once it has this many bytes.
 const BATCH_BYTES_MIN: usize = 64 << 10;
-/// Bytes beyond which nothing is added to a batch; more would hold up the shard's other writers.
+/// A batch stops growing at this size, because a larger one would delay the shard's other writers.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 const _: () = assert!(BATCH_BYTES_MAX + floe::VALUE_BYTES_MAX + floe::KEY_BYTES_MAX < floe::BATCH_BYTES_MAX);
-/// What a row takes besides its bytes, on the wire as in memory, roughly.
+/// The approximate overhead of a row, both on the wire and in memory.
 const ROW_BYTES: usize = 64;
-/// A pause before a batch is tried a third time, or again after that.
+/// The delay before each retry of a batch, except for the first retry, which is immediate.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// All lanes of an import.
 pub struct Lanes {
     client: Client,
     patience: Duration,
-    /// In order of their keys; the first one begins with the empty key.
+    /// Sorted by start key. The first lane starts at the empty key.
     lanes: Vec<Lane>,
-    /// Of rows that are not acknowledged.
+    /// The total size of the unacknowledged rows.
     bytes: usize,
-    /// Rows that were acknowledged and not taken yet.
+    /// The numbers of the acknowledged rows that `take_done` has not returned yet.
     done: Vec<u64>,
-    /// Why something was tried again, if that was so.
+    /// The error that caused the most recent retry.
     trouble: Option<String>,
 }
 
@@ -47,18 +48,18 @@ struct Lane {
     state: State,
 }
 
-/// A batch that fills.
+/// A batch that is being filled.
 #[derive(Default)]
 struct Open {
-    /// Keys and values, one after the other: memory of its own for each would cost more than the rest.
+    /// Keys and values, concatenated. Allocating each one separately would dominate the cost.
     text: Vec<u8>,
-    /// Where in `text` a row's key begins, its value begins, and its value ends.
+    /// For each row, the offsets in `text` of the key's start, the value's start and the value's end.
     rows: Vec<(usize, usize, usize)>,
     numbers: Vec<u64>,
     bytes: usize,
 }
 
-/// One that was sent.
+/// A batch that has been closed for sending.
 struct Batch {
     writes: WriteBatch,
     /// As in [`Open`], in the order of `numbers`.
@@ -69,7 +70,7 @@ struct Batch {
 }
 
 impl Open {
-    /// Returns how many bytes it counts for.
+    /// Adds a row, and returns its size including overhead.
     fn add(&mut self, number: u64, key: &[u8], value: &[u8]) -> usize {
         let at = self.text.len();
         self.text.extend_from_slice(key);
@@ -84,7 +85,7 @@ impl Open {
     fn close(self) -> Batch {
         let text = Bytes::from(self.text);
         let mut sorted = self.rows.clone();
-        // Equal keys keep their order.
+        // The sort is stable, so the last row for a key still wins.
         sorted.sort_by_key(|&(key, value, _)| &text[key..value]);
         let mut writes = WriteBatch::new();
         for (key, value, end) in sorted {
@@ -95,7 +96,7 @@ impl Open {
 }
 
 impl Batch {
-    /// The rows below the boundary, and the others.
+    /// Splits the rows into those below the boundary and the rest.
     fn part(self, boundary: &[u8]) -> [Open; 2] {
         let mut halves: [Open; 2] = Default::default();
         for ((key, value, end), number) in self.rows.into_iter().zip(self.numbers) {
@@ -107,7 +108,7 @@ impl Batch {
 }
 
 impl Lane {
-    /// A lane that sends `refused` first.
+    /// Creates a lane that resends the rejected rows in `refused` before those in `open`.
     fn after_split(start: Bytes, refused: Open, open: Open) -> Self {
         let now = Instant::now();
         let state = match refused.rows.is_empty() {
@@ -132,7 +133,7 @@ enum State {
     UnderWay {
         batch: Batch,
         call: Call<WriteOutcome, WriteError>,
-        /// Since when it has failed.
+        /// The time of the batch's first failure, if this is a retry.
         failing: Option<Instant>,
     },
     Failed {
@@ -142,15 +143,15 @@ enum State {
     },
 }
 
-/// A row that can't be written.
+/// The error for a batch that cannot be written.
 pub struct GivenUp {
-    /// The first one of its batch.
+    /// The number of the batch's first row.
     pub row: u64,
     pub reason: String,
 }
 
 impl Lanes {
-    /// Nothing is tried again for longer than `patience`.
+    /// Creates one lane per shard. A batch is retried for at most `patience`.
     pub fn new(client: Client, patience: Duration) -> Self {
         let starts =
             client.shards().into_iter().map(|(_, range)| range.start).filter(|start| !start.is_empty());
@@ -159,22 +160,22 @@ impl Lanes {
         Self { client, patience, lanes, bytes: 0, done: Vec::new(), trouble: None }
     }
 
-    /// Bytes of rows that are not acknowledged.
+    /// The total size of the unacknowledged rows.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Numbers of rows that have been acknowledged since it was asked last.
+    /// Returns the numbers of the rows acknowledged since the last call.
     pub fn take_done(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.done)
     }
 
-    /// Why something was tried again since it was asked last.
+    /// Returns the cause of the most recent retry since the last call, if there was one.
     pub fn take_trouble(&mut self) -> Option<String> {
         self.trouble.take()
     }
 
-    /// Adds a row, within the limits of keys and values. Waits if its lane is full.
+    /// Adds a row, which must be within the size limits for keys and values. Blocks while its lane is full.
     pub fn add(&mut self, row: u64, key: &[u8], value: &[u8]) -> Result<(), GivenUp> {
         let lane_of = |lanes: &[Lane]| lanes.partition_point(|lane| *lane.start <= *key) - 1;
         let mut at = lane_of(&self.lanes);
@@ -191,14 +192,14 @@ impl Lanes {
         Ok(())
     }
 
-    /// Waits until something has come of the oldest row that isn't acknowledged.
+    /// Waits for the outcome of the batch with the oldest unacknowledged row.
     pub fn await_oldest(&mut self) -> Result<(), GivenUp> {
         self.await_lane(|lanes| (0..lanes.len()).min_by_key(|&at| lanes[at].oldest_row()))
     }
 
-    /// Sends all lanes what waits for them. Then waits until something has come of what is under way in one.
+    /// Sends every lane's pending rows, and then waits for the batch of the lane that `choose` selects.
     fn await_lane(&mut self, choose: impl Fn(&[Lane]) -> Option<usize>) -> Result<(), GivenUp> {
-        // From the end, since a lane may become two.
+        // Iterate backward, because a lane may split in two and shift the later indices.
         (0..self.lanes.len()).rev().try_for_each(|at| self.advance(at, 1))?;
         let Some(at) = choose(&self.lanes) else { return Ok(()) };
         let lane = &mut self.lanes[at];
@@ -213,7 +214,8 @@ impl Lanes {
         }
     }
 
-    /// Does without waiting what can be done in a lane, and sends the open batch if it has so many bytes.
+    /// Makes all possible progress in a lane without blocking. If the lane is idle and its open batch has at least
+    /// `bytes_min` bytes, that batch is sent.
     fn advance(&mut self, at: usize, bytes_min: usize) -> Result<(), GivenUp> {
         let lane = &mut self.lanes[at];
         match std::mem::take(&mut lane.state) {
@@ -232,6 +234,7 @@ impl Lanes {
                 lane.state = State::UnderWay { batch, call, failing: Some(since) };
             }
         }
+
         let lane = &mut self.lanes[at];
         if matches!(lane.state, State::Idle) && lane.open.bytes >= bytes_min {
             let batch = std::mem::take(&mut lane.open).close();
@@ -241,7 +244,7 @@ impl Lanes {
         Ok(())
     }
 
-    /// Something came of the batch that was under way in a lane.
+    /// Handles the outcome of a lane's in-flight batch.
     fn settle(
         &mut self,
         at: usize,
@@ -266,6 +269,7 @@ impl Lanes {
             }
             Err(error) => error,
         };
+
         let (now, row) = (Instant::now(), batch.numbers[0]);
         let since = failing.unwrap_or(now);
         let is_hopeless =

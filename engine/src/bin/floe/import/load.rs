@@ -1,8 +1,9 @@
-//! Rows on their way from a file into a cluster, and how far the import is with certainty.
+//! Feeds the input's records to the cluster, and tracks how far the import is guaranteed to have got.
 //!
-//! Rows are batched per shard (`lanes.rs`), in which those of a key keep the order of the file: the last one wins. They
-//! are acknowledged in any order. What counts as done is the longest beginning of the file of which every row was
-//! acknowledged (or is bad, and counted).
+//! Rows are batched per shard (`lanes.rs`). Rows with the same key keep their order, so the last one wins, but
+//! different shards acknowledge their rows in any order. The saved progress (the *mark*) is therefore the longest
+//! prefix of the file in which every row has been acknowledged or counted as bad. For example, if rows 1, 2 and 4
+//! are acknowledged, the mark is after row 2, and a resumed import writes row 4 again.
 
 use super::form::Form;
 use super::grid::Doubt;
@@ -17,48 +18,49 @@ use std::io::BufRead;
 use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
 
-/// How often the note is written.
+/// How often progress is saved.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
-/// Records whose fate isn't known, at the most: bad ones and empty ones pile up behind one that waits.
+/// The maximum number of records after the mark. The byte window does not limit bad and blank records, which can
+/// pile up behind an unacknowledged row.
 const RECORDS_MAX: usize = 1 << 20;
-/// Bad rows that are listed in full.
+/// The maximum number of bad rows that are listed individually.
 const LISTED_MAX: usize = 20;
 
-/// A record that was read, in the order of the file.
+/// A record that has been read but is not yet covered by the mark.
 struct Pending {
-    /// In which it begins.
+    /// The line on which the record starts.
     line: u64,
     end: Place,
     fate: Fate,
 }
 
 enum Fate {
-    /// It is not a row.
+    /// The record is not a row, for example a header or a blank line.
     Nothing,
-    /// It can't be a row: why.
+    /// The record cannot be imported, for the given reason.
     Bad(String),
     Awaited,
     Written,
 }
 
-/// An import that runs.
+/// A running import.
 pub struct Load {
     pub lanes: Lanes,
     pub window_bytes: usize,
     pub mark: Mark,
-    /// The first rows that can't be imported: their lines, and the reasons.
+    /// The line numbers and errors of the first rows that could not be imported.
     pub bad: Vec<(u64, String)>,
     pub repeats: Repeats,
-    /// Key of the row that was read last.
+    /// The key of the most recently read row.
     pub last: Vec<u8>,
     pub bar: ProgressBar,
     pub note: Option<Note>,
-    /// Those after the mark.
+    /// The records after the mark, in file order.
     pending: VecDeque<Pending>,
-    /// How many came before them since the start.
+    /// The number of records that have left `pending` in this run.
     settled: u64,
     saved: Instant,
-    /// Which doubts were said.
+    /// The kinds of warning that have already been printed.
     doubted: Vec<Discriminant<Doubt>>,
 }
 
@@ -80,16 +82,16 @@ impl Load {
         }
     }
 
-    /// Writes all rows that are still to come.
+    /// Writes all remaining rows.
     ///
     /// # Errors
-    /// Why it ended before the last one.
+    /// Returns the reason the import stopped early.
     pub fn all<R: BufRead>(&mut self, records: &mut Records<R>, form: &Form) -> Result<(), String> {
         let read = loop {
             match records.next() {
                 Ok(Some(record)) => self.take(&record, form)?,
                 Ok(None) => break Ok(()),
-                // What comes before that place is imported all the same.
+                // Still finish importing the rows that precede the error.
                 Err(reason) => break Err(reason),
             }
         };
@@ -97,7 +99,7 @@ impl Load {
         read.inspect(|()| self.mark.end = records.place())
     }
 
-    /// A row, a bad one, or none. Waits while too much is under way.
+    /// Processes one record. Blocks while too much data is in flight.
     fn take(&mut self, record: &Record<'_>, form: &Form) -> Result<(), String> {
         if std::str::from_utf8(record.text).is_err() {
             self.doubt(record.line, Doubt::Encoding);
@@ -114,6 +116,7 @@ impl Load {
         if let Some(doubt) = row.as_ref().and(form.grid).and_then(|grid| grid.doubt(record)) {
             self.doubt(record.line, doubt);
         }
+
         self.pending.push_back(Pending { line: record.line, end: record.end, fate });
         if let Some((key, value)) = row {
             self.repeats.add(record.line, &key);
@@ -121,6 +124,7 @@ impl Load {
             self.lanes.add(number, &key, &value).map_err(|given_up| self.given_up(given_up))?;
             self.pending[(number - self.settled) as usize].fate = Fate::Awaited;
         }
+
         self.note_written();
         while self.lanes.bytes() > self.window_bytes || self.pending.len() > RECORDS_MAX {
             self.finish_first()?;
@@ -128,7 +132,8 @@ impl Load {
         Ok(())
     }
 
-    /// Waits for the oldest record's lane, if its fate isn't known; false if there is no record.
+    /// Waits for the oldest pending record's lane, if that record is unacknowledged. Returns false if no record is
+    /// pending.
     fn finish_first(&mut self) -> Result<bool, String> {
         let Some(first) = self.pending.front() else { return Ok(false) };
         if let Fate::Awaited = first.fate {
@@ -138,11 +143,12 @@ impl Load {
         Ok(true)
     }
 
-    /// Moves the mark beyond all records whose fate is known.
+    /// Advances the mark past the leading records whose outcome is known, and saves it periodically.
     fn note_written(&mut self) {
         for number in self.lanes.take_done() {
             self.pending[(number - self.settled) as usize].fate = Fate::Written;
         }
+
         let before = self.settled;
         let is_settled = |record: &mut Pending| !matches!(record.fate, Fate::Awaited);
         while let Some(Pending { line, end, fate }) = self.pending.pop_front_if(is_settled) {
@@ -157,6 +163,7 @@ impl Load {
             self.mark.end = end;
             self.settled += 1;
         }
+
         if self.settled > before && self.saved.elapsed() >= SAVE_EVERY {
             self.saved = Instant::now();
             self.save();
@@ -168,14 +175,14 @@ impl Load {
         }
     }
 
-    /// Writes the note. Without one the import goes on, but can't be gone on with.
+    /// Saves the progress. If that fails, the import continues but cannot be resumed.
     pub fn save(&mut self) {
         let Some(Err(reason)) = self.note.as_ref().map(|note| note.save(&self.mark)) else { return };
         self.note = None;
         self.say(&format!("{reason}: if this import is cut, the next one begins anew"));
     }
 
-    /// Says once that a line may mean something else than it is taken for.
+    /// Warns that a line may have been misinterpreted, once per kind of warning.
     fn doubt(&mut self, line: u64, doubt: Doubt) {
         if !self.doubted.contains(&discriminant(&doubt)) {
             self.doubted.push(discriminant(&doubt));
@@ -183,7 +190,7 @@ impl Load {
         }
     }
 
-    /// Above the bar.
+    /// Prints a line above the progress bar.
     fn say(&self, line: &str) {
         self.bar.suspend(|| eprintln!("{line}"));
     }

@@ -1,7 +1,7 @@
-//! The note of an import's progress: a small file that says how far it is, while it isn't done.
+//! The progress file ("note") of an unfinished import.
 //!
-//! It lies beside the imported file, as FILE.floe-import; where that can't be written, in the user's folder for such
-//! things.
+//! It is stored next to the input as `FILE.floe-import` or, if that directory is not writable, in the user's state
+//! directory.
 
 use floe::MapInfo;
 use floe::cli::records::Place;
@@ -9,38 +9,38 @@ use serde_json::{Value, json};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// How far an import is.
+/// The progress of an import.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
-    /// All rows before it are acknowledged or bad.
+    /// All rows before this position have been acknowledged or rejected as bad.
     pub end: Place,
-    /// Rows that are acknowledged.
+    /// The number of acknowledged rows.
     pub rows: u64,
-    /// Rows that can't be imported.
+    /// The number of rows that could not be imported.
     pub bad: u64,
 }
 
-/// Where an import's progress is written.
+/// The file in which an import's progress is saved.
 pub struct Note {
     path: PathBuf,
-    /// What the import was asked for: another one can't go on from there.
+    /// The import's options. An import with different options cannot resume from this file.
     request: Value,
-    /// The nodes' addresses, which are the same whichever node is asked.
+    /// The sorted addresses of all nodes, which identify the cluster regardless of the endpoint used.
     cluster: Value,
 }
 
-/// What an earlier import has left.
+/// What an earlier import has left behind.
 #[derive(Debug, PartialEq, Eq)]
 pub enum EarlierImport {
     Nothing,
-    /// It was cut there.
+    /// The import was interrupted at this mark.
     Cut(Mark),
-    /// It can't be gone on with: why.
+    /// The import cannot be resumed, for the given reason.
     Useless(&'static str),
 }
 
 impl Note {
-    /// One that can be written; `None` if there is no place for it.
+    /// Finds a writable location for the progress file. Returns `None` if there is none.
     pub fn new(file: &Path, request: Value, map: Option<MapInfo>) -> Option<Self> {
         let mut beside = file.as_os_str().to_owned();
         beside.push(".floe-import");
@@ -58,8 +58,10 @@ impl Note {
         &self.path
     }
 
+    /// Reads the progress of an earlier import.
+    ///
     /// # Errors
-    /// It is of an import with other settings, or can't be read.
+    /// Fails if the file belongs to an import with different options, or cannot be read.
     pub fn load(&self) -> Result<EarlierImport, String> {
         let name = self.path.display();
         let text = match std::fs::read(&self.path) {
@@ -67,6 +69,7 @@ impl Note {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(EarlierImport::Nothing),
             Err(error) => return Err(format!("can't read {name}: {error}")),
         };
+
         let found: Value = serde_json::from_slice(&text).unwrap_or_default();
         let number = |field: &str| found["done"][field].as_u64();
         let mark = (|| {
@@ -85,10 +88,11 @@ impl Note {
         })
     }
 
-    /// The old or the new one is there whatever happens meanwhile.
+    /// Saves the progress. The file is replaced by a rename, so an interrupted process leaves the old or the new
+    /// version.
     ///
     /// # Errors
-    /// It can't be written.
+    /// Fails if the file cannot be written.
     pub fn save(&self, mark: &Mark) -> Result<(), String> {
         let Mark { end: Place { offset, lines, hash }, rows, bad } = mark;
         let text = json!({
@@ -101,8 +105,10 @@ impl Note {
             .map_err(|error| format!("can't write {}: {error}", self.path.display()))
     }
 
+    /// Removes the progress file, if it exists.
+    ///
     /// # Errors
-    /// It can't be removed.
+    /// Fails if the file cannot be removed.
     pub fn remove(&self) -> Result<(), String> {
         match std::fs::remove_file(&self.path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -117,13 +123,14 @@ fn new_path(path: &Path) -> PathBuf {
     path.with_extension("floe-import-new")
 }
 
-/// Tried without touching a note that is there.
+/// Tests whether `path` could be written, without touching an existing progress file.
 fn can_be_written(path: &Path) -> bool {
     let new = new_path(path);
     std::fs::write(&new, "").and_then(|()| std::fs::remove_file(&new)).is_ok()
 }
 
-/// In $XDG_STATE_HOME/floe or ~/.local/state/floe, under the file's name and a checksum of its path.
+/// The fallback path, in `$XDG_STATE_HOME/floe` or `~/.local/state/floe`. The name combines the input's file name
+/// with a hash of its full path.
 fn in_state_folder(file: &Path) -> Option<PathBuf> {
     let folder = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let folder =

@@ -1,16 +1,17 @@
-//! Files that are packed with gzip or zstd.
+//! Decompresses gzip and zstd input.
 //!
-//! Both formats have their checksum behind the data. So damage may show only after rows of it were imported, and the
-//! error for it has a type of its own, [`Damaged`].
+//! Both formats put the checksum after the data, so corruption may be detected only after some of its rows have
+//! been imported. That case has its own error type, [`Damaged`], so that the user can be warned.
 
 use flate2::bufread::GzDecoder;
 use floe::cli::records::Damaged;
 use std::io::{BufRead, Error, ErrorKind, Read};
 
-/// The largest window that `zstd --long` writes: 2 GiB. Only a file that was packed so takes that much memory.
+/// The largest window that `zstd --long` produces, which is 2 GiB. That much memory is used only for a file that
+/// was compressed with such a window.
 const ZSTD_WINDOW_LOG_MAX: u32 = 31;
 
-/// How a file is packed.
+/// A file's compression format.
 #[derive(Clone, Copy)]
 pub enum Packing {
     Gzip,
@@ -18,7 +19,7 @@ pub enum Packing {
 }
 
 impl Packing {
-    /// By the file's first bytes.
+    /// Detects the compression from the file's first bytes.
     pub fn of(mut head: &[u8]) -> Option<Self> {
         if head.starts_with(b"\x1f\x8b") {
             return Some(Self::Gzip);
@@ -27,7 +28,7 @@ impl Packing {
         while let [0x50..=0x5f, 0x2a, 0x4d, 0x18, a, b, c, d, rest @ ..] = head {
             match rest.get(u32::from_le_bytes([*a, *b, *c, *d]) as usize..) {
                 Some(next) if next.len() > 4 => head = next,
-                // The first frame of data lies behind the head: nothing is said against it.
+                // The first data frame is beyond `head`, so assume that it has a checksum and do not warn.
                 _ => return Some(Self::Zstd { has_checksum: true }),
             }
         }
@@ -35,7 +36,7 @@ impl Packing {
         Some(Self::Zstd { has_checksum: descriptor.is_none_or(|flags| flags & 0b100 != 0) })
     }
 
-    /// In words.
+    /// A description for the user.
     pub fn told(self) -> &'static str {
         match self {
             Self::Gzip => "gzip",
@@ -44,7 +45,7 @@ impl Packing {
         }
     }
 
-    /// What is in the file.
+    /// Returns a reader of the decompressed data.
     pub fn unpack(self, packed: Box<dyn BufRead>) -> std::io::Result<impl Read> {
         Ok(Unpacked(match self {
             Self::Gzip => Box::new(GzipMembers(Some(GzDecoder::new(packed)))),
@@ -57,7 +58,7 @@ impl Packing {
     }
 }
 
-/// A decoder whose own errors are [`Damaged`]. Those of the disk stay as they are.
+/// Wraps a decoder so that decoding errors become [`Damaged`]. I/O errors are passed on unchanged.
 struct Unpacked(Box<dyn Read>);
 
 impl Read for Unpacked {
@@ -69,7 +70,8 @@ impl Read for Unpacked {
     }
 }
 
-/// All members of a gzip file; `None` after the last one. Tapes and `dd` fill a file's last block with zeros.
+/// Reads all members of a gzip file, and holds `None` after the last one. It skips the zero padding that tapes and
+/// `dd` add to a file's last block.
 struct GzipMembers(Option<GzDecoder<Box<dyn BufRead>>>);
 
 impl Read for GzipMembers {
@@ -86,7 +88,7 @@ impl Read for GzipMembers {
     }
 }
 
-/// Tells whether something follows the zeros.
+/// Skips zero bytes, and returns whether any data follows them.
 fn skip_zeros(reader: &mut impl BufRead) -> std::io::Result<bool> {
     loop {
         let bytes = reader.fill_buf()?;

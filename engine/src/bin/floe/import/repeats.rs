@@ -1,27 +1,28 @@
-//! [`Repeats`]: counts the rows whose key an earlier row of the file had, in bounded memory.
+//! [`Repeats`] counts the rows that have the same key as an earlier row, using bounded memory.
 //!
-//! It keeps a 64-bit hash of each key. Whenever they become too many, it goes on with half of them: those whose hash
-//! ends in one more zero bit. Repeats of these keys are still counted, and their number gives an estimate of all keys.
+//! It stores a 64-bit hash of each key. Whenever the set gets too large, it switches to a sample of half the size,
+//! by keeping only the hashes with one more trailing zero bit. Duplicates of the sampled keys are still counted,
+//! and the sample's size gives an estimate of the number of distinct keys.
 
 use super::form::short;
 use std::collections::HashSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-/// They fit into a table of 36 MiB.
+/// This many hashes fit in a 36 MiB table.
 const HASHES_MAX: usize = if cfg!(test) { 4_000 } else { 3_500_000 };
 
-/// The keys of a file so far.
+/// Tracks the keys seen so far in a file.
 #[derive(Default)]
 pub struct Repeats {
     hashes: HashSet<u64>,
-    /// Only hashes that end in so many zero bits are kept.
+    /// Only hashes with at least this many trailing zero bits are kept.
     zero_bits: u32,
     rows: u64,
     found: u64,
-    /// The line and the key of the first repeat that was found.
+    /// The line and key of the first duplicate found.
     example: Option<(u64, String)>,
     last_key: Vec<u8>,
-    /// While keys are sorted, equal ones are neighbours. So all repeats are found.
+    /// As long as the keys are sorted, equal keys are adjacent, so all duplicates are found despite sampling.
     is_unsorted: bool,
 }
 
@@ -34,7 +35,7 @@ impl Repeats {
         }
         if self.hashes.len() > HASHES_MAX {
             self.zero_bits += 1;
-            // `retain` would leave tombstones, for which the table grows.
+            // `retain` would leave tombstones, which would make the table grow.
             let kept = Vec::from_iter(self.hashes.drain().filter(|it| it.trailing_zeros() >= self.zero_bits));
             self.hashes.extend(kept);
         }
@@ -43,7 +44,7 @@ impl Repeats {
         key.clone_into(&mut self.last_key);
     }
 
-    /// What the user should know; `None` = all keys differ.
+    /// A summary for the user, or `None` if all keys are known to be distinct.
     pub fn told(&self) -> Option<String> {
         let Self { rows, found, .. } = self;
         let replaced = self.example.as_ref().map(|(line, key)| {

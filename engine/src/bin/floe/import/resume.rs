@@ -1,7 +1,8 @@
-//! Whether an import may go on where an earlier one was cut.
+//! Checks whether an interrupted import can be resumed.
 //!
-//! It may if the file begins as it did then, to the byte, and if the cluster holds the last row before that place: one
-//! that was begun anew meanwhile has none of them. Otherwise going on would skip rows and say nothing.
+//! It can if the part of the file that was already imported is byte-for-byte unchanged, and if the cluster contains
+//! the last row of that part. The second check catches a cluster that has been recreated in the meantime. Without
+//! these checks, resuming could silently skip rows.
 
 use super::form::Form;
 use super::load::Load;
@@ -10,11 +11,10 @@ use floe::Client;
 use floe::cli::records::Records;
 use std::io::BufRead;
 
-/// Reads up to the place where the earlier import was cut, and sends nothing. Says why if it can't be gone on with
-/// there.
+/// Reads up to `mark` without sending anything. The inner result says why the import cannot be resumed there.
 ///
 /// # Errors
-/// The cluster doesn't answer.
+/// Fails if the cluster does not respond.
 pub fn go_on<R: BufRead>(
     client: &Client,
     records: &mut Records<R>,
@@ -35,9 +35,11 @@ pub fn go_on<R: BufRead>(
             Some(Err(reason)) => load.list_bad(record.line, reason),
         }
     }
+
     if records.place() != mark.end {
         return changed;
     }
+
     if last.is_empty() {
         return Ok(Ok(()));
     }

@@ -1,4 +1,5 @@
-//! What is imported, as text: unpacked, in UTF-8, with line ends that Unix knows; or refused by its name.
+//! Turns the input into plain text: decompressed, converted to UTF-8, and with line feeds as line endings. Known
+//! formats that cannot be imported, such as Parquet or XLSX, are rejected with advice on converting them.
 
 use super::packed::Packing;
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
@@ -8,32 +9,33 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Cursor, Error, ErrorKind, Read};
 use std::path::Path;
 
-/// How much of a text is looked at before it is read.
+/// The number of bytes inspected to detect the format.
 const HEAD_BYTES: u64 = 64 << 10;
 const BUFFER_BYTES: usize = 1 << 20;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// The text of a file or of standard input.
 pub struct Source {
-    /// How it begins.
+    /// The beginning of the text.
     pub head: Vec<u8>,
-    /// Whether that is all of it.
+    /// Whether `head` is the entire text.
     pub is_whole: bool,
-    /// From the beginning.
+    /// A reader of the whole text, including `head`.
     pub text: Box<dyn BufRead>,
-    /// How it had to be read: "gzip", "UTF-16LE".
+    /// The conversions that were applied, such as "gzip" or "UTF-16LE".
     pub told: Vec<&'static str>,
 }
 
-/// Whether it is no file, but what another program sends, once.
+/// Whether the input is a stream, such as a pipe, that can be read only once.
 pub fn is_stream(path: &Path) -> bool {
     path == Path::new("-") || path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
 }
 
-/// Reads the head. `encoding` is that of a text without a byte-order mark; without one bytes are taken as they are.
+/// Opens the input and reads its beginning. `encoding` applies to text without a byte-order mark. If it is `None`,
+/// the bytes are used unchanged, unless they look like UTF-16.
 ///
 /// # Errors
-/// It can't be read, or is no text.
+/// Fails if the input cannot be read or is not text.
 pub fn open(path: &Path, encoding: Option<&'static Encoding>, bar: &ProgressBar) -> Result<Source, String> {
     let name = path.display();
     let raw: Box<dyn Read> = if path == Path::new("-") {
@@ -49,6 +51,7 @@ pub fn open(path: &Path, encoding: Option<&'static Encoding>, bar: &ProgressBar)
         }
         Box::new(file)
     };
+
     let fail = |error: Error| format!("can't read {name}: {error}");
     let mut source = Source::new(bar.wrap_read(raw)).map_err(fail)?;
     source = source.unpacked().map_err(fail)?;
@@ -69,7 +72,7 @@ impl Source {
         let mut head = Vec::new();
         rest.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
         if !head.contains(&b'\n') {
-            // The first row may be long, and one has to be seen.
+            // Detection needs at least one complete row, and the first one may be long.
             rest.by_ref().take(RECORD_BYTES_MAX as u64).read_until(b'\n', &mut head)?;
         }
         let is_whole = rest.fill_buf()?.is_empty();
@@ -77,7 +80,7 @@ impl Source {
         Ok(Self { head, is_whole, text, told: Vec::new() })
     }
 
-    /// The same text, read through something else.
+    /// Replaces the source with `reader`, a conversion of it, and records the conversion's name.
     fn through(self, reader: impl Read + 'static, told: &'static str) -> std::io::Result<Self> {
         let mut source = Self::new(reader)?;
         source.told = [self.told, vec![told]].concat();
@@ -90,7 +93,7 @@ impl Source {
         self.through(packing.unpack(text)?, packing.told())
     }
 
-    /// In UTF-8, or as it is; `None` if it is no text.
+    /// Converts the text to UTF-8 if it has another known encoding. Returns `None` if the input is not text.
     fn decoded(mut self, asked: Option<&'static Encoding>) -> std::io::Result<Option<Self>> {
         let marked = Encoding::for_bom(&self.head).map(|(encoding, _)| encoding);
         if marked == Some(UTF_8) {
@@ -100,7 +103,7 @@ impl Source {
         }
         let guessed = if asked.is_none() { unmarked_utf_16(&self.head) } else { None };
         let Some(encoding) = marked.or(asked).or(guessed).filter(|encoding| *encoding != UTF_8) else {
-            // Text is cut at any byte.
+            // `head` may end in the middle of a character, so accept an incomplete last one.
             let is_utf_8 =
                 std::str::from_utf8(&self.head).map_or_else(|error| error.error_len().is_none(), |_| true);
             return Ok((asked.is_some() || is_utf_8 || !self.head.contains(&0)).then_some(self));
@@ -112,7 +115,8 @@ impl Source {
     }
 
     fn with_line_ends(mut self) -> std::io::Result<Self> {
-        // Spreadsheets that end rows with a carriage return write a line feed for a line end within quotes.
+        // Spreadsheets that end rows with a carriage return still use line feeds inside quoted columns, so look
+        // only at the unquoted parts.
         let unquoted =
             |byte| self.head.split(|byte| *byte == b'"').step_by(2).any(|part| part.contains(&byte));
         let has_returns =
@@ -125,7 +129,7 @@ impl Source {
     }
 }
 
-/// UTF-16 of mostly Latin text: every other byte is NUL.
+/// Detects UTF-16 without a byte-order mark. In mostly Latin text, every other byte is NUL.
 fn unmarked_utf_16(head: &[u8]) -> Option<&'static Encoding> {
     let nuls = |from: usize| head.iter().skip(from).step_by(2).filter(|byte| **byte == 0).count();
     match (nuls(0), nuls(1)) {
@@ -135,7 +139,8 @@ fn unmarked_utf_16(head: &[u8]) -> Option<&'static Encoding> {
     }
 }
 
-/// What a file is that has no rows to import, and what to do. A row may begin with the same letters as such a file.
+/// Recognizes a file type that cannot be imported, and returns a description with advice. A magic number alone is
+/// not enough, because a row may start with the same letters.
 fn foreign(head: &[u8]) -> Option<&'static str> {
     foreign_binary(head).or_else(|| foreign_text(head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head)))
 }
@@ -143,7 +148,7 @@ fn foreign(head: &[u8]) -> Option<&'static str> {
 fn foreign_binary(head: &[u8]) -> Option<&'static str> {
     const SPREADSHEET: &str =
         "no text, but a ZIP archive, as XLSX and ODS files are: save the sheet as CSV, or unpack it";
-    /// Each of these formats has a control character within so many bytes, unless its mark is no text itself.
+    /// Each of these formats has a control character within this many bytes, unless its magic number is not ASCII.
     const START_BYTES: usize = 32;
     let kinds: [(&[u8], &str); 14] = [
         (b"PK\x03\x04", SPREADSHEET),
@@ -161,6 +166,7 @@ fn foreign_binary(head: &[u8]) -> Option<&'static str> {
         (b"\xff\xfe\0\0", "text in UTF-32: save it as UTF-8"),
         (b"\0\0\xfe\xff", "text in UTF-32: save it as UTF-8"),
     ];
+
     if matches!(head.get(257..265), Some([b'u', b's', b't', b'a', b'r', 0, ..] | b"ustar  \0")) {
         return Some("a tar archive: unpack it first");
     }
@@ -180,7 +186,7 @@ fn foreign_text(head: &[u8]) -> Option<&'static str> {
         (b"<?xml", MARKUP),
         (b"<!DOCTYPE", MARKUP),
     ];
-    // As `floe export` writes TSV. The head may end within a line.
+    // Accept anything that looks like a TSV file from `floe export`. Ignore an incomplete last line.
     let mut lines =
         head.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n")).peekable();
     if lines.peek().is_some() && lines.all(|line| line.iter().filter(|byte| **byte == b'\t').count() == 1) {
@@ -191,12 +197,12 @@ fn foreign_text(head: &[u8]) -> Option<&'static str> {
     found.map(|(_, kind)| kind).or(is_html.then_some(MARKUP))
 }
 
-/// Text in UTF-8 that was in another encoding.
+/// A reader that converts text from another encoding to UTF-8.
 struct Decoded<R> {
     text: R,
     decoder: Decoder,
     out: Vec<u8>,
-    /// What of `out` was read.
+    /// The number of bytes of `out` that have been consumed.
     at: usize,
     is_done: bool,
 }
@@ -206,7 +212,7 @@ impl<R: BufRead> Read for Decoded<R> {
         while self.at == self.out.len() && !self.is_done {
             let bytes = self.text.fill_buf()?;
             let is_last = bytes.is_empty();
-            // What is left over from before may come out, too.
+            // Leave extra room for output from bytes that the decoder buffered in the previous call.
             self.out.resize(3 * bytes.len() + 16, 0);
             let (result, read, written) =
                 self.decoder.decode_to_utf8_without_replacement(bytes, &mut self.out, is_last);
@@ -226,7 +232,7 @@ impl<R: BufRead> Read for Decoded<R> {
     }
 }
 
-/// Text whose lines ended with a carriage return alone.
+/// A reader that converts carriage returns to line feeds.
 struct ReturnsToNewlines<R>(R);
 
 impl<R: Read> Read for ReturnsToNewlines<R> {

@@ -1,4 +1,4 @@
-//! `floe local --tls`: the CA of a local cluster, in DIR/certs.
+//! The certificates for `floe local --tls`, which are kept with their CA in `DIR/certs`.
 
 use crate::cert::{CA_DAYS, DAYS, HOSTS};
 use floe::cli::authority::{Authority, DAY_S};
@@ -6,17 +6,17 @@ use floe::tls::Holder;
 use floe::{NodeId, Tls};
 use std::path::Path;
 
-/// The files of a node.
+/// The TLS files of a node.
 pub(super) fn of_node(dir: &Path, node: u16) -> Result<Tls, String> {
     files_of(dir, &Holder::Node(NodeId(node.into())))
 }
 
-/// The files of the client that the greeting names.
+/// The TLS files of the admin client that the greeting mentions.
 pub(super) fn of_admin(dir: &Path) -> Result<Tls, String> {
     files_of(dir, &Holder::Client { name: "admin".into(), role: Some("admin".into()) })
 }
 
-/// Makes what is missing. Files that exist are used as they are.
+/// Returns a holder's TLS files, first creating the CA and the certificate if they do not exist.
 fn files_of(dir: &Path, holder: &Holder) -> Result<Tls, String> {
     let dir = dir.join("certs");
     let files = Authority::files_in(&dir, holder);

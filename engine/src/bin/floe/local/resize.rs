@@ -1,4 +1,4 @@
-//! `floe local --add` and `--drain`: changes a local cluster that runs in another terminal.
+//! `floe local --add` and `--drain` resize a local cluster that is running in another terminal.
 
 use super::{Files, addresses, admin_of, certs, check_ports, file_of, files_in, write};
 use crate::Failure;
@@ -19,7 +19,7 @@ fn connect(dir: &Path, files: &Files) -> Result<Client, String> {
         .map_err(|error| format!("{error}; {advice}"))
 }
 
-/// Writes the settings of one more node, and returns them as the only ones to start.
+/// Writes the configuration of a new node, and returns it as the only node to start.
 pub(super) fn add(dir: &Path) -> Result<Files, Failure> {
     let files = files_in(dir);
     let (client, others) = (connect(dir, &files)?, addresses(&files)?);
@@ -31,6 +31,7 @@ pub(super) fn add(dir: &Path) -> Result<Files, Failure> {
         first_port.and_then(|port| port.checked_add(number - 1)).ok_or("node 1 has no port to count from")?;
     let listen = format!("127.0.0.1:{port}");
     check_ports(std::slice::from_ref(&listen))?;
+
     let mut policy = client.cluster().wait()?.policy;
     if std::mem::replace(&mut policy.balance, Balance::Full) != Balance::Full {
         client.set_policy(policy).wait()?;
@@ -38,11 +39,13 @@ pub(super) fn add(dir: &Path) -> Result<Files, Failure> {
             "the cluster's balance is full from now on, so that the new node gets its part\n",
         );
     }
+
     if settings.config.members.len() == 1 {
-        // A node that founded alone starts like those that have joined it.
+        // Once others have joined, a node that bootstrapped the cluster alone must be configured to join as well.
         settings.config.join_at(&[&listen]);
         write(&file_of(dir, 1), &config_file::explain_settings(&settings))?;
     }
+
     if settings.tls().is_some() {
         settings = settings.with_tls(certs::of_node(dir, number)?);
     }
@@ -52,7 +55,7 @@ pub(super) fn add(dir: &Path) -> Result<Files, Failure> {
     Ok([(number, file_of(dir, number))].into())
 }
 
-/// Drains a node, and notes that it isn't to be started again.
+/// Drains a node, and leaves a marker file so that it is not started again.
 pub(super) fn drain(dir: &Path, node: u64) -> Result<(), Failure> {
     let files = files_in(dir);
     let client = connect(dir, &files)?;

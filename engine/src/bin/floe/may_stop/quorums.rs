@@ -1,8 +1,8 @@
-//! [`Quorums`]: which voters each shard can count on at this moment.
+//! [`Quorums`] determines which voters each shard can currently count on.
 //!
-//! The nodes themselves are asked, since the meta shard takes seconds to miss one and knows nothing of lags. They are
-//! asked twice. Under load every follower lags a little, so one has *caught up* if it has applied by the second time
-//! what was committed at the first.
+//! It queries the nodes directly, because the meta shard takes seconds to notice a missing node and does not know
+//! about replication lag. Each node is queried twice. Under load every follower lags a little, so a follower counts
+//! as *caught up* if, by the second query, it has applied everything that was committed at the first.
 
 use crate::status::overview::listed;
 use floe::remote::Connector;
@@ -11,39 +11,40 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::Duration;
 
-/// A node that takes longer to answer doesn't count.
+/// A node that takes longer than this to respond counts as down.
 pub const ASK_LIMIT: Duration = Duration::from_secs(3);
-/// The pause between the two questions.
+/// The delay between the two rounds of queries.
 const CATCH_UP: Duration = Duration::from_millis(300);
 
-/// What the nodes have answered, by their numbers.
+/// The nodes' responses, by node id.
 type Answers = BTreeMap<u64, NodeStatus>;
 
-/// The voters of all shards.
+/// The state of the voters of all shards.
 pub struct Quorums {
     shards: Vec<Quorum>,
-    /// What the meta shard says.
+    /// The cluster status reported by the meta shard.
     cluster: Result<ClusterStatus, String>,
 }
 
 struct Quorum {
     shard: u64,
-    /// Each voter's node, and why it doesn't count.
+    /// Each voter's node id, and the reason it cannot be counted on, if there is one.
     voters: Vec<(u64, Option<String>)>,
-    /// Why the shard can spare none of them.
+    /// The reason the shard cannot spare any voter, if there is one.
     obstacle: Option<&'static str>,
 }
 
 impl Quorums {
-    /// Asks all nodes of the map. O(replicas of the cluster).
+    /// Queries all nodes in the map. The cost is linear in the cluster's number of replicas.
     pub fn survey(connector: &Connector, map: &MapInfo, limit: Duration) -> Result<Self, String> {
         let mut addresses = BTreeMap::from_iter(map.nodes.iter().copied().zip(&map.addresses));
         let before = ask_all(connector, &addresses, limit);
         addresses.retain(|node, _| before.contains_key(node));
-        // The node that leads most is the least likely to be cut off.
+        // Ask the node with the most leaders, because it is the least likely to be partitioned.
         let leads = |node: &u64| before[node].shards.iter().filter(|it| it.is_leader).count();
         let (_, asked) = addresses.iter().max_by_key(|(node, _)| leads(node)).ok_or("no node answers")?;
         let cluster = connector.ask_cluster(asked, limit).map_err(|error| error.to_string());
+
         thread::sleep(CATCH_UP);
         let listed: Result<Vec<_>, _> = map.shards.iter().map(|bytes| Descriptor::decode(bytes)).collect();
         let now = ask_all(connector, &addresses, limit);
@@ -52,12 +53,12 @@ impl Quorums {
         Ok(Self { shards, cluster })
     }
 
-    /// Says why some shard of these nodes would have no majority without them.
+    /// Fails with an explanation if a shard would lose its quorum without these nodes.
     pub fn check_without(&self, nodes: &[u64]) -> Result<(), String> {
         self.check("would lack a majority", |quorum| quorum.needs(nodes))
     }
 
-    /// Says why some voter doesn't count, or is yet to be added.
+    /// Fails with an explanation if any voter cannot be counted on or has yet to be added.
     pub fn check_whole(&self) -> Result<(), String> {
         self.check("can't count on all voters", |quorum| quorum.faults().next().is_some())?;
         match &self.cluster {
@@ -95,7 +96,7 @@ impl Quorum {
     }
 }
 
-/// Asks the nodes all at once. Those that don't answer are left out.
+/// Queries the nodes in parallel, omitting those that do not respond.
 fn ask_all(connector: &Connector, addresses: &BTreeMap<u64, &String>, limit: Duration) -> Answers {
     thread::scope(|scope| {
         let asked = Vec::from_iter(addresses.iter().filter_map(|(&node, address)| {
@@ -106,14 +107,15 @@ fn ask_all(connector: &Connector, addresses: &BTreeMap<u64, &String>, limit: Dur
     })
 }
 
-/// Each shard's leader of the latest term.
+/// The leader of each shard. If several replicas claim to lead, the one with the highest term is chosen.
 fn leaders(answers: &Answers) -> BTreeMap<u64, &ReplicaStatus> {
     let mut all = Vec::from_iter(answers.values().flat_map(|it| &it.shards).filter(|it| it.is_leader));
     all.sort_by_key(|leader| leader.term);
     all.into_iter().map(|leader| (leader.shard, leader)).collect()
 }
 
-/// A map may be out of date, so the leaders name the voters. It only adds the shards without a leader.
+/// Builds each shard's quorum from its leader's list of voters, because the map may be stale. The map is used only
+/// for shards that have no leader or are changing their voters.
 fn quorums(listed: &[Descriptor], before: &Answers, now: &Answers) -> Vec<Quorum> {
     let (earlier, leaders) = (leaders(before), leaders(now));
     let led = leaders.iter().map(|(&shard, leader)| {
@@ -139,7 +141,7 @@ fn quorums(listed: &[Descriptor], before: &Answers, now: &Answers) -> Vec<Quorum
     led.chain(in_flux).collect()
 }
 
-/// Why a voter doesn't count, if it should have applied `commit`.
+/// The reason a voter cannot be counted on, if there is one. It must have applied the log up to `commit`.
 fn fault(node: u64, shard: u64, commit: u64, now: &Answers) -> Option<String> {
     let Some(NodeStatus { shards, .. }) = now.get(&node) else { return Some(absence(node)) };
     let why = match shards.binary_search_by_key(&shard, |it| it.shard).map(|at| &shards[at]) {
@@ -156,7 +158,8 @@ fn absence(node: u64) -> String {
     format!("node {node} doesn't answer: start it, or run `floe drain {node}` if it is lost")
 }
 
-/// A node's status leaves the meta shard out, so a voter counts if its node answers and reports.
+/// A node's status omits the meta shard, so a meta voter counts if its node responds and is reporting to the
+/// placement driver.
 fn meta_quorum(cluster: &ClusterStatus, now: &Answers) -> Quorum {
     let fault = |node| match cluster.node(node).map(|it| it.state) {
         _ if !now.contains_key(&node) => Some(absence(node)),
@@ -171,7 +174,7 @@ fn meta_quorum(cluster: &ClusterStatus, now: &Answers) -> Quorum {
 mod tests {
     use super::*;
 
-    /// Node 1 leads the only shard, and all have applied `commit`.
+    /// Node 1 leads the only shard, and all replicas have applied `commit`.
     fn level(nodes: u64, commit: u64) -> Answers {
         let voters = Vec::from_iter(1..=nodes);
         let replica =
@@ -180,7 +183,7 @@ mod tests {
         (1..=nodes).map(|node| (node, NodeStatus { shards: shards(node), ..Default::default() })).collect()
     }
 
-    /// The nodes that may stop, each alone, after `harm` has come to one. The last node has no replica.
+    /// The nodes that may each stop on their own after `harm` is applied to one node. The last node has no replica.
     fn spare(nodes: u64, harmed: u64, harm: fn(&mut ReplicaStatus)) -> Vec<u64> {
         let listed = floe_shard::pre_split(&Vec::from_iter((1..=nodes).map(NodeId)), 1, nodes as usize);
         let mut now = level(nodes, 20);

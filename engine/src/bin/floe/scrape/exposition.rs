@@ -1,22 +1,22 @@
-//! What `/metrics` says: the text format of Prometheus, version 0.0.4.
+//! Renders `/metrics` in the Prometheus text format, version 0.0.4.
 //!
-//! Names follow the conventions of Prometheus, so that `promtool check metrics` finds no fault. Older names from the
-//! first release don't, and are served as well: counters without `_total`, which Prometheus takes as untyped, and
-//! summaries, whose quantiles cover the whole life of the process.
+//! Names follow the Prometheus conventions, so that `promtool check metrics` passes. The first release's names did
+//! not, and they are still served for compatibility. They are counters without `_total`, which are exposed as
+//! untyped, and summaries, whose quantiles cover the whole lifetime of the process.
 
 use floe::metrics::{TURN_BOUNDS_NS, TurnsCounted};
 use floe::{ClusterStatus, Engine, Metrics, NodeId, NodeState, TlsStatus};
 use hdrhistogram::Histogram;
 use std::fmt::{Display, Write as _};
 
-/// Upper bounds of the buckets in which latencies are served, in microseconds. One more bucket holds longer ones. The
-/// counts are as exact as the recorded latencies: to half a microsecond, or 1 %.
+/// The upper bounds of the latency buckets, in microseconds. A final bucket holds longer latencies. The counts are
+/// as precise as the recorded latencies, that is, to half a microsecond or 1 %.
 const LATENCY_BOUNDS_US: [u64; 19] = [
     10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000,
     1_000_000, 2_000_000, 5_000_000, 10_000_000,
 ];
 
-/// The text of `/metrics`.
+/// Renders the body of `/metrics`.
 pub fn metrics(node: NodeId, engine: &Engine) -> String {
     let (counted, leaders) = (engine.metrics(), engine.leaders());
     let mut out = String::new();
@@ -30,11 +30,13 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
             single(&mut out, name, &format!("Older name of floe_{name}_total."), "untyped", value);
         }
     }
+
     let led = leaders.values().filter(|leader| **leader == Some(node)).count();
     gauge(&mut out, "shards_led", "Shards that this node leads.", led);
     let without = leaders.values().filter(|leader| leader.is_none()).count();
     let about = "Shards with a replica on this node that have no known leader.";
     gauge(&mut out, "shards_without_leader", about, without);
+
     for (name, old_name, about, latencies) in [
         (
             "request_duration_seconds",
@@ -59,6 +61,7 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
         let about = format!("Quantiles of floe_{name} since the node's start.");
         latency_since_start(&mut out, old_name, &about, latencies);
     }
+
     turns(&mut out, &counted.turn_lengths);
     damage(&mut out, engine);
     let heard = engine.cluster();
@@ -95,7 +98,7 @@ fn tls(out: &mut String, status: &TlsStatus) {
     gauge(out, "tls_plain_clients", "Clients that are connected without TLS.", status.plain_clients);
 }
 
-/// Writes the figures of the whole cluster. Every node serves the same ones.
+/// Writes the cluster-wide metrics. Every node serves the same values.
 fn cluster(out: &mut String, cluster: &ClusterStatus) {
     describe(out, "cluster_nodes", "Nodes of the cluster, by state.", "gauge");
     for &state in NodeState::ALL {
@@ -115,7 +118,7 @@ fn cluster(out: &mut String, cluster: &ClusterStatus) {
 
 fn single(out: &mut String, name: &str, about: &str, kind: &str, value: impl Display) {
     describe(out, name, about, kind);
-    // Writing to a String can't fail.
+    // Writing to a `String` cannot fail.
     let _ = writeln!(out, "floe_{name} {value}");
 }
 
@@ -127,7 +130,7 @@ fn describe(out: &mut String, name: &str, about: &str, kind: &str) {
     let _ = writeln!(out, "# HELP floe_{name} {about}\n# TYPE floe_{name} {kind}");
 }
 
-/// Writes a histogram. Prometheus computes quantiles from it for any span of time and across nodes.
+/// Writes a histogram, from which Prometheus can compute quantiles over any time range and across nodes.
 fn latency(out: &mut String, name: &str, about: &str, latencies: &Histogram<u64>) {
     describe(out, name, about, "histogram");
     for bound in LATENCY_BOUNDS_US {
@@ -147,8 +150,8 @@ fn latency_since_start(out: &mut String, name: &str, about: &str, latencies: &Hi
     sum_and_count(out, name, latencies);
 }
 
-/// Writes the sum and the count. The sum is added up in whole nanoseconds: a rounded one could fall, and Prometheus
-/// takes that for a restart of the node.
+/// Writes the sum and the count. The sum is accumulated in whole nanoseconds, because rounding errors could make it
+/// decrease, which Prometheus would interpret as a restart.
 fn sum_and_count(out: &mut String, name: &str, latencies: &Histogram<u64>) {
     let bins = latencies.iter_recorded().map(|bin| {
         u128::from(latencies.median_equivalent(bin.value_iterated_to())) * u128::from(bin.count_at_value())
@@ -157,8 +160,8 @@ fn sum_and_count(out: &mut String, name: &str, latencies: &Histogram<u64>) {
     let _ = writeln!(out, "floe_{name}_sum {sum}\nfloe_{name}_count {count}");
 }
 
-/// Writes the lengths of turns as a histogram, which shows the longest ones for any time and core. They matter because
-/// a core hears nobody during a turn.
+/// Writes a histogram of the duration of event loop iterations (turns) for each core. Long turns matter because a
+/// core receives no messages during a turn.
 fn turns(out: &mut String, cores: &[TurnsCounted]) {
     let name = "core_turn_seconds";
     describe(out, name, "Time that a core was busy before it looked for new input.", "histogram");

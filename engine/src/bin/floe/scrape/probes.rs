@@ -1,4 +1,4 @@
-//! `/may-stop` and `/ready`: the pages for which a node asks all others.
+//! `/may-stop` and `/ready`, the endpoints for which a node has to query all other nodes.
 
 use crate::may_stop::quorums::{ASK_LIMIT, Quorums};
 use crate::may_stop::verdict;
@@ -11,16 +11,17 @@ use std::time::Instant;
 
 type Survey = Result<Arc<Quorums>, String>;
 
-/// What a node keeps between two requests for these pages.
+/// The state that these endpoints keep between requests.
 #[derive(Default)]
 pub struct Probes {
-    /// The last survey, and when it began. Locked while one is under way.
+    /// The last survey and its start time. The lock is held while a survey is in progress.
     last: Mutex<Option<(Instant, Survey)>>,
-    /// All voters have counted at some time since the node's start.
+    /// Whether all voters have been healthy at some point since the node started.
     was_whole: AtomicBool,
 }
 
-/// What a survey needs of the engine, which is not to be held for so long.
+/// The parts of the engine that a survey needs. They are copied so that a slow survey does not hold the engine and
+/// delay shutdown.
 pub struct Asker {
     node: NodeId,
     connector: Connector,
@@ -44,8 +45,8 @@ impl Probes {
         verdict(&*self.survey(asker)?, &[asker.node.0])
     }
 
-    /// A rolling update stops the next node when this one is ready, so that waits for all voters. Afterwards the node
-    /// stays ready: otherwise all would turn unready whenever one stops.
+    /// A rolling update stops the next node once this one is ready, so the node first becomes ready when all voters
+    /// are healthy. It then stays ready, because otherwise every node would become unready whenever one stops.
     pub fn ready(&self, asker: &Asker) -> Result<String, String> {
         if !self.was_whole.load(Ordering::Relaxed) {
             self.survey(asker)?.check_whole()?;
@@ -54,7 +55,8 @@ impl Probes {
         Ok("ready".into())
     }
 
-    /// A survey that began after this call. Callers share it, so that many requests cost the peers no more than one.
+    /// Returns a survey that started after this call. Concurrent callers share it, so that many requests cost the
+    /// peers no more than one.
     fn survey(&self, asker: &Asker) -> Survey {
         let asked_at = Instant::now();
         let mut last = self.last.lock();

@@ -1,4 +1,4 @@
-//! What `floe status` says of the checkpoints that a node holds for a backup.
+//! The section of `floe status` about the checkpoints that a node holds for a backup.
 
 use super::uptime;
 use floe::HeldCheckpoints;

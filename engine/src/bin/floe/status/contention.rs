@@ -1,4 +1,4 @@
-//! What `floe status` says of the keys at which transactions wait in line.
+//! The section of `floe status` about contended keys, for which transactions have to queue.
 
 use floe::ContendedKey;
 use floe_core::key_text::escape;

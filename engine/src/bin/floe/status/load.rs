@@ -1,4 +1,4 @@
-//! What `floe status` says of load: busy cores, hot shards, slow nodes and slow links.
+//! The section of `floe status` about load: busy cores, hot shards, slow nodes and slow links.
 
 use floe::{KeyRange, NodeFigures};
 use floe_core::key_text::escape;
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 const NAMED_MAX: usize = 5;
 
-/// The figures of the nodes that have told any.
+/// The load metrics of the nodes that reported any.
 pub struct Load<'a> {
     pub nodes: BTreeMap<u64, &'a NodeFigures>,
     pub ranges: &'a BTreeMap<u64, KeyRange>,
@@ -20,7 +20,7 @@ fn ms(ns: u64) -> String {
 }
 
 impl Load<'_> {
-    /// The round trip of each pair of nodes. The lower number comes first.
+    /// The shortest round-trip time measured between each pair of nodes. The lower id comes first in the key.
     fn links(&self) -> BTreeMap<[u64; 2], u64> {
         let mut links = BTreeMap::new();
         for (&node, figures) in &self.nodes {
@@ -32,7 +32,7 @@ impl Load<'_> {
         links
     }
 
-    /// Requests per second, shard, leader and range.
+    /// The busiest shards, each as requests per second, shard id, leader and range.
     fn hot_shards(&self) -> Vec<(u64, u64, u64, &KeyRange)> {
         let mut all = Vec::new();
         for (&node, figures) in &self.nodes {
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
     use floe::CoreLoad;
 
-    /// Three nodes, each with its log's time and its round trip to the next one, in milliseconds.
+    /// Three nodes, each with its WAL write latency and its round-trip time to the next node, in milliseconds.
     fn warnings(times: [(u64, u64); 3]) -> Vec<String> {
         let figures = Vec::from_iter(times.into_iter().zip([2, 3, 1]).map(|((log, trip), next)| {
             let (log_write_ns, round_trips) = (Some(log * 1_000_000), vec![(next, trip * 1_000_000)]);

@@ -1,14 +1,15 @@
-//! What the meta shard says of the cluster, as text and as JSON.
+//! Formats the cluster status reported by the meta shard, as text and as JSON.
 
 use floe::rows::escape;
 use floe::{ClusterError, ClusterStatus, MoveStatus, NodeState, Order, Policy, RangePin, StuckOrder};
 use indicatif::BinaryBytes;
 use serde_json::{Value, json};
 
-/// Stuck orders that get a line of their own.
+/// The maximum number of stuck orders that are listed individually.
 const STUCK_NAMED_MAX: usize = 8;
 
-/// The stuck orders in a reply. Nodes of earlier releases refuse the question, and know of none.
+/// Treats a rejected request for stuck orders as an empty list, because nodes of earlier releases do not support
+/// it.
 pub fn unless_older(reply: Result<Vec<StuckOrder>, ClusterError>) -> Result<Vec<StuckOrder>, ClusterError> {
     if matches!(reply, Err(ClusterError::Refused(_))) { Ok(Vec::new()) } else { reply }
 }

@@ -1,4 +1,4 @@
-//! What `floe status` says of a node's TLS.
+//! The section of `floe status` about a node's TLS.
 
 use floe::TlsStatus;
 use floe::tls::date;
@@ -13,7 +13,7 @@ pub fn text(node: u64, tls: Option<&TlsStatus>) -> String {
     let mut line = format!("node {node}: {mode}; certificate valid until {}", date(tls.expires_at));
     let trust = &tls.trust;
     line.extend(trust.lists.iter().map(|list| format!("; {list}")));
-    // A renewal doesn't help a certificate that ends with its CA.
+    // Renewing does not help if the certificate expires together with its CA.
     let needs_new_ca = tls.expires_soon() && trust.ca_expires_at().is_some_and(|end| end <= tls.expires_at);
     if tls.expires_soon() && !needs_new_ca {
         line += &format!(". RENEW IT: `floe cert node {node} --renew`");

@@ -1,8 +1,8 @@
-//! [`Probe`]: enforces `floe watch --patience`.
+//! [`Probe`] enforces `floe watch --patience`.
 //!
-//! The stream alone can't do that. Its polls wait at an idle shard's leader for up to ten seconds, so it can't tell a
-//! silent shard from an idle one any sooner, and its deadline only starts after that. The probe asks each shard of the
-//! range for its size, which a leader answers immediately.
+//! The watch stream cannot do that by itself. Its long polls wait at an idle shard's leader for up to ten seconds,
+//! so it cannot tell an unresponsive shard from an idle one any sooner, and its timeout starts only after that. The
+//! probe instead asks each shard of the range for its size, which a leader answers immediately.
 
 use floe::{Client, KeyRange, ReadError};
 use std::future::poll_fn;
@@ -12,13 +12,14 @@ use std::task::Poll;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Rounds per patience. A silent shard is therefore reported at most an eighth of the patience late.
+/// The number of probes per `patience`. An unresponsive shard is therefore reported at most an eighth of that time
+/// late.
 const ROUNDS_PER_PATIENCE: u32 = 8;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The pause is at least this many times as long as the last round, which bounds the load on a range of many shards.
 const PAUSE_PER_ROUND: u32 = 10;
 
-/// The error of a shard that has been silent for too long, once there is one.
+/// Holds the error of a shard that has been unresponsive for too long, once there is one.
 pub struct Probe(Arc<OnceLock<ReadError>>);
 
 impl Probe {
@@ -39,7 +40,8 @@ impl Probe {
                         failure.get_or_init(|| error);
                         return command.unpark();
                     }
-                    // A prompt rejection isn't silence. If it concerns the watch too, the stream reports it.
+                    // A prompt rejection means that the shard is responding. If it affects the watch too, the
+                    // stream reports it.
                     Err(_) => {}
                 }
             }
