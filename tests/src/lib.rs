@@ -1,14 +1,21 @@
-//! What the tests of real nodes share. [`fuzz`] has what is fuzzed, for libFuzzer and for a test.
+//! Code shared by the tests that run real nodes. [`fuzz`] holds the fuzz targets, which both libFuzzer and an ordinary
+//! test run.
 
 pub mod fuzz;
 pub mod ports;
 pub mod proxy;
 
-/// The pages with Rust blocks, which compile as doc tests.
+/// The pages that contain Rust blocks. Each block is compiled as a doc test, and runs unless it is marked `no_run`.
 #[cfg(doctest)]
 mod pages {
     #[doc = include_str!("../../README.md")]
     struct Readme;
+
+    #[doc = include_str!("../../docs/src/getting-started.md")]
+    struct GettingStarted;
+
+    #[doc = include_str!("../../docs/src/data-modeling.md")]
+    struct DataModeling;
 
     #[doc = include_str!("../../docs/src/embedding.md")]
     struct Embedding;

@@ -67,6 +67,7 @@ mod stalled_journal;
 mod tls;
 mod transactions;
 mod tuning;
+mod tutorial;
 mod upgrade;
 mod upkeep;
 mod watches;
