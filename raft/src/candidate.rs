@@ -1,7 +1,7 @@
 //! The candidate's side of an election: PreVote, Vote, and counting the replies.
 //!
-//! A pre-candidate counts itself at once; a candidate counts itself only when its vote is durable,
-//! like any other vote.
+//! A pre-candidate counts itself immediately. A candidate counts its own vote only once it is durable, like any
+//! other vote, because after a crash it could otherwise vote again in the same term.
 
 use crate::faults::Faults;
 use crate::message::{Body, Message};
@@ -11,12 +11,12 @@ use crate::types::{Nanos, ReplicaId, Term};
 use crate::writes::Ballot;
 use crate::{if_planted, planted::wrong};
 
-/// Answers to a campaign so far; each voter once.
+/// The responses to a campaign so far, at most one per voter.
 #[derive(Debug, Default)]
 pub(crate) struct Votes(Vec<(ReplicaId, bool)>);
 
 impl Votes {
-    /// Notes an answer. The first one of a voter counts.
+    /// Records a response. Only a voter's first response counts.
     fn record(&mut self, from: ReplicaId, granted: bool) {
         if self.of(from).is_none() {
             self.0.push((from, granted));
@@ -31,9 +31,10 @@ impl Votes {
 impl Raft {
     /// Tells the replica that its disk has stopped responding, or that it responds again.
     ///
-    /// A wedged replica doesn't campaign, and a wedged leader steps down. Such a leader could append but never apply,
-    /// so its callers would wait while another voter could serve them. The replica goes on following, and its acks and
-    /// votes wait for the disk as usual. A sole voter keeps leading, because no other replica can take over.
+    /// A wedged replica does not campaign, and a wedged leader steps down. Such a leader could append but never
+    /// apply, so its callers would wait although another voter could serve them. The replica keeps following, and
+    /// its acknowledgements and votes wait for the disk as usual. A sole voter keeps leading, because no other
+    /// replica can take over.
     pub fn set_wedged(&mut self, now: Nanos, wedged: bool) {
         self.advance_clock(now);
         self.faults.set(Faults::WEDGED, wedged);
@@ -50,7 +51,8 @@ impl Raft {
         voters
     }
 
-    /// Asks about the next term without entering it: no state changes, so nothing has to be durable.
+    /// Requests pre-votes for the next term without entering it. No state changes, so the requests do not wait for
+    /// the disk.
     pub(crate) fn ask_for_pre_votes(&mut self) {
         let (id, last) = (self.id, self.log.last_mark());
         for to in self.other_voters() {
@@ -59,7 +61,7 @@ impl Raft {
         }
     }
 
-    /// Requests votes in the current term; they leave when our own vote is durable.
+    /// Requests votes in the current term. The requests are sent once our own vote is durable.
     pub(crate) fn ask_for_votes(&mut self, transfer: bool) {
         let last = self.log.last_mark();
         for to in self.other_voters() {
@@ -67,28 +69,31 @@ impl Raft {
         }
     }
 
-    /// An answer about the next term, or a refusal in ours.
+    /// Handles the response to a pre-vote. A grant carries the next term, and a rejection carries the current one.
     pub(crate) fn on_pre_vote_reply(&mut self, from: ReplicaId, term: Term, granted: bool) {
         let Role::PreCandidate(votes) = &mut self.role else { return };
         if term != self.term + u64::from(granted) {
             return;
         }
+
         votes.record(from, granted);
         let (id, votes) = (self.id, &*votes);
         let vote = |voter| if voter == id { Some(true) } else { votes.of(voter) };
         match quorum::vote_result_joint(&self.members.current, vote) {
-            // The support has resumed meanwhile.
+            // The support has resumed in the meantime, so the replica is bound again and must not become a
+            // candidate.
             VoteResult::Won if self.is_supporting() => self.rejoin(self.now),
             VoteResult::Won => self.become_candidate(false),
             VoteResult::Lost => self.become_follower(self.term, None),
             VoteResult::Pending => {}
         }
+
         if !granted {
             self.pause_longer();
         }
     }
 
-    /// An answer in our term.
+    /// Handles the response to a vote request in the current term.
     pub(crate) fn on_vote_reply(&mut self, from: ReplicaId, granted: bool) {
         if let Role::Candidate(votes) = &mut self.role {
             votes.record(from, granted);
@@ -96,7 +101,7 @@ impl Raft {
         }
     }
 
-    /// Counts the votes: called on every answer, and when a ballot became durable.
+    /// Counts the votes. It is called after each response, and whenever a write has become durable.
     pub(crate) fn maybe_win(&mut self) {
         let Role::Candidate(votes) = &self.role else { return };
         let own = Ballot { term: self.term, vote: Some(self.id) };
@@ -104,6 +109,7 @@ impl Raft {
         let vote = |voter| if voter == self.id { own_is_durable.then_some(true) } else { votes.of(voter) };
         let mut result = quorum::vote_result_joint(&self.members.current, vote);
         if_planted!(Planted::RemovedVoteCounted => wrong::count_all(self, &votes.0, &mut result));
+
         match result {
             VoteResult::Won if own_is_durable => self.become_leader(),
             VoteResult::Lost => self.become_follower(self.term, None),

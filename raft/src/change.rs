@@ -1,19 +1,20 @@
 //! Membership changes on a leader: which ones it accepts, and what it does when one commits.
 //!
-//! `membership.rs` computes the next configuration, and `membership_log.rs` tracks which one is in force. This file has
-//! the rules that depend on the log and on which replicas are alive:
+//! `membership.rs` computes the next configuration, and `membership_log.rs` tracks which one is in effect. This
+//! file has the rules that depend on the log and on which replicas are alive:
 //!
-//! - a change is in force as soon as it is in the log (paper §6), on the leader as on its followers;
-//! - at most one change is uncommitted at a time (thesis §4.1);
-//! - a leader proposes none before it has committed an entry of its own term: without that rule two
-//!   leaders can each have a change in force that the other doesn't know, and two majorities that share
-//!   nobody (Ongaro's note to raft-dev, 2015);
-//! - a change after which too few voters are known to be alive and caught up is refused, unless forced;
-//! - so is a promotion after which fewer voters are alive and caught up than before, so a voter that is ready is never
-//!   replaced by one that isn't, whatever the layer above orders;
-//! - a committed joint configuration that asks for it is left by the leader itself (thesis §4.3);
-//! - a leader that doesn't vote any more goes on until the change is committed, without counting itself,
-//!   then hands over to the best of the voters, or steps down (paper §6, thesis §4.2.2).
+//! - A change takes effect as soon as it is in the log, on the leader as well as on its followers (paper §6).
+//! - At most one change is uncommitted at a time (thesis §4.1).
+//! - A leader proposes no change before it has committed an entry of its own term. Otherwise two leaders could each
+//!   use a change that the other does not know, with majorities that do not overlap (Ongaro's note to raft-dev,
+//!   2015).
+//! - A change is rejected if too few of the resulting voters are known to be alive and caught up, unless it is
+//!   forced.
+//! - The same goes for a change that replaces a voter that is alive and caught up with one that is not, whatever
+//!   the layer above has ordered.
+//! - With `auto_leave`, the leader leaves a joint configuration automatically once it is committed (thesis §4.3).
+//! - A leader that is no longer a voter keeps leading until the change is committed, without counting itself. It
+//!   then transfers its leadership to the best voter, or steps down (paper §6, thesis §4.2.2).
 
 use crate::error::Refused;
 use crate::leader::{Leader, View};
@@ -26,20 +27,20 @@ use crate::raft::{Raft, Role};
 use crate::types::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId};
 use std::sync::Arc;
 
-/// A voter that is at most so many entries behind the commit index has caught up: what it lacks is
-/// less than what is in flight to a busy follower anyway.
+/// A voter counts as caught up if it is at most this many entries behind the commit index. A busy follower has more
+/// than that in flight anyway.
 const CAUGHT_UP_WITHIN: Index = 1024;
 
 /// One step from a membership to the next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// A change that touches one voter at most: [`Membership::simple`].
+    /// A change that affects at most one voter: see [`Membership::simple`].
     Simple(Change),
     /// Any number of changes at once, through a joint configuration: [`Membership::enter_joint`].
     EnterJoint {
         /// The changes, each for a different replica.
         changes: Vec<Change>,
-        /// The leader leaves the joint configuration by itself once it is committed.
+        /// Whether the leader leaves the joint configuration automatically once it is committed.
         auto_leave: bool,
     },
     /// The end of a joint configuration: [`Membership::leave_joint`].
@@ -47,18 +48,19 @@ pub enum MembershipChange {
 }
 
 impl Raft {
-    /// Proposes a membership change. It is in force as soon as this returns, and becomes irrevocable when
-    /// its entry is committed. `context` travels in the entry, after the membership
-    /// ([`Membership::decode`]); it is empty in the entry with which a leader leaves a joint configuration by
-    /// itself. Linear in the members.
+    /// Proposes a membership change, and returns the mark of its entry. The change takes effect immediately, and
+    /// becomes irrevocable when the entry is committed. Takes time linear in the number of members.
     ///
-    /// With `force` a change is taken even if too few of the resulting voters are known to be alive and
-    /// caught up: the group may then be unable to commit it, or anything else, until they are.
+    /// `context` is stored in the entry after the membership, and [`Membership::decode`] returns it. It is empty in
+    /// the entry with which a leader automatically leaves a joint configuration.
+    ///
+    /// With `force`, the change is accepted even if too few of the resulting voters are known to be alive and
+    /// caught up. The group may then be unable to commit anything until they are.
     ///
     /// # Errors
-    /// Nothing was done. The replica doesn't lead, a transfer is in progress, an earlier change or the leader's first
-    /// entry is uncommitted, or the change is invalid for the current membership. Without `force`, a change is also
-    /// refused if it would lose the quorum, or if the leader can't tell yet.
+    /// Fails without any effect if this replica is not the leader, a transfer is in progress, an earlier change or
+    /// the leader's first entry is uncommitted, or the change is invalid for the current membership. Without
+    /// `force`, it also fails if the change would lose the quorum, or if the leader cannot tell yet.
     pub fn propose_membership(
         &mut self,
         now: Nanos,
@@ -71,12 +73,14 @@ impl Raft {
         let Role::Leader(leader) = &self.role else {
             return Err(Refused::NotLeader { leader: hint });
         };
+
         if self.commit < leader.term_start() && !planted::is(Planted::ChangeBeforeOwnCommit) {
             return Err(Refused::NothingCommittedYet);
         }
         if self.members.since > self.commit && !planted::is(Planted::SecondChangeUncommitted) {
             return Err(Refused::ChangePending { index: self.members.since });
         }
+
         let current = &self.members.current;
         let next = match change {
             MembershipChange::Simple(change) => current.simple(*change),
@@ -84,6 +88,7 @@ impl Raft {
             MembershipChange::LeaveJoint => current.leave_joint(),
         };
         let next = next.map_err(Refused::Change)?;
+
         if !force {
             leader.check_live_quorum(&self.view(), &next)?;
         }
@@ -95,22 +100,25 @@ impl Raft {
         let mark = Mark::new(self.term, self.log.last_index() + 1);
         let data = next.encode(context);
         let entry = Entry { mark, kind: EntryKind::Membership, version: MEMBERSHIP_VERSION, data };
+
         let Role::Leader(leader) = &mut self.role else { panic!("{}: only a leader appends", self.id) };
         leader.admit(&entry, &self.config)?;
         self.append(entry);
         self.with_leader(|leader, view, _| leader.follow_membership(view));
-        // The new quorum may be smaller than the old one.
+
+        // The new quorum may be smaller than the old one, so pending entries and reads may already have reached it.
         self.maybe_commit();
         self.with_leader(|leader, view, outbox| leader.confirm_reads(view, outbox));
         Ok(mark)
     }
 
-    /// Makes this replica the only voter, without asking anybody. Its log goes on with `entry`, whose term must be
-    /// above all that any replica has had. Does nothing if that would cut a committed entry, or while a snapshot is
-    /// installed.
+    /// Makes this replica the only voter, without consulting the others. This is for recovery from a lost majority.
     ///
-    /// That breaks every promise of Raft, unless no majority of the old voters ever meets again. What only others had
-    /// is lost even then.
+    /// `entry` replaces the log from its index on, and its term must be higher than any that a replica of the group
+    /// has had. Does nothing if that would truncate a committed entry, or while a snapshot is being installed.
+    ///
+    /// This breaks all of Raft's guarantees unless no majority of the old voters ever meets again. Even then,
+    /// entries that only other replicas had are lost.
     #[doc(hidden)]
     pub fn force_quorum(&mut self, now: Nanos, entry: Entry, context: &[u8]) {
         let Mark { term, index } = entry.mark;
@@ -120,29 +128,32 @@ impl Raft {
         {
             return;
         }
+
         self.wake(now, now);
         self.become_follower(term, None);
         self.term_at(index).into_iter().for_each(|held| self.cut_conflict(index, held, term));
         self.append(entry);
+
         let (mark, data) = (Mark::new(term, index + 1), Membership::of_voters([self.id]).encode(context));
         self.append(Entry { mark, kind: EntryKind::Membership, version: MEMBERSHIP_VERSION, data });
         self.campaign(now);
     }
 
-    /// Counts the log as committed up to `index`, without asking anybody. It is as unsafe as [`Raft::force_quorum`].
+    /// Treats the log as committed up to `index`, without consulting the others. This is as dangerous as
+    /// [`Raft::force_quorum`].
     #[doc(hidden)]
     pub fn assume_committed(&mut self, now: Nanos, index: Index) {
         self.wake(now, now);
         self.commit_to(index);
     }
 
-    /// Whether the replica's memberships let it ask for votes.
+    /// Whether the replica may ask for votes, because it is a voter in the committed membership or in a later one.
     #[doc(hidden)]
     pub fn may_stand(&self) -> bool {
         self.members.is_voter_from(self.commit, self.id)
     }
 
-    /// Appends to the log; a membership is in force from here on.
+    /// Appends an entry to the log. If it is a membership, that takes effect immediately.
     pub(crate) fn append(&mut self, entry: Entry) {
         self.members.note(&entry);
         self.log.push(entry);
@@ -156,22 +167,25 @@ impl Raft {
         if !is_committed || self.commit < leader.term_start() {
             return;
         }
+
         let current = &self.members.current;
         if current.is_joint() && current.auto_leave {
             let next = current.leave_joint().expect("it is joint");
-            // Refused only while leadership moves: then it is the next leader's to do, or done at a later tick.
+            // This fails only during a leadership transfer. The next leader then leaves the joint configuration, or
+            // this one retries at a later tick.
             let _retried = self.append_membership(&next, b"");
         } else if !current.is_voter(self.id) {
             self.leave_office();
         }
     }
 
-    /// Hands over to the best of the voters, if one is alive; else steps down.
+    /// Transfers leadership to the best voter that is alive and caught up, or steps down if there is none.
     fn leave_office(&mut self) {
         let now = self.now;
         let term = self.term;
         let successor = self.with_leader(|leader, view, _| leader.best_successor(view));
         let abort_at = now.saturating_add(self.config.election_timeout_max_ns);
+
         let Role::Leader(leader) = &mut self.role else { return };
         if leader.is_handing_over() {
             return;
@@ -182,7 +196,7 @@ impl Raft {
         }
     }
 
-    /// The membership that was in force at `index`. A snapshot at that index stores it.
+    /// Returns the membership that was in effect at `index`. A snapshot at that index must store it.
     ///
     /// # Panics
     /// If `index` is below the log's base.
@@ -190,7 +204,7 @@ impl Raft {
         self.members.at(index)
     }
 
-    /// The membership in force, to be shared with replicas that have an equal one.
+    /// Returns the current membership in a form that replicas with an equal membership can share.
     pub fn shared_membership(&self) -> &Arc<Membership> {
         &self.members.current
     }
@@ -204,7 +218,7 @@ impl Raft {
         self.members.share(same);
     }
 
-    /// Whether this replica leads, and `peer` has answered nothing in this term: it may not exist yet.
+    /// Whether this replica leads and `peer` has not responded in this term, in which case it may not exist yet.
     pub fn is_unheard(&self, peer: ReplicaId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         leader.peers.iter().any(|known| known.id == peer && known.matched == 0 && known.answered_at == 0)
@@ -217,7 +231,7 @@ impl Raft {
         leader.peers.iter().any(|known| known.id == peer && is_ready(known, &self.view()))
     }
 
-    /// The entries of the log after `after` that hold memberships, oldest first. Linear in the memberships.
+    /// Returns the membership entries after index `after`, oldest first. Takes time linear in their number.
     pub fn membership_entries(&self, after: Index) -> impl Iterator<Item = &Entry> {
         self.members.indices_after(after).flat_map(|index| self.log.slice(index, index, usize::MAX))
     }
@@ -243,8 +257,11 @@ impl Leader {
         self.needs_flush = true;
     }
 
-    /// The voters of `next` that are alive and have caught up must be a quorum, in both halves. This replica counts as
-    /// such a voter, if it is one. A voter that hasn't answered since the group woke may have died while it was quiet.
+    /// Checks that the voters of `next` that are alive and caught up form a quorum in both halves. This replica
+    /// counts as one of them if it is a voter.
+    ///
+    /// A voter that has not responded since the group woke may have died while the group was quiesced. If the
+    /// quorum depends on such a voter, the result is `VotersUnheard`, and the caller can try again shortly.
     fn check_live_quorum(&self, view: &View<'_>, next: &Membership) -> Result<(), Refused> {
         let is_quorum = |is_ready: &dyn Fn(&Progress) -> bool| {
             let vote = |id| match self.peers.iter().find(|peer| peer.id == id) {
@@ -253,6 +270,7 @@ impl Leader {
             };
             quorum::vote_result_joint(next, vote) == VoteResult::Won
         };
+
         let may_be_ready = |peer: &Progress| is_alive(peer, view) && has_caught_up(peer, view);
         if !is_quorum(&may_be_ready) {
             return Err(Refused::LosesQuorum);
@@ -263,17 +281,20 @@ impl Leader {
         self.check_promotion(view, next)
     }
 
-    /// A voter that is ready may only be replaced by one that is ready, too.
+    /// Checks that no voter that is alive and caught up is replaced by one that is not.
     fn check_promotion(&self, view: &View<'_>, next: &Membership) -> Result<(), Refused> {
         let before = &view.membership.voters;
         let may_be_ready = |peer: &Progress| is_alive(peer, view) && has_caught_up(peer, view);
         let was_ready = |id: &&ReplicaId| {
             **id == view.id || self.peers.iter().any(|peer| peer.id == **id && may_be_ready(peer))
         };
+
         let coming =
             || self.peers.iter().filter(|peer| next.voters.contains(&peer.id) && !before.contains(&peer.id));
         let leaving = before.iter().filter(|id| !next.voters.contains(id)).filter(was_ready).count();
+        // Only replacements count, so a pure addition or a pure removal passes.
         let needed = leaving.min(coming().count());
+
         match () {
             () if coming().filter(|peer| may_be_ready(peer)).count() < needed => {
                 Err(Refused::PromotesTooEarly)
@@ -285,7 +306,7 @@ impl Leader {
         }
     }
 
-    /// The voter that is alive and holds most of the log; of equals, the one with the lowest id.
+    /// Returns the live, caught-up voter with the longest matching log. Ties go to the lowest id.
     fn best_successor(&mut self, view: &View<'_>) -> Option<ReplicaId> {
         let voters = self.peers.iter().filter(|peer| view.membership.is_voter(peer.id));
         let alive = voters.filter(|peer| is_alive(peer, view) && has_caught_up(peer, view));
@@ -297,12 +318,12 @@ fn is_ready(peer: &Progress, view: &View<'_>) -> bool {
     peer.has_answered && is_alive(peer, view) && has_caught_up(peer, view)
 }
 
-/// It was heard within an election timeout.
+/// Whether the follower was heard within the last election timeout.
 fn is_alive(peer: &Progress, view: &View<'_>) -> bool {
     view.now < peer.alive_at().saturating_add(view.config.election_timeout_max_ns)
 }
 
-/// It is fed from the log, and lacks little of what is committed.
+/// Whether the follower is in the Replicate state and close to the commit index.
 fn has_caught_up(peer: &Progress, view: &View<'_>) -> bool {
     peer.feed_state() == FeedState::Replicate && peer.matched + CAUGHT_UP_WITHIN >= view.commit
 }

@@ -1,4 +1,4 @@
-//! The settings of a replica, and the check of their bounds.
+//! The settings of a replica, and their validation.
 
 use crate::types::Nanos;
 use std::fmt;
@@ -16,21 +16,22 @@ pub struct Config {
     /// Longest time between two messages from a leader to a follower. Default 30 ms. Must be below half of the election
     /// timeout's lower bound (`broadcast time << election timeout`, paper §5.6).
     pub heartbeat_interval_ns: Nanos,
-    /// Payload and overhead bytes of one append message; one entry is always admitted. Default 1 MiB.
+    /// Maximum size of one append message, including the overhead of each entry. A single larger entry is still
+    /// sent. Default 1 MiB.
     pub append_bytes_max: usize,
-    /// Append messages in flight to one follower. Default 64.
+    /// Maximum number of append messages in flight to one follower. Default 64.
     pub inflight_messages_max: usize,
-    /// Bytes in flight to one follower; one message is always admitted. Default 8 MiB.
+    /// Maximum bytes in flight to one follower. One message is always allowed. Default 8 MiB.
     pub inflight_bytes_max: usize,
-    /// Bytes of proposals that are not committed yet; one is always admitted. Default 32 MiB.
+    /// Maximum total size of uncommitted proposals. One proposal is always accepted. Default 32 MiB.
     pub uncommitted_bytes_max: usize,
-    /// Bytes of committed entries handed out in one `Ready`; one entry is always admitted. Default 1 MiB.
+    /// Maximum size of the committed entries in one `Ready`. One entry is always included. Default 1 MiB.
     pub apply_bytes_max: usize,
-    /// ReadIndex requests of one follower that may wait at a time, on the follower and on its leader; more
-    /// are refused. Default 1,024.
+    /// Maximum number of pending ReadIndex requests from one follower. Both the follower and its leader reject any
+    /// more. Default 1,024.
     pub peer_reads_max: usize,
-    /// Higher priority tends to campaign earlier: the election timeout is the least of
-    /// `priority + 1` draws between the same two bounds. Default 0: all alike.
+    /// A replica with a higher priority tends to campaign earlier, because its election timeout is the smallest of
+    /// `priority + 1` random draws between the same two bounds. Default 0.
     pub priority: u8,
     /// Whether this replica gives lease promises, and serves reads under a lease while it leads. Default on. Turn it
     /// off where the monotonic clock can stop, as on a machine that is suspended. Reads then take a ReadIndex round.
@@ -38,7 +39,8 @@ pub struct Config {
     /// Largest difference between the rates of two replicas' clocks, in parts per million. A lease is shorter than its
     /// promise by this fraction. 10,000 (1 %) to 500,000; default 10,000.
     pub lease_drift_ppm: u32,
-    /// A further margin that is taken off each lease, for clocks that are coarse or read late. Default 1 ms.
+    /// An additional margin that is subtracted from each lease, for clocks that are coarse or read late. Default 1
+    /// ms.
     pub lease_slack_ns: Nanos,
 }
 
@@ -63,7 +65,7 @@ impl Default for Config {
     }
 }
 
-/// A setting that can't be used, with the bound it breaks.
+/// An invalid setting, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
     /// The field's name.
@@ -81,10 +83,10 @@ impl fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 impl Config {
-    /// Checks every bound.
+    /// Checks that every setting is within its bounds.
     ///
     /// # Errors
-    /// Names the first field that breaks its bound.
+    /// Returns the first field that is out of bounds.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let fail = |field, reason: String| Err(ConfigError { field, reason });
         let time = Duration::from_nanos;
@@ -147,13 +149,13 @@ impl Config {
 mod tests {
     use super::*;
 
-    /// Each bound holds for the default, and is broken by a value that just breaks it.
+    /// The defaults are valid, and a value just beyond each bound is rejected.
     #[test]
     fn what_breaks_a_bound_is_refused_by_the_fields_name() {
         type Break = fn(&mut Config);
         let breaks: [(&str, Break); 12] = [
             ("heartbeat_interval_ns", |config| config.heartbeat_interval_ns = 0),
-            // The time of a broadcast has to be far below that of an election (paper §5.6).
+            // The broadcast time must be far below the election timeout (paper §5.6).
             ("election_timeout_min_ns", |config| {
                 config.election_timeout_min_ns = 2 * config.heartbeat_interval_ns
             }),

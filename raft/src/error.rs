@@ -3,7 +3,7 @@
 use crate::types::{Index, ReplicaId};
 use std::fmt;
 
-/// Why a proposal, a read, a transfer or a membership change was refused. The call had no effect.
+/// Why a proposal, a read, a transfer or a membership change was rejected. The call had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Refused {
@@ -12,14 +12,14 @@ pub enum Refused {
         /// The leader of the current term, if known.
         leader: Option<ReplicaId>,
     },
-    /// Leadership is being handed over; try again at the new leader.
+    /// A leadership transfer is in progress. Retry at the new leader.
     TransferInProgress {
-        /// The replica that is to lead.
+        /// The target of the transfer.
         target: ReplicaId,
     },
-    /// Too many bytes of proposals wait for their commit; try again later.
+    /// Too many bytes of proposals are uncommitted. Retry later.
     TooManyUncommittedBytes,
-    /// Too many reads wait for the leader's answer; try again later.
+    /// Too many reads are waiting for the leader's response. Retry later.
     TooManyReads,
     /// The target of a transfer is not a voter of this group, or is this replica itself.
     NotAVoter,
@@ -28,8 +28,8 @@ pub enum Refused {
         /// Index of its entry.
         index: Index,
     },
-    /// The leader has committed nothing in its term yet, so it can't tell which membership is committed
-    /// (Ongaro's note to raft-dev, 2015); try again in a moment.
+    /// The leader has not committed an entry in its term yet, so it cannot tell which membership is committed
+    /// (Ongaro's note to raft-dev, 2015). Retry shortly.
     NothingCommittedYet,
     /// The change is invalid for the current membership.
     Change(ChangeError),
@@ -75,7 +75,7 @@ pub enum NotHeld {
     },
     /// The range ends after the log does.
     Beyond {
-        /// The last index of the log; the one before its first if it holds none.
+        /// The log's last index, or the index before its first if the log is empty.
         last: Index,
     },
 }
@@ -91,18 +91,18 @@ impl fmt::Display for NotHeld {
 
 impl std::error::Error for NotHeld {}
 
-/// Why a change of a [`crate::Membership`] was refused.
+/// Why a change of a [`crate::Membership`] was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ChangeError {
-    /// A joint configuration is in force: it must be left before anything else changes (paper §6).
+    /// The group is in a joint configuration, which it must leave before any other change (paper §6).
     AlreadyJoint {
         /// The replica of the change, or of the first of several.
         replica: ReplicaId,
     },
     /// There is no joint configuration to leave.
     NotJoint,
-    /// A joint change without changes.
+    /// A joint change has an empty list of changes.
     NoChange,
     /// A joint change names the same replica more than once.
     Repeated {
@@ -126,7 +126,7 @@ pub enum ChangeError {
     },
     /// No voter would be left, so the group could never commit again.
     NoVoters {
-        /// The voter that would be the last to go.
+        /// The last voter that the change would remove.
         replica: ReplicaId,
     },
 }

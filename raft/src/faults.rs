@@ -1,18 +1,19 @@
-//! What the caller has reported to be wrong with a replica's storage.
+//! Storage faults that the caller has reported for a replica. They decide whether it may lead, and whether it
+//! accepts a snapshot that is behind its log.
 
 use crate::raft::{Raft, Role};
 use crate::types::{Index, Nanos};
 
-/// A set of flags. They share a byte, because an idle replica has none to spare.
+/// A set of fault flags, packed into one byte to keep idle replicas small.
 #[derive(Debug, Default)]
 pub(crate) struct Faults(u8);
 
 impl Faults {
     /// The log can't be made durable at the moment: see [`Raft::set_wedged`].
     pub(crate) const WEDGED: u8 = 1;
-    /// The applied state is to be replaced.
+    /// The applied state is corrupt, and is to be replaced by a snapshot.
     const DAMAGED: u8 = 2;
-    /// It must not lead with that state.
+    /// The replica must not lead with its current state.
     pub(crate) const BARRED: u8 = 4;
 
     pub(crate) fn has_any(&self, flags: u8) -> bool {
@@ -25,8 +26,9 @@ impl Faults {
 }
 
 impl Raft {
-    /// Says whether the applied state is damaged. If so, a snapshot may replace it although the log is ahead. Without
-    /// `may_lead` the replica steps down and doesn't campaign, even as the only voter.
+    /// Reports whether the applied state is corrupt. If it is, a snapshot may replace it even though the log is
+    /// ahead of that snapshot. If `may_lead` is false, the replica steps down and does not campaign, even as the
+    /// only voter.
     #[doc(hidden)]
     pub fn set_damaged(&mut self, now: Nanos, damaged: bool, may_lead: bool) {
         self.advance_clock(now);
@@ -38,14 +40,15 @@ impl Raft {
         }
     }
 
-    /// Whether a snapshot is replacing a damaged state, and the log stays. The commit index must go on rising then: the
-    /// leader sees a level follower, and tells it only once.
+    /// Whether a snapshot is replacing a corrupt state while the log is kept. The commit index must keep advancing
+    /// in that case, because the leader sees an up-to-date follower and sends it each commit index only once.
     pub(crate) fn is_repairing_below_log(&self) -> bool {
         self.faults.has_any(Faults::DAMAGED)
             && self.installing.as_ref().is_some_and(|it| it.install.keep_suffix)
     }
 
-    /// Whether a snapshot at `index` is of use here.
+    /// Whether the replica would install a snapshot at `index`. It does if the snapshot is ahead of the commit
+    /// index, or if it can replace a corrupt state without going back behind the applied index.
     #[doc(hidden)]
     pub fn takes_snapshot_at(&self, index: Index) -> bool {
         index > self.commit || self.faults.has_any(Faults::DAMAGED) && index >= self.applied

@@ -1,4 +1,5 @@
-//! What a leader sends to one follower: appends, by the state of its [`Progress`], and heartbeats.
+//! Builds the appends and heartbeats that a leader sends to one follower. What may be sent depends on the state of
+//! the follower's [`Progress`]. `Leader::flush` calls this for each follower.
 
 use crate::follower::can_wait_for_room;
 use crate::leader::View;
@@ -13,19 +14,24 @@ fn stamp_for(peer: &Progress, view: &View<'_>) -> LeaderStamp {
     LeaderStamp { sent_at_ns: view.now, echo: peer.stamps.echo }
 }
 
+/// Sends a heartbeat, which also asks the follower to confirm `read_round` unless that is 0.
 pub(crate) fn send_heartbeat(peer: &mut Progress, read_round: u64, view: &View<'_>, outbox: &mut Outbox) {
+    // A heartbeat has no consistency check, so it may only commit what the follower is known to match.
     let commit = view.tellable.min(peer.matched);
     peer.note_sent(commit, view.tellable, view.now);
     peer.told_commit = peer.told_commit.max(commit);
+
+    // The echo would vouch for the freshness of this lower commit index (rule 3 of `freshness.rs`).
     let mut stamp = stamp_for(peer, view);
     if commit < view.tellable && !planted::is(Planted::StampBesideLess) {
         stamp.echo = 0;
     }
+
     outbox.send(view, peer.id, Body::Heartbeat { commit, read_round, stamp });
 }
 
-/// Sends entries from `peer.next` on, at most `max_bytes` of them (`None` = no entries). Returns the
-/// last index sent and the bytes; `None` if the entry before is no longer in the log.
+/// Sends up to `max_bytes` of entries, starting at `peer.next`, or an empty append if `max_bytes` is `None`.
+/// Returns the last index and the bytes that were sent, or `None` if the preceding entry is no longer in the log.
 fn send_append(
     peer: &mut Progress,
     held_by_all: Index,
@@ -38,12 +44,15 @@ fn send_append(
     let entries_max = if max_bytes.is_some() { view.append_entries_max } else { 0 };
     let to = view.log.last_index().min(prev.index + u64::from(entries_max));
     let slice = view.log.slice(peer.next, to, max_bytes.unwrap_or(0));
+
+    // A follower with a full disk is sent only the entries before the first one that it would reject.
     let is_full = peer.full_until.is_some();
     let can_wait = |entry: &Entry| can_wait_for_room(entry, view.term, view.tellable);
     let first_to_wait = || view.log.slice(peer.next, to, usize::MAX).position(can_wait);
     let room = is_full.then(first_to_wait).flatten().unwrap_or(usize::MAX);
     let entries = view.log.lend(peer.next..peer.next + slice.len().min(room) as u64);
     let sent = (prev.index + entries.len() as u64, entries.iter().map(Entry::size).sum());
+
     peer.note_sent(sent.0, view.tellable, view.now);
     peer.told_commit = view.tellable;
     let stamp = stamp_for(peer, view);
@@ -52,7 +61,8 @@ fn send_append(
     Some(sent)
 }
 
-/// Sends one append, or asks for a snapshot, if nothing is outstanding.
+/// Sends one probe, unless another is outstanding. If the log no longer reaches back far enough, it asks the caller
+/// for a snapshot transfer instead.
 pub(crate) fn feed_probe(
     peer: &mut Progress,
     held_by_all: Index,
@@ -64,6 +74,7 @@ pub(crate) fn feed_probe(
     if peer.full_until.is_some_and(|until| view.now < until) {
         return;
     }
+
     let max_bytes = (!bare).then_some(view.config.append_bytes_max);
     if send_append(peer, held_by_all, max_bytes, view, outbox, send).is_some() {
         peer.feed = Feed::Probe { sent_at: Some(view.now), bare };
@@ -73,7 +84,8 @@ pub(crate) fn feed_probe(
     }
 }
 
-/// A transfer is expensive: not to a replica that is silent, nor right after one that failed.
+/// Whether to start a snapshot transfer. Transfers are expensive, so none starts for a silent replica, or right
+/// after a failed one.
 fn is_worth_a_snapshot(peer: &Progress, view: &View<'_>) -> bool {
     let silent_at = peer.alive_at().saturating_add(view.config.election_timeout_max_ns);
     view.now >= peer.snapshot_not_before && view.now < silent_at
@@ -99,12 +111,15 @@ pub(crate) fn feed_replicate(
         if !has_entries && (sent || !(has_news || *nudge)) {
             return;
         }
+
         *nudge = false;
         let max_bytes = has_entries.then_some(view.config.append_bytes_max);
         let Some((last, bytes)) = send_append(peer, held_by_all, max_bytes, view, outbox, send) else {
+            // The entries that the follower needs were compacted. Probing leads to a snapshot.
             peer.become_probe(peer.next);
             return feed_probe(peer, held_by_all, view, outbox, send);
         };
+
         sent = true;
         if has_entries {
             peer.sent_entries(last, bytes, view.now);

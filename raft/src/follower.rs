@@ -1,4 +1,8 @@
-//! What a replica does when others lead: vote, take appends, acknowledge, install snapshots.
+//! The follower's side of Raft: voting, accepting appends, acknowledging them, and installing snapshots.
+//!
+//! `step.rs` calls the `on_*` handlers after it has checked a message's term. An acknowledgement is not sent for
+//! each append. Instead, the follower notes that it owes one, and the next `ready` sends a single acknowledgement
+//! for everything that is both durable and known to match the leader's log.
 
 use crate::if_planted;
 use crate::lazy::Lazy;
@@ -11,52 +15,52 @@ use crate::ready::{ReadState, SnapshotInstall};
 use crate::types::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term};
 use std::collections::VecDeque;
 
-/// A follower's own data.
+/// The state that only a follower has.
 #[derive(Debug)]
 pub(crate) struct Follower {
     /// The leader of this term, once it was heard.
     pub(crate) leader: Option<ReplicaId>,
-    /// The log is known to equal the leader's up to here, durable or not. (So it is up to the commit
-    /// index, whatever this says: Leader Completeness.)
+    /// The log is known to match the leader's up to this index, whether or not it is durable. By Leader
+    /// Completeness it also matches up to the commit index, even if this is lower.
     known: Index,
-    /// What the last acknowledgement said.
+    /// The index in the last acknowledgement.
     acked: Index,
     /// An acknowledgement is due with the next `ready`.
     pub(crate) ack_owed: bool,
-    /// It has woken its quiet leader, and waits for a reply.
+    /// The follower has woken its quiesced leader, and is waiting for a reply.
     pub(crate) has_called: bool,
-    /// The newest stamp of the leader; echoed with the next answer.
+    /// The send time of the leader's newest message, which the next acknowledgement echoes.
     leader_sent_at_ns: Nanos,
-    /// Reads that wait for the leader's answer, oldest first.
+    /// Reads that are waiting for the leader's response, oldest first.
     pub(crate) forwarded: Lazy<VecDeque<Forwarded>>,
 }
 
-/// A snapshot on its way in.
+/// A snapshot that is being installed.
 #[derive(Debug)]
 pub(crate) struct Installing {
     pub(crate) install: SnapshotInstall,
-    /// It is in a `Ready` already.
+    /// Whether it has been handed out in a `Ready`.
     pub(crate) handed: bool,
 }
 
-/// Whether a follower with a full disk may refuse the entry. `term` and `commit` are the leader's.
+/// Whether a follower with a full disk may reject the entry. `term` and `commit` are the leader's.
 ///
-/// Uncommitted entries that the leader inherited must be accepted. The leader's first entry follows them, and until
-/// that commits nothing can free space. The bound on uncommitted bytes limits their size.
+/// Uncommitted entries that the leader inherited must be accepted, because the leader's first entry follows them,
+/// and nothing can free space until that entry commits. The limit on uncommitted bytes bounds their size.
 pub(crate) fn can_wait_for_room(entry: &Entry, term: Term, commit: Index) -> bool {
     let is_inherited = entry.mark.term < term && entry.mark.index > commit;
     entry.kind == EntryKind::Command && !is_inherited
 }
 
 impl Follower {
-    /// Follows `leader`, or waits for one.
+    /// Creates a follower of `leader`, or one that is waiting for a leader.
     pub(crate) fn new(leader: Option<ReplicaId>) -> Self {
         let forwarded = Lazy::default();
         let (ack_owed, has_called) = (false, false);
         Self { leader, known: 0, acked: 0, ack_owed, has_called, leader_sent_at_ns: 0, forwarded }
     }
 
-    /// The durable index may have moved: what the leader doesn't know yet is acknowledged.
+    /// Schedules an acknowledgement if more of the matching log has become durable since the last one.
     pub(crate) fn log_persisted(&mut self, durable: Index, commit: Index) {
         let ackable = durable.min(self.known.max(commit));
         // Until this leader has sent something that matched, there is nothing to acknowledge.
@@ -65,12 +69,12 @@ impl Follower {
         }
     }
 
-    /// When the oldest forwarded read is given up.
+    /// Returns when the oldest forwarded read times out.
     pub(crate) fn reads_deadline(&self, patience: Nanos) -> Nanos {
         self.forwarded.front().map_or(Nanos::MAX, |read| read.asked_at.saturating_add(patience))
     }
 
-    /// Gives up the reads that got no answer in time.
+    /// Drops the forwarded reads that have timed out.
     pub(crate) fn drop_overdue_reads(&mut self, now: Nanos, patience: Nanos, dropped: &mut Vec<u64>) {
         while self.reads_deadline(patience) <= now
             && let Some(read) = self.forwarded.pop_front()
@@ -83,39 +87,42 @@ impl Follower {
 impl Raft {
     // --- votes
 
-    /// Whether the log that ends at `last` may win our vote (paper §5.4.1).
+    /// Whether a log that ends at `last` is at least as up to date as ours (paper §5.4.1).
     fn is_up_to_date(&self, last: Mark) -> bool {
         last >= self.log.last_mark() || planted::is(Planted::VoteForStaleLog)
     }
 
-    /// Whether a vote in the current term is still to be had by `candidate`.
+    /// Whether this replica can still vote for `candidate` in the current term.
     fn is_vote_free_for(&self, candidate: ReplicaId) -> bool {
         let is_free = self.vote.is_none() && self.leader().is_none();
         self.vote == Some(candidate) || is_free || planted::is(Planted::VoteGivenTwice)
     }
 
-    /// `term` is the one the sender would campaign in. Changes neither term nor vote (thesis §9.6).
+    /// Handles a pre-vote for `term`, the term in which the sender would campaign. It changes neither our term nor
+    /// our vote (thesis §9.6).
     pub(crate) fn on_pre_vote(&mut self, from: ReplicaId, term: Term, last: Mark) {
         let would_vote = !self.is_bound() && (term > self.term || self.is_vote_free_for(from));
         if would_vote && self.is_up_to_date(last) {
+            // This reveals neither our term nor our vote, so it does not have to wait for the disk.
             let body = Body::PreVoteReply { granted: true };
             self.outbox.messages.push(Message { from: self.id, to: from, term, body });
-            // Tied replicas campaign from queues and not at random times, so pre-votes cross. Both would win, and split
-            // the vote.
+            // Tied replicas campaign from queues rather than at random times, so their pre-votes often cross. Both
+            // would pass and then split the vote, so the replica with the higher id yields.
             if self.tie.is_some() && from < self.id && matches!(self.role, Role::PreCandidate(_)) {
                 self.become_follower(self.term, None);
             }
         } else {
             if would_vote {
-                // The candidate's log is too short, and this one may be the only one that can win.
+                // The candidate's log is behind ours. This replica may be the only one that can win, so it
+                // campaigns now.
                 self.plan_campaign(self.now);
             }
             self.send(from, Body::PreVoteReply { granted: false });
         }
     }
 
-    /// RequestVote (paper §5.2). The reply waits until the vote is durable. A promise forbids the vote, except
-    /// to the successor that the leader itself told to campaign.
+    /// Handles RequestVote (paper §5.2). The reply is held back until the vote is durable. A lease promise forbids
+    /// the vote, unless the leader itself told the candidate to campaign.
     pub(crate) fn on_vote(&mut self, from: ReplicaId, last: Mark, transfer: bool) {
         let may_help = transfer || !self.is_bound();
         let granted = may_help && self.is_vote_free_for(from) && self.is_up_to_date(last);
@@ -124,8 +131,10 @@ impl Raft {
                 self.become_follower(self.term, None);
             }
             match transfer {
-                // The request may come after its sender has won. That leader counts on the tie of its term.
+                // The request may arrive after its sender has already won. That leader relies on the tie of its own
+                // term, so only an older tie is dropped.
                 true => self.drop_older_tie(),
+                // The old leader must not regain its lease if its support resumes (rule 1 of `support.rs`).
                 false => self.break_tie(Bug::VoteKeepsEpoch.is_planted()),
             }
             self.vote = Some(from);
@@ -136,8 +145,8 @@ impl Raft {
 
     // --- following
 
-    /// A message that only the leader of the term sends came from `from`. `None` if that can't be (a
-    /// term has one leader): then it is dropped.
+    /// Accepts `from` as the leader of this term, restarts the election timer, and renews the lease promise.
+    /// Returns `None` if the term already has a different leader, in which case the caller drops the message.
     pub(crate) fn follow(&mut self, from: ReplicaId, stamp: LeaderStamp) -> Option<&mut Follower> {
         match &self.role {
             Role::Leader(_) => return None,
@@ -145,10 +154,12 @@ impl Raft {
             Role::Follower(Follower { leader: Some(_), .. }) => {}
             _ => self.become_follower(self.term, Some(from)),
         }
+
         self.timer.restart(self.now);
         self.leader_heard_at = Some(self.now);
         self.renew_promise();
         self.drop_older_tie();
+
         let Role::Follower(follower) = &mut self.role else {
             unreachable!("{}: follows {from} in term {}", self.id, self.term)
         };
@@ -163,7 +174,7 @@ impl Raft {
         FollowerStamp { echo_ns, promise_ns: self.promise_ns(), stamp: self.freshness.stamp(self.now) }
     }
 
-    /// AppendEntries (paper §5.3).
+    /// Handles AppendEntries (paper §5.3).
     pub(crate) fn on_append(
         &mut self,
         from: ReplicaId,
@@ -176,38 +187,46 @@ impl Raft {
         if self.follow(from, stamp).is_none() {
             return;
         }
+
         self.note_echo(commit, stamp.echo);
         self.held_by_all = held_by_all;
+
+        // The log must not change while a snapshot is being installed. The leader will send the entries again.
         if self.installing.is_some() {
             if self.is_repairing_below_log() && self.log.contains(prev) {
                 self.commit_to(commit.min(prev.index));
             }
             return;
         }
+
+        // The consistency check. Everything below the base is committed, and therefore matches.
         let base = self.log.base();
         if prev.index >= base.index && !self.log.contains(prev) {
             let hint = self.log.last_not_above(prev.index, prev.term).unwrap_or(base);
             let stamp = self.follower_stamp(stamp.sent_at_ns);
             return self.send(from, Body::AppendRejected { prev, hint, stamp });
         }
+
         self.cut_to_room(entries, commit);
         let matched = prev.index + entries.len() as u64;
         self.take_entries(entries);
         self.note_match(matched);
+
+        // Entries beyond this append may be left over from an older leader, so they must not be committed.
         let known = if planted::is(Planted::CommitBeyondMatch) { self.log.last_index() } else { matched };
         self.commit_to(commit.min(known));
     }
 
     /// Tells the replica that its disk is full, or that it has free space again.
     ///
-    /// A full follower refuses each new command and the entries after it, and reports that in its acknowledgements. It
-    /// still accepts other kinds of entries, and the uncommitted entries that a leader inherited, because freeing space
-    /// may depend on them. On a leader, the caller has to refuse proposals itself.
+    /// A follower with a full disk rejects each new command and the entries after it, and reports that in its
+    /// acknowledgements. It still accepts other kinds of entries, and the uncommitted entries that a leader
+    /// inherited, because freeing space may depend on them. On a leader, the caller has to reject proposals itself.
     pub fn set_full(&mut self, full: bool) {
         self.full = full;
     }
 
-    /// While the disk is full, cuts the entries off before the first new one that may be refused.
+    /// If the disk is full, drops the first new entry that may be rejected, and all entries after it.
     fn cut_to_room(&self, entries: &mut Vec<Entry>, commit: Index) {
         let is_new = |entry: &Entry| {
             let Mark { term, index } = entry.mark;
@@ -223,19 +242,23 @@ impl Raft {
 
     /// Appends what the log doesn't hold yet, replacing whatever conflicts.
     fn take_entries(&mut self, entries: &mut Vec<Entry>) {
+        // Skip the entries that are already here. Truncating at them would let a delayed or repeated append discard
+        // later entries that were acknowledged.
         let held = entries.iter().take_while(|entry| self.holds(entry.mark)).count();
         entries.drain(..held);
+
         let Some(Mark { term, index }) = entries.first().map(|entry| entry.mark) else { return };
         if let Some(held) = self.log.term_at(index) {
             self.cut_conflict(index, held, term);
         }
+
         for entry in &*entries {
             self.members.note(entry);
         }
         self.log.extend(entries);
     }
 
-    /// Whether the entry at `mark` needn't be taken: it is in the log, or behind it.
+    /// Whether the entry at `mark` is already in the log, or was compacted.
     fn holds(&self, mark: Mark) -> bool {
         match self.log.term_at(mark.index) {
             Some(held) => held == mark.term || planted::is(Planted::ConflictKept),
@@ -243,8 +266,8 @@ impl Raft {
         }
     }
 
-    /// The leader's log differs from `index` on. Never where something is committed: `validation.rs` lets
-    /// no such append in.
+    /// Truncates the log from `index` on, where the leader's log differs. This never affects a committed entry,
+    /// because `validation.rs` rejects such an append.
     pub(crate) fn cut_conflict(&mut self, index: Index, held: Term, term: Term) {
         assert!(
             index > self.commit,
@@ -260,25 +283,29 @@ impl Raft {
         self.writes.truncated(index);
     }
 
-    /// The log equals the leader's up to `matched`. What is durable already is acknowledged at once
-    /// (the ack of a resent append may have got lost); the rest when it is persisted.
+    /// Records that the log matches the leader's up to `matched`. If that much is already durable, it is
+    /// acknowledged immediately, because the earlier acknowledgement of a resent append may have been lost.
+    /// Otherwise it is acknowledged once it is persisted.
     fn note_match(&mut self, matched: Index) {
         let (durable, commit) = (self.writes.durable(), self.commit);
-        // A snapshot may come into place when the leader that sent it leads no more.
+        // A snapshot may finish installing after the leader that sent it has lost its leadership.
         let Role::Follower(follower @ Follower { leader: Some(_), .. }) = &mut self.role else { return };
         follower.known = follower.known.max(matched).max(commit);
         follower.ack_owed |= durable >= matched;
     }
 
-    /// The acknowledgement that is owed, if any: one for all appends since the last.
+    /// Takes the pending acknowledgement, if any. It covers all appends since the previous one.
     pub(crate) fn take_ack(&mut self) -> Option<Message> {
         let (durable, commit) = (self.writes.durable(), self.commit);
         let Role::Follower(follower) = &mut self.role else { return None };
         let leader = follower.leader.filter(|_| follower.ack_owed)?;
+
+        // Durable entries beyond `known` may be from an older leader, and must not count toward this one's quorum.
         let mut matched = durable.min(follower.known.max(commit));
         if_planted!(Planted::AckOfUnknown => matched = durable);
         follower.ack_owed = false;
         follower.acked = matched;
+
         let echo_ns = follower.leader_sent_at_ns;
         let stamp = self.follower_stamp(echo_ns);
         let body = match self.full {
@@ -288,8 +315,8 @@ impl Raft {
         Some(Message { from: self.id, to: leader, term: self.term, body })
     }
 
-    /// The leader lives. Its `commit` is never above what it knows to be durable here, so it needs
-    /// no check of the log; the bound only guards against a replica that lost its log.
+    /// Handles a heartbeat. The leader never sends a `commit` above what it knows to be durable here, so no
+    /// consistency check is needed. Capping it at the durable index only protects a replica that has lost its log.
     pub(crate) fn on_heartbeat(
         &mut self,
         from: ReplicaId,
@@ -308,7 +335,8 @@ impl Raft {
         self.send(from, Body::HeartbeatReply { read_round, stamp });
     }
 
-    /// The leader hands over (thesis §3.10): campaign at once, without PreVote.
+    /// Handles TimeoutNow, the last step of a leadership transfer (thesis §3.10): the replica campaigns
+    /// immediately, without PreVote.
     pub(crate) fn on_timeout_now(&mut self, from: ReplicaId) {
         let follows = matches!(&self.role, Role::Follower(follower) if follower.leader == Some(from));
         if follows && self.members.current.is_voter(self.id) && self.may_campaign() {
@@ -316,7 +344,7 @@ impl Raft {
         }
     }
 
-    /// The leader's answer to a forwarded read.
+    /// Handles the leader's response to a forwarded read.
     pub(crate) fn on_read_index_reply(&mut self, from: ReplicaId, context: u64, index: Index) {
         let Role::Follower(follower) = &mut self.role else { return };
         let asked = follower.forwarded.iter().position(|read| read.context == context);
@@ -327,7 +355,7 @@ impl Raft {
         }
     }
 
-    /// The leader has refused a forwarded read, because too many are waiting.
+    /// Handles the leader's rejection of a forwarded read, which means that too many are waiting.
     pub(crate) fn on_read_index_refused(&mut self, from: ReplicaId, context: u64) {
         let Role::Follower(follower) = &mut self.role else { return };
         let asked = follower.forwarded.iter().position(|read| read.context == context);
@@ -339,8 +367,8 @@ impl Raft {
 
     // --- snapshots
 
-    /// A state at `mark` is staged here (paper §7). Until it is in place the log doesn't change:
-    /// appends are dropped, and the leader sends them again.
+    /// Handles a snapshot at `mark` whose data the layer above has staged here (paper §7). The log does not change
+    /// until the snapshot is installed: appends are dropped, and the leader sends them again.
     pub(crate) fn on_install_snapshot(
         &mut self,
         from: ReplicaId,
@@ -351,15 +379,21 @@ impl Raft {
         if self.follow(from, stamp).is_none() || self.installing.is_some() {
             return;
         }
+
+        // An outdated snapshot is not installed. An acknowledgement tells the leader where to continue.
         if !self.takes_snapshot_at(mark.index) {
             let durable_commit = self.commit.min(self.writes.durable());
             return self.note_match(durable_commit);
         }
+
+        // If the log contains the snapshot's last entry, the entries after it stay, because they may have been
+        // acknowledged.
         let keep_suffix = self.log.contains(mark);
         if !keep_suffix {
-            // What is in flight will be gone by the time the snapshot is in place.
+            // The uncommitted entries will be discarded, so writes in flight must not count as making them durable.
             self.writes.truncated(self.commit.max(self.log.base().index) + 1);
         }
+
         let install = SnapshotInstall { mark, membership, keep_suffix };
         self.installing = Some(Box::new(Installing { install, handed: false }));
     }
@@ -375,11 +409,13 @@ impl Raft {
         };
         assert!(install.mark == mark, "{}: {mark} was installed, not {}", self.id, install.mark);
         assert!(self.takes_snapshot_at(mark.index), "{}: {mark} is behind commit {}", self.id, self.commit);
+
         if install.keep_suffix {
             self.log.compact(mark.index);
         } else {
             self.log.reset(mark);
         }
+
         self.writes.installed(mark.index, !install.keep_suffix);
         (self.commit, self.applied, self.applying) = (self.commit.max(mark.index), mark.index, mark.index);
         self.members.installed(install.membership, mark.index, install.keep_suffix);

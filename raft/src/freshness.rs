@@ -1,23 +1,30 @@
-//! A bound on the age of the applied state, for reads with bounded staleness.
+//! An upper bound on the age of a replica's applied state, for reads with bounded staleness.
 //!
-//! A follower stamps what it answers with its own clock, and its leader echoes the stamp together with the commit index
-//! that followers may know: what the leader was handed to apply. Whatever had been acknowledged when the stamp was made
-//! lies at or below that index: so, once that is applied here, the state is no older than the stamp. No clock is
-//! compared with another's. The rules:
+//! A follower puts a *stamp* from its own clock on each response. The leader later echoes the stamp together with
+//! the commit index that followers may know, which is the index that the leader has handed out to be applied. Every
+//! write that had been acknowledged when the stamp was made is at or below that index. So once the follower has
+//! applied the index, its state is no older than the stamp. No two clocks are ever compared.
 //!
-//! 1. A stamp is echoed only when a quorum has answered something that was sent after the stamp came in
-//!    ([`Leader::led_at`]): then nobody else led when it was made. Otherwise a leader that was deposed without noticing
-//!    could certify a stale state.
-//! 2. No stamp is echoed before that index has reached the leader's own term: until then it may
-//!    be behind what earlier leaders have acknowledged (paper §8).
-//! 3. A stamp is echoed only together with that whole index. A heartbeat to a lagging follower carries a lower index,
-//!    and no echo.
-//! 4. A stamp counts only for the incarnation that made it: the clock of the next one may begin anew. Each
-//!    shifts its stamps by a number of its own, so that an earlier one's don't look like times.
-//! 5. It counts once the index is applied.
+//! For example, a follower stamps a response at 500 ms on its own clock. The leader then hears from a quorum, and
+//! sends the stamp back with commit index 42. When the follower has applied index 42, `fresh_at` returns 500 ms,
+//! and a read at 580 ms is at most 80 ms stale.
 //!
-//! A confirmed read index gives the same bound, counted from when it was requested. A leader's own state is as fresh as
-//! the last time that a quorum confirmed it, with or without a lease.
+//! # Rules
+//!
+//! 1. A stamp is echoed only after a quorum has responded to a message that was sent after the stamp arrived
+//!    ([`Leader::led_at`]). That proves that no other replica led when the stamp was made. Otherwise a leader that
+//!    was deposed without noticing could certify a stale state.
+//! 2. No stamp is echoed before the index has reached the leader's own term, because until then it may be behind
+//!    what earlier leaders have acknowledged (paper §8).
+//! 3. A stamp is echoed only together with that full index. A heartbeat to a lagging follower carries a lower
+//!    index, and therefore no echo.
+//! 4. A stamp is valid only for the incarnation that made it, because the clock may start over after a restart.
+//!    Each incarnation adds its own random offset to its stamps, so those of an earlier one do not decode to a
+//!    plausible time.
+//! 5. A stamp counts only once its index is applied.
+//!
+//! A confirmed read index gives the same bound, counted from when it was requested. A leader's own state is as
+//! fresh as the last time that a quorum confirmed its leadership, with or without a lease.
 
 use crate::if_planted;
 use crate::leader::{Leader, View};
@@ -25,22 +32,23 @@ use crate::planted::{self, Planted};
 use crate::raft::Raft;
 use crate::types::{Index, Nanos};
 
-/// What a replica knows of the age of its state.
+/// What a replica knows about the age of its applied state.
 #[derive(Debug)]
 pub(crate) struct Freshness {
-    /// When this incarnation began, by its own clock.
+    /// When this incarnation started, on its own clock.
     since: Nanos,
-    /// What its stamps are shifted by.
+    /// The offset that is added to its stamps (rule 4).
     shift: u64,
-    /// The applied state holds everything that had been acknowledged at this time; 0 = nothing is known.
+    /// The applied state includes every write that had been acknowledged at this time, or 0 if no such time is
+    /// known.
     at: Nanos,
-    /// Once this index is applied, the same holds of this time. The next one has to wait for it, or under load none
-    /// would ever be reached.
+    /// An index, and the time that replaces `at` once the index is applied. Newer pairs are ignored until then,
+    /// because under load the index would otherwise keep moving ahead of the applied one.
     next: (Index, Nanos),
 }
 
 impl Freshness {
-    /// Nothing is known. `seed` differs from incarnation to incarnation.
+    /// Starts with an unknown age. `seed` must be different for each incarnation.
     pub(crate) fn new(now: Nanos, seed: u64) -> Self {
         let shift = seed.wrapping_mul(0xD6E8_FEB8_6659_FD93).rotate_left(32) ^ seed;
         Self { since: now, shift, at: 0, next: (0, 0) }
@@ -52,7 +60,7 @@ impl Freshness {
         now.wrapping_add(shift)
     }
 
-    /// When this incarnation made the stamp, if it did.
+    /// Returns when this incarnation made the stamp, or `None` if it cannot have made it.
     fn made_at(&self, stamp: u64, now: Nanos) -> Option<Nanos> {
         let at = stamp.wrapping_sub(self.stamp(0));
         (self.since..=now).contains(&at).then_some(at)
@@ -73,7 +81,7 @@ impl Freshness {
     }
 }
 
-/// A stamp and when it came in.
+/// A follower's stamp, and when it arrived at the leader.
 #[derive(Clone, Copy, Debug)]
 struct Stamp {
     value: u64,
@@ -84,27 +92,27 @@ impl Stamp {
     const NONE: Self = Self { value: 0, came_at: Nanos::MAX };
 }
 
-/// One follower's stamps that the leader has yet to echo. `waiting` stays until a quorum confirms the leadership, and
-/// newer stamps don't replace it. `next` is the newest of those.
+/// The leader's record of one follower's stamps. `waiting` stays until a quorum confirms the leadership, and newer
+/// stamps do not replace it. `next` is the newest of those.
 #[derive(Debug)]
 pub(crate) struct Stamps {
-    /// May be echoed; 0 = none.
+    /// The newest stamp that may be echoed, or 0.
     pub(crate) echo: u64,
     waiting: Stamp,
     next: Stamp,
 }
 
 impl Stamps {
-    /// None yet.
+    /// The state before any stamp has arrived.
     pub(crate) const NONE: Self = Self { echo: 0, waiting: Stamp::NONE, next: Stamp::NONE };
 
-    /// A stamp has come in.
+    /// Records a stamp that has just arrived.
     pub(crate) fn take(&mut self, value: u64, now: Nanos) {
         let is_free = self.waiting.came_at == Nanos::MAX;
         *(if is_free { &mut self.waiting } else { &mut self.next }) = Stamp { value, came_at: now };
     }
 
-    /// Nobody else led until `led_at`.
+    /// Allows the stamps that had arrived by `led_at` to be echoed, because no other replica led until then.
     fn prove(&mut self, led_at: Nanos) {
         assert!(led_at < Nanos::MAX, "it is at most the present");
         while self.waiting.came_at <= led_at {
@@ -115,14 +123,14 @@ impl Stamps {
 }
 
 impl Leader {
-    /// Until when, by our clock, surely nobody else led.
+    /// Returns the time on our clock until which no other replica can have led.
     fn led_at(&self, view: &View<'_>) -> Nanos {
         if_planted!(Planted::StampOfDeposedLeader => return view.now);
         self.quorum_of(view, view.now, |peer| peer.answered_at).min(view.now)
     }
 
-    /// Makes the stamps ready for their echo that rules 1 and 2 allow. Returns the time until which no other replica
-    /// has led, or 0 if no entry of this term is applied yet.
+    /// Marks the stamps that rules 1 and 2 allow to be echoed. Returns the time until which no other replica has
+    /// led, or 0 if no entry of this term has been handed out to be applied yet.
     pub(crate) fn prove_stamps(&mut self, view: &View<'_>) -> Nanos {
         if view.tellable < self.term_start && !planted::is(Planted::StampBeforeOwnCommit) {
             return 0;
@@ -134,20 +142,20 @@ impl Leader {
 }
 
 impl Raft {
-    /// A time, on this replica's clock, such that the applied state has every write that any leader had acknowledged by
-    /// then; 0 = unknown. It advances with the leader's messages.
+    /// Returns a time on this replica's clock such that the applied state includes every write that any leader had
+    /// acknowledged by then, or 0 if none is known. It advances with the leader's messages.
     pub fn fresh_at(&self) -> Nanos {
         self.freshness.known(self.applied)
     }
 
-    /// The leader has echoed a stamp beside its commit index.
+    /// Handles a stamp that the leader has echoed together with its commit index.
     pub(crate) fn note_echo(&mut self, commit: Index, echo: u64) {
         if let Some(at) = self.freshness.made_at(echo, self.now) {
             self.note_fresh(commit, at);
         }
     }
 
-    /// What is committed up to `index` holds everything that had been acknowledged at this time.
+    /// Records that the log up to `index` includes every write that had been acknowledged at time `at`.
     pub(crate) fn note_fresh(&mut self, index: Index, at: Nanos) {
         if at > 0 {
             self.freshness.note(index, at, self.applied);

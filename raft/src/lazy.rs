@@ -49,7 +49,7 @@ impl<T: Part> Lazy<T> {
         self.0.take_if(|part| part.is_empty());
     }
 
-    /// Takes what it holds, and gives back its memory.
+    /// Takes the value out, and frees the allocation.
     pub(crate) fn take(&mut self) -> T {
         self.0.take().map_or_else(T::default, |part| *part)
     }

@@ -1,7 +1,8 @@
-//! What a leader does: feed followers, commit, confirm reads, hand over, step down.
+//! The leader's side of Raft: replicating, committing, confirming reads, transferring leadership and stepping down.
 //!
-//! Appends are built in [`Leader::flush`], called by `ready`, never when something is proposed: so
-//! everything proposed since the last `ready` leaves as one append per follower.
+//! Proposing an entry sends nothing. Appends are built in [`Leader::flush`], which `ready` calls, so everything
+//! that was proposed since the last `ready` is sent as one append per follower. Any change that may give `flush`
+//! work must set `needs_flush`.
 
 use crate::config::Config;
 use crate::error::Refused;
@@ -21,14 +22,15 @@ use crate::ready::ReadState;
 use crate::types::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term};
 use crate::{if_planted, lease, quorum};
 
-/// What a leader's functions see of the replica.
+/// A read-only view of the rest of the replica, for the methods of `Leader`.
 pub(crate) struct View<'a> {
     pub(crate) id: ReplicaId,
     pub(crate) term: Term,
     pub(crate) now: Nanos,
     pub(crate) commit: Index,
-    /// The commit index that followers are sent: what this leader has handed out to apply. With a higher one, a
-    /// follower could show a write that a read under the leader's lease doesn't see yet.
+    /// The commit index that is sent to followers, which is the index that this leader has handed out to be
+    /// applied. With a higher one, a follower could return a write that a read under the leader's lease does not
+    /// see yet.
     pub(crate) tellable: Index,
     pub(crate) log: &'a Log,
     pub(crate) config: &'a Config,
@@ -37,53 +39,54 @@ pub(crate) struct View<'a> {
     pub(crate) membership: &'a Membership,
 }
 
-/// Leadership that is being handed over.
+/// A leadership transfer in progress.
 #[derive(Debug)]
 struct Transfer {
     to: ReplicaId,
-    /// When it is given up.
+    /// When the transfer is abandoned.
     abort_at: Nanos,
-    /// TimeoutNow has left.
+    /// Whether TimeoutNow has been sent.
     told: bool,
 }
 
-/// What a tick means for a leadership.
+/// The effect of a tick on the current leadership.
 #[derive(Default)]
 enum TermOutcome {
     #[default]
     GoesOn,
     Ends,
-    /// TimeoutNow came to nothing, and this term has no lease any more: the leader succeeds itself.
+    /// A transfer failed after TimeoutNow was sent, so there is no lease for the rest of this term. The leader
+    /// campaigns for the next term to get one again.
     BeginsAnew,
 }
 
-/// A leader's own data.
+/// The state that only a leader has.
 #[derive(Debug)]
 pub(crate) struct Leader {
-    /// Everybody else, in order of id; while it is quiet, nobody.
+    /// The progress of all other members, sorted by id. Empty while the group is quiesced.
     pub(crate) peers: Vec<Progress>,
-    /// While it is quiet, everybody else, in order of id.
+    /// All other members while the group is quiesced, sorted by id.
     pub(crate) asleep: Box<[Asleep]>,
     pub(crate) reads: Reads,
-    /// Index of the first entry of this term. Committed = this leader knows what is committed.
+    /// The index of this term's first entry. Once it is committed, the leader's commit index is up to date.
     pub(crate) term_start: Index,
     /// The highest commit index sent to any follower; 0 = none.
     pub(crate) told: Index,
-    /// TimeoutNow has left in this term: to whomever, and whatever came of it.
+    /// Whether TimeoutNow was sent in this term, regardless of its target and outcome.
     pub(crate) has_told_successor: bool,
     transfer: Option<Transfer>,
-    /// When CheckQuorum is due; it may then turn out to be due later.
+    /// When to run CheckQuorum next. The check moves this forward if a quorum was heard in the meantime.
     pub(crate) check_quorum_at: Nanos,
-    /// It waits to hear a quorum after this time: see `support.rs`.
+    /// The leader must hear from a quorum after this time, or step down (rule 7 of `support.rs`).
     pub(crate) doubted_at: Option<Nanos>,
-    /// Sizes of the proposals that are not committed yet.
+    /// The total size of the uncommitted proposals.
     uncommitted_bytes: usize,
     /// `flush` may have something to do.
     pub(crate) needs_flush: bool,
 }
 
 impl Leader {
-    /// A leader whose first entry is about to be appended.
+    /// Creates the state of a leader whose first entry is about to be appended.
     pub(crate) fn new(view: &View<'_>) -> Self {
         let next = view.log.last_index() + 1;
         let others = view.membership.members().into_iter().filter(|id| *id != view.id);
@@ -103,16 +106,20 @@ impl Leader {
         }
     }
 
-    /// Admits a proposal to the log, or says why not.
+    /// Checks whether a proposal may be appended, and counts it toward the limit on uncommitted bytes.
     pub(crate) fn admit(&mut self, entry: &Entry, config: &Config) -> Result<(), Refused> {
         if let Some(transfer) = &self.transfer {
             return Err(Refused::TransferInProgress { target: transfer.to });
         }
+
         let size = proposal_size(entry);
         if self.uncommitted_bytes > 0 && self.uncommitted_bytes + size > config.uncommitted_bytes_max {
             return Err(Refused::TooManyUncommittedBytes);
         }
+
         self.uncommitted_bytes += size;
+        // Followers learn immediately when such an entry commits. For commands, the news can wait for a later
+        // message.
         if entry.kind != EntryKind::Command {
             self.peers.iter_mut().for_each(|peer| peer.awaited = entry.mark.index);
         }
@@ -120,7 +127,7 @@ impl Leader {
         Ok(())
     }
 
-    /// Takes a read into the next round.
+    /// Queues a read for the next ReadIndex round.
     fn ask_read(&mut self, asked: Asked) {
         self.reads.ask(asked);
         self.needs_flush = true;
@@ -131,35 +138,35 @@ impl Leader {
         self.term_start
     }
 
-    /// Whether leadership is being handed over.
+    /// Whether a leadership transfer is in progress.
     pub(crate) fn is_handing_over(&self) -> bool {
         self.transfer.is_some()
     }
 
-    /// Begins to hand over.
+    /// Starts a leadership transfer.
     pub(crate) fn hand_over(&mut self, to: ReplicaId, abort_at: Nanos) {
         assert!(self.transfer.is_none(), "a transfer to {to} while another runs: {:?}", self.transfer);
         self.transfer = Some(Transfer { to, abort_at, told: false });
         self.needs_flush = true;
     }
 
-    /// Gives up a transfer to a replica that doesn't vote any more.
+    /// Abandons a transfer whose target is no longer a voter.
     pub(crate) fn drop_transfer_to_nonvoter(&mut self, view: &View<'_>) {
         self.transfer.take_if(|transfer| !view.membership.is_voter(transfer.to));
     }
 
-    /// When a tick is due.
+    /// Returns when the next tick is due.
     pub(crate) fn deadline(&self) -> Nanos {
         let abort_at = self.transfer.as_ref().map_or(Nanos::MAX, |transfer| transfer.abort_at);
         self.check_quorum_at.min(abort_at)
     }
 
-    /// Nobody waits for anything but entries.
+    /// Whether no transfer and no read is pending.
     pub(crate) fn is_idle(&self) -> bool {
         self.transfer.is_none() && self.reads.are_none()
     }
 
-    /// Gives back the memory that an idle leader doesn't need.
+    /// Frees the memory that an idle leader does not need.
     pub(crate) fn shrink(&mut self) {
         self.reads.shrink();
         self.peers.shrink_to_fit();
@@ -169,14 +176,16 @@ impl Leader {
         self.peers.iter_mut().find(|peer| peer.id == id)
     }
 
-    /// Up to here all that are fed from the log hold it; `None` = nobody is.
+    /// Returns the lowest matched index among the followers that are not waiting for a snapshot, or `None` if there
+    /// are none.
     pub(crate) fn held_by_all(&self) -> Option<Index> {
         let fed = self.peers.iter().filter(|peer| peer.feed_state() != FeedState::Snapshot);
         let asleep = self.asleep.iter().map(|peer| peer.matched);
         fed.map(|peer| peer.matched).chain(asleep).min()
     }
 
-    /// What a quorum has reached, each peer's part given by `of`, ours by `own`.
+    /// Returns the highest value that a quorum has reached. `of` gives each follower's value, and `own` is the
+    /// leader's.
     pub(crate) fn quorum_of(&self, view: &View<'_>, own: u64, of: impl Fn(&Progress) -> u64) -> u64 {
         quorum::committed_index_joint(view.membership, |id| {
             if id == view.id {
@@ -186,13 +195,14 @@ impl Leader {
         })
     }
 
-    /// Sends everything that is due to everybody. Answers what [`Leader::prove_stamps`] does.
+    /// Sends every follower whatever is due. Returns the result of [`Leader::prove_stamps`].
     pub(crate) fn flush(&mut self, view: &View<'_>, outbox: &mut Outbox, send: &mut SendAppend<'_>) -> Nanos {
         self.needs_flush = false;
         self.told = self.told.max(view.tellable);
         let led_at = self.prove_stamps(view);
         self.maybe_begin_read_round(view, outbox);
-        // Where nobody is fed, nobody is told.
+
+        // The default of 0 is never sent: it applies only if no follower can get an append.
         let held = self.held_by_all().unwrap_or(0);
         for peer in &mut self.peers {
             match peer.feed {
@@ -201,25 +211,29 @@ impl Leader {
                 Feed::Snapshot => {}
             }
         }
+
         self.maybe_tell_successor(view, outbox);
         led_at
     }
 
-    /// One round for everybody who waits, once an entry of this term is committed.
+    /// Starts one ReadIndex round for all queued reads, provided that an entry of this term is committed.
     fn maybe_begin_read_round(&mut self, view: &View<'_>, outbox: &mut Outbox) {
         let may = view.commit >= self.term_start || planted::is(Planted::ReadBeforeOwnCommit);
         if !self.reads.is_waiting() || !may {
             return;
         }
+
         self.reads.begin_round(view.commit);
         let round = self.reads.pending_round();
         for peer in self.peers.iter_mut().filter(|peer| view.membership.is_voter(peer.id)) {
             send_heartbeat(peer, round, view, outbox);
         }
+
+        // A sole voter is its own quorum, so its round is already confirmed.
         self.confirm_reads(view, outbox);
     }
 
-    /// Answers the rounds that a quorum has confirmed.
+    /// Answers the reads of all rounds that a quorum has confirmed.
     pub(crate) fn confirm_reads(&mut self, view: &View<'_>, outbox: &mut Outbox) {
         let newest = self.reads.newest_round();
         let mut confirmed = self.quorum_of(view, newest, |peer| peer.read_round);
@@ -231,7 +245,8 @@ impl Leader {
         }
     }
 
-    /// The read may be served once `index` is applied. A follower that asked is told of that commit at once.
+    /// Reports that a read may be served once `index` is applied. If a follower asked, it is also sent that commit
+    /// index without the usual delay, because it cannot serve the read before it knows.
     pub(crate) fn answer_read(&mut self, asked: Asked, index: Index, view: &View<'_>, outbox: &mut Outbox) {
         let Asked { context, from } = asked;
         let Some(to) = from else { return outbox.reads.push(ReadState { context, index }) };
@@ -242,7 +257,8 @@ impl Leader {
         }
     }
 
-    /// Whether a failed transfer has cost the lease that support would give.
+    /// Whether a failed transfer has cost the leader the lease that support would give it. Only a new term restores
+    /// the lease (rule 3 of `lease.rs`).
     pub(crate) fn needs_new_term(&self, config: &Config) -> bool {
         self.has_told_successor
             && self.transfer.is_none()
@@ -250,15 +266,19 @@ impl Leader {
             && self.peers.iter().any(Progress::is_confirmed)
     }
 
-    /// CheckQuorum (thesis §6.2) and the end of a transfer.
+    /// Runs CheckQuorum (thesis §6.2), and abandons a transfer that has timed out.
     fn tick(&mut self, view: &View<'_>) -> TermOutcome {
+        // Move the deadline to one election timeout after a quorum was last heard. If that is still in the past,
+        // the leader has lost its quorum.
         if self.check_quorum_at <= view.now {
             let heard_at = self.quorum_of(view, view.now, Progress::alive_at);
             self.check_quorum_at = heard_at.saturating_add(view.config.election_timeout_max_ns);
         }
+
         let gave_up = self.transfer.take_if(|transfer| transfer.abort_at <= view.now).is_some();
-        // A leader that is no voter any more was leading only to hand over.
+        // A leader that is no longer a voter was leading only in order to transfer its leadership.
         let is_out = gave_up && !view.membership.is_voter(view.id);
+
         match () {
             () if is_out || self.check_quorum_at <= view.now => TermOutcome::Ends,
             () if self.needs_new_term(view.config) => TermOutcome::BeginsAnew,
@@ -266,21 +286,22 @@ impl Leader {
         }
     }
 
-    /// The new commit index, if it rises: what a quorum holds durably, but only through an entry of
-    /// this term (paper §5.4.2).
+    /// Returns the new commit index, if it has advanced. That is the highest index that is durable on a quorum,
+    /// provided that its entry is of this term (paper §5.4.2).
     fn newly_committed(&mut self, view: &View<'_>, durable: Index) -> Option<Index> {
         let held = self.quorum_of(view, durable, |peer| peer.matched);
         let is_own_term = held >= self.term_start || planted::is(Planted::OldTermCommitCounted);
         if held <= view.commit || !is_own_term {
             return None;
         }
+
         let newly = view.log.slice(view.commit + 1, held, usize::MAX);
         self.uncommitted_bytes -= newly.map(proposal_size).sum::<usize>();
         self.needs_flush = true;
         Some(held)
     }
 
-    /// TimeoutNow, as soon as the successor holds the whole log durably.
+    /// Sends TimeoutNow once the transfer's target has the whole log on disk.
     fn maybe_tell_successor(&mut self, view: &View<'_>, outbox: &mut Outbox) {
         let Some(Transfer { to, told: false, .. }) = self.transfer else { return };
         let last = view.log.last_index();
@@ -292,8 +313,8 @@ impl Leader {
     }
 }
 
-/// What an entry counts for in the bound on uncommitted bytes. A leader's own entry is free, so that
-/// it can't be what keeps the first proposal out; so is a membership, which may be what is needed to go on.
+/// Returns how much an entry counts toward the limit on uncommitted bytes. A no-op is free, so that it cannot keep
+/// the first proposal out. A membership is free too, because the group may need it to make progress.
 fn proposal_size(entry: &Entry) -> usize {
     match entry.kind {
         EntryKind::Noop | EntryKind::Membership => 0,
@@ -306,6 +327,7 @@ impl Raft {
     pub(crate) fn tick_leader(&mut self) {
         match self.with_leader(|leader, view, _| leader.tick(view)) {
             TermOutcome::Ends => self.become_follower(self.term, None),
+            // Campaign as the target of a transfer would, so that the followers vote despite their promises.
             TermOutcome::BeginsAnew if self.may_campaign() => {
                 self.become_follower(self.term, None);
                 self.become_candidate(true);
@@ -330,17 +352,18 @@ impl Raft {
                 if is_asked || idle_ns >= view.config.heartbeat_interval_ns {
                     send_heartbeat(peer, round, view, outbox);
                 }
-                // Waits for the end of a back-off, or for a sign of life.
+                // A probe that was held back, by a backoff or because the follower was silent, may be due now.
                 leader.needs_flush |= matches!(peer.feed, Feed::Probe { sent_at: None, .. });
             }
         });
     }
 
-    /// Transfers leadership to `to` (thesis §3.10). The leader refuses proposals until `to` has caught up, and then
-    /// tells it to campaign. The transfer is abandoned after an election timeout.
+    /// Transfers leadership to `to` (thesis §3.10). The leader stops accepting proposals, waits until `to` has
+    /// caught up, and then tells it to campaign. The transfer is abandoned after an election timeout.
     ///
     /// # Errors
-    /// Nothing was done: not the leader, another transfer runs, or `to` isn't another voter.
+    /// Fails without any effect if this replica is not the leader, a transfer to another replica is in progress, or
+    /// `to` is not another voter.
     pub fn transfer_leadership(&mut self, now: Nanos, to: ReplicaId) -> Result<(), Refused> {
         self.wake(now, now);
         let hint = self.leader();
@@ -351,11 +374,13 @@ impl Raft {
         if !may_lead {
             return Err(Refused::NotAVoter);
         }
+
         match &leader.transfer {
             Some(transfer) if transfer.to == to => return Ok(()),
             Some(transfer) => return Err(Refused::TransferInProgress { target: transfer.to }),
             None => {}
         }
+
         let abort_at = self.now.saturating_add(self.config.election_timeout_max_ns);
         leader.hand_over(to, abort_at);
         Ok(())
@@ -381,8 +406,8 @@ impl Raft {
         });
     }
 
-    /// The transfer asked for in [`crate::Ready::snapshots_needed`] has ended. A failed one is asked
-    /// for again after a back-off of the minimum election timeout.
+    /// Reports that a transfer requested in [`crate::Ready::snapshots_needed`] has ended. If it failed, it is
+    /// requested again after a backoff of the minimum election timeout.
     pub fn report_snapshot(&mut self, peer: ReplicaId, delivered: bool) {
         self.with_leader(|leader, view, _| {
             let Some(peer) = leader.peer(peer).filter(|peer| peer.feed_state() == FeedState::Snapshot) else {
@@ -412,7 +437,8 @@ impl Raft {
         }
     }
 
-    /// Up to where another replica is known to hold the log durably; 0 unless this one leads. O(members).
+    /// Returns the index up to which another replica is known to hold the log durably, or 0 if this replica is not
+    /// the leader. O(members).
     pub fn matched(&self, id: ReplicaId) -> Index {
         let Role::Leader(leader) = &self.role else { return 0 };
         let awake = leader.peers.iter().map(|peer| (peer.id, peer.matched));
@@ -420,7 +446,7 @@ impl Raft {
         awake.chain(asleep).find(|(peer, _)| *peer == id).map_or(0, |(_, matched)| matched)
     }
 
-    /// The target of the transfer that runs, if any.
+    /// Returns the target of the leadership transfer in progress, if any.
     pub fn transfer_target(&self) -> Option<ReplicaId> {
         match &self.role {
             Role::Leader(leader) => leader.transfer.as_ref().map(|transfer| transfer.to),
@@ -437,7 +463,8 @@ impl Raft {
         act(leader, &view_of!(self), &mut self.outbox)
     }
 
-    /// Commits what a quorum holds durably; the leader counts itself like anybody else.
+    /// Commits the entries that are durable on a quorum. The leader counts only its own durable entries, like any
+    /// follower.
     pub(crate) fn maybe_commit(&mut self) {
         let durable = self.writes.durable();
         let commit = self.with_leader(|leader, view, _| leader.newly_committed(view, durable));
@@ -447,12 +474,14 @@ impl Raft {
         }
     }
 
-    /// A follower answered in our term.
+    /// Records a follower's response in the current term, including its lease promise and its freshness stamp.
     fn heard(&mut self, from: ReplicaId, stamp: FollowerStamp) -> Option<&mut Progress> {
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return None };
         let peer = leader.peer(from)?;
         (peer.heard_at, peer.has_answered) = (now, true);
+
+        // The promise counts from when our message was sent. An echo from the future must not extend the lease.
         let sent_at = stamp.echo_ns.min(now);
         let promised_until = lease::promised_until(sent_at, stamp.promise_ns, &self.config);
         peer.promised_until = peer.promised_until.max(promised_until);
@@ -461,7 +490,7 @@ impl Raft {
         Some(peer)
     }
 
-    /// A follower's log equals ours up to `matched`, durably.
+    /// Handles an acknowledgement: the follower's log durably matches ours up to `matched`.
     pub(crate) fn on_append_accepted(&mut self, from: ReplicaId, matched: Index, stamp: FollowerStamp) {
         let (now, first, last) = (self.now, self.log.first_index(), self.log.last_index());
         let Some(peer) = self.heard(from, stamp) else { return };
@@ -474,7 +503,8 @@ impl Raft {
         }
     }
 
-    /// A follower's disk is full. It gets no more commands until it accepts again, since it would only refuse them.
+    /// Handles an acknowledgement from a follower whose disk is full. It is sent no more commands until it accepts
+    /// appends again, because it would only reject them.
     pub(crate) fn on_append_refused(&mut self, from: ReplicaId, matched: Index, stamp: FollowerStamp) {
         let (now, pause) = (self.now, self.config.election_timeout_min_ns);
         let Some(peer) = self.heard(from, stamp) else { return };
@@ -484,8 +514,8 @@ impl Raft {
         }
     }
 
-    /// A follower doesn't hold `prev`: steps back to where the logs may agree. Both sides skip a
-    /// whole term per round trip (paper §5.3).
+    /// Handles a failed consistency check: the follower does not have `prev`. The leader moves back to where the
+    /// logs may agree. Both sides skip a whole term per round trip (paper §5.3).
     pub(crate) fn on_append_rejected(
         &mut self,
         from: ReplicaId,
@@ -495,19 +525,23 @@ impl Raft {
     ) {
         let base = self.log.base();
         let agree = self.log.last_not_above(hint.index, hint.term);
+
+        // This must come before `heard`, which overwrites the `answered_at` that it compares with.
         self.with_leader(|leader, _, _| {
             leader.peer(from).map(|peer| peer.maybe_forget(prev.index, stamp.echo_ns))
         });
         let Some(peer) = self.heard(from, stamp).filter(|peer| peer.rejection_is_current(prev.index)) else {
             return;
         };
-        // No common mark in memory: at the base's index nothing can be sent, so a snapshot is due.
+
+        // If the log has no mark that may agree, probe below its base. Nothing can be sent from there, so the
+        // follower gets a snapshot.
         let next = agree.map_or(hint.index.min(base.index.saturating_sub(1)), |mark| mark.index) + 1;
         peer.become_probe(next.min(prev.index).max(peer.matched + 1));
         self.with_leader(|leader, _, _| leader.needs_flush = true);
     }
 
-    /// A follower lives, and confirms a read round.
+    /// Handles a heartbeat response, which shows that the follower is alive and confirms a read round.
     pub(crate) fn on_heartbeat_reply(&mut self, from: ReplicaId, read_round: u64, stamp: FollowerStamp) {
         let (now, patience) = (self.now, 2 * self.config.heartbeat_interval_ns);
         let Some(peer) = self.heard(from, stamp) else { return };
@@ -522,8 +556,8 @@ impl Raft {
         });
     }
 
-    /// A follower forwards a read. What one follower may have waiting is bounded, so that it can neither fill
-    /// this leader's memory nor crowd the others out.
+    /// Handles a read that a follower has forwarded. The number of pending reads per follower is limited, so that
+    /// one follower can neither exhaust the leader's memory nor crowd out the others.
     pub(crate) fn on_read_index(&mut self, from: ReplicaId, context: u64) {
         let waiting_max = self.config.peer_reads_max;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -533,7 +567,8 @@ impl Raft {
         self.take_read(Asked { context, from: Some(from) });
     }
 
-    /// A leader answers a read under its lease, or takes it into the next round.
+    /// Answers a read immediately if support gives this leader a lease. Otherwise it queues the read for the next
+    /// ReadIndex round.
     pub(crate) fn take_read(&mut self, asked: Asked) {
         let is_leased = self.reads_by_support();
         self.with_leader(|leader, view, outbox| match is_leased {

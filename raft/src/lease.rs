@@ -1,32 +1,58 @@
-//! Leader leases (thesis §6.4.1): reads without a round, as long as nobody else can have been elected.
+//! Leader leases (thesis §6.4.1), which let a leader serve linearizable reads without a ReadIndex round.
 //!
-//! Every answer to a leader carries the voter's *promise*: for so long from the receipt of what it answers it helps to
-//! elect nobody else. Once a quorum has promised, no other leader can be elected before the first of these promises
-//! ends, and until then this leader's applied state is the newest. Nothing here compares clocks of two machines; that
-//! they run at nearly the same *rate* is assumed, within [`Config::lease_drift_ppm`]. The engine passes in the
-//! hardware's raw counter, because time services slew the other clocks. The rules:
+//! Each response to the leader carries the voter's *promise*: a duration, counted from when the voter received the
+//! leader's message, during which it will not help to elect anybody else. While the promises of a quorum are in
+//! force, no other leader can be elected, so this leader's applied state is the newest.
 //!
-//! 1. A lease ends at the quorum, in both halves of a joint membership, of (time sent + promise) - drift - slack
-//!    ([`Leader::lease_end`]). Each voter promises by its own settings; learners don't count.
-//! 2. While its promise runs a voter votes for nobody, not for itself either, and doesn't campaign, forced
-//!    or not ([`Raft::is_bound`]). Only TimeoutNow bypasses that, for the one term that it starts.
-//! 3. Once TimeoutNow has left, the leader has no lease for the rest of the term, whatever becomes of the
-//!    transfer: its target may wake late, and its votes bypass promises.
-//! 4. A promise outlives its process. The largest one is durable before it is first given
-//!    ([`Raft::allow_promises`]), and for so long a restarted voter is bound ([`Raft::owe_promise`]). Only
-//!    voters can forget a promise that matters: whoever is the only voter is exempt.
-//! 5. Elapsed time comes from the clock. A reader looks at the clock after it has taken the state that it
-//!    reads; a system that is suspended with its monotonic clock stopped needs leases off
+//! The clocks of two machines are never compared. They only have to run at nearly the same *rate*, within
+//! [`Config::lease_drift_ppm`]. The engine passes in the raw hardware counter, because time services slew the other
+//! clocks.
+//!
+//! # Example
+//!
+//! Three voters use the default settings: promises of 150 ms, a drift of 1 % and a slack of 1 ms. Times are in
+//! milliseconds on the leader's clock.
+//!
+//! ```text
+//! 1000     Leader A sends an append, stamped 1000.
+//! 1002     B receives it, and will not vote for the next 150 ms of its own clock.
+//! 1004     A receives B's response, which echoes 1000 and promises 150 ms. A and B are a quorum.
+//! 1147.5   A's lease ends, unless it was renewed: 1000 + 150 - 1.5 (drift) - 1 (slack).
+//! 1150.5   B may vote again at the earliest, if its clock is 1 % faster than A's.
+//! ```
+//!
+//! A counts from when it sent the message, because B cannot have received it any earlier. Network delays therefore
+//! only reduce the usable part of a lease. `support.rs` gets the same promises from heartbeats between cores, so
+//! that an idle group keeps its lease without sending messages.
+//!
+//! # Rules
+//!
+//! Tests and other modules refer to these rules by number.
+//!
+//! 1. A voter's promise counts until `time sent + promise - drift - slack`. The lease ends when the remaining
+//!    promises are no longer a quorum, in either half of a joint membership ([`Leader::lease_end`]). Each voter
+//!    promises according to its own settings, and learners do not count.
+//! 2. While its promise is in force, a voter is *bound*: it votes for nobody, including itself, and does not
+//!    campaign even if it is asked to ([`Raft::is_bound`]). Only TimeoutNow overrides this, for the one term that
+//!    it starts.
+//! 3. After sending TimeoutNow, a leader has no lease for the rest of its term, even if the transfer fails. The
+//!    target may act on the message at any later time, and its vote requests override promises.
+//! 4. A promise outlives the process that gave it. The longest promise is made durable before it is first given
+//!    ([`Raft::allow_promises`]), and a restarted voter is bound for that long ([`Raft::owe_promise`]). A sole
+//!    voter is exempt, because no other replica relies on its promise.
+//! 5. Elapsed time comes from the clock, never from counting ticks. A reader takes the state first and checks the
+//!    clock afterwards. A system whose monotonic clock stops while it is suspended must turn leases off
 //!    ([`Config::leases`]).
-//! 6. From its proposal until it is applied a membership change leaves no lease; and a leader that doesn't vote itself
-//!    any more has none, because whoever is left may be an only voter. The layer above handles splits: it grants reads
-//!    for one range epoch only.
-//! 7. A lease begins when the first entry of the leader's own term is applied: before that the state may
-//!    lack what was acknowledged in earlier terms.
+//! 6. There is no lease from the proposal of a membership change until it is applied. A leader that is no longer a
+//!    voter has none either, because the remaining replica may be a sole voter. The layer above handles splits, by
+//!    granting reads for one range epoch only.
+//! 7. A lease begins only when the first entry of the leader's term is applied. Before that, the state may lack
+//!    writes that were acknowledged in earlier terms.
 //!
-//! One more rule concerns reads on followers. A quorum can commit an entry before the leader's own disk has it. If
-//! followers learned of that commit at once, they could show a write that a read under the lease doesn't see yet. So
-//! they are told only what the leader has handed out to apply, and the leader has no lease until it has applied that.
+//! One more rule protects follower reads. A quorum can commit an entry before it is on the leader's own disk, and
+//! the leader cannot apply it until it is. If followers learned of that commit immediately, they could return a
+//! write that a later read under the lease misses. So followers are told only the index that the leader has handed
+//! out to be applied, and the leader has no lease until it has applied that index.
 
 use crate::config::Config;
 use crate::if_planted;
@@ -48,11 +74,11 @@ pub struct Lease {
 /// A voter's promise not to help elect another leader.
 #[derive(Debug, Default)]
 pub(crate) struct Promise {
-    /// Durable, so that it may be given; 0 = none may.
+    /// The longest promise that the caller has made durable. While this is 0, no promise is given.
     allowed_ns: Nanos,
-    /// For how long the leader's latest message has bound this replica.
+    /// The length of the promise that began with the leader's latest message.
     given_ns: Nanos,
-    /// By our clock, when the last promise given here or by an earlier incarnation ends.
+    /// When the last promise of this or an earlier incarnation ends, on this replica's clock.
     until: Nanos,
 }
 
@@ -72,8 +98,8 @@ impl Raft {
         }
     }
 
-    /// How much time has surely passed on every clock while `elapsed` has passed on this one. It has the margins of a
-    /// lease, and is 0 if leases are off.
+    /// Returns a lower bound for the time that has passed on any other clock while `elapsed` has passed on this
+    /// one. It applies the same margins as a lease, and is 0 if leases are off.
     #[doc(hidden)]
     pub fn surely_elapsed(&self, elapsed: Nanos) -> Nanos {
         match self.config.leases {
@@ -83,20 +109,30 @@ impl Raft {
         }
     }
 
-    /// The current lease; `None` unless this replica leads and may read its applied state. A quiet leader has none,
-    /// unless it is the only voter. Any input may end the lease early, so call this again after each.
+    /// Returns the current lease, or `None` unless this replica leads and may serve reads from its applied state. A
+    /// quiesced leader has no lease, unless it is the only voter. Any input may end the lease early, so call this
+    /// again after each one.
     pub fn lease(&self) -> Option<Lease> {
         let until = self.leased_leader()?.lease_end(&self.view());
         (until > self.now).then_some(Lease { term: self.term, until })
     }
 
-    /// The leader, if it may read by itself for as long as a quorum is bound.
+    /// Returns the leader's state if rules 3, 6 and 7 allow a lease. The caller still has to check that a quorum is
+    /// bound.
     pub(crate) fn leased_leader(&self) -> Option<&Leader> {
         let Role::Leader(leader) = &self.role else { return None };
+
+        // Rule 6: a membership change is not applied yet, or this leader is no longer a voter.
         let members_change = self.members.since > self.applied || !self.members.current.is_voter(self.id);
+
+        // Rule 3: TimeoutNow was sent in this term.
         let handed_over = leader.has_told_successor && !planted::is(Planted::LeaseOutlivesTransfer);
+
+        // Rule 7, and the rule for follower reads: the state must include the term's first entry, and everything
+        // that followers were told is committed.
         let told = if planted::is(Planted::CommitToldEarly) { 0 } else { leader.told };
         let is_behind = self.applied < leader.term_start.max(told) && !planted::is(Planted::LeaseBeforeNoop);
+
         (self.config.leases && !members_change && !handed_over && !is_behind).then_some(leader)
     }
 
@@ -105,14 +141,16 @@ impl Raft {
         self.now < self.bound_until()
     }
 
-    /// When the last promise ends; never, while the replica is tied to a support that runs.
+    /// Returns when the last promise ends, or `Nanos::MAX` while the replica is tied to a running support.
     pub(crate) fn bound_until(&self) -> Nanos {
         if_planted!(Planted::PromiseBroken => return 0);
         if self.is_supporting() { Nanos::MAX } else { self.promise.until }
     }
 
-    /// What an answer promises to the leader; 0 = nothing. An answer may leave long after the message came. If the
-    /// settings were raised in between, it still promises no more than what binds.
+    /// Returns the promise to put in a response to the leader, or 0 for none.
+    ///
+    /// A response may be sent long after the leader's message arrived. If the settings were raised in between, it
+    /// must still promise no more than the replica is actually bound by.
     pub(crate) fn promise_ns(&self) -> Nanos {
         self.promise.given_ns.min(self.promise_max_ns())
     }
@@ -122,26 +160,29 @@ impl Raft {
         if may { self.promise.allowed_ns.min(self.config.election_timeout_min_ns) } else { 0 }
     }
 
-    /// The leader was heard.
+    /// Starts a new promise, because a message from the leader has arrived.
     pub(crate) fn renew_promise(&mut self) {
         self.promise.given_ns = self.promise_max_ns();
         let until = self.now.saturating_add(self.promise.given_ns);
+        // An earlier promise may end later than this one, for example after the timeout was lowered.
         self.promise.until = self.promise.until.max(until);
     }
 }
 
 impl Leader {
-    /// Until when nobody else can lead. The leader itself helps nobody for as long as it leads.
+    /// Returns the time until which no other replica can lead. The leader counts itself as bound forever, because
+    /// it votes for nobody else while it leads.
     fn lease_end(&self, view: &View<'_>) -> Nanos {
         self.quorum_of(view, Nanos::MAX, |peer| {
             let promised = peer.promised_until.saturating_sub(view.config.lease_slack_ns);
+            // A follower is bound both by its own promise and by its core's support, so the later end counts.
             promised.max(peer.support.as_ref().map_or(0, |support| support.until()))
         })
     }
 }
 
-/// Until when, by the clock of the leader, a voter is surely bound that answered something sent at
-/// `sent_at` with this promise.
+/// Returns the time on the leader's clock until which a voter is guaranteed to be bound, given that it responded
+/// with `promise_ns` to a message sent at `sent_at`. This subtracts the drift, but not the slack.
 pub(crate) fn promised_until(sent_at: Nanos, promise_ns: Nanos, config: &Config) -> Nanos {
     const MILLION: u128 = 1_000_000;
     let drift = u128::from(promise_ns) * u128::from(config.lease_drift_ppm);

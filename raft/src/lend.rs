@@ -1,44 +1,45 @@
-//! Entries that a replica lends to its caller: see [`Raft::ready_lent`](crate::Raft::ready_lent).
+//! Log entries that a replica lends to its caller instead of cloning them: see
+//! [`Raft::ready_lent`](crate::Raft::ready_lent).
 //!
-//! A clone of an [`Entry`] counts a reference atomically, and so does its drop. A run of clones also needs a vector. A
-//! caller that only encodes the entries needs neither, so it reads them where they lie in the log.
+//! Cloning or dropping an [`Entry`] updates an atomic reference count, and a batch of clones also needs a vector. A
+//! caller that only encodes the entries can avoid both by reading them directly from the log.
 
 use crate::message::{Body, LeaderStamp, Message};
 use crate::types::{Entry, Index, Mark, ReplicaId, Term};
 
-/// Borrowed entries in order. The log is a ring, so they lie in two slices.
+/// Borrowed entries in log order. They are in two slices, because the log is a ring buffer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Entries<'a>(pub(crate) &'a [Entry], pub(crate) &'a [Entry]);
 
 impl<'a> Entries<'a> {
-    /// The entries of a slice.
+    /// Wraps a slice of entries.
     #[inline]
     pub fn of(entries: &'a [Entry]) -> Self {
         Self(entries, &[])
     }
 
-    /// How many there are.
+    /// Returns the number of entries.
     #[inline]
     pub fn len(self) -> usize {
         self.0.len() + self.1.len()
     }
 
-    /// Whether there are none.
+    /// Whether there are no entries.
     #[inline]
     pub fn is_empty(self) -> bool {
         self.len() == 0
     }
 
-    /// The entries, the oldest first.
+    /// Iterates over the entries, oldest first.
     #[inline]
     pub fn iter(self) -> impl DoubleEndedIterator<Item = &'a Entry> {
         self.0.iter().chain(self.1)
     }
 
-    /// The first `count` entries, and the others.
+    /// Splits the entries into the first `count` and the rest.
     ///
     /// # Panics
-    /// If there are fewer.
+    /// If there are fewer than `count` entries.
     #[inline]
     pub fn split_at(self, count: usize) -> (Self, Self) {
         match count.checked_sub(self.0.len()) {
@@ -47,7 +48,7 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// Clones of the entries.
+    /// Clones the entries into a vector.
     pub fn to_vec(self) -> Vec<Entry> {
         [self.0, self.1].concat()
     }
@@ -76,7 +77,7 @@ pub struct LentAppend<'a> {
 }
 
 impl LentAppend<'_> {
-    /// The same append with clones of its entries.
+    /// Converts this into an owned message, by cloning its entries.
     pub fn to_message(self) -> Message {
         let Self { from, to, term, prev, commit, held_by_all, entries, stamp } = self;
         let body = Body::Append { prev, commit, held_by_all, entries: entries.to_vec(), stamp };
@@ -84,5 +85,5 @@ impl LentAppend<'_> {
     }
 }
 
-/// Takes a leader's append. The list has the messages that come before it.
+/// A callback that sends a leader's append. The vector holds the messages that precede it.
 pub(crate) type SendAppend<'a> = dyn FnMut(&mut Vec<Message>, LentAppend<'_>) + 'a;

@@ -1,61 +1,16 @@
-//! One Raft group as a pure state machine: no I/O, clock, threads, randomness of its own or codec.
+//! One Raft group as a pure state machine. The crate does no I/O, reads no clock, starts no threads and has no wire
+//! codec, and its only source of randomness is a seed. The caller passes in messages and the current time, and
+//! carries out the work that a [`Ready`] describes, much as with etcd's Raft library.
 //!
-//! # What Raft does, and where it is here
-//!
-//! A group of replicas holds copies of one log; what is committed in it is never lost or changed, as long as a majority
-//! keeps its disks. Time is divided into *terms* with at most one leader each; only the leader appends, and it never
-//! overwrites its own log. Five properties carry the argument (Ongaro & Ousterhout, *In Search of an Understandable
-//! Consensus Algorithm*, extended version 2014, Figure 3; *thesis* below is Ongaro's of 2014):
-//!
-//! - **Election Safety**, one leader per term (§5.2): a replica votes once per term
-//!   (`follower.rs`, `Raft::on_vote`), and neither a vote nor a request for one leaves before it is
-//!   durable (`output.rs`, `Raft::put_messages`). A candidate counts its own vote like anybody
-//!   else's, when it is durable (`candidate.rs`, `Raft::maybe_win`).
-//! - **Leader Append-Only** (§5.3): only `Raft::cut_conflict` cuts a log, and only a follower runs it.
-//! - **Log Matching** (§5.3): an append names the mark right before its entries; a follower that lacks it rejects the
-//!   append with a hint (`Raft::on_append`), and both sides skip a whole term per round trip (`Log::last_not_above`,
-//!   `Raft::on_append_rejected`).
-//! - **Leader Completeness** (§5.4): votes go only to logs at least as up to date
-//!   (`Raft::is_up_to_date`), and counting replicas commits nothing but through an entry of the
-//!   leader's own term (Figure 8; `Leader::newly_committed`), which is why a term begins with an
-//!   entry of its own (`Raft::become_leader`; §8).
-//! - **State Machine Safety** (§5.4.3) follows.
-//!
-//! The set of voters may change (§6; thesis ch. 4). A membership is in force as soon as its entry is in the log and
-//! until that is cut away (`membership_log.rs`); steps go by one voter at a time or through a joint configuration
-//! (`membership.rs`, [`Membership::simple`], [`Membership::enter_joint`], [`Membership::leave_joint`]), in which every
-//! decision, be it an election, a commit, CheckQuorum or a read, needs a majority of both halves (`quorum.rs`). At most
-//! one change is uncommitted, and none is taken before the leader's first entry is committed
-//! (`Raft::propose_membership`; Ongaro's note to raft-dev, 2015). A leader that is no voter any more commits that and
-//! hands over (`Raft::after_membership_commit`; §6); messages from non-members are accepted, since the entry that makes
-//! them members may not have arrived (`Raft::may_speak`; thesis §4.1); a voter that an uncommitted change removed still
-//! campaigns (`Raft::may_campaign`; thesis §4.2.2). Learners get the log and count nowhere (thesis §4.2.1).
-//!
-//! For liveness, with both PreVote and CheckQuorum always on (Howard & Abraham 2020): randomized
-//! timeouts (`timer.rs`; §5.2), PreVote (`Raft::on_pre_vote`; thesis §9.6), leader stickiness
-//! (`Raft::meet_term`; thesis §4.2.3) and CheckQuorum (`Leader::tick`; thesis §6.2), so a replica that
-//! was cut off raises nobody's term when it comes back, and a leader that was cut off stops leading.
-//!
-//! A group with nothing to do costs nothing. Either the cores of its replicas support each other, and it has neither
-//! heartbeats nor timers (`support.rs`); or it goes quiet, and has no lease until it wakes (`quiescence.rs`).
-//!
-//! On top of that: pipelined appends within a window (`progress.rs`; thesis §10.2.1), ReadIndex
-//! (`read_index.rs`; thesis §6.4), leader leases (`lease.rs`; thesis §6.4.1), a bound on how old a replica's state is
-//! ([`Raft::fresh_at`], `freshness.rs`), leadership transfer
-//! (`Leader::maybe_tell_successor`; thesis §3.10), and handing over to a snapshot transfer that the layer above runs
-//! (`Raft::on_install_snapshot`; §7).
-//!
-//! # Durability is asynchronous
-//!
-//! The leader sends entries before its own disk has them and counts itself only up to its durable index; a follower
-//! acknowledges what is durable *and* known to match. Many writes may be in flight, and one index may be rewritten
-//! meanwhile: `writes.rs` tracks which entries a completed write has made durable.
+//! In these docs, *the paper* is Ongaro and Ousterhout, *In Search of an Understandable Consensus Algorithm*
+//! (extended version, 2014), and a bare section number refers to it. *The thesis* is Ongaro's dissertation of 2014.
+//! A *mark* is a term and an index, and a *core* is a thread that runs the replicas of many groups.
 //!
 //! # How to drive it
 //!
-//! Feed inputs ([`Raft::step`], [`Raft::propose`], [`Raft::tick`], ...), then take one [`Ready`] for
-//! all of them, do what it says in the order that [`Ready`] documents, and report back. Batching
-//! comes from asking late: everything proposed between two calls leaves as one append per follower.
+//! Feed the replica its inputs with [`Raft::step`], [`Raft::propose`], [`Raft::tick`] and so on. Then take one
+//! [`Ready`] for all of them, do the work that it describes, and report back. The later you ask, the larger the
+//! batch, because everything that was proposed between two calls is sent as one append per follower.
 //!
 //! ```
 //! use bytes::Bytes;
@@ -91,40 +46,101 @@
 //! assert_eq!(applied.last().map(|entry| &entry.data[..]), Some(&b"x"[..]));
 //! ```
 //!
-//! # Section by section
+//! # Safety
 //!
-//! | source | rule | here |
+//! A Raft group replicates one log. A committed entry is never lost or changed, as long as a majority of the
+//! replicas keep their disks. Time is divided into *terms*, each with at most one leader. The safety argument rests
+//! on the five properties of the paper's Figure 3:
+//!
+//! - **Election Safety** (§5.2). A term has at most one leader, because a replica votes only once per term
+//!   (`Raft::on_vote`), and neither a vote nor a vote request is sent before the vote is durable
+//!   (`Raft::put_messages`). A candidate also counts its own vote only when it is durable (`Raft::maybe_win`).
+//! - **Leader Append-Only** (§5.3). Only `Raft::cut_conflict` truncates a log, and only a follower calls it.
+//! - **Log Matching** (§5.3). An append names the mark that precedes its entries. A follower that lacks this mark
+//!   rejects the append with a hint (`Raft::on_append`), which lets both sides skip a whole term per round trip
+//!   (`Log::last_not_above`, `Raft::on_append_rejected`).
+//! - **Leader Completeness** (§5.4). A replica votes only for a log that is at least as up to date as its own
+//!   (`Raft::is_up_to_date`). A leader commits by counting replicas only for entries of its own term (Figure 8;
+//!   `Leader::newly_committed`), which is why each term begins with a no-op entry (`Raft::become_leader`; §8).
+//! - **State Machine Safety** (§5.4.3) follows from the other four.
+//!
+//! # Membership changes
+//!
+//! A membership takes effect as soon as its entry is in the log, and is rolled back if that entry is truncated
+//! (`membership_log.rs`; §6, thesis ch. 4). A change either affects a single voter ([`Membership::simple`]) or goes
+//! through a joint configuration ([`Membership::enter_joint`], [`Membership::leave_joint`]). In a joint
+//! configuration, elections, commits, CheckQuorum and reads all need a majority of both halves (`quorum.rs`). In
+//! addition:
+//!
+//! - At most one change is uncommitted at a time, and a leader accepts none before the first entry of its term is
+//!   committed (`Raft::propose_membership`; Ongaro's note to raft-dev, 2015).
+//! - A leader that is no longer a voter commits that change and then transfers its leadership
+//!   (`Raft::after_membership_commit`; §6).
+//! - Requests from non-members are accepted, because the entry that adds them may not have arrived yet
+//!   (`Raft::may_speak`; thesis §4.1).
+//! - A voter whose removal is uncommitted still campaigns (`Raft::may_campaign`; thesis §4.2.2).
+//! - Learners receive the log, but count toward no quorum (thesis §4.2.1).
+//!
+//! # Liveness
+//!
+//! Election timeouts are randomized, and PreVote, CheckQuorum and leader stickiness (`Raft::meet_term`) are always
+//! on (Howard and Abraham, 2020). As a result, a replica that returns from a partition does not raise anybody's
+//! term, and a leader that is partitioned from its quorum steps down.
+//!
+//! An idle group needs no messages. Normally the cores of its replicas exchange heartbeats on behalf of all their
+//! groups, so the group has neither heartbeats nor timers. This is known elsewhere as store liveness, and here as
+//! *support* (`support.rs`). Without support, an idle group quiesces, and has no lease until it wakes
+//! (`quiescence.rs`).
+//!
+//! # Reads
+//!
+//! A linearizable read either uses ReadIndex (`read_index.rs`) or is served under a leader lease (`lease.rs`). For
+//! reads with bounded staleness, [`Raft::fresh_at`] bounds the age of any replica's state (`freshness.rs`).
+//!
+//! # Durability is asynchronous
+//!
+//! A leader sends entries before they are on its own disk, and counts itself toward a quorum only up to its durable
+//! index. A follower acknowledges only entries that are both durable and known to match the leader's. Many writes
+//! may be in flight, and an index may be overwritten in the meantime, so `writes.rs` tracks which entries each
+//! completed write has made durable.
+//!
+//! # Where each rule is implemented
+//!
+//! | source | rule | implementation |
 //! |---|---|---|
-//! | paper §5.1 | terms: who hears of a later one follows; an old one's messages change nothing | `Raft::meet_term`,
-//! `Raft::answer_stale` | | §5.2 | randomized timeouts; one durable vote per term; a majority elects | `timer.rs`,
-//! `Raft::on_vote`, `Raft::maybe_win` | | §5.3 | consistency check, conflicts, commit index told | `Raft::on_append`,
-//! `Raft::cut_conflict`, `Raft::on_append_rejected`, `Progress::accepted` | | §5.4.1 | votes only to logs that are as
-//! up to date | `Raft::is_up_to_date` | | §5.4.2 | only entries of the own term are committed by counting |
-//! `Leader::newly_committed` | | §5.5 | whatever is sent again does no harm | `Raft::take_entries`, `Raft::note_match`,
-//! `Raft::is_vote_free_for` | | §5.6 | broadcast time below election timeout | [`Config::validate`] | | §6, thesis ch.
-//! 4 | membership changes | `change.rs`, `membership.rs`, `membership_log.rs` | | §7 | snapshots |
-//! `Raft::on_install_snapshot`, [`Raft::snapshot_installed`], [`Raft::compact`], [`Raft::report_snapshot`] | | §8,
-//! thesis §6.4 | a term's first entry; reads without a log entry | `Raft::become_leader`, `read_index.rs` | | thesis
-//! §3.10 | leadership transfer | [`Raft::transfer_leadership`], `Leader::maybe_tell_successor`, `Raft::on_timeout_now`
-//! | | thesis §4.2.3 | a replica that hears a leader helps no other | `Raft::hears_a_leader` | | thesis §6.2 | a leader
-//! without a quorum steps down | `Leader::tick` | | thesis §6.4.1 | leases | `lease.rs`, [`Raft::lease`] | | thesis
-//! §9.6 | PreVote | `Raft::become_pre_candidate`, `Raft::on_pre_vote` | | thesis §10.2.1 | pipelining; writing and
-//! sending side by side | `progress.rs`, `Leader::flush`, `writes.rs` |
+//! | paper §5.1 | A replica that sees a higher term becomes a follower. Messages of an older term change nothing. | `Raft::meet_term`, `Raft::answer_stale` |
+//! | §5.2 | Timeouts are randomized, a replica casts one durable vote per term, and a majority elects. | `timer.rs`, `Raft::on_vote`, `Raft::maybe_win` |
+//! | §5.3 | Followers check log consistency, truncate conflicts, and learn the commit index. | `Raft::on_append`, `Raft::cut_conflict`, `Raft::on_append_rejected`, `Progress::accepted` |
+//! | §5.4.1 | Votes go only to logs that are at least as up to date. | `Raft::is_up_to_date` |
+//! | §5.4.2 | Only entries of the leader's own term are committed by counting replicas. | `Leader::newly_committed` |
+//! | §5.5 | Repeated messages are harmless. | `Raft::take_entries`, `Raft::note_match`, `Raft::is_vote_free_for` |
+//! | §5.6 | The broadcast time must be below the election timeout. | [`Config::validate`] |
+//! | §6, thesis ch. 4 | Membership changes | `change.rs`, `membership.rs`, `membership_log.rs` |
+//! | §7 | Snapshots. The caller transfers the data. | `Raft::on_install_snapshot`, [`Raft::snapshot_installed`], [`Raft::compact`], [`Raft::report_snapshot`] |
+//! | §8, thesis §6.4 | A term begins with a no-op entry. Reads need no log entry. | `Raft::become_leader`, `read_index.rs` |
+//! | thesis §3.10 | Leadership transfer | [`Raft::transfer_leadership`], `Leader::maybe_tell_successor`, `Raft::on_timeout_now` |
+//! | thesis §4.2.3 | A replica that hears from a leader votes for no other (leader stickiness). | `Raft::hears_a_leader` |
+//! | thesis §6.2 | A leader without a quorum steps down (CheckQuorum). | `Leader::tick` |
+//! | thesis §6.4.1 | Leader leases | `lease.rs`, [`Raft::lease`] |
+//! | thesis §9.6 | PreVote | `Raft::become_pre_candidate`, `Raft::on_pre_vote` |
+//! | thesis §10.2.1 | Appends are pipelined, and the leader writes in parallel with replication. | `progress.rs`, `Leader::flush`, `writes.rs` |
 //!
-//! `testscripts/README.md` names the test that fails when a rule is removed.
+//! For each rule, `testscripts/README.md` names the test that fails when the rule is removed.
 //!
-//! Beyond the sources: a replica with a full disk refuses commands ([`Raft::set_full`]). One whose disk doesn't respond
-//! neither campaigns nor leads ([`Raft::set_wedged`]). Replicas can have election priorities ([`Config::priority`]). A
-//! message that no correct replica would send is refused and changes nothing ([`Nonsense`]).
+//! The crate adds a few things that neither source has. A follower with a full disk rejects commands
+//! ([`Raft::set_full`]), and a replica whose disk does not respond neither campaigns nor leads
+//! ([`Raft::set_wedged`]). Replicas can have election priorities ([`Config::priority`]). A message that no correct
+//! replica would send is rejected and changes nothing ([`Nonsense`]).
 //!
 //! # What is not implemented
 //!
-//! - *Splits and merges*: a group knows nothing of key ranges. The layer above limits a lease to one range epoch.
-//! - *Reading cold entries from disk*: every entry after the snapshot is in memory.
-//! - *Client sessions* (§8; thesis §6.3): whether a command was applied before is for the state machine to
-//!   know. Forwarding proposals to the leader is for the layer above.
-//! - *Witnesses*: every voter also holds the log.
-//! - *Byzantine fault tolerance*: a false message that could be true is believed.
+//! - *Splits and merges.* A group knows nothing about key ranges. The layer above limits a lease to one range
+//!   epoch.
+//! - *Reading old entries from disk.* Every entry after the snapshot is kept in memory.
+//! - *Client sessions* (§8; thesis §6.3). Detecting duplicate commands is up to the state machine, and forwarding
+//!   proposals to the leader is up to the layer above.
+//! - *Witnesses.* Every voter holds the log.
+//! - *Byzantine fault tolerance.* A false message is believed if it could be true.
 #![forbid(unsafe_code)]
 
 mod candidate;

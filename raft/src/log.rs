@@ -1,8 +1,8 @@
-//! The part of the log that is in memory: a base mark and every entry after it.
+//! The in-memory Raft log: a base mark and every entry after it.
 //!
-//! Invariants, asserted on every change: entries are contiguous from `base.index + 1`; terms never
-//! fall from one entry to the next, nor below the base's. So the conflict hint is a binary search over
-//! the entries themselves. (Once cold entries are left on disk, where each term begins must stay here.)
+//! Two invariants are asserted on every change. Entries are contiguous from `base.index + 1`, and their terms never
+//! decrease, starting from the base's. The conflict hint can therefore be found by a binary search over the
+//! entries. If old entries were ever left on disk, the first index of each term would have to stay in memory.
 
 use crate::lend::Entries;
 use crate::prefetch::prefetch;
@@ -11,7 +11,8 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// Compaction leaves a buffer for so many entries as it is: a busy log's length varies that much from turn to turn.
+/// Compaction does not shrink a buffer of up to this many entries, because the length of a busy log varies that
+/// much from turn to turn.
 const KEPT_SLOTS: usize = 64;
 
 /// One replica's log after its snapshot.
@@ -26,7 +27,7 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// A log that starts after `base` with these entries.
+    /// Creates a log whose entries follow `base`.
     pub(crate) fn new(base: Mark, mut entries: Vec<Entry>) -> Self {
         let buffer = VecDeque::with_capacity(entries.len());
         let mut log = Self { base, entries: buffer, bytes: 0 };
@@ -72,8 +73,8 @@ impl Log {
         self.term_at(mark.index) == Some(mark.term)
     }
 
-    /// The last mark at or below `index` whose term is not above `term`; `None` if that would be
-    /// before the base. Both sides of the conflict search use it (paper §5.3, end). O(log entries).
+    /// Returns the last mark at or below `index` whose term is at most `term`, or `None` if that would be before
+    /// the base. Both leader and follower use it to find where their logs agree (paper §5.3, end). O(log entries).
     pub(crate) fn last_not_above(&self, index: Index, term: Term) -> Option<Mark> {
         let below = index.checked_sub(self.base.index)? as usize;
         let count = below.min(self.entries.partition_point(|entry| entry.mark.term <= term));
@@ -87,7 +88,7 @@ impl Log {
         self.entries.iter().rev().take(2).chain(self.entries.front()).for_each(prefetch);
     }
 
-    /// Moves these entries to its end.
+    /// Moves `entries` to the end of the log.
     pub(crate) fn extend(&mut self, entries: &mut Vec<Entry>) {
         let mut last = self.last_mark();
         for entry in &*entries {
@@ -103,7 +104,7 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// An entry comes after `last`.
+    /// Asserts that `entry` can follow `last`, and adds its size to the total.
     fn note(&mut self, last: Mark, entry: &Entry) {
         assert!(
             entry.mark.index == last.index + 1 && entry.mark.term >= last.term,
@@ -123,23 +124,27 @@ impl Log {
         }
     }
 
-    /// Drops the entries up to and with `to`, which becomes the base. O(entries dropped).
+    /// Drops the entries up to and including `to`, which becomes the base. O(entries dropped).
     pub(crate) fn compact(&mut self, to: Index) {
         let Some(term) = self.term_at(to) else {
             panic!("compacting to {to} outside of the log {}..={}", self.base, self.last_mark());
         };
+
         let held = self.entries.len();
         for entry in self.entries.drain(..(to - self.base.index) as usize) {
             self.bytes -= entry.size();
         }
         self.base = Mark::new(term, to);
-        // By what it held before: a log that grows and is compacted in turns keeps its buffer.
+
+        // Decide by the length before compaction, so that a log that is repeatedly filled and compacted keeps its
+        // buffer.
         if held.max(KEPT_SLOTS / 4) < self.entries.capacity() / 4 {
             self.entries.shrink_to(held * 2);
         }
     }
 
-    /// Copies the data of those of these entries that are in the log. Long ones fill much of their buffer, and stay.
+    /// Copies the payloads of these entries, so that they no longer keep a larger shared buffer alive. Large
+    /// payloads are not copied, because they fill much of their buffer anyway.
     pub(crate) fn detach(&mut self, indexes: Range<Index>) {
         const COPIED_BYTES_MAX: usize = 64 << 10;
         for index in indexes.start.max(self.first_index())..indexes.end.min(self.last_index() + 1) {
@@ -150,19 +155,20 @@ impl Log {
         }
     }
 
-    /// Gives back the memory that holds no entry.
+    /// Frees unused capacity.
     pub(crate) fn shrink(&mut self) {
         self.entries.shrink_to_fit();
     }
 
-    /// [`Log::shrink`], unless the log is long and at least half full: the next entry would only copy it again.
+    /// Like [`Log::shrink`], but skips a long log whose buffer is at least half full, because the next append would
+    /// only copy it again.
     pub(crate) fn shrink_if_cheap(&mut self) {
         if self.entries.len() < 64.max(self.entries.capacity() / 2) {
             self.shrink();
         }
     }
 
-    /// Drops everything; the log starts after `base`.
+    /// Drops all entries, and makes `base` the new base.
     pub(crate) fn reset(&mut self, base: Mark) {
         assert!(base.index > self.base.index, "a snapshot at {base} can't replace the base {}", self.base);
         *self = Self::new(base, Vec::new());
@@ -185,8 +191,8 @@ impl Log {
         rest.split_at((indexes.end - indexes.start) as usize).0
     }
 
-    /// Entries `from..=to`, cut where their sizes would exceed `max_bytes`; the first one is always
-    /// admitted. Empty if `from > to` or `from` isn't in memory.
+    /// Returns the entries `from..=to`, up to a total size of `max_bytes`, but always at least one. The result is
+    /// empty if `from > to` or if `from` is not in memory.
     pub(crate) fn slice(
         &self,
         from: Index,
@@ -197,11 +203,13 @@ impl Log {
         if from <= self.base.index || from > to {
             return self.entries.range(0..0);
         }
+
         let (start, end) = ((from - self.base.index - 1) as usize, (to - self.base.index) as usize);
-        // Most slices can't exceed the bound, whatever is in them.
+        // Usually the whole log is within the limit, so there is no need to add up sizes.
         if self.bytes <= max_bytes {
             return self.entries.range(start..end);
         }
+
         let (mut count, mut bytes) = (0, 0);
         for entry in self.entries.range(start..end) {
             bytes += entry.size();
@@ -260,7 +268,7 @@ mod tests {
         assert_eq!(log.last_not_above(2, 9), None);
     }
 
-    /// Against a search entry by entry.
+    /// Compares the result with a linear search.
     #[test]
     fn the_hint_is_found_in_every_log() {
         let terms = [1, 1, 2, 5, 5, 5, 7];

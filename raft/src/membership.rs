@@ -1,24 +1,25 @@
 //! A group's membership, and the pure functions that compute the next one.
 //!
-//! Two configurations may be in force at once on different replicas, since each takes a change as
-//! soon as it is in its log (paper §6). What keeps two leaders from being elected by two disjoint
-//! majorities is the *shape* of the steps between configurations, and that is all that this file decides:
+//! Different replicas may use different configurations at the same time, because each adopts a change as soon as it
+//! is in its log (paper §6). This file allows only those steps between configurations that cannot lead to two
+//! disjoint majorities:
 //!
-//! - A **simple** change touches one voter at most, so any majority of the old voters shares a member
-//!   with any majority of the new ones (thesis §4.1).
-//! - Anything larger goes through a **joint** configuration, which decides by a majority of the old
-//!   voters *and* one of the new (paper §6, thesis §4.3): [`Membership::enter_joint`], then
-//!   [`Membership::leave_joint`]. There is no simple change in between.
+//! - A **simple** change affects at most one voter, so any majority of the old voters overlaps any majority of the
+//!   new ones (thesis §4.1).
+//! - Any larger change goes through a **joint** configuration, in which decisions need a majority of the old voters
+//!   *and* a majority of the new ones (paper §6, thesis §4.3). Call [`Membership::enter_joint`] and then
+//!   [`Membership::leave_joint`]. No simple change is allowed in between.
 //!
-//! *Learners* get the log but count nowhere (thesis §4.2.1). A voter that is demoted in a joint change
-//! still votes in the outgoing half; it waits in `learners_next` and becomes a learner on leaving.
+//! *Learners* receive the log but count toward no quorum (thesis §4.2.1). A voter that a joint change demotes still
+//! votes in the outgoing half. It is listed in `learners_next`, and becomes a learner when the joint configuration
+//! is left.
 //!
-//! Shape alone isn't enough. That at most one change is uncommitted at a time, and that a leader starts none before it
-//! has committed an entry of its own term (Ongaro's note to raft-dev, 2015), depends on the log and is checked in
-//! `change.rs`.
+//! Safety also requires that at most one change is uncommitted, and that a leader starts none before it has
+//! committed an entry of its own term (Ongaro's note to raft-dev, 2015). Those rules depend on the log, so
+//! `change.rs` checks them.
 //!
-//! All functions are pure and deterministic. A refusal returns nothing, so nothing has changed; the
-//! configuration that comes out satisfies [`Membership::broken_rule`], or the function panics.
+//! No function here modifies the configuration that it is called on. Each asserts that its result passes
+//! [`Membership::broken_rule`].
 
 use crate::error::ChangeError;
 use crate::types::ReplicaId;
@@ -35,7 +36,7 @@ pub struct Membership {
     pub learners: Vec<ReplicaId>,
     /// Voters of the outgoing half that become learners when the joint configuration is left.
     pub learners_next: Vec<ReplicaId>,
-    /// Whether the leader leaves the joint configuration by itself.
+    /// Whether the leader leaves the joint configuration automatically.
     pub auto_leave: bool,
 }
 
@@ -60,7 +61,7 @@ impl Change {
 }
 
 impl Membership {
-    /// A plain configuration of voters only.
+    /// Creates a configuration with these voters and no learners.
     pub fn of_voters(voters: impl IntoIterator<Item = ReplicaId>) -> Self {
         let mut voters: Vec<_> = voters.into_iter().collect();
         voters.sort_unstable();
@@ -92,8 +93,8 @@ impl Membership {
         !self.voters_outgoing.is_empty()
     }
 
-    /// The configuration after one change that touches one voter at most (thesis §4.1): any two
-    /// majorities, one of the old voters and one of the new, share a member. Linear in the members.
+    /// Returns the configuration after a change that affects at most one voter (thesis §4.1). Any majority of the
+    /// old voters overlaps any majority of the new ones. Takes time linear in the number of members.
     ///
     /// # Errors
     /// The configuration is joint, the change would have no effect, or no voter would be left.
@@ -105,20 +106,23 @@ impl Membership {
         if self.is_joint() {
             return Err(ChangeError::AlreadyJoint { replica: change.replica() });
         }
+
         let mut next = self.clone();
         next.apply(change)?;
         next.refuse_no_voters(self, &[change])?;
         next.assert_sound();
+
         let touched = difference(&self.voters, &next.voters) + difference(&next.voters, &self.voters);
         assert!(touched <= 1, "{change:?} touches {touched} voters: {self:?} to {next:?}");
         Ok(next)
     }
 
-    /// The joint configuration on the way to `self` with all of `changes` (paper §6, thesis §4.3):
-    /// today's voters become the outgoing half. Changes are about different replicas, so that their
-    /// order doesn't matter. New learners come and old ones go at once, since they count nowhere; a
-    /// removed voter takes part until the joint configuration is left. With `auto_leave` the leader is to
-    /// leave it by itself, once it is committed. Quadratic in the number of changes.
+    /// Returns the joint configuration that applies all of `changes` (paper §6, thesis §4.3). The current voters
+    /// become its outgoing half. Takes time quadratic in the number of changes.
+    ///
+    /// Each change must be for a different replica, so their order does not matter. Learners are added and removed
+    /// immediately, because they count toward no quorum. A removed voter takes part until the joint configuration
+    /// is left. With `auto_leave`, the leader leaves it automatically once it is committed.
     ///
     /// # Errors
     /// The configuration is joint, `changes` is empty or names a replica twice, one change would have no effect, or no
@@ -134,6 +138,7 @@ impl Membership {
         if self.is_joint() {
             return Err(ChangeError::AlreadyJoint { replica: first.replica() });
         }
+
         let mut next = Self { voters_outgoing: self.voters.clone(), auto_leave, ..self.clone() };
         for (at, change) in changes.iter().enumerate() {
             let replica = change.replica();
@@ -142,6 +147,7 @@ impl Membership {
             }
             next.apply(*change)?;
         }
+
         next.refuse_no_voters(self, changes)?;
         next.assert_sound();
         assert_eq!(next.voters_outgoing, self.voters, "the outgoing half is not the old configuration");
@@ -171,8 +177,8 @@ impl Membership {
         Ok(next)
     }
 
-    /// The first rule that this configuration breaks, `None` if it is sound. Linear in the members, with
-    /// a logarithm. The rules:
+    /// Returns the first rule that this configuration breaks, or `None` if it is valid. O(n log n) in the number of
+    /// members. The rules are:
     ///
     /// - every list is sorted and free of duplicates;
     /// - there is at least one voter;
@@ -208,8 +214,8 @@ impl Membership {
         }
     }
 
-    /// Applies one change to the incoming half. A demoted voter of the outgoing half waits in
-    /// `learners_next`. After an error `self` is to be thrown away.
+    /// Applies one change to the incoming half. A demoted voter that is in the outgoing half goes to
+    /// `learners_next`. After an error, `self` must be discarded.
     fn apply(&mut self, change: Change) -> Result<(), ChangeError> {
         match change {
             Change::AddVoter(replica) => {
@@ -235,8 +241,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Refuses `changes`, which led from `old` to `self`, if nobody would vote any more; names the last
-    /// voter that they take away.
+    /// Rejects `changes`, which turned `old` into `self`, if no voter is left. The error names the last voter that
+    /// they remove.
     fn refuse_no_voters(&self, old: &Self, changes: &[Change]) -> Result<(), ChangeError> {
         if !self.voters.is_empty() {
             return Ok(());

@@ -1,13 +1,14 @@
-//! A membership as the payload of an entry: the one kind of payload that Raft reads itself.
+//! The encoding of a membership in a log entry. It is the only kind of payload that Raft itself reads.
 //!
 //! ```text
 //!  0  auto_leave u8: 0 or 1
 //!  1  voters | voters_outgoing | learners | learners_next, each: count u32, count x replica u64
 //!     context: the rest, for the layer above; opaque here
 //! ```
-//! All numbers little-endian, no padding; each list is sorted and free of duplicates. An entry holds the
-//! whole configuration, not the change that led to it: so what is in force at an entry doesn't depend on
-//! any other entry, and a log that was cut needs nothing undone.
+//!
+//! All numbers are little-endian, there is no padding, and each list is sorted and free of duplicates. An entry
+//! holds the whole configuration rather than a change, so it does not depend on any other entry, and truncating the
+//! log leaves no change to undo.
 
 use crate::membership::Membership;
 use crate::types::ReplicaId;
@@ -17,7 +18,7 @@ use bytes::Bytes;
 pub const MEMBERSHIP_VERSION: u8 = 1;
 
 impl Membership {
-    /// The membership as bytes, with `context` after it. Linear in the members.
+    /// Encodes the membership, followed by `context`. Takes time linear in the number of members.
     pub fn encode(&self, context: &[u8]) -> Bytes {
         let lists = [&self.voters, &self.voters_outgoing, &self.learners, &self.learners_next];
         let ids: usize = lists.iter().map(|list| list.len()).sum();
@@ -31,8 +32,8 @@ impl Membership {
         Bytes::from(out)
     }
 
-    /// The membership that `data` begins with, and the context after it. `None` for bytes that
-    /// [`Membership::encode`] didn't write, and for a membership that breaks a rule of
+    /// Decodes the membership at the start of `data`, and returns it with the context that follows. Returns `None`
+    /// if the bytes are not in the format of [`Membership::encode`], or if the membership breaks a rule of
     /// [`Membership::broken_rule`].
     pub fn decode(data: &Bytes) -> Option<(Self, Bytes)> {
         let mut rest = &data[..];

@@ -1,13 +1,13 @@
-//! Which membership is in force at which place of the log.
+//! Tracks which membership is in effect at each index of the log.
 //!
-//! A membership is in force from the moment its entry is *in* the log, committed or not (paper §6); when
-//! that entry is cut away, the one before comes back. At a start it is the newest in the log, else the
-//! one that was stored with the state.
+//! A membership takes effect as soon as its entry is in the log, committed or not (paper §6). If that entry is
+//! truncated, the previous membership is restored. At startup, the current membership is the newest one in the log,
+//! or else the one that was stored with the snapshot.
 //!
 //! Replicas with equal memberships may share one copy ([`crate::Raft::share_membership`]).
 //!
-//! Invariants: `replaced` ascends by index and ends below `since`; its first, or the current one if it is
-//! empty, was in force at the log's base.
+//! Invariants: `replaced` is sorted by index, and all its indexes are below `since`. Its first membership, or the
+//! current one if it is empty, was in effect at the log's base.
 
 use crate::lazy::Lazy;
 use crate::membership::Membership;
@@ -15,18 +15,18 @@ use crate::planted::{self, Planted};
 use crate::types::{Entry, EntryKind, Index, ReplicaId};
 use std::sync::Arc;
 
-/// The membership in force, and those that a cut of the log can bring back.
+/// The current membership, and the earlier ones that a truncation of the log can restore.
 #[derive(Debug)]
 pub(crate) struct MembershipLog {
-    /// In force now.
+    /// The membership that is in effect now.
     pub(crate) current: Arc<Membership>,
-    /// Index of its entry; that of the state it was stored with, if it has none.
+    /// The index of its entry, or of the snapshot that it was stored with.
     pub(crate) since: Index,
-    /// Older ones, with where they began.
+    /// Earlier memberships, each with the index at which it took effect.
     pub(crate) replaced: Lazy<Vec<(Index, Arc<Membership>)>>,
 }
 
-/// The membership in an entry that was checked before.
+/// Decodes the membership in an entry that has already been validated.
 fn membership_in(entry: &Entry) -> Membership {
     match Membership::decode(&entry.data) {
         Some((membership, _)) => membership,
@@ -35,7 +35,7 @@ fn membership_in(entry: &Entry) -> Membership {
 }
 
 impl MembershipLog {
-    /// `stored` was in force at `base`; `entries` follow that.
+    /// Starts from `stored`, which was in effect at `base`, and from the `entries` that follow.
     pub(crate) fn new(stored: Membership, base: Index, entries: &[Entry]) -> Self {
         let mut log = Self { current: Arc::new(stored), since: base, replaced: Lazy::default() };
         entries.iter().for_each(|entry| {
@@ -44,7 +44,7 @@ impl MembershipLog {
         log
     }
 
-    /// An entry was appended. Returns whether another membership is in force now.
+    /// Handles an appended entry. Returns whether it changed the current membership.
     pub(crate) fn note(&mut self, entry: &Entry) -> bool {
         if entry.kind != EntryKind::Membership {
             return false;
@@ -57,7 +57,7 @@ impl MembershipLog {
         true
     }
 
-    /// The log was cut from `from` on: whatever had come into force there is rolled back.
+    /// Rolls back the memberships at or after `from`, where the log was truncated.
     pub(crate) fn truncated(&mut self, from: Index) {
         while self.since >= from && !planted::is(Planted::MembershipNotRolledBack) {
             let Some((since, membership)) = self.replaced.pop() else {
@@ -67,8 +67,9 @@ impl MembershipLog {
         }
     }
 
-    /// The log begins after `base` now.
+    /// Forgets the memberships that were superseded at or before `base`, the log's new base.
     pub(crate) fn compacted(&mut self, base: Index) {
+        // A membership is obsolete if its successor took effect at or before the base.
         let still = self.replaced.iter().skip(1).filter(|(since, _)| *since <= base).count();
         let obsolete = if self.since <= base { self.replaced.len() } else { still };
         if obsolete > 0 {
@@ -77,8 +78,8 @@ impl MembershipLog {
         }
     }
 
-    /// A state with `stored` at `base` is in place. What the log holds after it stays in force, if
-    /// `keep_suffix` says that it stays in the log.
+    /// Handles a snapshot at `base` with the membership `stored`. With `keep_suffix`, the later entries stay in the
+    /// log, and so do their memberships.
     pub(crate) fn installed(&mut self, stored: Membership, base: Index, keep_suffix: bool) {
         if !keep_suffix || self.since <= base {
             *self = Self { current: Arc::new(stored), since: base, replaced: Lazy::default() };
@@ -88,27 +89,29 @@ impl MembershipLog {
         self.replaced.insert(0, (base, Arc::new(stored)));
     }
 
-    /// Where memberships after `after`, which isn't below the log's base, came into force.
+    /// Returns the indexes above `after` at which a membership took effect. `after` must not be below the log's
+    /// base.
     pub(crate) fn indices_after(&self, after: Index) -> impl Iterator<Item = Index> {
         let all = self.replaced.iter().map(|(since, _)| *since).chain([self.since]);
         all.filter(move |since| *since > after)
     }
 
-    /// Whether `id` votes in the membership at `commit`, which isn't below the log's base, or in a later one. After a
-    /// restart several of them may be committed.
+    /// Whether `id` is a voter in the membership at `commit` or in any later one. `commit` must not be below the
+    /// log's base. All later ones are checked, because after a restart several of them may be committed without
+    /// this replica knowing it.
     pub(crate) fn is_voter_from(&self, commit: Index, id: ReplicaId) -> bool {
         let later =
             self.replaced.iter().filter(|(since, _)| *since > commit).map(|(_, membership)| &**membership);
         later.chain([self.at(commit), &*self.current]).any(|membership| membership.is_voter(id))
     }
 
-    /// Holds `same` in place of its own copy of the one in force.
+    /// Replaces this replica's copy of the current membership with the equal, shared `same`.
     pub(crate) fn share(&mut self, same: Arc<Membership>) {
         assert!(self.current == same, "{same:?} can't stand for {:?}", self.current);
         self.current = same;
     }
 
-    /// The one in force at `index`, which isn't below the log's base.
+    /// Returns the membership in effect at `index`, which must not be below the log's base.
     pub(crate) fn at(&self, index: Index) -> &Membership {
         if self.since <= index {
             return &self.current;
@@ -134,7 +137,7 @@ mod tests {
         Entry { mark: Mark::new(1, index), kind: EntryKind::Membership, version: 1, data }
     }
 
-    /// Stored at 3, changed at 5, 6 and 9; each named after its index.
+    /// A log whose membership was stored at index 3 and changed at 5, 6 and 9. Each is named after its index.
     fn sample() -> MembershipLog {
         MembershipLog::new(of(3), 3, &[entry(5), entry(6), entry(9)])
     }

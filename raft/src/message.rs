@@ -1,7 +1,8 @@
-//! The messages between the replicas of one group. Each variant and each field has a single meaning.
+//! The messages between the replicas of one group. Each kind of message has its own variant, and no field is reused
+//! with another meaning.
 //!
-//! Every message carries the sender's term; the receiver steps up to a higher one, except for
-//! [`Body::PreVote`] and its granted reply, whose term is the one the sender *would* campaign in.
+//! Every message carries the sender's term, and the receiver adopts a higher one. The exceptions are
+//! [`Body::PreVote`] and a reply that grants it, which carry the term in which the candidate *would* campaign.
 
 use crate::membership::Membership;
 use crate::types::{Entry, Index, Mark, Nanos, ReplicaId, Term};
@@ -11,7 +12,7 @@ use crate::types::{Entry, Index, Mark, Nanos, ReplicaId, Term};
 pub struct Message {
     /// The replica that sent it.
     pub from: ReplicaId,
-    /// The incarnation it is meant for; any other drops it.
+    /// The replica that it is meant for. Any other replica, such as a later one on the same node, drops it.
     pub to: ReplicaId,
     /// The sender's term. In [`Body::PreVote`] and a reply that grants it, the term in which the candidate would
     /// campaign.
@@ -24,10 +25,10 @@ pub struct Message {
 /// own clock. The other side only echoes a time, and never compares it with its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct LeaderStamp {
-    /// Leader's `now` when the message was made; the follower echoes it.
+    /// The leader's clock when it built the message. The follower echoes it.
     pub sent_at_ns: Nanos,
-    /// One of the receiver's own [`FollowerStamp::stamp`]s; 0 = none. Every write that was acknowledged before that
-    /// stamp was made lies at or below this message's commit index.
+    /// One of the receiver's own [`FollowerStamp::stamp`]s, or 0 for none. Every write that was acknowledged before
+    /// that stamp was made is at or below this message's commit index.
     pub echo: u64,
 }
 
@@ -36,8 +37,8 @@ pub struct LeaderStamp {
 pub struct FollowerStamp {
     /// `sent_at_ns` of the message that this answers.
     pub echo_ns: Nanos,
-    /// The follower's promise: for how long from its receipt of that message it helps elect nobody
-    /// else. 0 = no promise (learners, and voters before their promise is durable).
+    /// The follower's lease promise: for how long after receiving that message it will not help to elect anybody
+    /// else. It is 0 for learners, and for voters whose promise is not durable yet.
     pub promise_ns: Nanos,
     /// The follower's `now` when it replied, plus an offset that differs for each incarnation. The leader echoes it.
     pub stamp: u64,
@@ -46,7 +47,8 @@ pub struct FollowerStamp {
 /// The kinds of messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// "Would you vote for me in this term?" Changes nobody's state (thesis §9.6).
+    /// Asks whether the receiver would vote for the sender in the message's term, without changing any term or vote
+    /// (thesis §9.6).
     PreVote {
         /// The sender's last mark.
         last: Mark,
@@ -60,7 +62,8 @@ pub enum Body {
     Vote {
         /// The candidate's last mark.
         last: Mark,
-        /// The candidate was told to campaign by the leader (TimeoutNow), which bypasses stickiness.
+        /// Whether the leader told the candidate to campaign (TimeoutNow). This overrides leader stickiness and
+        /// lease promises.
         transfer: bool,
     },
     /// Answer to `Vote`, sent only when the vote is durable.
@@ -77,12 +80,13 @@ pub enum Body {
         /// The leader's [`crate::Raft::held_by_all`]. A follower keeps the entries after it, in case it becomes leader.
         /// Nothing else depends on it.
         held_by_all: Index,
-        /// Contiguous, from `prev.index + 1`; may be empty (a probe, or news of the commit index).
+        /// The entries, contiguous from `prev.index + 1`. May be empty, for a probe or to announce the commit
+        /// index.
         entries: Vec<Entry>,
         /// Lease and stale-read stamps.
         stamp: LeaderStamp,
     },
-    /// The log matches the leader's up to `matched`, durably.
+    /// Acknowledges that the follower's log durably matches the leader's up to `matched`.
     AppendAccepted {
         /// Last index that is both durable here and known to be the leader's.
         matched: Index,
@@ -97,22 +101,23 @@ pub enum Body {
         /// Lease and stale-read stamps.
         stamp: FollowerStamp,
     },
-    /// `prev` of an append is not in the log.
+    /// The consistency check of an append failed: its `prev` is not in the follower's log.
     AppendRejected {
-        /// The `prev` that was refused.
+        /// The `prev` of the rejected append.
         prev: Mark,
-        /// The receiver's best guess of where the logs agree: its last mark at or below
-        /// `prev.index` whose term is not above `prev.term`.
+        /// The follower's best guess of where the logs agree: its last mark at or below `prev.index` whose term is
+        /// at most `prev.term`.
         hint: Mark,
         /// Lease and stale-read stamps.
         stamp: FollowerStamp,
     },
-    /// The leader is alive; sent when no append went to this replica in the last interval. The layer above packs those
-    /// of all groups into one message per pair of cores.
+    /// Tells a follower that the leader is alive. It is sent if the follower got no append in the last interval,
+    /// and for ReadIndex rounds. The layer above packs the heartbeats of all groups into one message per pair of
+    /// cores.
     Heartbeat {
         /// The leader's commit index, never above what is known to match on the receiver.
         commit: Index,
-        /// Round number of the newest ReadIndex round that waits for confirmation; 0 = none.
+        /// The number of the newest ReadIndex round that is waiting for confirmation, or 0 for none.
         read_round: u64,
         /// Lease and stale-read stamps.
         stamp: LeaderStamp,
@@ -130,32 +135,33 @@ pub enum Body {
         /// Lease and stale-read stamps.
         stamp: FollowerStamp,
     },
-    /// "Campaign now" (thesis §3.10): the leader hands over.
+    /// Tells the target of a leadership transfer to campaign immediately (thesis §3.10).
     TimeoutNow,
     /// A follower asks the leader for a read index (thesis §6.4).
     ReadIndex {
-        /// The asker's own number for it.
+        /// The follower's id for the request.
         context: u64,
     },
-    /// Answer to `ReadIndex`: the asker may read once it has applied `index`.
+    /// Response to `ReadIndex`: the follower may read once it has applied `index`.
     ReadIndexReply {
-        /// The asker's number.
+        /// The `context` of the request.
         context: u64,
-        /// Where the leader's commit index stood when its leadership was confirmed.
+        /// The leader's commit index at a time after the request arrived, when it is known to have been the leader.
         index: Index,
     },
-    /// Refusal of `ReadIndex`: too many reads of this asker wait already
-    /// ([`crate::Config::peer_reads_max`]). Ask again later.
+    /// Rejects a `ReadIndex`, because too many reads of this follower are already waiting
+    /// ([`crate::Config::peer_reads_max`]). The follower may retry later.
     ReadIndexRefused {
-        /// The asker's number.
+        /// The `context` of the request.
         context: u64,
     },
-    /// The state up to `mark` has been transferred and staged on the receiver (the layer above moves
-    /// the data); the receiver installs it unless it is behind its own commit index.
+    /// Tells the receiver to install the snapshot at `mark`, whose data the layer above has already transferred and
+    /// staged there. The receiver ignores a snapshot that is not ahead of its commit index, unless its state is
+    /// corrupt.
     InstallSnapshot {
         /// The last entry that the snapshot includes.
         mark: Mark,
-        /// The membership in force there.
+        /// The membership in effect at `mark`.
         membership: Membership,
         /// Lease and stale-read stamps.
         stamp: LeaderStamp,

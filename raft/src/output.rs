@@ -1,4 +1,8 @@
-//! A replica's output, [`Raft::ready`], and the accessors of its state.
+//! A replica's output, [`Raft::ready`], and the accessors for its state.
+//!
+//! Inputs only change the replica's state and queue messages in its `Outbox`. `ready` then collects everything that
+//! is due. It also enforces Raft's persistence rule: a message that reveals a term or a vote is not sent before
+//! they are durable.
 
 use crate::error::NotHeld;
 use crate::lazy::Part;
@@ -14,12 +18,12 @@ use crate::types::{Entry, HardState, Index, Mark, ReplicaId, Term};
 use crate::writes::Ballot;
 use std::ops::Range;
 
-/// What waits for the next `ready`.
+/// Output that is waiting for the next `ready`.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    /// To send at once.
+    /// Messages that can be sent immediately.
     pub(crate) messages: Vec<Message>,
-    /// To send once the term and vote they reveal are durable.
+    /// Messages that must wait until the term and the vote that they reveal are durable.
     pub(crate) revealing: Vec<Message>,
     pub(crate) reads: Vec<ReadState>,
     pub(crate) reads_dropped: Vec<u64>,
@@ -27,7 +31,8 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    /// Sends a leader's message: its term is durable, or it would not lead.
+    /// Queues a leader's message. It never waits for the disk, because a replica leads only once its term is
+    /// durable.
     pub(crate) fn send(&mut self, view: &View<'_>, to: ReplicaId, body: Body) {
         self.messages.push(Message { from: view.id, to, term: view.term, body });
     }
@@ -65,7 +70,7 @@ impl Raft {
         role_wants || self.has_news()
     }
 
-    /// Whether the next [`Raft::ready`] would have nothing but an acknowledgement that may leave at once.
+    /// Whether the next [`Raft::ready`] would contain only an acknowledgement that can be sent immediately.
     #[doc(hidden)]
     pub fn owes_only_ack(&self) -> bool {
         matches!(&self.role, Role::Follower(follower) if follower.ack_owed)
@@ -90,17 +95,17 @@ impl Raft {
             || self.announced != (self.term, self.leader())
     }
 
-    /// Fills `out` (cleared first) with everything that is to be done, in one batch.
+    /// Clears `out`, and fills it with all pending work as one batch.
     pub fn ready(&mut self, out: &mut Ready) {
         let written = self.ready_lent(out, |messages, append| messages.push(append.to_message()));
         out.entries.extend(self.lend(written).iter().cloned());
     }
 
-    /// [`Raft::ready`] without a clone of any entry.
+    /// Like [`Raft::ready`], but clones no entry.
     ///
-    /// Each append goes to `send`, together with [`Ready::messages`] as far as they come before it.
-    /// [`Ready::entries`] stays empty. The indexes of the entries to persist are returned instead: read them with
-    /// [`Raft::lend`] before the replica's next input.
+    /// Each append is passed to `send`, together with those [`Ready::messages`] that precede it. [`Ready::entries`]
+    /// stays empty, and the indexes of the entries to persist are returned instead. Read them with [`Raft::lend`]
+    /// before the replica's next input.
     #[doc(hidden)]
     pub fn ready_lent(
         &mut self,
@@ -108,8 +113,11 @@ impl Raft {
         mut send: impl FnMut(&mut Vec<Message>, LentAppend<'_>),
     ) -> Range<Index> {
         out.clear();
-        // First: it decides what followers are told.
+
+        // This comes first, because followers are only told the commit index that has been handed out to be
+        // applied.
         self.put_committed(out);
+
         let led_at = self.with_leader(|leader, view, outbox| {
             // Messages go straight into the caller's buffer, so that a replica needs no outbox of its own for them.
             let mut all = outbox.take();
@@ -123,8 +131,10 @@ impl Raft {
             led_at
         });
         self.note_fresh(self.commit, led_at);
+
         let written = self.put_write(out);
         self.put_messages(out);
+
         let (term, leader) = (self.term, self.leader());
         if std::mem::replace(&mut self.announced, (term, leader)) != (term, leader) {
             out.leadership = Some(Leadership { term, leader, is_self: self.is_leader() });
@@ -132,27 +142,30 @@ impl Raft {
         written
     }
 
-    /// The hard state, entries and snapshot that were not handed out yet, as one write. Returns the entries' indexes.
+    /// Adds the hard state, entries and snapshot that have not been handed out yet to `out`, as one write. Returns
+    /// the indexes of the entries.
     fn put_write(&mut self, out: &mut Ready) -> Range<Index> {
         let ballot = self.ballot();
         if ballot != self.writes.handed_ballot() {
             let vote = ballot.vote.filter(|_| !planted::is(Planted::VoteNotPersisted));
             out.hard_state = Some(HardState { term: ballot.term, vote, commit: self.commit });
         }
+
         let handed = self.writes.handed();
         let last = if self.has_log_to_write() { self.log.last_index().max(handed) } else { handed };
         if let Some(installing) = self.installing.as_mut().filter(|installing| !installing.handed) {
             installing.handed = true;
             out.snapshot = Some(installing.install.clone());
         }
+
         if out.hard_state.is_some() || last > handed || out.snapshot.is_some() {
             out.write = Some(self.writes.begin(last, out.hard_state.map(|_| ballot)));
         }
         handed + 1..last + 1
     }
 
-    /// Entries to apply: never above our own durable index, or the state could be ahead of the log
-    /// after a crash, and the difference would be applied twice.
+    /// Hands out the next entries to apply. They never go beyond this replica's durable index. Otherwise the state
+    /// could be ahead of the log after a crash, and the difference would be applied twice.
     fn put_committed(&mut self, out: &mut Ready) {
         if self.installing.is_some() {
             return;
@@ -163,17 +176,19 @@ impl Raft {
         self.applying += count;
     }
 
-    /// Empties the outbox. Messages that reveal the ballot wait until it is durable.
+    /// Moves the outbox into `out`. Messages that reveal the term or the vote wait until these are durable.
     fn put_messages(&mut self, out: &mut Ready) {
         let ack = self.take_ack();
         if ack.is_none() && !self.outbox.is_there() {
             return;
         }
+
         let mut outbox = self.outbox.take();
         out.messages.append(&mut outbox.messages);
         out.reads.append(&mut outbox.reads);
         out.reads_dropped.append(&mut outbox.reads_dropped);
         out.snapshots_needed.append(&mut outbox.snapshots_needed);
+
         let is_durable =
             self.writes.durable_ballot() == self.ballot() || planted::is(Planted::VoteNotPersisted);
         let revealing = if is_durable { &mut out.messages } else { &mut out.messages_after_persist };
@@ -181,7 +196,7 @@ impl Raft {
         revealing.extend(ack);
     }
 
-    /// A log that a snapshot is about to replace isn't written any more.
+    /// Whether entries should be persisted. They are not if a snapshot is about to replace the whole log.
     fn has_log_to_write(&self) -> bool {
         self.installing.as_ref().is_none_or(|installing| installing.install.keep_suffix)
     }
@@ -203,17 +218,17 @@ impl Raft {
 
     // --- accessors
 
-    /// Which replica this is.
+    /// This replica's id.
     pub fn id(&self) -> ReplicaId {
         self.id
     }
 
-    /// The latest term it has seen.
+    /// The latest term that this replica has seen.
     pub fn term(&self) -> Term {
         self.term
     }
 
-    /// Whom it voted for in that term.
+    /// The candidate that it voted for in that term, if any.
     pub fn vote(&self) -> Option<ReplicaId> {
         self.vote
     }
@@ -233,32 +248,32 @@ impl Raft {
         self.log.last_mark()
     }
 
-    /// Highest index whose entry is durable here as the log holds it.
+    /// The highest index up to which the current log is durable on this replica.
     pub fn durable_index(&self) -> Index {
         self.writes.durable()
     }
 
-    /// The first index of the log; the next one if it is empty.
+    /// The log's first index. If the log is empty, this is the index that the next entry will get.
     pub fn first_index(&self) -> Index {
         self.log.first_index()
     }
 
-    /// Whether it leads its term (as far as it knows).
+    /// Whether this replica believes that it is the leader. It may have been deposed without knowing it.
     pub fn is_leader(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// Whether it is a candidate or a pre-candidate.
+    /// Whether this replica is a candidate or a pre-candidate.
     pub fn is_candidate(&self) -> bool {
         matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_))
     }
 
-    /// Its role at the moment.
+    /// This replica's current role.
     pub fn role(&self) -> RoleKind {
         self.role.kind()
     }
 
-    /// The leader of its term, if known.
+    /// The leader of the current term, if known.
     pub fn leader(&self) -> Option<ReplicaId> {
         match &self.role {
             Role::Leader(_) => Some(self.id),
@@ -267,22 +282,22 @@ impl Raft {
         }
     }
 
-    /// The membership in force.
+    /// The current membership, which may be uncommitted.
     pub fn membership(&self) -> &Membership {
         &self.members.current
     }
 
-    /// Term, vote and commit as of now, durable or not.
+    /// The current term, vote and commit index, which may not be durable yet.
     pub fn hard_state(&self) -> HardState {
         HardState { term: self.term, vote: self.vote, commit: self.commit }
     }
 
-    /// Highest index that is durable here, and not replaced since.
+    /// The same as `durable_index`.
     pub fn durable(&self) -> Index {
         self.writes.durable()
     }
 
-    /// Term and vote that are durable.
+    /// The newest term and vote that are durable.
     pub fn durable_ballot(&self) -> (Term, Option<ReplicaId>) {
         let ballot = self.writes.durable_ballot();
         (ballot.term, ballot.vote)
@@ -293,17 +308,17 @@ impl Raft {
         self.log.term_at(index)
     }
 
-    /// Entries `from..=to_inclusive`, cut where their sizes exceed `max_bytes`; the first one is always
-    /// admitted. Empty if `from` is not in the log; [`Raft::slice`] says why.
+    /// Returns clones of the entries `from..=to_inclusive`, up to a total size of `max_bytes`, but always at least
+    /// one. The result is empty if `from` is not in the log; [`Raft::slice`] reports the reason.
     pub fn entries(&self, from: Index, to_inclusive: Index, max_bytes: usize) -> Vec<Entry> {
         self.log.slice(from, to_inclusive, max_bytes).cloned().collect()
     }
 
-    /// The entries at `range`, as they lie in the log: all of them, or none. Nothing is copied.
+    /// Borrows all entries in `range` from the log, without copying them.
     ///
     /// # Errors
-    /// An entry of the range isn't in the log. The entries of [`crate::Ready::committed`] stay there until
-    /// [`Raft::compact`] drops them or a snapshot replaces them ([`Raft::snapshot_installed`]).
+    /// Fails if any entry of the range is not in the log. The entries of [`crate::Ready::committed`] stay there
+    /// until [`Raft::compact`] drops them or a snapshot replaces them ([`Raft::snapshot_installed`]).
     pub fn slice(&self, range: Range<Index>) -> Result<impl ExactSizeIterator<Item = &Entry>, NotHeld> {
         let (first, last) = (self.log.first_index(), self.log.last_index());
         if !range.is_empty() && range.start < first {
@@ -322,10 +337,10 @@ impl Raft {
         self.log.get(index)
     }
 
-    /// The entries at `indexes`, as they lie in the log.
+    /// Borrows the entries at `indexes` from the log.
     ///
     /// # Panics
-    /// If one of them isn't there.
+    /// If one of them is not in the log.
     #[doc(hidden)]
     #[inline]
     pub fn lend(&self, indexes: Range<Index>) -> Entries<'_> {

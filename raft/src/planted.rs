@@ -1,11 +1,14 @@
-//! Bugs that tests plant on purpose, to prove that the checkers find them. The bugs of all layers are listed here,
-//! because every layer depends on this crate. They need the feature `planted`, which is never a default. Without it,
-//! [`is`] is always false and is compiled away.
+//! Fault injection: bugs that tests plant on purpose, to prove that the checkers find them.
 //!
-//! Add new bugs to [`Bug`]. [`Planted`] and the length of [`Planted::ALL`] are released, so neither may grow.
+//! The bugs of all layers are listed here, because every layer depends on this crate. They need the feature
+//! `planted`, which is never on by default. Without it, [`is`] always returns false and is compiled away.
 //!
-//! A bug takes one line of the product's code: a condition that asks [`Bug::is_planted`], or an `if_planted!`. Longer
-//! wrong logic lies in a module named `planted`. Ask for the bug last in a condition: asking counts as reaching it.
+//! Add new bugs to [`Bug`]. [`Planted`] and the length of [`Planted::ALL`] are part of the released API, so neither
+//! may grow.
+//!
+//! A bug should take one line of production code: either a condition that calls [`Bug::is_planted`], or an
+//! `if_planted!`. Longer faulty logic belongs in a module named `planted`. Check for the bug last in a condition,
+//! because the check itself counts as having reached the bug.
 
 pub(crate) mod wrong;
 
@@ -26,7 +29,7 @@ macro_rules! if_planted {
     };
 }
 
-/// Declares an enum of bugs, and the list of those that the simulator hunts.
+/// Declares an enum of bugs, and the list of those that the simulator must find.
 macro_rules! bugs {
     ($(#[$head:meta])* pub enum $name:ident:
         $($(#[$doc:meta])* $bug:ident $(($field:ty))? $([hunted: $is_hunted:tt])?,)*
@@ -233,8 +236,9 @@ bugs! {
 }
 
 impl Planted {
-    /// Those that the simulator hunts: all but [`Planted::StampOfFormerLife`], which needs a clock that begins anew
-    /// where the one before ended, and has a test of its own.
+    /// The bugs that the simulator must find. Two are left to tests of their own: `HalvesShareFlush`, which is in
+    /// the store, and [`Planted::StampOfFormerLife`], which needs a clock that restarts where the previous one
+    /// ended.
     pub const ALL: [Self; 82] = *Self::HUNTED.first_chunk().expect("the list is released");
 }
 
@@ -449,23 +453,23 @@ bugs! {
 }
 
 impl Bug {
-    /// All that the simulator hunts.
+    /// Returns all bugs that the simulator must find.
     pub fn all() -> impl Iterator<Item = Self> {
         Planted::ALL.into_iter().map(Self::Released).chain(Self::HUNTED.iter().copied())
     }
 
-    /// Its name on the simulator's command line.
+    /// Returns the bug's name on the simulator's command line.
     pub fn name(self) -> String {
         format!("{self:?}").trim_start_matches("Released(").trim_end_matches(')').to_owned()
     }
 
-    /// Plants one bug in everything that runs on this thread, or none.
+    /// Plants a bug in all code that runs on this thread. `None` removes it.
     #[cfg(feature = "planted")]
     pub fn plant(bug: Option<Self>) {
         PLANTED.set(bug);
     }
 
-    /// Whether it is planted on this thread.
+    /// Whether this bug is planted on this thread.
     #[cfg(feature = "planted")]
     pub fn is_planted(self) -> bool {
         let is_planted = PLANTED.get() == Some(self);
@@ -475,14 +479,14 @@ impl Bug {
         is_planted
     }
 
-    /// Whether code on this thread has asked for the planted bug since the last call.
+    /// Whether code on this thread has checked for the planted bug since the last call.
     #[cfg(feature = "planted")]
     #[doc(hidden)]
     pub fn take_reached() -> bool {
         REACHED.take()
     }
 
-    /// Whether it is planted: never.
+    /// Always false, because the feature `planted` is off.
     #[cfg(not(feature = "planted"))]
     pub const fn is_planted(self) -> bool {
         false
@@ -495,7 +499,7 @@ thread_local! {
     static REACHED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-/// Plants one bug in everything that runs on this thread, or none.
+/// Plants a bug in all code that runs on this thread. `None` removes it.
 #[cfg(feature = "planted")]
 pub fn plant(bug: Option<Planted>) {
     Bug::plant(bug.map(Bug::Released));
@@ -507,7 +511,7 @@ pub fn is(bug: Planted) -> bool {
     Bug::Released(bug).is_planted()
 }
 
-/// Whether `bug` is planted: never.
+/// Always false, because the feature `planted` is off.
 #[cfg(not(feature = "planted"))]
 pub const fn is(_bug: Planted) -> bool {
     false

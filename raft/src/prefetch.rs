@@ -1,20 +1,21 @@
-//! Brings a replica into the processor's cache.
+//! Prefetches a replica into the CPU cache.
 //!
-//! Among thousands of groups, stepping a replica is mostly waiting for memory, one pointer after the other. A caller
-//! that knows its next replicas asks for one level after the other, while it steps the replicas before them.
+//! With thousands of groups, stepping a replica mostly means waiting for cache misses along a chain of pointers. A
+//! caller that knows which replicas come next can prefetch them one pointer level at a time, while it steps the
+//! earlier ones.
 
 use crate::raft::{Raft, Role};
 use crate::types::Index;
 
 const LINE_BYTES: usize = 64;
-/// Of a longer value the processor fetches the rest by itself.
+/// Only this much of a value is prefetched, because the CPU fetches the rest of a longer one automatically.
 const BYTES_MAX: usize = 1024;
-/// Commands that are fetched together.
+/// The maximum number of commands that one call prefetches.
 const COMMANDS_MAX: Index = 8;
-/// The level of the cache that is nearest to the processor.
+/// The cache level that is closest to the CPU.
 const NEAREST: i32 = 0;
 
-/// Asks the processor to fetch `value`, and doesn't wait for that.
+/// Asks the CPU to load `value` into its cache, without waiting for it.
 #[inline]
 pub fn prefetch<T: ?Sized>(value: &T) {
     let first = std::ptr::from_ref(value).cast::<u8>();
@@ -54,14 +55,14 @@ impl Raft {
         last
     }
 
-    /// Whether the next `ready` has entries to apply. It follows no pointer.
+    /// Whether the next `ready` has entries to apply. This check follows no pointer.
     #[doc(hidden)]
     #[inline]
     pub fn will_apply(&self) -> bool {
         self.applying < self.may_apply_to()
     }
 
-    /// Whether it has entries to write.
+    /// Whether the next `ready` has entries to persist.
     #[doc(hidden)]
     #[inline]
     pub fn will_write(&self) -> bool {

@@ -1,11 +1,14 @@
-//! What a leader knows of one follower, and how it may feed it (thesis §10.2.1).
+//! The leader's record of one follower's progress, and the flow control for it (thesis §10.2.1).
 //!
-//! - *Probe*: where the logs agree is a guess. One append at a time, until one is accepted.
-//! - *Replicate*: the logs agree up to `next - 1`, if nothing got lost. Appends are pipelined without
-//!   waiting, within a window in messages and in bytes.
-//! - *Snapshot*: the next entry is no longer in the log; a transfer runs in the layer above.
+//! As in etcd's Raft library, a follower is in one of three states, called its `Feed` here:
 //!
-//! Invariant: `matched < next`; `matched` never falls within a term, unless the follower's disk has lost entries.
+//! - *Probe*: the leader does not know where the logs agree. It sends one append at a time until one is accepted.
+//! - *Replicate*: the logs agree up to `next - 1`, unless a message was lost. Appends are pipelined, within a
+//!   window that limits both messages and bytes.
+//! - *Snapshot*: the next entry is no longer in the log, and the layer above is transferring a snapshot.
+//!
+//! Invariants: `matched < next`, and `matched` never decreases within a term, unless the follower's disk has lost
+//! entries.
 
 use crate::config::Config;
 use crate::freshness::Stamps;
@@ -17,63 +20,67 @@ use std::sync::Arc;
 /// One follower, as its leader sees it.
 #[derive(Debug)]
 pub(crate) struct Progress {
-    /// Who it is.
+    /// The follower's id.
     pub(crate) id: ReplicaId,
     /// Highest index known to be durable there and equal to the leader's.
     pub(crate) matched: Index,
-    /// The next entry to send. Probe: a guess. Replicate: right after what was sent. Snapshot: not
-    /// used.
+    /// The index of the next entry to send. In Probe it is a guess, in Replicate it follows the last entry sent,
+    /// and in Snapshot it is unused.
     pub(crate) next: Index,
-    /// How it may be fed.
+    /// The replication state.
     pub(crate) feed: Feed,
-    /// When a message of this term last came from it (or the leader's start).
+    /// When the follower was last heard in this term. Initially, when the leader began to track it.
     pub(crate) heard_at: Nanos,
-    /// It has answered since this replica leads, or was woken.
+    /// Whether it has responded since this leader was elected or woken.
     pub(crate) has_answered: bool,
-    /// When anything that proves a live leader was last sent to it.
+    /// When it was last sent an append or a heartbeat.
     pub(crate) sent_at: Nanos,
     /// The newest ReadIndex round it has confirmed.
     pub(crate) read_round: u64,
-    /// The highest commit index that was told to it.
+    /// The highest commit index that it was sent.
     pub(crate) told_commit: Index,
-    /// All messages from this time on have told it the whole of `told_commit`; `Nanos::MAX` = the last one hasn't.
+    /// Every message since this time has carried the full `told_commit`, so a response to any of them shows that
+    /// the follower knows it. `Nanos::MAX` if the last message did not.
     told_at: Nanos,
-    /// Up to here it is told of commits at once. Later ones travel with the next message, if it is confirmed.
+    /// Commits up to this index are announced immediately. If the follower is confirmed, later ones wait for the
+    /// next message.
     pub(crate) awaited: Index,
-    /// The support of its core, once an answer has confirmed that it is tied (`support.rs`).
+    /// The support from its core, once a response has confirmed that the follower is tied (`support.rs`).
     pub(crate) support: Option<Arc<Support>>,
     /// The stamps it has sent, to be echoed back to it.
     pub(crate) stamps: Stamps,
-    /// When the newest message of this term that it has answered was sent; 0 = it has answered none.
+    /// The send time of the newest message of this term that it has responded to, or 0 if there is none.
     pub(crate) answered_at: Nanos,
-    /// Until when, by our clock, it surely helps to elect nobody else; 0 = no promise (`lease.rs`).
+    /// The time on our clock until which it is guaranteed not to help elect anybody else, or 0 if it has promised
+    /// nothing (`lease.rs`).
     pub(crate) promised_until: Nanos,
     /// No snapshot transfer starts before this time (back-off after a failed one).
     pub(crate) snapshot_not_before: Nanos,
-    /// Its disk is full. From this time on it is probed again, without commands.
+    /// Set while its disk is full. From this time on it is probed again, without commands.
     pub(crate) full_until: Option<Nanos>,
 }
 
-/// How a follower is fed, with what only that state has.
+/// A follower's replication state, with the data that only this state has.
 #[derive(Debug)]
 pub(crate) enum Feed {
     /// One append at a time.
     Probe {
-        /// When the outstanding probe left; `None` if one may leave now.
+        /// When the outstanding probe was sent, or `None` if a probe may be sent now.
         sent_at: Option<Nanos>,
-        /// The last probe went unanswered: the next one carries no entries.
+        /// The last probe got no response, so the next one carries no entries.
         bare: bool,
     },
     /// Pipelined.
     Replicate {
         /// Appends with entries that are not acknowledged yet.
         window: Window,
-        /// When `matched` last advanced, or something was last sent to find out why it doesn't.
+        /// When `matched` last advanced, or when the leader last sent something to find out why it does not.
         progressed_at: Nanos,
-        /// Nothing was acknowledged for too long: an empty append has to ask.
+        /// Nothing was acknowledged for too long, so an empty append is due, which the follower must accept or
+        /// reject.
         nudge: bool,
     },
-    /// A snapshot transfer was asked for.
+    /// The caller was asked to transfer a snapshot.
     Snapshot,
 }
 
@@ -84,7 +91,7 @@ pub enum FeedState {
     Probe,
     /// Appends are pipelined.
     Replicate,
-    /// Waits for a snapshot transfer.
+    /// The follower is waiting for a snapshot transfer.
     Snapshot,
 }
 
@@ -96,7 +103,7 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// Notes an append whose last entry is `last`.
+    /// Records an append whose last entry is `last`.
     pub(crate) fn push(&mut self, last: Index, bytes: usize) {
         let newest = self.appends.last().map_or(0, |&(newest, _)| newest);
         assert!(newest < last, "append up to {last} while one up to {newest} is in flight");
@@ -104,15 +111,15 @@ impl Window {
         self.bytes += bytes;
     }
 
-    /// Everything up to `matched` is acknowledged.
+    /// Removes the appends that an acknowledgement of `matched` covers.
     pub(crate) fn free(&mut self, matched: Index) {
         while let Some((_, bytes)) = self.appends.pop_if(|&(last, _)| last <= matched) {
             self.bytes -= bytes;
         }
     }
 
-    /// Whether no further append may leave. The bytes may be exceeded by one append, so that one of
-    /// any size is always admitted to an empty window.
+    /// Whether the window has no room for another append. The last append may exceed the byte limit, so an empty
+    /// window accepts one of any size.
     pub(crate) fn is_full(&self, config: &Config) -> bool {
         self.appends.len() >= config.inflight_messages_max || self.bytes >= config.inflight_bytes_max
     }
@@ -124,7 +131,7 @@ impl Window {
 }
 
 impl Progress {
-    /// A follower of which nothing is known yet; the log ends before `next`.
+    /// Starts to track a follower about which nothing is known. `next` is the index after the leader's last entry.
     pub(crate) fn new(id: ReplicaId, next: Index, now: Nanos) -> Self {
         Self {
             id,
@@ -147,27 +154,27 @@ impl Progress {
         }
     }
 
-    /// Back to one append at a time, from `next` on.
+    /// Switches to Probe, starting at `next`.
     pub(crate) fn become_probe(&mut self, next: Index) {
         assert!(next > self.matched, "{} probes at {next}, not after {}", self.id, self.matched);
         self.next = next;
         self.feed = Feed::Probe { sent_at: None, bare: false };
     }
 
-    /// The logs agree up to `matched`: from here on appends are pipelined.
+    /// Switches to Replicate, because the logs are known to agree up to `matched`.
     pub(crate) fn become_replicate(&mut self, now: Nanos) {
         assert!(!matches!(self.feed, Feed::Replicate { .. }), "{} is in Replicate already", self.id);
         self.next = self.matched + 1;
         self.feed = Feed::Replicate { window: Window::default(), progressed_at: now, nudge: false };
     }
 
-    /// The next entry is no longer in the log.
+    /// Switches to Snapshot, because the next entry is no longer in the log.
     pub(crate) fn become_snapshot(&mut self) {
         assert!(matches!(self.feed, Feed::Probe { .. }), "{} goes to Snapshot only from Probe", self.id);
         self.feed = Feed::Snapshot;
     }
 
-    /// An append with entries up to `last` left, in Replicate.
+    /// Records that an append with entries up to `last` was sent in the Replicate state.
     pub(crate) fn sent_entries(&mut self, last: Index, bytes: usize, now: Nanos) {
         assert!(last >= self.next, "{}: sent up to {last}, but {} was next", self.id, self.next);
         let Feed::Replicate { window, progressed_at, .. } = &mut self.feed else { return };
@@ -178,15 +185,17 @@ impl Progress {
         self.next = last + 1;
     }
 
-    /// The follower acknowledged `matched`; the leader's log starts at `first_index`. Returns whether
-    /// that is news.
+    /// Handles an acknowledgement of `matched`. `first_index` is the first index of the leader's log. Returns
+    /// whether `matched` has advanced.
     pub(crate) fn accepted(&mut self, matched: Index, first_index: Index, now: Nanos) -> bool {
         let advanced = matched > self.matched;
         self.matched = self.matched.max(matched);
         self.full_until = None;
+
         match &mut self.feed {
-            // An ack of something older than the probe says nothing about the probe.
+            // An acknowledgement below the probe's position is a delayed one, and says nothing about the probe.
             Feed::Probe { .. } if matched + 1 >= self.next => self.become_replicate(now),
+            // The follower has reached the leader's log, so it no longer needs a snapshot.
             Feed::Snapshot if matched + 1 >= first_index => {
                 self.become_probe(self.matched + 1);
                 self.become_replicate(now);
@@ -199,12 +208,14 @@ impl Progress {
             }
             Feed::Probe { .. } | Feed::Snapshot => {}
         }
+
         self.next = self.next.max(self.matched + 1);
         advanced
     }
 
-    /// The follower acknowledged `matched`, but its disk is full, so what was sent after that is lost. It is probed
-    /// again after `pause`, or at once if it has advanced. Returns whether it has.
+    /// Handles an acknowledgement of `matched` from a follower whose disk is full, which has dropped everything
+    /// after that. It is probed again after `pause`, or immediately if `matched` has advanced. Returns whether it
+    /// has.
     pub(crate) fn refused(&mut self, matched: Index, now: Nanos, pause: Nanos) -> bool {
         let advanced = matched > self.matched;
         self.matched = self.matched.max(matched);
@@ -217,16 +228,17 @@ impl Progress {
         advanced
     }
 
-    /// The follower has rejected an append at `prev_index`, which left at `sent_at`. If it had acknowledged that entry
-    /// before, it has lost the end of its log. Nothing is known of it then, as for a new leader.
+    /// Detects a follower that has lost the end of its log: it has rejected an append at `prev_index`, sent at
+    /// `sent_at`, although it had acknowledged that entry before. The leader then forgets its progress, as if it
+    /// were newly elected.
     pub(crate) fn maybe_forget(&mut self, prev_index: Index, sent_at: Nanos) {
         if prev_index == self.matched && sent_at > self.answered_at {
             self.matched = 0;
         }
     }
 
-    /// Whether a rejection of an append at `prev_index` is about what is believed now: not one that
-    /// was overtaken by a later probe or ack.
+    /// Whether the rejection of an append at `prev_index` still applies, or has been superseded by a later probe or
+    /// acknowledgement.
     pub(crate) fn rejection_is_current(&self, prev_index: Index) -> bool {
         prev_index > self.matched
             && match &self.feed {
@@ -236,9 +248,9 @@ impl Progress {
             }
     }
 
-    /// The follower lives. If what was sent to it went unanswered for `patience`, something got lost:
-    /// allows another probe, or an empty append that makes it accept or reject. Returns whether
-    /// there is something to send.
+    /// Handles a heartbeat response. If the follower is alive but has not responded to an append for `patience`, a
+    /// message was lost. This then allows another probe, or an empty append that the follower must accept or
+    /// reject. Returns whether there is something to send.
     pub(crate) fn alive(&mut self, now: Nanos, patience: Nanos) -> bool {
         let overdue = |since: Nanos| now.saturating_sub(since) >= patience;
         match &mut self.feed {
@@ -258,13 +270,14 @@ impl Progress {
         }
     }
 
-    /// Whether it holds all up to `last`, and knows it to be committed.
+    /// Whether the follower has the log up to `last`, and was told that all of it is committed.
     pub(crate) fn is_level(&self, last: Index) -> bool {
         let is_fed = matches!(self.feed, Feed::Replicate { .. });
         is_fed && self.matched == last && self.told_commit == last
     }
 
-    /// A message leaves from which the follower can learn of commits up to `reach`, of `commit` in all.
+    /// Records that a message is being sent. It lets the follower commit up to `reach`, while the leader's full
+    /// commit index is `commit`.
     pub(crate) fn note_sent(&mut self, reach: Index, commit: Index, now: Nanos) {
         self.sent_at = now;
         if reach < commit {
@@ -274,28 +287,29 @@ impl Progress {
         }
     }
 
-    /// Whether news of the commit index is worth a message of its own.
+    /// Whether a new commit index justifies a message of its own.
     pub(crate) fn awaits_commit(&self) -> bool {
         self.support.is_none() || self.told_commit < self.awaited
     }
 
-    /// Whether it is known to be tied, in the newest epoch of its core.
+    /// Whether the follower is known to be tied in the newest epoch of its core's support.
     pub(crate) fn is_confirmed(&self) -> bool {
         self.support.as_ref().is_some_and(|support| !support.is_over())
     }
 
-    /// Whether nothing is left to tell it: it is confirmed, holds the log up to `last`, and has answered `commit`.
+    /// Whether the leader has nothing left to tell the follower: it is confirmed, has the log up to `last`, and has
+    /// responded to a message that carried `commit`.
     pub(crate) fn is_settled(&self, last: Index, commit: Index) -> bool {
         let is_fed = matches!(self.feed, Feed::Replicate { .. }) && self.matched == last;
         is_fed && self.told_commit >= commit && self.answered_at >= self.told_at && self.is_confirmed()
     }
 
-    /// When it was heard last. A confirmed follower is heard whenever its core is.
+    /// Returns when the follower was last heard. For a confirmed follower, hearing from its core counts too.
     pub(crate) fn alive_at(&self) -> Nanos {
         self.heard_at.max(self.support.as_ref().map_or(0, |support| support.heard_at()))
     }
 
-    /// The kind of state it is in.
+    /// Returns the replication state without its data.
     pub(crate) fn feed_state(&self) -> FeedState {
         match self.feed {
             Feed::Probe { .. } => FeedState::Probe,

@@ -1,15 +1,16 @@
-//! Quiescence: an idle group stops its heartbeats and timers.
+//! Quiescence: an idle group stops its heartbeats and timers. The code calls such a group *quiet*.
 //!
-//! A quiet replica has no timer ([`Raft::deadline`] is never). A quiet leader sends nothing and checks no quorum, and a
-//! quiet follower assumes that its leader is alive. The layer above watches the leader's *core* instead, once for all
-//! groups, and calls [`Raft::wake`] when that core falls silent. Any message or request also wakes a replica. A
-//! follower that is woken by anything but its leader wakes the leader, too.
+//! A quiet replica has no timer, so [`Raft::deadline`] returns `Nanos::MAX`. A quiet leader sends nothing and does
+//! not run CheckQuorum, and a quiet follower assumes that its leader is alive. The layer above watches the leader's
+//! *core* instead, once for all groups, and calls [`Raft::wake`] when that core falls silent. Any message or
+//! request also wakes a replica. A follower that is woken by anything other than its leader wakes the leader too.
 //!
-//! Groups with support (`support.rs`) don't need this. It serves groups with a member on an older release, and programs
-//! whose transport can't carry support.
+//! Groups with support (`support.rs`) do not need quiescence. It is for groups with a member on an older release,
+//! and for applications whose transport cannot carry support.
 //!
-//! Only liveness depends on it. A quiet leader that was replaced is like one that was cut off: it learns of
-//! the new term from the first message, and serves no read before a quorum has confirmed it.
+//! Quiescence affects only liveness, not safety. A quiet leader that was replaced behaves like a partitioned one:
+//! it learns of the new term from the first message, and serves no read before a quorum has confirmed its
+//! leadership.
 
 use crate::follower::Follower;
 use crate::leader::Leader;
@@ -22,7 +23,8 @@ use crate::types::{Index, Mark, Nanos, ReplicaId};
 /// For how many election timeouts [`Raft::vouch`] excuses a silent replica whose core is alive.
 pub const LATE_MAX: Nanos = 4;
 
-/// What a quiet leader remembers of a follower. It has no lease, and owes nobody anything.
+/// What a quiet leader remembers about a follower. This is less than a `Progress`, because the leader has no lease
+/// and nothing in flight.
 #[derive(Debug)]
 pub(crate) struct Asleep {
     pub(crate) id: ReplicaId,
@@ -31,8 +33,8 @@ pub(crate) struct Asleep {
 }
 
 impl Asleep {
-    /// A follower that held all is fed as before. One that didn't was not alive: where its log agrees is a guess, as
-    /// for a new leader.
+    /// Rebuilds the follower's progress. A follower that had the whole log resumes in Replicate. Any other was not
+    /// alive when the group quiesced, so it is probed, as by a new leader.
     pub(crate) fn awake(&self, last: Index, now: Nanos) -> Progress {
         let mut peer = Progress::new(self.id, last + 1, now);
         peer.matched = self.matched;
@@ -81,15 +83,16 @@ impl Raft {
             && leader.peers.iter().filter(|peer| is_live(peer.id)).all(|peer| peer.is_level(last))
     }
 
-    /// The leader has nothing more to say. Its log ends at `last`, and all of it is committed.
+    /// Handles Quiesce: the leader's log ends at `last`, and all of it is committed. The follower quiesces only if
+    /// it has that whole log on disk and nothing else is pending.
     pub(crate) fn on_quiesce(&mut self, from: ReplicaId, last: Mark) {
         let Some(follower) = self.follow(from, LeaderStamp::default()) else { return };
         let reads_wait = !follower.forwarded.is_empty();
         let is_level = self.log.last_mark() == last && self.writes.durable() == last.index;
         if is_level && !reads_wait && self.installing.is_none() {
             self.commit_to(last.index);
-            // All live replicas hold the log. The leader keeps what a dead one lacks; a second copy here would take
-            // memory for as long as the group is idle.
+            // All live replicas have the log, and the leader keeps the entries that a dead one lacks. A second copy
+            // here would occupy memory for as long as the group is idle.
             self.held_by_all = last.index;
             self.fall_quiet();
         }
@@ -106,17 +109,19 @@ impl Raft {
         }
     }
 
-    /// Ends quiescence, if it is quiet. A follower's election timer then runs as if it had last heard its leader
-    /// at `heard_at`, which is when the layer above last heard from the leader's core; the leader is told.
+    /// Wakes the replica if it is quiescent. A follower notifies its leader, and runs its election timer as if it
+    /// had last heard from the leader at `heard_at`. Pass the time at which the leader's core was last heard.
     pub fn wake(&mut self, now: Nanos, heard_at: Nanos) {
         self.advance_clock(now);
         if !std::mem::take(&mut self.quiet) {
             return;
         }
+
         let (now, patience) = (self.now, self.config.election_timeout_max_ns);
         if let Role::Leader(leader) = &mut self.role {
             return leader.wake(self.log.last_index(), now, patience);
         }
+
         self.timer.redraw(&self.config);
         self.timer.restart(heard_at);
         self.leader_heard_at = Some(heard_at);
@@ -124,22 +129,25 @@ impl Raft {
             && let Some(leader) = follower.leader
         {
             follower.has_called = true;
-            // It answers nothing, so nothing is promised.
+            // This is not a response to any message, so it carries no promise.
             let stamp = FollowerStamp { stamp: self.freshness.stamp(self.now), ..FollowerStamp::default() };
             self.send(leader, Body::HeartbeatReply { read_round: 0, stamp });
         }
     }
 
-    /// Extends the replica's timers by the heartbeats of other cores. Call it before a [`Raft::tick`]. `heard_at`
-    /// returns when the layer above last heard from a replica's core; 0 = don't count that core.
+    /// Extends the replica's timers based on the heartbeats of other cores. Call it before a [`Raft::tick`].
+    /// `heard_at` returns when the layer above last heard from a replica's core, or 0 if that core should not
+    /// count.
     ///
-    /// A late reply from a core that still sends heartbeats doesn't count as lost, so a burst in thousands of groups
-    /// deposes no leader and starts no election. A replica that is gone from a live core is missed after [`LATE_MAX`]
-    /// election timeouts.
+    /// A late message from a core that still sends heartbeats is not treated as lost, so a burst of work in
+    /// thousands of groups neither deposes leaders nor starts elections. A replica that has disappeared from a live
+    /// core is still detected, after [`LATE_MAX`] election timeouts.
     pub fn vouch(&mut self, now: Nanos, heard_at: impl Fn(ReplicaId) -> Nanos) {
         self.advance_clock(now);
         let patience = self.config.election_timeout_max_ns;
+        // A replica that has been silent since before this time is no longer excused by its core.
         let earliest = self.now.saturating_sub(LATE_MAX * patience);
+
         match &self.role {
             Role::Leader(_) => self.with_leader(|leader, view, _| {
                 let alive_at = |peer: &Progress| match peer.alive_at() {
@@ -169,7 +177,8 @@ impl Raft {
         self.leader_heard_at
     }
 
-    /// A message from `from` has come in: it ends quiescence. The leader knows what it has sent.
+    /// Wakes the replica because a message from `from` has arrived. If that is its leader, the leader is awake
+    /// already and is not notified.
     pub(crate) fn wake_by(&mut self, from: ReplicaId) {
         if self.quiet && self.leader() == Some(from) {
             self.quiet = false;
@@ -180,7 +189,7 @@ impl Raft {
 }
 
 impl Leader {
-    /// Nothing is in flight: what the others hold is all that has to be known of them.
+    /// Reduces each follower's progress to its matched index, which is all that matters while nothing is in flight.
     fn fall_asleep(&mut self) {
         let peers = std::mem::take(&mut self.peers).into_iter();
         self.asleep = peers.map(|Progress { id, matched, .. }| Asleep { id, matched }).collect();

@@ -1,8 +1,8 @@
-//! Quorum arithmetic: pure functions over a voter list, plain and joint (paper §6).
+//! Quorum arithmetic for simple and joint configurations (paper §6), as pure functions over lists of voters.
 //!
-//! A quorum of `n` voters is `n / 2 + 1` of them. In a joint configuration a decision needs a quorum
-//! of *each* half. An empty list decides everything at once, so that an empty outgoing half doesn't
-//! count: its committed index is [`Index::MAX`] and its vote is won.
+//! A quorum of `n` voters is `n / 2 + 1` of them. In a joint configuration, a decision needs a quorum of *each*
+//! half. An empty list agrees to everything: its committed index is [`Index::MAX`], and its vote is won. An empty
+//! outgoing half therefore has no effect on the result.
 
 use crate::membership::Membership;
 use crate::types::{Index, ReplicaId};
@@ -13,9 +13,9 @@ use crate::{if_planted, planted::wrong};
 pub enum VoteResult {
     /// Neither side has a quorum yet.
     Pending,
-    /// A quorum said yes.
+    /// A quorum has voted yes.
     Won,
-    /// So many said no that a quorum can't be reached any more.
+    /// So many have voted no that a quorum can no longer be reached.
     Lost,
 }
 
@@ -32,10 +32,13 @@ pub fn committed_index(voters: &[ReplicaId], acked: impl Fn(ReplicaId) -> Index)
     if count == 0 {
         return Index::MAX;
     }
+
+    // The common case of three voters needs no sorting: the result is the median.
     if let &[a, b, c] = voters {
         let (a, b, c) = (acked(a), acked(b), acked(c));
         return c.clamp(a.min(b), a.max(b));
     }
+
     let mut stack = [0; ON_STACK];
     let mut heap = Vec::new();
     let acks = if count <= ON_STACK {
@@ -47,6 +50,7 @@ pub fn committed_index(voters: &[ReplicaId], acked: impl Fn(ReplicaId) -> Index)
     for (ack, &voter) in acks.iter_mut().zip(voters) {
         *ack = acked(voter);
     }
+
     acks.sort_unstable();
     acks[count - majority(count)]
 }
@@ -73,13 +77,14 @@ pub fn vote_result(voters: &[ReplicaId], vote: impl Fn(ReplicaId) -> Option<bool
     }
 }
 
-/// [`committed_index`] of a membership: what both halves have acknowledged.
+/// Like [`committed_index`], for a membership: the highest index that a quorum of each half has acknowledged.
 pub fn committed_index_joint(membership: &Membership, acked: impl Fn(ReplicaId) -> Index) -> Index {
     if_planted!(Planted::JointAsUnion => return committed_index(&wrong::union(membership), acked));
     committed_index(&membership.voters, &acked).min(committed_index(&membership.voters_outgoing, &acked))
 }
 
-/// [`vote_result`] of a membership: won if both halves are, lost if either is.
+/// Like [`vote_result`], for a membership: the vote is won if it is won in both halves, and lost if it is lost in
+/// either.
 pub fn vote_result_joint(membership: &Membership, vote: impl Fn(ReplicaId) -> Option<bool>) -> VoteResult {
     if_planted!(Planted::JointAsUnion => return vote_result(&wrong::union(membership), vote));
     let incoming = vote_result(&membership.voters, &vote);

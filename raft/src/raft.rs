@@ -1,8 +1,12 @@
-//! The replica: its state, its inputs, and the transitions between roles.
+//! The `Raft` struct: a replica's state, its main inputs, and the transitions between roles.
 //!
-//! Invariants, asserted wherever they could break: `applied <= commit`; what is handed out to apply
-//! is `<= min(commit, durable)`; `durable <= last`; the term and the commit index never fall; only
-//! the `become_*` functions assign `role`.
+//! These invariants are asserted wherever they could break:
+//!
+//! - `applied <= commit`, and `durable` is at most the last index.
+//! - Entries are handed out to be applied only up to `min(commit, durable)`.
+//! - The term and the commit index never decrease.
+//!
+//! Only the `become_*` functions, and `leave_role` on their behalf, assign `role`.
 
 use crate::candidate::Votes;
 use crate::config::Config;
@@ -28,12 +32,12 @@ use crate::writes::{Ballot, Writes};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// What a replica is, with what only that role has.
+/// A replica's role, with the state that only this role has.
 #[derive(Debug)]
 pub(crate) enum Role {
     /// Follows, or waits for, a leader.
     Follower(Follower),
-    /// Asks around whether it could win, without raising any term.
+    /// Checks whether it could win an election, without raising any term.
     PreCandidate(Votes),
     /// Stands for election in its term.
     Candidate(Votes),
@@ -72,36 +76,36 @@ pub struct Raft {
     pub(crate) applied: Index,
     /// Highest index handed out to apply.
     pub(crate) applying: Index,
-    /// What the last leader said of it, this replica included; see [`Raft::held_by_all`].
+    /// The last value from a leader, which may have been this replica: see [`Raft::held_by_all`].
     pub(crate) held_by_all: Index,
     /// The latest time seen.
     pub(crate) now: Nanos,
     pub(crate) timer: ElectionTimer,
-    /// When a leader of this term was last heard; the base of stickiness.
+    /// When the leader of this term was last heard. Leader stickiness is based on this.
     pub(crate) leader_heard_at: Option<Nanos>,
     pub(crate) faults: Faults,
-    /// It has neither timers nor anything to say; see `quiescence.rs`.
+    /// Whether the replica is quiesced, with no timers and no messages to send: see `quiescence.rs`.
     pub(crate) quiet: bool,
     /// What this replica has promised to leaders.
     pub(crate) promise: Promise,
-    /// What binds it to its leader's core; see `support.rs`.
+    /// The link to the support for its leader's core: see `support.rs`.
     pub(crate) tie: Option<Tie>,
-    /// The newest leadership that has released it.
+    /// The term and the leader of the newest release that it has received.
     pub(crate) released: Option<(Term, ReplicaId)>,
     /// How old its applied state is.
     pub(crate) freshness: Freshness,
     /// The disk is full: see [`Raft::set_full`].
     pub(crate) full: bool,
-    /// Memory for logs runs short: see [`Raft::set_pressed`].
+    /// The node is short of memory for logs: see [`Raft::set_pressed`].
     pub(crate) pressed: bool,
-    /// A snapshot that was handed out and isn't in place yet. Until it is, the log doesn't change.
+    /// A snapshot that is being installed. The log does not change until that is done.
     pub(crate) installing: Option<Box<Installing>>,
     pub(crate) outbox: Lazy<Outbox>,
-    /// The term and the leader that [`crate::Ready::leadership`] last said.
+    /// The term and the leader that were last reported in [`crate::Ready::leadership`].
     pub(crate) announced: (Term, Option<ReplicaId>),
 }
 
-/// [`Raft::view`], which borrows neither the role nor the outbox.
+/// Like [`Raft::view`], but borrows neither the role nor the outbox, so that both can be borrowed mutably.
 macro_rules! view_of {
     ($raft:ident) => {
         View {
@@ -123,11 +127,11 @@ pub(crate) use view_of;
 impl Raft {
     /// Starts a replica as a follower without a leader. The only voter of a group campaigns at its first tick.
     ///
-    /// `seed` feeds the randomized election timeout; it is mixed with `id`, so all replicas may get
-    /// the same. Replicas may share one `config`.
+    /// `seed` initializes the randomized election timeout. It is mixed with `id`, so all replicas may be given the
+    /// same seed. They may also share one `config`.
     ///
     /// # Panics
-    /// If `config` isn't valid or `restored` contradicts itself.
+    /// If `config` is invalid, or `restored` is inconsistent.
     pub fn new(
         id: ReplicaId,
         config: impl Into<Arc<Config>>,
@@ -142,6 +146,7 @@ impl Raft {
         if let Some(flaw) = restored.membership_flaw() {
             panic!("{id}: {flaw}");
         }
+
         let Restored { hard_state, snapshot, membership, entries, applied } = restored;
         let members = MembershipLog::new(membership, snapshot.index, &entries);
         let log = Log::new(snapshot, entries);
@@ -151,8 +156,11 @@ impl Raft {
             (snapshot.index..=last.index).contains(&applied),
             "{id}: applied {applied} outside of the log {snapshot}..={last}"
         );
+
         let seed = seed ^ id.get().rotate_left(32);
         let ballot = Ballot { term: hard_state.term, vote: hard_state.vote };
+        // The stored commit index is only a hint. It is kept within the log, and whatever was applied was
+        // committed.
         let commit = hard_state.commit.min(last.index).max(applied);
         let mut raft = Self {
             id,
@@ -183,6 +191,7 @@ impl Raft {
             config,
             append_entries_max: u32::MAX,
         };
+
         if raft.is_only_voter() {
             raft.timer.set_length(0);
         }
@@ -191,8 +200,8 @@ impl Raft {
 
     // --- inputs
 
-    /// Fires what is due: an election, the leader's CheckQuorum, the end of a transfer, reads that got
-    /// no answer.
+    /// Handles the timers that have expired: the election timeout, the leader's CheckQuorum, and the timeouts of a
+    /// leadership transfer and of forwarded reads.
     pub fn tick(&mut self, now: Nanos) {
         self.advance_clock(now);
         if self.quiet {
@@ -207,13 +216,14 @@ impl Raft {
             }
             Role::PreCandidate(_) | Role::Candidate(_) => self.maybe_campaign(),
         }
-        // Otherwise a caller that ticks until nothing is due would loop for ever.
+
+        // If anything were still due, a caller that ticks until nothing is due would loop forever.
         let (now, due_at, role) = (self.now, self.deadline(), self.role.kind());
         assert!(due_at > now, "{}: a tick at {now} leaves what was due at {due_at}: {role:?}", self.id);
     }
 
-    /// The earliest time at which [`Raft::tick`] would do something; [`Nanos::MAX`] if never. May move
-    /// later at any time, earlier only across a call that takes `now`.
+    /// Returns the earliest time at which [`Raft::tick`] would do something, or [`Nanos::MAX`] if there is none.
+    /// The deadline can move later at any time, but it moves earlier only in a call that takes `now`.
     pub fn deadline(&self) -> Nanos {
         if self.quiet {
             return Nanos::MAX;
@@ -229,14 +239,15 @@ impl Raft {
         }
     }
 
-    /// Appends a proposal to the leader's log. It leaves with the next [`Raft::ready`]; many proposals
-    /// between two calls leave as one append per follower.
+    /// Appends a proposal to the leader's log, and returns its mark. It is sent with the next [`Raft::ready`],
+    /// which batches all proposals since the previous call into one append per follower.
     ///
     /// # Errors
-    /// Nothing was done: not the leader, a transfer in progress, or too many uncommitted bytes.
+    /// Fails without any effect if this replica is not the leader, a leadership transfer is in progress, or too
+    /// many bytes are uncommitted.
     ///
     /// # Panics
-    /// For [`EntryKind::Membership`], which goes through [`Raft::propose_membership`].
+    /// If `kind` is [`EntryKind::Membership`]. Use [`Raft::propose_membership`] for that.
     pub fn propose(
         &mut self,
         now: Nanos,
@@ -250,6 +261,7 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else {
             return Err(Refused::NotLeader { leader: hint });
         };
+
         let mark = Mark::new(self.term, self.log.last_index() + 1);
         let entry = Entry { mark, kind, version, data };
         leader.admit(&entry, &self.config)?;
@@ -257,12 +269,14 @@ impl Raft {
         Ok(mark)
     }
 
-    /// Asks for a read index: the answer comes as a [`crate::ReadState`] or in `reads_dropped`. A
-    /// follower forwards to its leader. `context` must not be reused while an answer to an earlier
-    /// use, even by an earlier incarnation, may be on its way.
+    /// Requests a read index for a linearizable read. A follower forwards the request to its leader. The result
+    /// arrives in a later `Ready`, either as a [`crate::ReadState`] or in `reads_dropped`.
+    ///
+    /// `context` identifies the request. Do not reuse it while a response to an earlier request may still be in
+    /// flight, even to a request from before a restart.
     ///
     /// # Errors
-    /// Nothing was done: no leader is known, or too many reads wait for it already.
+    /// Fails without any effect if no leader is known, or too many reads are already waiting for it.
     pub fn read_index(&mut self, now: Nanos, context: u64) -> Result<(), Refused> {
         self.wake(now, now);
         match &mut self.role {
@@ -290,8 +304,8 @@ impl Raft {
         }
     }
 
-    /// Sets the randomized election timeout in force, until the next one is drawn (at a new term or
-    /// campaign). For harnesses.
+    /// Overrides the randomized election timeout until the next one is drawn, at a new term or campaign. This is
+    /// mainly for test harnesses.
     pub fn set_election_timeout(&mut self, ns: Nanos) {
         self.timer.set_length(ns);
     }
@@ -338,23 +352,23 @@ impl Raft {
 
     // --- what all roles share
 
-    /// Time never goes back.
+    /// Advances the replica's clock. A time in the past is ignored.
     pub(crate) fn advance_clock(&mut self, now: Nanos) {
         let now = if planted::is(Planted::TimeInSteps) { wrong::next_step(self.now, now) } else { now };
         self.now = self.now.max(now);
     }
 
-    /// What a leader's functions see of the rest.
+    /// Returns the view of the replica that the methods of `Leader` take.
     pub(crate) fn view(&self) -> View<'_> {
         view_of!(self)
     }
 
-    /// Sends a message that reveals the term, and possibly the vote: it waits until they are durable.
+    /// Queues a message that reveals the term and possibly the vote. It is held back until both are durable.
     pub(crate) fn send(&mut self, to: ReplicaId, body: Body) {
         self.outbox.revealing.push(Message { from: self.id, to, term: self.term, body });
     }
 
-    /// Raises the commit index to `to`, if that is news.
+    /// Raises the commit index to `to`, if it is lower.
     pub(crate) fn commit_to(&mut self, to: Index) {
         if to > self.commit {
             assert!(to <= self.log.last_index(), "{}: commit {to} beyond {}", self.id, self.log.last_mark());
@@ -368,14 +382,15 @@ impl Raft {
         membership.is_voter(self.id) && membership.voters.iter().chain(&membership.voters_outgoing).all(is_me)
     }
 
-    /// Whether this replica may campaign. A voter may. So may one whose removal isn't known to be committed, since its
-    /// log may be the only one that can win. It doesn't count its own vote then (thesis §4.2.2).
+    /// Whether this replica may campaign. Voters may, including one whose removal is not known to be committed,
+    /// because its log may be the only one that can win. Such a replica does not count its own vote (thesis
+    /// §4.2.2).
     pub(crate) fn may_campaign(&self) -> bool {
         let is_able = self.installing.is_none() && !self.faults.has_any(Faults::WEDGED | Faults::BARRED);
         is_able && self.members.is_voter_from(self.commit, self.id)
     }
 
-    /// A campaign waits for its timer, and for the end of every promise.
+    /// Returns when the next campaign is due: after its timer has expired, and after every lease promise has ended.
     fn campaign_due_at(&self) -> Nanos {
         self.campaign_planned_at().unwrap_or(self.timer.due_at()).max(self.bound_until())
     }
@@ -385,7 +400,7 @@ impl Raft {
             return;
         }
         if self.is_only_voter() && matches!(self.role, Role::Candidate(_)) {
-            // Waits for its own disk alone: another term would only make it wait longer.
+            // A sole voter is only waiting for its own disk. Starting another term would make it wait longer.
             return self.timer.restart(self.now);
         }
         self.become_pre_candidate();
@@ -393,16 +408,20 @@ impl Raft {
 
     // --- transitions: nothing else assigns `role`
 
-    /// Follows `leader`, or waits for one, in `term`.
+    /// Becomes a follower of `leader` in `term`, or a follower that is waiting for a leader.
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<ReplicaId>) {
         assert!(term >= self.term, "{}: term {} can't fall to {term}", self.id, self.term);
         assert!(leader != Some(self.id), "{}: can't follow itself in term {term}", self.id);
+
         let led = self.is_leader();
         self.leave_role();
         if term > self.term {
             (self.term, self.vote) = (term, None);
             self.timer.redraw(&self.config);
         }
+
+        // A higher term alone does not restart the timer, so a candidate that cannot win does not delay this
+        // replica's own campaign.
         if led || leader.is_some() {
             self.timer.restart(self.now);
         }
@@ -410,13 +429,14 @@ impl Raft {
         self.role = Role::Follower(Follower::new(leader));
     }
 
-    /// Asks whether a campaign would be won (thesis §9.6). A sole voter skips the question.
+    /// Starts a PreVote round (thesis §9.6). A sole voter skips it and becomes a candidate immediately.
     fn become_pre_candidate(&mut self) {
         assert!(!self.is_leader(), "{}: leads term {} already", self.id, self.term);
         assert!(self.may_campaign(), "{}: is no voter of {:?}", self.id, self.members.current);
         if self.is_only_voter() {
             return self.become_candidate(false);
         }
+
         self.leave_role();
         self.timer.redraw(&self.config);
         self.timer.restart(self.now);
@@ -426,13 +446,16 @@ impl Raft {
         self.ask_for_pre_votes();
     }
 
-    /// Stands for election in the next term (paper §5.2).
+    /// Becomes a candidate in the next term (paper §5.2).
     pub(crate) fn become_candidate(&mut self, transfer: bool) {
         assert!(!self.is_leader(), "{}: leads term {} already", self.id, self.term);
         assert!(self.may_campaign(), "{}: is no voter of {:?}", self.id, self.members.current);
         let (now, bound_until) = (self.now, self.bound_until());
         assert!(transfer || now >= bound_until, "{}: stands at {now}, bound until {bound_until}", self.id);
+
+        // Voting for itself ends the tie like any other vote (rule 1 of `support.rs`).
         self.break_tie(transfer || Bug::StandKeepsEpoch.is_planted());
+
         self.leave_role();
         (self.term, self.vote) = (self.term + 1, Some(self.id));
         self.leader_heard_at = None;
@@ -442,7 +465,7 @@ impl Raft {
         self.ask_for_votes(transfer);
     }
 
-    /// Leads the term, beginning with an entry of its own (paper §8, thesis §6.4).
+    /// Becomes the leader, and appends the no-op entry that begins its term (paper §8, thesis §6.4).
     pub(crate) fn become_leader(&mut self) {
         assert!(matches!(self.role, Role::Candidate(_)), "{}: only a candidate can win", self.id);
         let ballot = self.writes.durable_ballot();
@@ -452,13 +475,14 @@ impl Raft {
             self.id,
             self.term
         );
+
         let mark = Mark::new(self.term, self.log.last_index() + 1);
         let leader = Leader::new(&self.view());
         self.append(Entry { mark, kind: EntryKind::Noop, version: 0, data: Bytes::new() });
         self.role = Role::Leader(Box::new(leader));
     }
 
-    /// What has to be answered when a role ends: reads.
+    /// Ends the current role, and reports its pending reads as dropped.
     fn leave_role(&mut self) {
         assert!(!self.quiet, "{}: changes its role in term {} while quiet", self.id, self.term);
         let role = std::mem::replace(&mut self.role, Role::Follower(Follower::new(None)));

@@ -1,51 +1,51 @@
-//! ReadIndex (thesis §6.4): linearizable reads without a log entry and without a clock.
+//! ReadIndex (thesis §6.4): linearizable reads that need neither a log entry nor a clock.
 //!
-//! A leader notes its commit index, then proves by one heartbeat round *started after that* that it
-//! still leads; a read may be served once that index is applied. All contexts asked for before the
-//! next `ready` share one round. Rounds are numbered within a term; a heartbeat carries the newest
-//! round, and its reply confirms that round and all older ones.
+//! The leader records its commit index, and *then* starts a round of heartbeats to prove that it still leads. Once
+//! a quorum has responded, the read may be served from any state that has applied that index. All reads that were
+//! requested before the next `ready` share one round. Rounds are numbered within a term. A heartbeat carries the
+//! newest round's number, and its response confirms that round and all older ones.
 //!
-//! Before the first entry of the leader's own term is committed its commit index may be stale (paper
-//! §8), so until then contexts wait.
+//! A new leader's commit index may be stale until the first entry of its term is committed (paper §8), so reads
+//! wait until then.
 
 use crate::lazy::Lazy;
 use crate::types::{Index, Nanos, ReplicaId};
 use std::collections::{BTreeMap, VecDeque};
 
-/// One read that somebody waits for.
+/// A pending read request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Asked {
-    /// The asker's number.
+    /// The requester's id for the read.
     pub(crate) context: u64,
-    /// The follower that forwarded it; `None` if it was asked here.
+    /// The follower that forwarded the read, or `None` if it was requested on the leader.
     pub(crate) from: Option<ReplicaId>,
 }
 
-/// Contexts that share one confirmation.
+/// Reads that share one round of heartbeats.
 #[derive(Debug)]
 pub(crate) struct Round {
     number: u64,
     /// The commit index when the round began.
     pub(crate) index: Index,
-    /// Who waits.
+    /// The reads of this round.
     pub(crate) asked: Vec<Asked>,
 }
 
-/// A leader's reads.
+/// A leader's pending reads.
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
-    /// Not in a round yet.
+    /// Reads that are not in a round yet.
     waiting: Lazy<Vec<Asked>>,
-    /// Waiting for confirmation, oldest first.
+    /// Rounds that are waiting for confirmation, oldest first.
     rounds: Lazy<VecDeque<Round>>,
     /// Number of the newest round; 0 = none yet.
     newest: u64,
-    /// How many of each follower's are in `waiting` and `rounds`; never 0.
+    /// How many reads each follower has in `waiting` and `rounds`. A follower without any has no entry.
     forwarded: BTreeMap<ReplicaId, usize>,
 }
 
 impl Reads {
-    /// Takes a read into the next round.
+    /// Queues a read for the next round.
     pub(crate) fn ask(&mut self, asked: Asked) {
         if let Some(from) = asked.from {
             *self.forwarded.entry(from).or_default() += 1;
@@ -53,7 +53,7 @@ impl Reads {
         self.waiting.push(asked);
     }
 
-    /// How many reads of this follower wait for an answer.
+    /// Returns how many reads of this follower are pending.
     pub(crate) fn waiting_of(&self, from: ReplicaId) -> usize {
         self.forwarded.get(&from).copied().unwrap_or(0)
     }
@@ -63,12 +63,12 @@ impl Reads {
         !self.waiting.is_empty()
     }
 
-    /// Whether nobody waits.
+    /// Whether no read is pending.
     pub(crate) fn are_none(&self) -> bool {
         self.waiting.is_empty() && self.rounds.is_empty()
     }
 
-    /// Gives back the memory that nobody needs at the moment.
+    /// Frees the buffers that are empty.
     pub(crate) fn shrink(&mut self) {
         self.waiting.give_back();
         self.rounds.give_back();
@@ -81,7 +81,7 @@ impl Reads {
         self.rounds.push_back(Round { number: self.newest, index, asked });
     }
 
-    /// The newest round that waits for confirmation; 0 = none.
+    /// Returns the number of the newest unconfirmed round, or 0 if there is none.
     pub(crate) fn pending_round(&self) -> u64 {
         if self.rounds.is_empty() { 0 } else { self.newest }
     }
@@ -91,7 +91,7 @@ impl Reads {
         self.newest
     }
 
-    /// The oldest round, if a quorum has confirmed it by confirming `round`.
+    /// Removes and returns the oldest round, if a quorum's confirmation of `round` covers it.
     pub(crate) fn pop_confirmed(&mut self, round: u64) -> Option<Round> {
         if self.rounds.is_empty() {
             return None;
@@ -107,7 +107,8 @@ impl Reads {
         Some(confirmed)
     }
 
-    /// Leadership is over: the contexts of this replica's own callers.
+    /// Returns the contexts of the reads that were requested on this replica, to report them as dropped when it
+    /// steps down.
     pub(crate) fn own_contexts(&self) -> impl Iterator<Item = u64> {
         let in_rounds = self.rounds.iter().flat_map(|round| &round.asked);
         in_rounds.chain(&*self.waiting).filter(|asked| asked.from.is_none()).map(|asked| asked.context)
@@ -117,8 +118,8 @@ impl Reads {
 /// A read that a follower has forwarded to its leader.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Forwarded {
-    /// The caller's number.
+    /// The caller's id for the read.
     pub(crate) context: u64,
-    /// When it was asked; it is given up an upper election timeout later.
+    /// When the read was requested. It is dropped after the maximum election timeout.
     pub(crate) asked_at: Nanos,
 }

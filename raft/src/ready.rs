@@ -5,9 +5,9 @@ use crate::message::Message;
 use crate::types::{Entry, HardState, Index, Mark, ReplicaId, Term, WriteId};
 use std::ops::Range;
 
-/// One batch of work, filled by [`crate::Raft::ready`]. Reuse it: then nothing is allocated per entry.
+/// One batch of work, filled by [`crate::Raft::ready`]. Reuse it to avoid allocations.
 ///
-/// The caller does the following, in any order and as late as it likes:
+/// The caller must do the following, in any order and with any delay:
 ///
 /// - Send `messages`.
 /// - Persist `hard_state` and `entries`, in the order of the write ids, and report [`crate::Raft::persisted`].
@@ -15,20 +15,22 @@ use std::ops::Range;
 /// - Apply `committed` in order, and report [`crate::Raft::applied`].
 #[derive(Debug, Default)]
 pub struct Ready {
-    /// To send now. A leader's appends are here: local write and replication run side by side.
+    /// Messages to send now. A leader's appends are among them, so that replication runs in parallel with its own
+    /// write.
     pub messages: Vec<Message>,
-    /// To send once everything handed out up to and including this batch is durable (votes, refusals that carry a new
-    /// term).
+    /// Messages to send once this batch and all earlier ones are durable, such as votes and rejections that carry a
+    /// new term.
     pub messages_after_persist: Vec<Message>,
-    /// Present if `hard_state`, `entries` or `snapshot` is there to persist.
+    /// The id of this batch's write. It is present if there is a `hard_state`, `entries` or a `snapshot` to
+    /// persist.
     pub write: Option<WriteId>,
-    /// Term and vote to persist (commit rides along).
+    /// The term and vote to persist, if they have changed. The commit index is included as a hint.
     pub hard_state: Option<HardState>,
-    /// To append to the durable log: contiguous; everything there from the first one's index on is
-    /// replaced.
+    /// Contiguous entries to append to the durable log. They replace everything in that log from the first entry's
+    /// index on.
     pub entries: Vec<Entry>,
-    /// A staged snapshot to install: persist the install record, swap the state, then report
-    /// [`crate::Raft::snapshot_installed`]. Never together with `committed`.
+    /// A staged snapshot to install. Persist a record of the installation, swap the state, and then call
+    /// [`crate::Raft::snapshot_installed`]. A batch never has both a snapshot and `committed` entries.
     pub snapshot: Option<SnapshotInstall>,
     /// The entries to apply, which are both committed and durable here. Read them with [`crate::Raft::slice`]. They
     /// stay in the log until they are applied. If a snapshot replaces them first, it includes their effects, and they
@@ -36,28 +38,29 @@ pub struct Ready {
     pub committed: Range<Index>,
     /// Reads that may be served once `index` is applied here.
     pub reads: Vec<ReadState>,
-    /// Contexts of reads that can't be served (leadership lost, no leader); the caller answers or retries.
+    /// The contexts of reads that cannot be served, for example because the leader has changed. The caller fails or
+    /// retries them.
     pub reads_dropped: Vec<u64>,
-    /// Followers whose next entry is no longer in the log: start a snapshot transfer to each and
-    /// report its fate with [`crate::Raft::report_snapshot`].
+    /// Followers whose next entry is no longer in the log. Start a snapshot transfer to each, and report its
+    /// outcome with [`crate::Raft::report_snapshot`].
     pub snapshots_needed: Vec<ReplicaId>,
-    /// Who leads in which term, when that changed since the last batch.
+    /// The current term and leader, if either has changed since the last batch.
     pub leadership: Option<Leadership>,
 }
 
-/// A read index that is confirmed.
+/// A confirmed read index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadState {
-    /// The caller's number for the read.
+    /// The `context` that the caller passed to `Raft::read_index`.
     pub context: u64,
-    /// Serve it once this index is applied.
+    /// The read may be served once this index is applied.
     pub index: Index,
 }
 
 /// A change of leader as this replica sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
-    /// Its term.
+    /// The current term.
     pub term: Term,
     /// The leader of that term, if known.
     pub leader: Option<ReplicaId>,
@@ -65,15 +68,15 @@ pub struct Leadership {
     pub is_self: bool,
 }
 
-/// A snapshot that takes the place of the log up to its mark.
+/// A snapshot that replaces the log up to its mark.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotInstall {
     /// The last entry that the snapshot includes.
     pub mark: Mark,
-    /// The membership in force there.
+    /// The membership in effect at `mark`.
     pub membership: Membership,
-    /// The log holds `mark` with its term, so entries after it stay (they may have been
-    /// acknowledged and may count for a commit); otherwise the whole log is dropped.
+    /// Whether the entries after `mark` stay in the log. They do if the log contains `mark`, because they may have
+    /// been acknowledged and may count toward a commit. Otherwise the whole log is dropped.
     pub keep_suffix: bool,
 }
 

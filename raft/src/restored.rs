@@ -1,20 +1,21 @@
-//! What a replica starts from.
+//! The persisted state from which a replica starts.
 
 use crate::membership::Membership;
 use crate::types::{Entry, EntryKind, HardState, Index, Mark};
 
-/// What a replica starts from: everything in it is durable.
+/// The state from which a replica starts. All of it must be durable.
 #[derive(Clone, Debug)]
 pub struct Restored {
     /// Term, vote, and a hint of the commit index.
     pub hard_state: HardState,
     /// The last entry that the state machine's snapshot includes. The log starts after it.
     pub snapshot: Mark,
-    /// The membership at `snapshot`; the newest in `entries`, if there is one, is in force.
+    /// The membership at `snapshot`. If `entries` contain memberships, the newest of those is in effect instead.
     pub membership: Membership,
-    /// Contiguous from `snapshot.index + 1`.
+    /// The log, contiguous from `snapshot.index + 1`.
     pub entries: Vec<Entry>,
-    /// At least `snapshot.index`, and normally that.
+    /// The index up to which the state machine has applied the log. It is at least `snapshot.index`, and normally
+    /// equal to it.
     pub applied: Index,
 }
 

@@ -1,13 +1,13 @@
-//! [`ShortQueue`]: a queue that needs no memory of its own for its first two items.
+//! [`ShortQueue`]: a queue that stores up to two items inline, without allocating.
 //!
-//! Among thousands of groups, each has one or two writes under way. A buffer for them would cost a cache miss whenever
-//! the replica is stepped.
+//! With thousands of groups, each typically has one or two writes in flight. A heap buffer for them would cost a
+//! cache miss whenever the replica is stepped.
 
 use std::ops::{Deref, DerefMut};
 
 const INLINE: usize = 2;
 
-/// A queue that reads as a slice, the oldest item first.
+/// A FIFO queue that dereferences to a slice, with the oldest item first.
 #[derive(Debug)]
 pub struct ShortQueue<T>(Items<T>);
 
@@ -18,7 +18,7 @@ enum Items<T> {
         len: u8,
         items: [T; INLINE],
     },
-    /// The items before `head` were taken.
+    /// The items before `head` have been popped.
     Heap {
         head: usize,
         items: Vec<T>,
@@ -39,7 +39,7 @@ impl<T> ShortQueue<T> {
 }
 
 impl<T: Copy> ShortQueue<T> {
-    /// Adds the newest item.
+    /// Adds an item at the back.
     #[inline]
     pub fn push(&mut self, item: T) {
         match &mut self.0 {
@@ -58,7 +58,7 @@ impl<T: Copy> ShortQueue<T> {
         }
     }
 
-    /// Takes the oldest item if `is_due` says so. Amortised O(1).
+    /// Pops the oldest item if `is_due` returns true for it. Amortized O(1).
     #[inline]
     pub fn pop_if(&mut self, is_due: impl FnOnce(&T) -> bool) -> Option<T> {
         let oldest = self.first().copied().filter(is_due)?;
@@ -69,6 +69,7 @@ impl<T: Copy> ShortQueue<T> {
             }
             Items::Heap { head, items } if *head + 1 < items.len() => {
                 *head += 1;
+                // Move the remaining items down only when more than half have been popped, to amortize the copy.
                 if *head > items.len() / 2 {
                     items.drain(..std::mem::take(head));
                 }

@@ -21,11 +21,11 @@ pub enum RoleKind {
 /// A copy of one replica's state: see [`Raft::status`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Which replica this is.
+    /// The replica's id.
     pub id: ReplicaId,
-    /// Its term.
+    /// Its current term.
     pub term: Term,
-    /// Whom it voted for in it.
+    /// The candidate that it voted for in that term, if any.
     pub vote: Option<ReplicaId>,
     /// Its role.
     pub role: RoleKind,
@@ -55,7 +55,7 @@ pub struct Status {
 /// What a leader knows of one other replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// Which replica it is.
+    /// The other replica's id.
     pub id: ReplicaId,
     /// How the leader replicates to it.
     pub state: FeedState,

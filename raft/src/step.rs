@@ -1,40 +1,51 @@
-//! A message comes in: whether it counts, how its term relates to ours, and who handles it.
+//! The entry point for messages. `Raft::step` filters and validates a message, compares its term with the
+//! replica's, and dispatches it to the handler for its kind.
 
 use crate::planted::{self, wrong};
 use crate::{Body, Bug, FollowerStamp, Message, Nanos, Nonsense, Planted, Raft, if_planted};
 
 impl Raft {
-    /// Handles one message from another replica. A message for another incarnation, or a reply from a non-member, may
-    /// just be late and is dropped. Leaders and candidates are heard even if they aren't members: the entry that adds
-    /// them may not have arrived here yet (thesis §4.1).
+    /// Handles one message from another replica.
+    ///
+    /// A message for another incarnation, or a reply from a non-member, may simply be late, and is dropped without
+    /// an error. Messages from leaders and candidates are handled even if they are not members, because the entry
+    /// that adds them may not have arrived yet (thesis §4.1).
     ///
     /// # Errors
-    /// No correct replica sends this message. It changed nothing, and its sender may be faulty.
+    /// Fails if no correct replica would send this message. Nothing has changed, and the sender may be faulty.
     pub fn step(&mut self, now: Nanos, mut message: Message) -> Result<(), Nonsense> {
         self.step_in_place(now, &mut message)
     }
 
-    /// [`Raft::step`], which leaves the vector of an append's entries to the caller.
+    /// Like [`Raft::step`], but borrows the message, so that the caller can reuse the vector of an append's
+    /// entries.
     #[doc(hidden)]
     pub fn step_in_place(&mut self, now: Nanos, message: &mut Message) -> Result<(), Nonsense> {
         self.advance_clock(now);
         let Message { from, to, term, .. } = *message;
         if_planted!(Planted::HeardForPredecessor if to != self.id => return wrong::step_as(self, now, message));
+
         if to != self.id || from == self.id || !self.may_speak(message) {
             return Ok(());
         }
         if let Some(nonsense) = self.nonsense(message) {
             return Err(nonsense);
         }
+
         self.wake_by(from);
+
+        // A tied replica rejects the pre-vote and calls its leader (rule 7 of `support.rs`). That leader's core is
+        // alive, but the leader itself may be gone or may have lost its quorum.
         if matches!(message.body, Body::PreVote { .. }) && self.is_supporting() {
             self.call_leader();
             self.send(from, Body::PreVoteReply { granted: false });
             return Ok(());
         }
+
         if !self.meet_term(message) {
             return Ok(());
         }
+
         match message.body {
             Body::PreVote { last } => self.on_pre_vote(from, term, last),
             Body::PreVoteReply { granted } => self.on_pre_vote_reply(from, term, granted),
@@ -62,7 +73,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Whether the message counts although its sender may be no member, as far as is known here.
+    /// Whether the message should be handled. Replies are handled only from members, and requests from anybody.
     fn may_speak(&self, message: &Message) -> bool {
         let is_answer = match message.body {
             Body::PreVoteReply { .. }
@@ -76,7 +87,8 @@ impl Raft {
         !is_answer || self.members.current.contains(message.from)
     }
 
-    /// Settles how the message's term relates to ours (paper §5.1). Returns whether its body counts.
+    /// Compares the message's term with ours, and adopts a higher one where Raft requires it (paper §5.1). Returns
+    /// whether the message's body should be handled.
     fn meet_term(&mut self, message: &Message) -> bool {
         if message.term < self.term {
             self.answer_stale(message);
@@ -85,8 +97,11 @@ impl Raft {
         if message.term == self.term {
             return true;
         }
+
         match message.body {
+            // Leader stickiness: while a leader is alive, a candidate cannot even raise our term.
             Body::PreVote { .. } | Body::Vote { transfer: false, .. } if self.hears_a_leader() => false,
+            // These carry the term of a possible campaign, which nobody has entered yet.
             Body::PreVote { .. } | Body::PreVoteReply { granted: true } => true,
             Body::Append { .. }
             | Body::Heartbeat { .. }
@@ -98,6 +113,8 @@ impl Raft {
             _ => {
                 self.become_follower(message.term, None);
                 self.tie.take_if(|_| Bug::TermUnties.is_planted());
+                // The tie survives the higher term (rule 2 of `support.rs`). The call tells the idle leader about
+                // that term, so that it steps down.
                 if !matches!(message.body, Body::Vote { transfer: true, .. }) {
                     self.call_leader();
                 }
@@ -106,9 +123,9 @@ impl Raft {
         }
     }
 
-    /// Tells the sender of a message from an old term about ours: a candidate that it lost, a leader
-    /// that it is no longer one. Without the latter a replica that came back with a higher term could
-    /// neither be led nor, PreVote being on, depose the leader.
+    /// Responds to a message of an older term with our own term, so that a candidate learns that it has lost and a
+    /// leader steps down. Without the latter, a replica that returns with a higher term would be stuck: it could
+    /// not follow the leader, and PreVote would keep it from replacing the leader.
     fn answer_stale(&mut self, message: &Message) {
         match message.body {
             Body::PreVote { .. } => self.send(message.from, Body::PreVoteReply { granted: false }),
@@ -117,7 +134,7 @@ impl Raft {
             | Body::Heartbeat { .. }
             | Body::Quiesce { .. }
             | Body::InstallSnapshot { .. } => {
-                // Nothing of this leader's is answered, so nothing is promised.
+                // The stale leader must not get a lease promise, so the stamp is empty.
                 let stamp = FollowerStamp::default();
                 self.send(message.from, Body::HeartbeatReply { read_round: 0, stamp });
             }
@@ -125,8 +142,9 @@ impl Raft {
         }
     }
 
-    /// Leader stickiness (thesis §4.2.3): a live leader was heard within the minimum election timeout, or a
-    /// promise to one runs.
+    /// Leader stickiness (thesis §4.2.3): whether this replica has reason to believe in a live leader. It does if
+    /// it leads, is quiesced, is bound by a promise, or has heard from a leader within the minimum election
+    /// timeout.
     fn hears_a_leader(&self) -> bool {
         let recently = |at: Nanos| self.now < at.saturating_add(self.config.election_timeout_min_ns);
         self.is_leader() || self.quiet || self.is_bound() || self.leader_heard_at.is_some_and(recently)

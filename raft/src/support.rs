@@ -1,30 +1,60 @@
-//! Support: liveness and leases that cost nothing per group.
+//! Store liveness, called *support* here: failure detection and leases without heartbeats for each group.
 //!
-//! The layer above sends one heartbeat per pair of cores. A core *supports* another core for a while after each
-//! heartbeat, and shares that fact with its replicas as a [`GrantedSupport`]. The other core shares the answers with
-//! its leaders as a [`Support`]. The idea is that of CockroachDB's leader fortification; here nothing is stored for it.
+//! With thousands of groups per core, most heartbeats of plain Raft would only repeat that the same core is still
+//! alive. Instead, the layer above sends one heartbeat per pair of cores (`shard/src/leadership/support.rs`). After
+//! each heartbeat the receiving core *supports* the sender for a while, which means that its followers will not
+//! vote against the sender's leaders. The idea is that of CockroachDB's leader fortification, except that no state
+//! is persisted for it.
 //!
-//! - Every message of its leader *ties* a replica to the [`GrantedSupport`] for the leader's core. While that runs, the
-//!   replica is bound: it has no timer, gives no vote and doesn't campaign.
-//! - A follower's answer *confirms* it: the leader then counts on the [`Support`] of the follower's core.
-//! - The *epoch* of a support changes only when a tied replica votes or becomes a candidate. So after a lapse in which
-//!   nobody voted, one heartbeat restores all leases.
+//! The layer above shares one object with all replicas on each side, so a heartbeat touches no replica:
 //!
-//! The rules of `lease.rs` hold, and these:
+//! - The follower's core has a [`GrantedSupport`]. Every message from a leader *ties* the follower to the one for
+//!   that leader's core. While it is running, the follower has no election timer, does not vote and does not
+//!   campaign.
+//! - The leader's core has a [`Support`], which says until when the follower's core has promised. A response from
+//!   the follower *confirms* that the follower is tied, and the leader then counts this support toward its lease.
 //!
-//! 1. A new epoch begins before a tied replica votes or becomes a candidate ([`Raft::break_tie`]). Only a transfer
-//!    needs none: its leader has given the lease up.
-//! 2. A tie outlasts pre-votes and higher terms, since the support may resume in the same epoch.
-//! 3. Learners are tied, too: the leader may know of a promotion first.
-//! 4. Only the answer to a message that was sent after the epoch was first seen confirms ([`Raft::confirm`]). An older
-//!    answer may be from before a vote.
-//! 5. Support counts from when the heartbeat was sent, less the drift and the slack ([`Support::extend`]).
-//! 6. A release ends only ties of its term or older, and no late message of that term ties again ([`Raft::release`]).
-//! 7. A bound replica that is asked for a pre-vote *calls* its leader, which must then hear a quorum or step down.
-//! 8. A tied replica that hears no majority campaigns once, and then waits until the layer above plans the next
-//!    campaign. That one pre-vote makes it forget its leader, and lets a removed replica learn that it was removed.
+//! Support is divided into *epochs*. The epoch changes when a tied replica votes or becomes a candidate, and not
+//! when the support merely lapses. So if nobody voted during a lapse, a single heartbeat restores all leases.
 //!
-//! A replica that is never given a [`GrantedSupport`] or a [`Support`] behaves as if this module weren't there.
+//! # Example
+//!
+//! Core A leads groups 1 and 2, whose followers are on cores B and C. The example shows only B.
+//!
+//! ```text
+//! 1. A's appends tie both followers on B, and their responses confirm them in epoch 0.
+//! 2. The groups go idle. Heartbeats between the cores extend the Support, and with it both leases.
+//! 3. A is partitioned. Its Support expires, which ends the leases. Then B's GrantedSupport lapses.
+//! 4. B's replica of group 1 votes for the one on C. Before it does, it raises the epoch to 1.
+//! 5. A returns, and B responds to its heartbeat in epoch 1. A creates a new Support for that epoch.
+//!    Its leaders still hold the Support of epoch 0, which is never extended, so neither has a lease.
+//! 6. Both leaders send a message. Group 2's follower responds and is confirmed in epoch 1, which
+//!    restores that lease. Group 1's follower responds with its higher term, and its old leader steps down.
+//! ```
+//!
+//! Without the new epoch, step 5 would revive the lease of group 1's deposed leader.
+//!
+//! # Rules
+//!
+//! The rules of `lease.rs` apply, and so do these:
+//!
+//! 1. A new epoch begins before a tied replica votes or becomes a candidate ([`Raft::break_tie`]). A leadership
+//!    transfer needs no new epoch, because its leader has already given up the lease.
+//! 2. A tie survives pre-votes and higher terms, because the support may resume in the same epoch.
+//! 3. Learners are tied too, because the leader may learn of a promotion before the learner does.
+//! 4. A response confirms a follower only if the leader sent its message after first seeing the epoch
+//!    ([`Raft::confirm`]). An older response may predate the follower's vote for somebody else.
+//! 5. Support counts from when the heartbeat was sent, minus the drift and the slack ([`Support::extend`]).
+//! 6. A leader that steps down *releases* its followers, which would otherwise stay tied as long as its core lives.
+//!    A release ends only ties of its own or an older term, and a late message of that term does not tie the
+//!    follower again ([`Raft::release`]).
+//! 7. A bound replica that is asked for a pre-vote *calls* its leader: it sends an unsolicited response. The leader
+//!    must then hear from a quorum or step down.
+//! 8. A tied replica that cannot hear a majority campaigns once, and then waits until the layer above schedules
+//!    another campaign. That one pre-vote makes it forget its leader, and lets a removed replica find out that it
+//!    was removed.
+//!
+//! A replica that is never given a [`GrantedSupport`] or a [`Support`] is not affected by this module.
 
 use crate::config::Config;
 use crate::feed::send_heartbeat;
@@ -41,7 +71,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-/// The pause after a refused pre-vote doubles so many times: to about 5 s with the default timeouts.
+/// How often the backoff after a rejected pre-vote doubles. It reaches about 5 s with the default timeouts.
 const PAUSE_DOUBLINGS_MAX: u8 = 4;
 
 /// The support that this core gives to one boot of another core: a promise not to vote against that core's leaders.
@@ -72,11 +102,11 @@ impl GrantedSupport {
     }
 }
 
-/// The support that this core gets from another core in one epoch: the other side of a [`GrantedSupport`]. Leaders base
-/// their leases on it, and readers on other threads check it.
+/// The support that this core receives from another core in one epoch: the other side of a [`GrantedSupport`].
+/// Leaders base their leases on it, and readers on other threads check it.
 #[derive(Debug)]
 pub struct Support {
-    /// When the first answer of this epoch came in.
+    /// When the first response of this epoch arrived.
     since: Nanos,
     until: AtomicU64,
     heard_at: AtomicU64,
@@ -89,8 +119,10 @@ impl Support {
         Self { since: now, until: AtomicU64::new(0), heard_at: AtomicU64::new(now), is_over: false.into() }
     }
 
-    /// Extends the support by a reply, in this epoch, to the heartbeat that was sent at `sent_at`.
+    /// Extends the support, after a response in this epoch to the heartbeat that was sent at `sent_at`.
     pub fn extend(&self, now: Nanos, sent_at: Nanos, promise_ns: Nanos, config: &Config) {
+        // Rule 5. The promise began when the peer received the heartbeat, which cannot be earlier than when it was
+        // sent. Counting from `now` would extend the lease by however long the response was delayed.
         let from = if Bug::SupportFromReceipt.is_planted() { now } else { sent_at.min(now) };
         if promise_ns > 0 {
             let until = lease::promised_until(from, promise_ns, config);
@@ -104,7 +136,8 @@ impl Support {
         self.is_over.store(true, Relaxed);
     }
 
-    /// Until when, by this node's clock, no confirmed follower on that core helps to elect another leader.
+    /// Returns the time on this node's clock until which no confirmed follower on that core helps to elect another
+    /// leader.
     pub fn until(&self) -> Nanos {
         self.until.load(SeqCst)
     }
@@ -118,29 +151,31 @@ impl Support {
     }
 }
 
-/// What binds a replica to its leader's core.
+/// A replica's link to the support that its core gives to its leader's core.
 #[derive(Debug)]
 pub(crate) struct Tie {
     given: Arc<GrantedSupport>,
     leader: ReplicaId,
     term: Term,
-    /// Takes the place of the election timer; 0 = the timer counts.
+    /// When to campaign, in place of the election timer. If this is 0, the timer applies.
     campaign_at: Nanos,
-    /// Pre-votes that were refused since the leader was heard.
+    /// How many pre-vote rounds were rejected since the leader was last heard, up to `PAUSE_DOUBLINGS_MAX`.
     refusals: u8,
 }
 
 // --- followers
 
 impl Raft {
-    /// [`Raft::step`] for a message from a core that takes part in support. `given` is for the boot of that core which
-    /// sent the message. `support` is from that very core, if it has answered a heartbeat.
+    /// Like [`Raft::step`], for a message from a core that takes part in support.
     ///
-    /// Returns whether the sender is newly confirmed, so that the lease may rest on it. Entries that the log takes
-    /// leave the message.
+    /// `given` is the support for the boot of the core that sent the message. `support` is the support from that
+    /// same core, if it has responded to a heartbeat. Entries that are appended to the log are moved out of
+    /// `message`.
+    ///
+    /// Returns whether the sender has just been confirmed, so that the lease may now rest on it.
     ///
     /// # Errors
-    /// As [`Raft::step`].
+    /// The same as for [`Raft::step`].
     #[doc(hidden)]
     pub fn step_supported(
         &mut self,
@@ -153,24 +188,33 @@ impl Raft {
         let leads =
             matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. });
         let echo_ns = echo_of(&message.body);
+
         self.step_in_place(now, message)?;
+
+        // A message that was for another replica, or of another term, neither ties nor confirms.
         if to != self.id || term != self.term {
             return Ok(false);
         }
+
         if leads && from != self.id && self.leader() == Some(from) {
             self.tie_to(from, given);
         }
+
         Ok(echo_ns.zip(support).is_some_and(|(echo_ns, support)| self.confirm(from, echo_ns, support)))
     }
 
     fn tie_to(&mut self, leader: ReplicaId, given: &Arc<GrantedSupport>) {
         let term = self.term;
         let is_released = self.is_released(leader, term) && !Bug::TieAfterRelease.is_planted();
+        // Rule 6: a message that was overtaken by its leader's release must not tie the replica again.
         if is_released || !self.members.current.is_voter(self.id) && Bug::LearnerUntied.is_planted() {
             return;
         }
-        // A leader sends all followers to sleep if one of them is on an older node. A tied one needs no sleep.
+
+        // A leader quiesces all its followers if one of them is on a node without support. A tied follower has no
+        // timer anyway, so it stays awake.
         self.quiet = false;
+
         match &mut self.tie {
             Some(tie) if tie.term == term && Arc::ptr_eq(&tie.given, given) => {
                 (tie.campaign_at, tie.refusals) = (0, 0);
@@ -183,14 +227,17 @@ impl Raft {
         self.released.is_some_and(|released| term < released.0 || (term, leader) == released)
     }
 
-    /// Ends the tie to `leader`, which has given up its lease of `term` or no longer counts on this replica. The
+    /// Ends the tie to `leader`, which has given up its lease of `term` or no longer relies on this replica. The
     /// election timer runs again.
     #[doc(hidden)]
     pub fn release(&mut self, now: Nanos, leader: ReplicaId, term: Term) {
         self.advance_clock(now);
+
+        // Remember the newest release, so that `tie_to` can ignore late messages from that leader.
         if self.released.is_none_or(|(before, _)| before <= term) {
             self.released = Some((term, leader));
         }
+
         let ends = |tie: &Tie| self.is_released(tie.leader, tie.term) || Bug::ReleaseOfAnyTerm.is_planted();
         if self.tie.as_ref().is_some_and(ends) {
             self.tie = None;
@@ -201,12 +248,14 @@ impl Raft {
         }
     }
 
-    /// A leader or a successor of this term was heard: a tie of an older term holds nobody's lease any more.
+    /// Drops a tie of an older term. It is called when a leader or a transfer's target is heard in the current
+    /// term, so no lease depends on that tie any more.
     pub(crate) fn drop_older_tie(&mut self) {
         self.tie.take_if(|tie| tie.term < self.term);
     }
 
-    /// The replica is about to vote or to become a candidate.
+    /// Ends the tie, because the replica is about to vote or to become a candidate. Unless `keeps_epoch` is set,
+    /// this starts a new epoch (rule 1).
     pub(crate) fn break_tie(&mut self, keeps_epoch: bool) {
         if let Some(tie) = self.tie.take() {
             tie.given.epoch.fetch_add(u64::from(!keeps_epoch), Relaxed);
@@ -219,7 +268,7 @@ impl Raft {
         self.tie.as_ref().is_some_and(|tie| tie.given.is_running())
     }
 
-    /// The leader that it is tied to, and the support for that leader's core.
+    /// Returns the leader that the replica is tied to, and the support for that leader's core.
     #[doc(hidden)]
     pub fn tied_to(&self) -> Option<(ReplicaId, &Arc<GrantedSupport>)> {
         self.tie.as_ref().map(|tie| (tie.leader, &tie.given))
@@ -234,13 +283,15 @@ impl Raft {
         }
     }
 
-    /// When [`Raft::plan_campaign`] wants the next campaign.
+    /// Returns the time that [`Raft::plan_campaign`] has set, if any.
     pub(crate) fn campaign_planned_at(&self) -> Option<Nanos> {
         self.tie.as_ref().map(|tie| tie.campaign_at).filter(|&at| at > 0)
     }
 
-    /// A pre-vote was refused, so the leader may live and be out of this replica's reach alone.
+    /// Backs off exponentially after a rejected pre-vote, because the leader may be alive and unreachable only from
+    /// this replica.
     pub(crate) fn pause_longer(&mut self) {
+        // Only the first rejection of a round counts: it sets `campaign_at`, which the next round resets.
         let Some(tie) = self.tie.as_mut().filter(|tie| tie.campaign_at == 0) else { return };
         let extra = self.config.election_timeout_max_ns.saturating_mul((1 << tie.refusals) - 1);
         tie.campaign_at = self.timer.due_at().saturating_add(extra);
@@ -261,7 +312,8 @@ impl Raft {
         }
     }
 
-    /// Sends the leader an answer that it hasn't asked for, if the replica is bound to it.
+    /// Sends the leader an unsolicited response, if the replica is tied to a running support (rule 7). The leader
+    /// recognizes such a *call* by its `echo_ns` of 0.
     pub(crate) fn call_leader(&mut self) {
         if let Some(&Tie { leader, .. }) = self.tie.as_ref().filter(|tie| tie.given.is_running())
             && !Bug::NoCall.is_planted()
@@ -271,13 +323,13 @@ impl Raft {
         }
     }
 
-    /// Whether it is bound to its leader, and has applied all of its log.
+    /// Whether the replica is tied to a running support, and has applied its whole log.
     #[doc(hidden)]
     pub fn is_at_rest(&self) -> bool {
         self.applied == self.log.last_index() && self.is_supporting()
     }
 
-    /// Gives back the memory that an idle replica doesn't need.
+    /// Frees the memory that an idle replica does not need.
     #[doc(hidden)]
     pub fn shrink(&mut self) {
         self.log.shrink_if_cheap();
@@ -292,10 +344,14 @@ impl Raft {
 // --- leaders
 
 impl Raft {
-    /// `from` has answered, in this term, a message that left at `echo_ns`. Returns whether that newly confirms it.
+    /// Handles a response from `from`, in the current term, to a message that was sent at `echo_ns`. Returns
+    /// whether it has just confirmed that follower.
     fn confirm(&mut self, from: ReplicaId, echo_ns: Nanos, support: &Arc<Support>) -> bool {
         let Role::Leader(leader) = &mut self.role else { return false };
         let Some(peer) = leader.peer(from) else { return false };
+
+        // Rule 4. If the follower answers a message sent after the epoch began, it was tied in this epoch, and any
+        // later vote starts another one. An older response could be from before the vote that began the epoch.
         let is_recent = echo_ns > support.since || Bug::OldAnswerCounts.is_planted();
         let is_new = is_recent && !peer.support.as_ref().is_some_and(|known| Arc::ptr_eq(known, support));
         if is_new {
@@ -304,31 +360,34 @@ impl Raft {
         is_new
     }
 
-    /// The followers that a leader counts on, each with the support of its core.
+    /// Returns the followers that a leader relies on, each with the support of its core.
     #[doc(hidden)]
     pub fn confirmed(&self) -> impl Iterator<Item = (ReplicaId, &Arc<Support>)> + Clone {
         let peers = if let Role::Leader(leader) = &self.role { &leader.peers[..] } else { &[] };
         peers.iter().filter_map(|peer| Some((peer.id, peer.support.as_ref()?)))
     }
 
-    /// The supports that the lease depends on, and how many of them must be running. `None` if the lease needs more
-    /// than that. Call it again after every input, as for [`Raft::lease`].
+    /// Returns how many supports must be running for the lease to hold, and the supports to choose from. Returns
+    /// `None` if such a count is not enough to decide, for example in a joint configuration. Call it again after
+    /// every input, as for [`Raft::lease`].
     #[doc(hidden)]
     pub fn lease_supports(&self) -> Option<(usize, impl Iterator<Item = &Arc<Support>> + Clone)> {
         let membership = &self.members.current;
         self.leased_leader().filter(|_| !membership.is_joint())?;
         let voters = self.confirmed().filter(|(id, _)| membership.is_voter(*id)).map(|(_, support)| support);
+        // The leader itself is one member of the majority.
         let needed = quorum::majority(membership.voters.len()) - 1;
         (needed > 0 && voters.clone().count() >= needed).then_some((needed, voters))
     }
 
-    /// Whether a read needs no round, because support gives this leader a lease.
+    /// Whether support gives this leader a lease, so that a read needs no ReadIndex round.
     pub(crate) fn reads_by_support(&self) -> bool {
         self.confirmed().next().is_some() && self.lease().is_some()
     }
 
-    /// Whether it leads and waits for its followers: for a commit, a read round, a transfer, the end of a change of
-    /// members, a quorum after a call, or a new term. Only then does it need [`Raft::beat`] and [`Raft::tick`].
+    /// Whether this replica leads and is waiting for its followers. It may be waiting for a commit, a read round, a
+    /// transfer, the end of a membership change, a quorum after a call, or a new term. A leader with support needs
+    /// [`Raft::beat`] and [`Raft::tick`] only while this is true.
     #[doc(hidden)]
     pub fn is_waiting(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
@@ -351,7 +410,7 @@ impl Raft {
         }
     }
 
-    /// The followers that are unconfirmed, lag, or haven't answered the newest commit index.
+    /// Returns the followers that are unconfirmed, are lagging, or have not responded to the newest commit index.
     #[doc(hidden)]
     pub fn unsettled(&self) -> impl Iterator<Item = ReplicaId> {
         let peers = if let Role::Leader(leader) = &self.role { &leader.peers[..] } else { &[] };
@@ -359,7 +418,8 @@ impl Raft {
         peers.iter().filter(move |peer| !peer.is_settled(last, self.applying)).map(|peer| peer.id)
     }
 
-    /// Whether it leads, and all of its log is on its way to confirmed followers. Its next append then settles them.
+    /// Whether this replica leads, all its followers are confirmed, and its whole log has been sent to them. Its
+    /// next append will then settle them, without an extra message.
     #[doc(hidden)]
     pub fn is_flowing(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
@@ -369,8 +429,8 @@ impl Raft {
         leader.peers.iter().all(|peer| is_fed(peer) && peer.is_confirmed())
     }
 
-    /// Sends one message to each [unsettled](Raft::unsettled) follower that got none for a heartbeat interval. A leader
-    /// without a confirmed quorum must then hear one, or step down.
+    /// Sends one message to each [unsettled](Raft::unsettled) follower that has not been sent any for a heartbeat
+    /// interval. If no quorum is confirmed, the leader must then hear from one or step down.
     #[doc(hidden)]
     pub fn settle(&mut self, now: Nanos) {
         self.advance_clock(now);
@@ -379,11 +439,13 @@ impl Raft {
             if !is_confirmed {
                 leader.doubted_at = Some(view.now);
             }
+
             for peer in &mut leader.peers {
                 let is_idle = view.now.saturating_sub(peer.sent_at) >= view.config.heartbeat_interval_ns;
                 if !is_idle || peer.is_settled(view.log.last_index(), view.tellable) {
                     continue;
                 }
+                // An empty append makes a pipelined follower acknowledge or reject. The others get a heartbeat.
                 match &mut peer.feed {
                     Feed::Replicate { nudge, .. } => (*nudge, leader.needs_flush) = (true, true),
                     Feed::Probe { .. } | Feed::Snapshot => send_heartbeat(peer, 0, view, outbox),
@@ -399,7 +461,8 @@ impl Leader {
     }
 }
 
-/// When the message left that `body` answers; 0 for a call.
+/// Returns when the leader sent the message that `body` responds to, which is 0 for a call. Returns `None` if
+/// `body` is not a follower's response.
 fn echo_of(body: &Body) -> Option<Nanos> {
     match body {
         Body::AppendAccepted { stamp, .. }

@@ -1,13 +1,13 @@
 //! The randomized election timer (paper §5.2).
 //!
-//! Time is what the caller says it is: a timer is a start and a length, never a count of ticks, so a
-//! stalled core doesn't owe a burst of them. The length is drawn anew with every term and campaign,
-//! not with every message from the leader.
+//! The timer is a start time and a length on the caller's clock, not a count of ticks, so a core that was stalled
+//! has no burst of ticks to catch up on. A new length is drawn for each term and each campaign, but not for each
+//! message from the leader.
 
 use crate::config::Config;
 use crate::types::Nanos;
 
-/// When an election is due, unless a leader is heard before.
+/// Tracks when an election is due, unless a leader is heard first.
 #[derive(Debug)]
 pub(crate) struct ElectionTimer {
     started_at: Nanos,
@@ -17,35 +17,35 @@ pub(crate) struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    /// A timer that starts now.
+    /// Creates a timer that starts at `now`.
     pub(crate) fn new(now: Nanos, seed: u64, config: &Config) -> Self {
         let mut timer = Self { started_at: now, length: 0, random: seed };
         timer.redraw(config);
         timer
     }
 
-    /// When it runs out.
+    /// Returns when the timer expires.
     pub(crate) fn due_at(&self) -> Nanos {
         self.started_at.saturating_add(self.length)
     }
 
-    /// When it was started.
+    /// Returns when the timer was last started.
     pub(crate) fn started_at(&self) -> Nanos {
         self.started_at
     }
 
-    /// Starts it again with the same length.
+    /// Restarts the timer with the same length.
     pub(crate) fn restart(&mut self, now: Nanos) {
         self.started_at = now;
     }
 
-    /// Sets the length in force until the next draw.
+    /// Overrides the length until the next draw.
     pub(crate) fn set_length(&mut self, length: Nanos) {
         self.length = length;
     }
 
-    /// Draws a new length from `[min, max)`. A replica of priority `p` takes the least of `p + 1` draws:
-    /// the bounds stay the same for all, and the higher priority tends to campaign first.
+    /// Draws a new length from `[min, max)`. A replica of priority `p` takes the smallest of `p + 1` draws, so all
+    /// replicas have the same bounds, but one with a higher priority tends to campaign first.
     pub(crate) fn redraw(&mut self, config: &Config) {
         let (min, max) = (config.election_timeout_min_ns, config.election_timeout_max_ns);
         self.length = max;

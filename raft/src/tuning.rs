@@ -1,7 +1,7 @@
-//! A replica takes new settings while it runs.
+//! Changing the settings of a running replica.
 //!
-//! No change breaks a lease. A promise that was given binds until its end, whatever the timeouts are by then. A leader
-//! counts on what each voter has said, never on its own timeouts.
+//! No change can break a lease. A voter keeps each promise until it ends, even if its timeouts are lowered in the
+//! meantime. A leader relies only on what each voter has promised, never on its own timeouts.
 
 use crate::config::Config;
 use crate::raft::{Raft, Role};
@@ -20,20 +20,24 @@ impl Raft {
         if let Err(error) = self.config.validate() {
             panic!("{}: {error}", self.id);
         }
+
         let timeouts = |config: &Config| (config.election_timeout_min_ns, config.election_timeout_max_ns);
         if timeouts(&old) == timeouts(&self.config) {
             return;
         }
+
         if let Role::Leader(leader) = &mut self.role {
             leader.check_quorum_at = self.now.saturating_add(self.config.election_timeout_max_ns);
         } else if self.is_only_voter() {
             return; // It waits for nobody, and stays due at once.
         }
+
         self.timer.redraw(&self.config);
         self.timer.restart(self.now);
     }
 
-    /// Bounds the entries of one append message. Until this is called, only [`Config::append_bytes_max`] does.
+    /// Limits the number of entries in one append message. Until this is called, the only limit is
+    /// [`Config::append_bytes_max`].
     ///
     /// # Panics
     /// If `entries` is 0.

@@ -32,13 +32,13 @@ pub type Index = u64;
 /// Monotonic time in nanoseconds, from an origin that only the driver knows. Never wall-clock time.
 pub type Nanos = u64;
 
-/// One incarnation of a shard's copy on a node. Raft's peers are replicas, never nodes: a node that
-/// lost its copy comes back under a new id, so that it is not taken for the voter it used to be.
+/// Identifies one incarnation of a shard's replica on a node. Raft's peers are replicas rather than nodes. A node
+/// that has lost its replica gets a new id, so that it is not mistaken for the voter that it used to be.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(NonZeroU64);
 
 impl ReplicaId {
-    /// `None` for 0, which formats use for "nobody".
+    /// Creates an id. Returns `None` for 0, which the formats use to mean "no replica".
     pub const fn new(id: u64) -> Option<Self> {
         match NonZeroU64::new(id) {
             Some(id) => Some(Self(id)),
@@ -117,7 +117,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// What the entry counts for in byte budgets: its payload and a fixed overhead for what holds it.
+    /// Returns the size that the entry counts for in byte limits: its payload plus a fixed overhead.
     pub fn size(&self) -> usize {
         self.data.len() + std::mem::size_of::<Entry>()
     }
@@ -134,17 +134,19 @@ impl fmt::Debug for Entry {
 pub struct HardState {
     /// Latest term this replica has seen.
     pub term: Term,
-    /// Whom it voted for in that term.
+    /// The candidate that it voted for in that term, if any.
     pub vote: Option<ReplicaId>,
-    /// A commit index that was known at some time. It saves work after a restart. A change of it alone causes no write.
+    /// A commit index that was known at some point, which saves work after a restart. Changing only this field
+    /// causes no write.
     pub commit: Index,
 }
 
-/// Numbers the writes that one replica hands out; see [`crate::Raft::persisted`].
+/// The sequence number of a write that a replica hands out; see [`crate::Raft::persisted`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct WriteId(pub u64);
 
-/// The finaliser of splitmix64: a bijection that spreads neighbouring numbers. Formats depend on its values.
+/// The finalizer of splitmix64: a bijection that maps neighboring numbers far apart. Formats depend on its exact
+/// values.
 #[doc(hidden)]
 #[inline]
 pub const fn mix(number: u64) -> u64 {

@@ -1,12 +1,14 @@
-//! Refuses messages that no correct replica sends. A faulty peer must not crash this process, or change what is
-//! committed here.
+//! Rejects messages that no correct replica would send, so that a faulty peer can neither crash this process nor
+//! change what is committed here.
 //!
-//! Every message passes [`Raft::nonsense`] before anything else looks at it, and one that fails changes nothing, not
-//! even the term. The layer above counts these, and checks that a node speaks only for replicas that the descriptor
-//! places there. So the assertions behind it are about this code's own mistakes, and may abort. What is checked is what
-//! Raft's properties (paper, Figure 3) rule out between working replicas, and what the arithmetic and the formats can't
-//! hold. A lie that is possible, such as a commit index that no quorum holds, can't be told from the truth here: Raft
-//! does not tolerate Byzantine faults.
+//! [`Raft::nonsense`] checks each message before it has any effect, and a rejected one changes nothing, not even
+//! the term. The layer above counts these rejections, and also checks that a node sends messages only for replicas
+//! that the descriptor places on it. The assertions in the rest of the crate can therefore only fail because of a
+//! bug in this code, and are allowed to abort.
+//!
+//! The checks cover what Raft's properties (paper, Figure 3) rule out between correct replicas, and values that
+//! would overflow the arithmetic or the formats. A plausible lie, such as a commit index that no quorum has
+//! reached, cannot be detected, because Raft does not tolerate Byzantine faults.
 
 use crate::membership::Membership;
 use crate::message::{Body, Message};
@@ -14,19 +16,21 @@ use crate::raft::{Raft, Role};
 use crate::types::{Entry, EntryKind, Index, Mark, Term};
 use std::fmt;
 
-/// The largest term or index that is accepted. Counting on from it can't overflow the formats.
+/// The largest term or index that is accepted. It leaves enough room that incrementing it cannot overflow the
+/// formats.
 const NUMBER_MAX: u64 = u64::MAX / 4;
 
-/// Bytes of one entry's payload that a peer may send. The log of the layer above must take it.
+/// The largest entry payload that a peer may send, in bytes. The caller's log must be able to store an entry of
+/// this size.
 pub const ENTRY_BYTES_MAX: usize = (16 << 20) + (512 << 10);
 
 /// Why a message can't have come from a correct replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Nonsense {
-    /// A term or index that no group gets to.
+    /// A term or an index is larger than any group could reach.
     NumberTooLarge,
-    /// The entries leave a gap, go back in term, or are of a later term than their sender.
+    /// The entries have a gap, their terms decrease, or their term is higher than the sender's.
     EntriesOutOfOrder,
     /// An entry's payload is over [`ENTRY_BYTES_MAX`].
     EntryTooLong,
@@ -34,11 +38,11 @@ pub enum Nonsense {
     ContradictsCommitted(Mark),
     /// A membership entry doesn't hold a valid membership.
     BadMembership(Mark),
-    /// A snapshot is of a later term than its sender, or its members can't be a group.
+    /// A snapshot's term is higher than the sender's, or its membership is invalid.
     BadSnapshot,
-    /// An answer about entries that this leader doesn't have.
+    /// A response refers to an index beyond this leader's log.
     BeyondLog(Index),
-    /// An answer to a ReadIndex round that this leader hasn't begun.
+    /// A response confirms a ReadIndex round that this leader has not started.
     UnknownRound(u64),
 }
 
@@ -60,8 +64,8 @@ impl fmt::Display for Nonsense {
 impl std::error::Error for Nonsense {}
 
 impl Raft {
-    /// Why no working member can have said this; `None` for everything that one may say. O(entries),
-    /// and O(log terms) for each mark at or below the commit index.
+    /// Returns why no correct replica can have sent this message, or `None` if one can. Takes time linear in the
+    /// number of entries.
     pub(crate) fn nonsense(&self, message: &Message) -> Option<Nonsense> {
         let term = message.term;
         if term > NUMBER_MAX || largest_number(&message.body) > NUMBER_MAX {
@@ -92,14 +96,15 @@ impl Raft {
         }
     }
 
-    /// Leader Completeness: whoever leads a term that isn't behind ours has all that is committed here.
+    /// Finds a mark that conflicts with a committed entry. By Leader Completeness, the leader of our term or a
+    /// later one has every entry that is committed here.
     fn contradiction(&self, prev: Mark, entries: &[Entry]) -> Option<Nonsense> {
         let marks = std::iter::once(prev).chain(entries.iter().map(|entry| entry.mark));
         let mut committed = marks.take_while(|mark| mark.index <= self.commit);
         committed.find(|mark| self.contradicts(*mark)).map(Nonsense::ContradictsCommitted)
     }
 
-    /// Whether something else is known here at `mark`'s index. What lies below the log isn't.
+    /// Whether the log has a different term at `mark`'s index. Compacted entries cannot be checked.
     fn contradicts(&self, mark: Mark) -> bool {
         self.log.term_at(mark.index).is_some_and(|term| term != mark.term)
     }
@@ -109,6 +114,8 @@ impl Raft {
         if mark.term > term || membership.broken_rule().is_some() {
             return Some(Nonsense::BadSnapshot);
         }
+        // Terms never decrease along a log, so a snapshot beyond the commit index cannot have an older term than
+        // the entry there.
         let is_ahead = mark.index > self.commit;
         let contradicts = if is_ahead { mark.term < committed_term } else { self.contradicts(mark) };
         contradicts.then_some(Nonsense::ContradictsCommitted(mark))
@@ -122,7 +129,8 @@ impl Raft {
         contradicts.then_some(Nonsense::ContradictsCommitted(last))
     }
 
-    /// A follower answers only about what this leader has sent it in this term.
+    /// Checks that a response refers to an index in this leader's log. A follower responds only about entries that
+    /// it was sent in this term.
     fn beyond_log(&self, term: Term, index: Index) -> Option<Nonsense> {
         let leads = term == self.term && matches!(self.role, Role::Leader(_));
         (leads && index > self.log.last_index()).then_some(Nonsense::BeyondLog(index))
@@ -135,8 +143,8 @@ impl Raft {
     }
 }
 
-/// The largest term or index in a message's body. Entries aren't looked at: those in order lie right
-/// after `prev`, and their terms are bounded by the message's.
+/// Returns the largest term or index in a message's body. Entries are skipped, because valid ones directly follow
+/// `prev`, and their terms are bounded by the message's.
 fn largest_number(body: &Body) -> u64 {
     let of = |mark: &Mark| mark.term.max(mark.index);
     match body {
@@ -156,7 +164,8 @@ fn largest_number(body: &Body) -> u64 {
     }
 }
 
-/// Entries are contiguous from `prev`; their terms never fall, nor exceed the leader's; each has its bound.
+/// Checks that the entries are contiguous from `prev`, that their terms neither decrease nor exceed the leader's,
+/// and that each payload is valid and within the size limit.
 fn bad_entries(prev: Mark, entries: &[Entry], term: Term) -> Option<Nonsense> {
     let mut last = prev;
     for entry in entries {

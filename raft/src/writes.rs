@@ -1,13 +1,22 @@
-//! What has been handed out to be persisted, and what of it is known to be durable.
+//! Tracks which entries have been handed out to be persisted, and which of them are known to be durable.
 //!
-//! Writes complete in order, but many may be in flight, and the same index may be overwritten, even by an entry of the
-//! same term again, while an older write of it is still in flight (the ABA case): then the older write's completion
-//! says nothing about the entry that is in the log now. So when the log is cut at `i`, every write in flight is *cut
-//! back too*: it can only vouch for what lies below `i`, and only the write that carries the replacement vouches for
-//! the rest. That is why the caller acknowledges a write by its [`WriteId`], and not by a mark: the older write would
-//! confirm an equal mark, although a restart would replay the newer, shorter log.
+//! Writes complete in order, but many may be in flight, and an index may be overwritten while an older write of it
+//! is still in flight. The completion of that older write says nothing about the entry that is in the log now. So
+//! when the log is truncated at index `i`, every write in flight is truncated too: it only *vouches* for the
+//! entries below `i`, and the write that carries the replacement vouches for the rest.
 //!
-//! Invariants: `durable <= handed`; every write in flight vouches for at most `handed`.
+//! The caller acknowledges a write by its [`WriteId`] rather than by a mark, because of this ABA case:
+//!
+//! ```text
+//! write 1   entries 5 and 6 of term 2
+//! write 2   entry 5 of term 3, from a new leader; it truncates the log at 5
+//! write 3   entries 5 and 6 of term 2 again, from a third leader that still had them
+//! ```
+//!
+//! When write 1 completes, its last mark equals the log's. Entry 6 is not safe yet, though, because after a crash
+//! between writes 2 and 3 the replica would recover the shorter log of write 2.
+//!
+//! Invariants: `durable <= handed`, and no write in flight vouches for more than `handed`.
 
 use crate::if_planted;
 use crate::lazy::Lazy;
@@ -26,7 +35,7 @@ pub(crate) struct Ballot {
 #[derive(Clone, Copy, Debug)]
 struct Write {
     id: WriteId,
-    /// Once complete, the log up to here is durable and is what the log holds now; 0 = nothing.
+    /// When this write completes, the current log is durable up to this index. It may be 0.
     vouches_to: Index,
 }
 
@@ -35,7 +44,8 @@ struct Write {
 pub(crate) struct Writes {
     last_id: WriteId,
     in_flight: ShortQueue<Write>,
-    /// For each write in flight that carries a ballot: the one before, which is durable until that write is.
+    /// For each write in flight that carries a ballot, the previous ballot. That one remains the durable ballot
+    /// until the write completes.
     replaced: Lazy<VecDeque<(WriteId, Ballot)>>,
     handed: Index,
     durable: Index,
@@ -43,7 +53,7 @@ pub(crate) struct Writes {
 }
 
 impl Writes {
-    /// After a start: everything up to `last` and the ballot are durable.
+    /// Creates the state at startup, when the log up to `last` and the ballot are durable.
     pub(crate) fn new(last: Index, ballot: Ballot) -> Self {
         Self {
             last_id: WriteId(0),
@@ -75,7 +85,7 @@ impl Writes {
         self.replaced.front().map_or(self.handed_ballot, |&(_, ballot)| ballot)
     }
 
-    /// The log was cut: nothing from `from` on is what the log holds any more.
+    /// Handles a truncation of the log from index `from` on.
     pub(crate) fn truncated(&mut self, from: Index) {
         let keep = from - 1;
         self.handed = self.handed.min(keep);
@@ -84,8 +94,8 @@ impl Writes {
         self.in_flight.iter_mut().for_each(|write| write.vouches_to = keep.min(write.vouches_to));
     }
 
-    /// A snapshot at `index` is in place: the log up to it needs no write. With `all`, whatever lay
-    /// after it is gone.
+    /// Handles an installed snapshot at `index`, after which the log up to there needs no write. With `all`, the
+    /// entries after it were dropped too.
     pub(crate) fn installed(&mut self, index: Index, all: bool) {
         if all {
             self.truncated(index + 1);
@@ -106,7 +116,7 @@ impl Writes {
         self.last_id
     }
 
-    /// All writes up to and with `id` are durable.
+    /// Records that all writes up to and including `id` are durable.
     pub(crate) fn complete(&mut self, id: WriteId) {
         assert!(id <= self.last_id, "write {id:?} was never handed out; the last was {:?}", self.last_id);
         if self.replaced.is_there() {

@@ -1,8 +1,8 @@
-//! The wrong logic of this crate's planted bugs.
+//! The deliberately faulty logic of this crate's planted bugs.
 
 use crate::{Membership, Message, Nanos, Nonsense, Raft, ReplicaId, quorum};
 
-/// The replica answers in its predecessor's name.
+/// Handles a message that was meant for the node's previous replica, and responds in that replica's name.
 pub(crate) fn step_as(raft: &mut Raft, now: Nanos, message: &mut Message) -> Result<(), Nonsense> {
     let me = std::mem::replace(&mut raft.id, message.to);
     let outcome = raft.step_in_place(now, message);
@@ -10,13 +10,13 @@ pub(crate) fn step_as(raft: &mut Raft, now: Nanos, message: &mut Message) -> Res
     outcome
 }
 
-/// Other voters of the memberships that were replaced, but not of the one in force.
+/// Returns the other replicas that were voters in an earlier membership, but are not in the current one.
 pub(crate) fn removed_voters(raft: &Raft) -> std::collections::BTreeSet<ReplicaId> {
     let former = raft.members.replaced.iter().flat_map(|(_, old)| old.voters.clone());
     former.filter(|&id| id != raft.id && !raft.members.current.is_voter(id)).collect()
 }
 
-/// Counts votes whoever has given them.
+/// Counts all votes, including those of replicas that are no longer voters.
 pub(crate) fn count_all(raft: &Raft, votes: &[(ReplicaId, bool)], result: &mut quorum::VoteResult) {
     let yes = 1 + votes.iter().filter(|(_, granted)| *granted).count();
     if yes >= quorum::majority(raft.members.current.voters.len()) {
@@ -24,12 +24,12 @@ pub(crate) fn count_all(raft: &Raft, votes: &[(ReplicaId, bool)], result: &mut q
     }
 }
 
-/// All voters of both halves, as if they were one.
+/// Returns the voters of both halves of a joint configuration as a single list.
 pub(crate) fn union(membership: &Membership) -> Vec<ReplicaId> {
     membership.members().into_iter().filter(|id| membership.is_voter(*id)).collect()
 }
 
-/// The time, as if no more than 10 ms could pass between two turns.
+/// Returns the current time as if at most 10 ms could pass between two turns.
 pub(crate) fn next_step(before: Nanos, now: Nanos) -> Nanos {
     now.min(before.saturating_add(10_000_000))
 }
