@@ -1,24 +1,30 @@
-//! [`Leadership`]: who leads which shard, and whether that node lives. A group costs time only for a request or a
-//! failure.
+//! Failure detection, elections and leadership transfers for all replicas of one core.
 //!
-//! - `support`: heartbeats between cores, on which leases and election timers rest;
-//! - `passes`: what a lapse, a return or the end of a leadership means for the replicas;
-//! - `lists`: the leaders that have something left to do;
-//! - `elections`: who campaigns when thousands want to;
-//! - `heartbeat`: what a core does when time passes, and the heartbeats of single groups;
-//! - `pauses`: a core that is about to apply a long entry asks for patience;
-//! - `peers`: which cores can be reached, and when each was last heard;
-//! - `fitness`: how well each core can do a leader's work;
-//! - `hand_overs`: leaderships leave a node that stops, is unfit, or that the placement driver doesn't prefer;
-//! - `spreading`: evens leaders out where no placement driver does;
-//! - `stall`: a core whose disk doesn't answer gives up leading, if others do better;
-//! - `apply_stall`: a replica that can't apply what is committed leaves leading to others;
-//! - `older`: groups with a member on a node that takes no part in support.
+//! [`Leadership`] tracks who leads each shard and whether that leader's core is alive. It is designed so that a
+//! Raft group uses CPU time only when it has a request or a failure to handle. Instead of heartbeats and timers for
+//! each group, there is one heartbeat per pair of cores. This technique is known as store liveness, and the code
+//! calls it *support*.
 //!
-//! Leases depend on the rules of `support` and `passes`. Only liveness depends on the rest.
+//! | module | responsibility |
+//! |---|---|
+//! | `support` | The heartbeats between cores, on which leases and failure detection rest. |
+//! | `passes` | Updates the replicas when a support lapses or resumes, and releases followers when a leadership ends. |
+//! | `lists` | Tracks the leaders that still have work to do, in place of timers. |
+//! | `elections` | Orders and throttles campaigns when thousands of replicas want to elect at once. |
+//! | `heartbeat` | The core's periodic work, and the heartbeats of individual groups. |
+//! | `pauses` | Warns peers before the core applies a large entry. |
+//! | `peers` | Which cores are reachable, and when each was last heard. |
+//! | `fitness` | The core's health, which it announces to its peers. |
+//! | `hand_overs` | Transfers leaderships away from a core that is stopping or unhealthy, or when the placement driver asks. |
+//! | `spreading` | Balances leaders where no placement driver does. |
+//! | `stall` | Gives up leadership when the WAL's disk stalls, provided that other nodes can still commit. |
+//! | `apply_stall` | Keeps a replica that cannot apply committed entries from leading. |
+//! | `older` | Groups with a member on a node that does not take part in support. |
 //!
-//! The core tells its `Leadership` what happens, and lends it the [`Table`] of replicas. An event that concerns
-//! only one part goes straight to that.
+//! The safety of leases depends on the rules of `support` and `passes`. The other modules affect only liveness.
+//!
+//! `MultiRaft` reports events to its `Leadership`, and lends it the [`Table`] of replicas for each call. An event
+//! that concerns only one component goes directly to that component.
 
 mod apply_stall;
 mod elections;
@@ -58,28 +64,30 @@ use support::{Boot, Supports};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Liveness {
-    /// How often the support for a peer has lapsed.
+    /// How often this core's support for a peer has lapsed.
     pub lapses: u64,
-    /// How many epochs of peers' support were seen.
+    /// How many support epochs this core has seen from its peers.
     pub epochs: u64,
-    /// Length of the retry list.
+    /// The length of the retry list: leaders that send heartbeats of their own, usually because they are waiting
+    /// for their followers.
     pub retrying: usize,
-    /// Length of the settle list.
+    /// The length of the settle list: leaders that still have to confirm or update a follower, with nobody waiting
+    /// for it.
     pub settling: usize,
-    /// The shortage that the core announces, if any.
+    /// The health that the core announces to its peers.
     pub fitness: Fitness,
-    /// Its node doesn't stop, and its disk answers.
+    /// Whether the core accepts leadership transfers. It does unless its node is stopping or its disk has stalled.
     pub takes_hand_overs: bool,
 }
 
-/// What one core knows of its peers, its leaders and its elections.
+/// One core's state for failure detection, elections and leadership transfers.
 pub(crate) struct Leadership {
     boot_epoch: u64,
     pub(crate) peers: Peers,
     supports: Supports,
     /// When the next heartbeat is due.
     heartbeat_at: Nanos,
-    /// The next tick looks at all replicas: see `passes.rs`.
+    /// Whether the next tick must visit all replicas: see `passes.rs`.
     is_pass_due: bool,
     /// How many replicas lead.
     leading: usize,
@@ -91,9 +99,9 @@ pub(crate) struct Leadership {
     pub(crate) spreading: Spreading,
     pub(crate) apply_stalls: ApplyStalls,
     pub(crate) older: Older,
-    /// Is there while the log's disk doesn't answer.
+    /// Present while the WAL's disk is not responding.
     stall: Option<Stall>,
-    /// The core has given up leading.
+    /// Whether the core has given up leading because of a disk stall.
     is_wedged: bool,
 }
 
@@ -119,7 +127,7 @@ impl Leadership {
         }
     }
 
-    // --- looking at it
+    // --- accessors
 
     pub(crate) fn supports(&self) -> &Supports {
         &self.supports
@@ -145,14 +153,15 @@ impl Leadership {
         }
     }
 
-    /// Whether the core's next turn has something to send or to hand over.
+    /// Whether the core's next turn has heartbeats to send or leadership transfers to start.
     pub(crate) fn has_work(&self) -> bool {
         self.older.is_heartbeat_due() || self.hand_overs.may_hand_over()
     }
 
     // --- peers
 
-    /// A node is connected. It counts as an older one, unless [`Leadership::on_supporting_peer_up`] follows.
+    /// Handles a new connection to a node. The node is assumed not to take part in support, unless
+    /// [`Leadership::on_supporting_peer_up`] is called next.
     pub(crate) fn on_peer_up(&mut self, now: Nanos, node: NodeId, cores: u16) {
         self.peers.up(node, cores);
         self.older.note(node);
@@ -176,7 +185,7 @@ impl Leadership {
 
     // --- one replica
 
-    /// The replica has just come to this core.
+    /// Handles a replica that has just been added to this core.
     pub(crate) fn on_added(&mut self, slot: usize, table: &mut Table) {
         let (now, replica) = (table.now(), &mut table[slot]);
         replica.raft.set_wedged(now, self.is_wedged || replica.has_missed_split());
@@ -185,36 +194,37 @@ impl Leadership {
         }
     }
 
-    /// Queues the replica's election, if it has a head start to use.
+    /// Queues the replica's campaign if it has a head start to use (see `elections.rs`).
     pub(crate) fn maybe_start_ahead(&mut self, slot: usize, table: &Table) {
         if table[slot].may_start_ahead() {
             self.elections.on_due(slot);
         }
     }
 
-    /// Wakes a quiet replica before it gets a message of `from`, or a read.
+    /// Wakes a quiesced replica before it handles a read or a message from `from`.
     pub(crate) fn wake_by(&self, slot: usize, from: ReplicaId, table: &mut Table) {
         self.older.wake_by(slot, from, &self.peers, table);
     }
 
-    /// A peer has told the replica to go quiet, in a heartbeat under `boot_epoch`.
+    /// Handles a peer's request to quiesce the replica, which came in a heartbeat with `boot_epoch`.
     pub(crate) fn on_quiesce(&mut self, slot: usize, peer: CoreAddr, boot_epoch: u64, table: &mut Table) {
         self.older.depend_on(slot, (peer, boot_epoch), &self.peers, table);
     }
 
-    /// The group of a leader was written or read.
+    /// Records a read or a write on a leader, which may keep its group from quiescing.
     pub(crate) fn note_use(&mut self, slot: usize, is_write: bool, table: &Table) {
         self.older.note_use(slot, table.now(), is_write, table.config().quiet_after_ns);
     }
 
-    /// These entries have entered the replica's log.
+    /// Handles entries that were appended to the replica's log, and announces a pause if one of them is large.
     pub(crate) fn on_appended(&mut self, slot: usize, entries: Entries<'_>, table: &Table) {
         if self.pauses.note(slot, entries) {
             self.supports.announce_pause(self.pauses.longest_ahead(table));
         }
     }
 
-    /// The replica has had its turn. If it was stalled and applies again, it may lead again.
+    /// Records the replica's progress after its turn. A stalled replica that applies entries again may also lead
+    /// again.
     pub(crate) fn note_progress(&mut self, slot: usize, table: &mut Table) {
         if self.apply_stalls.note_progress(table.now(), slot, &table[slot]) {
             set_wedged(slot, self.is_wedged, table);
@@ -223,17 +233,19 @@ impl Leadership {
 
     // --- giving up leading
 
-    /// A node that stops, or whose disk stalls, takes no leadership. Whoever offers one gives up soon.
+    /// Whether this core accepts leadership transfers. It does not while its node is stopping or its disk is
+    /// stalled, and the sender then soon abandons the transfer.
     pub(crate) fn takes_hand_overs(&self) -> bool {
         !self.hand_overs.is_leaving() && self.stall.is_none()
     }
 
-    /// Takes what keeps the core from writing at this moment. Called with each heartbeat.
+    /// Records a sample of the core's health, which says what currently keeps it from writing. Called with each
+    /// heartbeat.
     pub(crate) fn sample_fitness(&mut self, latest: Fitness, table: &Table) {
         self.gauge.sample(table.now(), table.config().raft.heartbeat_interval_ns, latest);
     }
 
-    /// Sees what has come of hand-overs, and begins the next ones that wait.
+    /// Checks the outcome of the leadership transfers in progress, and starts the next queued ones.
     pub(crate) fn hand_over_next(&mut self, table: &mut Table) {
         if self.hand_overs.is_handing_over() {
             self.hand_overs.hand_over_next(&self.peers, table);
@@ -244,7 +256,7 @@ impl Leadership {
         self.stall.is_some()
     }
 
-    /// A stall of the log's disk begins or ends.
+    /// Handles the start or the end of a stall of the WAL's disk.
     pub(crate) fn set_stalled(&mut self, is_stalled: bool, patience_ns: Nanos, table: &mut Table) {
         self.stall = is_stalled.then(|| Stall::new(table.now(), patience_ns));
         if self.is_wedged && !is_stalled {
@@ -256,7 +268,7 @@ impl Leadership {
         self.is_wedged
     }
 
-    /// The core gives up leading, or may lead again. O(shards of this core).
+    /// Makes all replicas give up leading, or lets them lead again. O(shards of this core).
     pub(crate) fn set_wedged(&mut self, is_wedged: bool, table: &mut Table) {
         self.is_wedged = is_wedged;
         for slot in 0..table.slot_count() {
@@ -275,13 +287,13 @@ impl Leadership {
         !self.is_wedged && !self.apply_stalls.is_benched(slot)
     }
 
-    /// Stalled replicas leave leading to others. Called with each heartbeat.
+    /// Makes replicas that cannot apply entries give up leading. Called with each heartbeat.
     pub(crate) fn check_apply_stalls(&mut self, table: &mut Table) {
         self.apply_stalls.look_after(self.stall.is_some(), table);
     }
 }
 
-/// Has the replica leave leading to others, or lets it lead again.
+/// Makes one replica give up leading, or lets it lead again. A replica that has missed a split stays wedged.
 fn set_wedged(slot: usize, is_wedged: bool, table: &mut Table) {
     let (now, replica) = (table.now(), &mut table[slot]);
     replica.raft.set_wedged(now, is_wedged || replica.has_missed_split());

@@ -1,9 +1,10 @@
-//! *Stalled* replicas: those that apply nothing although entries are committed.
+//! Detects *stalled* replicas, which apply nothing although they have committed entries.
 //!
-//! Anything may hold a replica up: a file of its machine's that can't be read, or its own log that isn't durable.
-//! Operators see it ([`crate::ShardStatus::fault`], [`crate::MultiRaft::standing_still`]). New requests are refused at
-//! once; writes in the log wait for their outcome. If the replica leads, it leaves that to others until it gets on
-//! ([`floe_raft::Raft::set_wedged`]).
+//! A replica can stall for many reasons, for example because a file of its state machine cannot be read, or because
+//! its own log does not become durable. Operators see this in [`crate::ShardStatus::fault`] and
+//! [`crate::MultiRaft::standing_still`]. New requests are rejected immediately, while writes that are already in
+//! the log keep waiting for their outcome. A stalled replica is also *benched*: it steps down and does not campaign
+//! until it makes progress again ([`floe_raft::Raft::set_wedged`]).
 
 use super::set_wedged;
 use crate::group::{Fetching, Lifecycle, Replica};
@@ -12,10 +13,10 @@ use crate::table::Table;
 use floe_raft::{Index, Nanos};
 use std::collections::BTreeMap;
 
-/// After this time without progress a replica is stalled. A slow disk answers earlier.
+/// A replica counts as stalled after this long without progress. A disk that is merely slow responds sooner.
 const STALLED_AFTER_NS: Nanos = 5_000_000_000;
 
-/// The replicas that have something to apply, or that don't take part, by slot.
+/// The replicas that have entries to apply, or that are booting or broken, by slot.
 #[derive(Default)]
 pub(crate) struct ApplyStalls(BTreeMap<usize, Behind>);
 
@@ -23,9 +24,10 @@ struct Behind {
     applied: Index,
     /// The replica has been at `applied` since this time.
     since: Nanos,
-    /// The replica was told not to lead.
+    /// Whether the replica was told not to lead.
     is_benched: bool,
-    /// At a start all replicas boot at once, and no heartbeat has the time to look into each.
+    /// Cached here because all replicas boot at once at startup, and a heartbeat has no time to inspect each of
+    /// them.
     is_booting: bool,
 }
 
@@ -42,7 +44,7 @@ impl Behind {
 }
 
 impl ApplyStalls {
-    /// Notes how far the replica is. Returns whether it was benched, and isn't any more.
+    /// Records the replica's applied index. Returns whether it was benched and no longer is.
     pub(super) fn note_progress(&mut self, now: Nanos, slot: usize, replica: &Replica) -> bool {
         let applied = replica.applied.index;
         let is_behind = match replica.lifecycle {
@@ -51,11 +53,14 @@ impl ApplyStalls {
             Lifecycle::Leaving => false,
         };
         let is_booting = replica.lifecycle == Lifecycle::Booting;
+
         let before = match self.0.get_mut(&slot) {
+            // No progress, so the stall timer keeps running.
             Some(behind) if is_behind && behind.applied == applied => {
                 behind.is_booting = is_booting;
                 return false;
             }
+            // The replica has just fallen behind, or has made progress and is still behind. The timer starts over.
             _ if is_behind => {
                 self.0.insert(slot, Behind { applied, since: now, is_benched: false, is_booting })
             }
@@ -65,16 +70,17 @@ impl ApplyStalls {
         before.is_some_and(|behind| behind.is_benched)
     }
 
-    /// Benches the stalled replicas, and has them ask again for what couldn't be read.
+    /// Benches the stalled replicas, and makes them retry the reads that have failed.
     pub(super) fn look_after(&mut self, is_log_stalled: bool, table: &mut Table) {
         for (&slot, behind) in self.0.iter_mut().filter(|(_, behind)| !behind.is_booting) {
-            // Whether a stalled log ends leaderships is for `stall.rs` to say.
+            // If the whole WAL has stalled, `stall.rs` decides whether leaders step down.
             let replica = &table[slot];
             let may_bench = replica.takes_part() && (!is_log_stalled || replica.work.fetching.is_some());
             if may_bench && !behind.is_benched && behind.is_stalled(table.now(), replica) {
                 behind.is_benched = true;
                 set_wedged(slot, true, table);
             }
+
             let (now, work) = (table.now(), &mut table[slot].work);
             if matches!(work.fetching, Some(Fetching::Failed { again_at, .. }) if again_at <= now) {
                 work.fetching = None;
@@ -83,12 +89,12 @@ impl ApplyStalls {
         }
     }
 
-    /// Whether the replica was told not to lead until it gets on.
+    /// Whether the replica was told not to lead until it makes progress.
     pub(super) fn is_benched(&self, slot: usize) -> bool {
         self.0.get(&slot).is_some_and(|behind| behind.is_benched)
     }
 
-    /// Refuses a request that needs the newest state, if the replica is stalled.
+    /// Rejects a request that needs the newest state, if the replica is stalled.
     pub(crate) fn check(&self, slot: usize, table: &Table) -> Result<(), Refusal> {
         if self.0.get(&slot).is_some_and(|behind| behind.is_stalled(table.now(), &table[slot])) {
             return Err(Refusal::Unavailable { reason: self.fault(slot, table).unwrap_or_default() });
@@ -101,7 +107,7 @@ impl ApplyStalls {
         self.0.iter().filter(|(slot, behind)| behind.is_stalled(table.now(), &table[**slot])).count()
     }
 
-    /// The reason for which the replica does nothing, if that is so.
+    /// Describes why the replica is making no progress, or returns `None` if it is healthy.
     pub(crate) fn fault(&self, slot: usize, table: &Table) -> Option<String> {
         let (now, replica) = (table.now(), &table[slot]);
         match replica.lifecycle {
@@ -110,6 +116,7 @@ impl ApplyStalls {
             Lifecycle::Leaving => return Some("it was removed from the shard".to_owned()),
             Lifecycle::Broken => return Some(replica.work.broken.clone()),
         }
+
         let behind = self.0.get(&slot).filter(|behind| behind.is_stalled(now, replica))?;
         let what = match &replica.work.fetching {
             Some(Fetching::Failed { why, .. }) => return Some(why.clone()),

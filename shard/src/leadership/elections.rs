@@ -1,21 +1,28 @@
-//! Elections are limited: there is a bound on the campaigns that begin in one turn, and on those that are under way.
+//! Throttles and orders the election campaigns of one core.
 //!
-//! Thousands of replicas want to campaign at once when a node dies, when a core has stalled, or when a node of
-//! ten thousand shards starts. At most [`ShardConfig::campaigns_per_turn_max`](crate::ShardConfig) of them begin in
-//! one turn, so that they fill neither this turn nor the peers'. As many may be *in flight*, without a result.
+//! Thousands of replicas want to campaign at once when a node dies, when a core has stalled, or when a node with
+//! ten thousand shards starts. At most [`ShardConfig::campaigns_per_turn_max`](crate::ShardConfig) campaigns begin
+//! in one turn, so that they fill neither this core's turn nor its peers'. The same limit applies to the campaigns
+//! *in flight*. Shards with a waiting request go first.
 //!
-//! A bound per turn alone would bound no rate. A core with nothing else to do makes thousands of short turns in a
-//! second, and floods slower peers with votes. The new leaders' heartbeats come too late behind that flood, and their
-//! groups campaign again, without end. With both bounds new campaigns begin as fast as the peers settle those before.
+//! A limit per turn alone would not limit the rate. A core with nothing else to do runs thousands of short turns
+//! per second, and would flood slower peers with vote requests. The new leaders' heartbeats would arrive too late
+//! behind that flood, and their groups would campaign again, endlessly. With both limits, new campaigns begin only
+//! as fast as the peers complete earlier ones.
 //!
-//! A campaign is in flight until the replica is no candidate any more, or its timer has run out again. A campaign
-//! that reaches no majority floods nobody and doesn't count: shards that can't elect don't hold up those that can.
+//! A campaign is in flight until the replica is no longer a candidate, or until its timer expires again. A campaign
+//! that cannot reach a majority floods nobody and is not counted, so shards that cannot elect a leader do not hold
+//! up those that can.
 //!
-//! When a support lapses, the voters of each group *rank* themselves by a hash of shard and term. The first campaigns
-//! one interval later, and each next one a minimum election timeout after that. So votes seldom split, and the new
-//! leaders are spread evenly. A tied replica that hears no majority campaigns once, and then waits for the next pass.
-//! That one pre-vote makes it forget its leader, and lets a replica that was removed learn so.
-//! Shards with a waiting request go first.
+//! # Ranked elections
+//!
+//! When a support lapses, the voters of each affected group *rank* themselves by a hash of shard, term and replica
+//! id. The first campaigns after one heartbeat interval, and each further one a minimum election timeout later.
+//! With the default settings, that is after 30 ms, 180 ms, 330 ms and so on. Votes are therefore rarely split, and
+//! the new leaders are spread evenly over the nodes.
+//!
+//! A tied replica that cannot hear a majority campaigns once, and then waits for the next pass (`passes.rs`). That
+//! one pre-vote makes it forget its leader, and lets a removed replica find out that it was removed.
 
 use super::Peers;
 use crate::group::Replica;
@@ -23,51 +30,52 @@ use crate::table::{Lap, ReadyQueue, Table};
 use floe_raft::{Config, LATE_MAX, Nanos, ReplicaId, RoleKind, mix};
 use std::collections::BTreeSet;
 
-/// So many new shards elect their leaders within a heartbeat interval, even on a slow machine.
+/// This many new shards can elect their leaders within one heartbeat interval, even on a slow machine.
 const ELECTED_PER_INTERVAL: usize = 256;
 
-/// Slots whose replicas campaign, or want to.
+/// The slots of the replicas that are campaigning or waiting to.
 #[derive(Default)]
 pub(crate) struct Elections {
-    /// Replicas whose election waits for the limit on concurrent campaigns.
+    /// Replicas that are waiting because of the limit on concurrent campaigns.
     waiting: ReadyQueue,
-    /// Those of them for which a request waits.
+    /// The subset of `waiting` that has a pending request.
     urgent: ReadyQueue,
-    /// Their replicas campaign, and reach a majority.
+    /// Replicas that are campaigning and can reach a majority.
     in_flight: BTreeSet<usize>,
-    /// Their replicas have head starts left.
+    /// Replicas that have head starts left: see `queue_head_starts`.
     starters: BTreeSet<usize>,
     starters_lap: Lap,
 }
 
 impl Elections {
-    /// The replica has head starts to use.
+    /// Registers a replica that has head starts to use.
     pub(crate) fn add_starter(&mut self, slot: usize) {
         self.starters.insert(slot);
     }
 
-    /// The replica's election timer has run out. If it was campaigning, nothing has come of that.
+    /// Queues a replica whose election timer has expired. If it was already campaigning, that campaign has failed.
     pub(super) fn on_due(&mut self, slot: usize) {
         self.in_flight.remove(&slot);
         self.waiting.push(slot);
     }
 
-    /// Gives back memory that isn't needed after a time of many elections.
+    /// Frees spare memory after a burst of elections.
     pub(super) fn shrink(&mut self) {
         self.waiting.shrink();
     }
 
-    /// The replica is no candidate any more, or was refused.
+    /// Records that the replica's campaign has ended or was rejected.
     pub(crate) fn on_settled(&mut self, slot: usize) {
         self.in_flight.remove(&slot);
     }
 
-    /// Whether a campaign waits that may begin, if `limit` may be in flight.
+    /// Whether a queued campaign can begin, given that at most `limit` may be in flight.
     pub(super) fn may_begin(&self, limit: usize) -> bool {
         !self.waiting.is_empty() && self.in_flight.len() < limit
     }
 
-    /// A request has come for the replica, so its election goes first. If it has lost its leader, it looks for that.
+    /// Prioritizes the replica's campaign, because a request for it has arrived. If the replica has forgotten its
+    /// leader although its support is running, it rejoins that leader.
     pub(crate) fn hurry(&mut self, slot: usize, table: &mut Table) {
         if self.waiting.contains(slot) {
             self.urgent.push(slot);
@@ -79,7 +87,8 @@ impl Elections {
         }
     }
 
-    /// Lets waiting replicas campaign, in order, until `limit` are in flight or have begun. Returns how many began.
+    /// Starts queued campaigns, urgent ones first, within the `limit` on campaigns in flight. Returns how many it
+    /// started.
     pub(super) fn hold(&mut self, limit: usize, peers: &Peers, table: &mut Table) -> u64 {
         let (now, free, mut begun) = (table.now(), limit.saturating_sub(self.in_flight.len()), 0);
         while begun < free
@@ -88,6 +97,8 @@ impl Elections {
             if table[slot].maybe_campaign(now) {
                 begun += 1;
                 let replica = &table[slot];
+                // Without a majority, further campaigns are pointless. The pass that runs when a peer returns
+                // schedules the next one.
                 if replica.raft.tied_to().is_some() && !hears_quorum(replica, peers, table) {
                     table[slot].raft.plan_campaign(Nanos::MAX);
                 } else if replica.reaches_quorum() {
@@ -99,10 +110,12 @@ impl Elections {
         begun as u64
     }
 
-    /// Queues head starts. The replica with the lowest id of each group campaigns ahead of the others as soon as it
-    /// reaches a majority, so that the first leaders are where the descriptors put them. Such campaigns ask first
-    /// (PreVote) and disturb no leader. They are tried with each heartbeat until a leader is known, somebody else
-    /// campaigns, or the head starts are used up.
+    /// Queues the campaigns of replicas that have a *head start*.
+    ///
+    /// The voter with the lowest id of each group campaigns ahead of the others as soon as it can reach a majority,
+    /// so that the first leaders are where the descriptors intend them to be. These campaigns use PreVote, so they
+    /// do not disturb an existing leader. They are retried with each heartbeat until a leader is known, another
+    /// replica campaigns, or the head starts are used up.
     pub(super) fn queue_head_starts(&mut self, table: &Table) {
         for slot in self.starters_lap.next(|from| self.starters.range(from..).copied()) {
             let replica = &table[slot];
@@ -115,17 +128,21 @@ impl Elections {
     }
 }
 
-/// Plans the election of a tied replica whose support doesn't run. Unless it has only just lapsed, that may make the
-/// election earlier, but not later.
+/// Schedules the campaign of a tied replica whose support is not running, according to its rank. Unless the support
+/// has only just lapsed, this can move the campaign earlier but never later.
 pub(super) fn plan(slot: usize, has_just_lapsed: bool, peers: &Peers, table: &mut Table) {
     let replica = &table[slot];
     let (raft, config) = (&replica.raft, &table.config().raft);
+
+    // Every voter computes the same order, without communicating. The old leader and voters that cannot be heard
+    // are skipped, so nobody waits for them.
     let lot = |id: ReplicaId| mix(mix(replica.shard.0 ^ raft.term().rotate_left(32)) ^ id.get());
     let is_ahead = |id: &ReplicaId| {
         let is_leader = raft.tied_to().is_some_and(|(leader, _)| leader == *id);
         !is_leader && lot(*id) < lot(replica.id) && hears(replica, *id, peers, table)
     };
     let rank = raft.membership().voters.iter().filter(|id| is_ahead(id)).count() as Nanos;
+
     let at = table.now().saturating_add(config.heartbeat_interval_ns + rank * config.election_timeout_min_ns);
     if has_just_lapsed || at < raft.deadline() {
         table[slot].raft.plan_campaign(at);
@@ -143,7 +160,8 @@ fn hears_quorum(replica: &Replica, peers: &Peers, table: &Table) -> bool {
 }
 
 impl Replica {
-    /// A replica that campaigns already would only throw its votes away.
+    /// Whether the replica can use a head start now. A candidate cannot, because it would only throw away the votes
+    /// that it has collected.
     pub(crate) fn may_start_ahead(&self) -> bool {
         self.head_starts > 0
             && self.takes_part()
@@ -152,7 +170,8 @@ impl Replica {
             && self.reaches_quorum()
     }
 
-    /// In a new shard the voter with the head starts is to lead, although it first sees to the shards `ahead` of this.
+    /// Delays this replica's first election in a new shard, so that the voter with the head starts wins. That voter
+    /// first has to elect in the `ahead` shards that are queued before this one.
     pub(crate) fn yield_to_first_voter(&mut self, now: Nanos, ahead: usize, config: &Config) {
         if self.head_starts == 0 {
             let queued_ns = (ahead / ELECTED_PER_INTERVAL) as Nanos * config.heartbeat_interval_ns;
@@ -161,7 +180,8 @@ impl Replica {
         }
     }
 
-    /// Returns whether the replica has begun to campaign. It may have heard a leader while it waited.
+    /// Starts the replica's campaign if it is still due, and returns whether it did. The replica may have heard
+    /// from a leader while it was queued.
     fn maybe_campaign(&mut self, now: Nanos) -> bool {
         if !self.takes_part() || self.raft.is_leader() {
             return false;

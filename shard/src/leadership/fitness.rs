@@ -1,46 +1,52 @@
-//! [`Fitness`]: how well a core can do a leader's work. Each core announces its own in its heartbeats.
+//! Core health, called [`Fitness`]: how well a core can do a leader's work. Each core announces its own in its
+//! heartbeats.
 //!
-//! A core that keeps refusing writes hands its leaderships to fitter ones (`hand_overs.rs`). Nothing moves to and fro:
+//! A core that keeps rejecting writes transfers its leaderships to healthier cores (`hand_overs.rs`). Three rules
+//! keep leaderships from moving back and forth:
 //!
-//! - A leadership goes only to a core that is strictly fitter, so it stays where it is if all are equally full.
-//! - A core announces a shortage a second before it acts on it, so cores that fill up together know that of each other.
-//! - It goes on announcing the shortage for [`HOLD_NS`] after its end.
+//! - A leadership moves only to a core that is strictly healthier, so it stays in place if all cores are equally
+//!   full.
+//! - A core announces a shortage one second before it acts on it, so cores that fill up together know about each
+//!   other.
+//! - It keeps announcing the shortage for [`HOLD_NS`] after it has ended.
 //!
-//! Fitness is a preference. An unfit core still campaigns, since it may have the only log that can win. It also accepts
-//! a leadership that is handed to it: its sender has found nobody better, and writers would wait for a refusal.
+//! Fitness is only a preference. An unhealthy core still campaigns, because it may have the only log that can win.
+//! It also accepts a leadership transfer, because the sender has found no better target, and writers would have to
+//! wait for a rejected transfer to time out.
 
 use floe_raft::Nanos;
 
 const SECOND: Nanos = 1_000_000_000;
-/// The strain at which a shortage is announced, and at which leaderships are handed over.
+/// The strain at which a shortage is announced. At `SHED_NS`, leaderships are transferred away. *Strain* is the
+/// accumulated time during which the core has had a shortage.
 const ANNOUNCE_NS: Nanos = SECOND;
 const SHED_NS: Nanos = 2 * SECOND;
 const STRAIN_NS_MAX: Nanos = 3 * SECOND;
-/// Strain falls this many times as fast as it rises. So it builds up only on a core that refuses writes for more than
-/// three quarters of the time, and ordinary backpressure moves nothing.
+/// Strain falls this many times as fast as it rises. It therefore builds up only on a core that rejects writes more
+/// than three quarters of the time, and ordinary backpressure moves no leaders.
 const RELIEF: Nanos = 3;
 const HOLD_NS: Nanos = 10 * SECOND;
 
-/// How well a core can do a leader's work, the best first. The numbers are part of the protocol.
+/// How well a core can do a leader's work, from best to worst. The numbers are part of the protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fitness {
-    /// It takes all writes, or runs a release that doesn't say.
+    /// The core accepts all writes, or runs a release that does not report its health.
     #[default]
     Fit = 0,
-    /// Its write buffer or its log is full, which flushes may end. Or its files keep failing with I/O errors.
+    /// Its write buffer or its WAL is full, which flushes may resolve, or its files keep failing with I/O errors.
     Congested = 1,
-    /// Its disk is nearly full: it takes only deletes, and no checkpoints.
+    /// Its disk is nearly full, so it accepts only deletes, and no checkpoints.
     DiskShort = 2,
     /// Its disk is full.
     DiskFull = 3,
-    /// Its node stops, or its disk doesn't answer. It ignores a leadership that is handed to it.
+    /// Its node is stopping, or its disk is not responding. It ignores leadership transfers.
     Unavailable = 4,
 }
 
-/// Tells a shortage that lasts from one that passes.
+/// Smooths the samples of a core's health, to distinguish a lasting shortage from a brief one.
 #[derive(Default)]
 pub(super) struct Gauge {
-    /// What the last sample has found.
+    /// The most recent sample.
     latest: Fitness,
     strain_ns: Nanos,
     announced: Fitness,
@@ -48,14 +54,16 @@ pub(super) struct Gauge {
 }
 
 impl Gauge {
-    /// Takes the fitness of this moment, which stands for one heartbeat interval.
+    /// Records the current fitness, which is assumed to have lasted for one heartbeat interval.
     pub(super) fn sample(&mut self, now: Nanos, interval_ns: Nanos, latest: Fitness) {
         self.latest = latest;
         self.strain_ns = match latest {
             Fitness::Fit => self.strain_ns.saturating_sub(RELIEF * interval_ns),
             _ => (self.strain_ns + interval_ns.min(ANNOUNCE_NS)).min(STRAIN_NS_MAX),
         };
+
         let lasting = if self.strain_ns >= ANNOUNCE_NS { latest } else { Fitness::Fit };
+        // Worse health is announced immediately. Better health is announced only after the hold time.
         if lasting >= self.announced || now >= self.announced_until {
             (self.announced, self.announced_until) = (lasting, now.saturating_add(HOLD_NS));
         }
@@ -65,7 +73,7 @@ impl Gauge {
         self.announced
     }
 
-    /// The shortage, if it has lasted so long that fitter cores should lead.
+    /// Returns the current shortage if it has lasted so long that healthier cores should take over.
     pub(super) fn lasting_shortage(&self) -> Option<Fitness> {
         Some(self.latest).filter(|&latest| latest > Fitness::Fit && self.strain_ns >= SHED_NS)
     }

@@ -1,13 +1,14 @@
-//! [`HandOvers`]: how a core gives leaderships away, [`MOVING_MAX`] at a time.
+//! Leadership transfers away from this core. [`HandOvers`] runs up to [`MOVING_MAX`] of them at a time.
 //!
-//! | because | to |
+//! | reason | target |
 //! |---|---|
-//! | the node stops | the best of the [`successors`], and then the next. What is left the others elect |
-//! | the core has a lasting shortage (`fitness.rs`) | the best one that is fitter and keeps up |
-//! | the placement driver prefers another node | that one, if it is fit and keeps up |
+//! | The node is stopping. | The best of the [`successors`], and if that fails the next best. The remaining shards hold ordinary elections. |
+//! | The core has a lasting shortage (`fitness.rs`). | The best successor that is healthier and caught up. |
+//! | The placement driver prefers another node. | That node, if it is healthy and caught up. |
 //!
-//! A damaged replica, and one that moves away, choose among the same successors. Only the last row needs the meta
-//! shard, which a full disk or a stop may have taken away. No election waits for any of this.
+//! A replica that is corrupt or is being moved away chooses from the same successors. Only the last row depends on
+//! the meta shard, which matters because the same full disk or shutdown may have made the meta shard unavailable.
+//! Elections never wait for a transfer.
 
 use super::{Fitness, Peers};
 use crate::group::Replica;
@@ -17,30 +18,31 @@ use floe_raft::{Nanos, ReplicaId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Leaderships that are handed over at a time.
+/// The maximum number of concurrent leadership transfers.
 const MOVING_MAX: usize = 64;
-/// Times that a stopping or unfit core tries to hand over each leadership.
+/// How many times a stopping or unhealthy core tries to transfer each leadership.
 const TRIES: u8 = 2;
-/// Pause between two looks for leaderships to shed.
+/// How often an unhealthy core looks for leaderships to transfer away.
 const SHED_EVERY_NS: Nanos = 2_000_000_000;
 
-/// The leaderships that are to leave a core, or are on their way.
+/// A core's outgoing leadership transfers, both queued and in progress.
 #[derive(Default)]
 pub(crate) struct HandOvers {
-    /// Slots whose leadership is being handed over, and how often that was tried.
+    /// The slots with a transfer in progress, each with its number of attempts.
     moving: BTreeMap<usize, u8>,
-    /// Slots whose leadership somebody didn't take. `Spreading` rests them, because writers wait each time.
+    /// The slots whose last transfer failed. `Spreading` skips them for a while, because each attempt makes writers
+    /// wait.
     pub(super) refused: BTreeSet<usize>,
-    /// What the placement driver prefers. Each is tried once.
+    /// The leaders that the placement driver prefers. Each is tried once.
     pub(crate) preferred: BTreeMap<ShardId, NodeId>,
-    /// The slots that are still to be handed over, for a stop or a shortage, and how often that was tried.
+    /// The slots that are queued because of a shutdown or a shortage, each with its number of attempts.
     waiting: VecDeque<(usize, u8)>,
     is_leaving: bool,
-    /// The shortage for which this core sheds its leaderships.
+    /// The shortage because of which this core is giving up its leaderships.
     shortage: Option<Fitness>,
-    /// When it next looks for leaderships to shed.
+    /// When the core next looks for leaderships to transfer away.
     shed_at: Nanos,
-    /// A replica here has won an election, so that look comes early.
+    /// A replica on this core has won an election, so that search is brought forward.
     was_elected: bool,
 }
 
@@ -53,17 +55,17 @@ impl HandOvers {
         self.moving.len() < MOVING_MAX
     }
 
-    /// A replica here has begun to lead.
+    /// Records that a replica on this core has become a leader.
     pub(super) fn on_elected(&mut self) {
         self.was_elected = true;
     }
 
-    /// Whether this node stops. It takes no leadership then.
+    /// Whether this node is stopping, in which case it accepts no leadership transfers.
     pub(super) fn is_leaving(&self) -> bool {
         self.is_leaving
     }
 
-    /// The node is about to stop: its leaderships go to others from now on.
+    /// Starts to transfer all leaderships away, because the node is about to stop.
     pub(crate) fn retire(&mut self, table: &Table) {
         if !std::mem::replace(&mut self.is_leaving, true) {
             self.shortage = None;
@@ -71,17 +73,21 @@ impl HandOvers {
         }
     }
 
-    /// Hands leaderships to fitter cores while there is a shortage. Called with each heartbeat.
+    /// Queues transfers to healthier cores while there is a shortage. Called with each heartbeat.
     pub(super) fn shed(&mut self, shortage: Option<Fitness>, peers: &Peers, table: &Table) {
         if self.is_leaving {
             return;
         }
+
         self.shortage = shortage;
         let Some(shortage) = shortage else { return self.waiting.clear() };
+
         if std::mem::take(&mut self.was_elected) {
-            // By then the followers have answered.
+            // After two intervals the followers have responded, so the new leader knows which of them are caught
+            // up.
             self.shed_at = self.shed_at.min(table.now() + 2 * table.config().raft.heartbeat_interval_ns);
         }
+
         let is_due = self.waiting.is_empty() && table.now() >= self.shed_at;
         if is_due && peers.connected().any(|core| peers.fitness(core) < shortage) {
             self.shed_at = table.now().saturating_add(SHED_EVERY_NS);
@@ -94,20 +100,21 @@ impl HandOvers {
         self.waiting = led.map(|(slot, _)| (slot, 0)).collect();
     }
 
-    /// Whether leaderships are being handed over, or wait for that.
+    /// Whether any transfer is in progress or queued.
     pub(crate) fn is_handing_over(&self) -> bool {
         !self.moving.is_empty() || self.may_hand_over()
     }
 
-    /// Whether a leadership waits to be handed over that may go now.
+    /// Whether a queued transfer can start now.
     pub(super) fn may_hand_over(&self) -> bool {
         self.has_room() && self.waiting.len() + self.preferred.len() > 0
     }
 
-    /// Sees what has come of hand-overs, and begins the next ones that wait.
+    /// Checks the outcome of the transfers in progress, and starts the next queued ones.
     pub(super) fn hand_over_next(&mut self, peers: &Peers, table: &mut Table) {
         self.moving.retain(|&slot, tries| {
             let replica = &table[slot];
+            // Raft abandons a transfer after an election timeout, and the replica then simply remains the leader.
             let failed = replica.raft.is_leader() && replica.raft.transfer_target().is_none();
             match self.is_leaving || self.shortage.is_some() {
                 true if failed && *tries < TRIES => self.waiting.push_back((slot, *tries)),
@@ -116,9 +123,12 @@ impl HandOvers {
                 }
                 _ => {}
             }
-            // Until the next leader is known, nobody can be sent there.
+            // A transfer counts as in progress until the new leader is known, because no request can be redirected
+            // before that.
             !failed && replica.takes_part() && replica.raft.leader().is_none_or(|leader| leader == replica.id)
         });
+
+        // Transfers for a shutdown or a shortage go first. A retry picks the next successor in the ranking.
         while self.may_hand_over()
             && let Some((slot, tries)) = self.waiting.pop_front()
         {
@@ -128,6 +138,8 @@ impl HandOvers {
                 self.begin(slot, to.id, tries + 1, table);
             }
         }
+
+        // Any remaining room goes to the placement driver's preferences.
         while self.has_room()
             && let Some((shard, node)) = self.preferred.pop_first()
         {
@@ -149,18 +161,18 @@ impl HandOvers {
     }
 }
 
-/// A living voter that could lead.
+/// A live voter that could take over the leadership.
 #[derive(Clone, Copy)]
 pub(crate) struct Successor {
     pub(crate) id: ReplicaId,
     node: NodeId,
     fitness: Fitness,
-    /// It keeps up, and isn't about to move away.
+    /// Whether it is caught up and is not about to be moved away.
     is_ready: bool,
 }
 
-/// The best comes first: one that is ready, then the fittest, then the one that holds most of the log. Voters that are
-/// as good get a part of the leaderships each.
+/// Returns the possible targets of a transfer, best first. They are ranked by readiness, then by health, and then
+/// by how much of the log they have. Equally good voters each get a share of the leaderships.
 pub(crate) fn successors(slot: usize, peers: &Peers, table: &Table) -> Vec<Successor> {
     let replica = &table[slot];
     let mut all = Vec::from_iter(replica.other_voters().filter_map(|id| {
@@ -173,6 +185,8 @@ pub(crate) fn successors(slot: usize, peers: &Peers, table: &Table) -> Vec<Succe
             is_ready: stays && replica.is_level(id),
         })
     }));
+
+    // The sort is stable, so rotating by the slot breaks ties differently for each shard.
     let turn = slot % all.len().max(1);
     all.rotate_right(turn);
     all.sort_by_key(|it| (!it.is_ready, it.fitness, Reverse(replica.raft.matched(it.id))));
@@ -180,7 +194,8 @@ pub(crate) fn successors(slot: usize, peers: &Peers, table: &Table) -> Vec<Succe
 }
 
 impl Replica {
-    /// Under load a follower is seldom level at this very moment. It catches up during a transfer.
+    /// Whether a follower is close enough to take over. Under load it rarely has every committed entry at any given
+    /// moment, but it catches up during the transfer.
     pub(super) fn is_level(&self, follower: ReplicaId) -> bool {
         self.raft.matched(follower) >= self.raft.commit() || self.raft.is_ready(follower)
     }

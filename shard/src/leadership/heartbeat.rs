@@ -1,7 +1,8 @@
-//! What a core does when time passes or a heartbeat comes in, and the heartbeats of single groups.
+//! The periodic work of `Leadership`, its handling of incoming heartbeats, and the heartbeats of individual groups.
 //!
-//! A group has heartbeats of its own only for a read round, or while it is on a list (`lists.rs`). All that one core
-//! has for another in a turn are rows of one [`Beat`], and the answers travel in the same way.
+//! A group sends Raft heartbeats of its own only for a ReadIndex round, or while it is on one of the lists of
+//! `lists.rs`. All such heartbeats from one core to another in a turn are coalesced into one [`Beat`], and so are
+//! their responses.
 
 use super::support::SupportMessage;
 use super::{Fitness, Leadership};
@@ -15,10 +16,11 @@ use crate::status::Stats;
 use crate::table::Table;
 use floe_raft::{Body, Message, Nanos, Planted, is_planted};
 
-/// A core without replicas, whose links are all slow, sleeps so much longer than a heartbeat interval.
+/// A core that has no replicas and only slow links sleeps this much longer than a heartbeat interval.
 const EMPTY_REST_NS: Nanos = 100_000_000;
 
-/// Sends one message of a group. Heartbeats and their answers become rows of one [`Beat`] in `out`.
+/// Sends one Raft message. Heartbeats and their responses are coalesced into one [`Beat`] or `BeatReply` per peer
+/// in `out`.
 pub(crate) fn post(
     peer: CoreAddr,
     boot_epoch: u64,
@@ -49,7 +51,7 @@ pub(crate) fn post(
 }
 
 impl Leadership {
-    /// When something is due next, apart from the replicas' timers and elections.
+    /// Returns when the next work is due, not counting the replicas' timers and elections.
     pub(crate) fn deadline(&self, table: &Table) -> Nanos {
         let (now, config) = (table.now(), &table.config().raft);
         let rest_ns = if table.len() == 0 && self.supports.are_all_slow() { EMPTY_REST_NS } else { 0 };
@@ -58,7 +60,7 @@ impl Leadership {
             .min(self.pass_at(now, config))
     }
 
-    /// Notices peers that have fallen silent, and queues the elections of replicas whose timers have run out.
+    /// Detects peers that have fallen silent, and queues the campaigns of replicas whose timers have expired.
     pub(crate) fn fire_timers(&mut self, table: &mut Table) {
         if table.now() >= self.older.silence_at(&self.peers, &table.config().raft) {
             self.older.wake_orphans(&self.peers, table);
@@ -66,7 +68,9 @@ impl Leadership {
         if table.now() >= self.pass_at(table.now(), &table.config().raft) {
             self.pass(table);
         }
+
         while let Some(slot) = table.pop_timer() {
+            // `vouch` may extend the timer, so it is checked again afterwards.
             if table[slot].timer_at() <= table.now() {
                 self.vouch(slot, table);
             }
@@ -78,17 +82,18 @@ impl Leadership {
         }
     }
 
-    /// Whether a campaign waits that may begin.
+    /// Whether a queued campaign can begin.
     pub(crate) fn may_hold_election(&self, config: &ShardConfig) -> bool {
         self.elections.may_begin(self.campaigns_max(config))
     }
 
-    /// Lets waiting replicas campaign, as many as may.
+    /// Starts as many queued campaigns as the limit allows.
     pub(crate) fn hold_elections(&mut self, table: &mut Table, stats: &mut Stats) {
         stats.campaigns += self.elections.hold(self.campaigns_max(table.config()), &self.peers, table);
     }
 
-    /// How many campaigns may be in flight.
+    /// Returns how many campaigns may be in flight. None may start during a disk stall, unless the core has given
+    /// up leading, in which case Raft itself prevents them.
     fn campaigns_max(&self, config: &ShardConfig) -> usize {
         if self.stall.is_some() && !self.is_wedged { 0 } else { config.campaigns_per_turn_max }
     }
@@ -97,16 +102,18 @@ impl Leadership {
         now >= self.heartbeat_at
     }
 
-    /// The next heartbeat is due at this time at the latest.
+    /// Makes the next heartbeat due no later than `at`.
     pub(crate) fn advance_heartbeat(&mut self, at: Nanos) {
         self.heartbeat_at = self.heartbeat_at.min(at);
     }
 
-    /// An interval has passed: peers get heartbeats, and so do the groups on the lists.
+    /// Runs once per heartbeat interval. It schedules the heartbeats to peers, checks on a disk stall, and serves
+    /// the groups on the lists.
     pub(crate) fn heartbeat(&mut self, table: &mut Table, outbox: &mut Outbox) {
         self.heartbeat_at = table.now() + table.config().raft.heartbeat_interval_ns;
         self.supports.on_interval(table);
         self.supports.announce_pause(self.pauses.longest_ahead(table));
+
         if !self.is_wedged && self.stall.as_mut().is_some_and(|stall| stall.gives_up(&self.lists, table)) {
             self.set_wedged(true, table);
         }
@@ -116,17 +123,17 @@ impl Leadership {
         }
     }
 
-    /// Sees to it that leaders are where they should be. Called with each heartbeat.
+    /// Moves leaders to where they should be, by head starts, shedding and balancing. Called with each heartbeat.
     pub(crate) fn place_leaders(&mut self, table: &mut Table) {
         self.elections.queue_head_starts(table);
         self.elections.shrink();
-        // Whether a stalled log ends leaderships is for `stall.rs` to say.
+        // If the WAL has stalled, `stall.rs` decides whether leaders step down.
         let shortage = self.gauge.lasting_shortage().filter(|_| self.stall.is_none() && self.leading > 0);
         self.hand_overs.shed(shortage, &self.peers, table);
         self.spreading.spread(self.stall.is_some(), &mut self.hand_overs, &self.peers, &self.supports, table);
     }
 
-    /// Hands out the heartbeats and answers for cores that take part in support.
+    /// Passes the pending heartbeats and responses for cores that take part in support to `send`.
     pub(crate) fn take_support(&mut self, table: &mut Table, send: impl FnMut(CoreAddr, SupportMessage)) {
         let now = table.now();
         table.take_new_partners().into_iter().flatten().for_each(|&peer| self.supports.on_partner(now, peer));
@@ -134,12 +141,12 @@ impl Leadership {
         self.supports.take_messages(table.now(), !self.is_wedged, fitness, &table.config().raft, send);
     }
 
-    /// Hands out the heartbeats for the cores of older nodes.
+    /// Adds the heartbeats for the cores of nodes without support to `out`.
     pub(crate) fn post_older_heartbeats(&mut self, out: &mut Output) {
         self.older.post_heartbeats(self.boot_epoch, &self.peers, out);
     }
 
-    /// Takes a peer's heartbeat or answer, apart from its releases.
+    /// Handles a peer's support message. The caller handles the releases in it.
     pub(crate) fn on_support(&mut self, peer: CoreAddr, message: &SupportMessage, table: &mut Table) {
         self.hear(peer, message.boot.epoch, table);
         let (now, sender, config) = (table.now(), (peer, message.boot), &table.config().raft);
@@ -155,16 +162,21 @@ impl Leadership {
         }
     }
 
-    /// A core of another node has said that it lives, and under which boot epoch.
+    /// Records a sign of life from a core of another node, with its boot epoch.
     pub(crate) fn hear(&mut self, core: CoreAddr, boot_epoch: u64, table: &mut Table) {
         let before = self.peers.heard(core, boot_epoch, table.now());
         let is_new_boot = before.is_none_or(|before| before.boot_epoch != boot_epoch);
+
+        // A restarted core no longer leads anything, so the followers that quiesced under it must wake up.
         if let Some(before) = before.filter(|_| is_new_boot && !is_planted(Planted::LeaderRestartIgnored)) {
             self.older.wake_led_from(core, before.heard_at, table);
         }
         if is_new_boot {
             self.spreading.on_unrest(table.now());
         }
+
+        // A core that has restarted, or is back after a silence, may have followers to catch up or votes to give.
+        // Silence is normal on a slow link.
         if is_new_boot
             || !self.supports.is_slow(core)
                 && before
@@ -175,16 +187,17 @@ impl Leadership {
         }
     }
 
-    /// A timer of the replica has run out. That doesn't mean yet that its leader is dead
-    /// ([`floe_raft::Raft::vouch`]). In these cases a late message of a leader whose core lives doesn't count as
-    /// lost:
-    /// - This core had no turn for a while, so what was sent meanwhile still has to be read.
-    /// - More replicas are here than one turn steps, as after a restart.
-    /// - The other core has announced a pause.
-    /// - A long frame is coming in from the leader's core.
-    /// - The replica has just been woken and has called its leader, on whose core thousands may be awake.
+    /// Extends an expired timer if the silence does not mean that the other replica is dead
+    /// ([`floe_raft::Raft::vouch`]). As long as that replica's core is alive, its messages count as late rather
+    /// than lost in these cases:
     ///
-    /// The election isn't delayed if the leader's node has restarted, since it leads no more.
+    /// - This core has not had a turn for a while, so it has yet to read what was sent in the meantime.
+    /// - This core has more replicas than one turn can step, for example after a restart.
+    /// - The other core has announced a pause.
+    /// - A large frame is arriving from the other core.
+    /// - The replica has just woken and called its leader, whose core may have thousands of groups awake.
+    ///
+    /// The election is not delayed if the leader's node has restarted, because it no longer leads.
     pub(super) fn vouch(&self, slot: usize, table: &mut Table) {
         let is_crowded = table.len() - self.older.quiet_len() > table.limits().turn_replicas_max;
         let (peers, now, (replica, config)) = (&self.peers, table.now(), table.with_config(slot));
@@ -192,6 +205,7 @@ impl Leadership {
         let led_at =
             replica.raft.leader_heard_at().filter(|_| !replica.raft.is_leader()).unwrap_or(Nanos::MAX);
         let not_before = peers.deaf_until().saturating_sub(config.raft.election_timeout_min_ns);
+
         replica.raft.vouch(now, |id| match replica.routes.to(id) {
             Some(core) if peers.booted_at(core) > led_at => 0,
             Some(core) if self.supports.has_paused(core, now) => now,

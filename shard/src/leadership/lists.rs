@@ -1,16 +1,21 @@
-//! The two lists that take the place of all timers of leaders. They also make up for lost messages.
+//! Two work lists that replace all timers of leaders, and that also recover from lost messages. A leader that is on
+//! neither list uses no CPU time.
 //!
-//! - *Retry:* groups in which somebody waits for the followers. Each gets heartbeats of its own, and only here does a
-//!   leader miss its quorum. The list is no longer than the requests under way, plus the groups that have a member on
-//!   an older node.
-//! - *Settle:* groups with a follower that is unconfirmed, lags, or hasn't answered the newest commit index. Nobody
-//!   waits for that, so only some of them are served in each interval. A group that was written again meanwhile goes
-//!   round once more, since its next append may make the message needless.
+//! - The *retry list* holds the groups in which something is waiting for the followers. Each of them sends Raft
+//!   heartbeats of its own, and only these leaders run CheckQuorum. The list is no longer than the number of
+//!   requests in flight, plus the groups that have a member on a node without support.
+//! - The *settle list* holds the groups with a follower that is unconfirmed, is lagging, or has not responded to
+//!   the newest commit index. Nothing is waiting for that, so only some of them are served in each interval. A
+//!   group that was written again in the meantime goes to the back of the list, because its next append may make
+//!   the extra message unnecessary.
 //!
-//! The commit index travels with the next append, or by the settle list. It is told at once only for entries that
-//! aren't commands, and to a follower that reads.
+//! For example, a write puts its leader on the retry list until the entry is committed. The followers do not know
+//! the new commit index yet, so the leader moves to the settle list. If another write comes, its append carries the
+//! index. Otherwise the settle list sends an empty append, and the leader leaves the list once the followers have
+//! responded.
 //!
-//! A leader on neither list costs nothing.
+//! The commit index is sent immediately only for entries that are not commands, and to a follower that is waiting
+//! to serve a read.
 
 use super::Leadership;
 use crate::group::Replica;
@@ -18,37 +23,39 @@ use crate::outbox::Outbox;
 use crate::table::{ReadyQueue, Table};
 use floe_raft::Nanos;
 
-/// Groups that each interval settles at least.
+/// The minimum number of groups that are settled per interval.
 const SETTLED_MIN: usize = 64;
-/// The longest time that a group may wait to be settled, whatever the settings say.
+/// The longest that a group may wait to be settled, regardless of the settings.
 const SETTLE_NS_MAX: Nanos = 1_000_000_000;
 
-/// Slots of leaders, the oldest first. A slot may stay on a list after its leadership has ended.
+/// The slots of the listed leaders, oldest first. A slot may stay on a list after its leadership has ended.
 #[derive(Default)]
 pub(super) struct Lists {
     retry: ReadyQueue,
     settle: ReadyQueue,
-    /// The longest that the settle list has been since it was empty.
+    /// The greatest length of the settle list since it was last empty.
     settle_peak: usize,
-    /// By slot.
+    /// The flags of each leader, indexed by slot.
     marks: Vec<Marks>,
-    /// Leaders that have left both lists in a tick, and can give back their spare memory.
+    /// Leaders that have left both lists during a tick, and can free their spare memory.
     idle: Vec<usize>,
 }
 
-/// What the lists know of a leader without looking at it.
+/// Flags that let the lists decide about a leader without touching its replica.
 #[derive(Clone, Copy, Default)]
 struct Marks {
-    /// It still needs the retry list.
+    /// The leader still needs the retry list.
     waits: bool,
-    /// It has committed something since it went on the settle list, and its followers lack only the news of that.
+    /// The leader has committed something since it joined the settle list, and its followers lack only the new
+    /// commit index.
     is_flowing: bool,
 }
 
 impl Lists {
-    /// How many groups to settle in this interval, so that two laps take `within_ns` at most.
+    /// Returns how many groups to settle in this interval, so that two laps of the list take at most `within_ns`.
     fn settle_share(&mut self, interval_ns: Nanos, within_ns: Nanos) -> usize {
         let len = self.settle.len();
+        // Pace by the peak length. With the current length, the share would shrink as the list drains.
         self.settle_peak = if len == 0 { 0 } else { self.settle_peak.max(len) };
         let intervals = (within_ns.min(SETTLE_NS_MAX) / 2 / interval_ns).max(1) as usize;
         self.settle_peak.div_ceil(intervals).max(SETTLED_MIN).min(len)
@@ -65,7 +72,7 @@ impl Lists {
 }
 
 impl Leadership {
-    /// Whether the replica takes part, is on no list and has no timer.
+    /// Whether the replica is running and idle: it is on no list and has no timer.
     pub(crate) fn is_quiet(&self, slot: usize, replica: &Replica) -> bool {
         let (raft, is_listed) =
             (&replica.raft, self.lists.retry.contains(slot) || self.lists.settle.contains(slot));
@@ -82,7 +89,8 @@ impl Leadership {
         std::mem::take(&mut self.lists.idle)
     }
 
-    /// Puts a leader on the list that it needs. Returns whether it is idle, and can give back its spare memory.
+    /// Puts a leader on the list that it needs. Returns whether it is idle, and can therefore free its spare
+    /// memory.
     #[must_use]
     pub(crate) fn list(&mut self, slot: usize, table: &mut Table) -> bool {
         let (now, replica) = (table.now(), &mut table[slot]);
@@ -92,10 +100,12 @@ impl Leadership {
         if slot >= self.lists.marks.len() {
             self.lists.marks.resize(slot + 1, Marks::default());
         }
+
         let waits = self.needs_retry(replica);
         let has_waited = std::mem::replace(&mut self.lists.marks[slot].waits, waits);
         if waits {
             self.lists.retry.push(slot);
+            // An idle leader's CheckQuorum deadline is long past, so it gets a fresh election timeout.
             if !has_waited {
                 replica.raft.begin_waiting(now);
             }
@@ -109,7 +119,7 @@ impl Leadership {
         false
     }
 
-    /// [`Leadership::list`] within a tick.
+    /// Like [`Leadership::list`], for use within a tick. An idle leader is remembered for `take_idle`.
     pub(super) fn list_in(&mut self, slot: usize, table: &mut Table) {
         if self.list(slot, table) {
             self.lists.idle.push(slot);
@@ -118,7 +128,8 @@ impl Leadership {
 
     /// Serves both lists. Called with each heartbeat.
     pub(super) fn serve_lists(&mut self, table: &mut Table, outbox: &mut Outbox) {
-        // Most groups have long been answered. Those that are left are looked at together.
+        // Most groups got their responses long ago and are already on the settle list. The rest are collected
+        // first, so that their replicas can be prefetched.
         let Lists { retry, settle, marks, .. } = &mut self.lists;
         let due = Vec::from_iter(
             std::iter::from_fn(|| retry.pop()).filter(|&slot| marks[slot].waits || !settle.contains(slot)),
@@ -127,21 +138,25 @@ impl Leadership {
             table.prefetch_slots(at == 0, |ahead| due.get(at + ahead).copied());
             self.retry(slot, table, outbox);
         }
+
         let config = table.config();
         for _ in 0..self.lists.settle_share(config.raft.heartbeat_interval_ns, config.quiet_after_ns) {
             let Lists { settle, marks, .. } = &self.lists;
             table.prefetch_slots(false, |ahead| settle.get(ahead).filter(|&slot| !marks[slot].is_flowing));
             let Some(slot) = self.lists.settle.pop() else { break };
+            // A busy group goes to the back of the list, because its appends will probably settle it.
             if std::mem::take(&mut self.lists.marks[slot].is_flowing) || self.lists.marks[slot].waits {
                 self.lists.settle.push(slot);
             } else if table[slot].leads_awake() {
                 self.settle(slot, table, outbox);
             }
         }
+
         self.lists.retry.shrink();
         self.lists.settle.shrink();
     }
 
+    /// Serves one leader on the retry list: it sends its heartbeats, and runs its timers if they have expired.
     fn retry(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
         let (now, replica) = (table.now(), &table[slot]);
         if !replica.leads_awake()
@@ -151,17 +166,20 @@ impl Leadership {
             self.lists.marks[slot].waits = false;
             return self.list_in(slot, table);
         }
+
         self.list_in(slot, table);
         table[slot].raft.beat(now);
         table[slot].order_placements(&self.peers, outbox);
+
         if table[slot].raft.deadline() <= now {
             self.vouch(slot, table);
             let replica = &mut table[slot];
             replica.raft.tick(now);
-            // A leader that succeeds itself finishes a hand-over.
+            // A leader that campaigns to succeed itself counts as a finished transfer.
             outbox.stats.hand_overs += u64::from(replica.raft.is_candidate());
             floe_raft::if_planted!(Bug::ReleaseBeforePublish => self.release_early(replica));
         }
+
         self.list_or_touch(slot, table);
     }
 
@@ -182,7 +200,8 @@ impl Leadership {
         replica.raft.is_waiting() || replica.has_business() || self.older.has_member_of(replica)
     }
 
-    /// A follower on a core that doesn't answer is left alone. The pass at that core's return lists the group again.
+    /// Whether the leader belongs on the settle list. A follower on a core that does not respond is ignored,
+    /// because the pass that runs when that core returns lists the group again.
     fn needs_settling(&self, replica: &Replica) -> bool {
         let answers = |id| replica.routes.to(id).is_some_and(|core| self.supports.answers(core));
         replica.raft.unsettled().any(answers) || replica.owes_farewell(&self.peers)
@@ -190,7 +209,8 @@ impl Leadership {
 }
 
 impl Replica {
-    /// Whether it needs a turn after an input for Raft alone. A leader that has nothing to do for it needs none.
+    /// Whether the replica needs a turn after an input that concerned only Raft. An established leader needs none
+    /// unless Raft has output.
     pub(crate) fn needs_turn(&self) -> bool {
         !self.leads || !self.raft.is_leader() || self.raft.has_ready()
     }

@@ -1,17 +1,18 @@
-//! Groups with a member on an *older* node: one that takes no part in support. Only this file knows of them. A
-//! program that drives a `MultiRaft` by [`crate::PeerBatch`] alone has only such groups, since that can't carry
-//! support.
+//! Compatibility for groups with a member on an *older* node, which is a node that does not take part in support.
+//! An application that drives a `MultiRaft` with [`crate::PeerBatch`] alone has only such groups, because that type
+//! cannot carry support.
 //!
-//! The leader of such a group stays on the retry list, so the group has heartbeats, promises and election timers of its
-//! own. After [`ShardConfig::quiet_after_ns`](crate::ShardConfig) without a write or a read it goes *quiet*: it says
-//! nothing and has no lease. A group that was only woken, or has only elected, goes quiet as soon as it can.
+//! The leader of such a group stays on the retry list, so the group has its own heartbeats, lease promises and
+//! election timers, as in plain Raft. After [`ShardConfig::quiet_after_ns`](crate::ShardConfig) without a write or
+//! a read, the group quiesces, or goes *quiet*: it sends nothing and has no lease. A group that was only woken, or
+//! has only held an election, quiesces as soon as it can.
 //!
-//! A quiet follower trusts its leader while heartbeats come from the leader's core, under the boot epoch under which
-//! the group went quiet. Silence or a new boot epoch of that core wakes it. A peer that comes back wakes the quiet
-//! groups that are led here and have a replica there.
+//! A quiet follower trusts its leader as long as the leader's core sends heartbeats with the same boot epoch as
+//! when the group quiesced. It wakes if that core falls silent or restarts. When a peer comes back, the quiet
+//! groups that are led here and have a replica on it wake too.
 //!
-//! Invariant: a quiet replica that takes part is in [`Older::quiet`]. Whatever is there is quiet, at the latest after
-//! its next turn.
+//! Invariant: every running, quiet replica is in [`Older::quiet`], and every replica in there is quiet by the end
+//! of its next turn.
 
 use super::Peers;
 use crate::group::Replica;
@@ -22,15 +23,15 @@ use crate::table::Table;
 use floe_raft::{Config, Nanos, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Older nodes, and the groups that have gone quiet because of them.
+/// The nodes without support, and the groups that have quiesced because of them.
 #[derive(Default)]
 pub(crate) struct Older {
     /// Nodes whose last connection was without support.
     nodes: BTreeSet<NodeId>,
-    /// The slots of quiet replicas, by the core that leads them, which may be this one; never empty.
+    /// The slots of quiet replicas, grouped by the core that leads them, which may be this one. No set is empty.
     quiet: BTreeMap<CoreAddr, BTreeSet<usize>>,
-    /// When groups that are led here were last used, and whether that keeps them awake. A single read doesn't, or
-    /// an export would have thousands of groups send heartbeats at once.
+    /// When each group that is led here was last used, and whether that use keeps it awake. A single read does not,
+    /// because an export would otherwise make thousands of groups send heartbeats at once.
     used: BTreeMap<usize, (Nanos, bool)>,
     is_heartbeat_due: bool,
 }
@@ -48,7 +49,7 @@ impl Older {
         self.nodes.iter().any(|&node| replica.has_member_on(node))
     }
 
-    /// An interval has passed, and this core can do its work.
+    /// Schedules heartbeats to older nodes. Called once per interval, unless this core has given up leading.
     pub(super) fn on_interval(&mut self) {
         self.is_heartbeat_due = !self.nodes.is_empty();
         if self.nodes.is_empty() {
@@ -60,7 +61,7 @@ impl Older {
         self.is_heartbeat_due
     }
 
-    /// The group of a leader was written or read.
+    /// Records a read or a write on a leader.
     pub(super) fn note_use(&mut self, slot: usize, now: Nanos, is_write: bool, patience: Nanos) {
         if !self.nodes.is_empty() {
             let is_again = self.used.get(&slot).is_some_and(|(at, _)| now - at < patience);
@@ -68,7 +69,7 @@ impl Older {
         }
     }
 
-    /// The replica is awake, or gone.
+    /// Forgets a replica that has woken or was removed.
     pub(crate) fn on_awake(&mut self, slot: usize) {
         self.quiet.retain(|_, slots| !(slots.remove(&slot) && slots.is_empty()));
     }
@@ -78,7 +79,7 @@ impl Older {
         self.quiet.values().map(BTreeSet::len).sum()
     }
 
-    /// Gives every connected core of an older node a heartbeat, as this core's sign of life.
+    /// Sends a heartbeat to every connected core of an older node, as this core's sign of life.
     pub(super) fn post_heartbeats(&mut self, boot_epoch: u64, peers: &Peers, out: &mut Output) {
         if std::mem::take(&mut self.is_heartbeat_due) {
             for addr in peers.connected().filter(|addr| self.nodes.contains(&addr.node)) {
@@ -87,7 +88,7 @@ impl Older {
         }
     }
 
-    /// The first of the cores that quiet replicas depend on counts as silent from this time on. O(peers).
+    /// Returns the earliest time at which a core that quiet replicas depend on counts as silent. O(peers).
     pub(super) fn silence_at(&self, peers: &Peers, config: &Config) -> Nanos {
         let cores = self.quiet.keys().filter(|core| **core != peers.me());
         cores.map(|core| peers.silent_at(peers.heard_at(*core), config)).min().unwrap_or(Nanos::MAX)
@@ -117,8 +118,9 @@ impl Older {
         }
     }
 
-    /// Wakes the replica, if it is quiet, before it gets a message of `from`, or a reader's question (`from` is the
-    /// replica itself). Unless its leader wakes it, its timer counts from when the leader's core was last heard.
+    /// Wakes the replica, if it is quiet, before it handles a message from `from`. For a read, `from` is the
+    /// replica itself. Unless the message is from its leader, its election timer counts from when the leader's core
+    /// was last heard.
     pub(super) fn wake_by(&self, slot: usize, from: ReplicaId, peers: &Peers, table: &mut Table) {
         let quiet = self.quiet.iter().find(|(_, slots)| slots.contains(&slot));
         if let Some((&core, _)) = quiet.filter(|_| table[slot].raft.leader() != Some(from)) {
@@ -126,8 +128,9 @@ impl Older {
         }
     }
 
-    /// The leader's core has told a replica to go quiet, in a heartbeat under `boot_epoch`. If the replica did, that
-    /// core is watched from now on. If that core can't be watched, the replica wakes again.
+    /// Starts to watch the leader's core on behalf of a replica that has quiesced, after that core asked for it in
+    /// a heartbeat with `boot_epoch`. The replica wakes again if the core is not its leader's, or has restarted
+    /// since.
     pub(super) fn depend_on(
         &mut self,
         slot: usize,
@@ -147,8 +150,8 @@ impl Older {
         }
     }
 
-    /// A leader with a member on an older node goes quiet with its live followers, if it has had nothing to do for long
-    /// enough, or ever. Returns whether it did.
+    /// Quiesces a leader with a member on an older node, together with its live followers, if it has not been used
+    /// recently. Returns whether it did.
     pub(super) fn maybe_quiesce(&mut self, slot: usize, peers: &Peers, table: &mut Table) -> bool {
         let (replica, now, patience) = (&table[slot], table.now(), table.config().quiet_after_ns);
         let is_used = self.used.get(&slot).is_some_and(|&(at, keeps)| keeps && now - at < patience);
@@ -156,6 +159,7 @@ impl Older {
         if stays_awake || replica.has_business() || replica.owes_farewell(peers) {
             return false;
         }
+
         let live = replica.routes.iter().filter(|(_, core)| peers.hears(*core, table));
         let live: Vec<ReplicaId> = live.map(|(id, _)| *id).collect();
         let is_quiet = table[slot].raft.maybe_quiesce(now, |id| live.contains(&id));

@@ -1,11 +1,14 @@
-//! What support between cores means for the replicas of this core.
+//! Applies changes in the support between cores to the replicas of this core.
 //!
-//! A heartbeat touches no replica. When a support lapses or resumes, or a peer returns or has a new epoch, one *pass*
-//! looks at all of them: tied replicas without support plan their elections, those with support follow their leaders
-//! again, and leaders go on the list that they need.
+//! An ordinary heartbeat touches no replica. When a support lapses or resumes, or a peer returns or starts a new
+//! epoch, one *pass* visits all replicas. Tied replicas without support schedule their campaigns, those with
+//! support follow their leaders again, and leaders join the list that they need.
 //!
-//! Invariant: a release is queued only in its leader's turn, or if that replica is gone. So readers have lost the lease
-//! before a follower learns of it.
+//! This file also queues *releases*, which tell followers that their leader has stepped down although its core is
+//! still supported.
+//!
+//! Invariant: a release is queued only during its leader's turn, or if that replica no longer exists. Readers have
+//! therefore lost the lease before any follower learns that it may vote again.
 
 use super::support::Release;
 use super::{Leadership, elections};
@@ -16,36 +19,41 @@ use floe_raft::{Bug, Config, GrantedSupport, Message, Nanos, ReplicaId};
 use std::sync::Arc;
 
 impl Leadership {
-    /// When the next pass is due.
+    /// Returns when the next pass is due.
     pub(super) fn pass_at(&self, now: Nanos, config: &Config) -> Nanos {
         if self.is_pass_due { now } else { self.supports.lapse_at(self.peers.deaf_until(), config) }
     }
 
-    /// Lets supports lapse, and looks at all replicas. O(shards of this core).
+    /// Ends the supports that have expired, and then visits all replicas. O(shards of this core).
     pub(super) fn pass(&mut self, table: &mut Table) {
         self.is_pass_due = false;
         self.spreading.on_change();
         let lapsed = self.supports.lapse(table.now(), self.peers.deaf_until(), &table.config().raft);
+
         for slot in 0..table.slot_count() {
             let (now, replica) = (table.now(), &mut table[slot]);
             let has_lapsed = |given| lapsed.iter().any(|it: &Arc<GrantedSupport>| Arc::ptr_eq(it, given));
             match replica.raft.tied_to().map(|(_, given)| (given.is_running(), has_lapsed(given))) {
                 _ if !replica.takes_part() => {}
+                // Not tied. A leader may have followers to confirm or to catch up.
                 None if Bug::NoSettlePass.is_planted() => {}
                 None => self.list_in(slot, table),
+                // Tied, and the support is running. If the replica forgot its leader during a lapse, it rejoins.
                 Some((true, _)) if replica.raft.leader().is_some() => {}
                 Some((true, _)) => {
                     replica.raft.rejoin(now);
                     table.touch(slot);
                 }
+                // Tied, but the support has lapsed, so the leader may be dead.
                 Some(_) if Bug::NoLapsePass.is_planted() => {}
                 Some((false, has_just_lapsed)) => elections::plan(slot, has_just_lapsed, &self.peers, table),
             }
         }
     }
 
-    /// Notes that a leadership has begun or ended, and releases the members of one that has ended. Called in the
-    /// replica's turn, before the descriptor changes and after. Returns whether a leadership has just ended.
+    /// Records that the replica has become a leader or has stopped being one, and in the latter case releases its
+    /// members. It is called in the replica's turn, both before and after its descriptor changes. Returns whether a
+    /// leadership has just ended.
     pub(crate) fn note_role(&mut self, slot: usize, replica: &mut Replica) -> bool {
         let leads = replica.is_leading();
         let led = std::mem::replace(&mut replica.leads, leads);
@@ -58,7 +66,9 @@ impl Leadership {
                 stall.on_elected(slot);
             }
         }
+
         let owes_releases = std::mem::take(&mut replica.owes_releases);
+        // A release must name the term that was led. By the time it is sent, the replica may be in a later one.
         if leads {
             replica.led_term = replica.raft.term();
         } else if led || owes_releases {
@@ -67,7 +77,7 @@ impl Leadership {
         led && !leads
     }
 
-    /// A change of members is applied: the leader releases those who are removed.
+    /// Handles an applied membership change: a leader releases the removed replicas.
     pub(crate) fn on_members_changed(&mut self, replica: &Replica) {
         self.spreading.on_change();
         if replica.leads && !Bug::RemovedNotReleased.is_planted() {
@@ -90,14 +100,17 @@ impl Leadership {
         }
     }
 
-    /// A follower calls a replica here. If that doesn't lead any more, the follower has missed its release: it may not
-    /// have existed then.
+    /// Handles a follower's *call*, an unsolicited response to the replica that it is tied to. If that replica no
+    /// longer leads, the follower has missed its release, for example because it did not exist yet, so the release
+    /// is sent again.
     pub(crate) fn on_call(&mut self, peer: CoreAddr, shard: ShardId, call: &Message, table: &mut Table) {
         match table.slot_of(shard, call.to) {
+            // The release waits for the replica's turn, as the module's invariant requires.
             Some(slot) if table[slot].led_term > 0 && !table[slot].leads => {
                 table[slot].owes_releases = true;
                 table.touch(slot);
             }
+            // The shard belongs to this core, but the replica is gone, so it has no lease to protect.
             None if shard.core(table.config().cores) == self.peers.me().core => {
                 let release = Release { shard, from: call.to, to: call.from, term: call.term };
                 self.supports.maybe_release(peer, release);

@@ -1,21 +1,26 @@
-//! A long entry costs no election. Its core does nothing else while it applies the entry, so the core *announces a
-//! pause* in its heartbeats, from when the entry is in its log until it is applied. Peers then wait that much longer.
+//! Keeps large entries from causing elections.
+//!
+//! A core does nothing else while it applies an entry, so a large one delays its heartbeats. From when such an
+//! entry is appended until it is applied, the core therefore *announces a pause* in its heartbeats, and its peers
+//! wait that much longer before they suspect it.
 
 use crate::table::Table;
 use floe_raft::{Entries, Index, Nanos};
 use std::collections::BTreeMap;
 
-/// A shorter entry is applied within a heartbeat interval, whatever it holds.
+/// Any entry smaller than this is applied within a heartbeat interval.
 const LONG_BYTES_MIN: usize = 256 << 10;
-/// The densest batches take about 30 ns per byte. Others may be using the processor, too.
+/// The estimated time to apply one byte. The densest batches take about 30 ns, and the rest is a margin for a
+/// shared CPU.
 const NS_PER_BYTE: Nanos = 128;
 
-/// The replicas that have long entries to apply: by slot, the last one's index and the longest one's pause.
+/// The replicas with large entries to apply, by slot: the index of the last such entry, and the pause for the
+/// largest.
 #[derive(Default)]
 pub(super) struct Pauses(BTreeMap<usize, (Index, Nanos)>);
 
 impl Pauses {
-    /// These entries have entered a replica's log. Returns whether a long one is among them.
+    /// Records entries that were appended to a replica's log. Returns whether any of them is large.
     pub(super) fn note(&mut self, slot: usize, entries: Entries<'_>) -> bool {
         let mut has_long = false;
         for entry in entries.iter().filter(|entry| entry.data.len() >= LONG_BYTES_MIN) {
@@ -26,8 +31,10 @@ impl Pauses {
         has_long
     }
 
-    /// The longest pause that is still ahead. A turn applies one long entry at most.
+    /// Returns the longest pause that is still ahead. Pauses do not add up, because a turn applies at most one
+    /// large entry.
     pub(super) fn longest_ahead(&mut self, table: &Table) -> Nanos {
+        // Forget the entries that have been applied or truncated.
         self.0.retain(|&slot, &mut (index, _)| {
             let replica = &table[slot];
             replica.takes_part()

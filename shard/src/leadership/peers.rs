@@ -1,5 +1,5 @@
-//! Peers: which cores of other nodes can be reached, when each was last heard, and on which core of a node a shard
-//! lives.
+//! Tracks the cores of other nodes: which are connected, when each was last heard, how healthy it is, and which
+//! core of a node owns a given shard.
 
 use super::Fitness;
 use crate::ids::{CoreAddr, NodeId, ShardId};
@@ -13,22 +13,23 @@ pub(crate) struct Peers {
     cores: u16,
     cores_of: BTreeMap<NodeId, u16>,
     connected: BTreeSet<CoreAddr>,
-    /// The newest sign of life of each core. It is kept when a connection breaks.
+    /// The newest sign of life from each core. It is kept when the connection breaks.
     lives: BTreeMap<CoreAddr, Life>,
-    /// What each connected core has announced last.
+    /// The health that each connected core last announced.
     fitness: BTreeMap<CoreAddr, Fitness>,
-    /// This core had no turn for a while, and reads what was sent meanwhile until this time.
+    /// After a long gap between turns, this core is *deaf* until this time: it is still reading what was sent in
+    /// the meantime, so silence from a peer proves nothing.
     deaf_until: Nanos,
 }
 
-/// A sign of life of a core.
+/// What is known about the liveness of a peer core.
 #[derive(Clone, Copy)]
 pub(super) struct Life {
     pub(super) boot_epoch: u64,
     pub(super) heard_at: Nanos,
     /// When the core was first heard under this boot epoch.
     booted_at: Nanos,
-    /// When a part of a long frame last came in; 0 = never.
+    /// When part of a large frame last arrived, or 0 if none has.
     arriving_at: Nanos,
 }
 
@@ -54,25 +55,26 @@ impl Peers {
         self.deaf_until
     }
 
-    /// This core had no turn for a while. No peer counts as silent before `until`.
+    /// Records that this core has not had a turn for a while, so that no peer counts as silent before `until`.
     pub(crate) fn set_deaf_until(&mut self, until: Nanos) {
         self.deaf_until = until;
     }
 
-    /// A core that was heard at `heard_at` counts as silent from this time on. If this core was deaf, the other one
-    /// gets longer; but not without end, or a core that seldom has a turn would never notice a peer's death.
+    /// Returns when a core that was last heard at `heard_at` starts to count as silent. That is later if this core
+    /// was deaf. The extension is limited, because a core that rarely gets a turn would otherwise never notice that
+    /// a peer has died.
     pub(super) fn silent_at(&self, heard_at: Nanos, config: &Config) -> Nanos {
         let latest = heard_at.saturating_add(LATE_MAX * config.election_timeout_max_ns);
         heard_at.saturating_add(config.election_timeout_min_ns).max(self.deaf_until.min(latest))
     }
 
-    /// Whether a core was heard lately.
+    /// Whether a core was heard recently enough not to count as silent.
     pub(super) fn hears(&self, core: CoreAddr, table: &Table) -> bool {
         table.now() < self.silent_at(self.heard_at(core), &table.config().raft)
     }
 
-    /// Notes a sign of life, and returns the one before. Connections keep the order, so another boot epoch is always
-    /// that of a newer process. It is lower than the old one if the node has lost its directory.
+    /// Records a sign of life, and returns the previous one. Connections preserve order, so a different boot epoch
+    /// always belongs to a newer process. It can be lower than the old one if the node has lost its data directory.
     pub(super) fn heard(&mut self, core: CoreAddr, boot_epoch: u64, now: Nanos) -> Option<Life> {
         let before = self.lives.get(&core).copied();
         let same_boot = before.filter(|before| before.boot_epoch == boot_epoch);
@@ -82,24 +84,24 @@ impl Peers {
         before
     }
 
-    /// A part of a long frame has come in.
+    /// Records that part of a large frame has arrived, which counts as a sign of life.
     pub(crate) fn arriving(&mut self, core: CoreAddr, now: Nanos) {
         if let Some(life) = self.lives.get_mut(&core) {
             (life.heard_at, life.arriving_at) = (now, now);
         }
     }
 
-    /// When a part of a long frame last came in from a core; 0 = never.
+    /// Returns when part of a large frame last arrived from a core, or 0 if none has.
     pub(super) fn arriving_at(&self, core: CoreAddr) -> Nanos {
         self.lives.get(&core).map_or(0, |life| life.arriving_at)
     }
 
-    /// When a core was last heard; 0 = never.
+    /// Returns when a core was last heard, or 0 if it never was.
     pub(super) fn heard_at(&self, core: CoreAddr) -> Nanos {
         self.lives.get(&core).map_or(0, |life| life.heard_at)
     }
 
-    /// When a core was first heard under the boot epoch under which it was last heard; `Nanos::MAX` = never.
+    /// Returns when a core was first heard with its current boot epoch, or `Nanos::MAX` if it never was.
     pub(super) fn booted_at(&self, core: CoreAddr) -> Nanos {
         self.lives.get(&core).map_or(Nanos::MAX, |life| life.booted_at)
     }
@@ -109,8 +111,8 @@ impl Peers {
         self.lives.get(&core).map(|life| life.boot_epoch)
     }
 
-    /// Nodes with equal numbers of cores connect each core to its twin only; with others it may be connected to any
-    /// core.
+    /// Records that a node is connected. If both nodes have the same number of cores, this core talks only to the
+    /// core with the same number. Otherwise it may talk to any of them.
     pub(super) fn up(&mut self, node: NodeId, cores: u16) {
         assert!(cores > 0, "{node} says that it has no cores");
         self.cores_of.insert(node, cores);
@@ -124,12 +126,12 @@ impl Peers {
         self.fitness.remove(&peer);
     }
 
-    /// Takes what a core has announced. Returns whether that is news.
+    /// Records the health that a core has announced. Returns whether it has changed.
     pub(super) fn note_fitness(&mut self, core: CoreAddr, fitness: Fitness) -> bool {
         self.fitness.insert(core, fitness).unwrap_or_default() != fitness
     }
 
-    /// How well a core can lead. One that doesn't say counts as fit.
+    /// Returns a core's health. A core that announces none counts as healthy.
     pub(crate) fn fitness(&self, core: CoreAddr) -> Fitness {
         self.fitness.get(&core).copied().unwrap_or_default()
     }

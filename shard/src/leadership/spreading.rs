@@ -1,10 +1,19 @@
-//! How a core evens leaders out as long as no placement driver names them: until the cluster has version 0.4, and in
-//! programs that use [`MultiRaft`](crate::MultiRaft) by itself, to which releases have promised this.
+//! A local leader balancer, for when no placement driver chooses the leaders. That is the case until the cluster
+//! has version 0.4, and in applications that use [`MultiRaft`](crate::MultiRaft) directly, for which balancing is
+//! released behavior.
 //!
-//! The core counts, a few replicas with each heartbeat, how many of the shards that it shares with another node are
-//! led here and how many there. A move must leave both nodes and both cores closer to each other than they were, so
-//! nothing moves to and fro. Nothing moves for [`CALM_NS`] after a peer has connected or started. Where no leader
-//! changes, nobody counts.
+//! The balancer alternates between two kinds of rounds over the core's replicas, and visits a few of them with each
+//! heartbeat. A counting round looks at the shards that this core shares with each other node, and counts how many
+//! are led here and how many there. From that it computes how many leaderships each node is *owed*. The next round
+//! transfers them.
+//!
+//! For example, if this core leads 10 of the shards that it shares with one other node, and that node leads 2, four
+//! transfers would even them out. The node is owed half of that, 2, because other nodes may be sending it
+//! leaderships at the same time. Then the core counts again.
+//!
+//! A transfer must reduce the imbalance both between the two nodes and between the two cores, so leaderships never
+//! move back and forth. Nothing moves for [`CALM_NS`] after a peer has connected or started, and no counting
+//! happens while no leader changes.
 
 use super::hand_overs::HandOvers;
 use super::support::Supports;
@@ -15,36 +24,37 @@ use crate::table::Table;
 use floe_raft::{Nanos, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Replicas that are looked at with each heartbeat, at least.
+/// The minimum number of replicas that are visited per heartbeat.
 const LOOKS_PER_HEARTBEAT: usize = 256;
-/// Heartbeats that a count takes at most.
+/// The number of heartbeats over which a round is spread on a core with many replicas.
 const HEARTBEATS_PER_COUNT: usize = 32;
-/// Time without a new connection or boot of a peer before leaderships spread.
+/// How long balancing waits after a peer has connected or started.
 const CALM_NS: Nanos = 5_000_000_000;
-/// Pause between two counts, so that each sees what came of the one before.
+/// The pause between two counts, which lets each count see the effect of the previous transfers.
 const COUNT_EVERY_NS: Nanos = 2_000_000_000;
-/// That pause doubles so many times while nobody takes a leadership.
+/// How often that pause doubles while all transfers fail.
 const DOUBLINGS_MAX: u8 = 4;
 
-/// What a core knows of who leads.
+/// The state of a core's local leader balancer.
 #[derive(Default)]
 pub(crate) struct Spreading {
-    /// A placement driver names the leaders, so nothing is counted here.
+    /// Whether the balancer is off because a placement driver chooses the leaders.
     pub(crate) is_off: bool,
-    /// How many were offered since the last count.
+    /// How many transfers were started since the last count.
     tried: usize,
-    /// Rounds in a row in which all were refused.
+    /// The number of consecutive rounds in which all transfers failed.
     rounds_in_vain: u8,
     /// A peer last connected or started at this time.
     unrest_at: Nanos,
-    /// A leader has changed since the last count began, or that count has found something to move.
+    /// Whether another count is needed, because a leader has changed since the last count began, or because that
+    /// count found something to move.
     is_stirred: bool,
     /// When the next count begins.
     count_at: Nanos,
     /// The next slot to look at.
     next: usize,
-    /// The count that is under way: for each node, how many of the shards with voters on both nodes are led here, and
-    /// how many there.
+    /// The count in progress. For each node, it has how many of the shards with voters on both nodes are led here,
+    /// and how many there.
     counts: BTreeMap<NodeId, (usize, usize)>,
     /// For each core: of the shards with voters on both cores, how many more are led here than there.
     ahead_of: BTreeMap<CoreAddr, isize>,
@@ -53,18 +63,18 @@ pub(crate) struct Spreading {
 }
 
 impl Spreading {
-    /// A peer has connected or started.
+    /// Postpones balancing, because a peer has connected or started.
     pub(super) fn on_unrest(&mut self, now: Nanos) {
         (self.unrest_at, self.is_stirred) = (now, true);
         self.count_at = self.count_at.min(now);
     }
 
-    /// A shard has another leader, or none, or other members.
+    /// Requests another count, because a shard's leader or members have changed.
     pub(crate) fn on_change(&mut self) {
         self.is_stirred = true;
     }
 
-    /// Goes on counting, or hands over what another node is owed. Called with each heartbeat.
+    /// Continues the current round of counting or transferring. Called with each heartbeat.
     pub(super) fn spread(
         &mut self,
         is_log_stalled: bool,
@@ -85,7 +95,8 @@ impl Spreading {
         }
     }
 
-    /// Looks at a few more replicas, to count them or, if something is owed, to hand them over.
+    /// Visits the next few replicas. It transfers their leaderships if any node is owed some, and counts them
+    /// otherwise.
     fn look_at_leaders(
         &mut self,
         hand_overs: &mut HandOvers,
@@ -98,6 +109,7 @@ impl Spreading {
             self.is_stirred = false;
             self.ahead_of.clear();
         }
+
         for _ in 0..LOOKS_PER_HEARTBEAT.max(slots / HEARTBEATS_PER_COUNT).min(slots) {
             match hands_over {
                 true if !hand_overs.has_room() => return,
@@ -132,10 +144,13 @@ impl Spreading {
         if !replica.is_leading() || stays || hand_overs.refused.contains(&slot) {
             return;
         }
+
         let owed = |core: &CoreAddr| self.owed.get(&core.node).copied().unwrap_or(0);
         let fit = replica.voters_elsewhere().filter(|&core| peers.fitness(core) == Fitness::Fit);
+        // A transfer changes the difference between two cores by 2, so a smaller difference would only be reversed.
         let behind = fit.filter(|core| self.ahead_of.get(core) >= Some(&2));
         let Some(core) = behind.max_by_key(owed) else { return };
+
         let to = replica.descriptor.replica_on(core.node).map(|place| place.replica);
         if let Some(to) = to.filter(|&to| replica.is_level(to) && owed(&core) > 0) {
             self.owed.entry(core.node).and_modify(|owed| *owed -= 1);
@@ -145,7 +160,8 @@ impl Spreading {
         }
     }
 
-    /// Each replica was looked at once. If leaderships were handed over, the next count sees what came of it.
+    /// Ends a round after every replica was visited once. After a round of transfers, another count checks their
+    /// effect.
     fn end_round(&mut self, handed_over: bool, refused: &mut BTreeSet<usize>, now: Nanos) {
         match handed_over {
             true => self.owed.clear(),
@@ -164,12 +180,14 @@ impl Spreading {
         }
     }
 
-    /// The count is complete: decides how many leaderships each node gets.
+    /// Decides from a complete count how many leaderships each node is owed.
     fn share_out(&mut self) {
         let mut counts = std::mem::take(&mut self.counts);
         let least = |counts: &BTreeMap<NodeId, (usize, usize)>| {
             counts.iter().min_by_key(|(_, (_, there))| *there).map(|(node, count)| (*node, *count))
         };
+
+        // Simulate one transfer at a time, always to the node that leads the fewest shards.
         while let Some((node, (here, there))) = least(&counts)
             && here >= there + 2
         {
@@ -177,16 +195,19 @@ impl Spreading {
             counts.insert(node, (here - 1, there + 1));
             *self.owed.entry(node).or_default() += 1;
         }
+
         self.owed
             .retain(|node, _| self.ahead_of.iter().any(|(core, &ahead)| core.node == *node && ahead >= 2));
-        // Other nodes may be about to hand something to the same one. It gets half now, and the rest after the next
-        // count.
+
+        // Other nodes may be about to transfer leaderships to the same node, so it gets only half now, and the rest
+        // after the next count.
         self.owed.values_mut().for_each(|owed| *owed = owed.div_ceil(2));
     }
 }
 
+/// Whether a core should be given leaderships: it has been up for a while, is being heard, and is healthy.
 fn gets_share(core: CoreAddr, peers: &Peers, supports: &Supports, table: &Table) -> bool {
-    // A core that has given up leading asks for no support.
+    // A core that has given up leading stops asking for support, so its support is not running.
     table.now() >= peers.booted_at(core).saturating_add(CALM_NS)
         && peers.hears(core, table)
         && peers.fitness(core) == Fitness::Fit

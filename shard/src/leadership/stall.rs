@@ -1,12 +1,16 @@
-//! A stalled disk is no reason to elect, unless another node can do better.
+//! Decides whether a core gives up its leaderships when the disk of its WAL stalls. It does so only if other nodes
+//! can do better.
 //!
-//! While the log's disk doesn't answer, the core goes on leading and giving support, and its replicas don't campaign.
-//! It *probes*: it proposes an empty entry in a few groups. If one of them commits without this disk, and the disk
-//! stays silent for a while longer, the core gives up: its leaders step down, and it stops asking for support. So a
-//! stall of all disks costs no election, and callers wait. Writes under way go on waiting for their outcome in either
-//! case.
+//! While the disk does not respond, the core keeps leading and keeps giving support, and its replicas do not
+//! campaign. It *probes* by proposing an empty entry in a few groups. If one of them commits without this disk, the
+//! followers' disks are working. If this disk then stays silent for a while longer, the core gives up: its leaders
+//! step down, and it stops asking for support.
 //!
-//! An entry from before the stall proves nothing, since the others may have written it just in time.
+//! A stall of all disks therefore causes no elections, and callers simply wait. In either case, writes that are in
+//! flight keep waiting for their outcome.
+//!
+//! The probe must be a new entry. One from before the stall proves nothing, because the followers may have written
+//! it just before their own disks stalled.
 
 use super::lists::Lists;
 use crate::group::Replica;
@@ -15,19 +19,21 @@ use bytes::Bytes;
 use floe_raft::{EntryKind, Mark, Nanos};
 use std::collections::BTreeMap;
 
-/// Groups that are probed at a time. Further ones follow, since groups have different members.
+/// The maximum number of groups that are probed at a time. More follow later, because groups have different
+/// members.
 const PROBES_MAX: usize = 8;
 
-/// A stall of this core's log.
+/// A stall of this core's WAL.
 pub(super) struct Stall {
     /// The pause between probes, and between a probe's commit and giving up.
     patience_ns: Nanos,
     probe_at: Nanos,
-    /// The empty entries, by slot.
+    /// The marks of the probe entries, by slot.
     probes: BTreeMap<usize, Mark>,
-    /// `Nanos::MAX` = nobody is known to do better.
+    /// When the core gives up, or `Nanos::MAX` while no other node is known to do better.
     give_up_at: Nanos,
-    /// No slot below this one leads other voters. Searches go on from here, so a stall looks at each replica once.
+    /// No slot below this one leads a group with other voters. Searches resume here, so that a stall visits each
+    /// replica only once.
     first_led: usize,
     /// The same for groups that can be probed.
     first_to_probe: usize,
@@ -39,23 +45,28 @@ impl Stall {
         Self { patience_ns, probe_at: now, probes, give_up_at: Nanos::MAX, first_led: 0, first_to_probe: 0 }
     }
 
-    /// The replica has won an election that began before the stall.
+    /// Moves the search positions back for a replica that has won an election that began before the stall.
     pub(super) fn on_elected(&mut self, slot: usize) {
         (self.first_led, self.first_to_probe) = (self.first_led.min(slot), self.first_to_probe.min(slot));
     }
 
-    /// Probes, and returns whether the core is to give up now. Called with each heartbeat.
+    /// Sends probes when they are due, and returns whether the core should give up now. Called with each heartbeat.
     pub(super) fn gives_up(&mut self, lists: &Lists, table: &mut Table) -> bool {
         let after_patience = table.now().saturating_add(self.patience_ns);
         if table.now() >= self.probe_at && self.give_up_at == Nanos::MAX {
             self.probe_at = after_patience;
             self.probe(lists, table);
         }
+
+        // A probe counts only while its leadership lasts, because another leader may commit a different entry at
+        // that index.
         self.probes.retain(|&slot, mark| table[slot].is_leading() && table[slot].raft.term() == mark.term);
         let is_committed = |(&slot, mark): (&usize, &Mark)| {
             table[slot].raft.commit() >= mark.index && table[slot].raft.durable() < mark.index
         };
-        // A core that has nothing to hand over loses nothing by giving up, and is then offered no leaderships.
+
+        // A core that leads no group with other voters loses nothing by giving up, and is then offered no
+        // leaderships.
         self.first_led = next_leading(table, self.first_led, 2);
         if self.probes.iter().any(is_committed) || self.first_led == table.slot_count() {
             self.give_up_at = self.give_up_at.min(after_patience);
@@ -63,10 +74,10 @@ impl Stall {
         table.now() >= self.give_up_at
     }
 
-    /// Groups with waiting callers go first. Idle ones serve if there are none: a log that is blocked refuses writes
-    /// before anybody waits for them.
+    /// Proposes probe entries, preferably in groups with waiting callers. If there are none, it uses idle groups,
+    /// because a blocked WAL rejects writes before anybody waits for them.
     fn probe(&mut self, lists: &Lists, table: &mut Table) {
-        // A smaller group commits nothing without its leader.
+        // A group with fewer than three voters cannot commit without its leader's disk.
         let is_new = |slot: &usize| !self.probes.contains_key(slot) && leads(&table[*slot], 3);
         let has_callers = |slot: &usize| table[*slot].proposals.len() > 0;
         let mut slots = Vec::from_iter(lists.retried().filter(has_callers).filter(is_new).take(PROBES_MAX));
@@ -74,6 +85,7 @@ impl Stall {
             self.first_to_probe = next_leading(table, self.first_to_probe, 3);
             slots.extend((self.first_to_probe..table.slot_count()).filter(is_new).take(PROBES_MAX));
         }
+
         let now = table.now();
         for slot in slots {
             if let Ok(mark) = table[slot].raft.propose(now, EntryKind::Noop, 0, Bytes::new()) {
@@ -84,7 +96,7 @@ impl Stall {
     }
 }
 
-/// Whether the replica leads a group of at least so many voters.
+/// Whether the replica leads a group of at least `voters_min` voters.
 fn leads(replica: &Replica, voters_min: usize) -> bool {
     replica.is_leading() && replica.raft.membership().voters.len() >= voters_min
 }

@@ -1,4 +1,10 @@
-//! Support between cores: one heartbeat and one answer per pair of cores and interval, whatever the number of groups.
+//! Store liveness between cores, called *support* here. Each pair of cores exchanges one heartbeat and one response
+//! per direction and interval, regardless of how many Raft groups they share.
+//!
+//! A core that receives a heartbeat promises that, for the minimum election timeout, its followers will not vote
+//! against the sender's leaders. `Supports` owns both directions for every peer: the support that this core gives
+//! (`Giving`) and the support that it gets (`Getting`). `Leadership` feeds it messages and the time. It shares each
+//! direction with the replicas through one handle, and `raft/src/support.rs` explains how they use these handles.
 //!
 //! ```text
 //! leader's core                                                follower's core
@@ -6,16 +12,39 @@
 //!   Support, one per epoch  <--  HeartbeatAnswer { sent_at, epoch, promise }
 //! ```
 //!
-//! `raft/src/support.rs` says what a replica makes of the two handles. The rules here:
+//! # Example
 //!
-//! 1. Each epoch gets a new `Support`, and an older one is never extended. Otherwise the lease of a group that has
-//!    elected another leader would come alive again. An epoch is a boot and a counter.
-//! 2. A `GrantedSupport` is for one boot, and a core asks only cores that it hears. Otherwise a leader that has
-//!    restarted, or is deaf, would hold its followers for ever.
-//! 3. A release is repeated until a heartbeat that carried it is answered.
-//! 4. An answer promises no more than is durable, so the next boot waits the promise out (`lease.rs`, rule 4).
-//! 5. A link is *slow* while both cores say that they share no group. It then has one heartbeat per second, which asks
-//!    for nothing. Either core ends that with a heartbeat at once, ahead of the group's first message.
+//! Core A has leaders whose followers are on core B. The settings are the defaults, times are in milliseconds, and
+//! for simplicity both clocks agree.
+//!
+//! ```text
+//! 1000     A sends a heartbeat that asks for support.
+//! 1002     B receives it, and supports A until 1152. It responds: sent_at 1000, epoch 0, promise 150.
+//! 1004     A extends its Support until 1000 + 150 - 1.5 (drift) - 1 (slack) = 1147.5.
+//! 1030     A's next heartbeat would extend it to 1177.5, but from now on the network drops everything.
+//! 1147.5   B no longer counts toward the leases of A's leaders.
+//! 1152     B's GrantedSupport lapses, and a pass schedules the campaigns of the tied replicas.
+//! ```
+//!
+//! If the network recovers before any of those replicas has voted, B responds in epoch 0 again. A then extends the
+//! same `Support`, which restores all leases at once. If one has voted, B responds in a higher epoch. A then
+//! creates a new `Support`, and each leader has to confirm its follower again before B counts toward its lease.
+//!
+//! # Rules
+//!
+//! 1. Each epoch gets a new `Support`, and an older one is never extended. Otherwise a group that has elected
+//!    another leader would see its old lease come back to life. An epoch consists of the supporter's boot and a
+//!    counter.
+//! 2. A `GrantedSupport` is for one boot of the peer, and a core asks for support only from cores that it hears.
+//!    Otherwise a leader that has restarted, or that can send but not receive, would keep its followers from
+//!    electing forever.
+//! 3. A *release*, by which a former leader lets a follower vote again, is repeated until a heartbeat that carried
+//!    it gets a response.
+//! 4. A response promises no more than the length that is stored on disk, so that the next boot can wait the
+//!    promise out (rule 4 of `raft/src/lease.rs`). Responding therefore needs no disk write.
+//! 5. A link is *slow* while both cores say that they share no group. It then carries one heartbeat per second,
+//!    which does not ask for support. Either core ends this with an immediate heartbeat, ahead of the new group's
+//!    first message.
 
 use super::Fitness;
 use crate::ids::{CoreAddr, NodeId, ShardId};
@@ -31,47 +60,48 @@ use std::sync::Arc;
 pub const RELEASES_MAX: usize = 1024;
 /// The time between the heartbeats of a slow link.
 const SLOW_INTERVAL_NS: Nanos = 1_000_000_000;
-/// The longest pause that a peer is given.
+/// The longest pause that a peer may announce.
 const PAUSE_NS_MAX: Nanos = 3_000_000_000;
 
-/// One start of a node, as one of its cores names it. Its archived layout is part of protocol 6.
+/// Identifies one run of a node's process, as reported by one of its cores. Its archived layout is part of protocol
+/// 6.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Boot {
-    /// The node's boot epoch.
+    /// The node's boot epoch, which rises with each start.
     pub epoch: u64,
-    /// Tells two directories of the node apart that have counted equally far.
+    /// Distinguishes two data directories of the node that have reached the same boot epoch.
     pub nonce: u64,
 }
 
-/// What one core tells another about support, in one turn.
+/// Everything that one core tells another about support in one turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SupportMessage {
     /// The sender's boot.
     pub boot: Boot,
     /// The sender's heartbeat, if one is due.
     pub heartbeat: Option<Heartbeat>,
-    /// The answer to the receiver's newest heartbeat.
+    /// The response to the receiver's newest heartbeat, if one is pending.
     pub answer: Option<HeartbeatAnswer>,
 }
 
-/// A core lives.
+/// A core's periodic sign of life, which usually asks for support.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// When it was made, by the sender's clock.
+    /// When the heartbeat was created, on the sender's clock.
     pub sent_at: Nanos,
     /// Whether the sender asks for support.
     pub asks: bool,
-    /// No replica of the sender has a member on the receiver. Nodes up to protocol 6 never say so.
+    /// Whether the sender shares no Raft group with the receiver. Nodes up to protocol 6 never set this.
     pub shares_nothing: bool,
     /// How well the sender can do a leader's work.
     pub fitness: Fitness,
-    /// The next heartbeat may be so much later than usual: see `pauses.rs`.
+    /// How much later than usual the next heartbeat may be: see `pauses.rs`.
     pub pause_ns: u32,
-    /// Leaderships that have ended on the sender; [`RELEASES_MAX`] at most.
+    /// The followers that the sender's leaders release, at most [`RELEASES_MAX`].
     pub releases: Vec<Release>,
 }
 
-/// The answer to a [`Heartbeat`]. Its archived layout is part of protocol 6.
+/// The response to a [`Heartbeat`]. Its archived layout is part of protocol 6.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeartbeatAnswer {
     /// The boot that sent the heartbeat.
@@ -80,11 +110,12 @@ pub struct HeartbeatAnswer {
     pub sent_at: Nanos,
     /// The counter of the support's epoch.
     pub epoch: u64,
-    /// For so long from the heartbeat's receipt, no replica that is tied to its sender votes or campaigns.
+    /// For this long after the heartbeat was received, no replica that is tied to its sender votes or campaigns.
     pub promise_ns: Nanos,
 }
 
-/// A leader doesn't count on a replica any more.
+/// Tells a follower that its leader no longer relies on it, so that it may vote although its core's support
+/// continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Release {
     /// The group.
@@ -97,19 +128,22 @@ pub struct Release {
     pub term: Term,
 }
 
-/// The support for one boot of a peer.
+/// The support that this core gives to one boot of a peer.
 struct Giving {
     boot: Boot,
     given: Arc<GrantedSupport>,
     /// When the last promise ends.
     until: Nanos,
-    /// When the pause ends that the last heartbeat has announced; 0 = none.
+    /// When the pause that the last heartbeat announced ends, or 0 if it announced none.
     paused_until: Nanos,
 }
 
 impl Giving {
-    /// If this core had no turn for a while, it reads its sockets before it believes a lapse. That has a limit, or a
-    /// core that seldom has a turn would never notice a peer's death.
+    /// Returns when the support lapses, or `Nanos::MAX` if it is not running.
+    ///
+    /// If this core has not had a turn for a while, heartbeats may be waiting in its sockets, so the lapse is put
+    /// off until `deaf_until`. That delay is limited, because a core that rarely gets a turn would otherwise never
+    /// notice that a peer has died. Lapsing late is always safe: it only delays elections.
     fn lapses_at(&self, deaf_until: Nanos, config: &Config) -> Nanos {
         let until = self.until.max(self.paused_until);
         let latest = until.saturating_add(LATE_MAX * config.election_timeout_max_ns);
@@ -117,25 +151,26 @@ impl Giving {
     }
 }
 
-/// The support from a peer, in its newest epoch.
+/// The support that this core gets from a peer, in the newest epoch.
 struct Getting {
     epoch: (Boot, u64),
     support: Arc<Support>,
 }
 
-/// A peer core that takes part in support.
+/// The state for one peer core that takes part in support.
 #[derive(Default)]
 struct Link {
     is_connected: bool,
-    /// When it last said anything, be it a hello.
+    /// When the peer last sent anything, including the hello of a new connection.
     heard_at: Nanos,
-    /// When it last answered on this connection; `None` = not for an election timeout.
+    /// When it last responded on this connection, or `None` if it has not for an election timeout.
     answered_at: Option<Nanos>,
-    /// The shortest one since it was last taken.
+    /// The shortest round trip since the last call of `take_round_trips`.
     round_trip_ns: Option<Nanos>,
-    /// The one that was taken last.
+    /// The round trip that this call last reported.
     usual_round_trip_ns: Option<Nanos>,
-    /// What this core says, and what the peer has said last.
+    /// Whether the cores share no group: first according to this core, and then according to the peer's last
+    /// heartbeat.
     shares_nothing: [bool; 2],
     giving: Option<Giving>,
     getting: Option<Getting>,
@@ -143,7 +178,7 @@ struct Link {
     answer: Option<HeartbeatAnswer>,
     /// Releases that no heartbeat has carried yet.
     releases: BTreeMap<(ShardId, ReplicaId), Release>,
-    /// Releases that are in every heartbeat since this time.
+    /// The releases that every heartbeat repeats (rule 3), and when they were first sent.
     repeated: (Vec<Release>, Nanos),
 }
 
@@ -151,12 +186,12 @@ struct Link {
 pub(crate) struct Supports {
     boot: Boot,
     links: BTreeMap<CoreAddr, Link>,
-    /// Support for former boots of peers, until it has lapsed.
+    /// The support for earlier boots of peers. It is kept until it lapses, because its promises still hold.
     former: Vec<Giving>,
     has_messages: bool,
     /// When slow links have their next heartbeat.
     slow_at: Nanos,
-    /// The pause that heartbeats announce.
+    /// The pause that this core's heartbeats currently announce.
     pause_ns: u32,
     /// How often a support that this core gave has lapsed.
     lapses: u64,
@@ -178,7 +213,8 @@ impl Supports {
         }
     }
 
-    /// A connection is up. The first heartbeat leaves at once, so that the first appends find a `GrantedSupport`.
+    /// Handles a new connection. The first heartbeat is sent immediately, so that the peer already has a
+    /// `GrantedSupport` when the first appends arrive.
     pub(super) fn connect(&mut self, peer: CoreAddr, now: Nanos) {
         let link = self.links.entry(peer).or_default();
         (link.is_connected, link.heard_at, link.is_heartbeat_due) = (true, now, true);
@@ -186,34 +222,43 @@ impl Supports {
         self.has_messages = true;
     }
 
-    /// Support outlasts a connection: it ends by time alone.
+    /// Handles a lost connection. The support continues, because the peer may still rely on it. It ends only by
+    /// expiring.
     pub(super) fn disconnect(&mut self, peer: CoreAddr) {
         if let Some(link) = self.links.get_mut(&peer) {
             (link.is_connected, link.answered_at, link.answer) = (false, None, None);
         }
     }
 
-    /// An interval has passed.
+    /// Schedules the heartbeats of one interval.
     pub(super) fn on_interval(&mut self, table: &mut Table) {
         let (now, timeout_ns) = (table.now(), table.config().raft.election_timeout_max_ns);
+        // Once per slow interval, find out which peers still share a group with this core. Slow links get their
+        // heartbeat only then.
         let partners = (now >= self.slow_at).then(|| table.count_partners());
         for (peer, link) in self.links.iter_mut().filter(|(_, link)| link.is_connected) {
             if link.is_slow() && partners.is_none() {
                 continue;
             }
+
             let is_slow = link.is_slow();
+            // Forget a response that is too old, so that the next one counts as the peer's return.
             link.answered_at.take_if(|at| !is_slow && now.saturating_sub(*at) >= timeout_ns);
+            // A link does not become slow while releases are still to be delivered.
             let owes_nothing = link.releases.is_empty() && link.repeated.0.is_empty();
             link.shares_nothing[0] |= owes_nothing && partners.is_some_and(|all| !all.contains(peer));
             (link.is_heartbeat_due, self.has_messages) = (true, true);
         }
+
         self.slow_at = partners.map_or(self.slow_at, |_| now + SLOW_INTERVAL_NS);
     }
 
-    /// This core shares a group with the peer.
+    /// Records that this core shares a group with the peer, which ends a slow link immediately (rule 5).
     pub(super) fn on_partner(&mut self, now: Nanos, peer: CoreAddr) {
         if_planted!(Bug::SharedLinkStaysSlow => return);
         if let Some(link) = self.links.get_mut(&peer).filter(|link| link.shares_nothing[0]) {
+            // Resetting `heard_at` lets this heartbeat ask for support, although the slow link may have been silent
+            // for up to a second.
             (link.shares_nothing[0], link.heard_at, link.is_heartbeat_due) = (false, now, true);
             self.has_messages = true;
         }
@@ -227,14 +272,14 @@ impl Supports {
         self.links.values().all(|link| link.is_slow() || !link.is_connected)
     }
 
-    /// The shortest recent round trip to a peer; 0 = none is known.
+    /// Returns the shortest recent round trip to a peer, or 0 if none is known.
     pub(crate) fn round_trip_ns(&self, peer: CoreAddr) -> Nanos {
         let known =
             self.links.get(&peer).into_iter().flat_map(|it| [it.round_trip_ns, it.usual_round_trip_ns]);
         known.flatten().min().unwrap_or(0)
     }
 
-    /// Heartbeats announce this pause from now on. A longer one than before is announced at once.
+    /// Sets the pause that heartbeats announce. If it has grown, heartbeats are sent immediately.
     pub(super) fn announce_pause(&mut self, pause_ns: Nanos) {
         let pause_ns = pause_ns.min(PAUSE_NS_MAX) as u32;
         if std::mem::replace(&mut self.pause_ns, pause_ns) < pause_ns {
@@ -249,7 +294,8 @@ impl Supports {
         self.links.get(&peer).is_some_and(|link| link.has_paused(now))
     }
 
-    /// Takes a heartbeat, and promises up to `allowed_ns`. Returns whether the support has begun or resumed.
+    /// Handles a heartbeat, and prepares a response that promises at most `allowed_ns`, the length that is durable.
+    /// Returns whether the support has begun or resumed.
     pub(super) fn on_heartbeat(
         &mut self,
         now: Nanos,
@@ -259,8 +305,13 @@ impl Supports {
         config: &Config,
     ) -> bool {
         let Some(link) = self.links.get_mut(&peer).filter(|link| link.is_connected) else { return false };
+
+        // If the peer ends a slow link, send our own heartbeat immediately too (rule 5).
         link.is_heartbeat_due |= link.is_slow() && !heartbeat.shares_nothing;
         link.shares_nothing[1] = heartbeat.shares_nothing;
+
+        // A restarted peer gets a new `GrantedSupport` (rule 2). The old one is no longer renewed, so the followers
+        // of its former leaders will hold elections.
         let former = link.giving.take_if(|it| it.boot != boot && !is_planted(Planted::LeaderRestartIgnored));
         self.former.extend(former.filter(|former| former.given.is_running()));
         let giving = link.giving.get_or_insert_with(|| Giving {
@@ -269,14 +320,21 @@ impl Supports {
             until: 0,
             paused_until: 0,
         });
+
+        // The support runs for a full timeout even if less is promised below, because it also replaces the
+        // followers' election timers.
         let resumes = heartbeat.asks && !giving.given.is_running();
         if heartbeat.asks {
             giving.until = giving.until.max(now.saturating_add(config.election_timeout_min_ns));
             giving.given.set_running(true);
         }
+
+        // An announced pause delays the lapse, but is not part of the promise, so it does not lengthen any lease.
         let pause_ns = Nanos::from(heartbeat.pause_ns).min(PAUSE_NS_MAX);
         let has_paused = heartbeat.asks && pause_ns > 0;
         giving.paused_until = if has_paused { giving.until.saturating_add(pause_ns) } else { 0 };
+
+        // Rule 4. The epoch tells the peer whether a tied replica has voted since the last response.
         let promises = heartbeat.asks && config.leases;
         let promise_ns = if promises { allowed_ns.min(config.election_timeout_min_ns) } else { 0 };
         let (sent_at, epoch) = (heartbeat.sent_at, giving.given.epoch());
@@ -285,7 +343,8 @@ impl Supports {
         resumes
     }
 
-    /// Takes an answer. Returns whether the peer is back, or has a new epoch.
+    /// Handles the response to a heartbeat. Returns whether the peer is back after a silence or has a new epoch, in
+    /// which case a pass is needed.
     pub(super) fn on_answer(
         &mut self,
         now: Nanos,
@@ -293,15 +352,22 @@ impl Supports {
         answer: HeartbeatAnswer,
         config: &Config,
     ) -> bool {
+        // A response to an earlier boot of this node echoes a time from another clock, so it must be ignored.
         let is_ours = |link: &&mut Link| link.is_connected && answer.to == self.boot;
         let Some(link) = self.links.get_mut(&peer).filter(is_ours) else { return false };
+
         let is_back = link.answered_at.replace(now).is_none();
         link.heard_at = now;
         link.round_trip_ns =
             Some(now.saturating_sub(answer.sent_at).min(link.round_trip_ns.unwrap_or(Nanos::MAX)));
+
+        // Every heartbeat since `repeated.1` has carried these releases, so the peer has received them (rule 3).
         if answer.sent_at >= link.repeated.1 {
             link.repeated = (Vec::new(), Nanos::MAX);
         }
+
+        // Rule 1. Leaders keep the old `Support` until they confirm their followers again. It is marked as over and
+        // never extended, so leases that rest on it simply expire.
         let epoch = (boot, answer.epoch);
         let is_new = link.getting.as_ref().is_none_or(|known| {
             if_planted!(Bug::SupportReused => return known.epoch.0 != boot);
@@ -313,6 +379,7 @@ impl Supports {
             before.iter().for_each(|before| before.support.end());
             self.epochs += 1;
         }
+
         link.getting.iter().for_each(|it| it.support.extend(now, answer.sent_at, answer.promise_ns, config));
         if is_new {
             self.end_former_boots(peer, boot);
@@ -320,7 +387,8 @@ impl Supports {
         is_back || is_new
     }
 
-    /// A node may have restarted with fewer cores. The ones that are gone never answer again.
+    /// Ends the support from all cores of the peer's earlier boots. The node may have restarted with fewer cores,
+    /// and those that are gone would never report a new epoch.
     fn end_former_boots(&mut self, peer: CoreAddr, boot: Boot) {
         for (_, link) in self.links.iter_mut().filter(|(other, _)| other.node == peer.node) {
             if let Some(former) = link.getting.take_if(|known| known.epoch.0.epoch != boot.epoch) {
@@ -329,13 +397,13 @@ impl Supports {
         }
     }
 
-    /// When the next support lapses. O(peers).
+    /// Returns when the next support that this core gives will lapse. O(peers).
     pub(super) fn lapse_at(&self, deaf_until: Nanos, config: &Config) -> Nanos {
         let giving = self.links.values().filter_map(|link| link.giving.as_ref()).chain(&self.former);
         giving.map(|giving| giving.lapses_at(deaf_until, config)).min().unwrap_or(Nanos::MAX)
     }
 
-    /// Ends the supports that have run out, and returns them.
+    /// Ends the supports that have expired, and returns them.
     pub(super) fn lapse(
         &mut self,
         now: Nanos,
@@ -347,6 +415,8 @@ impl Supports {
         let lapsed = Vec::from_iter(over.map(|giving| Arc::clone(&giving.given)));
         lapsed.iter().for_each(|given| given.set_running(false));
         self.former.retain(|former| former.given.is_running());
+
+        // A lapse on a slow link is expected, so it is not counted in the metric.
         let unneeded =
             self.links.values().filter(|link| link.is_slow()).filter_map(|link| link.giving.as_ref());
         let unneeded = unneeded.filter(|it| lapsed.iter().any(|given| Arc::ptr_eq(given, &it.given))).count();
@@ -354,38 +424,41 @@ impl Supports {
         lapsed
     }
 
-    /// The support for `peer`, if it has sent a heartbeat.
+    /// Returns the support that this core gives to `peer`, if that is connected and has sent a heartbeat.
     pub(crate) fn given(&self, peer: CoreAddr) -> Option<&Arc<GrantedSupport>> {
         Some(&self.links.get(&peer).filter(|link| link.is_connected)?.giving.as_ref()?.given)
     }
 
-    /// The support from `peer`, if it has answered a heartbeat.
+    /// Returns the support that this core gets from `peer`, if that has responded to a heartbeat.
     pub(crate) fn support(&self, peer: CoreAddr) -> Option<&Arc<Support>> {
         Some(&self.links.get(&peer)?.getting.as_ref()?.support)
     }
 
-    /// Whether `peer` answers heartbeats. When that begins, [`Supports::on_answer`] says so.
+    /// Whether `peer` is responding to heartbeats. [`Supports::on_answer`] reports when it starts to.
     pub(super) fn answers(&self, peer: CoreAddr) -> bool {
         self.links.get(&peer).is_some_and(|link| link.answered_at.is_some())
     }
 
-    /// Puts a release into the next heartbeats for `peer`. The lease that it ends must be closed by then.
+    /// Queues a release for the next heartbeats to `peer`. Readers must already have lost the lease that it ends.
     pub(super) fn release(&mut self, peer: CoreAddr, release: Release) {
         if let Some(link) = self.links.get_mut(&peer) {
             let known = link.releases.entry((release.shard, release.to)).or_insert(release);
+            // Only the release of the newest term is kept, because it also ends the ties of older terms.
             *known = if known.term > release.term { *known } else { release };
         }
     }
 
-    /// [`Supports::release`] for a replica that isn't here, unless a heartbeat's worth of releases waits already. A
-    /// peer can name any number of such replicas, and one that really is tied calls again.
+    /// Like [`Supports::release`], on behalf of a replica that does not exist here. The release is dropped if a
+    /// full heartbeat's worth is already queued, because a peer could name any number of such replicas. A follower
+    /// that really is tied will call again.
     pub(super) fn maybe_release(&mut self, peer: CoreAddr, release: Release) {
         if self.links.get(&peer).is_some_and(|link| link.releases.len() < RELEASES_MAX) {
             self.release(peer, release);
         }
     }
 
-    /// Hands out what is to be sent. Without `may_ask`, peers let their support for this core lapse.
+    /// Passes all pending heartbeats and responses to `send`. If `may_ask` is false, the heartbeats do not ask for
+    /// support, so peers let their support for this core lapse.
     pub(super) fn take_messages(
         &mut self,
         now: Nanos,
@@ -397,10 +470,14 @@ impl Supports {
         if !std::mem::take(&mut self.has_messages) {
             return;
         }
+
         for (&peer, link) in self.links.iter_mut().filter(|(_, link)| link.is_connected) {
+            // Rule 2. If this core can send but not receive, it must stop asking, so that its followers can elect
+            // other leaders.
             let is_heard =
                 now.saturating_sub(link.heard_at) < config.election_timeout_max_ns || link.has_paused(now);
             let asks = may_ask && !link.is_slow() && (is_heard || Bug::AsksWhenDeaf.is_planted());
+
             let heartbeat = std::mem::take(&mut link.is_heartbeat_due)
                 .then(|| link.heartbeat(now, asks, fitness, self.pause_ns));
             let answer = link.answer.take();
@@ -417,7 +494,7 @@ impl Supports {
         })
     }
 
-    /// Lapses and epochs so far.
+    /// Returns the numbers of lapses and of epochs so far.
     pub(super) fn counts(&self) -> (u64, u64) {
         (self.lapses, self.epochs)
     }
@@ -433,6 +510,7 @@ impl Link {
     }
 
     fn heartbeat(&mut self, now: Nanos, asks: bool, fitness: Fitness, pause_ns: u32) -> Heartbeat {
+        // Start on the next batch of releases only after the previous batch was acknowledged (rule 3).
         if self.repeated.0.is_empty() || Bug::ReleaseOnce.is_planted() {
             let next = std::iter::from_fn(|| self.releases.pop_first()).take(RELEASES_MAX);
             self.repeated = (next.map(|(_, release)| release).collect(), now);
