@@ -1,18 +1,21 @@
-//! The clock of a node, for drivers and callers' threads. Nothing on a core's side of the seam reads it.
+//! A node's clock, for drivers and callers' threads. The deterministic code of a core never reads it, and gets the
+//! time as an argument instead.
 //!
-//! Leases count on the clocks of two nodes running at nearly the same rate. So this is the raw counter of the
-//! hardware, which is off by some ten millionths: time services slew every other clock, `std::time::Instant`
-//! included, by up to a tenth of its rate. It stands still while a machine is suspended, as `Instant` does.
+//! Leases require the clocks of two nodes to run at nearly the same rate. This clock is therefore the raw hardware
+//! counter (`CLOCK_MONOTONIC_RAW`), whose rate is off by some tens of parts per million. Time services slew every
+//! other clock, including `std::time::Instant`, by up to a tenth of its rate. Like `Instant`, this clock stops
+//! while the machine is suspended.
 //!
-//! A thread that sleeps until a time of this clock sleeps by another clock, and may wake a little early or late. So it
-//! looks here again when it wakes.
+//! Sleeping uses a different clock, so a thread that sleeps until a time on this one may wake slightly early or
+//! late. It must read this clock again when it wakes.
 
 use std::hash::{BuildHasher, Hasher};
 
 use crate::sys;
 use floe_raft::Nanos;
 
-/// Nanoseconds since some time before this process began; at least 1 s, so that 0 can mean "never".
+/// Returns the nanoseconds since some time before this process started. The result is at least 1 s, so that 0 can
+/// mean "never".
 pub fn now() -> Nanos {
     1_000_000_000 + sys::raw_clock_ns()
 }
@@ -22,7 +25,7 @@ pub fn wall() -> Nanos {
     std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_nanos() as Nanos)
 }
 
-/// Seeds for what needs to differ between processes; nothing below the driver draws its own.
+/// Returns a random seed, for values that must differ between processes. Code below the driver never draws its own.
 pub fn random() -> u64 {
     let mut hasher = std::collections::hash_map::RandomState::new().build_hasher();
     hasher.write_u64(now());
@@ -34,7 +37,7 @@ pub fn wall_s() -> i64 {
     (wall() / 1_000_000_000) as i64
 }
 
-/// The processor time of this process so far.
+/// Returns the CPU time that this process has used so far.
 pub fn cpu_ns() -> Nanos {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64

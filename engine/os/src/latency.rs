@@ -1,9 +1,9 @@
-//! [`Latency`]: durations that one thread records and others read.
+//! [`Latency`]: a histogram of durations that one thread records and others read.
 
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 
-/// A latency histogram, 1 us to 100 s at two digits.
+/// A latency histogram from 1 microsecond to 100 s, with two significant digits.
 pub struct Latency(Mutex<Histogram<u64>>);
 
 impl Default for Latency {

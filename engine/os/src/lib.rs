@@ -1,6 +1,7 @@
-//! What Floe needs of the operating system: clocks, threads, descriptors, free space and system calls.
+//! Floe's interface to the operating system: clocks, thread pools, file descriptors, free disk space and system
+//! calls.
 //!
-//! This crate is a part of `floe`, and promises no stable interface.
+//! This crate is internal to `floe`, and has no stable API.
 
 #![deny(unsafe_code)]
 #![allow(missing_docs, reason = "most of what is public here is so only for the other parts of floe")]

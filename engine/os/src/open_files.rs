@@ -1,4 +1,5 @@
-//! The file descriptors of this process, and what happens when none is left.
+//! Handles running out of file descriptors. Callers report their I/O errors to `note`, which counts and logs those
+//! that mean "too many open files". `patiently` retries an operation until a descriptor is available.
 
 use crate::clock;
 use floe_raft::Nanos;
@@ -7,21 +8,21 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Pause before a call that found no descriptor is tried again.
+/// The delay before retrying a call that failed for lack of a descriptor.
 pub const PAUSE: Duration = Duration::from_millis(50);
-/// Descriptors count as lacking for this long after a call has found none. Calls that wait try again more often than
-/// that.
+/// Descriptors count as exhausted for this long after a call has failed for lack of one. Waiting calls retry more
+/// often than that.
 const LACKING_NS: Nanos = 1_000_000_000;
 /// Advice that ends the messages about missing descriptors.
 pub const REMEDY: &str = "; raise the limit of open files (`ulimit -n`, LimitNOFILE= in a systemd unit, --ulimit \
                                  nofile= for a container)";
 
-/// How often a call found no descriptor, in this process.
+/// How many calls in this process have failed for lack of a descriptor.
 static LACKED: AtomicU64 = AtomicU64::new(0);
-/// When a call last found none.
+/// When the last such call failed.
 static LACKED_AT: AtomicU64 = AtomicU64::new(0);
 thread_local! {
-    /// How often a call of this thread found no descriptor.
+    /// How many calls on this thread have failed for lack of a descriptor.
     static LACKED_HERE: Cell<u64> = const { Cell::new(0) };
 }
 
@@ -34,18 +35,19 @@ pub fn note(error: &io::Error) -> &'static str {
     LACKED_HERE.set(LACKED_HERE.get() + 1);
     LACKED.fetch_add(1, Ordering::Relaxed);
     let now = clock::now();
+    // Log only at the start of a shortage, not for every retry.
     if now.saturating_sub(LACKED_AT.swap(now, Ordering::Relaxed)) > LACKING_NS {
         tracing::error!(%error, "no file descriptor is left: files and connections wait for one{REMEDY}");
     }
     REMEDY
 }
 
-/// How often a call of this thread found no descriptor.
+/// Returns how many calls on this thread have failed for lack of a descriptor.
 pub fn lacked_here() -> u64 {
     LACKED_HERE.get()
 }
 
-/// How often a call found no descriptor, in this process.
+/// Returns how many calls in this process have failed for lack of a descriptor.
 pub fn lacked() -> u64 {
     LACKED.load(Ordering::Relaxed)
 }

@@ -1,15 +1,17 @@
-//! A few threads for work that may wait, which a core must not do. Threads start when they are needed, and end when
-//! they have been idle for a while. They don't inherit the processor that a core is pinned to.
+//! A small thread pool for blocking work, which a core must not do itself. Threads start on demand, and exit after
+//! they have been idle for a while. They do not inherit the CPU affinity of a pinned core.
 //!
-//! One thread at a time is *called*: woken or started. When it takes a task and sees more, it calls the next one. So a
-//! burst costs whoever hands it in one system call, and short tasks are done by the threads that run already. Tasks
-//! that wait for the disk still get a thread each.
+//! Only one thread at a time is *called*, which means woken or started. When it takes a task and sees that more are
+//! queued, it calls the next thread. A burst of tasks therefore costs the submitter a single system call, and short
+//! tasks are handled by threads that are already running. Tasks that block on the disk still get a thread each, up
+//! to the pool's limit.
 //!
-//! No thread gets a lower priority. Beside a busy application, a thread at nice 19 gets about 1% of a CPU, and callers
-//! end up waiting for all background work: for the memory that it frees, or for a lock that it holds. A thread also
-//! can't raise its priority again, and the threads that it starts inherit it. Background work is rate limited instead.
+//! No thread runs at a lowered priority. Next to a busy application, a thread at nice 19 gets about 1 % of a CPU,
+//! and callers would end up waiting for background work: for the memory that it frees, or for a lock that it holds.
+//! A thread also cannot raise its priority again, and the threads that it starts inherit it. Background work is
+//! rate limited instead.
 //!
-//! The queue has no bound of its own: whoever hands work in bounds it.
+//! The queue is unbounded, so each submitter must limit its own work.
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::collections::VecDeque;
@@ -19,7 +21,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-/// A thread ends after this long without work.
+/// A thread exits after this long without work.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
 type Task = Box<dyn FnOnce() + Send>;
@@ -28,10 +30,11 @@ type Task = Box<dyn FnOnce() + Send>;
 pub struct Pool {
     name: String,
     threads_max: usize,
-    /// The processors of the thread that made the pool. A pinned core would else pass its own one on.
+    /// The CPU affinity of the thread that created the pool. New threads would otherwise inherit that of the pinned
+    /// core that starts them.
     processors: Option<CpuSet>,
-    /// Not parking_lot's, which hands a lock over to a thread that waits. A core would then wait until that thread has
-    /// been scheduled.
+    /// This is deliberately not parking_lot's mutex, which can hand the lock directly to a waiting thread. A core
+    /// would then block until that thread has been scheduled.
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -39,11 +42,11 @@ pub struct Pool {
 #[derive(Default)]
 struct State {
     tasks: VecDeque<Task>,
-    /// Threads that will look for another task.
+    /// The number of threads that will look for another task.
     serving: usize,
-    /// Those of them that wait for one.
+    /// How many of those are waiting for one.
     idle: usize,
-    /// A thread was woken or started, and hasn't looked at the tasks yet.
+    /// Whether a thread was woken or started, and has not looked at the queue yet.
     is_calling: bool,
     threads: Vec<JoinHandle<()>>,
     is_closed: bool,
@@ -63,19 +66,19 @@ impl Pool {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // No task runs under the lock.
+        // No task runs under the lock, so a poisoned lock still guards a consistent state.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has a thread run the task.
+    /// Queues a task to run on one of the pool's threads.
     ///
     /// # Errors
-    /// The pool is closed, or there is no thread and none can be started.
+    /// If the pool is closed, or if it has no thread and none can be started.
     pub fn run(self: &Arc<Self>, task: impl FnOnce() + Send + 'static) -> Result<(), String> {
         self.hand_in(Box::new(task)).map_err(|(_, reason)| reason)
     }
 
-    /// Has a thread run the task. If there is none, the caller runs it.
+    /// Queues a task like `run`, but runs it on the calling thread if that fails.
     pub fn run_anyway(self: &Arc<Self>, task: impl FnOnce() + Send + 'static) {
         if let Err((task, reason)) = self.hand_in(Box::new(task)) {
             tracing::warn!(reason, "a core waits for the disk itself: raise the limit of processes");
@@ -88,7 +91,9 @@ impl Pool {
         if state.is_closed {
             return Err((task, "the node has shut down".into()));
         }
-        // A task is queued only if a thread is sure to come for it. So the first thread is started under the lock.
+
+        // A task may be queued only if a thread is certain to take it, so the first thread is started under the
+        // lock.
         if state.serving == 0 {
             match self.spawn() {
                 Ok(thread) => state.keep(thread),
@@ -96,29 +101,35 @@ impl Pool {
             }
             (state.serving, state.is_calling) = (1, true);
         }
+
         state.tasks.push_back(task);
         self.maybe_call_thread(state);
         Ok(())
     }
 
-    /// Wakes or starts a thread for the tasks that wait, unless one is on its way or all are busy. Unlocks first.
+    /// Wakes or starts a thread for the queued tasks, unless one has already been called or the pool is at its
+    /// limit. It releases the lock before it does so.
     fn maybe_call_thread(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         if state.tasks.is_empty() || state.is_calling || state.idle == 0 && state.serving == self.threads_max
         {
             return;
         }
+
         state.is_calling = true;
         if state.idle > 0 {
             drop(state);
             return self.changed.notify_one();
         }
+
+        // Count the thread before starting it, so that the lock is not held during the spawn and the limit still
+        // holds.
         state.serving += 1;
         drop(state);
         let started = self.spawn();
         let mut state = self.lock();
         match started {
             Ok(thread) => state.keep(thread),
-            // The threads that there are do the tasks.
+            // The existing threads will run the tasks.
             Err(_) => (state.serving, state.is_calling) = (state.serving - 1, false),
         }
     }
@@ -140,7 +151,7 @@ impl Pool {
         }
     }
 
-    /// `None` = the calling thread is to end.
+    /// Waits for the next task. Returns `None` if the calling thread should exit.
     fn next_task(self: &Arc<Self>) -> Option<Task> {
         let (mut state, mut has_waited_enough) = (self.lock(), false);
         loop {
@@ -148,10 +159,12 @@ impl Pool {
                 self.maybe_call_thread(state);
                 return Some(task);
             }
+
             if state.is_closed || has_waited_enough {
                 state.serving -= 1;
                 return None;
             }
+
             state.idle += 1;
             let (woken, wait) =
                 self.changed.wait_timeout(state, IDLE_MAX).unwrap_or_else(PoisonError::into_inner);
@@ -161,14 +174,14 @@ impl Pool {
         }
     }
 
-    /// Drops the tasks that wait, and returns when the threads have ended.
+    /// Drops the queued tasks, and waits until the threads have exited.
     pub fn close(&self) {
         let waiting = std::mem::take(&mut self.lock().tasks);
         drop(waiting);
         self.finish();
     }
 
-    /// Takes no more tasks, and returns when all are done and the threads have ended.
+    /// Stops accepting tasks, and waits until all queued ones are done and the threads have exited.
     pub fn finish(&self) {
         self.lock().is_closed = true;
         self.changed.notify_all();
@@ -177,10 +190,10 @@ impl Pool {
             let (thread, serving) = (state.threads.pop(), state.serving);
             drop(state);
             match thread {
-                // The threads catch their tasks' panics.
+                // The result can be ignored, because the threads catch their tasks' panics.
                 Some(thread) => drop(thread.join()),
                 None if serving == 0 => return,
-                // A thread is being started.
+                // A thread is being started, and its handle is not stored yet.
                 None => thread::sleep(Duration::from_millis(1)),
             }
         }

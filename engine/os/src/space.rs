@@ -1,15 +1,17 @@
-//! Watches the free space on a node's disk, and keeps a reserve.
+//! Monitors the free space on a node's disk, and keeps a reserve.
 //!
-//! Freeing space needs some first: a delete is written to the log, a flush writes a table, and a compaction writes up
-//! to as much as it reads. So a part of the disk is reserved (`Measured::kept`).
+//! Freeing space first takes some space: a delete is written to the WAL, a flush writes an SSTable, and a
+//! compaction writes up to as much as it reads. Part of the disk is therefore reserved (`Measured::kept`), and the
+//! node reacts in stages:
 //!
-//! - When only the reserve is left, the disk is *short*. Callers' writes are refused except deletes
-//!   (`MultiRaft::refuse_growth`), memtables are flushed, and the log is cut as short as possible.
-//!   Followers still accept everything that their leaders have accepted.
+//! - When only the reserve is left, the disk is *short*. Writes other than deletes are rejected
+//!   (`MultiRaft::refuse_growth`), memtables are flushed, and the WAL is truncated as far as possible. Followers
+//!   still accept everything that their leaders have accepted.
 //! - At half of the reserve, compactions stop.
-//! - At a quarter of it, the disk is *full*: nothing more is accepted, not even from leaders.
+//! - At a quarter of it, the disk is *full*, and nothing more is accepted, not even from leaders.
 //!
-//! A thread per node looks at the disk and tells the cores ([`DiskSpace`]); the simulator tells them itself.
+//! One thread per node polls the disk and publishes the result to the cores in a [`DiskSpace`]. The simulator sets
+//! that directly.
 
 use crate::sys;
 use std::fs::{self, File};
@@ -21,20 +23,20 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::Duration;
 
-/// Bytes per second that can fill the disk at the most. The disk is looked at again before they can have filled it,
-/// within the bounds below.
+/// The assumed maximum rate at which the disk can fill, in bytes per second. The disk is polled again before it
+/// could have filled at this rate, within the bounds below.
 const FILLED_PER_SECOND: u64 = 2 << 30;
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Pause between two looks while the disk is short. Only other programs can fill it then.
+/// The polling interval while the disk is short, when only other programs can fill it.
 const PAUSE_SHORT: Duration = Duration::from_millis(200);
-/// The part of a disk that is kept for the log and for all that is small: one byte in this many, ...
+/// One byte in this many is reserved for the WAL and for other small writes.
 const KEPT_PART: u64 = 32;
-/// ... but no more than this.
+/// The upper limit of that reserve.
 const KEPT_BYTES_MAX: u64 = 64 << 20;
 
-/// A file that only reserves space for the next start, which removes it. It is smaller than any segment of the log:
-/// otherwise a segment would take its place.
+/// A file that reserves space for the next startup, which removes it. It is smaller than any WAL segment, because a
+/// segment would otherwise take the space that it frees.
 const SPARE: &str = "spare.floe";
 const BLOCK: usize = 4096;
 const SPARE_BLOCKS: usize = 8;
@@ -42,15 +44,15 @@ const SPARE_BLOCKS: usize = 8;
 /// How full a node's disk is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fill {
-    /// Not full.
+    /// There is enough space.
     Roomy,
-    /// What is left is kept for deletes, flushes and compaction.
+    /// The remaining space is reserved for deletes, flushes and compactions.
     Short,
-    /// Nothing more is to be taken in.
+    /// No more writes are accepted.
     Full,
 }
 
-/// What the cores of a node know of its disk.
+/// The state of a node's disk, shared with its cores.
 #[derive(Debug, Default)]
 pub struct DiskSpace {
     fill: AtomicU8,
@@ -60,7 +62,7 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// How full the disk was when it was last looked at.
+    /// Returns how full the disk was when it was last polled.
     pub fn fill(&self) -> Fill {
         match self.fill.load(Ordering::Relaxed) {
             0 => Fill::Roomy,
@@ -69,12 +71,13 @@ impl DiskSpace {
         }
     }
 
-    /// Bytes that the disk had left then; 0 if it reports no size.
+    /// Returns the free bytes at the last poll, or 0 if the disk reports no size.
     pub fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes that replicas may take which move here. They leave a tenth of the disk free.
+    /// Returns how many bytes are available for replicas that move to this node. They must leave a tenth of the
+    /// disk free.
     pub fn room_for_moves(&self) -> u64 {
         match (self.fill(), self.total_bytes.load(Ordering::Relaxed)) {
             (Fill::Roomy, 0) => u64::MAX,
@@ -83,7 +86,8 @@ impl DiskSpace {
         }
     }
 
-    /// Bytes that a snapshot for a follower, or from a leader, may take. Like a compaction it leaves half the reserve.
+    /// Returns how many bytes are available for a snapshot that is sent to a follower or received from a leader.
+    /// Like a compaction, it must leave half of the reserve.
     pub fn room_for_snapshots(&self) -> u64 {
         match (self.free_bytes(), self.total_bytes.load(Ordering::Relaxed)) {
             (_, 0) => u64::MAX,
@@ -91,14 +95,14 @@ impl DiskSpace {
         }
     }
 
-    /// Notes how full the disk is.
+    /// Publishes how full the disk is.
     pub fn set(&self, fill: Fill, free_bytes: u64) {
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
         self.fill.store(fill as u8, Ordering::Relaxed);
     }
 }
 
-/// A file system's bytes, as `df` shows them.
+/// The size and the free space of a file system, as `df` shows them.
 #[derive(Clone, Copy, Debug)]
 pub struct Measured {
     pub free: u64,
@@ -110,7 +114,7 @@ impl Measured {
     /// they count as having unlimited room.
     const UNKNOWN_SIZE: Self = Self { free: u64::MAX, total: 0 };
 
-    /// The bytes of the file system that `dir` is on.
+    /// Measures the file system that `dir` is on.
     pub fn of(dir: &Path) -> io::Result<Self> {
         match sys::disk_bytes(dir) {
             Ok((_, 0)) => Ok(Self::UNKNOWN_SIZE),
@@ -120,13 +124,13 @@ impl Measured {
         }
     }
 
-    /// Bytes that are kept however little the tables need.
+    /// Returns the fixed part of the reserve, which is kept in addition to what flushes and compactions need.
     pub fn kept(self) -> u64 {
         (self.total / KEPT_PART).min(KEPT_BYTES_MAX)
     }
 
-    /// How full the disk is. What a merge needs doesn't make it `Full`: a merge that runs out of space ends, and gives
-    /// back what it took.
+    /// Classifies the free space. The space that a compaction needs never makes the disk `Full`, because a
+    /// compaction that runs out of space aborts and frees what it has written.
     fn fill(self, needs: Needs) -> Fill {
         match self.free.saturating_sub(needs.flushes) {
             left if left > self.kept() + needs.merge => Fill::Roomy,
@@ -135,7 +139,7 @@ impl Measured {
         }
     }
 
-    /// How long to wait before the disk is looked at again.
+    /// Returns how long to wait before polling the disk again.
     fn pause(self, needs: Needs) -> Duration {
         if self.fill(needs) > Fill::Roomy {
             return PAUSE_SHORT;
@@ -145,22 +149,23 @@ impl Measured {
     }
 }
 
-/// Bytes that a node's tables are going to take before they free any.
+/// The space that a node's SSTables will take before any is freed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Needs {
-    /// What isn't in tables yet.
+    /// The bytes that have not been flushed yet.
     pub flushes: u64,
-    /// The largest merge, or what is left of it.
+    /// The bytes that the largest compaction has yet to write.
     pub merge: u64,
 }
 
-/// Watches a disk until this is dropped.
+/// Polls a disk until this handle is dropped.
 pub struct Watch {
     _until_dropped: Sender<()>,
 }
 
 impl Watch {
-    /// Looks once, then on a thread of its own. Nobody waits for that thread: the disk may not answer.
+    /// Polls the disk once, and then keeps polling on a background thread. That thread is never joined, because the
+    /// disk may not respond.
     pub fn start(
         dir: &Path,
         space: &Arc<DiskSpace>,
@@ -173,6 +178,7 @@ impl Watch {
                 "the file system reports no size, so the node can't keep a reserve or reject writes before it is full"
             );
         }
+
         let mut pause = look(&dir, &space, needs());
         let (_until_dropped, dropped) = channel();
         let serve = move || {
@@ -185,7 +191,7 @@ impl Watch {
     }
 }
 
-/// Looks at the disk. Returns how long to wait before the next look.
+/// Polls the disk and publishes the result. Returns how long to wait before the next poll.
 fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
     let measured = match Measured::of(dir) {
         Ok(measured) => measured,
@@ -194,9 +200,11 @@ fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
             return PAUSE_MAX;
         }
     };
+
     let (before, fill) = (space.fill(), measured.fill(needs));
     space.set(fill, if measured.total == 0 { 0 } else { measured.free });
     space.total_bytes.store(measured.total, Ordering::Relaxed);
+
     if (before == Fill::Roomy) != (fill == Fill::Roomy) {
         let free_mib = measured.free >> 20;
         match fill {
@@ -210,7 +218,8 @@ fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
     measured.pause(needs)
 }
 
-/// Frees the blocks that were kept for this start, because a boot record is written before anything can free space.
+/// Frees the blocks that were reserved for this startup, which has to write a boot record before anything can free
+/// space.
 pub fn release_spare(dir: &Path) {
     match fs::remove_file(dir.join(SPARE)).and_then(|()| File::open(dir)?.sync_all()) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -220,7 +229,7 @@ pub fn release_spare(dir: &Path) {
     }
 }
 
-/// Keeps some blocks for the next start; on a full disk, as many as are left.
+/// Reserves a few blocks for the next startup. On a full disk, it reserves as many as are left.
 pub fn keep_spare(dir: &Path) {
     let kept = File::create(dir.join(SPARE)).and_then(|mut file| {
         let is_full = (0..SPARE_BLOCKS).try_for_each(|_| file.write_all(&[0; BLOCK])).is_err();

@@ -1,5 +1,6 @@
-//! System calls that std doesn't offer. They go through rustix; only those that it lacks are unsafe.
-//! So is the use of instructions that a processor may lack.
+//! System calls that the standard library does not offer. They go through rustix where possible. Unsafe code is
+//! needed for the calls that rustix lacks, for adopting a raw descriptor, and for instructions that a CPU may not
+//! have.
 
 #![allow(unsafe_code)]
 
@@ -17,17 +18,17 @@ use std::path::Path;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-/// Parts that one `sendmsg` takes; the kernel's bound is 1024.
+/// The maximum number of buffers in one `sendmsg`. The kernel's limit is 1024.
 pub const PARTS_MAX: usize = 256;
 
 /// A connection counts as dead after this long without an acknowledgement of sent bytes. Without this limit,
 /// retransmission backs off for minutes after a partition.
 const SEND_TIMEOUT_MS: u32 = 5_000;
-/// Largest TCP segment, above the size of Ethernet's packets. Linux never shrinks a window below four of the receiver's
-/// segments.
+/// The maximum TCP segment size, which is larger than an Ethernet packet. Linux never shrinks a window below four
+/// of the receiver's segments.
 const SEGMENT_BYTES_MAX: libc::c_int = 16 << 10;
-/// While this many bytes of a connection haven't left yet, the kernel takes no more of them, because nothing can
-/// overtake bytes in its queue. At 100 Mbit/s they take 10 ms.
+/// The kernel accepts no more data for a connection while this many bytes are unsent, because an urgent message
+/// cannot overtake bytes in its queue. At 100 Mbit/s, they take 10 ms to send.
 const UNSENT_BYTES_MAX: libc::c_int = 128 << 10;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -42,13 +43,13 @@ fn check(result: libc::c_int) -> io::Result<libc::c_int> {
 pub fn crc64(bytes: &[u8]) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if crc64::LENGTHS.contains(&bytes.len()) && is_x86_feature_detected!("pclmulqdq") {
-        // SAFETY: the processor has the one feature that the function enables.
+        // SAFETY: the CPU has the only feature that the function enables.
         return unsafe { crc64::checksum(bytes) };
     }
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, bytes)
 }
 
-/// Sends parts back to back without waiting; returns how many bytes went, at least 1.
+/// Sends the parts in order without blocking, and returns how many bytes were sent, which is at least 1.
 ///
 /// # Errors
 /// `WouldBlock` if nothing can be sent now.
@@ -58,13 +59,15 @@ pub fn send_parts<'a>(socket: BorrowedFd<'_>, parts: impl Iterator<Item = &'a By
     Ok(rustix::net::sendmsg(socket, &slots, &mut SendAncillaryBuffer::default(), flags)?)
 }
 
-/// Shuts a connection down in both directions, or frees a listener's port. Whoever waits on the socket wakes up.
+/// Shuts a connection down in both directions, or frees a listener's port. Any thread that is waiting on the socket
+/// wakes up.
 pub fn shutdown(socket: BorrowedFd<'_>) {
     // An error means that the connection is already gone.
     let _ = rustix::net::shutdown(socket, Shutdown::Both);
 }
 
-/// Makes dead connections be noticed within seconds, and keeps what is urgent from waiting in the kernel's queue.
+/// Configures a connection so that a dead peer is detected within seconds, and so that urgent messages do not wait
+/// behind a long queue in the kernel.
 pub fn watch_connection(socket: BorrowedFd<'_>) -> io::Result<()> {
     sockopt::set_tcp_user_timeout(socket, SEND_TIMEOUT_MS)?;
     sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE)?;
@@ -81,58 +84,61 @@ fn set_tcp_option(socket: BorrowedFd<'_>, name: libc::c_int, value: libc::c_int)
         .map(drop)
 }
 
-/// Bounds the segments of all connections that `listener` will accept, in both directions. On a loopback device they
-/// have up to 64 KiB otherwise, more than the window of a receiver that was short of buffers: see `connections.rs`.
+/// Limits the TCP segment size of all connections that `listener` will accept, in both directions. On a loopback
+/// device, segments could otherwise reach 64 KiB, which is more than the window of a receiver that was short of
+/// buffers: see `connections.rs`.
 pub fn bound_segments(listener: BorrowedFd<'_>) -> io::Result<()> {
     set_tcp_option(listener, libc::TCP_MAXSEG, SEGMENT_BYTES_MAX)
 }
 
-/// Starts to write those bytes of a file that only the page cache holds, and waits for writes that were started before.
-/// This makes nothing durable, because neither the file's metadata nor the disk's own cache is flushed. Bytes before
-/// `from` are left alone.
+/// Waits for earlier writeback of a file, and then starts to write back its dirty pages, from offset `from` onward.
+/// This makes nothing durable, because it flushes neither the file's metadata nor the disk's own cache.
 pub fn write_back(file: BorrowedFd<'_>, from: i64) -> io::Result<()> {
     let how = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
     // SAFETY: no pointers. A length of 0 means up to the end.
     check(unsafe { libc::sync_file_range(file.as_raw_fd(), from, 0, how) }).map(drop)
 }
 
-/// Whether no process has the file open by another descriptor. False if the file system can't tell.
+/// Whether this is the only open descriptor of the file, in any process. Returns false if the file system cannot
+/// tell.
 pub fn is_only_opener(file: BorrowedFd<'_>) -> bool {
-    /// libc doesn't name it.
+    /// The libc crate does not define this constant.
     const F_SETSIG: libc::c_int = 10;
-    // The kernel grants a write lease only then. Whoever opens the file during the lease raises a signal, and the usual
-    // one would end the process.
+    // The kernel grants a write lease only to the sole opener. If another process opens the file during the lease,
+    // the holder gets a signal. The default signal would kill this process, so it is changed to SIGURG.
     let calls =
         [(F_SETSIG, libc::SIGURG), (libc::F_SETLEASE, libc::F_WRLCK), (libc::F_SETLEASE, libc::F_UNLCK)];
     // SAFETY: these commands take a number, and no pointer.
     calls.into_iter().all(|(command, number)| unsafe { libc::fcntl(file.as_raw_fd(), command, number) } == 0)
 }
 
-/// Whether the page cache has all these bytes of a file, or is reading them. It starts no read.
+/// Whether all these bytes of a file are in the page cache, or are being read into it. This starts no read.
 ///
 /// # Errors
-/// Linux is older than 6.5, or the process may not ask. A process with a seccomp filter doesn't try: the call is new,
-/// and systemd's filters kill a process for a call that they don't list.
+/// If Linux is older than 6.5, or the call is not permitted. A process with a seccomp filter does not even try,
+/// because the call is new, and systemd's filters kill a process that makes an unlisted call.
 pub fn is_in_page_cache(file: &std::fs::File, offset: u64, len: u64) -> io::Result<bool> {
-    /// libc names it for a few architectures only.
+    /// The libc crate defines this for only a few architectures.
     const SYS_CACHESTAT: libc::c_long = 451;
     // SAFETY: no pointers.
     static IS_FILTERED: LazyLock<bool> = LazyLock::new(|| unsafe { libc::prctl(libc::PR_GET_SECCOMP) } > 0);
     if *IS_FILTERED {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
+
     let (range, mut pages) = ([offset, len], [0_u64; 5]);
     let (file, flags) = (libc::c_long::from(file.as_raw_fd()), libc::c_long::from(0));
     // SAFETY: the kernel reads a `cachestat_range`, which is two u64, and writes a `cachestat`, which is five.
     if unsafe { libc::syscall(SYS_CACHESTAT, file, range.as_ptr(), pages.as_mut_ptr(), flags) } < 0 {
         return Err(io::Error::last_os_error());
     }
+
     // SAFETY: no pointers.
     let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as u64;
     Ok(pages[0] >= (offset + len).div_ceil(page_bytes) - offset / page_bytes)
 }
 
-/// Binds the calling thread to a processor.
+/// Pins the calling thread to a CPU.
 pub fn pin(cpu: usize) -> io::Result<()> {
     if cpu >= CpuSet::MAX_CPU {
         return Err(rustix::io::Errno::INVAL.into());
@@ -142,14 +148,14 @@ pub fn pin(cpu: usize) -> io::Result<()> {
     Ok(rustix::thread::sched_setaffinity(None, &set)?)
 }
 
-/// Hands a descriptor to a runtime's type.
+/// Converts an owned descriptor into a runtime's own type.
 pub fn adopt<T: std::os::fd::FromRawFd>(descriptor: std::os::fd::OwnedFd) -> T {
-    // SAFETY: the descriptor is open and nobody else's: `into_raw_fd` gave up its ownership.
+    // SAFETY: the descriptor is open and has no other owner, because `into_raw_fd` gave up its ownership.
     unsafe { T::from_raw_fd(std::os::fd::IntoRawFd::into_raw_fd(descriptor)) }
 }
 
-/// The hardware's counter since the machine started, in nanoseconds: no time service changes its rate. It takes as
-/// long to read as any other clock, about 35 ns, without entering the kernel.
+/// Returns the raw hardware clock in nanoseconds since the machine started. No time service changes its rate.
+/// Reading it takes about 35 ns, like any other clock, and does not enter the kernel.
 pub(crate) fn raw_clock_ns() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::MonotonicRaw);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
@@ -172,7 +178,7 @@ pub fn raise_open_files() -> io::Result<u64> {
     Ok(maximum.unwrap_or(u64::MAX))
 }
 
-/// Bytes that are free for this user, and all bytes, of the file system that a directory is on.
+/// Returns the bytes available to this user, and the total bytes, of the file system that `dir` is on.
 pub fn disk_bytes(dir: &Path) -> io::Result<(u64, u64)> {
     let found = rustix::fs::statvfs(dir)?;
     Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
@@ -206,8 +212,7 @@ mod tests {
             check(unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_RAW, &raw mut time) }).unwrap();
             Duration::new(time.tv_sec as u64, time.tv_nsec as u32).as_nanos() as u64
         };
-        // `now` has an origin of its own; over all the time that the machine has run, other clocks have parted from
-        // this one.
+        // `now` has its own origin, and the other clocks have drifted from this one over the machine's uptime.
         let (before, now, after) = (raw_ns(), crate::clock::now() - 1_000_000_000, raw_ns());
         assert!((before..=after).contains(&now), "{now} isn't between {before} and {after}");
     }

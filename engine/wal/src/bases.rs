@@ -1,7 +1,7 @@
-//! What the writer knows of each shard that has a base. Every record looks its shard up here.
+//! The writer's state for each shard that has a base. It is looked up for every record, so it must be fast.
 //!
-//! A cluster numbers its shards from 0 on, so the table is indexed by that number. It takes 8 bytes for each number up
-//! to the highest one of this stream. Very high numbers are kept in a tree.
+//! A cluster numbers its shards from 0, so the table is a vector indexed by shard id. It uses 8 bytes for each id
+//! up to the highest one in this stream. Very high ids are kept in a B-tree instead.
 
 use super::ShardState;
 use super::bounds::Bounds;
@@ -9,12 +9,12 @@ use super::record::bare_reset_len;
 use floe_shard::ShardId;
 use std::collections::BTreeMap;
 
-/// Shards with lower numbers are in the table.
+/// Shards with ids below this are stored in the vector.
 const INDEXED: u64 = 1 << 20;
 
 struct Base {
     bounds: Bounds,
-    /// Bytes of the shard's last reset without its entries.
+    /// The size of the shard's last reset, without its entries.
     bytes: u64,
 }
 
@@ -28,10 +28,10 @@ pub(super) struct Bases {
 }
 
 impl Bases {
-    /// Takes a shard's new base.
+    /// Records a shard's new base.
     ///
     /// # Panics
-    /// If the state makes no sense.
+    /// If the state is inconsistent.
     pub fn set(&mut self, state: &ShardState) {
         let shard = state.shard;
         let bounds = Bounds::of(state).unwrap_or_else(|reason| panic!("{shard}: {reason}"));
@@ -45,7 +45,7 @@ impl Bases {
         self.table[at] = Some(base);
     }
 
-    /// What the shard's next record must fit.
+    /// Returns the bounds that the shard's next record must satisfy.
     pub fn bounds_mut(&mut self, shard: ShardId) -> Option<&mut Bounds> {
         let base = match place(shard) {
             Some(at) => self.table.get_mut(at)?.as_mut(),
@@ -54,7 +54,7 @@ impl Bases {
         Some(&mut base?.bounds)
     }
 
-    /// Prefetches the shard's place in the table at depth 1, and its bounds at depth 2.
+    /// Prefetches the shard's slot in the vector at depth 1, and its bounds at depth 2.
     pub fn prefetch(&self, shard: ShardId, depth: u8) {
         match place(shard).and_then(|at| self.table.get(at)) {
             Some(place) if depth == 1 => floe_raft::prefetch(place),
@@ -73,7 +73,7 @@ impl Bases {
         Some(base.bounds)
     }
 
-    /// The least that it takes to write all bases anew.
+    /// Returns the minimum number of bytes that rewriting all bases would take.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -1,11 +1,11 @@
-//! The rules between one shard's records: for example, entries leave no gap. The writer asserts them before a record
-//! enters the log. Recovery checks them before it applies a record.
+//! The consistency rules between one shard's records, for example that entries leave no gap. The writer asserts
+//! them before it appends a record, and recovery checks the same rules before it applies one.
 
 use super::record::INDEX_MAX;
 use super::{Record, ShardState};
 use floe_raft::{Entries, Index, Mark, ReplicaId, Term};
 
-/// The part of a shard's state that the next record must fit. Invariant: `flushed.index <= last`.
+/// The part of a shard's state that its next record is checked against. Invariant: `flushed.index <= last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Bounds {
     pub replica: ReplicaId,
@@ -19,7 +19,7 @@ pub(super) struct Bounds {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Counts,
-    /// A flush of a state that a snapshot has replaced since.
+    /// The record reports a flush of a state that a snapshot has since replaced.
     Ignored,
 }
 
@@ -44,7 +44,7 @@ impl Bounds {
         })
     }
 
-    /// Checks the shard's next record, and takes it in.
+    /// Checks the shard's next record, and updates the bounds.
     pub fn step(&mut self, record: &Record) -> Checked {
         match record {
             Record::Entries { replica, entries, .. } => self.on_entries(*replica, Entries::of(entries)),
@@ -126,7 +126,7 @@ impl Bounds {
     }
 }
 
-/// Checks that entries start at `first`, leave no gap, and never go back in term.
+/// Checks that entries start at `first` and have no gap, and that their terms never decrease.
 fn contiguous(entries: Entries<'_>, first: Index) -> Result<(), &'static str> {
     let mut term = 0;
     for (index, entry) in (first..).zip(entries.iter()) {

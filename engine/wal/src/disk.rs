@@ -1,9 +1,9 @@
-//! The disk as a core sees it: calls that go out as effects, results that come back as inputs.
+//! A core's interface to the disk. The core emits calls as effects, and receives their results as inputs.
 //!
-//! Paths are relative to the node's data directory and use `/`. All of the WAL, recovery included,
-//! is on the core's side of this seam; a driver only carries calls to a real or simulated disk. Calls
-//! run concurrently and may complete in any order, except where one is issued after the completion
-//! of another.
+//! All of the WAL's logic, including recovery, is on the core's side of this interface. A driver only carries the
+//! calls to a real or a simulated disk. Calls run concurrently and may complete in any order, so a call that
+//! depends on another must be issued after that one has completed. Paths are relative to the node's data directory,
+//! and use `/`.
 
 use bytes::Bytes;
 use floe_shard::state_machine::{Dump, Job, JobDone};
@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// A path below the node's data directory.
 pub type DiskPath = Arc<str>;
 
-/// Unit of aligned writes, and what a segment header's copy occupies.
+/// The unit of aligned writes, and the size of one copy of a segment header.
 pub const BLOCK: usize = 4096;
 
 /// Which part of a core issued a call; its completion is routed back there.
@@ -29,7 +29,7 @@ pub enum OpOwner {
     Store,
 }
 
-/// Names a call in flight; unique per core.
+/// Identifies a call in flight. It is unique within a core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId {
     /// The part of the core that made the call.
@@ -38,9 +38,9 @@ pub struct OpId {
     pub number: u64,
 }
 
-/// Bytes that are produced straight into the driver's aligned buffer.
+/// Data to write, which is encoded directly into the driver's aligned buffer.
 pub trait Recipe: Send {
-    /// How many bytes: a multiple of [`BLOCK`].
+    /// The number of bytes, which is a multiple of [`BLOCK`].
     fn len(&self) -> usize;
     /// Fills `buffer`, whose length is exactly `len()`. Called once.
     fn encode_into(&self, buffer: &mut [u8]);
@@ -50,7 +50,7 @@ pub trait Recipe: Send {
     }
 }
 
-/// Plain bytes are their own recipe.
+/// Plain bytes are written as they are.
 impl Recipe for Bytes {
     fn len(&self) -> usize {
         Bytes::len(self)
@@ -62,14 +62,14 @@ impl Recipe for Bytes {
 
 /// A call to the disk.
 pub enum DiskCall {
-    /// Lists a directory; a missing one counts as empty. Answer: `Listed`.
+    /// Lists a directory, and returns `Listed`. A missing directory counts as empty.
     List {
         /// The directory.
         dir: DiskPath,
     },
-    /// Makes a new file of `len` zero bytes (written, not merely allocated) and syncs it, but not its
-    /// directory; makes missing parent directories, and syncs the directories it made into their
-    /// parents. Truncates a file that exists.
+    /// Creates a file of `len` zero bytes, which are written and not merely allocated. It syncs the file, but not
+    /// the file's directory. Missing parent directories are created and synced into their own parents. An existing
+    /// file is truncated.
     Create {
         /// The file.
         path: DiskPath,
@@ -83,7 +83,7 @@ pub enum DiskCall {
         /// The new name, in a directory that exists.
         to: DiskPath,
     },
-    /// Removes a file; a missing one is no error. Durable only after `SyncDir`.
+    /// Removes a file. A missing file is not an error. Durable only after `SyncDir`.
     Remove {
         /// The file.
         path: DiskPath,
@@ -93,17 +93,17 @@ pub enum DiskCall {
         /// The directory.
         dir: DiskPath,
     },
-    /// Reads up to `len` bytes; fewer only at the end of the file. Answer: `Read`, in a buffer that
-    /// is aligned to 8 bytes at least.
+    /// Reads `len` bytes, or fewer at the end of the file. It returns `Read`, with a buffer that is aligned to at
+    /// least 8 bytes.
     Read {
         /// The file.
         path: DiskPath,
         /// Where to begin, a multiple of [`BLOCK`].
         offset: u64,
-        /// Most bytes to read.
+        /// The maximum number of bytes to read.
         len: usize,
     },
-    /// Writes into an existing file, durable when it completes (O_DSYNC); aligned to [`BLOCK`].
+    /// Writes into an existing file, aligned to [`BLOCK`]. The data is durable when the call completes (`O_DSYNC`).
     Write {
         /// The file.
         path: DiskPath,
@@ -112,21 +112,23 @@ pub enum DiskCall {
         /// The bytes.
         data: Box<dyn Recipe>,
     },
-    /// Writes a whole file from the start and syncs it, in the background: replaces what is there,
-    /// not atomically (write a temporary name, then `Rename`). Makes missing parent directories. Answer: `Saved`.
+    /// Writes and syncs a whole file in the background, and returns `Saved`. Missing parent directories are
+    /// created. An existing file is replaced, but not atomically: for that, write to a temporary name and then
+    /// `Rename`.
     Save {
         /// The file.
         path: DiskPath,
         /// The content, of any length.
         data: Box<dyn Dump>,
-        /// The file is a whole snapshot for a follower. No other save waits for it, and it isn't made durable.
+        /// Whether the file is a full snapshot for a follower. No other save waits for such a file, and it is not
+        /// made durable.
         is_long: bool,
     },
-    /// Work of a state machine on its files. Answer: `Ran`.
+    /// Runs a state machine's job on its files, and returns `Ran`.
     Run {
         /// The work.
         job: Job,
-        /// Whether the job takes long; then no other job waits for it.
+        /// Whether the job is long-running, in which case no other job waits for it.
         is_long: bool,
     },
 }
@@ -158,10 +160,10 @@ pub struct DirEntry {
     pub is_dir: bool,
 }
 
-/// What a call that succeeded answers.
+/// The result of a successful call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskDone {
-    /// Nothing but success.
+    /// The call has no result.
     Done,
     /// What a `List` found, sorted by name.
     Listed(Vec<DirEntry>),
@@ -173,7 +175,7 @@ pub enum DiskDone {
     Ran(JobDone),
 }
 
-/// What kind of failure, as far as it matters to a core.
+/// The kinds of failure that a core distinguishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskErrorKind {
     /// No space or quota left.
@@ -182,7 +184,7 @@ pub enum DiskErrorKind {
     ReadOnly,
     /// The file doesn't exist.
     NotFound,
-    /// Anything else; final for a write.
+    /// Any other error. A write that fails in this way is not retried.
     Io,
 }
 
@@ -192,12 +194,12 @@ pub enum DiskErrorKind {
 pub struct DiskError {
     /// The kind.
     pub kind: DiskErrorKind,
-    /// What the system said, naming the file.
+    /// The operating system's error message, with the name of the file.
     pub message: String,
 }
 
 /// The outcome of a call.
 pub type DiskResult = Result<DiskDone, DiskError>;
 
-/// Calls that a part of a core wants made; drained into effects by the worker.
+/// The calls that a component of a core has issued. The worker drains them into effects.
 pub type DiskCalls = Vec<(OpId, DiskCall)>;

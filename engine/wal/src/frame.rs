@@ -1,9 +1,12 @@
-//! Frames: one group commit, one aligned write.
+//! Encodes and parses frames. A frame is one group commit, written with one aligned write. The crate's
+//! documentation shows the layout.
 //!
-//! A record is encoded when it is appended, since its entries may be borrowed. Its checksum depends on its place, which
-//! isn't known then. The driver adds the checksums as it copies a frame into an aligned buffer, and may do that for
-//! frames in any order. But each frame also names the one before it, by its *link*. So a link covers only what is known
-//! when the frame is issued: it is a checksum of the header without the two checksums that depend on the records.
+//! A record is encoded as soon as it is appended, because its entries may be borrowed. Its checksum depends on its
+//! position in the file, which is not known yet. The driver therefore adds the checksums while it copies the frame
+//! into an aligned buffer, and it may do that for frames in any order.
+//!
+//! Frames are also chained: each records the *link* of the previous one. A link can only cover what is known when
+//! its frame is issued, so it is a checksum of the header without the two checksums that depend on the records.
 
 use super::FrameSeq;
 use super::layout::{all_zero, checksum, mix, put_u32, put_u64, u32_at, u64_at};
@@ -12,7 +15,7 @@ use crate::Gather;
 use crate::disk::{BLOCK, Recipe};
 use floe_shard::ShardId;
 
-/// Length of a frame's header; records follow it at once.
+/// The length of a frame's header. The records follow it directly.
 pub const FRAME_HEAD: usize = 72;
 const MAGIC: u32 = u32::from_le_bytes(*b"floe");
 const LINK_AT: std::ops::Range<usize> = 8..68;
@@ -23,9 +26,9 @@ const _: () = assert!(FRAME_HEAD.is_multiple_of(8), "records are 8-aligned");
 pub struct FrameHeader {
     /// The segment it was written to.
     pub segment: u64,
-    /// Its own sequence.
+    /// Its sequence number.
     pub seq: FrameSeq,
-    /// The highest contiguous sequence known durable when it was issued.
+    /// All frames up to this sequence number were durable when it was issued.
     pub durable: FrameSeq,
     /// The boot that wrote it.
     pub boot_epoch: u64,
@@ -33,13 +36,13 @@ pub struct FrameHeader {
     pub oldest: u64,
     /// Length of the records, without padding.
     pub body_bytes: u32,
-    /// How many records.
+    /// The number of records.
     pub records: u32,
-    /// The limit K in force: `seq <= durable + K`.
+    /// The limit K under which it was issued: `seq <= durable + K`.
     pub frames_in_flight: u32,
-    /// No flag is defined yet. A version that doesn't know a set bit refuses the frame.
+    /// No flags are defined yet. A version that does not know a set bit rejects the frame.
     pub flags: u32,
-    /// The link of the frame before. A boot's first frame states the link of the earlier boots' last frame.
+    /// The link of the previous frame. In a boot's first frame, that is the last frame of the earlier boots.
     pub previous: u32,
     /// Checksum of the records' checksums.
     pub records_crc: u32,
@@ -51,12 +54,12 @@ impl FrameHeader {
         frame_bytes(self.body_bytes as usize)
     }
 
-    /// Whether this frame proves that an earlier one had been acknowledged.
+    /// Whether this frame proves that the frame `earlier` had been durable, and so may have been acknowledged.
     pub(super) fn proves(&self, earlier: FrameSeq) -> bool {
         self.durable >= earlier || self.seq - earlier >= u64::from(self.frames_in_flight)
     }
 
-    /// What the next frame states as `previous`.
+    /// Returns this frame's link, which the next frame records as `previous`.
     pub fn link(&self, salt: u64, offset: u64) -> u32 {
         let mut bytes = [0; FRAME_HEAD];
         self.put(&mut bytes);
@@ -88,7 +91,8 @@ fn record_seed(salt: u64, seq: FrameSeq, offset: u64) -> u64 {
     mix(mix(salt, seq), offset)
 }
 
-/// Reads a header at `offset` of the segment with this salt. `None` if there is no sound one. Never panics.
+/// Parses the frame header at `offset` of the segment with this salt. Returns `None` if there is no valid one.
+/// Never panics.
 pub fn parse_frame_header(salt: u64, offset: u64, bytes: &[u8]) -> Option<FrameHeader> {
     if bytes.len() < FRAME_HEAD || u32_at(bytes, 0) != MAGIC {
         return None;
@@ -96,6 +100,7 @@ pub fn parse_frame_header(salt: u64, offset: u64, bytes: &[u8]) -> Option<FrameH
     if u32_at(bytes, 4) != checksum(mix(salt, offset), &bytes[8..FRAME_HEAD]) {
         return None;
     }
+
     let header = FrameHeader {
         segment: u64_at(bytes, 8),
         seq: u64_at(bytes, 16),
@@ -109,6 +114,7 @@ pub fn parse_frame_header(salt: u64, offset: u64, bytes: &[u8]) -> Option<FrameH
         previous: u32_at(bytes, 64),
         records_crc: u32_at(bytes, 68),
     };
+
     let room = header.body_bytes as usize / RECORD_HEAD;
     let sound = header.durable < header.seq
         && header.seq - header.durable <= u64::from(header.frames_in_flight)
@@ -116,19 +122,20 @@ pub fn parse_frame_header(salt: u64, offset: u64, bytes: &[u8]) -> Option<FrameH
     sound.then_some(header)
 }
 
-/// Why the rest of a frame with a sound header can't be used.
+/// Why a frame with a valid header cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrameFault {
     /// What is wrong.
     pub fault: RecordFault,
-    /// Shards named by the damaged record and those after it, as far as they can be read.
+    /// The shards named by the corrupt record and those after it, as far as they can be read.
     pub shards: Vec<ShardId>,
 }
 
-/// Reads the records of a frame from all of its bytes. Never panics.
+/// Parses the records of a frame, given all its bytes. Never panics.
 ///
 /// # Errors
-/// If any byte of the frame, padding included, isn't what was written, or if a later version wrote the frame.
+/// If any byte of the frame, including its padding, differs from what was written, or if a later version wrote the
+/// frame.
 pub fn parse_frame(
     header: &FrameHeader,
     salt: u64,
@@ -147,6 +154,7 @@ pub fn parse_frame(
     if !all_zero(&bytes[body_end..]) {
         return damaged("a frame's padding is not zero", Vec::new());
     }
+
     let mut items = Vec::with_capacity(header.records as usize);
     let mut crcs = Vec::with_capacity(header.records as usize * 4);
     let mut at = FRAME_HEAD;
@@ -158,17 +166,19 @@ pub fn parse_frame(
         crcs.extend_from_slice(&crc.to_le_bytes());
         at += len;
     }
+
+    // Each record may be valid by itself, so also check that together they are the ones that the header covers.
     if items.len() != header.records as usize || checksum(salt, &crcs) != header.records_crc {
         return damaged("a frame's records are not those it was written with", Vec::new());
     }
     Ok(items)
 }
 
-/// How many shards a report of damage names at most.
+/// The maximum number of shards in a corruption report.
 const SHARDS_NAMED_MAX: usize = 64;
 
-/// The shards named by a damaged record and those after it, up to [`SHARDS_NAMED_MAX`]. For the report only: the bytes
-/// may be wrong.
+/// Returns the shards named by a corrupt record and those after it, up to [`SHARDS_NAMED_MAX`]. Use this only for
+/// reporting, because the bytes may be wrong.
 pub(super) fn claimed_shards(mut bytes: &[u8]) -> Vec<ShardId> {
     let mut shards = Vec::new();
     while let Some(len) = record::claimed_len(bytes) {
@@ -179,7 +189,7 @@ pub(super) fn claimed_shards(mut bytes: &[u8]) -> Vec<ShardId> {
     shards
 }
 
-/// A frame on its way to the disk.
+/// An issued frame, which the driver encodes into its write buffer.
 pub(super) struct FrameRecipe {
     pub header: FrameHeader,
     pub salt: u64,
@@ -197,6 +207,8 @@ impl Recipe for FrameRecipe {
         assert_eq!(buffer.len(), self.len(), "the buffer is as long as the frame");
         let (mut at, body_end) = (FRAME_HEAD, FRAME_HEAD + self.header.body_bytes as usize);
         self.body.copy_to(&mut buffer[at..body_end]);
+
+        // Now that the position of each record is known, fill in its checksum.
         let mut crcs = Vec::with_capacity(self.header.records as usize * 4);
         while let Some(len) = record::claimed_len(&buffer[at..body_end]) {
             let seed = record_seed(self.salt, self.header.seq, self.offset + at as u64);
@@ -205,6 +217,8 @@ impl Recipe for FrameRecipe {
         }
         assert_eq!(at, body_end, "each record is as long as it was measured");
         buffer[at..].fill(0);
+
+        // The header comes last, because its checksum covers the checksum of the records.
         self.header.put(buffer);
         put_u32(buffer, 68, checksum(self.salt, &crcs));
         let crc = checksum(mix(self.salt, self.offset), &buffer[8..FRAME_HEAD]);

@@ -1,25 +1,30 @@
-//! [`Gap`]: how long a small frame waits for the one before it.
+//! The group commit delay, [`Gap`]: how long a small frame waits after the previous one was issued.
 //!
-//! Many cores can flood one disk with small writes, although each has only one in flight. So a log whose writes queue
-//! behind those of others *stretches* its gap, and keeps it after the last write is done, too. A lone writer meets no
-//! others, and a disk that works in parallel gets no slower. Neither is delayed.
+//! Normally a small frame waits until the previous write has completed, but no longer than `wal.frame_gap` after
+//! that write was issued. Many cores can still flood one disk with small writes, even though each has only one in
+//! flight. So a log whose writes queue behind those of other logs *stretches* its delay, and then waits even after
+//! its own last write has completed.
+//!
+//! This delays neither a single writer, which meets no other logs, nor a disk that handles writes in parallel,
+//! which does not get slower.
 
 use floe_raft::Nanos;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
-/// A write has queued if it took so many times as long as the fastest, and so many other logs are still writing.
+/// A write counts as queued if it took more than this many times as long as the fastest one, while at least
+/// `OTHERS_MIN` other logs were writing.
 const QUEUED_TIMES: Nanos = 2;
 const OTHERS_MIN: usize = 2;
 const STRETCH_NS_MAX: Nanos = 40_000_000;
 /// A stretch ends when no write of the node has queued for this long.
 const CALM_NS: Nanos = 200_000_000;
 
-/// What the logs on one disk know of each other.
+/// The state that the logs on one disk share, to detect that their writes are queueing.
 #[derive(Default)]
 pub struct DiskQueue {
-    /// Logs with a write in flight.
+    /// The number of logs with a write in flight.
     writing: AtomicUsize,
     queued_at: AtomicU64,
 }
@@ -28,7 +33,7 @@ pub struct DiskQueue {
 pub(crate) struct Gap {
     /// The setting `wal.frame_gap`.
     pub ns: Nanos,
-    /// The disk, and how many logs it has.
+    /// The disk's shared state, and how many logs use that disk.
     pub disk: (Arc<DiskQueue>, u16),
     is_writing: bool,
     issued_at: Nanos,
@@ -37,7 +42,7 @@ pub(crate) struct Gap {
 }
 
 impl Gap {
-    /// When the next small frame may be issued.
+    /// Returns when the next small frame may be issued.
     pub fn ends_at(&mut self, now: Nanos) -> Nanos {
         if self.stretch_ns > 0 && now >= self.disk.0.queued_at.load(Relaxed) + CALM_NS {
             self.stretch_ns = 0;
@@ -52,13 +57,17 @@ impl Gap {
         }
     }
 
+    /// Adapts the stretch to a completed write. `is_last` says that this log has no other write in flight.
     pub fn on_written(&mut self, now: Nanos, took_ns: Nanos, is_last: bool) {
         let (disk, logs) = &self.disk;
         let others = disk.writing.fetch_sub(is_last.into(), Relaxed) - 1;
         self.is_writing = !is_last;
-        // The disk may have become slower for good.
+
+        // The baseline drifts upward slowly, because the disk may have become permanently slower.
         let fastest_ns =
             *self.fastest_ns.insert(self.fastest_ns.map_or(took_ns, |ns| took_ns.min(ns + ns / 1024)));
+
+        // The stretch grows quickly, reaching its limit in about eight queued writes, and decays slowly.
         if others >= OTHERS_MIN && took_ns > QUEUED_TIMES * fastest_ns {
             let longest = (self.ns * Nanos::from(*logs) / 2).min(STRETCH_NS_MAX);
             self.stretch_ns = longest.min(self.stretch_ns + longest / 8);

@@ -1,25 +1,25 @@
-//! [`Gather`]: the bytes of a frame in the making, for a peer or for the log.
+//! [`Gather`]: a buffer for building a frame, either for a peer or for the WAL.
 //!
-//! A short payload is copied, since that costs less than a counted reference to it. A long one is shared, and only its
-//! place among the copied bytes is noted.
+//! A small payload is copied, because that is cheaper than holding a reference to it. A large one is shared, and
+//! only its position among the copied bytes is recorded.
 
 use bytes::Bytes;
 
 /// Payloads below this many bytes are copied into the frame's buffer; larger ones become parts of their own.
 pub const COPY_BYTES_MAX: usize = 4096;
-/// The most memory that is set aside for bytes to come.
+/// The maximum capacity that is reserved in advance.
 const RESERVED_BYTES_MAX: usize = 256 << 10;
 
-/// A sequence of bytes that grows at its end.
+/// An append-only sequence of copied and shared bytes.
 #[derive(Default)]
 pub struct Gather {
     copied: Vec<u8>,
-    /// The long payloads in order, each with the number of copied bytes that come before it.
+    /// The shared payloads in order, each with the number of copied bytes that precede it.
     shared: Vec<(usize, Bytes)>,
 }
 
 impl Gather {
-    /// An empty one that expects about so many copied bytes.
+    /// Creates an empty buffer that expects about `bytes` copied bytes.
     pub fn expecting(bytes: usize) -> Self {
         Self { copied: Vec::with_capacity((2 * bytes).min(RESERVED_BYTES_MAX)), shared: Vec::new() }
     }
@@ -49,7 +49,7 @@ impl Gather {
     /// Adds the zeros that bring a payload of `len` bytes to a multiple of 8.
     #[inline]
     pub fn pad(&mut self, len: usize) {
-        // A copy of a fixed length is one instruction.
+        // Copy 8 zeros and truncate, because a copy of a fixed length is a single instruction.
         let end = self.copied.len() + len.next_multiple_of(8) - len;
         self.put(&[0; 8]);
         self.copied.truncate(end);
@@ -69,7 +69,7 @@ impl Gather {
     /// Copies all bytes into `out`.
     ///
     /// # Panics
-    /// If `out` has another length.
+    /// If `out` has a different length.
     pub(crate) fn copy_to(&self, out: &mut [u8]) {
         let mut at = 0;
         self.for_each_slice(|slice| {
@@ -79,16 +79,18 @@ impl Gather {
         assert_eq!(at, out.len(), "the bytes are as many as were measured");
     }
 
-    /// Adds `head` and then all bytes to `parts`, and leaves this one empty. A few bytes at the front are copied behind
-    /// the head, so that a short frame has one part.
+    /// Appends `head` and then all bytes to `parts`, and leaves this buffer empty. If only a few copied bytes come
+    /// first, they are appended to `head`, so that a small frame has a single part.
     pub fn move_behind(&mut self, mut head: Vec<u8>, parts: &mut Vec<Bytes>) {
         let front = self.shared.first().map_or(self.copied.len(), |(at, _)| *at);
         let mut from = if front < COPY_BYTES_MAX { front } else { 0 };
         head.extend_from_slice(&self.copied[..from]);
         parts.push(head.into());
+
         if self.shared.is_empty() && from == self.copied.len() {
             return self.copied.clear();
         }
+
         let Self { copied, shared } = std::mem::replace(self, Self::expecting(self.copied.len()));
         let copied = Bytes::from(copied);
         for (at, payload) in shared {

@@ -1,8 +1,8 @@
-//! Little-endian numbers at fixed places, the salts of segments, and seeded checksums.
+//! Helpers for the on-disk format: little-endian numbers at fixed offsets, segment salts, and seeded checksums.
 //!
-//! A checksum is CRC-32C of the bytes, with a hash of its seed mixed in. The seed names where the bytes belong (which
-//! data directory, stream, segment, frame, offset), so that sound bytes in a wrong place don't pass: old frames in a
-//! recycled file, or a frame that a client stored as a value.
+//! A checksum is the CRC-32C of the bytes, combined with a hash of a seed. The seed says where the bytes belong:
+//! their data directory, stream, segment, frame and offset. Intact bytes in the wrong place therefore fail the
+//! check, for example old frames in a recycled file, or a frame that a client has stored as a value.
 
 use floe_raft::if_planted;
 
@@ -51,20 +51,20 @@ pub(super) const fn aligned(len: usize) -> usize {
     len.next_multiple_of(8)
 }
 
-/// Mixes one more word into a seed that is a hash already (the finaliser of splitmix64).
+/// Mixes one more word into a seed that is already a hash, using the finalizer of splitmix64.
 pub(super) const fn mix(seed: u64, word: u64) -> u64 {
     floe_raft::mix((seed ^ word).wrapping_add(0x9E37_79B9_7F4A_7C15))
 }
 
-/// The checksum of bytes that belong at the place that `seed` stands for. The seed is XORed into the result. That is as
-/// strong as starting the CRC from it, since a CRC's start value only adds a constant, and it keeps the library's fast
-/// path.
+/// Returns the checksum of bytes that belong at the position that `seed` stands for. The seed is XORed into the
+/// result, which keeps the library's fast path. That is as strong as starting the CRC from the seed, because a
+/// CRC's initial value only adds a constant.
 pub(super) fn checksum(seed: u64, bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes) ^ (seed ^ (seed >> 32)) as u32
 }
 
-/// The salt of a segment. It follows from the file's name and directory, not from the header. So frames stay readable
-/// when both header copies are lost.
+/// Returns the salt of a segment. It is derived from the file's name and directory rather than from the header, so
+/// frames stay readable even if both header copies are lost.
 pub fn salt(store_uuid: u128, stream: u32, segment: u64) -> u64 {
     if_planted!(Planted::StaleFramesReplayed => return 0);
     let store = mix(mix(0, store_uuid as u64), (store_uuid >> 64) as u64);

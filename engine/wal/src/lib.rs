@@ -1,12 +1,19 @@
-//! The write-ahead log: one stream of segment files per core, shared by all replicas of that core.
+//! The write-ahead log (WAL). Each core has one, which holds the durable Raft state of all its replicas.
 //!
-//! It holds the whole durable state of consensus. [`Wal`] turns records into writes. [`Recovery`] turns the files that
-//! a crash has left into the state of each shard. Both are pure state machines: they emit
-//! [`DiskCalls`](crate::disk::DiskCalls), take the results, and get the time as the argument `now`.
+//! A core's WAL is a *stream* of preallocated *segment* files. *Records*, such as a shard's new entries or its hard
+//! state, are batched into *frames*. Each frame is one synchronous write, and therefore one group commit. Frames
+//! have consecutive sequence numbers, and up to *K* of them are in flight at a time. A *boot* is one run of the
+//! node's process.
+//!
+//! [`Wal`] turns records into writes, and [`Recovery`] rebuilds the state of each shard from the files at startup.
+//! Both are pure state machines: they emit [`DiskCalls`](crate::disk::DiskCalls), receive the results, and take any
+//! time that they need as an argument.
 //!
 //! # Format
-//! All numbers are little-endian; a character of a drawing is a byte. Every checksum is CRC-32C, seeded with the place
-//! of its bytes (`layout`).
+//!
+//! All numbers are little-endian, and the number after a field is its size in bytes. Every checksum is a CRC-32C
+//! that is seeded with the position of its bytes (see `layout.rs`).
+//!
 //! ```text
 //! stream directory:  <dir>/<segment id, 16 hex digits>.seg
 //!
@@ -53,34 +60,42 @@
 //! ```
 //!
 //! # Invariants
-//! - Frame q is issued only if q <= d + K, where all frames up to d are durable.
-//! - A segment gets frames only once its header and its name are durable.
-//! - The first segment of a boot states where the earlier boots' log ended. Nothing is appended to an old tail.
-//! - Frames of one boot have contiguous sequences. The next boot starts K beyond the end. So no sequence is used twice,
-//!   not even that of a lost frame. For this, segments state the highest K that can be set while the node runs. Each
-//!   frame states the K under which it was issued.
-//! - A segment is freed only when a durable frame says that it isn't needed (`oldest`).
-//! - After a failed write the stream issues and acknowledges nothing more.
 //!
-//! # Torn or damaged
-//! At the first bad frame, s, `recovery` looks for a later sound frame which proves that s had been acknowledged. Such
-//! a frame states a durable sequence >= s, or lies K or more frames beyond s. If there is one, the log is damaged.
-//! Without such a frame, s is a torn write, and the log ends before it.
+//! - Frame `q` is issued only if `q <= d + K`, where all frames up to `d` are durable.
+//! - Frames are written to a segment only after its header and its file name are durable.
+//! - The first segment of each boot records where the previous boots' log ended. Nothing is ever appended to an old
+//!   tail.
+//! - The frames of one boot have contiguous sequence numbers, and the next boot starts K beyond the end. No number
+//!   is therefore used twice, not even that of a lost frame. For this purpose, segment headers record the highest K
+//!   that can be set while the node runs, and each frame records the K under which it was issued.
+//! - A segment is freed only after a durable frame has declared it unnecessary, in its `oldest` field.
+//! - After a failed write, the stream issues and acknowledges nothing more.
 //!
-//! A `Seal` is written when the log is idle and at a clean stop. It proves all frames before it. So a damaged frame can
-//! look like a torn write only if it is one of the last K frames and no seal follows it.
+//! # Torn writes and corruption
 //!
-//! No frame can show that the newest segment is gone as a whole. So a spare's header names the segment that was in use
-//! when the spare was made.
+//! A bad frame at the end of the log may be a torn write, which was never acknowledged and is safe to discard. It
+//! may also be acknowledged data that was corrupted later. To tell them apart, recovery looks beyond the first bad
+//! frame `s` for a valid frame that proves that `s` had been durable. Such a frame records a durable sequence of at
+//! least `s`, or is K or more frames after `s`. If there is one, the log is corrupt. Otherwise `s` is a torn write,
+//! and the log ends before it. `writer.rs` has an example.
 //!
-//! A damaged log keeps the node from starting, and the error names file, offset and shards. So acknowledged data is
-//! never cut away.
+//! A `Seal` record is written when the log is idle and at a clean shutdown, to prove all frames before it. A
+//! corrupt frame can therefore be mistaken for a torn write only if it is one of the last K frames and no seal
+//! follows it.
+//!
+//! No frame can reveal that the entire newest segment is missing. So the header of each spare segment names the
+//! segment that was in use when the spare was prepared.
+//!
+//! A corrupt log keeps the node from starting, rather than being truncated, so that acknowledged data is never
+//! discarded. The error names the file, the offset and the affected shards.
 //!
 //! # Freeing segments
-//! A shard's *base* is its last `ShardReset` record. Recovery replays from the bases, and needs no index. A segment is
-//! freed when every shard's base lies behind it. To get a new base, a shard with little log is copied forward, and any
-//! other is flushed (`writer/freeing.rs`). Freed segments are reused (`supply.rs`). `wal.bytes_max` is the size that
-//! flushes aim at; writes are refused at four times as much.
+//!
+//! A shard's *base* is its last `ShardReset` record, which holds its complete Raft state. Recovery replays each
+//! shard from its base, and needs no index. A segment can be freed once every shard has its base in a later
+//! segment. To get a new base, a shard with few entries copies them forward, and any other shard is flushed first
+//! (`writer/freeing.rs`). Freed segments are reused (`supply.rs`). Flushes aim to keep the log at `wal.bytes_max`,
+//! and writes are rejected at four times that size.
 
 #![forbid(unsafe_code)]
 
@@ -122,41 +137,41 @@ use bytes::Bytes;
 use floe_raft::{Entry, HardState, Mark, Nanos, ReplicaId};
 use floe_shard::ShardId;
 
-/// The number of a frame, counted from 1 over the whole life of its stream. No number is used twice.
+/// A frame's sequence number, counted from 1 over the whole life of its stream. No number is used twice.
 pub type FrameSeq = u64;
 
-/// Longest record: one entry of 16 MiB and what surrounds it.
+/// The maximum size of a record, which has room for one entry of 16 MiB and its overhead.
 pub const RECORD_BYTES_MAX: usize = 17 << 20;
 const _: () = assert!(floe_raft::ENTRY_BYTES_MAX + 4096 < RECORD_BYTES_MAX, "what a peer may send fits");
 
-/// How a stream is written. The limits may differ from boot to boot.
+/// The identity and the limits of a stream. The limits may change from one boot to the next.
 #[derive(Clone, Debug)]
 pub struct WalConfig {
     /// The stream's directory.
     pub dir: DiskPath,
-    /// The stream's id. No later stream gets it again.
+    /// The stream's id, which is never reused for a later stream.
     pub stream: u32,
     /// The id of the data directory that the stream belongs to.
     pub store_uuid: u128,
     /// This boot's number, higher than that of any earlier boot.
     pub boot_epoch: u64,
-    /// Bytes of a boot's first segment. Each later segment is twice as long as the one before, up to
-    /// `segment_bytes_max`. Until one boot has filled a segment, none is longer than 768 KiB.
+    /// The size of a boot's first segment. Each later segment is twice as large as the previous one, up to
+    /// `segment_bytes_max`. Until one boot has filled a segment, none is larger than 768 KiB.
     pub segment_bytes_min: u64,
-    /// Bytes of the longest usual segment. A frame that is longer gets a segment that holds it.
+    /// The maximum size of a segment. A frame that exceeds it gets a segment that is large enough.
     pub segment_bytes_max: u64,
     /// The limit K on frames in flight, at least 1.
     pub frames_in_flight: u32,
-    /// Bytes of the longest usual frame. A longer record gets a frame of its own.
+    /// The maximum size of a frame. A larger record gets a frame of its own.
     pub frame_bytes_max: usize,
-    /// How many segments are kept ready ahead of need, and how many freed ones are kept for reuse.
+    /// How many segments are prepared in advance, and also how many freed ones are kept for reuse.
     pub spares: u32,
     /// The stream is sealed after this time without a write.
     pub seal_idle_ns: Nanos,
 }
 
 impl WalConfig {
-    /// The default limits.
+    /// Creates a configuration with the default limits.
     pub fn new(dir: DiskPath, stream: u32, store_uuid: u128, boot_epoch: u64) -> Self {
         Self {
             dir,
@@ -173,44 +188,46 @@ impl WalConfig {
     }
 }
 
-/// One change that a caller has the log remember.
+/// One change that the caller appends to the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// Replaces the suffix of a shard's log from the first entry's index on.
     Entries {
         /// The shard.
         shard: ShardId,
-        /// Its replica here.
+        /// The shard's replica on this node.
         replica: ReplicaId,
-        /// The entries, without gaps. Each one fits into a record of [`RECORD_BYTES_MAX`].
+        /// The entries, without gaps. Each must fit into a record of [`RECORD_BYTES_MAX`].
         entries: Vec<Entry>,
     },
-    /// Replaces a replica's hard state. Its term never goes back.
+    /// Replaces a replica's hard state. Its term must not decrease.
     HardState {
         /// The shard.
         shard: ShardId,
-        /// Its replica here.
+        /// The shard's replica on this node.
         replica: ReplicaId,
         /// The new hard state.
         state: HardState,
     },
-    /// The snapshot `generation` is durable and holds everything up to `flushed`, so the log before that can go. The
-    /// record is ignored if a snapshot of a newer generation was installed before it.
+    /// Declares that the snapshot `generation` is durable and includes everything up to `flushed`, so the entries
+    /// up to there can be dropped. The record is ignored if a snapshot of a newer generation was installed before
+    /// it.
     TruncatePrefix {
         /// The shard.
         shard: ShardId,
-        /// Its replica here.
+        /// The shard's replica on this node.
         replica: ReplicaId,
         /// The shard's log starts after this mark from now on.
         flushed: Mark,
         /// The number of the snapshot that holds the state at `flushed`.
         generation: u64,
     },
-    /// A snapshot replaces the state. Its files are durable already: this record is the commit point.
+    /// Replaces the shard's state with a snapshot. The snapshot's files are already durable, and this record is the
+    /// commit point.
     SnapshotInstall {
         /// The shard.
         shard: ShardId,
-        /// Its replica here.
+        /// The shard's replica on this node.
         replica: ReplicaId,
         /// The shard's log starts after this mark from now on.
         mark: Mark,
@@ -218,8 +235,8 @@ pub enum Record {
         generation: u64,
         /// The shard's descriptor at `mark`; opaque here.
         descriptor: Bytes,
-        /// Whether the entries after `mark` stay. They do if the log holds `mark`: this replica has acknowledged them,
-        /// and a commit may count on that. Otherwise the shard's whole log is dropped.
+        /// Whether the entries after `mark` are kept. They are if the log contains `mark`, because this replica has
+        /// acknowledged them and a commit may depend on that. Otherwise the shard's whole log is dropped.
         keep_suffix: bool,
     },
     /// The complete live state of one shard, which becomes its new base. Every shard begins with such a record.
@@ -231,7 +248,8 @@ pub enum Record {
         /// The lowest replica id that is accepted from now on.
         lowest_replica: u64,
     },
-    /// The largest lease promise in force. The latest record counts.
+    /// The longest lease promise that this core may give, which the next boot must wait out. The latest record
+    /// applies.
     Promise {
         /// The promise's duration.
         largest_ns: u64,
@@ -239,7 +257,7 @@ pub enum Record {
 }
 
 impl Record {
-    /// The record's kind, as the format names it.
+    /// Returns the name of the record's kind in the format.
     pub fn kind_name(&self) -> &'static str {
         match self {
             Self::Entries { .. } => "Entries",
@@ -268,16 +286,16 @@ impl Record {
 
 pub use floe_shard::ShardState;
 
-/// Where a log ends: after the last frame that counts.
+/// The position after the last valid frame of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamEnd {
     /// The segment; 0 if there is none yet.
     pub segment: u64,
-    /// The first byte behind the last frame.
+    /// The offset of the first byte after the last frame.
     pub offset: u64,
     /// The first sequence that is not part of the log.
     pub seq: FrameSeq,
-    /// The last frame's link.
+    /// The last frame's link: see `frame.rs`.
     pub link: u32,
 }
 

@@ -1,4 +1,4 @@
-//! The writer's disk calls in flight, by number.
+//! Numbers the writer's disk calls, and remembers what each call in flight is for.
 
 use crate::disk::{DiskCall, DiskCalls, DiskPath, OpId, OpOwner};
 use std::collections::BTreeMap;
@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 pub(super) enum Purpose {
     /// The frame with this sequence.
     Frame(u64),
-    /// A step of making a segment.
+    /// A step in preparing a segment.
     Supply,
-    /// A file that is no longer needed, of this many bytes.
+    /// The removal of an unneeded file of this size.
     Remove(u64),
 }
 
@@ -22,7 +22,7 @@ pub(super) struct Op {
     pub offset: u64,
 }
 
-/// Hands out numbers and remembers what they stand for.
+/// The calls in flight, by number.
 #[derive(Debug, Default)]
 pub(super) struct Ops {
     last: u64,
@@ -37,13 +37,15 @@ impl Ops {
         calls.push((OpId { owner: OpOwner::Wal, number: self.last }, call));
     }
 
+    /// Removes a completed call and returns it.
+    ///
     /// # Panics
     /// If no call with this number is in flight.
     pub fn complete(&mut self, number: u64) -> Op {
         self.open.remove(&number).unwrap_or_else(|| panic!("the log has no call {number} in flight"))
     }
 
-    /// How many calls have come back.
+    /// Returns how many calls have completed.
     pub fn completed(&self) -> u64 {
         self.last - self.open.len() as u64
     }

@@ -1,6 +1,9 @@
-//! What keeps old segments from being freed. Each shard pins the segment where its base begins. Tombstones and the
-//! latest promise, which belong to the stream as a whole, pin theirs. A segment is freed when neither it nor an older
-//! one is pinned.
+//! Tracks which segments are still needed.
+//!
+//! Each shard *pins* the segment in which its base begins. Tombstones and the latest lease promise belong to the
+//! stream as a whole, and pin their segments too. A segment is freed when neither it nor any older segment is
+//! pinned. A pin moves only when the record that replaces it is durable, because a crash before that would still
+//! need the old record.
 
 use floe_shard::ShardId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +31,7 @@ impl SegmentIndex {
         }
     }
 
-    /// The oldest segment that holds anything.
+    /// Returns the oldest segment that has any shards, with those shards.
     pub fn oldest(&self) -> Option<(u64, &BTreeSet<ShardId>)> {
         self.by.first_key_value().map(|(&segment, shards)| (segment, shards))
     }
@@ -54,17 +57,17 @@ impl SegmentIndex {
     }
 }
 
-/// A record that moves a pin once its frame is durable.
+/// The effect that a record has on the pins once its frame is durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PinMove {
     /// The first part of a reset.
     ResetBegins { shard: ShardId, id: u64 },
-    /// The last part of a reset. `clears_tombstone` says that the reset itself states the lowest replica, so that the
-    /// shard's tombstone isn't needed any more.
+    /// The last part of a reset. `clears_tombstone` is set if the reset itself records the lowest accepted replica,
+    /// so that the shard's tombstone is no longer needed.
     ResetEnds { shard: ShardId, id: u64, clears_tombstone: bool },
     /// A tombstone. It either destroys the shard's replica or repeats an earlier tombstone.
     Tombstone { shard: ShardId, destroys: bool },
-    /// A promise.
+    /// A lease promise.
     Promise,
 }
 
@@ -73,7 +76,7 @@ pub(super) enum PinMove {
 pub(super) struct Pins {
     /// The segment of each shard's durable base.
     pub bases: SegmentIndex,
-    /// Where resets that are not yet durable begin.
+    /// The first segment of each reset that is not durable yet, by shard and reset id.
     starts: BTreeMap<(ShardId, u64), u64>,
     /// The segment of each shard's durable tombstone.
     pub tombstones: SegmentIndex,
@@ -82,18 +85,19 @@ pub(super) struct Pins {
 }
 
 impl Pins {
-    /// A frame with this move was issued to `segment`.
+    /// Records that a frame with this move was issued to `segment`.
     pub fn on_issued(&mut self, moved: PinMove, segment: u64) {
         if let PinMove::ResetBegins { shard, id } = moved {
             self.starts.insert((shard, id), segment);
         }
     }
 
-    /// A frame with this move, issued to `segment`, is durable.
+    /// Applies a move whose frame in `segment` has become durable.
     pub fn on_durable(&mut self, moved: PinMove, segment: u64) {
         match moved {
             PinMove::ResetBegins { .. } => {}
             PinMove::ResetEnds { shard, id, clears_tombstone } => {
+                // A reset may span segments, and recovery needs all its parts, so the base pins the first segment.
                 let start = self.starts.remove(&(shard, id));
                 self.bases.set(shard, start.expect("a reset begins before it ends"));
                 if clears_tombstone {
@@ -116,7 +120,7 @@ impl Pins {
         self.starts.values().copied().chain(base).min()
     }
 
-    /// The oldest segment that something of the whole stream needs.
+    /// Returns the oldest segment that holds a needed tombstone or promise.
     pub fn oldest_of_stream(&self) -> Option<u64> {
         let tombstone = self.tombstones.oldest().map(|(segment, _)| segment);
         self.promise.into_iter().chain(tombstone).min()

@@ -1,7 +1,8 @@
-//! Records: what one replica (or the stream as a whole) writes into a frame.
+//! Encodes and parses the records in a frame. Each belongs either to one replica or to the stream as a whole.
 //!
-//! The drawing is at the head of [`super`]. A record's checksum is seeded with its place, so that one record can be
-//! read and checked alone. Parsing never panics, and allocates no more than the bytes at hand can fill.
+//! The documentation of [`super`] shows the layout. Each record has its own checksum, seeded with its position, so
+//! it can be read and verified by itself. Parsing never panics, and its allocations are bounded by the size of its
+//! input.
 
 use super::layout::{aligned, checksum, put_u32, put_u64, u32_at, u64_at};
 use super::{Record, ShardState};
@@ -10,17 +11,18 @@ use bytes::Bytes;
 use floe_raft::{Entries, Entry, EntryKind, HardState, Mark, ReplicaId};
 use floe_shard::ShardId;
 
-/// Length of a record's fixed head.
+/// The length of a record's fixed header.
 pub const RECORD_HEAD: usize = 48;
 /// Length of one row of an entry table.
 pub const TABLE_ROW: usize = 16;
-/// The highest index that a record may name. No log gets this long, and sums with such an index don't overflow.
+/// The highest index that a record may contain. No log gets this long, and adding to such an index cannot overflow.
 pub(super) const INDEX_MAX: u64 = u64::MAX / 2;
 const RESET_FIXED: usize = 80;
 /// Bytes of a tombstone.
 pub(super) const TOMBSTONE_BYTES: u64 = RECORD_HEAD as u64 + 8;
 const MUST_UNDERSTAND: u8 = 1;
-/// A payload of this many bytes is shared until its frame is issued. A shorter one is copied at once, and again then.
+/// A payload of at least this size is shared until its frame is issued. A smaller one is copied twice: when it is
+/// appended, and when the frame is issued.
 const SHARED_FROM: usize = 512;
 
 /// Kind numbers; part of the format. 7 and 9 are reserved.
@@ -35,21 +37,22 @@ mod kind {
     pub const SEAL: u8 = 10;
 }
 
-/// What a frame holds: a caller's record, a part of a shard's complete state, or the writer's own mark.
+/// One record as it is stored in a frame: a caller's record, one part of a shard's complete state, or the writer's
+/// own seal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
     /// Any record but `ShardReset`.
     Record(Record),
-    /// One part of a `ShardReset`; void until the last part is there.
+    /// One part of a `ShardReset`. It has no effect until the last part has been read.
     Reset(Box<ResetPart>),
     /// Everything before it in the stream is durable.
     Seal,
-    /// A record of a later version which says that it may be skipped.
+    /// A record that a later version wrote and marked as safe to skip.
     Skipped,
 }
 
 impl Item {
-    /// The item's kind, as the format names it.
+    /// Returns the name of the item's kind in the format.
     pub fn kind_name(&self) -> &'static str {
         match self {
             Self::Record(record) => record.kind_name(),
@@ -67,7 +70,7 @@ pub struct ResetPart {
     pub state: ShardState,
     /// The reset's id. All of its parts have the same one, and the shard's other resets have others.
     pub id: u64,
-    /// Counted from 0.
+    /// The part's number, counted from 0.
     pub part: u32,
     /// Whether the reset is complete with this part.
     pub last: bool,
@@ -78,7 +81,7 @@ pub struct ResetPart {
 pub enum RecordFault {
     /// The record's bytes aren't those that were written.
     Damaged(&'static str),
-    /// The record is sound, but a later version wrote it, and this version must not skip it.
+    /// The record is intact, but a later version wrote it, and this version must not skip it.
     Unknown(String),
 }
 
@@ -127,7 +130,7 @@ pub fn encode_item(item: &Item, seed: u64, out: &mut [u8]) -> u32 {
     put_checksum(seed, out)
 }
 
-/// Completes an encoded record by its checksum, and returns that.
+/// Writes the checksum into an encoded record, and returns it.
 pub(super) fn put_checksum(seed: u64, record: &mut [u8]) -> u32 {
     let crc = checksum(seed, &record[4..]);
     put_u32(record, 0, crc);
@@ -178,7 +181,7 @@ impl Head {
         Self { kind, count: 0, shard, replica: replica.get(), mark }
     }
 
-    /// Begins a record of `len` bytes.
+    /// Writes the header of a record of `len` bytes.
     fn put(self, len: usize, out: &mut Gather) {
         let mut head = [0; RECORD_HEAD];
         (head[4], head[5]) = (self.kind, MUST_UNDERSTAND);
@@ -254,7 +257,7 @@ fn put_entries(entries: Entries<'_>, out: &mut Gather) {
     entries.iter().for_each(|entry| out.put_payload(&entry.data, SHARED_FROM));
 }
 
-/// The length that the record at the front of `bytes` claims, if it can be true.
+/// Returns the length that the record at the start of `bytes` claims to have, if it is plausible.
 pub(super) fn claimed_len(bytes: &[u8]) -> Option<usize> {
     if bytes.len() < RECORD_HEAD {
         return None;
@@ -263,8 +266,8 @@ pub(super) fn claimed_len(bytes: &[u8]) -> Option<usize> {
     (len >= RECORD_HEAD && len.is_multiple_of(8) && len <= bytes.len()).then_some(len)
 }
 
-/// The shard that a record names; `None` if the record concerns the whole stream. The bytes may be damaged, so the
-/// answer may be wrong.
+/// Returns the shard that a record names, or `None` if it concerns the whole stream. The result may be wrong if the
+/// bytes are corrupt.
 pub(super) fn claimed_shard(bytes: &[u8]) -> Option<ShardId> {
     let is_of_a_shard = !matches!(bytes[4], kind::SEAL | kind::PROMISE);
     is_of_a_shard.then(|| shard_field(bytes))
@@ -274,10 +277,10 @@ fn shard_field(bytes: &[u8]) -> ShardId {
     ShardId(u64_at(bytes, 16))
 }
 
-/// Reads the record at the front of `bytes`. Returns it, its checksum and its length.
+/// Parses the record at the start of `bytes`. Returns it with its checksum and its length.
 ///
 /// # Errors
-/// If its bytes are damaged, or of a kind that this version must not skip.
+/// If the record is corrupt, or of an unknown kind that this version must not skip.
 pub fn parse_item(bytes: &[u8], seed: u64) -> Result<(Item, u32, usize), RecordFault> {
     let len = claimed_len(bytes).ok_or(Damaged("a record's length is impossible"))?;
     let bytes = &bytes[..len];
@@ -368,8 +371,8 @@ fn parse_reset(bytes: &[u8], shard: ShardId, flushed: Mark) -> Result<Item, Reco
     Ok(Item::Reset(Box::new(ResetPart { state, id, part, last })))
 }
 
-/// Reads an entry table and its payloads. All payloads of a record are copied into one buffer. So the read buffer is
-/// free at once, and a live entry keeps no more than its own record in memory.
+/// Parses an entry table and its payloads. All payloads of a record are copied into one buffer, so the read buffer
+/// can be freed immediately, and a live entry keeps no more than its own record in memory.
 fn parse_entries(body: &[u8], count: u32, first: u64) -> Result<Vec<Entry>, RecordFault> {
     let count = count as usize;
     if count > body.len() / TABLE_ROW {
@@ -378,6 +381,7 @@ fn parse_entries(body: &[u8], count: u32, first: u64) -> Result<Vec<Entry>, Reco
     if first > INDEX_MAX {
         return Err(Damaged("an entry's index is impossible"));
     }
+
     let (table, payloads) = body.split_at(count * TABLE_ROW);
     let payloads = Bytes::copy_from_slice(payloads);
     let mut entries = Vec::with_capacity(count);
@@ -393,6 +397,7 @@ fn parse_entries(body: &[u8], count: u32, first: u64) -> Result<Vec<Entry>, Reco
         entries.push(Entry { mark: Mark::new(u64_at(row, 0), index), kind, version: row[13], data });
         at += aligned(len);
     }
+
     if at != payloads.len() {
         return Err(Damaged("a record holds more than its entries"));
     }

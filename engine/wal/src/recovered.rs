@@ -1,4 +1,4 @@
-//! The outcome of a recovery: the stream's state, or why the stream can't be used.
+//! The result of a recovery: either the stream's state, or why the stream cannot be used.
 
 use super::pins::Pins;
 use super::segment::SegmentFile;
@@ -7,18 +7,18 @@ use crate::disk::{DiskError, DiskPath};
 use floe_shard::ShardId;
 use std::collections::BTreeMap;
 
-/// Advice for an operator who can't get lost data back. An empty directory under the same number would forget its
-/// votes.
+/// Advice for an operator who cannot restore lost data. The node must be evicted first, because with an empty
+/// directory under the same number it would forget its votes.
 pub const WITHOUT_IT: &str = "Without it this node must stay down. If other nodes have its shards: take this \
                               node out of them with `floe evict`, start it with an empty directory, and copy \
                               the data back with `floe admit`. If it is the only node, nobody else has its \
                               data: keep the directory";
 
-/// Why a stream can't be used. In every case nothing was changed.
+/// Why a stream cannot be used. Recovery has not changed its contents.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoveryError {
-    /// Bytes that had been acknowledged are damaged or missing.
+    /// Acknowledged data is corrupt or missing.
     #[error(
         "the write-ahead log is damaged: {file} at offset {offset}, frame {seq}, shards {shards:?}: {reason}. \
          `floe wal verify` shows all of the damage. Restore the file. {WITHOUT_IT}"
@@ -30,7 +30,7 @@ pub enum RecoveryError {
         offset: u64,
         /// The sequence of the frame expected there; 0 = unknown.
         seq: FrameSeq,
-        /// Shards named by the damaged records, as far as they can be read.
+        /// The shards named by the corrupt records, as far as they can be read.
         shards: Vec<ShardId>,
         /// What is wrong.
         reason: &'static str,
@@ -72,9 +72,9 @@ impl From<DiskError> for RecoveryError {
 pub struct Recovered {
     /// The live state of every shard.
     pub shards: BTreeMap<ShardId, ShardState>,
-    /// The lowest accepted replica of each shard whose state doesn't state it.
+    /// The lowest accepted replica of each shard whose state does not record it.
     pub tombstones: BTreeMap<ShardId, u64>,
-    /// The latest promise; 0 = none.
+    /// The latest lease promise, or 0 if there is none.
     pub promise_ns: u64,
     /// The highest boot epoch seen; 0 = none.
     pub boot_epoch: u64,
@@ -82,7 +82,7 @@ pub struct Recovered {
     pub end: StreamEnd,
     /// The next boot's first sequence, higher than any that the last boot can have issued.
     pub seq_next: FrameSeq,
-    /// What the writer takes over.
+    /// The files and pins that the writer takes over.
     pub segments: RecoveredSegments,
     /// Frames replayed.
     pub frames: u64,
@@ -93,7 +93,7 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// All files of the stream, to be removed once every shard has a new home in another stream.
+    /// Returns all files of the stream. They are removed once every shard has moved to another stream.
     pub fn files(&self) -> impl Iterator<Item = &DiskPath> {
         let RecoveredSegments { used, unused, discarded, .. } = &self.segments;
         used.iter().chain(unused).chain(discarded).map(|file| &file.path)
@@ -107,8 +107,8 @@ pub struct RecoveredSegments {
     pub(super) used: Vec<SegmentFile>,
     /// Files that can be reused at once.
     pub(super) unused: Vec<SegmentFile>,
-    /// Files with discarded frames. They can be reused only once a header of the next boot states where the log ends.
-    /// Until then another recovery must find all of them or none.
+    /// Files with discarded frames. They can be reused only after a header of the next boot has recorded where the
+    /// log ends, because until then another recovery must find either all of them or none.
     pub(super) discarded: Vec<SegmentFile>,
     /// The id of the next segment, above that of every file.
     pub(super) next_id: u64,

@@ -1,17 +1,19 @@
-//! Recovery: reads one stream at start and decides where its log ends.
+//! Recovery reads one stream at startup, decides where its log ends, and rebuilds the state of each shard.
 //!
-//! 1. List the directory, read the header copies, order the files into runs (`scan`).
-//! 2. Read all frames in sequence and replay their records. The end of every boot but the newest is
-//!    stated by the boot after it: any shortfall is corruption.
-//! 3. At the newest boot's first bad frame, s, look ahead for sound frame headers with a higher sequence. One that
-//!    states a durable sequence >= s, or lies K or more frames beyond s (by the K that it states), proves that s was
-//!    acknowledged: the log is corrupt. Otherwise s is a torn write. The frames beyond it were in flight and never
-//!    acknowledged, and the log ends before s.
-//! 4. Settle the tail. Frames that aren't known to be durable may have been read from the device's cache. They are
-//!    written again, in place and byte for byte, before anybody is told of them. So are missing header copies.
+//! 1. It lists the directory, reads the segment headers, and groups the files into *runs*, one per boot
+//!    (`scan.rs`).
+//! 2. It reads all frames in order and replays their records (`replay.rs`). For every boot but the newest, the next
+//!    boot has recorded the exact end, so any shortfall is corruption.
+//! 3. At the newest boot's first bad frame `s`, it looks ahead for valid frame headers with higher sequence
+//!    numbers. A header proves that `s` had been durable if it records a durable sequence of at least `s`, or if it
+//!    is K or more frames after `s`, by the K that it records. In that case the log is corrupt. Otherwise `s` is a
+//!    torn write: the frames after it were in flight and never acknowledged, and the log ends before `s`.
+//! 4. It *settles* the tail. Frames that are not known to be durable may have been read from the device's volatile
+//!    cache, so they are rewritten in place, byte for byte, before anything relies on them. Missing header copies
+//!    are rewritten too.
 //!
-//! Recovery writes only after it has decided where the log ends, and writes no new data. So it can crash anywhere, and
-//! the next attempt has the same outcome.
+//! Recovery writes only after it has decided where the log ends, and it writes no new data. It can therefore crash
+//! at any point, and the next attempt reaches the same result.
 
 use super::frame::{FRAME_HEAD, FrameFault, FrameHeader, parse_frame, parse_frame_header};
 use super::record::{Item, RecordFault};
@@ -31,12 +33,12 @@ use std::collections::{BTreeSet, VecDeque};
 
 mod tail;
 
-/// Bytes that are read at once.
+/// The size of each read.
 const CHUNK: u64 = 2 << 20;
 
 enum Phase {
     Listing,
-    /// Header reads in flight.
+    /// Reading the segment headers, with this many reads still in flight.
     Headers(usize),
     Scanning,
     LookingAhead(LookAhead),
@@ -48,7 +50,7 @@ enum Phase {
 struct LookAhead {
     /// The bad frame.
     bad: BadFrame,
-    /// Where to search: indices into `Recovery::found`, each with an offset to start at.
+    /// The files left to search: indexes into `Recovery::found`, each with the offset to start at.
     places: VecDeque<(usize, u64)>,
 }
 
@@ -62,7 +64,7 @@ struct BadFrame {
     bytes: u64,
 }
 
-/// What is left to make durable.
+/// The writes that remain to make the tail durable.
 struct Settle {
     calls: VecDeque<DiskCall>,
     frames: VecDeque<Tail>,
@@ -76,15 +78,15 @@ struct Tail {
     header: FrameHeader,
 }
 
-/// What a place in a file holds.
+/// What was found at a position where a frame is expected.
 enum Probe {
-    /// The bytes that have to be read first.
+    /// These bytes have to be read first.
     Unread(Wanted),
     Sound(FrameHeader, Vec<Item>),
     Bad(BadFrame),
 }
 
-/// A stretch of a file.
+/// A byte range of a segment file.
 #[derive(Clone, Copy)]
 struct Wanted {
     found: usize,
@@ -92,33 +94,33 @@ struct Wanted {
     len: u64,
 }
 
-/// The bytes read last.
+/// The result of the most recent read.
 struct Window {
     found: usize,
     offset: u64,
     bytes: Bytes,
 }
 
-/// Reads one stream.
+/// The state machine that recovers one stream.
 pub struct Recovery {
     dir: DiskPath,
     stream: u32,
     store_uuid: u128,
     op_last: u64,
     phase: Phase,
-    /// All segment files, ascending ids.
+    /// All segment files in ascending order. Elsewhere in this module, a `found` number is an index into this.
     found: Vec<FoundSegment>,
     runs: Vec<Run>,
     cursor: Cursor,
     window: Option<Window>,
-    /// The bad frame at the cursor, while the next segment is examined.
+    /// The bad frame at the cursor, remembered while the start of the next segment is being read.
     stuck: Option<BadFrame>,
     reading: Option<Wanted>,
     replay: Replay,
     /// Frames of the newest run above `durable_known`.
     tail: VecDeque<Tail>,
     durable_known: FrameSeq,
-    /// Segments below this id aren't needed, by the frames read so far.
+    /// Segments below this id are not needed, according to what was read so far.
     oldest: u64,
     frames: u64,
     bytes: u64,
@@ -128,7 +130,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Starts to read the stream.
+    /// Starts to recover the stream, by adding the first disk call to `calls`.
     pub fn new(dir: DiskPath, stream: u32, store_uuid: u128, calls: &mut DiskCalls) -> Recovery {
         let mut recovery = Recovery {
             dir: dir.clone(),
@@ -160,10 +162,11 @@ impl Recovery {
         calls.push((OpId { owner: OpOwner::Recovery(self.stream), number: self.op_last }, call));
     }
 
-    /// Takes a disk call's outcome. Returns the stream once it is read and its tail is durable.
+    /// Handles the result of a disk call. Returns the recovered stream once it has been read completely and its
+    /// tail is durable.
     ///
     /// # Errors
-    /// The stream can't be used, and this recovery is over.
+    /// The stream cannot be used, and this recovery must not be continued.
     pub fn on_disk(
         &mut self,
         number: u64,
@@ -174,7 +177,7 @@ impl Recovery {
             (Phase::Listing, DiskDone::Listed(listed)) => self.on_listed(&listed, calls),
             (Phase::Headers(left), DiskDone::Read(bytes)) => {
                 *left -= 1;
-                // The listing was call 1, the headers are the next ones in the order of the files.
+                // The listing was call 1, and the header reads follow in the order of the files.
                 self.on_header(number as usize - 2, &bytes)?;
                 if !matches!(self.phase, Phase::Headers(0)) {
                     return Ok(None);
@@ -223,6 +226,9 @@ impl Recovery {
                 expected: (self.store_uuid, self.stream),
             });
         }
+
+        // A crash can undo the rename of a recycled file but keep its new header. That is harmless if the header
+        // shows that the old segment was no longer needed.
         let me = (self.store_uuid, self.stream);
         let is_next_life = |next: SegmentHeader| {
             (next.store_uuid, next.stream) == me
@@ -231,21 +237,23 @@ impl Recovery {
         };
         found.recycled = header.is_none() && other.is_some_and(is_next_life);
         (found.header, found.copies) = (header, sound);
+
         let first = bytes.get(FRAMES_AT as usize..).unwrap_or_default();
         found.holds_frames = parse_frame_header(salt, FRAMES_AT, first).is_some();
         Ok(())
     }
 
     fn become_scanning(&mut self) -> Result<(), RecoveryError> {
-        // Only frames free segments, and a spare may be removed later. So a spare's `oldest` counts only if no segment
-        // holds a frame. That of a boot's first segment counts: that boot may have discarded the torn segment whose
-        // header it went by.
+        // Only frames free segments, and a spare may be removed later, so a spare's `oldest` counts only if no
+        // segment holds a frame. The `oldest` in a boot's first segment does count, because that boot may have
+        // discarded the torn segment from whose header it took the value.
         let has_frames = self.found.iter().any(|found| found.holds_frames);
         let begins_boot =
             |found: &FoundSegment| found.header.as_ref().is_some_and(|it| it.boot_start.is_some());
         let counts =
             self.found.iter().filter(|found| found.holds_frames || begins_boot(found) || !has_frames);
         self.oldest = counts.filter_map(|found| Some(found.header.as_ref()?.oldest)).max().unwrap_or(0);
+
         self.runs = runs(&self.found, self.oldest);
         for &at in self.runs.iter().flat_map(|run| &run.files) {
             let found = &self.found[at];
@@ -254,6 +262,7 @@ impl Recovery {
                 return Err(self.corruption(at, 0, 0, "the file is not as long as its header says"));
             }
         }
+
         self.enter_run(0);
         self.phase = Phase::Scanning;
         Ok(())
@@ -287,7 +296,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Goes on until it needs something from the disk.
+    /// Continues until recovery needs a disk call or is finished.
     fn advance(&mut self, calls: &mut DiskCalls) -> Result<Option<Recovered>, RecoveryError> {
         loop {
             let call = match &self.phase {
@@ -304,7 +313,7 @@ impl Recovery {
         }
     }
 
-    /// The bytes at a place, if the window holds them.
+    /// Returns the wanted bytes, if the last read covers them.
     fn at_hand(&self, wanted: Wanted) -> Option<Bytes> {
         let window = self.window.as_ref().filter(|window| window.found == wanted.found)?;
         let from = wanted.offset.checked_sub(window.offset)?;
@@ -312,7 +321,7 @@ impl Recovery {
         (end <= window.bytes.len() as u64).then(|| window.bytes.slice(from as usize..end as usize))
     }
 
-    /// Reads what is wanted, and ahead up to a whole chunk.
+    /// Builds a read of the wanted bytes, which reads ahead up to a whole chunk.
     fn read(&mut self, wanted: Wanted) -> DiskCall {
         let file = &self.found[wanted.found].file;
         let len = wanted.len.max(CHUNK).min(file.bytes - wanted.offset);
@@ -322,7 +331,7 @@ impl Recovery {
         DiskCall::Read { path: file.path.clone(), offset: wanted.offset, len: len as usize }
     }
 
-    /// Looks whether this place holds the frame that the cursor expects.
+    /// Checks whether this position holds the frame that the cursor expects.
     fn probe(&self, found: usize, offset: u64) -> Result<Probe, RecoveryError> {
         let file = &self.found[found].file;
         let first_seq = self.found[found].header.as_ref().map_or(0, |header| header.first_seq);
@@ -331,6 +340,7 @@ impl Recovery {
         if offset + BLOCK as u64 > file.bytes {
             return Ok(Probe::Bad(bad("the segment ends", 0)));
         }
+
         let block = Wanted { found, offset, len: BLOCK as u64 };
         let Some(bytes) = self.at_hand(block) else { return Ok(Probe::Unread(block)) };
         let salt = self.salt(found);
@@ -340,10 +350,12 @@ impl Recovery {
         if !self.is_expected(&header, found, seq) {
             return Ok(Probe::Bad(bad("the frame there is not the next one", 0)));
         }
+
         let len = header.frame_bytes();
         if len > file.bytes - offset {
             return Ok(Probe::Bad(bad("the file ends within a frame", 0)));
         }
+
         let whole = Wanted { found, offset, len };
         let Some(bytes) = self.at_hand(whole) else { return Ok(Probe::Unread(whole)) };
         match parse_frame(&header, salt, offset, &bytes) {
@@ -363,45 +375,54 @@ impl Recovery {
 
     fn is_expected(&self, header: &FrameHeader, found: usize, seq: FrameSeq) -> bool {
         let FoundSegment { file, header: Some(segment), .. } = &self.found[found] else { return false };
+        // If the start of this run was freed, its first remaining frame can only be checked against the lower bound
+        // in the segment header.
         let in_sequence = if self.cursor.seq.is_some() { header.seq == seq } else { header.seq >= seq };
         let linked = self.cursor.link.is_none_or(|link| link == header.previous);
         if_planted!(Planted::StaleFramesReplayed => return true);
         header.segment == file.id && header.boot_epoch == segment.boot_epoch && in_sequence && linked
     }
 
+    /// Replays the next frame, or returns the read that is needed for it.
     fn scan(&mut self) -> Result<Option<DiskCall>, RecoveryError> {
         let Some(run) = self.runs.get(self.cursor.run) else {
-            // The stream has no sound header. All files are unused, unless one of them holds frames.
+            // The stream has no valid header. All files are unused, unless one of them holds frames.
             self.become_looking_ahead(None);
             return Ok(None);
         };
+
         let (found, offset) = (run.files[self.cursor.segment], self.cursor.offset);
         let next = run.files.get(self.cursor.segment + 1).copied();
+        // An earlier boot's log stops where the next boot says, even if discarded frames follow.
         if let (Some(end), Some(seq)) = (run.end, self.cursor.seq)
             && seq == end.seq
         {
             return self.leave_run(end, found).map(|()| None);
         }
+
         let mut place = (found, offset, self.cursor.segment);
         let mut probe = match self.stuck.clone() {
             Some(bad) => Probe::Bad(bad),
             None => self.probe(found, offset)?,
         };
         if let (Probe::Bad(here), Some(next)) = (&probe, next) {
-            // Where a segment is full, the log goes on in the next one.
+            // The writer moves to the next segment when a frame does not fit, so the log may continue there.
             let here = here.clone();
             if self.cursor.seq.is_none() && self.found[next].holds_frames {
-                // The log before this segment was freed, so some frame in this segment was durable, and its first
-                // frame, too. To go on without that frame would lose whole shards unnoticed.
+                // The log before this segment was freed, so this segment's first frame must have been durable.
+                // Continuing without it would silently lose whole shards.
                 return Err(self.corrupt_frame(here, next));
             }
+
             self.stuck = Some(here.clone());
             probe = self.probe(next, FRAMES_AT)?;
             place = (next, FRAMES_AT, self.cursor.segment + 1);
+            // If the next segment does not start with the expected header either, report the original position.
             if matches!(&probe, Probe::Bad(there) if there.bytes == 0) {
                 probe = Probe::Bad(here);
             }
         }
+
         match probe {
             Probe::Unread(wanted) => Ok(Some(self.read(wanted))),
             Probe::Sound(header, items) => {
@@ -434,12 +455,15 @@ impl Recovery {
                 });
             }
         }
+
         self.frames += 1;
         self.bytes += header.frame_bytes();
         self.oldest = self.oldest.max(header.oldest);
         self.cursor.offset = offset + header.frame_bytes();
         self.cursor.seq = Some(header.seq + 1);
         self.cursor.link = Some(header.link(self.salt(found), offset));
+
+        // Keep the newest boot's frames until a later header proves them durable. Those that remain are settled.
         if self.cursor.run + 1 == self.runs.len() {
             self.durable_known = self.durable_known.max(header.durable);
             self.tail.push_back(Tail { found, offset, header });
@@ -469,13 +493,14 @@ impl Recovery {
             self.become_looking_ahead(Some(bad));
             return Ok(());
         }
+        // A later boot has recorded that the log continues beyond this frame, so it cannot be a torn write.
         if_planted!(Planted::TornTailIgnored => { self.enter_run(self.cursor.run + 1); return Ok(()) });
         let last = self.runs[self.cursor.run].files.last().copied().unwrap_or(bad.found);
         Err(self.corrupt_frame(bad, last))
     }
 
-    /// Reports a bad frame in a log that is known to go on up to the file `up_to`. If a segment on the way lacks a
-    /// sound first frame, that place is reported, not the end of the segment before.
+    /// Reports a bad frame in a log that is known to continue up to the file `up_to`. If a segment in between has
+    /// no valid first frame, that position is reported instead of the end of the preceding segment.
     fn corrupt_frame(&self, mut bad: BadFrame, up_to: usize) -> RecoveryError {
         let headless = |at: &usize| self.found[*at].header.is_some() && !self.found[*at].holds_frames;
         if let Some(at) = (bad.found + 1..=up_to).find(headless) {
@@ -497,7 +522,7 @@ impl Recovery {
         }
     }
 
-    /// The newest segment of which a spare says that it took frames.
+    /// Returns the newest segment that was in use according to the headers of the spares.
     fn last_in_use(&self) -> u64 {
         self.found.iter().filter_map(|found| Some(found.header.as_ref()?.in_use)).max().unwrap_or(0)
     }
@@ -508,21 +533,26 @@ impl Recovery {
         let in_flight = self.runs.last().and_then(|run| self.found[run.files[0]].header.as_ref());
         let in_flight = in_flight.map_or(0, |header| u64::from(header.frames_in_flight));
         let boot_epoch = headers().map(|header| header.boot_epoch).max().unwrap_or(0);
+
+        // Sort the files into those that hold the log, those that can be reused now, and those that must wait until
+        // this boot has recorded where the log ends.
         let in_runs: Vec<usize> = self.runs.iter().flat_map(|run| run.files.iter().copied()).collect();
         let (mut segments, begun) = (RecoveredSegments::default(), end.segment + 1..=self.last_in_use());
         for (at, found) in self.found.iter().enumerate() {
             let kind = match in_runs.contains(&at) {
                 true if self.is_used(&found.file) => &mut segments.used,
                 true if found.file.id > end.segment => &mut segments.discarded,
-                // Its first frame is lost. With another header over the rest, it would look damaged.
+                // Its first frame is lost. With a new header in front of the remaining frames, it would look
+                // corrupt.
                 false if self.torn_files.contains(&at) => &mut segments.discarded,
-                // A spare names it, so it must stay until this boot has said where the log ends.
+                // A spare names it, so it must stay until this boot has recorded where the log ends.
                 false if begun.contains(&found.file.id) => &mut segments.discarded,
                 _ => &mut segments.unused,
             };
             kind.push(found.file.clone());
         }
         segments.next_id = self.found.last().map_or(1, |found| found.file.id + 1);
+
         let replay = std::mem::take(&mut self.replay);
         segments.pins.promise = replay.promise.map(|(_, segment)| segment);
         for (&shard, &(_, segment)) in &replay.tombstones {
@@ -531,6 +561,7 @@ impl Recovery {
         for (&shard, live) in &replay.shards {
             segments.pins.bases.set(shard, live.base);
         }
+
         Ok(Recovered {
             shards: replay.shards.into_iter().map(|(shard, live)| (shard, live.finish())).collect(),
             tombstones: replay.tombstones.iter().map(|(&shard, &(lowest, _))| (shard, lowest)).collect(),

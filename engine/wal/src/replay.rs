@@ -1,7 +1,7 @@
-//! Replays a stream's records in their order, and so builds the state of each shard.
+//! Replays a stream's records in order, to rebuild the state of each shard.
 //!
-//! A shard's state starts with its base, its last complete `ShardReset`. The stream may still hold records from before
-//! the first base that is left. They belong to an older base and are skipped.
+//! A shard's state starts from its base, which is its last complete `ShardReset`. The oldest remaining segments may
+//! hold records whose base has been freed. These are skipped, because a later base or a tombstone supersedes them.
 
 use super::bounds::{Bounds, Effect};
 use super::record::{Item, ResetPart};
@@ -11,16 +11,17 @@ use floe_raft::{Entry, Index, Mark, if_planted};
 use floe_shard::ShardId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The states that the records read so far lead to.
+/// The state that results from the records replayed so far.
 #[derive(Default)]
 pub(super) struct Replay {
     pub shards: BTreeMap<ShardId, Shard>,
-    /// Lowest accepted replica and the segment of the record that says so.
+    /// For each shard with a tombstone, the lowest accepted replica and the segment of that record.
     pub tombstones: BTreeMap<ShardId, (u64, u64)>,
     /// The latest promise and the segment of its record.
     pub promise: Option<(u64, u64)>,
     parts: BTreeMap<ShardId, (ResetPart, u64)>,
-    /// Shards that have records but neither a base nor a tombstone. A part of the log is lost if any stays here.
+    /// Shards that have records, but neither a base nor a tombstone. If any remain at the end, part of the log is
+    /// lost.
     pub orphans: BTreeSet<ShardId>,
 }
 
@@ -30,7 +31,7 @@ pub(super) struct Shard {
     /// The segment of its base.
     pub base: u64,
     bounds: Bounds,
-    /// First index and bytes of each buffer that live entries share.
+    /// The first index and the size of each buffer that live entries point into.
     buffers: VecDeque<(Index, usize)>,
 }
 
@@ -66,7 +67,7 @@ impl Replay {
         let (whole, base) = if part.part == 0 {
             (part, segment)
         } else {
-            // A part without its earlier parts is void: the segment that held them was freed.
+            // The earlier parts were in a segment that has been freed, so this reset is obsolete.
             let Some((mut whole, base)) = self.parts.remove(&shard) else { return Ok(()) };
             if whole.id != part.id || whole.part + 1 != part.part {
                 return Err("parts of a reset are out of order");
@@ -104,7 +105,7 @@ impl Replay {
         self.orphans.remove(&shard);
         let known = self.tombstones.get(&shard).map_or(0, |&(known, _)| known);
         self.tombstones.insert(shard, (lowest.max(known), segment));
-        // A repeated tombstone may follow the reset of a newer replica.
+        // A rewritten tombstone may follow the reset of a newer replica, which it must not destroy.
         if self.shards.get(&shard).is_some_and(|live| live.state.replica.get() < lowest) {
             self.shards.remove(&shard);
         }
@@ -150,7 +151,7 @@ impl Shard {
         Ok(())
     }
 
-    /// The term at `index`, where the shard's log or its flushed mark knows it.
+    /// Returns the term at `index`, if that is in the shard's log or at its flushed mark.
     fn term(&self, index: Index) -> Option<u64> {
         let flushed = self.state.flushed;
         if index == flushed.index {
@@ -200,8 +201,8 @@ impl Shard {
         }
     }
 
-    /// The shard's state. If less than half of the entries' buffers is live, the entries are copied into one new
-    /// buffer.
+    /// Returns the shard's state. If live entries use less than half of their buffers, they are first copied into
+    /// one new buffer to free the rest.
     pub fn finish(mut self) -> ShardState {
         let pinned: usize = self.buffers.iter().map(|&(_, bytes)| bytes).sum();
         let live = payload_bytes(&self.state.entries);

@@ -1,8 +1,8 @@
-//! Finds the order in which recovery reads the segment files of a stream: in *runs*, one per boot.
+//! Orders the segment files of a stream for recovery, by grouping them into *runs*, one per boot.
 //!
-//! Only the first segment of a boot states where the log before it ended. So the runs are found backwards, from the
-//! newest segment in use to the beginning, or to a boot whose first segments were freed. Segments that were made ready
-//! and never used are left out: a crash may have lost any of them.
+//! Only the first segment of a boot records where the previous log ended. The runs are therefore found backward,
+//! from the newest segment in use to the beginning, or to a boot whose first segments were freed. Spare segments
+//! that were never used are left out, because a crash may have lost any of them.
 
 use super::segment::{HeaderFault, SegmentFile, SegmentHeader, parse_segment_header};
 use super::{FrameSeq, StreamEnd};
@@ -12,34 +12,34 @@ use crate::disk::BLOCK;
 #[derive(Clone, Debug)]
 pub(super) struct FoundSegment {
     pub file: SegmentFile,
-    /// `None` if neither copy is sound: an unused file, or a damaged one.
+    /// `None` if neither copy is valid, which means that the file is unused or corrupt.
     pub header: Option<SegmentHeader>,
-    /// Which copies are sound.
+    /// Which copies are valid.
     pub copies: [bool; 2],
-    /// Whether a sound frame header follows the header copies.
+    /// Whether a valid frame header follows the header copies.
     pub holds_frames: bool,
-    /// The file was recycled, but a crash lost its new name. Its header is that of a later segment, written when
-    /// nothing in this one was needed any more.
+    /// Whether the file was recycled, but a crash undid its rename. Its header is then that of a later segment, and
+    /// was written when nothing in this one was needed any more.
     pub recycled: bool,
 }
 
 /// The segments of one boot, as far as they are needed.
 #[derive(Clone, Debug)]
 pub(super) struct Run {
-    /// Positions in the list of files; never empty, contiguous ids.
+    /// Indexes into the list of files. It is never empty, and the segment ids are contiguous.
     pub files: Vec<usize>,
-    /// The exact end that the next boot states; `None` for the newest boot.
+    /// The exact end that the next boot has recorded, or `None` for the newest boot.
     pub end: Option<StreamEnd>,
 }
 
 /// What a file's header copies say.
 #[derive(Default)]
 pub(super) struct HeaderCopies {
-    /// The header of the segment that the file's name states.
+    /// The header, if it has the segment id in the file's name.
     pub header: Option<SegmentHeader>,
-    /// Which copies are sound.
+    /// Which copies are valid.
     pub sound: [bool; 2],
-    /// The header of another segment, from another use of the file.
+    /// A header with a different segment id, from another use of the file.
     pub other: Option<SegmentHeader>,
 }
 
@@ -68,6 +68,7 @@ pub(super) fn runs(found: &[FoundSegment], oldest: u64) -> Vec<Run> {
         |&(at, header): &(usize, &SegmentHeader)| header.boot_start.is_some() || found[at].holds_frames;
     let mut runs = Vec::new();
     let Some(newest_at) = sound.iter().rposition(in_use) else { return runs };
+
     let (mut last, mut end) = (newest_at, None);
     loop {
         let first = first_of_run(&sound, last, oldest);
@@ -84,7 +85,8 @@ pub(super) fn runs(found: &[FoundSegment], oldest: u64) -> Vec<Run> {
     runs
 }
 
-/// Goes back from `last` over the segments of the same boot, down to the id `oldest`.
+/// Walks back from `last` over the segments of the same boot, no further than the id `oldest`, and returns the
+/// first.
 fn first_of_run(sound: &[(usize, &SegmentHeader)], last: usize, oldest: u64) -> usize {
     let mut first = last;
     while first > 0 {
@@ -107,7 +109,7 @@ pub(super) struct Cursor {
     pub offset: u64,
     /// The frame's sequence; `None` if the beginning of the run was freed.
     pub seq: Option<FrameSeq>,
-    /// The link that the frame must state as `previous`.
+    /// The link that the frame must have as its `previous`.
     pub link: Option<u32>,
 }
 
@@ -115,8 +117,8 @@ pub(super) struct Cursor {
 mod tests {
     use super::*;
 
-    /// A process ended after it had made its first segment, but before it wrote a frame. The segment's header says that
-    /// an older segment isn't needed any more. But only frames free segments.
+    /// A process ended after it had prepared its first segment, but before it wrote a frame. That segment's header
+    /// says that an older segment is no longer needed, but only frames may free segments.
     #[test]
     fn a_boot_without_a_frame_frees_nothing() {
         let end = StreamEnd { segment: 6, offset: 12288, seq: 9, link: 1 };

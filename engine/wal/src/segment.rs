@@ -1,18 +1,18 @@
-//! Segment files: their names and the header in two copies.
+//! The names and headers of segment files. Each header is stored twice.
 //!
-//! The header is durable before the first frame is issued to the segment. So a file without a sound header should hold
-//! no frame. If it holds a sound one, its header was damaged (see `recovery`).
+//! The header is durable before the first frame is issued to the segment. A file without a valid header should
+//! therefore hold no frames, and if it does hold a valid one, its header was corrupted (see `recovery`).
 //!
-//! The salt comes from the id in the file's name. A header that states another id belongs to another use of the file,
-//! and counts as absent.
+//! The salt is derived from the id in the file's name. A header with a different id belongs to another use of the
+//! file, and counts as absent.
 
 use super::layout::{checksum, put_u32, put_u64, put_u128, u32_at, u64_at, u128_at};
 use super::{FrameSeq, StreamEnd};
 use crate::disk::{BLOCK, DirEntry, DiskPath, Recipe};
 
-/// Version of everything this module tree writes.
+/// The version of the WAL's on-disk format.
 pub const FORMAT: u32 = 1;
-/// Where the first frame of a segment lies: behind the two header copies.
+/// The offset of a segment's first frame, after the two header copies.
 pub const FRAMES_AT: u64 = 2 * BLOCK as u64;
 /// Feature bits of the segment header that this version understands.
 pub const FEATURES: u32 = 0;
@@ -34,25 +34,26 @@ pub struct SegmentHeader {
     pub segment: u64,
     /// The boot that wrote it.
     pub boot_epoch: u64,
-    /// No frame in it has a lower sequence. Exact in the first segment of a boot; elsewhere a bound,
-    /// since headers are written ahead of need.
+    /// A lower bound for the sequence numbers of its frames. It is exact only in the first segment of a boot,
+    /// because other headers are written in advance.
     pub first_seq: FrameSeq,
     /// Segments below this id were no longer needed when the header was written.
     pub oldest: u64,
     /// The limit K of the boot.
     pub frames_in_flight: u32,
-    /// The exact end of the earlier boots' log, as recovery found it. Only the first segment of a boot states it.
+    /// The exact end of the earlier boots' log, as recovery found it. Only the first segment of a boot records it.
     pub boot_start: Option<StreamEnd>,
-    /// The segment that took frames when the header was written. 0 = none, or a release before 0.4 wrote it.
+    /// The segment that was in use when this header was written. It is 0 if there was none, or if a release before
+    /// 0.4 wrote the header.
     pub in_use: u64,
 }
 
 /// Why a header copy can't be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HeaderFault {
-    /// The copy is missing, torn or damaged.
+    /// The copy is missing, torn or corrupt.
     Absent,
-    /// The copy is sound, but this version doesn't know its format.
+    /// The copy is intact, but this version does not know its format.
     Unknown(String),
 }
 
@@ -169,7 +170,7 @@ pub fn segment_path(dir: &DiskPath, id: u64) -> DiskPath {
     format!("{dir}/{id:016x}.seg").into()
 }
 
-/// The id in a file's name; `None` if the file is no segment.
+/// Returns the segment id in a file name, or `None` if the file is not a segment.
 pub fn segment_id(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".seg")?;
     let plain = digits.len() == 16 && digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));

@@ -1,9 +1,9 @@
-//! What a writer reports: what it has done, and why it has stopped.
+//! The writer's counters, and the error with which it stops.
 
 use crate::disk::{DiskError, DiskPath};
 use floe_raft::Nanos;
 
-/// Why a stream has stopped for good. Records that aren't durable by then may or may not be there after a restart.
+/// Why a stream has stopped permanently. Records that were not durable by then may or may not survive a restart.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the write-ahead log stopped: {file} at offset {offset}: {error}; nothing more is acknowledged. \
@@ -18,7 +18,7 @@ pub struct WalFailure {
     pub error: DiskError,
 }
 
-/// What the writer has done since it was made.
+/// The writer's counters since it was created.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WalStats {
     /// Durable frames.

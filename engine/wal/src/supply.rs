@@ -1,15 +1,16 @@
-//! The supply of segments. They are made ahead of need, one at a time, so that a frame rarely waits for one.
+//! The segment allocator, `Supply`. It prepares segments in advance, one at a time, so that a frame rarely has to
+//! wait for one.
 //!
-//! A segment is ready once its zeros, its header and its name are durable: `Create` or `Rename`, then `Write` of the
-//! header, then `SyncDir`. Freed files wait in a pool to be reused.
+//! A segment is ready once its contents, its header and its name are durable. That takes three steps: a `Create` or
+//! a `Rename`, a `Write` of the header, and a `SyncDir`.
 //!
-//! New files are filled with zeros, since synced writes into a file that is only `fallocate`d are half as fast. To fill
-//! 64 MiB took 45 ms, a `Rename` with its `SyncDir` 0.3 ms: hence the pool. (Measured with 2 virtual processors, ext4
-//! on virtio, and O_DIRECT.)
+//! New files are filled with zeros, because synchronous writes into a file that was only `fallocate`d are half as
+//! fast. Filling 64 MiB took 45 ms, while a `Rename` with its `SyncDir` took 0.3 ms, so freed files are kept in a
+//! pool and reused. (Measured with 2 virtual CPUs, ext4 on virtio, and `O_DIRECT`.)
 //!
-//! A log is *light* until one boot fills a segment. It has as many spares as any other, because a start on a full disk
-//! needs one. But its segments have 768 KiB, and those of earlier boots are freed at once, so that a program which
-//! writes little takes little of the disk.
+//! A log is *light* until one boot fills a segment. Its segments are only 768 KiB, and those of earlier boots are
+//! freed immediately, so an application that writes little uses little disk space. It has as many spares as any
+//! other log, because starting on a full disk needs one.
 
 mod planted;
 
@@ -21,27 +22,27 @@ use crate::disk::{BLOCK, DiskCall, DiskCalls, DiskError, DiskErrorKind, DiskResu
 use floe_raft::{Nanos, Planted, is_planted};
 use std::collections::VecDeque;
 
-/// The pause between "no space left" and the next attempt.
+/// The delay before retrying after the disk was full.
 const RETRY_NS: Nanos = 100_000_000;
-/// The pool may have a surplus for this long. A busy log frees several files with each round of flushes and wants them
-/// again before the next, and a new file costs a write of its whole length.
+/// How long the pool may have surplus files. A busy log frees several files with each round of flushes and needs
+/// them again before the next, and a new file would have to be written in full.
 const SURPLUS_NS: Nanos = 20_000_000_000;
-/// Then its files are removed one at a time, with this pause between them.
+/// After that, surplus files are removed one at a time, at this interval.
 const TRIM_NS: Nanos = 1_000_000_000;
-/// Bytes of a light log's segments. Two of them outlast the making of a segment of the default size, whose zeros are
-/// written three times as fast as the log.
+/// The size of a light log's segments. Two of them last long enough to prepare a segment of the default size, whose
+/// zeros are written three times as fast as the log.
 pub(super) const LIGHT_BYTES: u64 = 768 << 10;
 
-/// Segments that are ready, in the making, or waiting to be reused.
+/// The segments that are ready, being prepared, or waiting to be reused.
 pub(super) struct Supply {
     config: WalConfig,
     next_id: u64,
-    /// Only the segment with this id states where the previous boot's log ends.
+    /// The id of this boot's first segment, the only one that records where the previous boot's log ends.
     first_id: u64,
     boot_start: StreamEnd,
     bytes_last: u64,
     pub grows_to: u64,
-    /// Files with lower ids were made under a larger `segment_bytes_max`.
+    /// Files with lower ids were created under a larger `segment_bytes_max`.
     shrunk_at: u64,
     /// Ascending ids, all above that of the segment in use.
     ready: VecDeque<SegmentFile>,
@@ -49,12 +50,12 @@ pub(super) struct Supply {
     step: Step,
     /// When the disk call of `step` was issued.
     step_at: Nanos,
-    /// Length of the frame that waits for the next segment.
+    /// The size of the frame that is waiting for the next segment, or 0.
     frame_waiting: u64,
     full: bool,
-    /// Nobody writes to the log. Ready segments should be small then, and no file is kept for reuse.
+    /// Whether the log is at rest. Spare segments should then be small, and no file is kept for reuse.
     at_rest: bool,
-    /// The disk is nearly full. New files are as short as possible then.
+    /// Whether the disk is nearly full. New files are then as small as possible.
     saves_room: bool,
     /// No boot has needed more than one segment of [`LIGHT_BYTES`].
     is_light: bool,
@@ -63,14 +64,15 @@ pub(super) struct Supply {
     trim_at: Nanos,
 }
 
-/// How long the disk may take for each byte of a new file before it counts as silent. 16 ns are 62.5 MB/s.
+/// How long the disk may take per byte of a new file before it counts as stalled. 16 ns correspond to 62.5 MB/s.
 const ZERO_BYTE_NS: Nanos = 16;
 
-/// How far the segment in the making is.
+/// The progress of the segment that is being prepared. `Heading` writes its header, and `Naming` syncs the
+/// directory.
 enum Step {
     Idle,
     Creating(SegmentFile),
-    /// A file of the pool, the second one, is being renamed to the first one.
+    /// A file from the pool (the second field) is being renamed to the new segment (the first).
     Renaming(SegmentFile, SegmentFile),
     Heading(SegmentFile),
     Naming(SegmentFile),
@@ -80,7 +82,7 @@ enum Step {
     Waiting(SegmentFile, Nanos),
 }
 
-/// What the header of a new segment states about the stream.
+/// The state of the stream that a new segment's header records.
 #[derive(Clone, Copy)]
 pub(super) struct Position {
     pub seq: FrameSeq,
@@ -89,7 +91,7 @@ pub(super) struct Position {
 }
 
 impl Supply {
-    /// `left` are the files of earlier boots. The unused ones are reused.
+    /// Creates the allocator. `left` has the files of earlier boots, of which the unused ones go into the pool.
     pub fn new(config: WalConfig, next_id: u64, boot_start: StreamEnd, left: &RecoveredSegments) -> Self {
         assert!(config.segment_bytes_min <= config.segment_bytes_max, "{config:?}");
         let are_short = left.used.iter().chain(&left.unused).all(|file| file.bytes <= LIGHT_BYTES);
@@ -115,7 +117,7 @@ impl Supply {
         }
     }
 
-    /// Changes sizes and number of the segments to come.
+    /// Changes the size and number of future segments.
     pub fn tune(&mut self, settings: &WalSettings) {
         if settings.segment_bytes_max < self.config.segment_bytes_max {
             self.shrunk_at = self.next_id;
@@ -125,10 +127,11 @@ impl Supply {
         self.config.spares = settings.spares;
     }
 
-    /// The next segment, if it is ready and a frame of `frame` bytes fits into it.
+    /// Takes the next segment, if it is ready and has room for a frame of `frame` bytes.
     pub fn take(&mut self, frame: u64) -> Option<SegmentFile> {
         self.frame_waiting = frame;
         let next = self.ready.front()?;
+        // Segments must be used in the order of their ids, so wait if an earlier one is being prepared again.
         if self.in_the_making().is_some_and(|it| it.id < next.id) || next.bytes - FRAMES_AT < frame {
             return None;
         }
@@ -142,7 +145,7 @@ impl Supply {
         self.is_light
     }
 
-    /// Says whether the log is at rest: nobody writes to it.
+    /// Tells the allocator whether the log is at rest, which means that no entries are being written.
     pub fn set_at_rest(&mut self, at_rest: bool) {
         self.at_rest = at_rest;
     }
@@ -156,18 +159,20 @@ impl Supply {
         self.ready.iter().position(|file| file.bytes > self.config.segment_bytes_min)
     }
 
-    /// Takes files that hold nothing needed any more, to reuse them.
+    /// Adds files that are no longer needed to the pool.
     pub fn recycle(&mut self, files: impl IntoIterator<Item = SegmentFile>) {
         self.pool.extend(files);
     }
 
-    /// Begins to make the next segment and to remove surplus files, where that is due.
+    /// Starts to prepare the next segment and to remove surplus files, if either is due.
     pub fn pump(&mut self, now: Nanos, ops: &mut Ops, calls: &mut DiskCalls) {
         self.remove_outsized(ops, calls);
         if self.frame_waiting == 0 && matches!(self.step, Step::Creating(_)) {
-            // A driver takes its time over a file that no frame waits for.
+            // A driver may create a file slowly while no frame is waiting for it, so that time does not count as a
+            // stall.
             self.step_at = now;
         }
+
         if let Step::Waiting(file, at) = &self.step
             && (now >= *at || self.spare_for(file).is_some())
         {
@@ -182,14 +187,17 @@ impl Supply {
         self.trim_pool(now, ops, calls);
     }
 
+    /// Chooses the id and the size of the next segment to prepare, if one is needed.
     fn next_job(&mut self) -> Option<SegmentFile> {
         let needed = FRAMES_AT + self.frame_waiting;
         if self.ready.front().is_some_and(|next| next.bytes < needed) {
-            // The waiting frame doesn't fit. The segment holds nothing yet, so it is made again, longer, under its own
-            // id.
+            // The waiting frame does not fit. The segment holds nothing yet, so it is recreated at a larger size
+            // with the same id.
             let small = self.ready.pop_front()?;
             return Some(SegmentFile { bytes: needed, ..small });
         }
+
+        // A log at rest replaces its large spares with small ones.
         if self.at_rest
             && self.frame_waiting == 0
             && self.pool.is_empty()
@@ -198,23 +206,27 @@ impl Supply {
             let large = self.ready.remove(at)?;
             return Some(SegmentFile { bytes: self.config.segment_bytes_min, ..large });
         }
+
         if self.ready.len() >= self.config.spares.max(1) as usize {
             return None;
         }
+
         let is_awaited = self.ready.is_empty() && self.frame_waiting > 0;
-        // A short segment is ready sooner, and a frame waits for it.
+        // If a frame is already waiting, choose a small segment, because it is ready sooner.
         let is_short = is_awaited || self.at_rest || self.saves_room;
         let wanted = if is_short { 0 } else { self.grows_to.min(self.bytes_last * 2) };
         let usual = wanted.clamp(self.config.segment_bytes_min, self.config.segment_bytes_max);
         let usual = if self.is_light { usual.min(LIGHT_BYTES) } else { usual };
         let needed = if self.ready.is_empty() { needed } else { 0 };
         let bytes = usual.max(needed).max(FRAMES_AT + BLOCK as u64).next_multiple_of(BLOCK as u64);
+
         let id = self.next_id;
         self.next_id += 1;
         Some(SegmentFile { id, path: segment_path(&self.config.dir, id), bytes })
     }
 
-    /// The smallest pool file that is long enough; while the disk is full, any that holds a frame.
+    /// Finds the smallest file in the pool that is large enough. While the disk is full, any file with room for a
+    /// frame will do.
     fn spare_for(&self, file: &SegmentFile) -> Option<usize> {
         let least = if self.full { FRAMES_AT + self.frame_waiting.max(BLOCK as u64) } else { file.bytes };
         let fits = self.pool.iter().enumerate().filter(|(_, spare)| spare.bytes >= least);
@@ -237,10 +249,10 @@ impl Supply {
         }
     }
 
-    /// Takes the outcome of the step's disk call.
+    /// Handles the result of the current step's disk call, and starts the next step.
     ///
     /// # Errors
-    /// Every failure except a lack of space is final.
+    /// Every failure stops the log permanently, except a lack of space while creating or renaming a file.
     pub fn on_disk(
         &mut self,
         now: Nanos,
@@ -331,8 +343,8 @@ impl Supply {
         }
     }
 
-    /// Removes freed files of a former, larger size, which would otherwise be reused for ever. On a disk that is nearly
-    /// full other files might take their space, so they stay.
+    /// Removes freed files from before the maximum segment size was lowered, which would otherwise be reused
+    /// forever. They are kept while the disk is nearly full, because other files might take their space.
     fn remove_outsized(&mut self, ops: &mut Ops, calls: &mut DiskCalls) {
         let (shrunk_at, most) = (self.shrunk_at, self.config.segment_bytes_max);
         while !(self.full || self.saves_room)
@@ -348,7 +360,7 @@ impl Supply {
         ops.issue(Purpose::Remove(file.bytes), DiskCall::Remove { path: file.path }, calls);
     }
 
-    /// A removal is done.
+    /// Records that a file was removed.
     pub fn on_removed(&mut self, bytes: u64) {
         self.bytes_removing -= bytes;
     }
@@ -381,18 +393,18 @@ impl Supply {
         making + spare + self.bytes_removing
     }
 
-    /// Whether space for the spare segments is lacking.
+    /// Whether the disk is too full to prepare all spare segments.
     pub fn is_tight(&self) -> bool {
         self.full && self.ready.len() < self.config.spares.max(1) as usize
     }
 
-    /// Says whether the disk is nearly full.
+    /// Tells the allocator whether the disk is nearly full.
     pub fn save_room(&mut self, saves_room: bool) {
         self.saves_room = saves_room;
     }
 
-    /// When the disk call was issued that the next segment waits for. For a new file the time to fill it with zeros is
-    /// added.
+    /// Returns when the disk call was issued that the next segment is waiting for. For a new file, the time allowed
+    /// for filling it with zeros is added.
     pub fn waiting_since(&self) -> Option<Nanos> {
         match &self.step {
             Step::Idle | Step::Waiting(..) => None,

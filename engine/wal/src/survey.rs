@@ -1,10 +1,12 @@
-//! Examines a whole stream without opening it, and reports its contents and all of its damage.
+//! A read-only check of a whole stream, which reports its contents and all corruption in it.
 //!
-//! [`Recovery`] itself decides whether the log is damaged; its writes don't reach the disk. But a recovery ends at the
-//! first damage, and silently repairs a header of which one copy is left. So the survey also walks every segment from
-//! end to end. It finds frames with damaged records, missing frames, and lost header copies.
+//! The survey runs [`Recovery`] itself, with its writes suppressed, to decide whether the log can be used. But
+//! recovery stops at the first corruption, and silently repairs a header that has lost one copy. So the survey also
+//! walks every segment from end to end, to find frames with corrupt records, missing frames, and lost header
+//! copies.
 //!
-//! A bad frame is damage only if a later frame proves that it had been acknowledged. Otherwise a crash has torn it.
+//! As in recovery, a bad frame counts as corruption only if a later frame proves that it had been durable.
+//! Otherwise it is a torn write.
 
 use super::frame::{FRAME_HEAD, FrameFault, FrameHeader, claimed_shards, parse_frame, parse_frame_header};
 use super::record::RecordFault;
@@ -16,10 +18,10 @@ use bytes::Bytes;
 use floe_shard::ShardId;
 use std::collections::BTreeMap;
 
-/// Carries out calls that only read: `List` and `Read`.
+/// A function that executes the read-only disk calls, `List` and `Read`.
 pub type ReadOnlyDisk<'a> = dyn FnMut(&DiskCall) -> DiskResult + 'a;
 
-/// What is wrong at one place.
+/// One problem that the survey has found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// The file, or the stream's directory if none can be named.
@@ -28,7 +30,7 @@ pub struct Finding {
     pub offset: u64,
     /// The sequence of the frame there; 0 = unknown.
     pub seq: FrameSeq,
-    /// Shards that the damaged bytes name, as far as they can be read.
+    /// The shards that the corrupt bytes name, as far as they can be read.
     pub shards: Vec<ShardId>,
     /// What is wrong.
     pub what: String,
@@ -41,9 +43,9 @@ pub struct Finding {
 pub struct SegmentSurvey {
     /// The file.
     pub file: SegmentFile,
-    /// The boot that wrote it; `None` without a sound header.
+    /// The boot that wrote it, or `None` if it has no valid header.
     pub boot_epoch: Option<u64>,
-    /// The number of sound frames; 0 = a spare segment.
+    /// The number of valid frames, which is 0 for a spare segment.
     pub frames: u64,
     /// Bytes of these frames, padding included.
     pub frame_bytes: u64,
@@ -51,33 +53,33 @@ pub struct SegmentSurvey {
     pub seqs: Option<(FrameSeq, FrameSeq)>,
 }
 
-/// The contents of one stream, and its damage.
+/// The contents of one stream, and the problems found in it.
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
     /// The stream.
     pub stream: u32,
     /// Its segment files, ascending.
     pub segments: Vec<SegmentSurvey>,
-    /// Records in sound frames, by kind.
+    /// The number of records in valid frames, by kind.
     pub records: BTreeMap<&'static str, u64>,
     /// The live state of every shard; empty if the log can't be replayed.
     pub shards: BTreeMap<ShardId, ShardState>,
     /// Where the log ends; `None` if it can't be replayed.
     pub end: Option<StreamEnd>,
-    /// Bytes behind the end that a crash has left and that were never acknowledged.
+    /// The bytes of unacknowledged frames that a crash has left after the end of the log.
     pub torn_bytes: u64,
     /// Everything that is wrong, in order of file and offset.
     pub findings: Vec<Finding>,
 }
 
 impl Survey {
-    /// Whether all acknowledged data is there.
+    /// Whether all acknowledged data is intact.
     pub fn is_sound(&self) -> bool {
         self.findings.iter().all(|finding| !finding.is_loss)
     }
 }
 
-/// A frame with a sound header.
+/// A frame with a valid header.
 struct Frame {
     header: FrameHeader,
     /// Index into `Survey::segments`.
@@ -93,15 +95,16 @@ struct Surveyor {
     survey: Survey,
     headers: Vec<SegmentHeader>,
     frames: Vec<Frame>,
-    /// Shards named by the bytes at places where a frame was expected, but no sound header was found.
+    /// For each position where a frame was expected but no valid header was found, the shards that the bytes there
+    /// name.
     headless: BTreeMap<(DiskPath, u64), Vec<ShardId>>,
 }
 
-/// Looks at a stream: reads all of it, one file at a time, and changes nothing. Damage of any kind is a
-/// [`Finding`], an unreadable file too.
+/// Checks a stream by reading all of it, one file at a time, without changing anything. Every problem is reported
+/// as a [`Finding`], including a file that cannot be read.
 ///
 /// # Errors
-/// The directory can't be listed.
+/// If the directory cannot be listed.
 pub fn survey(
     dir: &DiskPath,
     stream: u32,
@@ -120,6 +123,7 @@ pub fn survey(
             Err(error) => surveyor.note(&file.path, 0, 0, Vec::new(), &error.message),
         }
     }
+
     surveyor.judge();
     surveyor.take_outcome(dir, recover(dir, stream, store_uuid, disk));
     let mut survey = surveyor.survey;
@@ -127,7 +131,7 @@ pub fn survey(
     Ok(survey)
 }
 
-/// Runs a recovery whose writes don't reach the disk. The outcome is the same, since recovery writes no new data.
+/// Runs a recovery whose writes are suppressed. The result is the same, because recovery writes no new data.
 fn recover(
     dir: &DiskPath,
     stream: u32,
@@ -161,7 +165,7 @@ fn read(file: &SegmentFile, disk: &mut ReadOnlyDisk) -> Result<Bytes, DiskError>
 }
 
 impl Surveyor {
-    /// Notes a loss of acknowledged data. The first finding at a place stays.
+    /// Records a loss of acknowledged data. Only the first finding at each position is kept.
     fn note(&mut self, file: &DiskPath, offset: u64, seq: FrameSeq, shards: Vec<ShardId>, what: &str) {
         let is_known = |known: &Finding| known.file == *file && known.offset == offset && known.is_loss;
         if self.survey.findings.iter().any(is_known) {
@@ -173,12 +177,13 @@ impl Surveyor {
         self.survey.findings.push(Finding { file, offset, seq, shards, what, is_loss: true });
     }
 
-    /// Finds every sound frame header of a segment, and checks the frames and the header copies.
+    /// Finds every valid frame header in a segment, and checks the frames and the header copies.
     fn walk(&mut self, file: SegmentFile, salt: u64, bytes: &[u8]) {
         let HeaderCopies { header, sound: copies, .. } = read_header(&file, bytes).unwrap_or_else(|what| {
             self.note(&file.path, 0, 0, Vec::new(), &later(&what));
             HeaderCopies { sound: [true; 2], ..HeaderCopies::default() }
         });
+
         let first = self.frames.len();
         let (mut offset, mut expected) = (FRAMES_AT, FRAMES_AT);
         while let Some(rest) = bytes.get(offset as usize..).filter(|rest| rest.len() >= BLOCK) {
@@ -249,12 +254,14 @@ impl Surveyor {
         self.headers.extend(header);
     }
 
-    /// Notes those bad and missing frames that had been acknowledged.
+    /// Reports the bad and missing frames that are proven to have been durable.
     fn judge(&mut self) {
         let mut frames = std::mem::take(&mut self.frames);
+        // Ignore frames in freed segments, and frames that a later boot has discarded.
         let oldest = frames.iter().map(|frame| frame.header.oldest).max().unwrap_or(0);
         frames.retain(|frame| frame.header.segment >= oldest && !self.is_discarded(&frame.header));
         frames.sort_by_key(|frame| frame.header.seq);
+
         for (at, frame) in frames.iter().enumerate() {
             let (seq, rest) = (frame.header.seq, &frames[at + 1..]);
             if let Some((what, shards)) = &frame.fault
@@ -273,7 +280,8 @@ impl Surveyor {
         }
     }
 
-    /// Whether a later boot states that the log ends before this frame, which means that it was never acknowledged.
+    /// Whether a later boot has recorded that the log ends before this frame, which means that it was never
+    /// acknowledged.
     fn is_discarded(&self, frame: &FrameHeader) -> bool {
         let mut later = self.headers.iter().filter(|header| header.boot_epoch > frame.boot_epoch);
         later.any(|header| header.boot_start.is_some_and(|end| end.seq <= frame.seq))

@@ -1,15 +1,46 @@
-//! The writer gathers records into frames, writes the frames, and knows up to where the stream is durable.
+//! The WAL writer: it batches records into frames, writes the frames, and tracks how much of the stream is durable.
 //!
-//! Records go into the open frame. [`Wal::submit`], called at the end of every turn of the core, issues it if fewer
-//! than K frames are in flight and it fits into a segment. Otherwise the open frame goes on growing: that is group
-//! commit.
+//! Records are appended to the *open* frame. The core calls [`Wal::submit`] at the end of every turn, which issues
+//! that frame if fewer than K frames are in flight and a segment has room for it. Otherwise the frame keeps
+//! growing, which is how group commit comes about. A frame that reaches its maximum size is closed, and waits in a
+//! queue.
 //!
-//! Synced writes gain much from a few in flight, hence K = 4. With writes of 4, 64 and 256 KiB a disk made 7,800, 6,700
-//! and 5,500 commits per second with one write in flight, and 19,600, 14,100 and 8,000 with four. (Measured with 2
-//! virtual processors, ext4 on virtio, and O_DIRECT.)
+//! To wait for its records, a caller notes `Wal::barrier` after appending them, and holds back its responses until
+//! `Wal::durable` reaches that number. Writes may complete in any order, but `durable` advances only over a
+//! contiguous prefix, because recovery stops at the first missing frame.
 //!
-//! But each write costs processor time, whatever it holds. So a small frame keeps a gap to the one before it, as long
-//! as that one is in flight. A fast disk then has one small write in flight, and a slow disk or a heavy load has K.
+//! # Example
+//!
+//! K is 4, and all frames up to 10 are durable.
+//!
+//! ```text
+//! event                          in flight       durable   comment
+//! frames 11 to 14 are issued     11 12 13 14     10
+//! more records are appended      11 12 13 14     10        frame 15 grows, because 15 > 10 + K
+//! the write of 12 completes      11 12 13 14     10        11 may still be lost, so 12 does not count yet
+//! the write of 11 completes      13 14           12        the records of 11 and 12 are acknowledged
+//! frame 15 is issued             13 14 15        12        its header records that 12 is durable
+//! ```
+//!
+//! Suppose that the power fails now, and that frames 14 and 15 reach the disk but 13 is torn. No frame says that 13
+//! was durable, so recovery ends the log after 12 and discards the rest, none of which was acknowledged. If it
+//! found frame 12 bad instead, the header of 15 would prove that 12 had been durable, and it would report
+//! corruption.
+//!
+//! # Why K is 4
+//!
+//! Synchronous writes gain a lot from having a few in flight. These commits per second were measured with 2 virtual
+//! CPUs, ext4 on virtio, and `O_DIRECT`:
+//!
+//! | write size | 1 in flight | 4 in flight |
+//! |---|---:|---:|
+//! | 4 KiB | 7,800 | 19,600 |
+//! | 64 KiB | 6,700 | 14,100 |
+//! | 256 KiB | 5,500 | 8,000 |
+//!
+//! However, each write costs CPU time regardless of its size. A small frame therefore waits while the previous one
+//! is in flight, up to a group commit delay that the code calls the *gap* (`gap.rs`). As a result, a fast disk has
+//! one small write in flight, and a slow disk or a heavy load has K.
 
 use super::bases::Bases;
 use super::frame::{FrameHeader, FrameRecipe, frame_bytes};
@@ -34,16 +65,17 @@ mod freeing;
 mod planted;
 
 const LATENCIES_MAX: usize = 65_536;
-/// A frame with fewer bytes than this keeps the gap.
+/// A frame smaller than this waits for the group commit delay.
 const SMALL_FRAME_BYTES: usize = 64 << 10;
-/// A disk that has more bytes than this to write gets [`BYTE_NS`] for each further one before it counts as silent.
+/// A disk with more than this many bytes to write is allowed [`BYTE_NS`] for each further byte before it counts as
+/// stalled.
 const ALLOWANCE_FROM: usize = 256 << 10;
 const BYTE_NS: Nanos = 200;
 const ALLOWANCE_NS_MAX: Nanos = 1_000_000_000;
-/// A log is at rest after this time without a new entry. It takes as little of the disk as it can then.
+/// A log is *at rest* after this long without a new entry. It then uses as little disk space as it can.
 const REST_NS: Nanos = 15_000_000_000;
 
-/// A frame before it is issued.
+/// A frame that has not been issued yet.
 #[derive(Default)]
 struct Open {
     seq: FrameSeq,
@@ -56,12 +88,13 @@ struct Open {
     moves: Vec<PinMove>,
 }
 
-/// A frame on its way to the disk.
+/// A frame that has been issued, and is not yet part of the durable prefix.
 struct InFlight {
     seq: FrameSeq,
     done: bool,
     issued_at: Nanos,
-    /// How much longer the write may take because of the bytes that waited for the disk then.
+    /// Extra time that the write may take before the disk counts as stalled, based on the bytes that were queued
+    /// when it was issued.
     allowance_ns: Nanos,
     body_bytes: usize,
     frame_bytes: u64,
@@ -72,7 +105,7 @@ struct InFlight {
     moves: Vec<PinMove>,
 }
 
-/// The segment that frames go to.
+/// The segment that frames are currently written to.
 struct Current {
     file: SegmentFile,
     salt: u64,
@@ -82,49 +115,50 @@ struct Current {
 /// The writer of one stream.
 pub struct Wal {
     config: WalConfig,
-    /// The K that this boot's segments state. The next boot skips so many sequences.
+    /// The K in this boot's segment headers, and thus its upper limit. The next boot skips this many sequence
+    /// numbers.
     frames_in_flight_max: u32,
     gap: Gap,
-    /// When the gap ends that the open frame waits for.
+    /// When the group commit delay ends, if the open frame is waiting for it.
     gap_ends_at: Option<Nanos>,
     ops: Ops,
     supply: Supply,
-    /// Segments that hold something, ascending; the one in use is the last.
+    /// The segments that hold frames, in ascending order. The current one is last.
     segments: VecDeque<SegmentFile>,
     current: Option<Current>,
-    /// The frame that takes new records.
+    /// The frame that new records are appended to.
     open: Option<Open>,
-    /// The bytes that were copied into the last issued frame. The next one expects as many.
+    /// How many bytes were copied into the last issued frame, used to size the next frame's buffer.
     copied_last: usize,
     /// Closed frames that could not be issued yet.
     waiting: VecDeque<Open>,
-    /// Ascending sequences without gaps, from `durable + 1`.
+    /// The issued frames, with contiguous sequence numbers starting at `durable + 1`.
     in_flight: VecDeque<InFlight>,
     /// The sequence of the next frame to be opened.
     seq_next: FrameSeq,
     durable: FrameSeq,
     /// The last issued frame's link.
     link: u32,
-    /// Segments below this id aren't needed. It never goes back.
+    /// Segments below this id are no longer needed. It never decreases.
     oldest: u64,
     pins: Pins,
     bases: Bases,
-    /// The lowest accepted replica of each shard whose base doesn't state it.
+    /// The lowest accepted replica of each shard whose base does not record it.
     tombstones: BTreeMap<ShardId, u64>,
     promise: Option<u64>,
-    /// Files to be reused once the first segment of this boot is ready.
+    /// Files with frames that recovery discarded. They can be reused once this boot's first segment is ready.
     discarded: Vec<SegmentFile>,
     /// How many resets of each shard are appended but not durable.
     resets_pending: BTreeMap<ShardId, u32>,
-    /// The last frame with repeated records of the whole stream. Until it is durable, none is repeated again.
+    /// The last frame with rewritten tombstones or promises. None are rewritten again until it is durable.
     repeated: FrameSeq,
     queued_bytes: usize,
     sealed: bool,
     sealing: bool,
-    /// The next frame waits for a segment.
+    /// Whether the next frame is waiting for a segment.
     blocked: bool,
     active_at: Nanos,
-    /// Entries were appended since the last turn.
+    /// Whether entries were appended since the last `submit`.
     has_entries: bool,
     has_entries_since_reset: bool,
     /// When entries were last appended.
@@ -134,15 +168,16 @@ pub struct Wal {
 }
 
 impl Wal {
-    /// Continues a recovered stream in a new segment. Records may be appended at once; they wait until that segment is
-    /// ready.
+    /// Creates a writer that continues a recovered stream, or starts a new one, in a new segment. Records may be
+    /// appended immediately, and wait until that segment is ready.
     ///
     /// # Panics
-    /// If the configuration makes no sense, or the boot epoch is not higher than all before.
+    /// If the configuration is invalid, or the boot epoch is not higher than all earlier ones.
     pub fn new(config: WalConfig, recovered: Option<&Recovered>, now: Nanos, calls: &mut DiskCalls) -> Wal {
         assert!(config.frames_in_flight > 0, "no frame could ever be issued");
         let epoch = recovered.map_or(0, |found| found.boot_epoch);
         assert!(config.boot_epoch > epoch, "boot epoch {} does not exceed {epoch}", config.boot_epoch);
+
         let end = recovered.map_or(StreamEnd::START, |found| found.end);
         let seq_next = recovered.map_or(1, |found| found.seq_next);
         let next_id = recovered.map_or(1, |found| found.segments.next_id);
@@ -182,11 +217,13 @@ impl Wal {
             stats: WalStats::default(),
             config,
         };
+
         wal.supply.pump(now, &mut wal.ops, calls);
         wal
     }
 
-    /// Changes the limits of the frames and segments to come. Each frame states the K under which it was issued.
+    /// Changes the limits for future frames and segments. This is safe because each frame records the K under which
+    /// it was issued.
     ///
     /// # Panics
     /// If K is 0, or above the K that the log was opened with.
@@ -201,12 +238,13 @@ impl Wal {
         self.supply.tune(settings);
     }
 
-    /// Says, before the first frame, that so many logs write to this one's disk.
+    /// Tells the writer that `logs` WALs share its disk, and coordinate through `queue`. Call it before the first
+    /// frame.
     pub fn share_disk(&mut self, queue: Arc<DiskQueue>, logs: u16) {
         self.gap.disk = (queue, logs);
     }
 
-    /// New segments grow to no more than this, as far as their least size allows.
+    /// Keeps new segments from growing beyond `bytes`, unless their minimum size is larger.
     pub fn limit_segments(&mut self, bytes: u64) {
         self.supply.grows_to = bytes;
     }
@@ -216,54 +254,75 @@ impl Wal {
         if self.failure.is_some() {
             return;
         }
+
+        // Appending takes no time argument, so new entries are timestamped here.
         if std::mem::take(&mut self.has_entries) {
             self.written_at = now;
         }
         self.supply.set_at_rest(self.is_at_rest(now));
+
         self.gap_ends_at = None;
+        // Closed frames go first, because they have lower sequence numbers than the open one.
         while let Some(frame) = self.waiting.front().or(self.open.as_ref()) {
             let bytes = frame_bytes(frame.body_bytes);
             let more = if is_planted(Planted::FrameBeyondLimit) { 2 } else { 0 };
+            // Count K from the durable prefix, not from the writes that have completed. Recovery relies on this: a
+            // frame proves that the one K before it was durable.
             let allowed = frame.seq <= self.durable + u64::from(self.config.frames_in_flight) + more;
             if !allowed {
                 break;
             }
+
+            // Delay only a small open frame, which can still grow. Closed frames are full already.
             let is_small = self.waiting.is_empty() && frame.body_bytes < SMALL_FRAME_BYTES;
             self.gap_ends_at = Some(self.gap.ends_at(now)).filter(|&at| is_small && now < at);
             if self.gap_ends_at.is_some() {
                 break;
             }
+
+            // If no segment is ready, the frame stays queued until the allocator has prepared one.
             self.blocked = !self.make_room(bytes);
             if self.blocked {
                 break;
             }
+
             let frame =
                 self.waiting.pop_front().or_else(|| self.open.take()).expect("it was looked at above");
             self.issue(frame, now, calls);
         }
+
         self.supply.pump(now, &mut self.ops, calls);
     }
 
-    /// Whether the next frame has a place. Changes to the next segment where needed.
+    /// Whether the next frame has room. If it does not fit into the current segment, this moves on to the next one,
+    /// provided that it is ready.
     fn make_room(&mut self, bytes: u64) -> bool {
         if self.current.as_ref().is_some_and(|current| current.offset + bytes <= current.file.bytes) {
             return true;
         }
+
         let Some(file) = self.supply.take(bytes) else { return false };
         let salt = salt(self.config.store_uuid, self.config.stream, file.id);
         assert!(
             self.segments.back().is_none_or(|last| last.id < file.id),
             "segments come in the order of their ids"
         );
+
+        // A header of this boot now records where the old log ends, so files with discarded frames can safely be
+        // overwritten.
         self.supply.recycle(self.discarded.drain(..));
         self.segments.push_back(file.clone());
         self.current = Some(Current { file, salt, offset: FRAMES_AT });
         true
     }
 
+    /// Assigns the frame its position in the current segment, and starts its write.
     fn issue(&mut self, frame: Open, now: Nanos, calls: &mut DiskCalls) {
         assert_eq!(frame.seq, self.seq_unissued(), "frames are issued in sequence");
         let current = self.current.as_mut().expect("room was made");
+
+        // `durable` lets recovery tell corruption from a torn write, and `oldest` allows older segments to be freed
+        // once this frame is durable. The record checksums are added later, by `FrameRecipe`.
         let header = FrameHeader {
             segment: current.file.id,
             seq: frame.seq,
@@ -277,13 +336,19 @@ impl Wal {
             previous: self.link,
             records_crc: 0,
         };
+
+        // The link does not depend on the record checksums, so the next frame can be issued before this one is
+        // encoded.
         self.link = header.link(current.salt, current.offset);
         let frame_bytes = header.frame_bytes();
         self.sealed = frame.ends_with_seal;
         self.copied_last = frame.body.copied_len();
+
+        // A reset pins its first segment from now on, so that this is not freed before the last part is durable.
         for &moved in &frame.moves {
             self.pins.on_issued(moved, current.file.id);
         }
+
         self.in_flight.push_back(InFlight {
             seq: frame.seq,
             done: false,
@@ -298,6 +363,7 @@ impl Wal {
             oldest: self.oldest,
             moves: frame.moves,
         });
+
         let (path, offset) = (current.file.path.clone(), current.offset);
         let data = Box::new(FrameRecipe { header, salt: current.salt, offset, body: frame.body });
         current.offset += frame_bytes;
@@ -306,7 +372,8 @@ impl Wal {
         self.ops.issue(Purpose::Frame(frame.seq), DiskCall::Write { path, offset, data }, calls);
     }
 
-    /// The frame that makes everything appended so far durable, once [`Wal::durable`] reaches it.
+    /// Returns the sequence number to wait for: everything appended so far is durable once [`Wal::durable`] reaches
+    /// it.
     pub fn barrier(&self) -> FrameSeq {
         self.seq_next - 1
     }
@@ -318,11 +385,11 @@ impl Wal {
         self.durable
     }
 
-    /// Takes a disk call's outcome. Closed frames that waited for K or for a segment are issued. The open frame isn't:
-    /// [`Wal::submit`] does that.
+    /// Handles the result of a disk call, and issues any closed frames that were waiting for K or for a segment.
+    /// The open frame is left to [`Wal::submit`], so that it can collect the rest of the turn's records.
     ///
     /// # Errors
-    /// A failed write or sync is final, and every later call returns the same failure.
+    /// A failed write or sync stops the log permanently, and every later call returns the same failure.
     ///
     /// # Panics
     /// If no call with this number is in flight.
@@ -337,6 +404,7 @@ impl Wal {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
         }
+
         let outcome = match op.purpose {
             Purpose::Frame(seq) => {
                 let mut written = result.map(drop);
@@ -357,11 +425,15 @@ impl Wal {
                 }
             },
         };
+
+        // After a failed write, the contents of the file are unknown. The writer does not retry, and leaves it to
+        // the next boot's recovery to find out where the log ends.
         if let Err(error) = outcome {
             let failure = WalFailure { file: op.path, offset: op.offset, error };
             self.failure = Some(failure.clone());
             return Err(failure);
         }
+
         self.advance_oldest();
         self.submit_closed(now, calls);
         Ok(())
@@ -371,6 +443,7 @@ impl Wal {
         if self.waiting.is_empty() {
             return self.supply.pump(now, &mut self.ops, calls);
         }
+        // Hide the open frame from `submit`, so that only closed frames are issued.
         let open = self.open.take();
         self.submit(now, calls);
         self.open = open;
@@ -380,16 +453,21 @@ impl Wal {
         self.in_flight.back().map_or(self.durable, |last| last.seq) + 1
     }
 
+    /// Handles a completed write, and advances the durable prefix as far as possible.
     fn on_written(&mut self, seq: FrameSeq, now: Nanos) {
         let at = usize::try_from(seq - self.durable - 1).expect("at most K frames are in flight");
         let frame = &mut self.in_flight[at];
         assert!(frame.seq == seq && !frame.done, "frame {seq} is done once, found {}", frame.seq);
         frame.done = true;
+
         let took_ns = now.saturating_sub(frame.issued_at);
         if self.stats.write_latencies_ns.len() < LATENCIES_MAX {
             self.stats.write_latencies_ns.push(took_ns);
         }
         self.active_at = now;
+
+        // A frame counts as durable only when all earlier ones are, because recovery discards everything after a
+        // missing frame.
         while self.in_flight.front().is_some_and(|frame| frame.done) {
             let frame = self.in_flight.pop_front().expect("it was looked at");
             self.on_durable(frame);
@@ -397,20 +475,27 @@ impl Wal {
         self.gap.on_written(now, took_ns, self.in_flight.is_empty());
     }
 
+    /// Adds the next frame to the durable prefix, and applies its effects on the pins and the segments.
     fn on_durable(&mut self, frame: InFlight) {
         assert_eq!(frame.seq, self.durable + 1, "durability is contiguous");
         self.durable = frame.seq;
         self.queued_bytes -= frame.body_bytes;
+
         self.stats.frames += 1;
         self.stats.bytes += frame.frame_bytes;
         self.stats.records += frame.records;
         self.stats.entries += frame.entries;
+
+        // Only now can the records that this frame supersedes be given up.
         for moved in frame.moves {
             if let PinMove::ResetEnds { shard, .. } = moved {
                 self.on_reset_durable(shard);
             }
             self.pins.on_durable(moved, frame.segment);
         }
+
+        // Use the `oldest` in this durable frame rather than the writer's current value. Recovery only knows what
+        // is on disk, and would report a segment as missing if it were reused any earlier.
         let freed = self.segments.iter().take_while(|file| file.id < frame.oldest).count();
         self.supply.recycle(self.segments.drain(..freed));
     }
@@ -423,42 +508,48 @@ impl Wal {
         }
     }
 
-    /// Does what is due at this time: a seal, or another attempt after the disk was full.
+    /// Does the work that is due at `now`: it seals an idle log, shrinks one that is at rest, or retries after the
+    /// disk was full.
     pub fn tick(&mut self, now: Nanos, calls: &mut DiskCalls) {
         let idle = self.in_flight.is_empty() && self.waiting.is_empty() && self.open.is_none();
         let due = self.sealing || now >= self.seal_at();
+        // A seal is written only when nothing is in flight, so that its header proves every earlier frame.
         if idle && due && !self.sealed || idle && self.may_shrink(now) {
             self.push(Item::Seal, None);
         }
         self.submit(now, calls);
     }
 
-    /// A stretched gap is no idle time.
+    /// Returns when an idle log should be sealed. A stretched group commit delay does not count as idle time.
     fn seal_at(&self) -> Nanos {
         (self.active_at + 2 * self.gap.stretch_ns).saturating_add(self.config.seal_idle_ns)
     }
 
-    /// Whether the log is at rest: no entry has come for 15 s.
+    /// Whether the log is at rest, which means that no entry has been appended for 15 s.
     pub fn is_at_rest(&self, now: Nanos) -> bool {
         !self.has_entries && now >= self.written_at.saturating_add(REST_NS)
     }
 
-    /// Makes a log at rest leave a large segment for a small one, and free the segments that it doesn't need. Returns
-    /// whether that takes a new frame.
+    /// Makes a log at rest move from a large segment to a small one, and free the segments that it no longer needs.
+    /// Returns whether a new frame is needed for that.
     fn may_shrink(&mut self, now: Nanos) -> bool {
         if !self.is_at_rest(now) {
             return false;
         }
+
         let (is_small, least) = (self.supply.is_small(), self.config.segment_bytes_min);
         if let Some(current) = self.current.as_mut().filter(|current| is_small && current.file.bytes > least)
         {
+            // Treat the segment as full, so that the next frame goes to a small one.
             current.offset = current.file.bytes;
             return true;
         }
+
+        // Unneeded segments are freed only after a durable frame has declared them so.
         self.segments.front().is_some_and(|oldest| oldest.id < self.oldest)
     }
 
-    /// When [`Wal::tick`] is needed next, at the latest.
+    /// Returns the latest time at which [`Wal::tick`] must be called next.
     pub fn deadline(&self) -> Nanos {
         if self.failure.is_some() {
             return Nanos::MAX;
@@ -468,14 +559,14 @@ impl Wal {
         self.supply.deadline().min(self.gap_ends_at.or(unsealed.then_some(seal)).unwrap_or(Nanos::MAX))
     }
 
-    /// A clean shutdown: seals the stream as soon as all that was appended is durable. Go on with
-    /// [`Wal::on_disk`] and [`Wal::tick`] until [`Wal::is_sealed`].
+    /// Starts a clean shutdown, which seals the stream as soon as everything appended is durable. Keep calling
+    /// [`Wal::on_disk`] and [`Wal::tick`] until [`Wal::is_sealed`] returns true.
     pub fn seal(&mut self, now: Nanos, calls: &mut DiskCalls) {
         self.sealing = true;
         self.tick(now, calls);
     }
 
-    /// Whether everything appended is durable and the last frame says so.
+    /// Whether everything appended is durable, and no record follows the last seal.
     pub fn is_sealed(&self) -> bool {
         self.sealed && self.in_flight.is_empty()
     }
@@ -497,19 +588,20 @@ impl Wal {
         files.map(|file| &file.path)
     }
 
-    /// Whether the disk has no space for the next segments. The caller refuses proposals then, but goes on with hard
-    /// states, truncations and membership changes.
+    /// Whether the disk has no space for the next segments. The caller should then reject proposals, but continue
+    /// to write hard states, truncations and membership changes.
     pub fn is_tight(&self) -> bool {
         self.supply.is_tight()
     }
 
-    /// Says whether the disk is nearly full. While it is, new segments are short.
+    /// Tells the writer whether the disk is nearly full. While it is, new segments have the minimum size.
     pub fn save_room(&mut self, saves_room: bool) {
         self.supply.save_room(saves_room);
     }
 
-    /// When the oldest disk call was issued that records wait for. `None` if no record waits, or if records wait for
-    /// space on the disk ([`Wal::is_tight`]). Under a heavy load the time that its bytes may take is added.
+    /// Returns since when records have been waiting for the disk, to detect a stall. That is when the oldest call
+    /// that they depend on was issued, plus an allowance for its bytes under heavy load. Returns `None` if no
+    /// record is waiting, or if records are waiting for disk space ([`Wal::is_tight`]).
     pub fn waiting_since(&self) -> Option<Nanos> {
         match self.in_flight.front() {
             Some(frame) => Some(frame.issued_at + frame.allowance_ns),
@@ -518,7 +610,7 @@ impl Wal {
         }
     }
 
-    /// How many disk calls have come back so far.
+    /// Returns how many disk calls have completed so far.
     pub fn answers(&self) -> u64 {
         self.ops.completed()
     }
@@ -528,7 +620,7 @@ impl Wal {
         self.queued_bytes
     }
 
-    /// What was written so far. The latencies are handed out once.
+    /// Returns the writer's counters. Each write latency is returned only once.
     pub fn stats(&mut self) -> WalStats {
         let write_latencies_ns = std::mem::take(&mut self.stats.write_latencies_ns);
         let frames_in_flight = self.in_flight.len() as u32;

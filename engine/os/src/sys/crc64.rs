@@ -10,13 +10,13 @@ use std::arch::x86_64::{
 };
 use std::ops::Range;
 
-/// The lengths that [`checksum`] takes. Beyond them `crc-fast` is as fast.
+/// The input lengths that [`checksum`] is used for. For longer inputs, `crc-fast` is just as fast.
 pub(super) const LENGTHS: Range<usize> = 16..768;
 /// x^127 and x^191, modulo the polynomial.
 const FOLD: u128 = 0x21E9_761E_2526_21AC_EADC_41FD_2BA3_D420;
 /// The polynomial, and x^128 divided by it.
 const BARRETT: u128 = 0x34D9_2653_5897_936B_27EC_FA32_9AEF_9F77;
-/// Inverts the first eight bytes.
+/// The CRC's initial value, which inverts the first eight bytes.
 const INITIAL: u128 = u64::MAX as u128;
 
 #[target_feature(enable = "sse2")]
@@ -27,16 +27,20 @@ fn register(number: u128) -> __m128i {
 
 #[target_feature(enable = "pclmulqdq")]
 pub(super) fn checksum(bytes: &[u8]) -> u64 {
-    // The first block may be short. Zeros in front of it change nothing.
+    // The first block may be short. It is padded with leading zeros, which do not change the CRC.
     let first_len = (bytes.len() - 1) % 16 + 1;
     let first = u128::from_le_bytes(*bytes.first_chunk().expect("no input is shorter than a block"));
     let mut state = register((first ^ INITIAL) << (128 - 8 * first_len));
+    // If the first block has fewer than eight bytes, the rest of the initial value applies to the second block.
     let mut initial_left = INITIAL.checked_shr(8 * first_len as u32).unwrap_or(0);
+
     let (fold, barrett) = (register(FOLD), register(BARRETT));
     for block in bytes[first_len..].as_chunks().0 {
         let next = register(u128::from_le_bytes(*block) ^ std::mem::take(&mut initial_left));
         state = xor(xor(multiply::<0x00>(state, fold), next), multiply::<0x11>(state, fold));
     }
+
+    // Reduce the remaining 128 bits to the 64-bit CRC.
     let folded = xor(multiply::<0x10>(state, fold), _mm_srli_si128::<8>(state));
     let quotient = multiply::<0x00>(folded, barrett);
     let rest = _mm_srli_si128::<8>(xor(folded, multiply::<0x10>(quotient, barrett)));

@@ -1,4 +1,4 @@
-//! Waits for many descriptors at once, and wakes the thread that waits.
+//! Thin wrappers around `poll` and `epoll`, and an eventfd (`Bell`) for waking the thread that waits on them.
 
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::task::Wake;
 use std::time::Duration;
 
-/// Events that one look at an [`Epoll`] brings. The others come first at the next look.
+/// The maximum number of events that one wait on an [`Epoll`] returns. Any others come first in the next wait.
 const EVENTS_MAX: usize = 256;
 
-/// What somebody wants to do with a descriptor. Its end is always reported.
+/// The events to wait for on a descriptor. A hangup is always reported.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Interest {
     pub read: bool,
@@ -46,13 +46,13 @@ impl Bell {
     }
 
     pub fn ring(&self) {
-        // It can't fail: the count would have to reach 2^64.
+        // This cannot fail, because the counter would have to reach 2^64.
         let _ = (&self.0).write(&1_u64.to_ne_bytes());
     }
 
-    /// Silences a bell that was rung. Waits if it wasn't.
+    /// Resets the eventfd after it was rung. Blocks if it has not been rung.
     pub fn silence(&self) {
-        // After a failure the bell is merely heard once more.
+        // If this fails, the only effect is one more wakeup.
         let _ = (&self.0).read(&mut [0; 8]);
     }
 }
@@ -73,8 +73,8 @@ impl AsFd for Bell {
     }
 }
 
-/// Waits until one of a few descriptors is ready, for `limit` at the most. Returns for each whether a read would
-/// return at once.
+/// Waits up to `limit` until one of a few descriptors is ready. Returns, for each descriptor, whether a read would
+/// return immediately.
 pub fn wait<'a>(
     descriptors: impl IntoIterator<Item = (BorrowedFd<'a>, Interest)>,
     limit: Duration,
@@ -88,17 +88,17 @@ pub fn wait<'a>(
     }
 }
 
-/// A limit of at most a day, which every system call takes.
+/// Converts a timeout, capping it at one day so that every system call accepts it.
 fn timespec(limit: Duration) -> Timespec {
     Timespec { tv_sec: limit.as_secs().min(86_400) as _, tv_nsec: limit.subsec_nanos() as _ }
 }
 
-/// A set of any number of descriptors. Its own descriptor can be read as long as one of them is ready.
+/// An epoll instance. Its own descriptor is readable as long as one of its descriptors is ready.
 pub struct Epoll(OwnedFd);
 
 /// A descriptor of an [`Epoll`] that is ready.
 pub struct Ready {
-    /// The number under which it was added.
+    /// The token with which the descriptor was added.
     pub token: u64,
     pub is_readable: bool,
     pub is_writable: bool,
@@ -111,7 +111,7 @@ impl Epoll {
         Ok(Self(epoll::create(CreateFlags::CLOEXEC)?))
     }
 
-    /// Adds a descriptor that is to be read.
+    /// Adds a descriptor, and waits for it to become readable.
     pub fn add(&self, descriptor: BorrowedFd<'_>, token: u64) -> io::Result<()> {
         self.add_for(descriptor, token, Interest::READ)
     }
@@ -128,11 +128,12 @@ impl Epoll {
         Ok(epoll::delete(&self.0, descriptor)?)
     }
 
-    /// The descriptors that are ready. Waits for one, but no longer than the whole milliseconds of `limit`.
+    /// Returns the descriptors that are ready. If none is, it waits up to `limit`, rounded down to whole
+    /// milliseconds.
     pub fn ready(&self, limit: Duration) -> impl ExactSizeIterator<Item = Ready> + use<> {
         let limit = timespec(Duration::new(limit.as_secs(), limit.subsec_millis() * 1_000_000));
         let mut events = Vec::with_capacity(EVENTS_MAX);
-        // With a sound descriptor, the only error is an interruption.
+        // With a valid descriptor, the only possible error is an interruption by a signal.
         let _ = epoll::wait(&self.0, spare_capacity(&mut events), Some(&limit));
         events.into_iter().map(|epoll::Event { flags, data, .. }| Ready {
             token: data.u64(),

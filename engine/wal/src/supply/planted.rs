@@ -1,4 +1,4 @@
-//! Wrong logic for planted bugs.
+//! The deliberately faulty logic of a planted bug.
 
 use super::{SegmentFile, Step, Supply};
 use crate::disk::{DiskError, DiskResult};

@@ -1,4 +1,5 @@
-//! Appending: records are checked against those before them, split where they are long, and put into frames.
+//! Appends records to the WAL. Each record is checked against the shard's earlier records, split if it is too large
+//! for a frame, and encoded into the open frame.
 
 use super::{Open, Wal};
 use crate::bounds::{Bounds, Effect};
@@ -15,11 +16,11 @@ use floe_shard::ShardId;
 use std::fmt::Debug;
 
 impl Wal {
-    /// Appends a record to the open frame. A record that is too long for one frame is split.
+    /// Appends a record to the open frame. Entries and resets that are too large for one frame are split.
     ///
     /// # Panics
-    /// If the record doesn't fit to those before it (a log that could not be replayed must not be written), or
-    /// one entry or descriptor is longer than a record may be.
+    /// If the record is inconsistent with the earlier ones, because a log that cannot be replayed must never be
+    /// written. It also panics if a single entry or descriptor exceeds the maximum size of a record.
     pub fn append(&mut self, record: Record) {
         match record {
             Record::ShardReset(state) => self.append_reset(*state),
@@ -46,6 +47,7 @@ impl Wal {
         }
         (self.has_entries, self.has_entries_since_reset) = (true, true);
         self.check(shard, &(replica, entries), |bounds| bounds.on_entries(replica, entries));
+
         for (run, bytes) in split_entries(entries, self.body_bytes_max() - RECORD_HEAD) {
             let open = self.begin_record(RECORD_HEAD + bytes);
             open.entries += run.len() as u64;
@@ -53,7 +55,7 @@ impl Wal {
         }
     }
 
-    /// Says that a record of this shard may be appended soon. It changes nothing but the time that this takes.
+    /// Prefetches the state that appending a record for this shard will need. This affects only performance.
     pub fn prefetch(&self, shard: ShardId, depth: u8) {
         self.bases.prefetch(shard, depth);
     }
@@ -76,6 +78,8 @@ impl Wal {
         let shard = state.shard;
         self.bases.set(&state);
         self.has_entries_since_reset = false;
+
+        // The reset replaces the shard's tombstone only if it records at least the same lowest replica.
         let mut clears_tombstone = false;
         if let Some(&lowest) = self.tombstones.get(&shard) {
             assert!(
@@ -88,10 +92,12 @@ impl Wal {
         if clears_tombstone {
             self.tombstones.remove(&shard);
         }
+
         *self.resets_pending.entry(shard).or_default() += 1;
         self.push_reset_parts(state, clears_tombstone);
     }
 
+    /// Writes a reset in as many parts as its entries need. Recovery uses it only if it finds all parts.
     fn push_reset_parts(&mut self, mut state: ShardState, clears_tombstone: bool) {
         let shard = state.shard;
         let entries = std::mem::take(&mut state.entries);
@@ -102,6 +108,8 @@ impl Wal {
         if shares.is_empty() {
             shares.push(Vec::new());
         }
+
+        // The position in the stream gives the reset an id that its shard's other resets do not have.
         let records_open = self.open.as_ref().map_or(0, |open| u64::from(open.records));
         let id = mix(mix(0, self.seq_next), records_open);
         let parts = shares.len();
@@ -114,6 +122,7 @@ impl Wal {
                 item,
                 [(begins, begin), (last, end)].into_iter().filter(|(is, _)| *is).map(|(_, moved)| moved),
             );
+            // Only the first part carries the descriptor.
             state.descriptor = Bytes::new();
         }
     }
@@ -128,6 +137,7 @@ impl Wal {
             );
             destroys = true;
         }
+
         let lowest = self.tombstones.entry(shard).or_default();
         *lowest = lowest_replica.max(*lowest);
         self.push_tombstone(shard, destroys);
@@ -153,13 +163,15 @@ impl Wal {
         put_item(&item, &mut open.body);
     }
 
-    /// Counts a record of `len` bytes in, and returns the frame that it is to be put into.
+    /// Accounts for a record of `len` bytes, and returns the frame to encode it into. If the open frame has no room
+    /// for it, that frame is closed and a new one is opened.
     fn begin_record(&mut self, len: usize) -> &mut Open {
         assert!(len <= RECORD_BYTES_MAX, "a record of {len} bytes exceeds {RECORD_BYTES_MAX}");
         if self.open.as_ref().is_some_and(|open| open.body_bytes + len > self.body_bytes_max()) {
             let full = self.open.take();
             self.waiting.extend(full);
         }
+
         self.queued_bytes += len;
         self.sealed = false;
         let open = self.open.get_or_insert_with(|| {
@@ -178,8 +190,8 @@ fn reset_item(state: ShardState, id: u64, part: u32, last: bool) -> Item {
     Item::Reset(Box::new(ResetPart { state, id, part, last }))
 }
 
-/// Cuts entries into runs of at most `room` encoded bytes, and gives the bytes of each. A longer entry gets a run of
-/// its own.
+/// Splits entries into runs of at most `room` encoded bytes, and returns each with its size. A larger entry gets a
+/// run of its own.
 fn split_entries(mut rest: Entries<'_>, room: usize) -> impl Iterator<Item = (Entries<'_>, usize)> {
     std::iter::from_fn(move || {
         let (mut count, mut bytes) = (0, 0);

@@ -1,11 +1,12 @@
-//! Which segments are still needed, and what must be written anew so that old ones can go.
+//! Garbage collection for the WAL: which segments are still needed, and what must be rewritten so that old ones can
+//! be freed.
 //!
-//! A *lap* is as much log as the stream may keep. Each shard needs a new base once per lap. Shards that were created
-//! together would all need it at the same moment, lap after lap. So some are named early, which spreads them over the
-//! lap for good.
+//! A *lap* is the amount of log that the stream may keep. Each shard needs a new base once per lap, or it would pin
+//! its segment beyond that limit. Shards that were created together would all need one at the same moment, in every
+//! lap. So some are asked for a new base early, which spreads them over the lap permanently.
 //!
-//! Invariant: writing anew frees more than it takes. Otherwise a log whose bases or tombstones fill more than a segment
-//! would copy them from segment to segment for ever.
+//! Invariant: rewriting frees more space than it uses. Otherwise a log whose bases or tombstones fill more than a
+//! segment would copy them from segment to segment forever.
 
 use super::Wal;
 use crate::Record;
@@ -15,27 +16,31 @@ use crate::supply::LIGHT_BYTES;
 use floe_raft::{Planted, is_planted};
 use floe_shard::ShardId;
 
-/// Records are written anew only if their segments are this many times as long as they are. Even a segment that holds
-/// nothing else may be half empty, since a frame isn't split.
+/// Records are rewritten only if their segments are at least this many times as large as the records. The margin is
+/// needed because a frame is never split, so even a segment that holds nothing else may be half empty.
 const GAIN_MIN: u64 = 4;
-/// Bases are spread over this many quarters of a lap. So a log in its first quarter writes nothing anew.
+/// Bases are spread over this many quarters of a lap, so a log rewrites nothing during its first quarter.
 const SPREAD_QUARTERS: u64 = 3;
-/// [`Wal::bases_due`] names no more shards at a time. Flushes for other reasons queue behind theirs.
+/// The maximum number of shards that [`Wal::bases_due`] returns. It is limited because flushes for other reasons
+/// queue behind theirs.
 const DUE_MAX: usize = 512;
 
 impl Wal {
-    /// Finds the oldest segment that is still needed. Records of the whole stream are repeated if only they keep older
-    /// segments. Segments are freed once a durable frame says that they aren't needed.
+    /// Updates the oldest segment that is still needed. If only tombstones or the promise pin older segments, it
+    /// rewrites those records. The segments are freed later, once a durable frame has declared them unnecessary.
     pub(super) fn advance_oldest(&mut self) {
         let Some(current) = &self.current else { return };
         let pinned = self.pins.oldest_of_shards().filter(|_| !is_planted(Planted::FreedTooEarly));
         let of_shards = pinned.unwrap_or(current.file.id);
         let of_stream = self.pins.oldest_of_stream().unwrap_or(current.file.id);
-        // Tombstones and promises become pins only once they are durable.
+
+        // Tombstones and promises become pins only once they are durable, so the segments of frames in flight must
+        // be kept too.
         let in_flight = self.in_flight.iter().find(|frame| !frame.moves.is_empty());
         let oldest = of_shards.min(of_stream).min(in_flight.map_or(current.file.id, |frame| frame.segment));
         assert!(oldest >= self.oldest, "segment {oldest} is needed again, {} was stated", self.oldest);
         self.oldest = oldest;
+
         let needed = of_shards.min(current.file.id);
         if of_stream < needed && self.durable >= self.repeated && self.pays_to_repeat_below(needed) {
             self.repeat_below(needed);
@@ -61,20 +66,21 @@ impl Wal {
         self.repeated = self.barrier();
     }
 
-    /// The shards with the oldest bases, if the segments from theirs on take more than `bytes_max`; else none. A new
-    /// `ShardReset` frees the segment of a shard; a shard with much log is flushed first. Shards whose reset is on its
-    /// way are left out.
+    /// Returns the shards with the oldest bases if the segments from theirs onward exceed `bytes_max`, and
+    /// otherwise none. To unpin its segment, a shard needs a new `ShardReset`, before which it should be flushed if
+    /// it has many entries. Shards whose reset is already pending are left out.
     ///
-    /// A `bytes_max` other than 0 counts as at least four times what all bases and tombstones take without entries.
+    /// A nonzero `bytes_max` is raised to at least four times the size of all tombstones and of all bases without
+    /// their entries.
     pub fn pinning(&self, bytes_max: u64) -> Vec<ShardId> {
         self.oldest_bases(self.bases_overdue(self.lap_bytes(bytes_max))).collect()
     }
 
-    /// The shards that should get a new base now: those of [`Wal::pinning`], or else those that are named early. The
-    /// same shards are named again until their resets are appended. O(segments + shards named).
+    /// Returns the shards that should get a new base now: those of [`Wal::pinning`], or otherwise those that are
+    /// asked early. The same shards are returned until their resets are appended. O(segments + shards returned).
     ///
-    /// None is named early until an entry follows the last reset. Else each reset would fill a block, and with that
-    /// make the next one due.
+    /// No shard is asked early until an entry has followed the last reset. Otherwise each reset would fill a block
+    /// and thereby make the next one due, even in an idle log.
     pub fn bases_due(&self, bytes_max: u64) -> Vec<ShardId> {
         let lap = self.lap_bytes(bytes_max);
         let count = match self.bases_overdue(lap) {
@@ -84,13 +90,13 @@ impl Wal {
         self.oldest_bases(count).take(DUE_MAX).collect()
     }
 
-    /// The shards of the `count` oldest bases, but for those whose reset is on its way.
+    /// Returns the shards with the `count` oldest bases, except those whose reset is pending.
     fn oldest_bases(&self, count: usize) -> impl Iterator<Item = ShardId> {
         self.pins.bases.below(u64::MAX).take(count).filter(|shard| !self.resets_pending.contains_key(shard))
     }
 
-    /// For each segment that frames no longer go to, from the oldest on: its bases, and the bytes of the segments from
-    /// it on.
+    /// For each segment before the current one, oldest first, returns the number of bases in it and the size of the
+    /// log from that segment onward.
     fn past_segments(&self) -> impl Iterator<Item = (usize, u64)> {
         let past = self.segments.iter().take_while(|file| self.is_past(file.id));
         past.scan(self.bytes_in_use(), |rest, file| {
@@ -104,29 +110,32 @@ impl Wal {
         oldest.filter(|&(_, bytes)| bytes > lap).map_or(0, |(bases, _)| bases)
     }
 
-    /// How many of the oldest bases must move now, so that the others can move at an even pace and yet in time.
+    /// Returns how many of the oldest bases must move now, so that the others can move at an even pace and still in
+    /// time.
     fn bases_early(&self, lap: u64) -> usize {
         let Some(current) = &self.current else { return 0 };
         let (all, spread) = (self.pins.bases.len() as u128, u128::from(lap / 4 * SPREAD_QUARTERS).max(1));
         let (mut older, mut early) = (0, 0);
         for (bases, bytes) in self.past_segments() {
             older += bases as u128;
-            // What may still be written before this segment is overdue.
+            // How much can still be written before this segment is overdue.
             let left =
                 u128::from(lap.saturating_sub(bytes)) + u128::from(current.file.bytes - current.offset);
+            // At an even pace, `all * left / spread` bases move in that time. Any more in this and older segments
+            // must move now.
             early = early.max(older.saturating_sub((all * left).div_ceil(spread)));
         }
         early as usize
     }
 
     fn lap_bytes(&self, bytes_max: u64) -> u64 {
-        // Each boot begins a segment. Without this a light log would grow with every start.
+        // Each boot starts a new segment, so without this limit a light log would grow with every restart.
         let bytes_max = if self.supply.is_light() { bytes_max.min(LIGHT_BYTES) } else { bytes_max };
         let restated = self.bases.bytes() + self.tombstones.len() as u64 * TOMBSTONE_BYTES;
         if bytes_max == 0 { 0 } else { bytes_max.max(GAIN_MIN * restated) }
     }
 
-    /// Whether frames no longer go to this segment.
+    /// Whether the writer has moved on from this segment.
     fn is_past(&self, segment: u64) -> bool {
         self.current.as_ref().is_some_and(|current| segment < current.file.id)
     }

@@ -1,4 +1,4 @@
-//! Wrong logic for planted bugs: frames that are taken for the durable end of the log.
+//! The deliberately faulty logic of planted bugs, which mistakes other frames for the durable end of the log.
 
 use super::{FrameSeq, Wal};
 
