@@ -1,8 +1,10 @@
-//! A checkpoint saves a small memtable in the shard's snapshot and leaves it in memory. It lets the log go as a flush
-//! does, but makes no table. That takes fewer syncs, and leaves nothing to compact. It needs no new kind
-//! of log record either. A shard takes one when it would be flushed only because it pins the log.
+//! A *checkpoint* saves a small memtable inside the shard's snapshot file and keeps it in memory.
 //!
-//! Each checkpoint writes the whole memtable again. So a larger memtable gets one only if it is mostly overwritten.
+//! Like a flush, it allows the WAL to be truncated, but it creates no SSTable. It therefore takes fewer syncs and
+//! leaves nothing to compact, and it needs no additional kind of WAL record. A shard takes a checkpoint when the
+//! only reason to flush would be that it pins the WAL.
+//!
+//! Each checkpoint rewrites the whole memtable, so a larger memtable qualifies only if most writes are overwrites.
 //!
 //! ```text
 //!  0  magic "FLOELSM3"
@@ -14,8 +16,8 @@
 //!     rows as in `snapshot_format`; version 0 = the key is deleted
 //! ```
 //!
-//! The rows are all that changed since the tree's flush, so each checkpoint replaces the one before. A start lays them
-//! over the tree, unless a later flush has brought the tree as far as they go.
+//! The rows are all changes since the tree's last flush, so each checkpoint supersedes the previous one. Startup
+//! loads them as the memtable on top of the tree, unless a later flush has made the tree at least as recent.
 
 use super::memtable::{Entry, Lent, Memtable, value};
 use super::snapshot_format::{split_row, write_row};
@@ -25,27 +27,27 @@ use floe_shard::kinds::CHECKPOINT_MAGIC;
 use floe_shard::{Dump, KeyRange, StoredKey};
 use std::io::{self, Write};
 
-/// A memtable of this size isn't worth a table.
+/// A memtable up to this size is not worth an SSTable.
 const SMALL_BYTES: u64 = 128 << 10;
-/// A larger memtable is always flushed. A start reads a checkpoint in one piece.
+/// A larger memtable is always flushed, because startup reads a checkpoint into memory in one piece.
 const MEMTABLE_BYTES_MAX: u64 = 4 << 20;
-/// No command has this index.
+/// The version that marks a tombstone. No command has this index.
 pub(super) const DELETED: u64 = 0;
 
-/// Whether a memtable of this size is better saved in a checkpoint than flushed. `applied_bytes` are those of the
-/// commands since the last of either. So checkpoints never write much more than half of what the log does.
+/// Whether a memtable of this size should be checkpointed instead of flushed. `applied_bytes` is the size of the
+/// commands since the last checkpoint or flush, so checkpoints never write much more than half as much as the WAL.
 pub(super) fn suits_checkpoint(memtable_bytes: u64, applied_bytes: u64) -> bool {
     memtable_bytes <= (applied_bytes / 2).clamp(SMALL_BYTES, MEMTABLE_BYTES_MAX)
 }
 
-/// A checkpoint that is to be saved.
+/// A checkpoint that is about to be written.
 pub(super) struct Checkpoint {
     pub(super) hash: u64,
     pub(super) index: Index,
     pub(super) range: KeyRange,
     /// The number of the shard's tree, and the index of its last flush.
     pub(super) tree: Option<(u64, Index)>,
-    /// Above a tree it has no deleted ranges.
+    /// If there is a tree, the memtable has no deleted ranges, because the format cannot store them.
     pub(super) memtable: Memtable,
 }
 
@@ -71,12 +73,12 @@ pub(super) fn write_entry(out: &mut dyn Write, key: &[u8], row: Lent) -> io::Res
     write_row(out, key, version, value)
 }
 
-/// A checkpoint that was read.
+/// A decoded checkpoint.
 pub(super) struct Saved {
     pub(super) hash: u64,
     pub(super) index: Index,
     pub(super) range: KeyRange,
-    /// The number of the tree below the rows, and the index that it must have reached.
+    /// The number of the underlying tree, and the log index up to which it must have been flushed.
     pub(super) tree: Option<(u64, Index)>,
     pub(super) rows: Vec<(StoredKey, Entry)>,
 }

@@ -1,8 +1,9 @@
-//! [`Compactors`]: the threads that merge the runs of a node's trees.
+//! [`Compactors`]: the compaction threads of a node, and the queue of trees that wait for them.
 //!
-//! Each step goes to the tree with the most runs. A tree in which they pile up takes no flushes, and so holds up the
-//! log of all shards of its core. The regular compactors may all be busy with long, rate-limited merges, so extra
-//! threads step in as soon as writers are slowed.
+//! Each step goes to the waiting tree with the most runs, because a tree with too many runs stops accepting
+//! flushes, which prevents WAL truncation for all shards on its core. The regular threads may all be busy with
+//! long, rate-limited compactions, so a second pool steps in as soon as a tree's debt is high enough to throttle
+//! writers.
 
 #[cfg(test)]
 mod tests;
@@ -19,21 +20,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-/// Pause before a blocked compaction is tried again, and the shortest pause after a failed one.
+/// The delay before a blocked compaction is retried, and the minimum delay after a failed one.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The pause after a failed compaction is this many times as long as the attempt, so that failures don't keep the disk
-/// busy.
+/// The delay after a failed compaction is this many times as long as the attempt, so that repeated failures do not
+/// keep the disk busy.
 const RETRY_PART: u32 = 10;
 
 pub(super) struct Compactors {
     threads: Arc<Pool>,
-    /// How many more may be started. One that is started stays until the node stops.
+    /// How many more regular threads may be started. Once started, a thread runs until the node stops.
     threads_left: Mutex<usize>,
     due: Due,
     urgent_threads: Arc<Pool>,
-    /// The trees that wait for one of these.
+    /// The trees that are waiting for one of the urgent threads.
     urgent: Mutex<BTreeSet<u64>>,
-    /// The trees that may be compacted, by their numbers.
+    /// The trees that may be compacted, by number.
     watched: Mutex<BTreeMap<u64, Weak<Home>>>,
     pub(super) failures: AtomicU64,
     failure_log: Mutex<LogThrottle>,
@@ -53,16 +54,18 @@ impl Compactors {
         })
     }
 
-    /// Compacts a tree if that is due.
+    /// Queues a tree, so that it is compacted if a compaction is due.
     pub(super) fn compact(self: &Arc<Self>, home: &Arc<Home>) {
         self.watch(home);
         self.due.add(home);
+
         if home.lag().is_urgent() && self.urgent.lock().insert(home.number()) {
             let (this, tree) = (self.clone(), home.clone());
             if self.urgent_threads.run(move || this.catch_up(&tree)).is_err() {
                 self.urgent.lock().remove(&home.number());
             }
         }
+
         let mut left = self.threads_left.lock();
         if *left > 0 {
             let this = self.clone();
@@ -76,12 +79,12 @@ impl Compactors {
         }
     }
 
-    /// From now on scans can make a merge due in this tree.
+    /// Registers a tree, so that scans or idleness can trigger a compaction in it.
     pub(super) fn watch(&self, home: &Arc<Home>) {
         self.watched.lock().insert(home.number(), Arc::downgrade(home));
     }
 
-    /// Compacts the trees that are scanned much, or idle. O(trees).
+    /// Queues the trees in which scans or idleness have made a compaction due. Takes O(trees).
     pub(super) fn look_at_reads(self: &Arc<Self>) {
         let mut homes = Vec::new();
         self.watched.lock().retain(|_, home| home.upgrade().map(|home| homes.push(home)).is_some());
@@ -95,19 +98,20 @@ impl Compactors {
         self.due.trees.lock().stops
     }
 
-    /// No further merge begins.
+    /// Prevents further compactions from starting.
     pub(super) fn stop(&self) {
         self.due.stop();
     }
 
-    /// Returns when the threads have ended.
+    /// Stops the threads and waits for them to exit.
     pub(super) fn finish(&self) {
         self.stop();
         self.threads.finish();
         self.urgent_threads.close();
     }
 
-    /// While this merge runs, another one may take the runs that come on top.
+    /// Runs one urgent step. The tree leaves `urgent` first, so that another thread can compact the runs that are
+    /// flushed in the meantime.
     fn catch_up(self: &Arc<Self>, home: &Arc<Home>) {
         self.urgent.lock().remove(&home.number());
         if home.lag().is_urgent() && self.step(home) {
@@ -115,7 +119,7 @@ impl Compactors {
         }
     }
 
-    /// Returns whether it has merged something.
+    /// Runs one step and requeues the tree as needed. Returns whether a compaction ran.
     fn step(&self, home: &Arc<Home>) -> bool {
         let (begun, step) = (Instant::now(), home.compact());
         match &step {
@@ -135,15 +139,15 @@ impl Compactors {
     }
 }
 
-/// Trees that are to be compacted.
+/// The blocking priority queue of trees that may need compaction.
 #[derive(Default)]
 struct Due {
     trees: Mutex<Waiting>,
     changed: Condvar,
 }
 
-/// A waiting tree's place: more runs come first, and of equals the tree that has waited longest. Only a
-/// flush adds a run, and it ranks its tree anew.
+/// A tree's position in the queue. Trees with more runs come first, and ties go to the one that has waited longest.
+/// The rank stays current because only a flush adds a run, and each flush ranks its tree again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     runs: Reverse<usize>,
@@ -153,17 +157,17 @@ struct Rank {
 
 #[derive(Default)]
 struct Waiting {
-    /// The tree that is next comes first.
+    /// The queue, with the next tree first.
     homes: BTreeMap<Rank, Weak<Home>>,
-    /// The keys of `homes`, by the numbers of the trees.
+    /// The keys of `homes`, by tree number.
     ranks: BTreeMap<u64, Rank>,
-    /// How many trees have joined `homes` so far.
+    /// A counter that records the order of arrival.
     joined: u64,
-    /// Trees that join `homes` at the given time.
+    /// Postponed trees, which enter `homes` at the given time.
     later: BTreeMap<(Instant, u64), Weak<Home>>,
-    /// Their numbers.
+    /// The numbers of the trees in `later`.
     put_off: BTreeSet<u64>,
-    /// The threads are to end.
+    /// Tells the threads to exit.
     stops: bool,
 }
 
@@ -186,7 +190,8 @@ impl Due {
         self.changed.notify_all();
     }
 
-    /// Waits for trees to compact, and takes the one in which most tables wait. `None` = the thread is to end.
+    /// Waits for a tree to compact, and returns the one with the most runs. Returns `None` if the thread should
+    /// exit.
     fn next(&self) -> Option<Arc<Home>> {
         let mut waiting = self.trees.lock();
         loop {
@@ -206,7 +211,7 @@ impl Due {
 }
 
 impl Waiting {
-    /// Takes a tree in, or ranks it anew. O(log trees).
+    /// Queues a tree or updates its rank. Takes O(log trees).
     fn add(&mut self, home: &Arc<Home>) {
         self.joined += 1;
         let mut rank = Rank { runs: Reverse(home.runs()), joined: self.joined, tree: home.number() };
@@ -218,7 +223,7 @@ impl Waiting {
         self.homes.insert(rank, Arc::downgrade(home));
     }
 
-    /// Takes in what was put off until now.
+    /// Queues the postponed trees whose time has come.
     fn ripen(&mut self, now: Instant) {
         while let Some(first) = self.later.first_entry().filter(|first| first.key().0 <= now) {
             self.put_off.remove(&first.key().1);

@@ -1,12 +1,14 @@
-//! [`Download`]: the follower's side of a transfer of tables. They gather in the shard's *staging folder*, which
-//! outlasts the transfer and the process. So the next transfer pulls only what is missing there.
+//! [`Download`]: the follower's side of a snapshot transfer that sends SSTables as files.
+//!
+//! The files are collected in the shard's *staging folder*, which survives both the transfer and a restart. They
+//! are named by their checksums, so the next transfer pulls only what is still missing.
 //!
 //! ```text
-//! store/in<shard>/<checksum>        a file that is whole, synced and checked
-//! store/in<shard>/<checksum>.part   the first bytes of one; after a power cut they may be anything
+//! store/in<shard>/<checksum>        a complete file, synced and verified
+//! store/in<shard>/<checksum>.part   a prefix of a file; after a power failure it may contain anything
 //! ```
 //!
-//! A folder goes when a snapshot is installed, with its replica, or after an hour without use.
+//! A folder is deleted when a snapshot is installed, when its replica is destroyed, or after an hour without use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -32,12 +34,12 @@ pub(super) const UNUSED_MAX: Duration = Duration::from_secs(3600);
 /// The staging folders of a node.
 pub(super) struct Folders {
     dir: PathBuf,
-    /// When each was used last, and the bytes that its transfer has yet to write.
+    /// For each folder, when it was last used and how many bytes its transfer still has to write.
     used: Mutex<BTreeMap<ShardId, (Instant, u64)>>,
 }
 
 impl Folders {
-    /// Finds those that an earlier start has left in `dir`.
+    /// Finds the staging folders that a previous run left in `dir`.
     pub(super) fn open(dir: &Path) -> io::Result<Arc<Self>> {
         let mut used = BTreeMap::new();
         for entry in fs::read_dir(dir)? {
@@ -51,7 +53,8 @@ impl Folders {
         self.dir.join(format!("{PREFIX}{}", shard.0))
     }
 
-    /// Forgets some folders, by their shards and the time since their use. Returns them, to be removed.
+    /// Forgets the folders that `goes` selects by shard and idle time, and returns their paths for the caller to
+    /// delete.
     pub(super) fn take(&self, goes: impl Fn(ShardId, Duration) -> bool) -> Vec<PathBuf> {
         let mut used = self.used.lock();
         used.extract_if(.., |shard, (at, _)| goes(*shard, at.elapsed()))
@@ -59,7 +62,7 @@ impl Folders {
             .collect()
     }
 
-    /// Notes what a transfer has yet to write. Returns that of all transfers.
+    /// Records how many bytes a transfer still has to write. Returns the total over all transfers.
     fn reserve(&self, shard: ShardId, bytes: u64) -> u64 {
         let mut used = self.used.lock();
         used.insert(shard, (Instant::now(), bytes));
@@ -74,7 +77,7 @@ pub(super) struct Download {
     shard: ShardId,
     pub(super) manifest: Manifest,
     lacking_bytes: u64,
-    /// The files of earlier attempts were checked.
+    /// Whether the files from earlier attempts have been verified.
     has_checked: bool,
     /// The file that is being written.
     open: Option<SummedFile>,
@@ -94,7 +97,7 @@ impl Download {
         self.folders.path(self.shard)
     }
 
-    /// Where a file lies once it is whole.
+    /// Returns the path of a file once it is complete.
     pub(super) fn path_of(&self, file: Content) -> PathBuf {
         self.dir().join(format!("{:032x}", file.checksum))
     }
@@ -103,7 +106,8 @@ impl Download {
         self.path_of(file).with_extension("part")
     }
 
-    /// Drops the files that the manifest doesn't have. Returns from where on each file is missing, and its length.
+    /// Deletes staged files that are not in the manifest, and returns the resume position and length of each
+    /// incomplete file. Fails if the disk has no room for what all running transfers still need.
     pub(super) fn lacking(&mut self) -> io::Result<Vec<(FilePlace, u64)>> {
         let wanted =
             BTreeSet::from_iter(self.manifest.files().flat_map(|it| [self.path_of(it), self.part_of(it)]));
@@ -117,6 +121,7 @@ impl Download {
                 .filter(|path| !wanted.contains(path))
                 .map_or(Ok(()), |path| remove_any(&path))?;
         }
+
         if !std::mem::replace(&mut self.has_checked, true) {
             let whole =
                 self.manifest.files().map(|it| (self.path_of(it), it.checksum)).filter(|it| it.0.exists());
@@ -124,14 +129,16 @@ impl Download {
                 .filter(|(path, sum)| check_whole(path, *sum).is_err())
                 .try_for_each(|it| fs::remove_file(it.0))?;
         }
+
         let mut lacking = Vec::new();
         for (file, content) in self.manifest.files().enumerate().filter(|it| !self.path_of(it.1).exists()) {
-            // A file is checked with its last byte, so that is always pulled.
+            // A file is verified when its last byte arrives, so that byte is always pulled.
             let offset =
                 fs::metadata(self.part_of(content)).map_or(0, |part| part.len()).min(content.len - 1);
             lacking.push((FilePlace { file, offset }, content.len));
         }
-        // The unflushed rows are written once more, as a table.
+
+        // The unflushed rows count twice, because they are written again as an SSTable.
         self.lacking_bytes =
             lacking.iter().map(|(place, len)| len - place.offset).sum::<u64>() + self.manifest.unflushed.len;
         let needed = self.folders.reserve(self.shard, self.lacking_bytes);
@@ -146,13 +153,16 @@ impl Download {
         Ok(lacking)
     }
 
-    /// Writes the next chunk of what is [lacking](Self::lacking), at the pace of all other tables.
+    /// Writes the next chunk of what is [lacking](Self::lacking), under the same rate limit as other SSTable
+    /// writes.
     pub(super) fn write(&mut self, place: FilePlace, bytes: &[u8]) -> io::Result<()> {
         let content = self.manifest.files().nth(place.file).expect("only what is lacking is pulled");
         let part = self.part_of(content);
         let mut open = self.open.take().map_or_else(|| resume(&part, place.offset), Ok)?;
         assert_eq!(open.len, place.offset, "chunks are staged in order");
-        // After a failed sync the page cache may hold bytes that no later sync writes.
+
+        // After a failed sync, the page cache may hold bytes that no later sync will write, so the file is
+        // discarded.
         let discard = |_: &io::Error| _ = fs::remove_file(&part);
         let step = self.limiter.transfer_step_bytes();
         for part in bytes.chunks(step as usize) {
@@ -163,6 +173,7 @@ impl Download {
             }
             self.limiter.take(part.len() as u64);
         }
+
         self.lacking_bytes -= bytes.len() as u64;
         self.folders
             .used
@@ -173,6 +184,8 @@ impl Download {
             self.open = Some(open);
             return Ok(());
         }
+
+        // The file is complete. It gets its final name only after it has been verified and synced.
         if open.checksum() != content.checksum && !Bug::TableNotChecked.is_planted() {
             fs::remove_file(part)?;
             return Err(io::Error::other(format!(

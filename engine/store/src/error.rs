@@ -20,7 +20,8 @@ pub(crate) enum ErrorKind {
     /// A file is missing, or does not contain what was written.
     Corruption,
     DiskFull,
-    /// `EIO` while reading an open file. Only time tells a bad sector from a device that is away for a moment.
+    /// `EIO` while reading an open file. Only retries can distinguish a bad sector from a briefly unavailable
+    /// device.
     ReadFailed,
     /// Any other error of the operating system, such as a lack of permissions, descriptors or memory.
     Io,
@@ -36,7 +37,7 @@ pub(crate) struct StoreError {
 }
 
 impl StoreError {
-    /// A read that must not block needs the disk. It is repeated on another thread, so no caller sees this.
+    /// A non-blocking read needs the disk. The read is repeated on another thread, so no client sees this error.
     pub(crate) const WOULD_BLOCK: Self = Self { kind: ErrorKind::Other, message: String::new() };
 
     pub(crate) fn corruption(message: String) -> Self {

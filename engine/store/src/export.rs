@@ -1,7 +1,11 @@
-//! [`TreeExport`]: the leader's side of a transfer of tables. It holds tables and memtables as a view does, and writes
-//! neither. So it takes no room until a compaction replaces some. Compactions wait meanwhile, unless tables pile up.
+//! [`TreeExport`]: the leader's side of a snapshot transfer that sends SSTables as files.
 //!
-//! Invariant: the last bytes of a table leave only if all of it still has the checksum that it was written with.
+//! Like a view, an export holds references to SSTables and memtables and writes nothing. It therefore uses no extra
+//! disk space until a compaction replaces some of its SSTables. To avoid that, the tree's compactions are postponed
+//! during an export unless their debt becomes urgent.
+//!
+//! Invariant: the last chunk of an SSTable is sent only if the whole file still matches its original checksum, so
+//! corruption does not spread to followers.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -19,14 +23,14 @@ use super::stores::{Home, Stores};
 use super::tree::Tables;
 use super::unflushed::Unflushed;
 
-/// A smaller tree travels as rows, which take the follower fewer syncs.
+/// A smaller tree is sent as rows, which costs the follower fewer syncs.
 const BYTES_MIN: u64 = if cfg!(test) { 1 } else { 1 << 20 };
-/// Followers for which a table stays open.
+/// The maximum number of partly read SSTables that stay open. Each follower needs one.
 const OPEN_MAX: usize = 8;
 
-/// The part of a state that its tables lack.
+/// The part of a shard's state that is not in its SSTables.
 pub(super) struct InMemory {
-    /// From new to old.
+    /// Newest first.
     pub(super) memtables: Vec<Arc<Sealed>>,
     pub(super) range: KeyRange,
     pub(super) hash: u64,
@@ -37,12 +41,13 @@ pub(super) struct TreeExport {
     stores: Arc<Stores>,
     in_memory: InMemory,
     held: OnceLock<(Manifest, Arc<Tables>, Unflushed)>,
-    /// Tables that are partly read, by their positions in the manifest.
+    /// The SSTables that are partly read, each with its position in the manifest.
     open: Mutex<Vec<(usize, SummedFile)>>,
 }
 
 impl TreeExport {
-    /// `None` = rows are better: the tree is small, mostly of a split's other half, or damaged.
+    /// Starts an export. Returns `None` if sending rows is better, because the tree is small, is corrupt, or its
+    /// files mostly hold rows that were cut away, as after a split.
     pub(super) fn of(stores: &Arc<Stores>, home: &Arc<Home>, in_memory: InMemory) -> Option<Self> {
         let is_worth_it =
             home.tables().is_some_and(|it| it.size.bytes >= BYTES_MIN.max(it.size_of_files.bytes / 3));
@@ -57,10 +62,13 @@ impl TreeExport {
         let is_there =
             |(file, open): &mut (usize, SummedFile)| (*file, open.len) == (place.file, place.offset);
         let known = self.open.lock().extract_if(.., is_there).next();
+        // Continue the running checksum of the previous chunk. Without one, the file is read from its start to
+        // rebuild it.
         let mut file = match known {
             Some((_, file)) => file,
             None => SummedFile::new(File::open(tables.path_of(table.number))?, place.offset)?,
         };
+
         let bytes = file.read(len as usize)?;
         if file.len < table.content.len {
             let mut open = self.open.lock();

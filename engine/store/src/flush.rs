@@ -1,12 +1,19 @@
-//! A flush makes a shard's memtables durable in its tree, on a background thread. One ingestion writes their rows
-//! together with the snapshot's head (mark, descriptor, membership, state hash), all at once. Then a small snapshot
-//! file that names the tree is saved, and a record in the log names that file. A crash at any of these steps leaves
-//! whole what was durable before.
+//! Flushes a shard's sealed memtables to its tree, on a background thread. A flush is also how the store takes a
+//! Raft snapshot. It has three steps:
 //!
-//! Once its tables are published, a flush marks its oldest memtable as flushed first. So a split between two marks
-//! brings no old row back.
+//! 1. The rows are written to SSTables and committed to the table list, atomically with the snapshot's header (the
+//!    applied position, descriptor, membership and state hash).
+//! 2. The caller saves a small snapshot file that refers to the tree.
+//! 3. The caller appends a WAL record that refers to that file.
 //!
-//! A deleted range is cut out of the tables. Where the tree leaves some of its rows, each of them gets a tombstone.
+//! A crash at any point leaves the previously durable state intact. After step 1 the tree is merely ahead of the
+//! snapshot in the WAL, and recovery replays the Raft log from the tree's position.
+//!
+//! Once the SSTables are published, the memtables are marked as flushed from oldest to newest, so that a concurrent
+//! split cannot resurrect old rows (see `Sealed::set_flushed`).
+//!
+//! SSTables have no range tombstones. A deleted range is cut out of the tree's extents, and each row that the cut
+//! leaves behind gets a point tombstone.
 
 use super::memtable::{Lent, Memtable, Range, Sealed};
 use super::snapshot_format;
@@ -19,20 +26,20 @@ use std::cmp::Ordering;
 use std::io::{self, Write};
 use std::sync::Arc;
 
-/// A flush, and the snapshot that comes of it.
+/// A pending flush. Writing it as a `Dump` performs the flush and then outputs the snapshot's body.
 pub(super) struct TreeFlush {
     pub(super) stores: Arc<Stores>,
     pub(super) home: Arc<Home>,
-    /// From new to old.
+    /// The memtables to flush, newest first.
     pub(super) sealed: Vec<Arc<Sealed>>,
     pub(super) head: DumpHead,
     pub(super) results: Bytes,
     /// The tree of the shard that this one was split from.
     pub(super) origin: Option<Arc<Home>>,
-    /// Trees that nothing names any more.
+    /// Previous trees, which are deleted once this flush has succeeded.
     pub(super) retired: Vec<Arc<Home>>,
     pub(super) body: Bytes,
-    /// The tree is never compacted.
+    /// Whether the tree is a backup's copy, which is never compacted.
     pub(super) is_frozen: bool,
 }
 
@@ -61,7 +68,7 @@ impl Dump for TreeFlush {
     }
 }
 
-/// The snapshot's bytes for a tree.
+/// Returns the body of a snapshot that refers to this tree.
 pub(super) fn body(hash: u64, home: &Home) -> Bytes {
     Bytes::copy_from_slice(&snapshot_format::of_tree(hash, home.number()))
 }
@@ -76,17 +83,19 @@ fn write(memtable: &Memtable, range: &KeyRange, overlay: &mut Overlay) -> Result
     result
 }
 
-/// Writes rows in ascending order, and between them tombstones for what deleted ranges cover in the tables.
+/// Writes rows in ascending order, interleaved with tombstones for the existing rows that deleted ranges still
+/// cover.
 pub(super) struct Overlay<'a, 'tree> {
     tables: &'a Tables,
-    /// The ranges that are left, and the rows that are left of the one before them.
+    /// The deleted ranges that have not been reached yet. `covered` iterates over the existing rows in the current
+    /// one.
     deleted: std::slice::Iter<'a, Range>,
     covered: Option<Cursor<'a>>,
     rows: &'a mut Rows<'tree>,
 }
 
 impl Overlay<'_, '_> {
-    /// Deletes some ranges of a tree, and adds what `write` sets.
+    /// Runs a flush that deletes these ranges from the tree and adds the rows that `write` sets.
     pub(super) fn flush(
         tree: &Tree,
         deleted: &[Range],
@@ -100,17 +109,19 @@ impl Overlay<'_, '_> {
         tree.flush(deleted, write, head)
     }
 
-    /// Sets a key to a version and a value; `None` deletes it.
+    /// Writes a row, or a tombstone if `row` is `None`. Keys must be ascending.
     pub(super) fn set(&mut self, key: &[u8], row: Lent) -> Result<(), StoreError> {
         self.delete_below(Some(key))?;
         match row {
             Some((version, value)) => self.rows.put(key, version, value),
             None if self.tables.runs() > 0 => self.rows.delete(key),
+            // An empty tree has nothing for a tombstone to hide.
             None => Ok(()),
         }
     }
 
-    /// Deletes the covered rows below a key (`None` = all), and passes the key itself.
+    /// Writes tombstones for the covered rows before `key`, or for all of them if it is `None`. An existing row at
+    /// `key` itself is skipped, because the caller is about to replace it.
     fn delete_below(&mut self, key: Option<&[u8]>) -> Result<(), StoreError> {
         loop {
             while let Some(covered) = &mut self.covered

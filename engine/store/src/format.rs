@@ -1,15 +1,16 @@
-//! The bytes of a table. Nothing here touches a file.
+//! The SSTable file format. This module only encodes and decodes bytes, and does no I/O.
 //!
 //! ```text
-//! blocks of rows | partitions of the index | their listing | partitions of the filter | their listing | metadata
+//! data blocks | index partitions | their top-level index | filter partitions | their top-level index | metadata
 //! ```
 //!
-//! - `sections`: where these parts lie; `metadata`: what the last one says;
-//! - `block`: the checksum and the compression of each block; `rows`, `listing`, `filter`: what blocks hold;
-//! - `builder`: makes a table of rows.
+//! - `sections` locates these parts, and `metadata` describes the last one.
+//! - `block` implements the checksum and compression that all blocks share.
+//! - `rows`, `listing` and `filter` define the contents of data, index and filter blocks.
+//! - `builder` encodes a whole SSTable.
 //!
-//! This is format 3 of the crate lsm-tree, through which releases up to 0.3.0 read it. Cluster version 0.4 adds one
-//! kind of compression and one kind of filter. All numbers are little-endian, and a `var` is a LEB128.
+//! This is format 3 of the lsm-tree crate, which releases up to 0.3.0 use to read it. Cluster version 0.4 adds one
+//! kind of compression and one filter layout. All numbers are little-endian, and `var` denotes a LEB128 varint.
 
 pub(super) mod block;
 pub(super) mod builder;
@@ -21,10 +22,10 @@ pub(super) mod sections;
 
 const MAGIC: &[u8; 4] = b"LSM\x03";
 
-/// A range of keys as they are stored.
+/// A range of keys in their stored (escaped) form.
 pub(super) type Keys = std::ops::Range<Vec<u8>>;
 
-/// Some bytes of a file.
+/// A byte range within a file.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Place {
     pub(super) offset: u64,
@@ -50,7 +51,7 @@ fn put_var(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Reads the number at `at` of a sound block, and moves `at` behind it.
+/// Reads the varint at `at` and advances `at` past it. The block's checksum must have been verified.
 #[inline]
 fn take_var(bytes: &[u8], at: &mut usize) -> u64 {
     let (mut number, mut shift) = (0, 0);
@@ -65,7 +66,7 @@ fn take_var(bytes: &[u8], at: &mut usize) -> u64 {
     }
 }
 
-/// The same for a length and so many bytes.
+/// Reads a length-prefixed byte string in the same way, and returns its position.
 #[inline]
 fn take_bytes(bytes: &[u8], at: &mut usize) -> std::ops::Range<usize> {
     let len = take_var(bytes, at) as usize;

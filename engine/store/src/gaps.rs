@@ -1,15 +1,20 @@
-//! Gaps are stretches of a shard's keys that are known to hold no rows. A scan jumps over them instead of walking
-//! through deleted rows. So the first row of a queue is found at once, however many were deleted before it.
+//! Tracks *gaps*: key ranges of a shard that are known to contain no live rows.
 //!
-//! A walk through many deleted rows notes where they begin and end ([`Search`]). Such walks are made by scans, and by a
-//! background thread that looks around some of the deleted rows ([`Lookout`]). A deleted range is a gap at once, unless
-//! its command deletes more ranges than can be remembered.
+//! A scan skips a gap instead of stepping through its tombstones. This matters for queue-like workloads, where the
+//! first live row would otherwise be preceded by every row that was ever consumed. Gaps exist only in memory, and
+//! forgetting one only makes scans slower.
 //!
-//! Example: rows 1 to 9 of 10 are deleted, and a scan walked from the first to the last. The gap is "from the first key
-//! to 10, since command 9". Command 12 puts row 4: what is left are the gaps before and behind it.
+//! A walk that passes many consecutive tombstones records their range as a gap ([`Search`]). Scans make such walks,
+//! and so does a background thread that examines the surroundings of a sample of the deleted keys ([`Lookout`]). A
+//! range delete becomes a gap immediately, unless its command deletes more ranges than can be remembered.
 //!
-//! Invariant: a gap is empty in every state from the command that it names until now. A put cuts the gap in which it
-//! lies before a view can show the new row. Puts that come during a search are noted, and cut what the search finds.
+//! For example, rows 1 to 9 of 10 have been deleted by command 9, and a scan walks over them. It records the gap
+//! "from the first key up to 10, since command 9". A view of an earlier state ignores this gap. When command 12
+//! puts row 4, the gap is split into the parts before and after that row.
+//!
+//! Invariant: a gap is empty in every state from its `since` command to the present. A put splits the gap that
+//! contains it before any view can show the new row. Puts that happen during a search are recorded, and split
+//! whatever the search finds.
 
 use super::memtable::{Range, successor};
 use super::view::LsmView;
@@ -20,25 +25,27 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-/// Gaps that are remembered per shard. Beyond that the oldest one is forgotten.
+/// The maximum number of gaps per shard. Beyond that, the oldest is forgotten.
 const GAPS_MAX: usize = 128;
-/// Puts that are noted for the searches under way. When there are more, the searches that have begun find nothing.
+/// The maximum number of puts recorded for running searches. If there are more, the results of those searches are
+/// discarded.
 const NOTED_MAX: usize = 1 << 14;
-/// One in this many deleted rows is looked around for a gap.
+/// One in this many deleted keys triggers a background search for a gap around it.
 const DELETED_PER_LOOK: u32 = if cfg!(test) { 4 } else { 512 };
-/// Rows that wait to be looked around at a time.
+/// The maximum number of deleted keys that wait for a background search.
 const ROWS_MAX: usize = 16;
 
-/// The gaps of one store, shared with all views of it.
+/// The gaps of one store, shared with all of its views.
 #[derive(Default)]
 pub(super) struct Gaps {
-    /// Disjoint, ascending. Changed only under the lock of `notes`.
+    /// Disjoint and ascending. Only modified while `notes` is locked.
     known: ArcSwap<Vec<Gap>>,
-    /// Is set before `known` gets its first gap. Until then a put needn't load it.
+    /// Set before `known` receives its first gap. Until then, a put does not need to load `known`.
     had_any: AtomicBool,
-    /// A command that put a row. Of the states that views hold, only those from this command on have seen all puts.
+    /// The index of a recent command that put a row. Among existing views, only those at this index or later
+    /// contain all puts.
     last_put: AtomicU64,
-    /// Searches under way.
+    /// The number of running searches.
     searches: AtomicUsize,
     notes: Mutex<Notes>,
 }
@@ -46,23 +53,23 @@ pub(super) struct Gaps {
 #[derive(Clone)]
 struct Gap {
     low: StoredKey,
-    /// `None` = to the last key.
+    /// The exclusive end, or `None` for the end of the key space.
     high: Option<StoredKey>,
     since: Index,
-    /// Whether a put has cut the gap's low end, and its high end.
+    /// Whether the gap's low end and its high end were created by a put that split a larger gap.
     cut: (bool, bool),
 }
 
-/// What was put while somebody searches.
+/// The puts that happened while a search was running.
 #[derive(Default)]
 struct Notes {
     puts: Vec<(Index, StoredKey)>,
-    /// Every put after this command is noted.
+    /// Every put after this command is recorded in `puts`.
     after: Index,
 }
 
 impl Gaps {
-    /// The gaps in the state after command `at`, as far as they lie in `low..high`, wholly or in part.
+    /// Returns the gaps that are valid in the state after command `at` and overlap `low..high`.
     pub(super) fn of(&self, at: Index, (low, high): &Range) -> Vec<Range> {
         let is_there = |gap: &&Gap| {
             gap.since <= at
@@ -73,15 +80,16 @@ impl Gaps {
         known.iter().filter(is_there).map(|gap| (gap.low.clone(), gap.high.clone())).collect()
     }
 
-    /// Command `at` puts these rows. Called by the store before a view shows them.
+    /// Records that command `at` puts these keys. The store must call this before any view can show them.
     pub(super) fn on_put<'a>(&self, at: Index, keys: impl Iterator<Item = &'a [u8]> + Clone) {
-        // A search that begins at the same time either sees this put, or is seen below.
+        // This thread stores `last_put` and then loads `searches`, and `search` does the reverse. With `SeqCst`, a
+        // concurrent search therefore either sees this put or is seen by it.
         self.last_put.store(at, Ordering::SeqCst);
         self.on_further_put(at, keys);
     }
 
-    /// [`Gaps::on_put`] where no view was taken since the put before. `last_put` is beyond every view already, and
-    /// storing it would wait for all earlier writes to memory.
+    /// Like [`Gaps::on_put`], for when no view was taken since the previous put. `last_put` is then already newer
+    /// than every view, and storing it again would wait for all earlier memory writes.
     fn on_further_put<'a>(&self, at: Index, keys: impl Iterator<Item = &'a [u8]> + Clone) {
         let keys = keys.map(StoredKey::new);
         let is_searched = self.searches.load(Ordering::SeqCst) > 0;
@@ -89,14 +97,17 @@ impl Gaps {
             let known = self.known.load();
             keys.clone().any(|key| holding(&known, &key).is_some())
         };
+        // Most puts affect neither a search nor a gap, and return without taking the lock.
         let is_of_interest = is_searched || self.had_any.load(Ordering::SeqCst) && is_in_gaps();
         if !is_of_interest {
             return;
         }
+
         let mut notes = self.notes.lock();
         if is_searched {
             notes.puts.extend(keys.clone().map(|key| (at, key)));
         }
+        // On overflow, advance `after`, which invalidates the searches of older states.
         if notes.puts.len() > NOTED_MAX {
             (notes.puts, notes.after) = (Vec::new(), at);
         }
@@ -107,7 +118,7 @@ impl Gaps {
         }
     }
 
-    /// Command `at` deletes this range.
+    /// Records that command `at` deletes this range.
     pub(super) fn on_delete_range(&self, at: Index, (low, high): Range) {
         let _notes = self.notes.lock();
         let mut known = Vec::clone(&self.known.load());
@@ -116,13 +127,14 @@ impl Gaps {
         self.known.store(Arc::new(known));
     }
 
-    /// Forgets all gaps. Scans find them again.
+    /// Forgets all gaps. Later scans will find them again.
     fn forget(&self) {
         let _notes = self.notes.lock();
         self.known.store(Arc::default());
     }
 
-    /// Begins to search the state after command `at`. `None` if rows were put after that command and not noted.
+    /// Starts a search in the state after command `at`. Returns `None` if rows were put since then without being
+    /// recorded.
     pub(super) fn search(self: &Arc<Self>, at: Index) -> Option<Search> {
         let mut notes = self.notes.lock();
         if self.searches.fetch_add(1, Ordering::SeqCst) == 0 {
@@ -130,27 +142,30 @@ impl Gaps {
         }
         let search = Search { gaps: self.clone(), at };
         let is_noted = notes.after <= at;
+        // Unlock first, because dropping an unused `Search` takes the same lock.
         drop(notes);
         is_noted.then_some(search)
     }
 }
 
-/// A walk through the state after command `at`. Puts are noted until this is dropped.
+/// A walk through the state after command `at`. Puts are recorded until this is dropped.
 pub(super) struct Search {
     gaps: Arc<Gaps>,
     at: Index,
 }
 
 impl Search {
-    /// The walk has found that the state has no rows from `low` to `high`.
+    /// Records that the searched state has no live rows from `low` to `high`.
     pub(super) fn found(&self, (low, high): Range) {
         if high.as_ref().is_some_and(|high| *high <= low) {
             return;
         }
         let notes = self.gaps.notes.lock();
+        // Some puts since the searched state were not recorded, so the range may no longer be empty.
         if notes.after > self.at {
             return;
         }
+
         let mut found = vec![Gap { low, high, since: self.at, cut: (false, false) }];
         notes.puts.iter().filter(|(at, _)| *at > self.at).for_each(|(_, key)| cut(&mut found, key));
         let mut known = Vec::clone(&self.gaps.known.load());
@@ -169,14 +184,14 @@ impl Drop for Search {
     }
 }
 
-/// The gap in which a key lies.
+/// Returns the index of the gap that contains `key`.
 fn holding(gaps: &[Gap], key: &StoredKey) -> Option<usize> {
     let at = gaps.partition_point(|gap| gap.low <= *key).checked_sub(1)?;
     gaps[at].high.as_ref().is_none_or(|high| key < high).then_some(at)
 }
 
-/// Cuts the gap in which a new row lies: the parts below and above the row are left. A part between two puts is
-/// forgotten, because many new rows would leave as many tiny gaps.
+/// Splits the gap that contains a new row into the parts below and above it. A part that lies between two puts is
+/// dropped, because many inserts would otherwise leave as many tiny gaps.
 fn cut(gaps: &mut Vec<Gap>, key: &StoredKey) {
     let Some(at) = holding(gaps, key) else { return };
     let Gap { low, high, since, cut } = gaps.remove(at);
@@ -189,7 +204,7 @@ fn cut(gaps: &mut Vec<Gap>, key: &StoredKey) {
     }
 }
 
-/// Adds a gap. Gaps that touch become one, which holds since the latest of their commands.
+/// Adds a gap. Gaps that touch are joined, and the result is valid from the latest of their commands.
 fn add(gaps: &mut Vec<Gap>, mut new: Gap) {
     let from = gaps.partition_point(|gap| gap.high.as_ref().is_some_and(|high| *high < new.low));
     let to = gaps.partition_point(|gap| new.high.as_ref().is_none_or(|high| gap.low <= *high));
@@ -210,30 +225,30 @@ fn add(gaps: &mut Vec<Gap>, mut new: Gap) {
     }
 }
 
-/// Follows a store's commands, so that its gaps are known.
+/// Observes a store's commands in order to maintain its gaps.
 #[derive(Default)]
 pub(super) struct Deletions {
     gaps: Arc<Gaps>,
     lookout: Arc<Lookout>,
-    /// The last command that changed something.
+    /// The index of the last command that changed anything.
     at: Index,
-    /// Ranges that this command has deleted so far.
+    /// The number of ranges that this command has deleted so far.
     ranges: usize,
-    /// Number of deleted rows; it wraps around.
+    /// A wrapping count of deleted keys, used for sampling.
     count: u32,
-    /// Whether a row was put since the last view was taken. Only the core uses it.
+    /// Whether a row was put since the last view was taken. Only the core accesses this.
     has_put: AtomicBool,
     to_look_around: Option<StoredKey>,
 }
 
 impl Deletions {
-    /// Command `at` begins to change rows.
+    /// Called before command `at` changes any row.
     pub(super) fn begin(&mut self, at: Index) {
         (self.at, self.ranges) = (at, 0);
     }
 
-    /// Each change of the gaps copies their list. So a command with very many ranges leaves no gaps: then neither its
-    /// further ranges nor the puts between them change any.
+    /// Records a range delete. Each change to the gaps copies their list, so a command with very many ranges clears
+    /// the list instead. Its remaining ranges, and the puts between them, then copy nothing.
     pub(super) fn on_delete_range(&mut self, range: Range) {
         match self.ranges {
             ..GAPS_MAX => self.gaps.on_delete_range(self.at, range),
@@ -243,12 +258,12 @@ impl Deletions {
         self.ranges += 1;
     }
 
-    /// Prefetches what a put looks at.
+    /// Prefetches the fields that a put reads.
     pub(super) fn prefetch(&self) {
         floe_raft::prefetch(&*self.gaps);
     }
 
-    /// The command sets these keys to values, or deletes them.
+    /// Records the command's puts and deletes. A value of `None` is a delete.
     #[inline]
     pub(super) fn on_rows<'a>(&mut self, rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone) {
         let put = rows.clone().filter(|(_, value)| value.is_some());
@@ -267,13 +282,13 @@ impl Deletions {
         }
     }
 
-    /// For a view: the last command that the state contains, and the gaps.
+    /// Returns what a new view needs: the index of the last command in the state, and the gaps.
     pub(super) fn known(&self) -> (Index, Arc<Gaps>) {
         self.has_put.store(false, Ordering::Relaxed);
         (self.at, self.gaps.clone())
     }
 
-    /// A deleted row around which to look for a gap, if one is due.
+    /// Returns a deleted key around which to search for a gap, if a search is due.
     pub(super) fn take_to_look_around(&mut self) -> Option<StoredKey> {
         self.to_look_around.take()
     }
@@ -283,20 +298,20 @@ impl Deletions {
     }
 }
 
-/// Deleted rows around which a thread is to look for gaps. It gets the newest state, and each of the last few rows.
+/// The pending work of the background tombstone scanner: the most recent view, and the last few sampled keys.
 #[derive(Default)]
 pub(super) struct Lookout(Mutex<Option<Box<Task>>>);
 
 struct Task {
     view: LsmView,
     rows: Vec<StoredKey>,
-    /// Has puts noted from the first row's command on.
+    /// Keeps puts recorded from the command that deleted the first key on.
     _search: Option<Search>,
 }
 
 impl Lookout {
-    /// This row was deleted by the last command in `view`. Returns whether a thread is to call [`Lookout::look`] for
-    /// it.
+    /// Queues a key that the last command in `view` deleted. Returns true if the caller must schedule a call to
+    /// [`Lookout::look`], and false if one is already pending.
     pub(super) fn add(&self, view: LsmView, row: StoredKey) -> bool {
         let mut task = self.0.lock();
         if let Some(task) = &mut *task {
@@ -312,7 +327,7 @@ impl Lookout {
         true
     }
 
-    /// Looks around what was added.
+    /// Searches for gaps around the queued keys, newest first.
     pub(super) fn look(&self) -> Result<(), String> {
         let Some(task) = self.0.lock().take() else { return Ok(()) };
         task.rows.iter().rev().try_for_each(|row| task.view.look_around(row))
@@ -338,7 +353,7 @@ mod tests {
         gaps.of(at, &all()).iter().map(|(low, high)| (text(low), high.as_ref().map(text))).collect()
     }
 
-    /// The stretch around a row that holds none, if it isn't there.
+    /// The empty range around a key, if the key is absent.
     fn stretch(rows: &BTreeSet<u64>, row: u64) -> Option<Range> {
         let below = rows.range(..row).next_back().map_or(StoredKey::new(b""), |&row| successor(&key(row)));
         let above = rows.range(row..).next().map(|&row| key(row));

@@ -1,27 +1,38 @@
-//! The durable store: a state machine whose rows lie in tables on disk. Memtables above them hold what came since.
+//! Floe's durable store: a key-value state machine backed by one log-structured merge tree (LSM tree) per shard.
 //!
-//! - `lsm_store`, `state_hash`: the state machine, on the core;
-//! - `memtable`, `ranges`: rows and deleted ranges in memory, and the node's budget for them;
-//! - `view`: a state at one moment, for readers on any thread; `estimate`: the size of a range in it;
-//! - `gaps`: key ranges that are empty because their rows were deleted; scans jump over them;
-//! - `flush`, `staging`, `snapshot_format`: how a memtable or a leader's snapshot gets into the tables, and what
-//!   snapshots look like;
-//! - `manifest`, `export`, `unflushed`, `download`: how tables and memtables travel to a follower as they are;
-//! - `checkpoint`: how a small memtable is saved without a table;
-//! - `tree`, `format`, `limiter`: the tables, their bytes, and the pace at which they are written;
-//! - `error`: tells corruption, a full disk and other I/O errors apart; `salvage`: drops unreadable rows;
-//! - `stores`, `compactors`: what the shards of a node share, and the threads that compact.
+//! Applying a command changes only the shard's memtable. The store has no WAL of its own, because Raft log entries
+//! are replayed after a crash. A background flush writes the memtable to SSTables, together with the header of a
+//! Raft snapshot, so that the rows, the applied position (the *mark*), the membership and the state hash become
+//! durable atomically. Size-tiered compaction keeps the number of sorted runs small. The manual's page on the store
+//! (`docs/src/internals/store.md`) explains the design.
 //!
-//! A command changes only the memtable. A flush writes the memtable into the shard's tables together with the
-//! snapshot's head, so that mark, members, state hash and rows become durable at once.
+//! A node opens one `Stores`, which holds everything that its shards share, and creates an `LsmStore` for each
+//! replica.
 //!
-//! Invariants:
-//! - A core never waits for tables.
-//! - Tables are published before the memtable whose rows they hold is released.
-//! - A tree is live only if a snapshot named in the log refers to it. A tree that is behind its snapshot is damaged.
-//!   If it is ahead, the log is replayed from the tree's own mark.
+//! | modules | purpose |
+//! |---|---|
+//! | `lsm_store`, `state_hash` | the state machine, which runs on the shard's core |
+//! | `memtable`, `ranges` | rows and range tombstones in memory, and the node's write buffer |
+//! | `view`, `estimate` | point-in-time views that any thread can read, and size estimates for key ranges |
+//! | `gaps` | key ranges known to contain only deleted rows, which scans skip |
+//! | `flush`, `staging`, `snapshot_format` | writing a memtable or a leader's snapshot to SSTables, and the snapshot formats |
+//! | `manifest`, `export`, `unflushed`, `download` | sending SSTables and memtables to a follower |
+//! | `checkpoint` | saving a small memtable without creating an SSTable |
+//! | `tree`, `format`, `limiter` | the SSTables of a shard, their file format, and the rate limit for writing them |
+//! | `error`, `salvage` | classifying errors, and dropping unreadable rows |
+//! | `stores`, `compactors`, `removal` | resources shared by a node's shards, compaction threads, and deleting trees |
 //!
-//! Trees stay open. A shared cache bounds the open files.
+//! In this crate's names, a *table* is an SSTable, a *merge* is a compaction (except in `StateMachine::merge`,
+//! which merges shards), and a *dump* is a Raft snapshot.
+//!
+//! # Invariants
+//!
+//! - A core never waits for SSTable data.
+//! - SSTables are published before the memtable whose rows they contain is released.
+//! - A tree is live only if a snapshot recorded in the WAL refers to it. A tree that is behind its snapshot is
+//!   corrupt. If it is ahead, the Raft log is replayed from the tree's own mark.
+//!
+//! Trees stay open for as long as they are in use. A shared file cache limits the number of open files.
 
 #![deny(unsafe_code)]
 #![allow(missing_docs, reason = "most of what is public here is so only for the other parts of floe")]

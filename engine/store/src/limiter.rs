@@ -1,14 +1,18 @@
-//! Keeps writes of tables out of the log's way: they go in small steps, at a limited rate for all trees of a node
-//! together.
+//! The rate limiter for SSTable writes, which keeps flushes and compactions from delaying the WAL. All trees of a
+//! node share it.
 //!
-//! A table that is synced only when it is complete hands the disk tens of megabytes at once, and the log's next write
-//! waits behind them. So a writer of tables stops after each step. It has the kernel begin to write that step, waits
-//! for the step before, and then waits until the rate allows more. (A sync per step would wait for the disk's cache and
-//! the file's metadata each time: it held compaction to 32 MB/s.) When memory is short, flushes don't wait for the
-//! rate: callers' writes would be refused meanwhile. A merge gets more than the rate the further it is behind.
+//! If an SSTable were only synced when complete, the disk would receive tens of megabytes at once, and the next WAL
+//! write would queue behind them. Writers therefore proceed in small *steps*. After each step, a writer starts
+//! kernel writeback for it, waits for the previous step's writeback, and sleeps until the rate allows more. It does
+//! not sync each step, because that would also wait for the disk's cache and the file's metadata, which limits
+//! compaction to about 32 MB/s.
 //!
-//! A merge needs free space for what it writes before it frees what it reads. It checks the disk at each step, and
-//! gives up rather than take the space that flushes and the log need.
+//! There are two exceptions to the rate. Flushes ignore it while the write buffer is short of memory, because
+//! client writes would otherwise be rejected. A compaction gets a multiple of the rate that grows with its tree's
+//! debt, and ignores the rate once the debt is urgent.
+//!
+//! A compaction needs space for its output before it can free its inputs. It checks the free space at each step,
+//! and aborts rather than use the space that flushes and the WAL need.
 
 use super::memtable::Budget;
 use super::tree::Lag;
@@ -24,28 +28,29 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-/// What the largest slice of a merge writes, roughly.
+/// The approximate output size of the largest compaction slice.
 pub(super) const MERGE_BYTES_MAX: u64 = 1 << 30;
 
-/// A budget of bytes per second; nothing is saved up while it isn't used.
+/// A rate limit in bytes per second, without bursts: unused time is not saved up. It also holds the other node-wide
+/// settings and flags that SSTable writers need.
 pub(super) struct Limiter {
     bytes_per_second: AtomicU64,
     step_bytes: AtomicU64,
     compact_after_tables: AtomicU8,
     table_bytes: AtomicU64,
-    /// Until this moment the rate is used up by what was taken.
+    /// The time until which earlier writes have used up the rate.
     paid_until: Mutex<Instant>,
     memory: Arc<Budget>,
-    /// Bytes that merges under way have written.
+    /// The bytes written by the compaction slices that are currently running.
     merged: AtomicU64,
-    /// Bytes of all tables that flushes have made, and merges.
+    /// The total bytes written by flushes and by compactions, in that order.
     written: [AtomicU64; 2],
     wants_compression: AtomicBool,
-    /// No release before 0.4.0 is going to read what is written.
+    /// Whether the upgrade is finished, so that no release before 0.4.0 will read new files.
     pub(super) is_upgraded: AtomicBool,
-    /// No caller has used the node's tables for a while.
+    /// Whether the node's store has been unused for a while.
     pub(super) is_idle: AtomicBool,
-    /// Merges are to give up.
+    /// Tells running compactions to abort.
     pub(super) stops: AtomicBool,
 }
 
@@ -85,18 +90,18 @@ impl Limiter {
         self.is_upgraded.load(Ordering::Relaxed)
     }
 
-    /// Bytes of all tables that flushes have made, and merges.
+    /// Returns the total bytes written by flushes and by compactions, in that order.
     pub(super) fn written(&self) -> [u64; 2] {
         self.written.each_ref().map(|bytes| bytes.load(Ordering::Relaxed))
     }
 
-    /// Bytes after which a writer of tables waits for the disk.
+    /// Returns how many bytes an SSTable writer writes before it waits for the disk.
     pub(super) fn step_bytes(&self) -> u64 {
         self.step_bytes.load(Ordering::Relaxed)
     }
 
-    /// The same for tables that come from a leader: about what the rate allows in a millisecond. No rows have to be
-    /// encoded for them, so their steps follow each other closely.
+    /// Returns the step size for SSTables received from a leader, which is about what the rate allows in a
+    /// millisecond. These steps follow each other closely, because no rows have to be encoded.
     pub(super) fn transfer_step_bytes(&self) -> u64 {
         (self.bytes_per_second.load(Ordering::Relaxed) >> 10)
             .next_power_of_two()
@@ -104,33 +109,35 @@ impl Limiter {
             .min(self.step_bytes())
     }
 
-    /// Bytes of rows after which a table ends.
+    /// Returns the uncompressed size at which an SSTable is full.
     pub(super) fn table_bytes(&self) -> u64 {
         self.table_bytes.load(Ordering::Relaxed)
     }
 
-    /// A merge writes a smaller table anew even if that overlaps no other one.
+    /// Returns the minimum size for a trivial move. Compaction rewrites a smaller SSTable even if it overlaps no
+    /// other.
     pub(super) fn moved_bytes_min(&self) -> u64 {
         self.table_bytes() / 32
     }
 
-    /// A deleted range is cut out of a table if it has so many bytes there.
+    /// Returns how many bytes of an SSTable a deleted range must cover to be cut out of it.
     pub(super) fn cut_bytes_min(&self) -> u64 {
         self.table_bytes() / 256
     }
 
-    /// How many runs of like size make a merge due.
+    /// Returns how many runs of similar size trigger a compaction.
     pub(super) fn compact_after_tables(&self) -> u8 {
         self.compact_after_tables.load(Ordering::Relaxed)
     }
 
-    /// Bytes of disk that are needed next. `largest` is the size of the largest tree.
+    /// Returns the disk space that upcoming flushes and compactions need. `largest` is the size of the largest
+    /// tree.
     pub(super) fn needs(&self, largest: u64) -> Needs {
         let merge = largest.min(MERGE_BYTES_MAX).saturating_sub(self.merged.load(Ordering::Relaxed));
         Needs { flushes: self.memory.used(), merge }
     }
 
-    /// Whether a merge may write `bytes` more and leave flushes and the log what they need.
+    /// Whether a compaction can write `bytes` more and still leave enough space for flushes and the WAL.
     pub(super) fn has_room(&self, path: &Path, bytes: u64) -> io::Result<bool> {
         let disk = Measured::of(path)?;
         Ok(disk.free > disk.kept() / 2 + self.memory.used() + bytes)
@@ -146,7 +153,7 @@ impl Limiter {
         ))
     }
 
-    /// Takes `bytes` out of the budget, and sleeps until the rate allows them.
+    /// Reserves `bytes` of the rate, and sleeps until all earlier reservations have elapsed.
     pub(super) fn take(&self, bytes: u64) {
         let price =
             Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.load(Ordering::Relaxed) as f64);
@@ -160,21 +167,21 @@ impl Limiter {
     }
 }
 
-/// Why tables are written.
+/// Why SSTables are being written.
 #[derive(Clone, Copy)]
 pub(super) enum Reason<'a> {
     Flush,
-    /// With its tree's [`Lag`].
+    /// A compaction, with its tree's current debt ([`Lag`]).
     Merge(&'a AtomicU8),
 }
 
-/// One flush, or one slice of a merge.
+/// The rate limiting state of one flush or one compaction slice.
 pub(super) struct Writing<'a> {
     limiter: &'a Limiter,
     reason: Reason<'a>,
     /// Bytes written since the last step.
     bytes: u64,
-    /// What it has added to [`Limiter::merged`].
+    /// The amount that this writer has added to [`Limiter::merged`].
     merged: u64,
 }
 
@@ -189,7 +196,7 @@ impl<'a> Writing<'a> {
         Self { limiter, reason, bytes: 0, merged: 0 }
     }
 
-    /// Counts `bytes` more as written into a table. Once per step this waits for the disk and for the rate.
+    /// Accounts for `bytes` more written to an SSTable. Once per step, waits for the disk and for the rate limit.
     pub(super) fn wrote(&mut self, bytes: u64, table: &File, dir: &Path) -> io::Result<()> {
         self.limiter.written[usize::from(!matches!(self.reason, Reason::Flush))]
             .fetch_add(bytes, Ordering::Relaxed);
@@ -197,6 +204,7 @@ impl<'a> Writing<'a> {
         if self.bytes < self.limiter.step_bytes() {
             return Ok(());
         }
+
         sys::write_back(table.as_fd(), 0)?;
         let step = std::mem::take(&mut self.bytes);
         match self.reason {
@@ -241,7 +249,7 @@ mod tests {
                 scope.spawn(|| (0..4).for_each(|_| limiter.take(32 << 10)));
             }
         });
-        // Eight steps of 1/32 s each; the last one isn't waited for.
+        // There are eight steps of 1/32 s each, and the last one is not waited for.
         assert!(begun.elapsed() >= Duration::from_millis(7 * 1000 / 32), "{:?}", begun.elapsed());
     }
 

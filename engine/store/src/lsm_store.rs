@@ -1,9 +1,14 @@
-//! The durable state machine: memtables above one tree of tables per shard.
+//! [`LsmStore`]: the durable state machine of one replica, made of memtables on top of a tree of SSTables.
 //!
-//! A command changes the memtable alone. A flush seals it (`flush.rs`); once it lies in published tables it is let go.
-//! Reads take a view (`view.rs`). A condition on a key that no memtable knows, and that no filter in memory rules out,
-//! makes the command `Pending`: a background thread reads that key, and the command is applied again with what was
-//! found ([`Fetched`]).
+//! The shard's core calls it through the `StateMachine` trait, and none of these calls may wait for SSTable data. A
+//! command changes only the active memtable. A flush seals that memtable and writes it in the background
+//! (`flush.rs`), and the memtable is released once the new SSTables are published. Reads use a point-in-time view
+//! (`view.rs`).
+//!
+//! A conditional write may need a row from disk. For example, suppose that a command requires key `k` to have
+//! version 7. If no memtable knows `k` and no filter in memory rules it out, `apply` returns `Pending` without
+//! changing anything. A background job then reads `k`, and the command is applied again with the result
+//! ([`Fetched`]).
 
 mod preread;
 #[cfg(test)]
@@ -36,55 +41,58 @@ use floe_shard::{
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// One in this many commands is timed, which takes as long as a small command. It is a prime, so that it doesn't keep
-/// step with the batches in which rows enter the memtable.
+/// One in this many commands is timed, because timing costs as much as a small command. The number is prime so that
+/// the samples do not align with the batches in which rows enter the memtable.
 const APPLIED_PER_MEASURED: u64 = 61;
 
-/// More deleted ranges than this are taken to free much.
+/// A memtable with more deleted ranges than this is assumed to free much space.
 const RANGES_MAX: usize = 256;
 
-/// One shard's state, on disk.
+/// The durable state of one shard's replica.
 pub struct LsmStore {
     shard: ShardId,
     stores: Arc<Stores>,
-    /// Only the core locks it: a read adds the rows that wait.
+    /// Only the core takes this lock. It exists because reads through `&self` have to insert the buffered rows
+    /// first.
     active: Mutex<Active>,
     deletions: Deletions,
-    /// What `active` takes of the budget.
+    /// The share of the write buffer that `active` uses.
     charge: Charge,
-    /// Memtables on their way into the tables, from new to old.
+    /// Immutable memtables that are waiting to be flushed or released, newest first.
     sealed: Vec<Arc<Sealed>>,
     home: Arc<Home>,
-    /// The tree of the shard that this one was split from, until the first flush has copied it.
+    /// The tree of the shard that this one was split from. It is used until the first flush has copied it.
     origin: Option<Arc<Home>>,
-    /// Memtables and tables may hold rows outside of it, which count for nothing.
+    /// The shard's key range. Memtables and SSTables may contain rows outside it, which are ignored.
     range: KeyRange,
-    /// Former trees that the last durable snapshot may still name. They are removed once a snapshot of another tree is
-    /// installed, or with the next flush.
+    /// Previous trees that the last durable snapshot may still refer to. They are deleted once a snapshot of
+    /// another tree is installed, or by the next flush.
     retired: Vec<Arc<Home>>,
-    /// A snapshot from a leader, not installed yet.
+    /// A snapshot from the leader that has not been installed yet.
     staged: Option<Arc<StagedTree>>,
     hash: u64,
-    /// Bytes of the commands since the last flush or checkpoint.
+    /// The total size of the commands applied since the last flush or checkpoint.
     applied_bytes: u64,
-    /// The head and the results of the state that a restore found in the tree. The results may be large, so they are
-    /// handed out once.
+    /// The snapshot header and the command results that a restore found in the tree. The results may be large, so
+    /// they are handed out only once.
     found: Option<Box<(DumpHead, Mutex<Bytes>)>>,
-    /// What the last batch has added up.
+    /// The counter values that the last batch computed.
     sums: Sums,
     fetched: Fetched,
-    /// It is a backup's checkpoint. Compaction would write all that it shares with its shard anew.
+    /// Whether this store is a backup's copy of a shard. It is never compacted, because that would duplicate all
+    /// the SSTables that it shares with the shard.
     is_frozen: bool,
-    /// The last flush has left its memtables unwritten.
+    /// Whether the last flush failed to write its memtables.
     has_failed_flush: bool,
-    /// Its merges were far behind when the last flush ended. If not, a write needn't look at the tree.
+    /// Whether the compaction debt was urgent when the last flush ended. If not, writes do not need to check the
+    /// tree.
     has_lagged: bool,
-    /// Why the last restore could not open its tree, unless that was corruption.
+    /// Why the last restore could not open its tree, unless the cause was corruption.
     open_error: Option<Box<StoreError>>,
 }
 
 impl LsmStore {
-    /// An empty state. Takes no disk before its first flush.
+    /// Creates an empty store. It uses no disk space until its first flush.
     pub fn new(shard: ShardId, stores: &Arc<Stores>) -> Self {
         Self {
             shard,
@@ -110,7 +118,8 @@ impl LsmStore {
         }
     }
 
-    /// The state at this moment. Tables are taken last, so they hold every memtable that was let go before.
+    /// Returns a point-in-time view. The SSTables are captured last, so they contain every memtable that was
+    /// released earlier.
     pub(super) fn current_view(&self) -> LsmView {
         let (at, gaps) = self.deletions.known();
         LsmView {
@@ -127,7 +136,8 @@ impl LsmStore {
         self.home.tables().or_else(|| self.origin.as_ref()?.tables())
     }
 
-    /// Views of the memtables that the tables lack, from new to old. They take nothing of the budget.
+    /// Returns views of the memtables that are not in the SSTables yet, newest first. The views do not count
+    /// against the write buffer.
     fn share_unflushed(&self) -> Vec<Arc<Sealed>> {
         let own = |memtable: &Memtable| Sealed::new(memtable.clone(), Charge::new(self.stores.budget()));
         let older = self.sealed.iter().filter(|sealed| !sealed.is_flushed());
@@ -137,14 +147,14 @@ impl LsmStore {
         [own(self.active.lock().settled())].into_iter().chain(older).collect()
     }
 
-    /// Lets go of memtables that the published tables hold.
+    /// Releases the memtables whose contents are in the published SSTables.
     fn release_flushed(&mut self) {
         while let Some(oldest) = self.sealed.pop_if(|oldest| oldest.is_flushed()) {
             self.stores.free(oldest);
         }
     }
 
-    /// Lets go of all memtables. It takes too long for the core to free their rows.
+    /// Releases all memtables. They are freed in the background, because that would take the core too long.
     fn drop_memtables(&mut self) {
         let (active, sealed) = (std::mem::take(self.active.get_mut()), std::mem::take(&mut self.sealed));
         if active.bytes() > 0 || !sealed.is_empty() {
@@ -170,6 +180,8 @@ impl LsmStore {
         if !is_within(batch.command, range) {
             return CommandResult::OutOfRange;
         }
+        // Evaluate the conditions from memory only. A key that cannot be resolved there makes the command
+        // `Pending`.
         let Self { active, sealed, home, fetched, .. } = self;
         let judged = fetched.judge(batch, |key| {
             let key = key.to_bytes();
@@ -181,6 +193,7 @@ impl LsmStore {
             Ok(sums) => sums,
             Err(result) => return result,
         };
+
         self.apply_effects(at, batch.command, &sums, range);
         self.sums = sums;
         CommandResult::Written
@@ -193,6 +206,7 @@ impl LsmStore {
             EffectView::Delete { key } => Some((key.get(), None)),
             EffectView::DeleteRange { .. } => None,
         };
+        // Apply the effects in order, in groups of puts and deletes that each end with at most one range delete.
         let mut first = 0;
         for effects in
             command.effects.split_inclusive(|effect| matches!(effect, EffectView::DeleteRange { .. }))
@@ -221,7 +235,7 @@ impl LsmStore {
     #[inline]
     fn end_command(&mut self) {
         self.active.get_mut().end_command(clock::now, self.stores.budget());
-        // This comes last, because gaps are looked for in the state that the whole command leaves.
+        // This comes last, because the search for gaps must see the state after the whole command.
         if let Some(row) = self.deletions.take_to_look_around()
             && self.deletions.lookout().add(self.current_view(), row)
         {
@@ -229,7 +243,7 @@ impl LsmStore {
         }
     }
 
-    /// A backup's copy of a small shard without tables needs no tree.
+    /// Returns a checkpoint if this is a backup's copy of a small shard without SSTables, which needs no tree.
     fn checkpoint_for_backup(&mut self, head: &DumpHead) -> Option<Checkpoint> {
         let is_small = self.is_frozen && suits_checkpoint(self.size_bytes(), 0);
         self.origin.take_if(|origin| is_small && origin.tables().is_none())?;
@@ -237,15 +251,16 @@ impl LsmStore {
         Some(Checkpoint { hash: self.hash, index: head.mark.index, range, tree: None, memtable })
     }
 
-    /// Whether flushes fail, or wait for compaction.
+    /// Whether flushes are failing or are blocked until compaction catches up.
     fn is_stuck(&self) -> bool {
         self.has_failed_flush || self.home.tables().is_some_and(|tables| tables.are_piled_up())
     }
 
+    /// Switches to a new, empty tree, and keeps the old one until it is safe to delete.
     fn retire_home(&mut self) {
         self.origin = None;
         let home = std::mem::replace(&mut self.home, self.stores.new_home());
-        // A flush that is under way may yet make the tree.
+        // A running flush may still create the tree.
         if home.tables().is_some() || Arc::strong_count(&home) > 1 {
             self.retired.push(home);
         }
@@ -273,6 +288,7 @@ impl StateMachine for LsmStore {
             None => with_batch(payload, |batch| self.apply_command(at, batch, range))
                 .unwrap_or(CommandResult::Malformed),
         };
+        // A pending command will be applied again, so it must not be counted yet.
         if result != CommandResult::Pending {
             self.hash = chain(self.hash, at, payload, result);
             self.applied_bytes += payload.len() as u64;
@@ -337,8 +353,8 @@ impl StateMachine for LsmStore {
         true
     }
 
-    /// `None` while too many tables wait for compaction. Nothing is sealed then, so the next attempt also takes what
-    /// has come by then.
+    /// Returns `None` while too many runs are waiting for compaction. The memtable is not sealed in that case, so
+    /// the next attempt also includes the writes that arrive in the meantime.
     fn flush_with(&mut self, head: &DumpHead, results: Bytes) -> Option<Box<dyn Dump>> {
         self.release_flushed();
         if let Some(checkpoint) = self.checkpoint_for_backup(head) {
@@ -347,6 +363,7 @@ impl StateMachine for LsmStore {
             self.stores.compact(&self.home);
             return None;
         }
+
         self.applied_bytes = 0;
         let active = self.active.get_mut().take();
         if !active.is_empty() {
@@ -354,6 +371,7 @@ impl StateMachine for LsmStore {
             let charge = std::mem::replace(&mut self.charge, Charge::new(self.stores.budget()));
             self.sealed.insert(0, Sealed::new(active, charge));
         }
+
         Some(Box::new(TreeFlush {
             stores: self.stores.clone(),
             home: self.home.clone(),
@@ -367,13 +385,16 @@ impl StateMachine for LsmStore {
         }))
     }
 
-    /// `None` if the memtable is large or has deleted ranges, or if a failure or a split has left work for a flush.
+    /// Returns `None` if a real flush is needed: the memtable is large or has deleted ranges, or a failure or a
+    /// split has left work for a flush.
     fn checkpoint(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
         self.release_flushed();
         let (flushed, active) = (self.home.tables().and_then(|it| it.flushed.clone()), self.active.get_mut());
+        // Only a flush lets the shard use hashed rows again, so in that case only a very small memtable qualifies.
         let applied_bytes = if active.has_left_hashed_rows() { 0 } else { self.applied_bytes };
         let memtable = active.settled();
         self.charge.set(memtable.bytes());
+
         let is_small = suits_checkpoint(memtable.row_bytes(), applied_bytes) && memtable.ranges().is_empty();
         let is_settled = self.sealed.is_empty()
             && self.origin.is_none()
@@ -382,6 +403,7 @@ impl StateMachine for LsmStore {
         if !is_small || !is_settled {
             return None;
         }
+
         self.applied_bytes = 0;
         Some(Box::new(Checkpoint {
             hash: self.hash,
@@ -409,7 +431,7 @@ impl StateMachine for LsmStore {
         self.staged = None;
     }
 
-    /// Memtables that an earlier flush has sealed and couldn't write count, because the next flush writes them.
+    /// Includes memtables that an earlier flush sealed but failed to write, because the next flush will write them.
     fn unflushed_bytes(&self) -> u64 {
         let sealed = self.sealed.iter().filter(|sealed| !sealed.is_flushed());
         self.active.lock().bytes() + sealed.map(|sealed| sealed.memtable.bytes()).sum::<u64>()
@@ -419,7 +441,7 @@ impl StateMachine for LsmStore {
         let Some(tables) = self.home.tables() else { return false };
         let active = self.active.lock();
         let (rows, ranges) = active.deletions();
-        // Many ranges would hold up the core.
+        // Estimating many ranges would stall the core.
         ranges.len() > RANGES_MAX || tables.may_lose_much_by(rows, ranges.to_vec().iter().map(keys_in))
     }
 
@@ -467,7 +489,8 @@ impl StateMachine for LsmStore {
         self.hash
     }
 
-    /// The memtables are shared, and parent and child each note which ones they have flushed.
+    /// The child shares the parent's memtables and SSTables. Each of the two tracks separately which memtables it
+    /// has flushed.
     fn split(&self, shard: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
         let origin = Some(self.origin.as_ref().unwrap_or(&self.home).clone());
         let (sealed, range) = (self.share_unflushed(), range.clone());
@@ -483,16 +506,18 @@ impl StateMachine for LsmStore {
     }
 
     fn merge(&mut self, at: Mark, range: &KeyRange, snapshot: &Bytes) -> Result<(), BadPayload> {
-        // What is known of deleted rows may reach into the range.
+        // Forget the known gaps, because they may extend into the absorbed range.
         self.deletions = Deletions::default();
         self.deletions.begin(at.index);
         let (active, mut rows) = (self.active.get_mut(), snapshot_format::RowReader::default());
+        // The SSTables may still hold rows of this range from before an earlier split, which must not reappear.
         if !floe_raft::Bug::OldRowsNotDeleted.is_planted() {
             active.delete_range(
                 StoredKey::new(&range.start),
                 (!range.end.is_empty()).then(|| StoredKey::new(&range.end)),
             );
         }
+
         let set = |key: &[u8], version, value: &[u8]| {
             active.set(key, version, Some(value));
             Ok(())
@@ -550,7 +575,7 @@ impl StateMachine for LsmStore {
     }
 
     fn takes_despite_damage(&self, payload: &[u8]) -> bool {
-        // `check` refuses what is malformed.
+        // A malformed payload is rejected by `check` instead.
         !self.is_stuck() && with_batch(payload, |batch| batch.is_blind()).unwrap_or(true)
     }
 
@@ -567,7 +592,8 @@ impl StateMachine for LsmStore {
     }
 
     fn size_of(&self, range: KeyRange) -> Estimate {
-        // Rows that have just been flushed would count twice. The tables are taken last.
+        // Leave out flushed memtables, whose rows would count twice. The SSTables are captured afterwards, so
+        // nothing is missed.
         let sealed = self.sealed.iter().filter(|sealed| !sealed.is_flushed()).cloned().collect();
         let view = LsmView { sealed, ..self.current_view() };
         Box::new(move || estimate(&view, &range))
@@ -576,7 +602,7 @@ impl StateMachine for LsmStore {
     fn compact(&mut self, up_to: Index) -> Compacting {
         let Some(tree) = self.home.tree() else { return Compacting::Done };
         if tree.tables().flushed.as_ref().is_none_or(|flushed| flushed.index < up_to) {
-            // The next order tries again.
+            // Report a failure only once, so that the operator's next request tries again.
             let has_failed = std::mem::take(&mut self.has_failed_flush);
             let failed = || Compacting::Failed("its last flush has failed; see the node's log".into());
             return if has_failed { failed() } else { Compacting::NeedsFlush };

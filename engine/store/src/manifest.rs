@@ -1,11 +1,12 @@
-//! [`Manifest`]: the body of a snapshot whose tables travel as they are. It is never the base of a log.
+//! [`Manifest`]: the body of a snapshot whose SSTables are sent to a follower as files. It lists the files to pull,
+//! and is never the snapshot that a replica's log is based on.
 //!
 //! ```text
 //! magic "FLOETAB1" | rkyv archive of `Manifest`
 //! ```
 //!
-//! It has numbers and no names, so no peer can make a follower write outside of its own folders. It is public for
-//! its fuzz target.
+//! A manifest identifies files by number instead of by name, so a peer cannot make a follower write outside its own
+//! directories. The module is public for the sake of its fuzz target.
 
 use crate::format::Place;
 use crate::tree::read_at;
@@ -18,7 +19,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
 
 pub(super) const MANIFEST_MAGIC: &[u8; 8] = b"FLOETAB1";
-/// Enough for 200,000 tables.
+/// Enough for 200,000 SSTables.
 pub(super) const MANIFEST_BYTES_MAX: usize = 16 << 20;
 const READ_BYTES: u64 = 256 << 10;
 
@@ -26,16 +27,17 @@ const READ_BYTES: u64 = 256 << 10;
 #[derive(Archive, Serialize, Deserialize, Debug, PartialEq, Eq)]
 pub struct Manifest {
     pub tree: TreeVersion,
-    /// The rows that the tables lack (`unflushed.rs`).
+    /// The file with the rows that are not in the SSTables yet (`unflushed.rs`).
     pub unflushed: Content,
 }
 
 /// One version of a tree.
 #[derive(Archive, Serialize, Deserialize, Debug, PartialEq, Eq)]
 pub struct TreeVersion {
-    /// The number and the content of its list of tables (`tree/list.rs`).
+    /// The number and the contents of the tree's table list (`tree/list.rs`).
     pub list: (u64, Vec<u8>),
-    /// The oldest come first, since they are the likeliest to outlast a break.
+    /// The SSTables, oldest first, because those are the most likely to still exist if an interrupted transfer
+    /// resumes.
     pub tables: Vec<TableFile>,
 }
 
@@ -45,16 +47,16 @@ pub struct TableFile {
     pub content: Content,
 }
 
-/// What tells a file from all others.
+/// Identifies a file by its contents.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Content {
     pub len: u64,
-    /// XXH3 of the whole file, from when it was written.
+    /// The XXH3 checksum of the whole file, computed when it was written.
     pub checksum: u128,
 }
 
 impl Manifest {
-    /// The tables, and then the unflushed rows.
+    /// Iterates over the files in transfer order: the SSTables, and then the unflushed rows.
     pub fn files(&self) -> impl Iterator<Item = Content> {
         self.tree.tables.iter().map(|table| table.content).chain([self.unflushed])
     }
@@ -63,13 +65,14 @@ impl Manifest {
         pack_behind(MANIFEST_MAGIC, self).into()
     }
 
+    /// Returns `None` if the bytes are not a manifest, or if a file is empty or has 1 TiB or more.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         unpack_behind(MANIFEST_MAGIC, bytes)
             .filter(|it: &Self| it.files().all(|file| (1..1 << 40).contains(&file.len)))
     }
 }
 
-/// An open table, with the checksum of its first bytes.
+/// A file that is read or written sequentially, with a running checksum of the bytes so far.
 pub(super) struct SummedFile {
     pub(super) file: File,
     /// How many bytes the checksum covers.
@@ -78,7 +81,7 @@ pub(super) struct SummedFile {
 }
 
 impl SummedFile {
-    /// Reads the first `len` bytes.
+    /// Reads the first `len` bytes to initialize the checksum.
     pub(super) fn new(file: File, len: u64) -> io::Result<Self> {
         let mut summed = Self { file, len: 0, sum: Xxh3Default::new() };
         while summed.len < len {

@@ -1,17 +1,25 @@
-//! A memtable holds what a shard's tables don't have yet: the newest row per key, and the ranges that were deleted.
+//! A memtable holds the changes that are not in a shard's SSTables yet: the newest row of each key, and range
+//! tombstones.
 //!
-//! It has three layers, from new to old: a tree of rows, the deleted ranges, and hashed rows. Most memtables have rows
-//! in only one of them; `active` decides in which.
+//! It has three layers. From newest to oldest, they are an ordered tree of rows, the deleted ranges, and the hashed
+//! rows. Most memtables have rows in only one of the two row layers, and `active` decides which.
 //!
-//! - The tree is of the same kind as the memory store's ([`RowTree`]). It is ordered, and small if it has few rows. As
-//!   long as somebody holds a copy, writes copy the nodes that they touch.
-//! - Hashed rows (`hashed`, `packed`) are faster to write and to get, but must be sorted for a scan.
+//! - The tree is a [`RowTree`], as in the memory store. It keeps its keys in order and uses little memory when it
+//!   has few rows. It is copy-on-write: while a clone exists, a write copies the nodes that it touches.
+//! - Hashed rows (`hashed`, `packed`) have faster puts and gets, but must be sorted for a scan.
 //!
-//! A copy of a memtable is a view and takes no time. It costs only the shards that are read.
+//! Cloning a memtable takes constant time and gives a point-in-time view. Only shards that are being read pay for
+//! copy-on-write.
 //!
-//! Invariant: a row of the tree is newer than every range that covers it, because deleting a range removes the tree's
-//! rows in it. No hashed row is added once there is anything above them. So the first layer that knows a key counts.
-//! If none does, older memtables and the tables must be asked. Ranges are disjoint, ascending, and not empty.
+//! # Invariants
+//!
+//! - A row in the tree is newer than every deleted range that covers it, because a range delete removes the tree's
+//!   rows in that range.
+//! - No hashed row is added once either of the layers above has any content.
+//! - The deleted ranges are disjoint, ascending and non-empty.
+//!
+//! A lookup can therefore stop at the first layer that knows the key. If none does, it continues with the older
+//! memtables and then the SSTables.
 
 mod active;
 mod budget;
@@ -28,25 +36,25 @@ use floe_shard::{KeyRange, RowTree, StoredKey, Versioned};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// What a row or a range takes besides its bytes, roughly.
+/// The approximate memory overhead of a row or a range, in addition to its keys and value.
 const OVERHEAD_BYTES: u64 = 128;
 
-/// A row: a value, or `None` for a key that was deleted.
+/// A row's value, or `None` for a tombstone.
 pub(super) type Entry = Option<Versioned>;
 
-/// The same, lent: a version and a value.
+/// A borrowed `Entry`: a version and a value, or `None` for a tombstone.
 pub(super) type Lent<'a> = Option<(u64, &'a [u8])>;
 
-/// From the first key, inclusive, to the second, exclusive; `None` = to the end of the key space.
+/// A key range with an inclusive start and an exclusive end. An end of `None` means the end of the key space.
 pub(super) type Range = (StoredKey, Option<StoredKey>);
 
-/// The range that covers a key. `ranges` are disjoint and ascend.
+/// Returns the range that contains `key`. `ranges` must be disjoint and ascending.
 pub(super) fn covering<'a>(ranges: &'a [Range], key: &StoredKey) -> Option<&'a Range> {
     let at = ranges.partition_point(|(low, _)| low <= key).checked_sub(1)?;
     Some(&ranges[at]).filter(|(_, high)| high.as_ref().is_none_or(|high| key < high))
 }
 
-/// The first key after `key`.
+/// Returns the smallest key that is greater than `key`.
 pub(super) fn successor(key: &StoredKey) -> StoredKey {
     let mut next = Vec::with_capacity(key.len() + 1);
     key.write_to(|part| next.extend_from_slice(part));
@@ -54,15 +62,15 @@ pub(super) fn successor(key: &StoredKey) -> StoredKey {
     StoredKey::new(&next)
 }
 
-/// A memtable. Copies are views.
+/// A memtable. A clone is a point-in-time view.
 #[derive(Clone, Default)]
 pub(super) struct Memtable {
     rows: RowTree<Entry>,
     ranges: Ranges,
     hashed: Option<Arc<HashedRows>>,
-    /// What the tree and the ranges take.
+    /// The memory used by the tree and the ranges.
     bytes: u64,
-    /// Rows of the tree that say "deleted".
+    /// The number of tombstones in the tree.
     deleted: u64,
 }
 
@@ -72,19 +80,19 @@ impl Memtable {
         self.rows.is_empty() && self.ranges.is_empty() && self.hashed.is_none()
     }
 
-    /// What it takes in memory, roughly.
+    /// Returns the approximate memory usage.
     #[inline]
     pub(super) fn bytes(&self) -> u64 {
         self.row_bytes() + self.hashed().map_or(0, HashedRows::garbage_bytes)
     }
 
-    /// The same without garbage.
+    /// Returns the approximate memory usage, excluding garbage in the hashed rows.
     #[inline]
     pub(super) fn row_bytes(&self) -> u64 {
         self.bytes + self.hashed().map_or(0, HashedRows::row_bytes)
     }
 
-    /// Whether a scan needn't sort many keys.
+    /// Whether a scan can start without sorting many keys.
     pub(super) fn is_quick_to_scan(&self) -> bool {
         self.hashed().is_none_or(HashedRows::is_quick_to_scan)
     }
@@ -93,7 +101,7 @@ impl Memtable {
         self.hashed.as_deref()
     }
 
-    /// The rows of the tree.
+    /// Returns the tree layer.
     pub(super) fn rows(&self) -> &RowTree<Entry> {
         &self.rows
     }
@@ -102,7 +110,7 @@ impl Memtable {
         &self.ranges
     }
 
-    /// Sets these rows in the tree. Of rows with equal keys the last one stays.
+    /// Inserts rows into the tree. If a key occurs more than once, its last row wins.
     pub(super) fn set_all(&mut self, rows: Vec<(StoredKey, Entry)>) {
         self.bytes += rows.iter().map(|(key, entry)| entry_bytes(key, entry)).sum::<u64>();
         self.deleted += rows.iter().filter(|(_, entry)| entry.is_none()).count() as u64;
@@ -113,8 +121,8 @@ impl Memtable {
         });
     }
 
-    /// Deletes everything from `low` to `high`, here and in older layers. O(log n), and as much again for each row
-    /// and range of the memtable that it removes.
+    /// Deletes all keys from `low` to `high`, in this memtable and in everything older. Takes O(log n), plus O(log
+    /// n) for each row and range that it removes from the memtable.
     pub(super) fn delete_range(&mut self, low: StoredKey, high: Option<StoredKey>) {
         for (key, old) in self.rows.remove_range(&low, high.as_ref()) {
             self.bytes -= entry_bytes(&key, &old);
@@ -125,13 +133,13 @@ impl Memtable {
         self.bytes -= replaced.iter().map(range_bytes).sum::<u64>();
     }
 
-    /// The entry for a key; `None` = the memtable doesn't know the key.
+    /// Returns the entry for a key, or `None` if the memtable knows nothing about it.
     #[inline]
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
         self.above_hashed(key).cloned().or_else(|| self.hashed()?.get(key))
     }
 
-    /// The same without the value, which isn't copied.
+    /// Like `get`, but returns only the version, which avoids copying the value.
     pub(super) fn version(&self, key: &[u8]) -> Option<Option<u64>> {
         let above = self.above_hashed(key).map(|entry| entry.as_ref().map(|row| row.version));
         above.or_else(|| self.hashed()?.find(key).map(|row| (!row.is_deleted()).then(|| row.version())))
@@ -142,15 +150,18 @@ impl Memtable {
         self.rows.get(&key).or_else(|| self.ranges.covering(&key).map(|_| &None))
     }
 
-    /// Shows the newest row of each key in `range`, in order, until `see` says false. Rows that a deleted range hides
-    /// are left out. Sorts the hashed rows, so it isn't for the core.
+    /// Calls `see` with the newest row of each key in `range`, in key order, until it returns false. Rows hidden by
+    /// a deleted range are skipped. This may sort the hashed rows, so the core must not call it.
     pub(super) fn visit(&self, range: &KeyRange, see: &mut dyn FnMut(&[u8], Lent) -> bool) {
         let range =
             (StoredKey::new(&range.start), (!range.end.is_empty()).then(|| StoredKey::new(&range.end)));
+
         let sorted = self.hashed().map(|hashed| (hashed, hashed.order()));
         let below = sorted.iter().flat_map(|(hashed, order)| hashed.in_order(order, &range));
         let mut below = below.filter(|(key, _)| self.ranges.covering(key).is_none()).peekable();
         let (mut goes_on, mut buffer) = (true, Vec::new());
+        // Merge the two row layers. Before each row of the tree, emit the hashed rows that sort before it, and skip
+        // a hashed row with the same key because it is older.
         self.rows.visit(&range.0, range.1.as_ref(), false, &mut |key, entry| {
             while goes_on && let Some((older, row)) = below.next_if(|(older, _)| *older <= key) {
                 goes_on = older == key || row.lend(&mut buffer, see);
@@ -160,18 +171,21 @@ impl Memtable {
             goes_on = goes_on && see(&buffer, entry.as_ref().map(|row| (row.version, &row.value[..])));
             goes_on
         });
+
+        // Emit the hashed rows that follow the tree's last key.
         while goes_on && let Some((_, row)) = below.next() {
             goes_on = row.lend(&mut buffer, see);
         }
     }
 
-    /// A copy that no visit has to sort again.
+    /// Returns a view whose hashed rows are already sorted, for a caller that will `visit` it repeatedly.
     pub(super) fn sorted(&self) -> Self {
         Self { hashed: self.hashed().map(|hashed| Arc::new(hashed.sorted())), ..self.clone() }
     }
 
-    /// Lays a newer memtable over this one.
+    /// Applies the contents of a newer memtable to this one.
     fn lay_over(&mut self, newer: &Self) {
+        // Apply the ranges first, because the rows that `visit` yields are newer than any range that covers them.
         for (low, high) in newer.ranges.to_vec() {
             self.delete_range(low, high);
         }
@@ -196,15 +210,16 @@ fn range_bytes((low, high): &Range) -> u64 {
     (low.len() + high.as_ref().map_or(0, StoredKey::len)) as u64 + OVERHEAD_BYTES
 }
 
-/// A row's value, in memory of its own: a small slice never pins the big buffer that a command arrived in.
+/// Copies a value into its own allocation, so that a small row never pins the large buffer that its command arrived
+/// in.
 pub(super) fn value(version: u64, value: &[u8]) -> Entry {
     Some(Versioned { version, value: Bytes::copy_from_slice(value) })
 }
 
-/// A memtable that nobody writes any more. Its memory counts until the last view of it is gone.
+/// An immutable memtable. Its memory counts against the write buffer until the last view of it is dropped.
 pub(super) struct Sealed {
     pub(super) memtable: Memtable,
-    /// All of it is in the published tables.
+    /// Whether all of its contents are in the published SSTables.
     is_flushed: AtomicBool,
     _charge: Option<Charge>,
 }
@@ -215,7 +230,7 @@ impl Sealed {
         Arc::new(Self { memtable, is_flushed: AtomicBool::new(false), _charge: Some(charge) })
     }
 
-    /// A copy for a reader, whose memory doesn't count.
+    /// Returns a copy for a reader that does not count against the write buffer.
     pub(super) fn uncharged(&self) -> Arc<Self> {
         Arc::new(Self {
             memtable: self.memtable.clone(),
@@ -228,9 +243,11 @@ impl Sealed {
         self.is_flushed.load(Ordering::Acquire)
     }
 
-    /// The tables that hold all of these are published. The oldest is marked first. A split may come between two
-    /// marks, and lays the unmarked memtables over those tables: an old one without the newer ones would bring old rows
-    /// back.
+    /// Marks memtables as flushed, once the SSTables that contain them are published.
+    ///
+    /// The oldest is marked first, because a split can happen between two marks. The split's child layers the
+    /// unmarked memtables over the published SSTables, so an old memtable without the newer ones would resurrect
+    /// old rows.
     pub(super) fn set_flushed<'a>(newest_first: impl DoubleEndedIterator<Item = &'a Arc<Self>>) {
         newest_first.rev().for_each(|sealed| sealed.is_flushed.store(true, Ordering::Release));
     }

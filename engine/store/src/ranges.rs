@@ -1,14 +1,15 @@
-//! [`Ranges`]: the key ranges that a memtable has deleted.
+//! [`Ranges`]: a memtable's range tombstones.
 //!
-//! One batch may delete hundreds of thousands of them, in any order, and a view may be taken after each command. So
-//! they lie in a [`RowTree`], as the rows do: adding one takes O(log n), and a copy is a view.
+//! One batch may delete hundreds of thousands of ranges in any order, and a view may be taken after every command.
+//! The ranges are therefore stored in a copy-on-write [`RowTree`], like the rows, so adding one takes O(log n) and
+//! a clone is a view.
 //!
 //! Invariant: no two ranges overlap or touch, and none is empty.
 
 use super::memtable::{Range, successor};
 use floe_shard::{RowTree, StoredKey};
 
-/// The end of each range, by its start.
+/// Maps the start of each range to its end.
 #[derive(Clone, Default)]
 pub(super) struct Ranges(RowTree<Option<StoredKey>>);
 
@@ -21,7 +22,7 @@ impl Ranges {
         self.0.len()
     }
 
-    /// The range that a key lies in. O(log n).
+    /// Returns the range that contains `key`. Takes O(log n).
     pub(super) fn covering(&self, key: &StoredKey) -> Option<Range> {
         if self.is_empty() {
             return None;
@@ -30,7 +31,7 @@ impl Ranges {
         high.as_ref().is_none_or(|high| key < high).then(|| (low.clone(), high.clone()))
     }
 
-    /// The last range that begins below a key.
+    /// Returns the last range that starts before `key`.
     fn last_below(&self, key: &StoredKey) -> Option<(&StoredKey, &Option<StoredKey>)> {
         let mut last = None;
         self.0.visit(&StoredKey::new(b""), Some(key), true, &mut |low, high| {
@@ -40,13 +41,16 @@ impl Ranges {
         last
     }
 
-    /// Adds a range, and joins it with those that it touches. Returns the joined range, and those that it replaces.
+    /// Adds a range and joins it with those that it touches. Returns the joined range and the ranges that it
+    /// replaces.
     pub(super) fn add(&mut self, (mut low, mut high): Range) -> (Range, Vec<Range>) {
         if let Some((start, end)) = self.last_below(&low)
             && end.as_ref().is_none_or(|end| *end >= low)
         {
             low = start.clone();
         }
+        // Remove every range that starts within the new one or exactly at its end. Only the last can extend
+        // further.
         let replaced = self.0.remove_range(&low, high.as_ref().map(successor).as_ref());
         if let Some((_, end)) = replaced.last() {
             high = high.zip(end.clone()).map(|(one, other)| one.max(other));
@@ -55,7 +59,7 @@ impl Ranges {
         ((low, high), replaced)
     }
 
-    /// All ranges, ascending.
+    /// Returns all ranges in ascending order.
     pub(super) fn to_vec(&self) -> Vec<Range> {
         let mut all = Vec::with_capacity(self.0.len());
         self.0.visit(&StoredKey::new(b""), None, false, &mut |low, high| {

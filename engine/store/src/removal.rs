@@ -1,8 +1,10 @@
-//! Removes a tree in small steps. A file system that discards freed blocks holds up the log's writes meanwhile: for
-//! about 25 ms if a table of 40 MB goes at once.
+//! Deletes a tree gradually, by truncating its files in small steps.
 //!
-//! Invariant: a file is cut only if it has no name left and nobody else has it open. A split's other half, a backup or
-//! a view may share it.
+//! A file system that discards freed blocks delays WAL writes while it does so. For example, deleting a 40 MB
+//! SSTable at once delays them by about 25 ms.
+//!
+//! Invariant: a file is truncated only if it has no links left and nobody else has it open, because the other half
+//! of a split, a backup or a view may share it.
 
 use super::tree::TABLES;
 use floe_os::sys;
@@ -16,24 +18,24 @@ use std::{io, thread};
 const STEP_BYTES: u64 = 1 << 20;
 /// The pause after a step is this many times as long as the step.
 const PAUSE_PART: u32 = 2;
-/// With less than this part of the disk free, space matters more than latency.
+/// With less than `1 / FREE_PART_MIN` of the disk free, space matters more than latency.
 const FREE_PART_MIN: u64 = 8;
 
-/// Whether the disk has so much room that nothing waits for a tree's.
+/// Whether the disk has enough free space that a tree can be deleted slowly.
 pub(super) fn can_space_wait(dir: &Path) -> bool {
     sys::disk_bytes(dir).is_ok_and(|(free, total)| free >= total / FREE_PART_MIN)
 }
 
-/// Removes a tree's directory. Once `has_time` says no, the rest goes at once.
+/// Deletes a tree's directory. Once `has_time` returns false, the rest is deleted without pauses.
 pub(super) fn remove_tree(dir: &Path, mut has_time: impl FnMut() -> bool) {
     for table in fs::read_dir(dir.join(TABLES)).into_iter().flatten().flatten() {
-        // What fails here goes with its directory.
+        // A file that fails here is deleted with the directory below.
         let _ = remove_table(&table.path(), &mut has_time);
     }
     remove_at_once(dir);
 }
 
-/// Removes a file or a directory.
+/// Deletes a file or a directory.
 pub(super) fn remove_any(path: &Path) -> io::Result<()> {
     if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
 }

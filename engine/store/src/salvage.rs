@@ -9,11 +9,12 @@ use crate::memtable::Budget;
 use crate::tree::{Corruption, Tree, TreeResources};
 use crate::{LsmSettings, snapshot_format, stores};
 
-/// Reads all tables of the tree that a snapshot's body names. With `drops_rows`, a corrupt tree is rewritten without
-/// its unreadable key ranges. The caller holds the lock of the node's directory.
+/// Verifies all SSTables of the tree that a snapshot's body refers to, and reports the corruption found. If
+/// `drops_rows` is set, a corrupt tree is rewritten without its unreadable key ranges. The caller must hold the
+/// lock on the node's directory.
 ///
 /// # Errors
-/// The tree's list is corrupt, or an I/O error has occurred. No rows were dropped then.
+/// Fails if the tree's table list is corrupt or an I/O error occurs. No rows are dropped in that case.
 pub fn salvage(node_dir: &Path, snapshot: &[u8], drops_rows: bool) -> Result<Corruption, String> {
     let number = match snapshot.strip_prefix(CHECKPOINT_MAGIC) {
         Some(checkpoint) => Saved::read(checkpoint)?.tree.map(|(number, _)| number),

@@ -1,17 +1,18 @@
 //! The durable store's settings.
 
-/// Bounds of the durable store, for all shards of a node together.
+/// Resource limits of the durable store. Each applies to all shards of a node together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LsmSettings {
-    /// Bytes of memory for memtables. At half of it, the shards with the largest ones are flushed. When it is used up,
-    /// writes are refused as `Busy` until a flush frees some. Default 256 MiB.
+    /// The memory for memtables, in bytes. When half of it is in use, the shards with the largest memtables are
+    /// flushed. When all of it is in use, writes are rejected as `Busy` until a flush frees some. The default is
+    /// 256 MiB.
     pub write_buffer_bytes: u64,
-    /// Bytes of the block cache. Default 64 MiB.
+    /// The size of the block cache in bytes. The default is 64 MiB.
     pub cache_bytes: u64,
-    /// Table files that are kept open. Default 256.
+    /// The maximum number of SSTable files that are kept open. The default is 256.
     pub open_files_max: usize,
-    /// Bytes that flushes and compaction together may write per second. Flushes go beyond it while memory is
-    /// short. Default 128 MiB.
+    /// The rate limit for flushes and compactions together, in bytes per second. Flushes exceed it while memory is
+    /// short, and so do compactions that have fallen behind. The default is 128 MiB.
     pub background_bytes_per_second: u64,
 }
 
@@ -26,14 +27,14 @@ impl Default for LsmSettings {
     }
 }
 
-/// How the rows of new tables are compressed.
+/// How the data blocks of new SSTables are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
     None,
     Lz4,
 }
 
-/// How tables are written and merged. The rows `store.*` of the table explain the fields.
+/// How SSTables are written and compacted. The `store.*` settings in the reference describe the fields.
 #[derive(Clone, Copy, Debug)]
 pub struct Compaction {
     pub step_bytes: u64,

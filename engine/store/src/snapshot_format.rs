@@ -1,5 +1,5 @@
-//! What the durable store's snapshots hold: either all rows, for a follower, or the name of a tree on this node. A
-//! third kind is in `checkpoint`.
+//! The body of the durable store's Raft snapshots. It contains either all rows, for sending to a follower, or the
+//! number of a tree on this node. `checkpoint` and `manifest` define the other kinds of body.
 //!
 //! ```text
 //!  0  magic "FLOELSM2"
@@ -8,7 +8,8 @@
 //! 24  rows: 0 u64  | a tree: its number u64
 //! 32  rows x { key_len u32, value_len u32, version u64, key, value }, keys ascending, to the end
 //! ```
-//! These bytes have no checksum of their own: the snapshot's file has one.
+//!
+//! The body has no checksum of its own, because the snapshot file has one.
 
 use super::view::LsmView;
 use floe_shard::kinds::LSM_SNAPSHOT_MAGIC;
@@ -16,12 +17,12 @@ use floe_shard::{Dump, KEY_BYTES_MAX, KeyRange, VALUE_BYTES_MAX};
 use std::io::{self, Read, Write};
 
 const HEAD_BYTES: usize = 32;
-/// A row's bytes besides key and value.
+/// The size of a row's header, which precedes its key and value.
 const ROW_HEAD_BYTES: usize = 16;
 const ROWS: u32 = 1;
 const TREE: u32 = 2;
 
-/// A snapshot's bytes that name a tree.
+/// Encodes a snapshot body that refers to a tree.
 pub(super) fn of_tree(hash: u64, tree: u64) -> [u8; HEAD_BYTES] {
     head(TREE, hash, tree)
 }
@@ -35,42 +36,42 @@ fn head(kind: u32, hash: u64, number: u64) -> [u8; HEAD_BYTES] {
     bytes
 }
 
-/// State hash and number that a head of this kind holds; `None` = these bytes are no such head.
+/// Returns the state hash and the number in a header, or `None` if the bytes are not a header of this kind.
 fn open(kind: u32, bytes: &[u8; HEAD_BYTES]) -> Option<(u64, u64)> {
     let u64_at = |at: usize| bytes[at..at + 8].first_chunk().map(|chunk| u64::from_le_bytes(*chunk));
     let (hash, number) = (u64_at(16)?, u64_at(24)?);
     (head(kind, hash, number) == *bytes).then_some((hash, number))
 }
 
-/// State hash and number of the tree that a snapshot's bytes name; `None` = they name no tree.
+/// Returns the state hash and the tree number, or `None` if the body does not refer to a tree.
 pub(super) fn tree_of(bytes: &[u8]) -> Option<(u64, u64)> {
     open(TREE, bytes.try_into().ok()?)
 }
 
-/// The rows of a whole snapshot as they come in, in parts that are cut anywhere.
+/// An incremental parser for a snapshot of rows, which arrives in parts that may be split at any byte.
 #[derive(Default)]
 pub(super) struct RowReader {
     hash: Option<u64>,
-    /// Bytes that have come and aren't read yet.
+    /// Bytes that have arrived but have not been parsed yet.
     bytes: Vec<u8>,
     last_key: Option<Vec<u8>>,
 }
 
 impl RowReader {
-    /// A reader with a buffer of `bytes`, which grows when it must.
+    /// Creates a reader whose buffer has an initial capacity of `bytes`.
     pub(super) fn with_room(bytes: usize) -> Self {
         Self { bytes: Vec::with_capacity(bytes), ..Self::default() }
     }
 
-    /// Bytes that wait to be read.
+    /// Returns the number of buffered bytes.
     pub(super) fn waiting(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Takes in the next part.
+    /// Appends the next part.
     ///
     /// # Errors
-    /// The first bytes aren't the head of a whole snapshot.
+    /// Fails if the snapshot does not start with the header for rows.
     pub(super) fn add(&mut self, part: &[u8]) -> Result<(), String> {
         self.bytes.extend_from_slice(part);
         if self.hash.is_none()
@@ -85,11 +86,11 @@ impl RowReader {
         Ok(())
     }
 
-    /// Shows each whole row that waits, in ascending order of the keys, to `see` (key, version, value). Ends with its
-    /// first error.
+    /// Consumes the complete rows in the buffer, and calls `see` with the key, version and value of each, in key
+    /// order.
     ///
     /// # Errors
-    /// The error of `see`, or a row makes no sense.
+    /// Stops at the first error from `see`, or at a row that is malformed or out of order.
     pub(super) fn read(
         &mut self,
         mut see: impl FnMut(&[u8], u64, &[u8]) -> Result<(), String>,
@@ -113,29 +114,29 @@ impl RowReader {
         Ok(())
     }
 
-    /// The state's hash.
+    /// Returns the state hash.
     ///
     /// # Errors
-    /// The snapshot's head hasn't come.
+    /// Fails if the header has not arrived.
     pub(super) fn hash(&self) -> Result<u64, String> {
         self.hash
             .ok_or_else(|| format!("the snapshot ends after {} bytes, within its head", self.bytes.len()))
     }
 
-    /// Checks the end, once all parts have come and all rows were read.
+    /// Checks that no bytes are left, after all parts were added and all rows were read.
     ///
     /// # Errors
-    /// The snapshot ends within a row.
+    /// Fails if the snapshot ends in the middle of a row.
     pub(super) fn finish(&self) -> Result<(), String> {
         let left = self.bytes.len();
         if left == 0 { Ok(()) } else { Err(format!("the snapshot ends {left} bytes into a row")) }
     }
 }
 
-/// Key, version and value of a row.
+/// The key, version and value of a row.
 pub(super) type RawRow<'a> = (&'a [u8], u64, &'a [u8]);
 
-/// Takes the first row off these bytes; `None` = they hold no whole row.
+/// Splits the first row off `rest`. Returns `None` if `rest` does not contain a complete row.
 pub(super) fn split_row<'a>(rest: &mut &'a [u8]) -> Result<Option<RawRow<'a>>, String> {
     let Some((head, after)) = rest.split_first_chunk::<ROW_HEAD_BYTES>() else { return Ok(None) };
     let (key_len, value_len, version) = open_row_head(head);
@@ -149,7 +150,8 @@ pub(super) fn split_row<'a>(rest: &mut &'a [u8]) -> Result<Option<RawRow<'a>>, S
     Ok(Some((&row[..key_len], version, &row[key_len..])))
 }
 
-/// Reads the next row into `buffer`, which grows only with what is there.
+/// Reads the next row into `buffer`. The buffer grows only as data arrives, so a corrupt length cannot cause a huge
+/// allocation.
 pub(super) fn read_row<'a>(from: &mut impl Read, buffer: &'a mut Vec<u8>) -> io::Result<RawRow<'a>> {
     let mut head = [0; ROW_HEAD_BYTES];
     from.read_exact(&mut head)?;
@@ -161,13 +163,13 @@ pub(super) fn read_row<'a>(from: &mut impl Read, buffer: &'a mut Vec<u8>) -> io:
     Ok((&buffer[..key_len], version, &buffer[key_len..]))
 }
 
-/// The lengths of key and value, and the version.
+/// Decodes a row's header into the key length, the value length and the version.
 fn open_row_head(head: &[u8; ROW_HEAD_BYTES]) -> (usize, usize, u64) {
     let len = |at: usize| u32::from_le_bytes(head.as_chunks().0[at]) as usize;
     (len(0), len(1), u64::from_le_bytes(head.as_chunks().0[1]))
 }
 
-/// All rows of a view within a range.
+/// A snapshot that contains all rows of a view within a key range.
 pub(super) struct WholeSnapshot {
     view: LsmView,
     range: KeyRange,
@@ -225,7 +227,7 @@ mod tests {
 
     type Row = (Vec<u8>, u64, Vec<u8>);
 
-    /// State hash and rows.
+    /// Returns the state hash and the rows.
     fn read<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> Result<(u64, Vec<Row>), String> {
         let (mut reader, mut rows) = (RowReader::default(), Vec::new());
         for part in parts {
@@ -281,7 +283,7 @@ mod tests {
         }
     }
 
-    /// Takes a few bytes, and counts how often it is asked to.
+    /// A writer that accepts only a few bytes and counts the calls.
     struct Narrow {
         room: usize,
         asked: usize,

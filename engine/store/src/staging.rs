@@ -1,15 +1,16 @@
-//! A whole snapshot from a leader goes into a tree of its own before it is installed: on a background thread, part by
-//! part as it comes, without a memtable. So installing it takes the core no time, and no memory that writes need.
+//! Stages a snapshot from the leader in a separate tree before it is installed.
 //!
-//! A snapshot has rows, or a manifest of tables. Those come by a `Download`, and are then linked into the tree. The
-//! leader's unflushed rows come with them, and are flushed on top.
+//! Background jobs write each part as it arrives, without a memtable. Installing the snapshot then only swaps
+//! trees, so it neither stalls the core nor uses the write buffer. There are two kinds of snapshot:
 //!
-//! Rows are collected up to [`BATCH_BYTES`] and then ingested together; the tables of all batches are disjoint, so they
-//! form one run. The last batch brings the head along: until then the tree can't be opened.
+//! - **Rows** are buffered up to [`BATCH_BYTES`] and ingested together. The batches cover disjoint key ranges, so
+//!   they form one run. The last batch includes the snapshot's header, without which the tree cannot be restored.
+//! - **A manifest** lists SSTables, which a `Download` fetches and which are then linked into the tree. The
+//!   leader's unflushed rows arrive with them and are flushed on top.
 //!
-//! The tree is kept only once the store has swapped it in. Before that it is removed as soon as neither the store nor
-//! the writing thread holds it, so a transfer that is given up leaves no tree behind. The next start removes what a
-//! crash leaves, since no snapshot names it.
+//! The staged tree is kept only if the store installs it. Otherwise it is deleted as soon as neither the store nor
+//! a job holds it, so an abandoned transfer leaves no tree behind. After a crash, the next startup deletes it
+//! because no snapshot refers to it.
 
 use super::download::Download;
 use super::error::StoreError;
@@ -26,12 +27,12 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Bytes of rows that are ingested together. Each batch costs a few syncs.
+/// How many bytes of rows are ingested together. Each batch costs a few syncs.
 const BATCH_BYTES: usize = 16 << 20;
 /// Extra capacity for the part that brings a batch above [`BATCH_BYTES`].
 const PART_BYTES_MAX: usize = 4 << 20;
 
-/// A tree that no record names yet.
+/// A tree that no WAL record refers to yet.
 pub(super) struct StagedTree {
     stores: Arc<Stores>,
     home: Arc<Home>,
@@ -48,13 +49,13 @@ impl StagedTree {
         &self.home
     }
 
-    /// The store has taken the tree over: dropping this doesn't remove it any more.
+    /// Passes ownership of the tree to the store, so that dropping `self` no longer deletes it.
     pub(super) fn keep(&self) -> Arc<Home> {
         self.is_kept.store(true, Ordering::Relaxed);
         self.home.clone()
     }
 
-    /// Makes the tree of a download that lacks nothing. Returns the bytes that name it.
+    /// Builds the tree from a complete download. Returns the snapshot body that refers to it.
     fn assemble(&self, download: &Download, head: &DumpHead) -> Result<Bytes, String> {
         let tree = self.home.assemble(&self.stores, download)?;
         if tree
@@ -65,17 +66,19 @@ impl StagedTree {
         {
             return Err("the leader's tables don't belong to the state that it has offered".into());
         }
+
         let path = download.path_of(download.manifest.unflushed);
         let unflushed = UnflushedFile::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
         let body = body(unflushed.hash, &self.home);
-        // The flush cuts the tables to this head's range. They may hold rows of a split's other half.
+        // The flush trims the SSTables to the range in this header, because they may contain rows from the other
+        // half of a split.
         let mut head = head.clone();
         if_planted!(Bug::ForeignRowsReceived => head.descriptor.range = KeyRange::all());
         unflushed.flush(tree, Head::new(&head, encode_dump(&head, &body)))?;
         Ok(body)
     }
 
-    /// Ingests the rows that wait, with a head if these are the last ones.
+    /// Ingests the buffered rows. `head` is given with the last batch.
     fn ingest(&self, rows: &mut RowReader, head: Option<Head>) -> Result<(), String> {
         let tree = self.home.tree_or_new(&self.stores)?;
         let write = |out: &mut Rows| {
@@ -93,13 +96,13 @@ impl Drop for StagedTree {
     }
 }
 
-/// What has come of a snapshot's body.
+/// The part of a snapshot's body that has arrived.
 enum Body {
-    /// Too few bytes to tell its kind, or the bytes of a manifest.
+    /// Either too few bytes to tell the snapshot's kind, or the bytes of a manifest.
     Unread(Vec<u8>),
-    /// Rows that aren't ingested.
+    /// Rows that have not been ingested yet.
     Rows(RowReader),
-    /// A manifest, and what was found to be missing of its tables.
+    /// A manifest's download, and the parts of its files that are still missing.
     Tables(Box<Download>, Vec<(FilePlace, u64)>),
 }
 
@@ -120,7 +123,8 @@ impl Body {
         Ok(())
     }
 
-    /// Makes the tree durable, and returns the bytes that name it. `None` = tables are missing.
+    /// Makes the tree durable and returns the snapshot body that refers to it. Returns `None` if files are still
+    /// missing, in which case the caller pulls them and calls this again.
     fn finish(&mut self, tree: &StagedTree, head: &DumpHead) -> Result<Option<Bytes>, String> {
         match self {
             Self::Unread(bytes) => {
@@ -130,7 +134,7 @@ impl Body {
                 self.finish(tree, head)
             }
             Self::Rows(rows) => {
-                // The snapshot's first bytes hold the hash, so it is known before the last row is read.
+                // The hash is in the snapshot's header, so it is known before the last row is read.
                 let body = body(rows.hash()?, tree.home());
                 tree.ingest(rows, Some(Head::new(head, encode_dump(head, &body))))?;
                 rows.finish().map(|()| Some(body))
@@ -144,10 +148,10 @@ impl Body {
     }
 }
 
-/// Puts a snapshot into the tree.
+/// Writes an incoming snapshot into a staged tree.
 pub(super) struct Staging {
     tree: Arc<StagedTree>,
-    /// One job at a time locks it, and the core only between two jobs.
+    /// This lock is uncontended: only one job runs at a time, and the core takes it only between jobs.
     body: Arc<Mutex<Body>>,
     batch_bytes: usize,
 }

@@ -1,13 +1,16 @@
-//! The durable store's state hash: a chain over every command that was applied and what came of it, kept in flushes and
-//! snapshots. So it is equal on replicas that applied the same commands with the same results. Unlike the memory
-//! store's it doesn't look at the rows, which would take a read per write. The hash finds replicas that applied
-//! different things, and checksums find damaged rows.
+//! The durable store's state hash: a hash chain over every applied command and its result, which is saved in
+//! flushes and snapshots.
+//!
+//! Replicas that applied the same commands with the same results have the same hash. Unlike the memory store's
+//! hash, it does not cover the rows themselves, because that would require a read for every write. The hash
+//! therefore detects replicas that applied different commands or got different results, while checksums detect
+//! corrupt rows.
 
 use floe_os::sys;
 use floe_raft::Mark;
 use floe_shard::CommandResult;
 
-/// The hash after one more command.
+/// Returns the hash after one more command.
 #[inline]
 pub(super) fn chain(hash: u64, at: Mark, payload: &[u8], result: CommandResult) -> u64 {
     let outcome = match result {

@@ -1,12 +1,13 @@
-//! What the durable stores of a node share: memory for memtables, caches, the directory that the trees lie in, and the
-//! threads that compact and clean up behind them. Flushed memtables count against the budget until they are freed,
-//! so the thread that frees them has no other work. No thread starts before it has work, and only compactors stay
-//! when they are idle.
+//! The resources that all durable stores of a node share: the write buffer, the caches, the directory of trees, and
+//! the background threads for compaction and cleanup.
 //!
-//! Each shard has a tree of its own, so destroying a shard removes a directory, and installing a leader's snapshot
-//! swaps one tree for another. Trees lie in `store/t<number>`. New numbers begin above all that lie there at start, and
-//! none is used twice while the process lives. A tree is live only if a snapshot named in the log refers to it; a start
-//! removes all others.
+//! Each shard has its own tree, so destroying a shard deletes a directory, and installing a leader's snapshot swaps
+//! one tree for another. Trees are stored in `store/t<number>`. New numbers start above all those found at startup,
+//! and none is reused during the life of the process. A tree is live only if a snapshot recorded in the WAL refers
+//! to it, and startup deletes all others.
+//!
+//! Threads start only when they have work, and only the compaction threads stay alive when idle. Flushed memtables
+//! count against the write buffer until they are freed, so the thread that frees them does nothing else.
 
 use super::compactors::Compactors;
 use super::download::{Download, Folders, UNUSED_MAX};
@@ -30,41 +31,41 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-/// Directory of the trees, below the node's directory.
+/// The directory that holds the trees, relative to the node's directory.
 pub(super) const DIR: &str = "store";
 
-/// A node is idle after so long without a new row, a flush or a read of a table.
+/// A node counts as idle after this long without a write, a flush or an SSTable read.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// So many trees can be opened at a time, at most.
+/// The number of lock stripes for opening trees, which limits how many can be opened concurrently.
 const CLAIM_LOCKS: usize = 251;
 
-/// The stores of a node.
+/// The state shared by all durable stores of a node. Each `LsmStore` holds a reference to it.
 pub struct Stores {
     dir: PathBuf,
     shared: TreeResources,
     budget: Arc<Budget>,
-    /// Nanoseconds of some of the commands that were applied.
+    /// The time taken to apply a sample of the commands, in nanoseconds.
     apply_latency: Latency,
     next: AtomicU64,
-    /// Trees that lay here at start and that nothing has named yet.
+    /// Trees that existed at startup and that no snapshot has referred to yet.
     strays: Mutex<BTreeSet<u64>>,
-    /// Says whether no replica may need one of them.
+    /// Returns true once no replica can need any of the `strays`.
     are_strays_known: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
-    /// The shard of each tree that was opened.
+    /// The shard that owns each opened tree, striped by tree number.
     claims: Vec<Mutex<BTreeMap<u64, ShardId>>>,
     scrub: Arc<Scrub>,
     staging_folders: Arc<Folders>,
-    /// Frees memtables. Writers wait for it when the write buffer is full.
+    /// Frees memtables. When the write buffer is full, writers depend on this thread.
     deallocator: Arc<Pool>,
-    /// Looks for gaps, probes failing files and removes staged tables.
+    /// Searches for gaps, probes failing files and deletes staging folders.
     cleanup: Arc<Pool>,
     is_probing: AtomicBool,
-    /// Removes trees, each of which takes seconds.
+    /// Deletes trees, which takes seconds for each.
     tree_remover: Arc<Pool>,
     pub(super) compactors: Arc<Compactors>,
 }
 
-/// What a node's tables hold and have cost. The metrics `store_*` explain the fields.
+/// The metrics of a node's store. The descriptions of the `store_*` metrics explain the fields.
 #[derive(Default)]
 pub struct Figures {
     pub flushed_bytes: u64,
@@ -78,21 +79,23 @@ pub struct Figures {
     pub cache_misses: u64,
 }
 
-/// Ends the threads behind the stores of a node when it is dropped.
+/// A guard for the store's background threads, which stops them when it is dropped. The node also uses it for
+/// periodic maintenance and to read metrics.
 pub struct Janitor {
     stores: Arc<Stores>,
 }
 
 impl Stores {
-    /// Opens the stores of the node in `dir`. The caller holds that directory's lock.
+    /// Opens the store directory of the node in `dir`, and creates it if necessary. The caller must hold the lock
+    /// on `dir`.
     ///
     /// # Errors
-    /// The directory can't be made or listed.
+    /// Fails if the directory cannot be created or listed.
     pub fn open(dir: &Path, settings: &LsmSettings) -> io::Result<(Arc<Self>, Janitor)> {
         Self::open_with(dir, settings, Compaction::default().threads)
     }
 
-    /// [`Stores::open`] with up to so many threads that compact.
+    /// Like [`Stores::open`], with up to `compactors` regular compaction threads.
     pub fn open_with(
         dir: &Path,
         settings: &LsmSettings,
@@ -104,11 +107,13 @@ impl Stores {
         if is_new && let Some(parent) = dir.parent() {
             fs::File::open(parent)?.sync_all()?;
         }
+
         let mut strays = BTreeSet::new();
         for entry in fs::read_dir(&dir)? {
             let name = entry?.file_name();
             strays.extend(name.to_str().and_then(|name| name.strip_prefix('t')?.parse::<u64>().ok()));
         }
+
         let budget = Budget::new(settings.write_buffer_bytes);
         let shared = TreeResources::new(settings, &budget);
         let stores = Arc::new(Self {
@@ -131,27 +136,27 @@ impl Stores {
         Ok((stores.clone(), Janitor { stores }))
     }
 
-    /// Changes how tables are written and merged, from the next step of each writer on.
+    /// Changes how SSTables are written and compacted. Running writers pick up the change at their next step.
     pub fn tune(&self, settings: &LsmSettings, compaction: Compaction) {
         self.shared.limiter.tune(settings.background_bytes_per_second, compaction);
     }
 
-    /// From now on tables and lists get the formats of 0.4.0: no earlier release is going to read them.
+    /// Switches new SSTables and table lists to the formats of 0.4.0, which earlier releases cannot read.
     pub fn finish_upgrade(&self) {
         self.shared.limiter.is_upgraded.store(true, Ordering::Relaxed);
     }
 
-    /// How many runs of like size make a compaction due.
+    /// Returns how many runs of similar size trigger a compaction.
     pub fn compact_after_tables(&self) -> u8 {
         self.shared.limiter.compact_after_tables()
     }
 
-    /// Changes the time in which the scrub reads all tables.
+    /// Sets the period in which the scrub verifies all SSTables. `Duration::MAX` disables the scrub.
     pub fn scrub_every(&self, period: Duration) {
         self.scrub.tune(period);
     }
 
-    /// What memtables take, and may take.
+    /// Returns the write buffer.
     pub(crate) fn budget(&self) -> &Arc<Budget> {
         &self.budget
     }
@@ -160,27 +165,30 @@ impl Stores {
         &self.apply_latency
     }
 
-    /// A place for a new tree. The first flush makes the tree, because that takes syncs.
+    /// Reserves a number for a new tree. The tree itself is created by the first flush, because that requires
+    /// syncs.
     pub(super) fn new_home(&self) -> Arc<Home> {
         Arc::new(Home::new(self.next.fetch_add(1, Ordering::Relaxed)))
     }
 
-    /// Opens the tree that a shard's snapshot names. It is that shard's if `take` accepts it.
+    /// Opens the tree that a shard's snapshot refers to. If `take` accepts it, the tree belongs to that shard from
+    /// then on.
     ///
-    /// A snapshot of another node may name any tree. Opening removes files, so a tree in use is never opened for
-    /// another shard.
+    /// A snapshot from another node may refer to any tree number. Opening a tree deletes unlisted files, so a tree
+    /// that is in use is never opened for another shard.
     pub(super) fn claim(
         &self,
         number: u64,
         shard: ShardId,
         take: impl FnOnce(Arc<Home>) -> Result<(), String>,
     ) -> Result<(), StoreError> {
-        // Even if the tree is missing, no new one may get its name.
+        // Even if the tree is missing, no new tree may reuse its number.
         self.next.fetch_max(number.saturating_add(1), Ordering::Relaxed);
         let mut claims = self.claims[number as usize % CLAIM_LOCKS].lock();
         if claims.get(&number).is_some_and(|&owner| owner != shard) {
             return Err(StoreError::corruption(format!("tree {number} is not one of shard {shard}")));
         }
+
         let (home, tree) = (Home::new(number), Tree::open(&self.path(number), &self.shared)?);
         home.tree.get_or_init(|| Box::new(tree));
         take(Arc::new(home)).map_err(StoreError::corruption)?;
@@ -189,7 +197,7 @@ impl Stores {
         Ok(())
     }
 
-    /// Rises when a tree is found corrupt, and when its I/O errors begin or end.
+    /// Returns a counter that increases when a tree is found to be corrupt, and when its I/O errors begin or end.
     pub(super) fn damage_count(&self) -> u64 {
         self.shared.files.damage_count.load(Ordering::Acquire)
     }
@@ -204,7 +212,7 @@ impl Stores {
         self.shared.files.io_error(|| self.path(home.number))
     }
 
-    /// Finds out which I/O errors have cleared by `now`. Waits for the disk.
+    /// Probes which I/O errors have cleared by `now`. Blocks on disk I/O.
     pub(super) fn probe_io_errors(&self, now: Instant) {
         self.shared.files.probe_io_errors(now);
     }
@@ -229,15 +237,15 @@ impl Stores {
         }
     }
 
-    /// Begins to receive a leader's tables, or goes on with that.
+    /// Starts or resumes downloading a leader's SSTables.
     pub(super) fn download(&self, shard: ShardId, manifest: Manifest) -> Download {
         Download::new(self.staging_folders.clone(), self.shared.limiter.clone(), shard, manifest)
     }
 
-    /// Removes some staging folders, by their shards and the time since their use.
+    /// Deletes the staging folders that `goes` selects by shard and idle time.
     pub(super) fn remove_staged(&self, goes: impl Fn(ShardId, Duration) -> bool) {
         for path in self.staging_folders.take(goes) {
-            // Without a thread the folder stays until the next start.
+            // If no thread is available, the folder stays until the next startup.
             let _ = self.cleanup.run(move || removal::remove_at_once(&path));
         }
     }
@@ -246,7 +254,7 @@ impl Stores {
         tree_path(&self.dir, number)
     }
 
-    /// Removes a tree that nothing names any more, as soon as nobody writes into it, compacts it or has a view of it.
+    /// Deletes a tree that nothing refers to any more, once no flush, compaction or view is using it.
     pub(super) fn remove(self: &Arc<Self>, home: Arc<Home>) {
         assert!(home.removed_by.set(Arc::downgrade(self)).is_ok(), "tree {} is removed once", home.number);
         self.free(home);
@@ -254,24 +262,24 @@ impl Stores {
 
     fn remove_directory(&self, tree: u64) {
         let (dir, compactors) = (self.path(tree), self.compactors.clone());
-        // Without a thread it waits for the next start.
+        // If no thread is available, the tree stays until the next startup.
         let _ = self.tree_remover.run(move || {
             removal::remove_tree(&dir, || removal::can_space_wait(&dir) && !compactors.have_stopped());
         });
     }
 
-    /// Compacts a tree if that is due.
+    /// Queues a tree, so that it is compacted if a compaction is due.
     pub(super) fn compact(&self, home: &Arc<Home>) {
         self.compactors.compact(home);
     }
 
-    /// Drops something big in the background, because freeing a memtable takes milliseconds.
+    /// Drops a large value in the background, because freeing a memtable takes milliseconds.
     pub(super) fn free(&self, what: impl Send + 'static) {
-        // Without a thread it is dropped here.
+        // If no thread is available, the value is dropped here.
         let _ = self.deallocator.run(move || drop(what));
     }
 
-    /// Looks for gaps in the background.
+    /// Searches for gaps in the background.
     pub(super) fn look(&self, lookout: &Arc<Lookout>) {
         let lookout = lookout.clone();
         let _ = self.cleanup.run(move || {
@@ -288,12 +296,14 @@ impl Janitor {
         Arc::downgrade(&self.stores)
     }
 
-    /// How long some of the commands took to apply.
+    /// Returns the time taken to apply a sample of the commands.
     pub fn apply_latency(&self) -> &Latency {
         self.stores.apply_latency()
     }
 
-    /// For the regular look at the disk: drops tables that nobody needs, scrubs, and tells what the trees need next.
+    /// Returns the callback for the node's periodic disk check. Each call detects idleness, deletes unused files,
+    /// starts any probes, scrub steps and read-triggered compactions that are due, and returns the disk space that
+    /// the trees need next.
     pub fn needs(&self) -> impl Fn() -> Needs + Send + use<> {
         let (stores, last_use) = (self.stores.clone(), Mutex::new((None, Instant::now())));
         move || {
@@ -303,6 +313,7 @@ impl Janitor {
                 *last_use = (counts, Instant::now());
             }
             limiter.is_idle.store(last_use.1.elapsed() >= IDLE_AFTER, Ordering::Relaxed);
+
             stores.remove_staged(|_, unused| unused > UNUSED_MAX);
             stores.maybe_remove_strays();
             stores.maybe_start_probe();
@@ -312,7 +323,7 @@ impl Janitor {
         }
     }
 
-    /// O(tables).
+    /// Returns the store's metrics. Takes O(SSTables).
     pub fn figures(&self) -> Figures {
         let (trees, cache) = (self.stores.shared.files.trees(), &self.stores.shared.files.cache);
         let ([flushed_bytes, merged_bytes], (cache_hits, cache_misses)) =
@@ -333,28 +344,31 @@ impl Janitor {
         }
     }
 
-    /// What memtables take now.
+    /// Returns the bytes that all memtables currently use.
     pub fn write_buffer_bytes(&self) -> u64 {
         self.stores.budget.used()
     }
 
-    /// Removes the staged tables of shards without a replica here. Called once every shard is restored.
+    /// Deletes the staging folders of shards that have no replica on this node. Call this after all shards are
+    /// restored.
     pub fn keep_staged(&self, has_replica: impl Fn(ShardId) -> bool) {
         self.stores.remove_staged(|shard, _| !has_replica(shard) && !Bug::StagedTablesKept.is_planted());
     }
 
-    /// Removes all trees that no snapshot names. Called once every shard is restored.
+    /// Deletes all trees that no snapshot refers to. Call this after all shards are restored.
     pub fn remove_strays(&self) {
         self.remove_strays_once(|| true);
     }
 
-    /// [`Janitor::remove_strays`], now or with the first regular look at which `are_known` says so.
+    /// Like [`Janitor::remove_strays`], but waits until `are_known` returns true, either now or at a later periodic
+    /// disk check.
     pub fn remove_strays_once(&self, are_known: impl Fn() -> bool + Send + Sync + 'static) {
         self.stores.are_strays_known.get_or_init(|| Box::new(are_known));
         self.stores.maybe_remove_strays();
     }
 
-    /// Ends the threads. No view that outlives this call opens or removes a file.
+    /// Aborts running compactions and stops the threads. A view that outlives this call can no longer open or
+    /// delete files.
     pub fn close(self) {
         let files = self.stores.shared.files.clone();
         self.stores.compactors.stop();
@@ -380,14 +394,14 @@ pub(super) fn tree_path(store_dir: &Path, number: u64) -> PathBuf {
     store_dir.join(format!("t{number}"))
 }
 
-/// Where a shard's tree is, or will be.
+/// A handle to a shard's tree, which may not have been created yet.
 pub(super) struct Home {
     number: u64,
-    /// Boxed, because a shard that was never flushed has none.
+    /// Boxed to save memory, because a shard that was never flushed has no tree.
     tree: OnceLock<Box<Tree>>,
-    /// Set when the tree is removed: its directory goes with its last holder.
+    /// Set when the tree is to be deleted. Its directory is then deleted once the last reference is dropped.
     removed_by: OnceLock<Weak<Stores>>,
-    /// How many exports of the tree there are.
+    /// The number of running exports of this tree.
     pub(super) exports: AtomicUsize,
 }
 
@@ -412,8 +426,8 @@ impl Home {
         self.number
     }
 
-    /// One step of compaction. It waits for exports until writers are slowed: they hold the tables that it replaces,
-    /// so it would take room and free none.
+    /// Runs one compaction step. While an export is running, compaction waits unless its debt is urgent, because
+    /// the export pins the input SSTables and the compaction would use space without freeing any.
     pub(super) fn compact(&self) -> Result<Step, StoreError> {
         if self.exports.load(Ordering::Relaxed) > 0 && !self.lag().is_urgent() {
             return Ok(Step::Blocked);
@@ -421,7 +435,7 @@ impl Home {
         self.tree().map_or(Ok(Step::Idle), Tree::compact)
     }
 
-    /// The first damage that was found in the tree.
+    /// Returns the first corruption that was found in the tree.
     pub(super) fn damage(&self) -> Option<String> {
         self.tables()?.damage().cloned()
     }
@@ -434,12 +448,12 @@ impl Home {
         self.tables().map_or(0, |tables| tables.runs())
     }
 
-    /// The tree, if it was made.
+    /// Returns the tree, if it has been created.
     pub(super) fn tree(&self) -> Option<&Tree> {
         self.tree.get().map(|tree| &**tree)
     }
 
-    /// Makes the tree of a download that lacks nothing.
+    /// Creates the tree from a complete download.
     pub(super) fn assemble(&self, stores: &Stores, download: &Download) -> Result<&Tree, StoreError> {
         let tree = Tree::assemble(
             &stores.path(self.number),
@@ -450,22 +464,23 @@ impl Home {
         Ok(self.tree.get_or_init(|| Box::new(tree)))
     }
 
-    /// The tree's published tables, if the tree was made.
+    /// Returns the tree's current version, if the tree has been created.
     pub(super) fn tables(&self) -> Option<Arc<Tables>> {
         self.tree.get().map(|tree| tree.tables())
     }
 
-    /// The tree, made now if it wasn't before. Two threads never call this at a time, because a shard has one flush at
-    /// a time.
+    /// Returns the tree, and creates it first if necessary. This is never called concurrently, because a shard runs
+    /// only one flush at a time.
     pub(super) fn tree_or_new(&self, stores: &Stores) -> Result<&Tree, StoreError> {
         self.tree_or_copy(stores, None)
     }
 
-    /// [`Home::tree_or_new`], where a new tree begins with the tables of `origin`.
+    /// Like [`Home::tree_or_new`], but a new tree starts with the SSTables of `origin`.
     pub(super) fn tree_or_copy(&self, stores: &Stores, origin: Option<&Self>) -> Result<&Tree, StoreError> {
         if self.tree.get().is_none() {
             let path = stores.path(self.number);
-            // An attempt that failed half-way has left this directory. Nothing names it yet.
+            // A failed attempt may have left this directory behind. Nothing refers to it yet, so it is safe to
+            // delete.
             if path.exists() {
                 removal::remove_any(&path).map_err(|error| StoreError::io(&path, &error))?;
             }

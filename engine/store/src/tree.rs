@@ -1,24 +1,32 @@
-//! One shard's tables on disk.
+//! The on-disk part of one shard's LSM tree.
 //!
-//! A tree is a list of *runs*, from new to old. A run consists of tables, or of parts of them, that are disjoint and
-//! ascend. A flush adds a run, and a merge makes one run of several neighbours. After each change the runs are
-//! published ([`Tables`]). Readers hold them as long as they like, and need no lock.
+//! A tree is a list of sorted *runs*, newest first. A run consists of SSTables, or parts of them, whose key ranges
+//! are disjoint and ascending. A flush adds a run, and a compaction replaces several adjacent runs with one. Every
+//! change goes through `Tree::commit`, which durably writes the *table list* and then publishes a new immutable
+//! version of the tree ([`Tables`]). Readers hold a version for as long as they like, without a lock.
 //!
-//! - `table`, `index`, `writer`: one table, and how it is made; `extent`: a part of one;
-//! - `lookup`, `cursor`: gets and scans; `cache`, `files`, `page_cache`: where their blocks come from;
-//! - `list`, `folder`, `opening`, `copies`: the tree's directory;
-//! - `policy`, `garbage`, `choice`, `merge`: which runs are merged, and how;
-//! - `verify`, `damage`, `scrub`: how corrupt files are found; `io_faults`: files that fail with I/O errors;
-//! - `salvage`: how an operator drops what is corrupt.
+//! | modules | purpose |
+//! |---|---|
+//! | `table`, `index`, `writer`, `extent` | one SSTable, how it is written, and key ranges of it |
+//! | `lookup`, `cursor` | gets and scans |
+//! | `cache`, `files`, `page_cache` | the block cache and file reads |
+//! | `list`, `folder`, `opening`, `copies` | the table list and the tree's directory |
+//! | `policy`, `garbage`, `choice`, `merge` | choosing and running compactions |
+//! | `verify`, `damage`, `scrub`, `io_faults` | detecting corruption and tracking I/O errors |
+//! | `salvage` | dropping corrupt data at an operator's request |
+//!
+//! Rows are stored as follows. Keys that start with `0xFF` are escaped so that `END` sorts after every user key.
 //!
 //! ```text
-//! key    as the user's; one that begins with 0xFF has a 0x00 behind that
-//! value  version u64 LE | the user's bytes
+//! key     the user's key; a leading 0xFF is followed by an extra 0x00
+//! value   version u64 LE | the user's bytes
 //! ```
 //!
-//! Invariants:
-//! - Published tables hold every flush that has returned.
-//! - A table is durable before a list names it. It goes only when no list that a start may find names it, and no view.
+//! # Invariants
+//!
+//! - The published version contains every flush that has returned.
+//! - An SSTable is durable before a table list refers to it. It is deleted only when no view uses it and no list
+//!   that a restart could find refers to it.
 
 mod cache;
 mod choice;
@@ -77,16 +85,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 
-/// It sorts after every user's key as that is stored.
+/// A sentinel that sorts after every user key in its stored form.
 const END: [u8; 2] = [0xFF, 1];
-/// Where a tree's tables lie in its directory.
+/// The subdirectory of a tree's directory that holds its SSTables.
 pub(super) const TABLES: &str = "tables";
 
-/// What the trees of a node share.
+/// Resources that all trees of a node share.
 pub(super) struct TreeResources {
     pub(super) files: Arc<Files>,
     pub(super) limiter: Arc<Limiter>,
-    /// What may still be read of tables whose identities are unknown.
+    /// How many more bytes startup may read to verify SSTables whose identities are not recorded
+    /// (`list/released.rs`).
     unknown_bytes_left: AtomicU64,
 }
 
@@ -99,23 +108,23 @@ impl TreeResources {
         }
     }
 
-    /// Bytes of disk that flushes and merges need before merges give some back. O(trees).
+    /// Returns the disk space that flushes and compactions need before compaction frees any. Takes O(trees).
     pub(super) fn needs(&self) -> Needs {
         let largest = self.files.trees().iter().map(|tree| tree.size_of_files.disk_bytes).max();
         self.limiter.needs(largest.unwrap_or(0))
     }
 }
 
-/// A tree. One thread at a time flushes into it, and any number merge.
+/// One shard's SSTables. Only one thread at a time may flush into a tree, but any number may compact it.
 pub(super) struct Tree {
     folder: Arc<Folder>,
     tables: Arc<ArcSwap<Tables>>,
-    /// Whoever publishes tables holds this.
+    /// This lock serializes commits: it must be held to publish a new version.
     list: Mutex<List>,
     merges: Mutex<Merges>,
-    /// The [`Lag`] of the published tables.
+    /// The compaction debt ([`Lag`]) of the published version.
     lag: AtomicU8,
-    /// Since it was opened.
+    /// Whether anything was committed since the tree was opened.
     has_changed: AtomicBool,
     limiter: Arc<Limiter>,
 }
@@ -137,27 +146,27 @@ impl Tree {
         }
     }
 
-    /// Closes the tree. `remove` is called when the last view of it is gone.
+    /// Closes the tree, and arranges for `remove` to be called when the last view of it is dropped.
     pub(super) fn remove_by(self, remove: impl FnOnce() + Send + Sync + 'static) {
         self.folder.removal.get_or_init(|| Box::new(remove));
     }
 
-    /// The newest published tables.
+    /// Returns the current version.
     pub(super) fn tables(&self) -> Arc<Tables> {
         self.tables.load_full()
     }
 
-    /// None in a damaged tree, where no merge is waited for.
+    /// Returns the compaction debt. A corrupt tree is never compacted, so it reports 0 and throttles nobody.
     pub(super) fn lag(&self) -> Lag {
         Lag(if self.folder.damage.get().is_none() { self.lag.load(Relaxed) } else { 0 })
     }
 
-    /// The snapshot file that the last flush brought along.
+    /// Returns the snapshot file that was stored with the last flush.
     pub(super) fn snapshot(&self) -> Option<Bytes> {
         Some(self.list.lock().head.as_ref()?.snapshot.clone())
     }
 
-    /// Adds rows in ascending order, and a head if there is one, all at once and durably.
+    /// Atomically and durably adds the rows that `write` produces, in ascending order, and `head` if it is given.
     pub(super) fn ingest(
         &self,
         write: impl FnOnce(&mut Rows) -> Result<(), StoreError>,
@@ -172,17 +181,21 @@ impl Tree {
         self.commit(&mut list, runs, head)
     }
 
-    /// [`Tree::ingest`] that first cuts out what lies outside of the head's range, and most of what lies in `deleted`.
-    /// `write` is shown what is left.
+    /// Like [`Tree::ingest`], but first trims the existing runs: it cuts out all keys outside the shard's range in
+    /// `head`, and most keys in `deleted`. `write` receives the trimmed version, so that it can write tombstones
+    /// for the rest.
     pub(super) fn flush(
         &self,
         deleted: &[Range],
         write: impl FnOnce(&Tables, &mut Rows) -> Result<(), StoreError>,
         head: Head,
     ) -> Result<(), StoreError> {
-        // Otherwise each attempt would leave its tables behind.
+        // If the last list write failed, resolve that first. Otherwise every failed attempt would leave its
+        // SSTables behind.
         self.maybe_end_doubt()?;
-        // A merge that ended meanwhile would keep the rows that are cut.
+
+        // Hold the list lock while cutting. A compaction that committed in between would keep the rows that are
+        // cut.
         let (mut list, tables) = (self.list.lock(), self.tables());
         let (deleted, takes_cuts) = (Vec::from_iter(deleted.iter().map(keys_in)), list.takes_cuts(self));
         let left =
@@ -191,16 +204,23 @@ impl Tree {
         let bytes_min = self.limiter.moved_bytes_min();
         let is_same = left.extents().map(|it| it.id).eq(tables.extents().map(|it| it.id));
         drop(tables);
+
+        // If nothing was cut, release the lock so that compactions can commit while the new run is written.
         if is_same {
             drop(list);
             return self.add_run(self.write_run(move |rows| write(&left, rows))?, bytes_min, Some(head));
         }
+
         let runs = left.below(self.write_run(|rows| write(&left, rows))?, bytes_min);
         self.commit(&mut list, runs, Some(head))
     }
 
-    /// What is left of an extent without the deleted keys. Few rows are left to tombstones, which keeps the list short.
-    /// So are those of a merge under way, which would have to begin anew after each cut.
+    /// Returns what remains of an extent after the deleted ranges are cut out of it.
+    ///
+    /// An extent that is deleted entirely is always dropped. A partial deletion is left to tombstones in three
+    /// cases: it covers few rows, so cutting would only lengthen the table list; the extent is being compacted, and
+    /// the compaction would have to restart after each cut; or the list's format cannot express cuts (`takes_cuts`
+    /// is false).
     fn cut(&self, extent: &Arc<Extent>, deleted: &[Keys], takes_cuts: bool) -> Run {
         let is_large = |keys: &Keys| {
             extent.table.size_of(keys).map_or(true, |it| it.bytes >= self.limiter.cut_bytes_min())
@@ -208,6 +228,7 @@ impl Tree {
         let is_cut = |keys: &Keys| {
             *keys == extent.keys || takes_cuts && is_large(keys) && !self.merges.lock().has(extent)
         };
+
         let within =
             overlapping_by(deleted, |keys| keys, &extent.keys).iter().map(|keys| common(keys, &extent.keys));
         let (mut left, mut start) = (Run::new(), extent.keys.start.clone());
@@ -223,29 +244,34 @@ impl Tree {
         write(&mut rows).and_then(|()| rows.finish()).map_err(|error| self.explain(error))
     }
 
-    /// A write has failed. The whole directory may be gone, which is damage.
+    /// Looks for the cause of a failed write. If the tree's files or its directory are missing, records and returns
+    /// that corruption instead of `error`.
     fn explain(&self, error: StoreError) -> StoreError {
         let missing = self.tables().check_names().err();
         let cause = missing.or_else(|| verify::open(&self.folder.path.join(TABLES)).err());
         cause.filter(StoreError::is_corruption).inspect(|cause| self.folder.note(cause)).unwrap_or(error)
     }
 
-    /// Writes the list again if the last attempt has failed. That frees the tables of that attempt.
+    /// Rewrites the table list if the last attempt to write it failed. After that, the failed attempt's SSTables
+    /// can be deleted.
     fn maybe_end_doubt(&self) -> Result<(), StoreError> {
         let mut list = self.list.lock();
         let runs = list.is_in_doubt().then(|| self.tables().runs.clone());
         runs.map_or(Ok(()), |runs| self.commit(&mut list, runs, None))
     }
 
-    /// Makes these the tree's runs, durably, and publishes them. Without a new head the last one stays.
+    /// Durably makes `runs` the tree's contents, and publishes them. If `head` is `None`, the previous head is
+    /// kept.
     fn commit(&self, list: &mut List, runs: Vec<Run>, head: Option<Head>) -> Result<(), StoreError> {
         let head = head.or_else(|| list.head.clone());
         let mut after = Tables::new(&self.folder, runs, head.as_ref().map(|head| head.flushed.clone()));
-        // This thread may wait for the disk, so the space of files that go is free when it goes on.
+        // This thread is allowed to block, so `take_files` deletes obsolete files here instead of on the remover
+        // thread. Their space is then free by the time the caller continues.
         if let Err(error) = list.write(self, after.runs.clone(), head) {
             after.take_files();
             return Err(self.explain(error));
         }
+
         self.has_changed.store(true, Relaxed);
         self.lag.store(after.shape(self.limiter.compact_after_tables()).lag().0, Relaxed);
         if let Some(mut unread) = Arc::into_inner(self.tables.swap(Arc::new(after))) {
@@ -255,7 +281,8 @@ impl Tree {
     }
 }
 
-/// The stored keys from `low`, inclusive, to `high`, exclusive (`None` = all).
+/// Converts a range of user keys to stored keys. `low` is inclusive, `high` is exclusive, and `None` means
+/// unbounded.
 fn keys_from(low: &[u8], high: Option<&[u8]>) -> Keys {
     stored(low).into()..high.map_or(END.into(), |high| stored(high).into())
 }
@@ -268,12 +295,12 @@ pub(super) fn keys_in((low, high): &Range) -> Keys {
     keys_from(&low.to_bytes(), high.as_ref().map(StoredKey::to_bytes).as_deref())
 }
 
-/// This nanosecond.
+/// Returns an identity for a new file, which is the current time in nanoseconds.
 fn new_identity() -> u64 {
     std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64
 }
 
-/// A user's key as it is stored. Keeps the order.
+/// Escapes a user key for storage. The encoding preserves the order of keys.
 fn stored(key: &[u8]) -> Cow<'_, [u8]> {
     match key {
         [0xFF, rest @ ..] => Cow::Owned([&[0xFF, 0], rest].concat()),
@@ -281,7 +308,7 @@ fn stored(key: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// The user's key that was stored as `key`.
+/// Converts a stored key back to the user's key.
 fn users(key: &[u8]) -> Cow<'_, [u8]> {
     match key {
         [0xFF, 0, rest @ ..] => Cow::Owned([&[0xFF], rest].concat()),

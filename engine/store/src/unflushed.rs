@@ -1,5 +1,8 @@
-//! The last file of a transfer of tables: the rows that the leader has only in memory. It lies on no disk of the
-//! leader, which encodes each chunk from a view of its memtables. The follower flushes it into the tables that it got.
+//! The last file of an SSTable transfer, which contains the rows that the leader has only in memory.
+//!
+//! The file does not exist on the leader's disk. The leader encodes each chunk on demand from a view of its
+//! memtables, and the follower flushes the file on top of the SSTables that it has received. The leader therefore
+//! needs neither disk space for a flush nor the Raft log entries of these rows.
 //!
 //! ```text
 //!  0  state hash u64
@@ -24,23 +27,23 @@ use super::snapshot_format::{read_row, write_row};
 use super::tree::{Head, Tree};
 use crate::error::StoreError;
 
-/// A chunk is encoded from the last bookmark before it. These lie about so many bytes apart.
+/// The approximate distance between bookmarks. A chunk is encoded starting from the last bookmark before it.
 const BOOKMARK_BYTES: usize = if cfg!(test) { 700 } else { 64 << 10 };
 const READ_BYTES: usize = 256 << 10;
 
-/// The leader's side.
+/// The leader's side: a virtual file that can be read at any offset.
 pub(super) struct Unflushed {
     /// The bytes before the first row.
     head: Vec<u8>,
     memtable: Memtable,
     range: KeyRange,
-    /// The offsets and keys of some rows.
+    /// The file offset and key of some rows, in ascending order.
     bookmarks: Vec<(u64, Bytes)>,
     pub(super) content: Content,
 }
 
 impl Unflushed {
-    /// Goes through all rows, so it isn't for the core.
+    /// Computes the file's length, checksum and bookmarks. This visits all rows, so the core must not call it.
     pub(super) fn new(hash: u64, memtable: Memtable, range: KeyRange) -> Self {
         let (deleted, memtable) = (memtable.ranges().to_vec(), memtable.sorted());
         let mut head = [hash, deleted.len() as u64].map(u64::to_le_bytes).concat();
@@ -64,7 +67,7 @@ impl Unflushed {
         Self { head, memtable, range, bookmarks, content }
     }
 
-    /// Encodes a part that lies within the file.
+    /// Encodes `len` bytes starting at `offset`. The range must lie within the file.
     pub(super) fn read(&self, offset: u64, len: usize) -> Bytes {
         let mut bytes = Vec::with_capacity(len + 2 * BOOKMARK_BYTES);
         let (skipped, start) =
@@ -90,7 +93,7 @@ fn in_memory(written: io::Result<()>) {
     written.expect("memory takes what it is given");
 }
 
-/// The follower's side. It holds one row at a time.
+/// The follower's side, which streams the downloaded file one row at a time.
 pub(super) struct UnflushedFile {
     pub(super) hash: u64,
     deleted: Vec<Range>,
@@ -109,7 +112,7 @@ impl UnflushedFile {
         Ok(Self { hash, deleted: (0..ranges).map(range).collect::<io::Result<_>>()?, rest })
     }
 
-    /// Writes what the leader's flush would.
+    /// Writes into `tree` what a flush on the leader would have written.
     pub(super) fn flush(mut self, tree: &Tree, head: Head) -> Result<(), StoreError> {
         Overlay::flush(tree, &std::mem::take(&mut self.deleted), head, |overlay| self.write(overlay))
     }

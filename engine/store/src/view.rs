@@ -1,9 +1,11 @@
-//! A shard's state at one moment, read on any thread: memtables from new to old, then the tables that were published at
-//! that moment. A view never changes, so it stays right through every later flush and compaction.
+//! A point-in-time view of a shard's state, which any thread can read.
 //!
-//! A scan merges these layers. It jumps over ranges that are deleted or known to hold no rows (`gaps.rs`). It walks
-//! through other deleted rows one by one; after [`DELETED_MAX`] of them it ends its page, which says where the scan
-//! goes on.
+//! A view consists of the memtables, newest first, and the version of the tree that was current when it was taken.
+//! It never changes, so later flushes and compactions do not affect it.
+//!
+//! A get stops at the first layer that knows the key. A scan merges all layers. It seeks past deleted ranges and
+//! known gaps (`gaps.rs`), but has to step through other tombstones one at a time. To bound the work per request, a
+//! page ends after [`DELETED_MAX`] tombstones and tells the client where to resume.
 
 use super::gaps::{Gaps, Search};
 use super::memtable::{Entry, HashedRows, Memtable, Range, Sealed, covering, successor};
@@ -17,44 +19,45 @@ use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
-/// Rows that a scan takes out of a memtable at first, and at most. Most scans need only a few.
+/// The initial and the maximum number of rows that a scan copies out of a memtable at once. Most scans need only a
+/// few.
 const STEP_ROWS: [usize; 2] = [4, 64];
-/// A page has room for so many rows at first.
+/// The initial capacity of a page, in rows.
 const ROWS_EXPECTED: usize = 128;
-/// Deleted rows after which a page of a scan ends: some milliseconds.
+/// The number of tombstones after which a page ends. Passing them takes a few milliseconds.
 const DELETED_MAX: u64 = 1 << 13;
-/// When a thread looks for the gap around a deleted row, it walks at most this many pages in each direction: some
-/// tenths of a second.
+/// A background search for the gap around a deleted key walks at most this many pages in each direction, which
+/// takes a few tenths of a second.
 const PAGES_PER_LOOK: usize = 16;
-/// Shortest run of deleted rows that is remembered as a gap.
+/// The minimum number of consecutive tombstones that is remembered as a gap.
 const GAP_MIN: u32 = if cfg!(test) { 3 } else { 64 };
-/// Rows below a deleted range that are walked through before the rest is jumped over.
+/// How many rows hidden by a deleted range are stepped over before the scan seeks past the rest.
 const STEPS_BEFORE_JUMP: u64 = 8;
 
-/// The rows of a page share buffers, which grow from the first size to the second. A caller who keeps one row keeps
-/// its buffer.
+/// The rows of a page share buffers, whose size grows from the first value to the second. A caller that keeps one
+/// row keeps its whole buffer alive.
 const SHARED_BYTES: [usize; 2] = [2 << 10, 16 << 10];
 
-/// A shard's state at one moment.
+/// A point-in-time view of a shard's state.
 #[derive(Clone, Default)]
 pub(super) struct LsmView {
     pub(super) active: Memtable,
-    /// From new to old.
+    /// The immutable memtables, newest first.
     pub(super) sealed: Vec<Arc<Sealed>>,
     pub(super) tables: Option<Arc<Tables>>,
-    /// Where newer tables are published.
+    /// The live tree, which is used to detect that this view is outdated.
     pub(super) home: Weak<Home>,
-    /// The last command that the state contains.
+    /// The index of the last command that the view contains.
     pub(super) at: Index,
     pub(super) gaps: Arc<Gaps>,
 }
 
-/// How a walk through a state went.
+/// The result of a walk through a view.
 #[derive(Default)]
 pub(super) struct Walk {
-    /// Keys that were looked at, those of deleted rows included.
+    /// The number of keys examined, including deleted ones.
     pub(super) looked_at: u64,
-    /// The last key that was looked at, if the walk ended because there were too many deleted rows.
+    /// The last key examined, if the walk stopped because it met too many tombstones.
     pub(super) stopped_at: Option<StoredKey>,
 }
 
@@ -63,7 +66,8 @@ impl LsmView {
         std::iter::once(&self.active).chain(self.sealed.iter().map(|sealed| &sealed.memtable))
     }
 
-    /// Shows keys with the bytes that they take on disk, or will: see [`floe_shard::Rows`].
+    /// Calls `see` with a sample of keys and the bytes that they take, or will take, on disk. See
+    /// [`floe_shard::Rows`].
     pub(super) fn sample(&self, see: &mut dyn FnMut(&[u8], u64)) -> Result<(), String> {
         for memtable in self.memtables() {
             memtable.visit(&KeyRange::all(), &mut |key, entry| {
@@ -74,20 +78,20 @@ impl LsmView {
         self.tables.as_ref().map_or(Ok(()), |tables| Ok(tables.sample(see)?))
     }
 
-    /// Whether a scan needn't sort many hashed rows first, which takes milliseconds.
+    /// Whether a scan can start without sorting many hashed rows, which would take milliseconds.
     pub(super) fn is_quick_to_scan(&self) -> bool {
         self.memtables().all(Memtable::is_quick_to_scan)
     }
 
-    /// The memtables' entry for a key; `None` = they have none, and the tables must be asked.
+    /// Looks up a key in the memtables. Returns `None` if the SSTables have to be consulted.
     pub(super) fn get_in_memory(&self, key: &[u8]) -> Option<Entry> {
         let said = self.memtables().find_map(|memtable| memtable.get(key));
-        // Without tables there is nothing below.
+        // If there are no SSTables, the key does not exist.
         said.or_else(|| self.tables.is_none().then_some(None))
     }
 
-    /// Shows the rows of `low..high` (`None` = to the end) in order, or in reverse, until `see` says false or
-    /// `deleted_max` deleted rows were walked through. May wait for the disk.
+    /// Calls `see` with the live rows within `bounds`, in ascending or descending order, until it returns false or
+    /// `deleted_max` tombstones have been passed. An upper bound of `None` is unbounded. May block on disk I/O.
     pub(super) fn visit(
         &self,
         bounds: (&[u8], Option<&[u8]>),
@@ -98,7 +102,7 @@ impl LsmView {
         self.visit_within(Reach::Disk, bounds, reverse, deleted_max, see)
     }
 
-    /// [`LsmView::visit`], which fails at a block that is out of reach.
+    /// Like [`LsmView::visit`], but fails at a block that `reach` does not allow it to read.
     fn visit_within(
         &self,
         reach: Reach,
@@ -112,8 +116,9 @@ impl LsmView {
         let mut layers = self.layers(&known, &bounds, reverse, reach)?;
         let (mut key, mut buffer) = (Vec::new(), Buffer::default());
         let (mut walk, mut deleted) = (Walk::default(), Deleted::new(self, bounds, reverse));
+
         while let Some(next) = mark_next(&mut layers, reverse) {
-            // That layer is about to step on.
+            // Take the key out of that layer instead of copying it, because the layer is about to advance.
             std::mem::swap(&mut key, &mut layers[next].key);
             match take(&mut layers, &key, &mut buffer, &mut walk.looked_at)? {
                 Some(value) => {
@@ -134,8 +139,8 @@ impl LsmView {
         Ok(walk)
     }
 
-    /// The layers of the state, from new to old. The gaps come first: they are true of the state as a whole, and so
-    /// overrule each of its parts.
+    /// Returns the layers of the view, newest first. The gaps come first, because they describe the state as a
+    /// whole and therefore override every other layer.
     fn layers<'a>(
         &'a self,
         known: &'a [Range],
@@ -155,7 +160,8 @@ impl LsmView {
         all.map(|(ranges, source)| Layer::new(ranges, source, bounds.clone(), reverse)).collect()
     }
 
-    /// A page of a scan. A get finds nothing here.
+    /// Reads one page of a scan. For a get, which only arrives here if its key is out of range, it returns no
+    /// value.
     fn page(&self, query: &Query, range: &KeyRange, reach: Reach) -> Result<QueryResult, String> {
         let Query::Scan { start, end, limit, bytes_max, reverse, .. } = query else {
             return Ok(QueryResult::Value(None));
@@ -180,24 +186,28 @@ impl LsmView {
                 }
                 !more
             })?;
+
             let Some(stopped_at) = walk.stopped_at else { break };
             more = true;
+            // The walk met too many tombstones. If the client supports it, add a marker that tells it where to
+            // resume.
             if query.takes_places() && rows.len() < limit {
                 rows.push(Row::place(stopped_at.to_bytes()));
             }
             if !rows.is_empty() {
                 break;
             }
-            // A client that knows no places goes on behind the last row of a page, so each page needs a row.
+            // A client that does not support resume markers continues after the last row of a page, so the walk
+            // must go on until the page has a row.
             (more, place) = (false, Some(stopped_at.to_bytes()));
         }
         Ok(QueryResult::Rows(rows, more))
     }
 
-    /// Finds the stretch without rows around a deleted row, and has it remembered as a gap.
+    /// Finds the empty range around a deleted key. The walks record it as a gap.
     pub(super) fn look_around(&self, deleted: &StoredKey) -> Result<(), String> {
         let (mut low, mut high) = (deleted.to_bytes(), successor(deleted).to_bytes());
-        // What an earlier look found is jumped over; what was deleted between two looks is walked through here.
+        // The walks skip the gaps that earlier searches found, and step only through what was deleted since.
         for _ in 0..PAGES_PER_LOOK {
             match self.visit((&low, None), false, DELETED_MAX, &mut |_, _| false)?.stopped_at {
                 Some(key) => low = key.to_bytes(),
@@ -238,7 +248,8 @@ impl View for LsmView {
         }
     }
 
-    /// A page that meets a block on the disk is given up. Its blocks so far are in the cache when it is read again.
+    /// Gives up on a page that needs a block from disk. The blocks read so far are cached when the page is read
+    /// again.
     fn read_now(&self, query: &Query, range: &KeyRange) -> Option<QueryResult> {
         match query {
             Query::Get { key } if range.contains(key) => self.get_now(key).map(QueryResult::Value),
@@ -259,23 +270,23 @@ impl View for LsmView {
         self.tables.as_ref().is_some_and(|tables| tables.damage().is_some())
     }
 
-    /// A view is outdated after each flush and each merge of tables.
+    /// Every flush and every compaction makes a view outdated.
     fn is_outdated(&self) -> bool {
         let newest = self.home.upgrade().and_then(|home| home.tables());
         newest.as_ref().map(Arc::as_ptr) != self.tables.as_ref().map(Arc::as_ptr)
     }
 }
 
-/// A run of deleted rows that a walk has just come through.
+/// Tracks the consecutive tombstones that a walk has just passed, in order to record them as a gap.
 struct Deleted<'a> {
     view: &'a LsmView,
     bounds: Range,
     reverse: bool,
-    /// The row before the run, if there was one.
+    /// The live key before these tombstones, if there was one.
     before: Option<Vec<u8>>,
-    /// Deleted rows of the run.
+    /// The number of consecutive tombstones.
     count: u32,
-    /// Deleted rows of the whole walk.
+    /// The number of tombstones in the whole walk.
     all: u64,
     search: Option<Search>,
 }
@@ -285,7 +296,7 @@ impl<'a> Deleted<'a> {
         Self { view, bounds, reverse, before: None, count: 0, all: 0, search: None }
     }
 
-    /// Counts one more deleted row. Returns how many the whole walk has met.
+    /// Counts one more tombstone, and returns the total for the whole walk.
     fn add(&mut self) -> u64 {
         self.count += 1;
         self.all += 1;
@@ -295,10 +306,14 @@ impl<'a> Deleted<'a> {
         self.all
     }
 
-    /// The run ends at a row (`true`), or because the walk does: at a deleted row (`false`) or at its bound (`None`).
+    /// Ends the current sequence of tombstones, and records it as a gap if it was long enough. `at` is `Some((key,
+    /// true))` at a live row, `Some((key, false))` if the walk stops at a tombstone, and `None` if it reached its
+    /// bound.
     fn end(&mut self, at: Option<(&[u8], bool)>) {
         if let Some(search) = self.search.take() {
             let ((low, high), before) = (self.bounds.clone(), self.before.as_deref().map(StoredKey::new));
+            // The gap excludes a live row but includes a final tombstone. Its start is inclusive and its end
+            // exclusive, so the boundary is the key's successor in two of the four cases.
             let at = at.map(|(key, is_row)| match is_row == self.reverse {
                 true => successor(&StoredKey::new(key)),
                 false => StoredKey::new(key),
@@ -313,7 +328,7 @@ impl<'a> Deleted<'a> {
     }
 }
 
-/// Where the keys and values of a walk are copied to.
+/// The shared buffer into which a walk copies keys and values.
 #[derive(Default)]
 struct Buffer {
     room: BytesMut,
@@ -334,15 +349,15 @@ impl Buffer {
     }
 }
 
-/// The rows of one layer that a scan has yet to pass.
+/// The remaining rows of one layer.
 enum Rows<'a> {
     None,
-    /// The entry of the next row, and the rows behind it.
+    /// The entry of the next row, and an iterator over the rows after it.
     InMemory(Entry, Box<dyn Iterator<Item = (StoredKey, Entry)> + 'a>),
     InTables(&'a Tables, Cursor<'a>),
 }
 
-/// Where the rows of a layer are.
+/// Where a layer's rows are stored.
 #[derive(Clone, Copy)]
 enum Source<'a> {
     Nothing,
@@ -367,16 +382,16 @@ impl Empty<'_> {
     }
 }
 
-/// Rows, and ranges that are deleted in all older layers.
+/// One input of a scan's merge: rows, and ranges that hide the rows of all older layers.
 struct Layer<'a> {
     ranges: Empty<'a>,
     source: Source<'a>,
     bounds: Range,
     reverse: bool,
     rows: Rows<'a>,
-    /// That of the next row.
+    /// The key of the next row.
     key: Vec<u8>,
-    /// No layer has a key before it.
+    /// Whether this layer is positioned at the scan's next key.
     is_next: bool,
 }
 
@@ -392,7 +407,7 @@ impl<'a> Layer<'a> {
         (!matches!(self.rows, Rows::None)).then_some(&self.key)
     }
 
-    /// The entry of the next row.
+    /// Takes the entry of the next row.
     fn take_entry(&mut self, buffer: &mut Buffer) -> Result<Entry, String> {
         Ok(match &mut self.rows {
             Rows::None => None,
@@ -427,8 +442,9 @@ impl<'a> Layer<'a> {
         }
     }
 
-    /// Moves the layer past a range that a newer layer has deleted. Returns how many rows were looked at for that.
+    /// Advances the layer past a range that a newer layer has deleted. Returns the number of rows examined.
     fn pass(&mut self, range: &Range) -> Result<u64, String> {
+        // Try a few steps first, which is cheaper than a seek if the range hides only a few rows.
         for steps in 0..STEPS_BEFORE_JUMP {
             if self
                 .peek()
@@ -438,6 +454,8 @@ impl<'a> Layer<'a> {
             }
             self.step()?;
         }
+
+        // Seek by narrowing the bounds and reopening the layer.
         match (self.reverse, range) {
             (true, (low, _)) => self.bounds.1 = Some(low.clone()),
             (false, (_, Some(high))) => self.bounds.0 = high.clone(),
@@ -479,7 +497,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Marks the layers that stand at the next key, and returns the newest of them.
+/// Marks the layers that are positioned at the scan's next key, and returns the newest of them.
 fn mark_next(layers: &mut [Layer<'_>], reverse: bool) -> Option<usize> {
     let (mut next, before) = (None::<usize>, if reverse { Ordering::Greater } else { Ordering::Less });
     for at in 0..layers.len() {
@@ -493,8 +511,8 @@ fn mark_next(layers: &mut [Layer<'_>], reverse: bool) -> Option<usize> {
     next
 }
 
-/// The entry of a key in the newest layer that knows it. All layers move past the key; if a layer has deleted a range
-/// around it, those below move past the whole range.
+/// Returns the entry for `key` from the newest layer that knows it, and advances all layers past the key. If a
+/// layer has deleted a range around the key, all older layers advance past that whole range.
 fn take(
     layers: &mut [Layer<'_>],
     key: &[u8],
@@ -519,10 +537,10 @@ fn take(
     Ok(newest.flatten())
 }
 
-/// The rows of a memtable, some at a time.
+/// An iterator over a memtable's tree, which copies out a few rows at a time.
 struct Steps<'a> {
     rows: &'a RowTree<Entry>,
-    /// The rows from here to `high` are left.
+    /// The rows from `low` to `high` have not been copied yet.
     low: StoredKey,
     high: Option<StoredKey>,
     reverse: bool,

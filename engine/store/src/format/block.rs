@@ -1,11 +1,12 @@
-//! What all blocks of a table have in common.
+//! The header, checksums and compression that all blocks of an SSTable share.
 //!
 //! ```text
 //! "LSM" 3 | kind u8 | XXH3-128 of the content | its length u32 | that before compression u32
 //!         | low bits of the XXH3-128 of all that u32 | content
 //! ```
 //!
-//! The content of rows, of listings and of the metadata consists of *entries*. A search may begin at each *restart*.
+//! Data, index and metadata blocks consist of *entries*. A search can start at any *restart point*, which is an
+//! entry that stores its key in full.
 //!
 //! ```text
 //! entries | 0xFF | offsets of the restarts | entries per restart u8 | bytes per offset u8 | restarts u32
@@ -22,11 +23,11 @@ use super::MAGIC;
 
 pub(crate) const HEAD_BYTES: usize = 33;
 pub(super) const TRAILER_BYTES: usize = 31;
-/// No entry begins with it.
+/// Marks the end of the entries. No entry starts with this byte.
 pub(super) const END_MARK: u8 = 0xFF;
-/// Compression must save this part of a block.
+/// A block is stored compressed only if that saves more than `1 / SAVED_PART` of its size.
 const SAVED_PART: usize = 6;
-/// Where nothing shrinks, one in about so many blocks is tried.
+/// For incompressible data, compression is attempted on about one in this many blocks.
 const SKIPPED_MAX: u32 = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,13 +38,13 @@ pub(crate) enum Kind {
     Metadata,
 }
 
-/// Which blocks of one kind a table has compressed, with LZ4.
+/// Which of an SSTable's blocks of one kind are compressed with LZ4.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Compressed {
     None,
-    /// Only lsm-tree writes this.
+    /// Every block. Only the lsm-tree crate writes this.
     All,
-    /// Those that are shorter than they were.
+    /// The blocks whose stored length is less than their uncompressed length.
     Some,
 }
 
@@ -63,7 +64,7 @@ pub(super) fn write(out: &mut Vec<u8>, kind: Kind, content: &[u8], plain_len: us
     out.put_slice(content);
 }
 
-/// The head of a block.
+/// A block's header.
 pub(crate) struct Head {
     kind: u8,
     checksum: u128,
@@ -80,13 +81,13 @@ impl Head {
         Ok(Self { kind, checksum, len: head.get_u32_le() as usize, plain_len: head.get_u32_le() as usize })
     }
 
-    /// Checks the content, with which these bytes begin.
+    /// Verifies and returns the block's content, which is at the start of `bytes`.
     pub(crate) fn content<'a>(&self, bytes: &'a [u8]) -> io::Result<&'a [u8]> {
         bytes.get(..self.len).filter(|content| xxh3_128(content) == self.checksum).ok_or_else(damaged)
     }
 }
 
-/// The plain content of the block with which these bytes begin.
+/// Verifies the block at the start of `bytes`, and returns its uncompressed content.
 pub(crate) fn read(bytes: &[u8], kind: Kind, compressed: Compressed) -> io::Result<Vec<u8>> {
     let head = Some(Head::read(bytes)?).filter(|head| head.kind == kind as u8).ok_or_else(damaged)?;
     let content = head.content(&bytes[HEAD_BYTES..])?;
@@ -96,7 +97,8 @@ pub(crate) fn read(bytes: &[u8], kind: Kind, compressed: Compressed) -> io::Resu
     }
 }
 
-/// Compresses blocks. After each that doesn't shrink it skips twice as many, so such values cost next to no time.
+/// Compresses blocks with exponential backoff. After each block that does not shrink it skips about twice as many,
+/// so incompressible values cost almost no time.
 #[derive(Default)]
 pub(super) struct Compressor {
     buffer: Vec<u8>,
@@ -121,7 +123,7 @@ impl Compressor {
     }
 }
 
-/// The entries of a block that is being made. One in `INTERVAL` is a restart.
+/// The entries of a block that is being built. One in every `INTERVAL` is a restart point.
 #[derive(Default)]
 pub(super) struct Entries<const INTERVAL: u32> {
     pub(super) bytes: Vec<u8>,
@@ -130,7 +132,7 @@ pub(super) struct Entries<const INTERVAL: u32> {
 }
 
 impl<const INTERVAL: u32> Entries<INTERVAL> {
-    /// Begins an entry. Returns whether it is a restart.
+    /// Starts an entry, and returns whether it is a restart point.
     #[inline]
     pub(super) fn begin(&mut self) -> bool {
         let is_restart = self.count.is_multiple_of(INTERVAL);
@@ -141,7 +143,7 @@ impl<const INTERVAL: u32> Entries<INTERVAL> {
         is_restart
     }
 
-    /// Shows the block's content, and begins the next one.
+    /// Appends the trailer, passes the finished content to `see`, and resets for the next block.
     pub(super) fn finish<T>(&mut self, see: impl FnOnce(&[u8]) -> T) -> T {
         let Self { bytes, restarts, count } = self;
         bytes.push(END_MARK);

@@ -1,4 +1,7 @@
-//! [`Builder`]: makes the bytes of a table. It allocates for no row.
+//! [`Builder`]: encodes sorted rows as an SSTable, without allocating per row.
+//!
+//! Data blocks are output as soon as they are full. Index and filter partitions are kept in memory and follow the
+//! last data block.
 
 use super::block::{self, Compressed, Compressor, Entries, HEAD_BYTES, Kind};
 use super::filter::{self, Layout};
@@ -6,13 +9,14 @@ use super::metadata::{Metadata, Size, Summary};
 use super::rows::RowsBuilder;
 use super::{Place, listing, sections};
 
-/// A block of rows ends with the row that makes it so long.
+/// A data block ends with the row that brings it to this size.
 const BLOCK_BYTES: usize = 4096;
-/// The same for a partition of the index, if it has enough entries. With long keys its listing would be as long.
+/// An index partition ends at this size, provided that it has `INDEX_ENTRIES_MIN` entries. Without that minimum,
+/// long keys would make the top-level index as large as the index itself.
 const INDEX_BYTES: usize = 2048;
 const INDEX_ENTRIES_MIN: u32 = 16;
 
-/// Partitions that wait for the end of the rows.
+/// Encoded index or filter partitions, which are output after the last data block.
 #[derive(Default)]
 struct Partitions {
     bytes: Vec<u8>,
@@ -26,7 +30,7 @@ impl Partitions {
         self.listed.push((last.into(), Place { offset, len: self.bytes.len() as u64 - offset }));
     }
 
-    /// Their listing, if they begin at `start` of the file.
+    /// Encodes the top-level index, given that the partitions start at file offset `start`.
     fn listing(&self, start: u64) -> Vec<u8> {
         let (mut entries, mut out) = (Entries::default(), Vec::new());
         for (last, place) in &self.listed {
@@ -38,14 +42,14 @@ impl Partitions {
 }
 
 pub(crate) struct Builder {
-    /// The next bytes of the file. The caller takes them away.
+    /// The next bytes of the file. The caller drains this buffer.
     pub(crate) out: Vec<u8>,
     size: Size,
     blocks: u64,
     first: Vec<u8>,
     compressor: Option<Compressor>,
     layout: Layout,
-    /// What is in no block yet.
+    /// The unfinished data block. `places` and `hashes` are the unfinished index and filter partitions.
     rows: RowsBuilder,
     places: Entries<1>,
     hashes: Vec<u64>,
@@ -54,7 +58,7 @@ pub(crate) struct Builder {
 }
 
 impl Builder {
-    /// For a table that is going to begin with this key.
+    /// Creates a builder for an SSTable whose first key will be `first`.
     pub(crate) fn new(first: &[u8], compresses: bool, layout: Layout) -> Self {
         let (out, size, rows, places, hashes, index, filter) = Default::default();
         let compressor = compresses.then(Compressor::default);
@@ -73,12 +77,12 @@ impl Builder {
         }
     }
 
-    /// Of the rows so far, before compression.
+    /// Returns the uncompressed size of the rows added so far.
     pub(crate) fn bytes(&self) -> u64 {
         self.size.bytes + self.rows.entries.bytes.len() as u64
     }
 
-    /// Keys must ascend. The value comes in parts; `None` = the key is deleted.
+    /// Adds a row. Keys must be ascending. The value is given in parts, and `None` writes a tombstone.
     #[inline]
     pub(crate) fn add(&mut self, key: &[u8], value: Option<&[&[u8]]>) {
         let before = self.bytes();
@@ -119,7 +123,7 @@ impl Builder {
         self.hashes.clear();
     }
 
-    /// Puts the rest of the file into `out`. `last` is the key that was added last.
+    /// Appends the rest of the file to `out`. `last` is the last key that was added.
     pub(crate) fn finish(&mut self, last: &[u8], number: u64, identity: u64) {
         if self.rows.entries.count > 0 {
             self.end_block(last);
@@ -130,6 +134,7 @@ impl Builder {
         if !self.hashes.is_empty() {
             self.end_filter(last);
         }
+
         let Self { index, filter, size, .. } = self;
         let metadata = Metadata {
             summary: Summary {
@@ -144,6 +149,7 @@ impl Builder {
                 Compressed::None,
             ],
         };
+
         let of_index = index.listing(size.disk_bytes);
         let rest: [(&str, &[u8]); _] = [
             ("index", &index.bytes),
@@ -153,6 +159,7 @@ impl Builder {
             ("table_version", &[3]),
             ("meta", &metadata.encode(number)),
         ];
+
         let mut lens = vec![("data", size.disk_bytes)];
         for (name, bytes) in rest {
             lens.push((name, bytes.len() as u64));

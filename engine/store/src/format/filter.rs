@@ -1,4 +1,4 @@
-//! A partition of a table's Bloom filter.
+//! One partition of an SSTable's Bloom filter.
 //!
 //! ```text
 //! "LSM" 3 | layout u8 | 0 u8 | bits u64 | probes u64 | the bits, the highest of each byte first
@@ -9,25 +9,26 @@ pub(crate) use xxhash_rust::xxh3::xxh3_64 as hash_of;
 
 use super::MAGIC;
 
-/// About one in a hundred absent keys passes.
+/// This gives a false positive rate of about 1 %.
 const BITS_PER_KEY: usize = 10;
 const PROBES: u64 = 6;
 const LINE_BYTES: usize = 64;
 const LINE_BITS: u64 = 8 * LINE_BYTES as u64;
-/// They take 4 KiB.
+/// The maximum number of keys per partition. Their bits take 4 KiB.
 pub(super) const KEYS_MAX: usize = 3276;
 
-/// Where the bits of one key lie.
+/// How the bits of one key are distributed.
 #[derive(Clone, Copy)]
 pub(crate) enum Layout {
-    /// All over the partition, as releases up to 0.3.0 need it.
+    /// Across the whole partition, as releases up to 0.3.0 require.
     Spread = 0,
-    /// In one line of the processor's cache.
+    /// Within one CPU cache line (a blocked Bloom filter).
     OneLine = 2,
 }
 
 impl Layout {
-    /// Shows the byte and the mask of each bit of a key, until `see` says false.
+    /// Calls `see` with the byte offset and mask of each bit of a key, until it returns false. Returns whether all
+    /// calls returned true.
     #[inline]
     fn all(self, hash: u64, bits: u64, probes: u64, mut see: impl FnMut(usize, u8) -> bool) -> bool {
         let mut see = |bit: u64| see((bit / 8) as usize, 0x80 >> (bit % 8));
@@ -41,6 +42,8 @@ impl Layout {
                 })
             }
             Self::OneLine => {
+                // The hash's upper half selects the line, and each probe uses nine bits to select one of the line's
+                // 512.
                 let line = ((hash >> 32) * (bits / LINE_BITS)) >> 32;
                 (0..PROBES).all(|probe| see(line * LINE_BITS + (hash >> (9 * probe)) % LINE_BITS))
             }

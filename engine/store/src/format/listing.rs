@@ -1,4 +1,5 @@
-//! A block that lists other blocks: a partition of the index, or the listing of partitions.
+//! An index block, which lists other blocks by their last keys. The same format serves for index partitions and for
+//! the top-level indexes of index and filter partitions.
 //!
 //! ```text
 //! entry   0 u8 | offset var | length var | sequence number var | length var | the block's last key
@@ -11,7 +12,7 @@ use floe_raft::prefetch;
 use super::block::{END_MARK, Entries};
 use super::{Keys, Place, put_var, take_bytes, take_var};
 
-/// A partition of the index has fewer entries.
+/// The number of key prefixes that a search prefetches. An index partition has fewer entries than this.
 const PREFETCHED_MAX: usize = 128;
 
 pub(super) fn add(entries: &mut Entries<1>, last: &[u8], place: Place) {
@@ -22,22 +23,23 @@ pub(super) fn add(entries: &mut Entries<1>, last: &[u8], place: Place) {
     entries.bytes.extend_from_slice(last);
 }
 
-/// The places and last keys of blocks that follow each other in a file.
+/// A decoded index block: the positions and last keys of blocks that are contiguous in a file.
 #[derive(Clone)]
 pub(crate) struct Listing {
     keys: Box<[u8]>,
-    /// All keys begin with so many equal bytes.
+    /// The length of the prefix that all keys share.
     shared: usize,
-    /// The next eight bytes of each. They decide most searches, within a few lines of the processor's cache.
+    /// The eight bytes that follow the shared prefix in each key. They decide most searches within a few CPU cache
+    /// lines.
     fronts: Box<[u64]>,
-    /// Where each block's key lies in `keys`, and the block's offset.
+    /// For each block, the position of its last key in `keys` and its offset in the file.
     blocks: Box<[(Range<u32>, u64)]>,
-    /// Where the last block ends.
+    /// The offset at which the last block ends.
     end: u64,
 }
 
 impl Listing {
-    /// Of the content of a sound block.
+    /// Decodes the content of a block whose checksum has been verified.
     pub(crate) fn of(bytes: &[u8]) -> Self {
         let mut at = 0;
         Self::new(std::iter::from_fn(|| {
@@ -86,14 +88,16 @@ impl Listing {
         }
     }
 
-    /// The only block that may have the key.
+    /// Returns the only block that can contain the key, which is the first whose last key is not smaller.
     pub(crate) fn find(&self, key: &[u8]) -> Option<usize> {
         prefetch(&self.fronts[..self.len().min(PREFETCHED_MAX)]);
         let at = match key.strip_prefix(&self.keys[..self.shared]).map(front_of) {
+            // A key without the shared prefix sorts before or after all listed keys.
             None if *key < self.keys[..self.shared] => 0,
             None => self.len(),
             Some(front) => {
                 let low = self.fronts.partition_point(|it| *it < front);
+                // Full keys only need to be compared if the eight bytes are equal.
                 let is_tied = self.fronts.get(low) == Some(&front);
                 low + if is_tied {
                     self.blocks[low..].partition_point(|it| self.key_at(&it.0) < key)
@@ -105,14 +109,14 @@ impl Listing {
         (at < self.len()).then_some(at)
     }
 
-    /// The blocks that may have some of these keys.
+    /// Returns the blocks that can contain keys of this range.
     pub(crate) fn span(&self, keys: &Keys) -> Range<usize> {
         let len = self.blocks.len();
         self.find(&keys.start).unwrap_or(len)..self.find(&keys.end).map_or(len, |last| last + 1)
     }
 }
 
-/// The first eight bytes, padded with zeros.
+/// Returns the first eight bytes as a big-endian number, padded with zeros.
 fn front_of(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(
         bytes

@@ -1,4 +1,4 @@
-//! What a table says of itself: a block of rows whose keys are names.
+//! An SSTable's metadata block, which is encoded as a data block whose keys are property names.
 
 use std::io;
 use std::iter::Sum;
@@ -10,16 +10,16 @@ use super::Keys;
 use super::block::{self, Compressed, HEAD_BYTES, Kind};
 use super::rows::{ROWS_PER_RESTART, RowBlock, RowsBuilder};
 
-/// How much some rows take. Its archived layout is part of a tree's list.
+/// Size statistics for a set of rows. The archived layout is part of the table list's format.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Default)]
 pub(crate) struct Size {
-    /// Of their blocks, before and after compression.
+    /// The size of the data blocks before compression. `disk_bytes` is their size after it.
     pub(crate) bytes: u64,
     pub(crate) disk_bytes: u64,
-    /// Keys, of which `deleted` say "deleted". A key counts once per table that has it.
+    /// The number of keys, of which `deleted` are tombstones. A key counts once for each SSTable that contains it.
     pub(crate) keys: u64,
     pub(crate) deleted: u64,
-    /// No row is longer.
+    /// An upper bound on the size of a row.
     pub(crate) row_bytes_max: u64,
 }
 
@@ -36,7 +36,7 @@ impl Sum for Size {
 }
 
 impl Size {
-    /// That of a part of the blocks, if all rows are alike.
+    /// Estimates the statistics of `disk_bytes` of the blocks, assuming that rows are uniform.
     pub(crate) fn part(self, disk_bytes: u64) -> Self {
         let scale = |all: u64| {
             (u128::from(all) * u128::from(disk_bytes)).div_ceil(self.disk_bytes.max(1).into()) as u64
@@ -51,12 +51,12 @@ impl Size {
     }
 }
 
-/// What a tree's list repeats of the metadata. Its archived layout is part of that list.
+/// The metadata that is duplicated in the table list. The archived layout is part of that list's format.
 #[derive(Archive, Serialize, Deserialize, Clone)]
 pub(crate) struct Summary {
-    /// The nanosecond at which the table was written.
+    /// The time in nanoseconds at which the SSTable was written, which serves to identify it.
     pub(crate) identity: u64,
-    /// From its first key to the last one with a 0 appended.
+    /// The key range. Its exclusive end is the last key with a zero byte appended.
     pub(crate) keys: Keys,
     pub(crate) size: Size,
     pub(crate) sequence_max: u64,
@@ -64,14 +64,14 @@ pub(crate) struct Summary {
 
 pub(crate) struct Metadata {
     pub(crate) summary: Summary,
-    /// Of rows, of the index, and of the filter.
+    /// The numbers of data, index and filter blocks.
     pub(crate) blocks: [u64; 3],
-    /// Of rows, and of the index.
+    /// How the data blocks and the index blocks are compressed.
     pub(crate) compressed: [Compressed; 2],
 }
 
 impl Metadata {
-    /// Of a whole block.
+    /// Verifies and decodes a metadata block, including its header.
     pub(crate) fn decode(bytes: &[u8]) -> io::Result<Self> {
         Self::of(&RowBlock(block::read(bytes, Kind::Metadata, Compressed::None)?)).ok_or_else(block::damaged)
     }
@@ -98,7 +98,8 @@ impl Metadata {
         })
     }
 
-    /// The whole block, for the table with this number. It also has all that lsm-tree asks for.
+    /// Encodes the metadata block for the SSTable with this number. It includes all properties that the lsm-tree
+    /// crate requires.
     pub(super) fn encode(&self, number: u64) -> Vec<u8> {
         let Self { summary: Summary { identity, keys, size, sequence_max }, blocks, compressed } = self;
         let named: [(&str, &[u8]); _] = [

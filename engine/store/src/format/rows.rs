@@ -1,11 +1,11 @@
-//! A block of rows. A key shares its first bytes with that of the restart before it.
+//! A data block. Keys are prefix-compressed against the key at the preceding restart point.
 //!
 //! ```text
 //! entry   0 = a value, 1 = deleted u8 | sequence number var | shared bytes var, but not at a restart
 //!         | length var | the rest of the key | length var | the value, if there is one
 //! ```
 //!
-//! Floe writes the sequence number 0, and a table has at most one row for a key.
+//! Floe always writes sequence number 0, because an SSTable has at most one row per key.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -17,7 +17,7 @@ use super::{put_var, take_bytes, take_var};
 
 pub(super) const ROWS_PER_RESTART: u32 = 16;
 
-/// A block that is being made.
+/// Builds one data block.
 #[derive(Default)]
 pub(super) struct RowsBuilder {
     pub(super) entries: Entries<ROWS_PER_RESTART>,
@@ -25,7 +25,7 @@ pub(super) struct RowsBuilder {
 }
 
 impl RowsBuilder {
-    /// The value comes in parts; `None` = the key is deleted.
+    /// Adds a row. The value is given in parts, and `None` writes a tombstone.
     #[inline]
     pub(super) fn add(&mut self, key: &[u8], value: Option<&[&[u8]]>) {
         let (is_restart, mut shared) = (self.entries.begin(), 0);
@@ -46,13 +46,13 @@ impl RowsBuilder {
     }
 }
 
-/// Where a row lies in its block. Its key has two parts.
+/// The position of a row within its block. The key has two parts: the shared prefix and the rest.
 pub(crate) struct RowPlace {
     pub(crate) key: [Range<usize>; 2],
     pub(crate) value: Option<Range<usize>>,
 }
 
-/// The content of a sound block.
+/// The uncompressed content of a data block whose checksum has been verified.
 pub(crate) struct RowBlock(pub(crate) Vec<u8>);
 
 impl RowBlock {
@@ -60,33 +60,33 @@ impl RowBlock {
         (&self.0[self.0.len() - 4..]).get_u32_le() as usize
     }
 
-    /// How a row's key compares with another key.
+    /// Compares a row's key with `other`, without concatenating its two parts.
     #[inline]
     pub(crate) fn compare(&self, RowPlace { key: [shared, rest], .. }: &RowPlace, other: &[u8]) -> Ordering {
         let (front, back) = other.split_at(shared.len().min(other.len()));
         self.0[shared.clone()].cmp(front).then_with(|| self.0[rest.clone()].cmp(back))
     }
 
-    /// The rows from this key on; `None` = all.
+    /// Iterates over the rows from `key` on, or over all rows if it is `None`.
     #[inline]
     pub(crate) fn rows_from(&self, key: Option<&[u8]>) -> impl Iterator<Item = RowPlace> {
         let is_below = move |row: &RowPlace| key.is_some_and(|key| self.compare(row, key).is_lt());
         self.rows_at(key.map_or(0, |key| self.restart_for(key))).skip_while(is_below)
     }
 
-    /// `Some(None)` = the key is deleted.
+    /// Looks up a key. Returns `Some(None)` for a tombstone.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         let row = self.rows_from(Some(key)).next().filter(|row| self.compare(row, key).is_eq())?;
         Some(row.value.map(|value| &self.0[value]))
     }
 
-    /// The offset of the last restart below a key, or of the first one.
+    /// Returns the offset of the last restart point whose key is smaller than `key`, or else of the first one.
     fn restart_for(&self, key: &[u8]) -> usize {
         let mut trailer = &self.0[self.0.len() - TRAILER_BYTES + 1..];
         let [width, count, start] = [1, 4, 4].map(|bytes| trailer.get_uint_le(bytes) as usize);
         let offsets =
             self.0[start..][..count * width].chunks(width).map(|mut it| it.get_uint_le(width) as usize);
-        // A block has only a few.
+        // A linear search is enough, because a block has only a few restart points.
         let is_below =
             |at: &usize| self.rows_at(*at).next().is_some_and(|row| self.compare(&row, key).is_lt());
         offsets.skip(1).take_while(is_below).last().unwrap_or(0)

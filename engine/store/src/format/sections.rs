@@ -1,4 +1,5 @@
-//! The named sections of a table, or of a list of releases up to 0.3.0.
+//! The container format of SSTables, and of the table lists of releases up to 0.3.0: named sections, followed by a
+//! table of contents and a trailer.
 //!
 //! ```text
 //! sections | "TOC!" | count u32 | count x { offset u64, length u64, name's length u16, name }
@@ -12,10 +13,10 @@ use super::Place;
 
 const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
 pub(crate) const TRAILER_BYTES: u64 = 38;
-/// Far more than the sections of any file take to list.
+/// A limit on the table of contents, far above what any valid file needs.
 const CONTENTS_BYTES_MAX: u64 = 4096;
 
-/// What follows sections of these lengths.
+/// Encodes the table of contents and the trailer for sections with these names and lengths.
 pub(crate) fn ending<'a>(sections: impl ExactSizeIterator<Item = (&'a str, u64)>) -> Vec<u8> {
     let (mut contents, mut offset) = (b"TOC!".to_vec(), 0);
     contents.put_u32_le(sections.len() as u32);
@@ -30,7 +31,7 @@ pub(crate) fn ending<'a>(sections: impl ExactSizeIterator<Item = (&'a str, u64)>
     [&contents, TRAILER_MAGIC, &xxh3_128(&contents).to_le_bytes(), place.as_flattened()].concat()
 }
 
-/// The place and the checksum of the contents, by a trailer that lies at `end`.
+/// Decodes a trailer that starts at offset `end`. Returns the position and the checksum of the table of contents.
 pub(crate) fn contents_by(trailer: &[u8], end: u64) -> Option<(Place, u128)> {
     let mut trailer = trailer.strip_prefix(TRAILER_MAGIC)?;
     let (checksum, offset) = (trailer.get_u128_le(), trailer.get_u64_le());

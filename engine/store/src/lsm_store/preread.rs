@@ -1,4 +1,5 @@
-//! Checks that a command's rows are readable before an only copy proposes it (`shard/src/group/preread.rs`).
+//! Checks that the rows a command depends on are readable before a shard's only voter proposes it, because such a
+//! replica has nobody to repair it (`shard/src/group/preread.rs`).
 
 use bytes::Bytes;
 use floe_shard::command::as_plain;

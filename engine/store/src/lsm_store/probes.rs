@@ -1,10 +1,10 @@
-//! What the store's tests see and do inside of it.
+//! Test-only access to the store's internals.
 
 use super::{LsmStore, StagedTree, Staging};
 use crate::tree::Step;
 
 impl LsmStore {
-    /// One step of compaction on this thread; false if none was due.
+    /// Runs one compaction step on this thread. Returns false if none was run.
     pub(crate) fn compact_now(&self) -> bool {
         self.try_compact().expect("the disk works") == Step::Done
     }
@@ -13,7 +13,7 @@ impl LsmStore {
         Ok(self.home.tree_or_new(&self.stores)?.compact()?)
     }
 
-    /// Numbers of the tables that it reads from.
+    /// Returns the numbers of the store's SSTables.
     pub(crate) fn table_numbers(&self) -> std::collections::BTreeSet<u64> {
         self.home.tables().map_or_else(Default::default, |tables| tables.numbers().collect())
     }
@@ -22,7 +22,7 @@ impl LsmStore {
         self.home.tree_or_new(&self.stores).expect("the disk works").is_rewrite_due()
     }
 
-    /// Looks for gaps on this thread.
+    /// Searches for gaps on this thread.
     pub(crate) fn look_now(&self) {
         self.deletions.lookout().look().expect("the disk works");
     }

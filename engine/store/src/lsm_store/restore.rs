@@ -1,4 +1,5 @@
-//! How a store takes the state that a snapshot names: a staged tree, a tree on the disk, or a checkpoint above one.
+//! Restores a store from a snapshot. The snapshot refers to a staged tree or a tree on disk, or it is a checkpoint
+//! with rows on top of a tree.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::snapshot_format;
 use crate::stores::Home;
 
 impl LsmStore {
-    /// Drops the current state, and takes that of a snapshot.
+    /// Discards the current state and loads that of a snapshot.
     pub(super) fn replace_state(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
         self.deletions = Deletions::default();
         self.drop_memtables();
@@ -32,7 +33,8 @@ impl LsmStore {
         self.take_tree(number, hash)
     }
 
-    /// Takes the tree that a snapshot names, staged or on the disk.
+    /// Adopts the tree that a snapshot refers to. Uses the staged tree if it matches, and otherwise opens the tree
+    /// on disk.
     fn take_tree(&mut self, number: u64, hash: u64) -> Result<(), BadPayload> {
         let Some(staged) = self.staged.take_if(|staged| staged.home().number() == number) else {
             return self.open_tree(number).map_err(BadPayload::Malformed);
@@ -41,7 +43,7 @@ impl LsmStore {
         Ok(())
     }
 
-    /// Takes the state that a tree holds.
+    /// Opens a tree on disk and adopts the state of its last flush.
     fn open_tree(&mut self, number: u64) -> Result<(), String> {
         let stores = self.stores.clone();
         let opened = stores.claim(number, self.shard, |home| self.take_home(home));
@@ -67,7 +69,7 @@ impl LsmStore {
         Ok(())
     }
 
-    /// Takes the state of a checkpoint, or that of its tree if the tree is as new.
+    /// Loads a checkpoint, or only its tree if a later flush has made the tree at least as recent.
     fn open_checkpoint(&mut self, bytes: &[u8]) -> Result<(), String> {
         let saved = Saved::read(bytes)?;
         if let Some((number, needed)) = saved.tree {
@@ -76,6 +78,7 @@ impl LsmStore {
             if index >= saved.index {
                 return Ok(());
             }
+            // The checkpoint holds only the changes since the flush at `needed`, so an older tree would lose rows.
             if index < needed {
                 self.retire_home();
                 (self.hash, self.found) = (0, None);

@@ -1,13 +1,14 @@
-//! [`Active`]: the memtable that commands write to. It decides where a row goes.
+//! [`Active`]: the mutable memtable that commands write to. It chooses the layer for each new row.
 //!
-//! | the memtable | rows go into |
+//! | state of the memtable | new rows go into |
 //! |---|---|
-//! | has few rows | the tree, which takes the least memory |
-//! | has come to [`HASHED_FROM`] rows | the hashed rows; those of the tree move there |
-//! | was scanned since, is full, or has got a range delete or a large row | the tree again, until the next flush |
+//! | It has few rows. | the tree, which uses the least memory |
+//! | It has reached [`HASHED_FROM`] rows. | the hashed rows, to which the tree's rows are also moved |
+//! | Its hashed rows were scanned or are full, or it received a range delete or a large row. | the tree, until the next flush |
 //!
-//! A row's way into either of them misses the processor's cache. So rows wait until there are some of them or somebody
-//! reads, and then go in together.
+//! An insert into either layer causes CPU cache misses. Rows are therefore buffered, and inserted together when
+//! enough have accumulated or when somebody reads. Readers must go through `Active::settled`, which drains the
+//! buffer.
 
 use super::hashed::{Batch, HashedRows};
 use super::packed::{Packed, fits};
@@ -18,37 +19,40 @@ use floe_shard::{Pressure, StoredKey};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-/// Rows that wait for the tree at the most. A read sorts them in first.
+/// The number of buffered rows at which a busy shard inserts them into the tree.
 const UNSORTED_MAX: usize = if cfg!(test) { 5 } else { 512 };
-/// The same for a shard that is seldom written. With thousands of such shards, long lists would fill the budget.
+/// The same threshold for a shard that is rarely written. With thousands of such shards, long buffers would fill
+/// the write buffer.
 const UNSORTED_SLOW: usize = if cfg!(test) { 3 } else { 8 };
-/// A shard gets the long list if it would fill that within this time.
+/// A shard counts as busy if it would fill the long buffer within this time.
 const FILLED_WITHIN_NS: Nanos = 1_000_000_000;
-/// So many rows take about as much memory in a tree as in a chunk with an index.
+/// At this many rows, a tree uses about as much memory as one chunk and its index.
 const HASHED_FROM: usize = if cfg!(test) { 6 } else { 256 };
-/// A tree that one command has made larger than this stays, because moving its rows would hold up the core.
+/// If one command grows the tree beyond this many rows, they stay in the tree, because moving them would stall the
+/// core.
 const HASHED_UP_TO: usize = if cfg!(test) { 30 } else { 2048 };
 
 /// The memtable that commands write to.
 #[derive(Default)]
 pub(crate) struct Active {
     memtable: Memtable,
-    /// Is there while rows go into the hashed rows. The tree and `unsorted` are empty then.
+    /// The buffer for the hashed layer. It is `Some` while new rows go there, and then the tree and `unsorted` are
+    /// empty.
     batch: Option<Box<Batch>>,
-    /// Rows that wait for the tree, from old to new. They are newer than everything in `memtable`.
+    /// The buffer for the tree, oldest first. Its rows are newer than everything in `memtable`.
     unsorted: Vec<(StoredKey, Entry)>,
-    /// What the rows that wait in `batch` or `unsorted` count.
+    /// The memory charged for the rows in `batch` or `unsorted`.
     waiting_bytes: u64,
-    /// Whether the list was filled quickly the last time.
+    /// Whether `unsorted` filled quickly the last time.
     is_busy: bool,
-    /// Rows go into the tree until the next flush.
+    /// Whether rows must go into the tree until the next flush.
     stays_in_tree: bool,
-    /// When the list was last found full.
+    /// When `unsorted` was last found full.
     filled_at: Option<NonZeroU64>,
 }
 
 impl Active {
-    /// A memtable with these rows, at a start.
+    /// Creates a memtable from the rows of a checkpoint, at startup.
     pub(crate) fn restored(rows: Vec<(StoredKey, Entry)>) -> Self {
         let mut active = Self { stays_in_tree: !rows.iter().all(may_be_packed), ..Self::default() };
         active.memtable.set_all(rows);
@@ -75,13 +79,15 @@ impl Active {
         }
     }
 
-    /// Deletes everything from `low` to `high`, here and in older layers.
+    /// Deletes all keys from `low` to `high`, in this memtable and in everything older.
     pub(crate) fn delete_range(&mut self, low: StoredKey, high: Option<StoredKey>) {
+        // Ranges hide the whole hashed layer beneath them, so later rows must go into the tree above.
         self.stay_in_tree();
         self.settled().delete_range(low, high);
     }
 
-    /// Ends a command: sorts the list into the tree if it is full. Only then it asks for the time.
+    /// Finishes a command, and inserts the buffered rows into the tree if the buffer is full. `now` is called only
+    /// in that case, so most commands do not read the clock.
     #[inline]
     pub(crate) fn end_command(&mut self, now: impl FnOnce() -> Nanos, budget: &Budget) {
         let rows = self.unsorted.len();
@@ -104,7 +110,7 @@ impl Active {
         }
     }
 
-    /// Moves the rows of the tree into hashed rows, which take the next ones as well.
+    /// Moves the tree's rows into a new hashed layer, which also receives subsequent rows.
     fn hash(&mut self) {
         let (mut hashed, mut batch) = (HashedRows::new(), Box::<Batch>::default());
         std::mem::take(self.settled()).rows.visit(&StoredKey::new(b""), None, false, &mut |key, entry| {
@@ -119,7 +125,7 @@ impl Active {
         (self.memtable.hashed, self.batch) = (Some(Arc::new(hashed)), Some(batch));
     }
 
-    /// From now on rows go into the tree, and so do those that wait.
+    /// Sends all further rows to the tree, including those that are buffered for the hashed layer.
     fn stay_in_tree(&mut self) {
         self.stays_in_tree = true;
         if let Some(batch) = self.batch.take() {
@@ -128,11 +134,12 @@ impl Active {
         }
     }
 
-    /// The memtable with all rows in it. The list's memory is given back.
+    /// Inserts all buffered rows and returns the memtable. Also frees the memory of `unsorted`.
     pub(crate) fn settled(&mut self) -> &mut Memtable {
         if let (Some(batch), Some(hashed)) = (&mut self.batch, &mut self.memtable.hashed)
             && !batch.is_empty()
         {
+            // If a view shares the hashed rows, `make_mut` clones only their small handle, not the rows.
             if hashed.takes_rows() { Arc::make_mut(hashed).add(batch) } else { self.stay_in_tree() }
         }
         let rows = std::mem::take(&mut self.unsorted);
@@ -143,19 +150,19 @@ impl Active {
         &mut self.memtable
     }
 
-    /// Hands the memtable over, and begins an empty one.
+    /// Returns the memtable and starts an empty one.
     pub(crate) fn take(&mut self) -> Memtable {
         let memtable = std::mem::take(self.settled());
         (self.batch, self.stays_in_tree) = (None, false);
         memtable
     }
 
-    /// Whether only a flush lets the shard use hashed rows again.
+    /// Whether the memtable has switched from hashed rows back to the tree, which only a flush can undo.
     pub(crate) fn has_left_hashed_rows(&self) -> bool {
         self.batch.is_none() && self.memtable.hashed.is_some()
     }
 
-    /// Prefetches the place of the next row.
+    /// Prefetches the memory that the next row will be written to.
     pub(crate) fn prefetch(&mut self) {
         match &mut self.batch {
             Some(batch) => batch.prefetch(),
@@ -163,19 +170,19 @@ impl Active {
         }
     }
 
-    /// What its rows and ranges take in memory, roughly.
+    /// Returns the approximate memory used by rows and ranges.
     pub(crate) fn row_bytes(&self) -> u64 {
         self.memtable.row_bytes() + self.waiting_bytes
     }
 
-    /// The same with garbage, and with the list's unused capacity.
+    /// Like `row_bytes`, but includes garbage and the unused capacity of `unsorted`.
     #[inline]
     pub(crate) fn bytes(&self) -> u64 {
         let spare = self.unsorted.capacity() - self.unsorted.len();
         self.memtable.bytes() + self.waiting_bytes + (spare * size_of::<(StoredKey, Entry)>()) as u64
     }
 
-    /// How many rows say "deleted", roughly, and the ranges that were deleted.
+    /// Returns the approximate number of tombstones, and the deleted ranges.
     pub(crate) fn deletions(&self) -> (u64, &Ranges) {
         let packed = self.batch.iter().flat_map(|batch| batch.rows()).map(Packed::is_deleted);
         let waiting = self.unsorted.iter().map(|(_, entry)| entry.is_none()).chain(packed);
@@ -197,7 +204,7 @@ mod tests {
     #[test]
     fn only_a_shard_that_is_written_quickly_has_a_long_list_and_its_room_counts() {
         let (budget, mut active, mut now) = (Budget::new(1 << 20), Active::default(), 0);
-        // Writes rows with this pause between them. Returns the most rows that waited.
+        // Writes rows with this pause between them. Returns the highest number of rows that were buffered.
         let mut write = |active: &mut Active, rows: usize, pause_ns: Nanos| {
             let one = |_| {
                 now += pause_ns;

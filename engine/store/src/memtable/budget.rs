@@ -1,11 +1,16 @@
-//! [`Budget`]: the node's write buffer.
+//! [`Budget`]: the node's write buffer, which is the memory limit that the memtables of all shards share.
 //!
-//! | used | then |
+//! Each memtable holds a `Charge` against the budget. The node reacts in stages as the buffer fills:
+//!
+//! | share in use | reaction |
 //! |---|---|
-//! | a half | the node's largest memtables are flushed, on whichever cores they are |
-//! | five eighths | writers are slowed, more and more |
-//! | three quarters | shards that can't flush take no writes |
-//! | all | no shard takes writes |
+//! | 1/2 | The node's largest memtables are flushed, whichever cores they are on. |
+//! | 5/8 | Writers are throttled, increasingly as usage rises. |
+//! | 3/4 | Shards that cannot flush reject writes, which leaves the rest to the healthy shards. |
+//! | all | All shards reject writes. |
+//!
+//! To find the largest memtables without a node-wide sorted list, the budget counts memtables by size class. A core
+//! then only compares its own memtables with the highest class in use.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -13,20 +18,21 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use floe_shard::Pressure;
 use parking_lot::Mutex;
 
-/// A charge differs from its memtable's size by at most this part, and by at most so many bytes.
+/// A charge may differ from its memtable's size by at most `1 / LAG_PART`, and by at most `LAG_BYTES_MAX`.
 const LAG_PART: u64 = 32;
 const LAG_BYTES_MAX: u64 = 32 << 10;
 
-/// Each class of memtables is twice as large as the one before. Those below 8 KiB have class 0, and aren't counted.
+/// Returns a memtable's size class. Each class is twice as large as the previous one. Memtables below 8 KiB are in
+/// class 0 and are not counted.
 fn class_of(bytes: u64) -> u32 {
     (bytes >> 12).max(1).ilog2()
 }
 
-/// What all memtables of a node may take together.
+/// The memory limit for all memtables of a node, and their current usage.
 pub(crate) struct Budget {
     used: AtomicU64,
     max: u64,
-    /// How many active memtables each class has, and the highest class that has any.
+    /// The number of active memtables in each size class. `top_class` caches the highest class that has any.
     classes: Mutex<[u32; 64]>,
     top_class: AtomicU32,
 }
@@ -41,12 +47,13 @@ impl Budget {
         })
     }
 
-    /// Bytes that all memtables take now.
+    /// Returns the bytes that all memtables currently use.
     pub(crate) fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// Whether a shard is to take no more. Those that can't flush leave a quarter free, and any other an eighth.
+    /// Whether a shard with `bytes` of unflushed data must reject writes. A shard that cannot flush has to leave a
+    /// quarter of the buffer free, and no single shard may use more than seven eighths.
     pub(crate) fn is_exceeded_by(
         &self,
         bytes: impl FnOnce() -> u64,
@@ -58,9 +65,11 @@ impl Budget {
         }
     }
 
-    /// Whether a memtable is large enough to be flushed for memory's sake. The largest may be unable to flush, so ever
-    /// smaller ones will do as the buffer fills.
+    /// Whether a memtable is large enough to be flushed in order to free memory. The largest memtables may be
+    /// unable to flush, so progressively smaller ones qualify as the buffer fills.
     pub(crate) fn is_among_largest(&self, bytes: u64) -> bool {
+        // At half full, the top two classes qualify. The allowed distance from the top class doubles with each
+        // further sixteenth of the buffer.
         let sixteenths = (self.used().saturating_sub(self.max / 2) / (self.max / 16).max(1)).min(6);
         class_of(bytes) + (1 << sixteenths) >= self.top_class.load(Ordering::Relaxed)
     }
@@ -75,13 +84,14 @@ impl Budget {
         }
     }
 
-    /// See [`floe_shard::StateMachine::strain`].
+    /// Returns the write pressure, which rises from 0 at five eighths of the buffer to 255 when it is full. See
+    /// [`floe_shard::StateMachine::strain`].
     pub(crate) fn strain(&self) -> u8 {
         let excess = self.used().checked_sub(self.max / 8 * 5);
         excess.map_or(0, |excess| (excess / (self.max / 8 * 3 / 256).max(1)).min(255) as u8)
     }
 
-    /// How short of memory the node is.
+    /// Returns how short of memtable memory the node is.
     pub(crate) fn pressure(&self) -> Pressure {
         match self.used() {
             used if used >= self.max => Pressure::Full,
@@ -91,7 +101,7 @@ impl Budget {
     }
 }
 
-/// A memtable's share of the budget, given back when it is dropped.
+/// A memtable's share of the budget. Dropping it releases the share.
 pub(crate) struct Charge {
     budget: Arc<Budget>,
     bytes: u64,
@@ -103,7 +113,8 @@ impl Charge {
         Self { budget: budget.clone(), bytes: 0, class: 0 }
     }
 
-    /// [`Charge::set`], unless the difference is small. All cores share the budget, so not every row should change it.
+    /// Calls [`Charge::set`] unless the change is small. All cores share the budget's counter, so updating it for
+    /// every row would cause contention.
     #[inline]
     pub(crate) fn follow(&mut self, bytes: u64) {
         if bytes.abs_diff(self.bytes) > (bytes / LAG_PART).min(LAG_BYTES_MAX) {
@@ -118,7 +129,7 @@ impl Charge {
         (self.bytes, self.class) = (bytes, class_of(bytes));
     }
 
-    /// Its memtable is being flushed, and is no candidate any more.
+    /// Removes the memtable from the size classes, because it is already being flushed. Its bytes remain charged.
     pub(super) fn seal(&mut self) {
         self.budget.reclassify(std::mem::take(&mut self.class), 0);
     }

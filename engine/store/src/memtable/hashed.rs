@@ -1,29 +1,47 @@
-//! [`HashedRows`]: packed rows in chunks, with a hash index. The core writes them while others read, without a lock.
+//! [`HashedRows`]: an unordered memtable layer, made of packed rows in append-only chunks and a hash index. The
+//! core is its only writer, and other threads read it concurrently without a lock.
 //!
-//! A put into a tree allocates its value, misses the processor's cache at each level, and copies a path if a view
-//! shares the tree. Here it touches one slot of the index and one row, and so does a get. Only scans and flushes need
-//! the order of the keys, and they sort.
+//! Inserting into an ordered tree allocates the value, takes a CPU cache miss at each level, and copies a path if a
+//! view shares the tree. Here a put or a get touches one index slot and one row. Only scans and flushes need the
+//! keys in order, so they sort on demand. `active.rs` decides when a memtable uses this layer.
 //!
-//! A row's *address* counts words from the beginning of the first chunk. A copy of the rows is a view: it shares chunks
-//! and index, and knows where its rows end. A slot names the newest row of its key, and each row links to the one that
-//! it has replaced. So a view follows the links until it comes to a row before its end.
+//! # Views
+//!
+//! A row's *address* is its offset in 8-byte words from the start of the first chunk. An index slot holds the
+//! address of its key's newest row, and each row *links* to the row that it replaced. A clone of `HashedRows` is a
+//! point-in-time view: it shares the chunks and the index, but has its own `end`, the address at which later rows
+//! begin. A view follows the links until it reaches a row below its `end`.
+//!
+//! For example, suppose that each row takes four words. The core writes `k = 1` and `x = 7`, a reader takes a view,
+//! and the core then writes `k = 2` and `n = 5`:
 //!
 //! ```text
-//! index    | hash, address |--------------------------+
-//!                                                     v
-//! chunks   | k = 1 | other rows ... |   ...   |     k = 2 |
-//!              ^                    ^ a view ends     |
-//!              +--------------------------------------+ link
+//! index     k -> 9      x -> 5      n -> 13
+//!
+//! address   1           5           9           13          17
+//! chunk     | k = 1     | x = 7     | k = 2     | n = 5     |
+//!           | no link   | no link   | link: 1   | no link   |
+//!                                   ^ the view's end        ^ the writer's end
 //! ```
 //!
-//! While there is no view, a row is overwritten in place by one of its length. Otherwise the old row stays as garbage.
-//! Once there is more garbage than rows, the rows are copied into new chunks.
+//! When the view looks up `k`, the slot gives address 9. That is not below the view's end, so it follows the link
+//! to address 1 and returns `k = 1`. When it looks up `n`, address 13 is also too new and has no link, so the view
+//! does not contain `n`. The writer has copied nothing for the reader.
 //!
-//! Invariants:
-//! - Only one of all copies is ever written to: that of the active memtable.
-//! - No word of a row that a view can reach is written again.
-//! - A row is complete before its slot names it: the slot is stored with `Release`, and loaded with `Acquire`.
-//! - The hash has a random seed, so that nobody can choose keys that collide. Rows leave only sorted.
+//! # Garbage
+//!
+//! While no view exists, a row is overwritten in place if the new row has the same length in words. Otherwise the
+//! old row remains as garbage. Once there is more garbage than live data, a small memtable copies its live rows
+//! into new chunks. A large one keeps the garbage until it is flushed.
+//!
+//! # Invariants
+//!
+//! - Of all clones, only the one in the active memtable is ever written to.
+//! - A row that a view can reach is never modified.
+//! - A row is complete before a slot points to it, because slots are stored with `Release` and loaded with
+//!   `Acquire`.
+//! - The hash has a random seed, so clients cannot choose keys that collide. The seed does not affect results,
+//!   because rows are only ever iterated in sorted order.
 
 use super::packed::{Packed, ROW_WORDS_MAX, pack, rows_of, words_of};
 use super::{Entry, Range};
@@ -35,27 +53,28 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, LazyLock, OnceLock};
 
-/// Words of a chunk: 32 KiB. No row spans two chunks.
+/// The size of a chunk in words (32 KiB). A row never spans two chunks.
 const CHUNK_WORDS: usize = if cfg!(test) { 64 } else { 4 << 10 };
-/// With so many keys no more rows are taken. The bound keeps it short to grow the index, and to sort for a scan.
+/// At this many keys no more rows are accepted. The limit bounds the time needed to grow the index or sort for a
+/// scan.
 const KEYS_MAX: usize = if cfg!(test) { 100 } else { 750_000 };
-/// The same for the words of rows and garbage: 128 MiB.
+/// The corresponding limit on the words of rows and garbage (128 MiB).
 const WORDS_MAX: usize = if cfg!(test) { 4 << 10 } else { 16 << 20 };
-/// Garbage among more rows than this stays until the flush, because copying them would hold up the core.
+/// If the live rows exceed this size, garbage stays until the flush, because copying them would stall the core.
 const COLLECTED_BYTES_MAX: u64 = if cfg!(test) { 10 << 10 } else { 2 << 20 };
-/// So many keys are sorted in less than a millisecond, on whichever thread scans.
+/// This many keys can be sorted in less than a millisecond, so any thread that scans may do it.
 const QUICKLY_SORTED_MAX: usize = 4 << 10;
-/// The least number of slots, and of places for chunks.
+/// The initial number of index slots, and of entries in the chunk directory.
 const ROOM_MIN: usize = 4;
-/// Tests use few bits of the hash, so that keys collide.
+/// Tests use only a few bits of the hash, so that keys collide.
 const HASH_MASK: u32 = if cfg!(test) { 0x3F } else { u32::MAX };
-/// Rows are added in batches, whose cache misses overlap. A batch has at most so many rows.
+/// The maximum number of rows in a batch. Rows are inserted in batches so that their cache misses overlap.
 const BATCH_ROWS: usize = if cfg!(test) { 4 } else { 16 };
-/// A batch is also full with so many words.
+/// A batch is also full once it holds this many words.
 const BATCH_WORDS: usize = 512;
-/// Whoever goes through all rows prefetches so far ahead.
+/// How many rows ahead an iteration prefetches.
 const ROWS_AHEAD: usize = 8;
-/// No row has this address. An empty slot is 0 as well.
+/// The null address. The first word of the first chunk is unused, so no row has it. An empty slot is also 0.
 const NO_ROW: u32 = 0;
 
 const _: () = assert!(ROW_WORDS_MAX < CHUNK_WORDS, "a row fits the first chunk, whose first word is unused");
@@ -72,7 +91,8 @@ fn hash_of(key: &[u8]) -> u32 {
     (mix(hash ^ key.len() as u64) >> 32) as u32 & HASH_MASK
 }
 
-/// Rows that wait to be added, from old to new. Their links hold the hashes of their keys.
+/// Packed rows that are waiting to be inserted, oldest first. Until then, each row's link field holds its key's
+/// hash.
 #[derive(Default)]
 pub(super) struct Batch {
     words: Vec<AtomicU64>,
@@ -80,7 +100,7 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// Takes a row that may be packed.
+    /// Appends a row. The caller has checked that it is small enough to be packed.
     #[inline]
     pub(super) fn push(&mut self, key: &[u8], version: u64, value: Option<&[u8]>) {
         pack(&mut self.words, hash_of(key), key, version, value);
@@ -99,19 +119,24 @@ impl Batch {
         rows_of(&self.words)
     }
 
-    /// Prefetches the place of the next rows.
+    /// Prefetches the memory that the next rows will be written to.
     pub(super) fn prefetch(&mut self) {
         prefetch(self.words.spare_capacity_mut());
     }
 }
 
-/// What all copies share. When slots or places for chunks run out, the writer goes on in a larger one.
+/// The index and the chunk directory, which the writer shares with its views.
+///
+/// When either is full, the writer switches to a larger `Shared` that refers to the same chunks. Existing views
+/// keep the old one, which already covers every row that they can see.
 struct Shared {
-    /// A key's hash in the upper half, the address of its newest row in the lower. Probed linearly; their number is a
-    /// power of two, and at least a quarter is empty.
+    /// An open-addressing hash table with linear probing. A slot holds a key's hash in its upper half and the
+    /// address of the key's newest row in its lower half. The length is a power of two, and at least a quarter of
+    /// the slots are empty, so every probe terminates.
     slots: Box<[AtomicU64]>,
     chunks: Box<[OnceLock<Arc<[AtomicU64]>>]>,
-    /// Whether a scan has come. Every `Shared` that has these chunks holds this, so its count tells of them.
+    /// Whether the rows have been scanned. Every `Shared` that refers to these chunks holds this `Arc`, so its
+    /// reference count also reveals views that still use an older `Shared`.
     is_scanned: Arc<AtomicBool>,
 }
 
@@ -121,10 +146,12 @@ impl Shared {
         Self { slots, chunks: (0..chunks).map(|_| OnceLock::new()).collect(), is_scanned }
     }
 
-    /// The same rows with more room.
+    /// Returns a larger index and chunk directory for the same rows. The rows themselves are not copied.
     fn grown(&self, slots: usize, chunks: usize) -> Self {
         let mut grown = Self::new(slots, chunks, self.is_scanned.clone());
         grown.chunks[..self.chunks.len()].clone_from_slice(&self.chunks);
+        // Each slot contains its hash, so rehashing reads no rows. `Relaxed` is enough, because only the writer
+        // stores slots and no other thread can see `grown` yet.
         for slot in self.slots.iter().map(|slot| slot.load(Relaxed)).filter(|&slot| slot != 0) {
             grown.probe((slot >> 32) as u32, |_| None::<()>).0.store(slot, Relaxed);
         }
@@ -135,11 +162,14 @@ impl Shared {
         hash as usize & (self.slots.len() - 1)
     }
 
-    /// The first slot with this hash whose address `accept` takes, or else the empty slot at which the search ends.
+    /// Returns the first slot with this hash for whose address `accept` returns a value, together with that value.
+    /// If there is none, returns the empty slot at which the search ended, which is where the key would be
+    /// inserted.
     #[inline]
     fn probe<T>(&self, hash: u32, accept: impl Fn(u32) -> Option<T>) -> (&AtomicU64, Option<T>) {
         let mut at = self.first_slot(hash);
         loop {
+            // This pairs with the `Release` store in `append`, and makes the row and its chunk visible.
             let slot = self.slots[at].load(Acquire);
             if slot == 0 {
                 return (&self.slots[at], None);
@@ -153,7 +183,7 @@ impl Shared {
         }
     }
 
-    /// The words from an address to the end of its chunk.
+    /// Returns the words from `address` to the end of its chunk.
     #[inline]
     fn words_from(&self, address: u32) -> &[AtomicU64] {
         let chunk = self.chunks[address as usize / CHUNK_WORDS].get();
@@ -171,7 +201,8 @@ impl Shared {
         prefetch(&all[..all.len().min(words)]);
     }
 
-    /// Writes a row at `end` or at the next chunk's beginning, moves `end` behind it, and makes `slot` name it.
+    /// Writes a row at `end`, or at the start of the next chunk if it does not fit. Then advances `end` past the
+    /// row and points `slot` to it.
     #[inline]
     fn append(&self, end: &mut usize, row: Packed<'_>, link: u32, (slot, hash): (&AtomicU64, u32)) {
         let fits = *end % CHUNK_WORDS + row.words.len() <= CHUNK_WORDS;
@@ -182,18 +213,20 @@ impl Shared {
             link,
         );
         *end = address + row.words.len();
+
+        // Publish the row last, so that a reader who sees the address also sees all of the row, including its link.
         slot.store(u64::from(hash) << 32 | address as u64, Release);
     }
 }
 
-/// Sums over the newest row of each key.
+/// Totals over the newest row of each key.
 #[derive(Clone, Copy, Default)]
 struct Counts {
     keys: usize,
     words: usize,
     bytes: u64,
     deleted: u64,
-    /// Words of these rows and of the garbage.
+    /// The words of all rows, including garbage.
     appended_words: usize,
 }
 
@@ -207,20 +240,20 @@ impl Counts {
     }
 }
 
-/// Keys in their order, with the addresses of their rows.
+/// The keys in ascending order, each with the address of its row.
 type Order = Vec<(StoredKey, u32)>;
 
-/// The newest row of each key, in no order.
+/// An unordered map from each key to its newest row. A clone is a point-in-time view.
 pub(crate) struct HashedRows {
     shared: Arc<Shared>,
-    /// Rows from this address on came later.
+    /// Rows at this address or above were written after this view was taken. The writer appends here.
     end: usize,
     counts: Counts,
-    /// The first scan sorts for all.
+    /// The sorted keys, which the first scan computes and later scans reuse.
     order: OnceLock<Order>,
 }
 
-/// A copy is made to be written to, which outdates the order.
+/// The cached order is not cloned, because the writer clones in order to add rows, which would invalidate it.
 impl Clone for HashedRows {
     fn clone(&self) -> Self {
         Self { shared: self.shared.clone(), end: self.end, counts: self.counts, order: OnceLock::new() }
@@ -237,32 +270,33 @@ impl HashedRows {
         Self { shared, end: NO_ROW as usize + 1, counts: Counts::default(), order: OnceLock::new() }
     }
 
-    /// What its rows take in memory, roughly.
+    /// Returns the approximate memory used by the live rows.
     pub(super) fn row_bytes(&self) -> u64 {
         self.counts.bytes
     }
 
-    /// What the rows that were replaced still take.
+    /// Returns the memory that replaced rows still occupy.
     pub(super) fn garbage_bytes(&self) -> u64 {
         8 * (self.counts.appended_words - self.counts.words) as u64
     }
 
-    /// Rows that say "deleted".
+    /// Returns the number of tombstones.
     pub(super) fn deleted(&self) -> u64 {
         self.counts.deleted
     }
 
-    /// Whether more rows should be added. Not once it is scanned: each later scan would have to sort again.
+    /// Whether more rows should be added. This is false after a scan, because each write would force the next scan
+    /// to sort again.
     pub(super) fn takes_rows(&self) -> bool {
         self.counts.keys < KEYS_MAX && self.end < WORDS_MAX && !self.shared.is_scanned.load(Relaxed)
     }
 
-    /// Whether a scan needn't sort many keys.
+    /// Whether a scan can start without sorting many keys.
     pub(super) fn is_quick_to_scan(&self) -> bool {
         self.counts.keys <= QUICKLY_SORTED_MAX || self.order.get().is_some()
     }
 
-    /// The entry for a key; `None` = it has no row.
+    /// Returns the entry for a key, or `None` if this layer has no row for it.
     #[inline]
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
         self.find(key).map(Packed::entry)
@@ -274,51 +308,69 @@ impl HashedRows {
         self.shared.probe(hash_of(key), of_key).1
     }
 
-    /// The address of this copy's row of a key, given that of the key's newest row.
+    /// Given the address of a key's newest row, returns the address of the row that this view sees. Returns `None`
+    /// if the key was first written after the view was taken.
     #[inline]
     fn own(&self, mut address: u32) -> Option<u32> {
+        // Links always point to lower addresses, and `NO_ROW` is below every `end`, so the loop terminates.
         while address as usize >= self.end {
             address = self.shared.row(address).link();
         }
         (address != NO_ROW).then_some(address)
     }
 
-    /// Adds the rows of a batch, and empties it.
+    /// Inserts the rows of a batch and empties it. Only the core calls this.
     pub(super) fn add(&mut self, batch: &mut Batch) {
         self.order = OnceLock::new();
         self.make_room(batch);
+
+        // Overwriting in place is safe only if no view can reach the chunks. A view holds either this `Shared` or
+        // an older one, and the older ones share `is_scanned`, so both must be uniquely owned. No view can appear
+        // during this call, because taking one would require cloning `self`.
         let has_views =
             Arc::get_mut(&mut self.shared).and_then(|it| Arc::get_mut(&mut it.is_scanned)).is_none();
         let shared = &*self.shared;
+
+        // Prefetch all slots, and then all rows that will be replaced, so that the batch's cache misses overlap.
+        // Within a batch, `row.link()` is the hash of the key.
         batch.rows().for_each(|row| prefetch(&shared.slots[shared.first_slot(row.link())]));
         for row in batch.rows() {
             if let Some(old) = shared.probe(row.link(), |address| Some(shared.words_from(address))).1 {
                 prefetch(&old[..old.len().min(if has_views { 4 } else { row.words.len() })]);
             }
         }
+
+        // Insert in order, so that the last write to a key wins.
         for row in batch.rows() {
             let of_key = |address| Some((address, shared.row(address))).filter(|it| it.1.has_key_of(row));
             let (slot, old) = shared.probe(row.link(), of_key);
             self.counts.replace(old.map(|(_, old)| old), row);
             match old {
+                // The link can be dropped: no view exists, and every future view will see this row.
                 Some((_, old)) if !has_views && old.words.len() == row.words.len() => {
                     row.copy_to(old.words, NO_ROW)
                 }
+                // Append, and link to the old row so that existing views can still find it.
                 _ => {
                     shared.append(&mut self.end, row, old.map_or(NO_ROW, |old| old.0), (slot, row.link()));
                     self.counts.appended_words += row.words.len();
                 }
             }
         }
+
         batch.words.clear();
         batch.len = 0;
+
+        // Collect garbage only once it exceeds the live rows by a chunk, which amortizes the cost of copying.
         let Counts { words, appended_words, bytes, .. } = self.counts;
         if appended_words > 2 * words + CHUNK_WORDS && bytes <= COLLECTED_BYTES_MAX {
             *self = self.without_garbage();
         }
     }
 
+    /// Grows the index and the chunk directory, if necessary, so that the whole batch fits.
     fn make_room(&mut self, batch: &Batch) {
+        // Assume the worst case: every key is new, and every chunk wastes a maximum-size row at its end.
         let slots = (self.counts.keys + batch.len) * 4 / 3 + 1;
         let chunks = self.end / CHUNK_WORDS + batch.words.len() / (CHUNK_WORDS - ROW_WORDS_MAX) + 2;
         let (has_slots, has_chunks) = (self.shared.slots.len(), self.shared.chunks.len());
@@ -329,11 +381,14 @@ impl HashedRows {
         }
     }
 
-    /// The same rows in new chunks. Views keep the old ones.
+    /// Copies the live rows into new chunks. Existing views keep the old chunks.
     fn without_garbage(&self) -> Self {
         let chunks = self.shared.chunks.len().max(self.counts.words / (CHUNK_WORDS - ROW_WORDS_MAX) + 1);
         let counts = Counts { appended_words: self.counts.words, ..self.counts };
         let mut new = Self { counts, ..Self::with_room(self.shared.slots.len(), chunks) };
+
+        // The new index has the same size, so each key can keep its slot without being rehashed. `self` is the
+        // writer, so every slot points to a live row.
         for (from, to) in self.shared.slots.iter().zip(&new.shared.slots) {
             let slot = from.load(Relaxed);
             if slot != 0 {
@@ -348,19 +403,20 @@ impl HashedRows {
         new
     }
 
-    /// A copy that keeps the order of its keys.
+    /// Returns a view that has its keys sorted in advance.
     pub(super) fn sorted(&self) -> Self {
         Self { order: self.sort().into(), ..self.clone() }
     }
 
-    /// The order of the keys. Sorts them, unless that was kept.
+    /// Returns the keys in order. Sorts them, without caching the result, unless the order is already cached.
     pub(super) fn order(&self) -> Cow<'_, Order> {
         self.order.get().map_or_else(|| Cow::Owned(self.sort()), Cow::Borrowed)
     }
 
-    /// Sorts the keys. O(n log n).
+    /// Sorts the keys that this view sees, in O(n log n).
     fn sort(&self) -> Order {
         let (mut order, mut buffer) = (Vec::with_capacity(self.counts.keys), Vec::new());
+        // The writer may be updating slots concurrently. `own` maps whichever address is loaded to this view's row.
         let addresses = self.shared.slots.iter().filter_map(|slot| self.own(slot.load(Acquire) as u32));
         let addresses = Vec::from_iter(addresses);
         for (at, &address) in addresses.iter().enumerate() {
@@ -371,13 +427,14 @@ impl HashedRows {
         order
     }
 
-    /// The rows of a range, in the order that [`HashedRows::order`] gave.
+    /// Iterates over the rows within a key range. `order` must come from [`HashedRows::order`].
     pub(super) fn in_order<'a>(
         &'a self,
         order: &'a Order,
         (low, high): &Range,
     ) -> impl DoubleEndedIterator<Item = (&'a StoredKey, Packed<'a>)> + use<'a> {
         let from_low = &order[order.partition_point(|(key, _)| key < low)..];
+        // Skip the second binary search if the range extends beyond the last key.
         let cut = high.as_ref().filter(|high| from_low.last().is_some_and(|(last, _)| last >= *high));
         let len = cut.map_or(from_low.len(), |high| from_low.partition_point(|(key, _)| key < high));
         from_low[..len].iter().enumerate().map(move |(at, (key, address))| {
@@ -386,12 +443,14 @@ impl HashedRows {
         })
     }
 
-    /// The rows of a range, for a scan. The first one sorts them, and from then on no more rows are added.
+    /// Iterates over the rows within a key range, for a scan. The first scan sorts the keys and signals the writer
+    /// to stop adding rows to this layer.
     pub(crate) fn scan<'a>(
         &'a self,
         range: &Range,
     ) -> impl DoubleEndedIterator<Item = (StoredKey, Entry)> + use<'a> {
         let sort = || {
+            // This is only a performance hint for `takes_rows`, so it needs no ordering.
             self.shared.is_scanned.store(true, Relaxed);
             self.sort()
         };

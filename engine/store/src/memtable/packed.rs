@@ -1,4 +1,4 @@
-//! A row that is packed into words, so that it needs no allocation of its own.
+//! The encoding of a row as 8-byte words, which lets many rows share one allocation.
 //!
 //! ```text
 //! link u32 | key's length u16 | value's length u16; 0xFFFF = deleted
@@ -7,25 +7,26 @@
 //! value, padded likewise
 //! ```
 //!
-//! The words are atomic, so that readers may use the front of a buffer while the core writes behind it. They are loaded
-//! and stored relaxed, which takes plain moves. `hashed.rs` orders the accesses, and gives the link its meaning.
+//! The words are atomics so that readers can use the front of a buffer while the core appends to it. All accesses
+//! are `Relaxed` and compile to plain moves. `hashed.rs` provides the memory ordering and defines what the link
+//! means.
 
 use super::{Entry, Lent};
 use floe_shard::{StoredKey, Versioned};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Key and value of a packed row have at most this many bytes together. A get copies a packed value, which for larger
-/// ones takes longer than the way through a tree.
+/// The maximum combined size of a packed row's key and value. A get has to copy a packed value, and for larger
+/// values that takes longer than a tree lookup.
 pub(super) const ROW_BYTES_MAX: usize = if cfg!(test) { 200 } else { 2 << 10 };
-/// Words of the longest row.
+/// The maximum size of a row in words, including its header and padding.
 pub(super) const ROW_WORDS_MAX: usize = HEAD_WORDS + ROW_BYTES_MAX / 8 + 2;
 const HEAD_WORDS: usize = 2;
 const DELETED: u16 = u16::MAX;
 
 const _: () = assert!(ROW_BYTES_MAX < DELETED as usize, "lengths fit their fields");
 
-/// Whether a row may be packed.
+/// Whether a row is small enough to be packed.
 pub(super) fn fits(key_len: usize, value: Option<&[u8]>) -> bool {
     key_len + value.map_or(0, <[u8]>::len) <= ROW_BYTES_MAX
 }
@@ -40,7 +41,7 @@ pub fn pack(out: &mut Vec<AtomicU64>, link: u32, key: &[u8], version: u64, value
     out.extend(words_of(value.unwrap_or_default()).map(AtomicU64::new));
 }
 
-/// Bytes as little-endian words; the last one is padded with zeros.
+/// Iterates over `bytes` as little-endian words, padding the last one with zeros.
 #[inline]
 pub(super) fn words_of(bytes: &[u8]) -> impl Iterator<Item = u64> {
     let (whole, rest) = bytes.as_chunks();
@@ -49,7 +50,7 @@ pub(super) fn words_of(bytes: &[u8]) -> impl Iterator<Item = u64> {
     whole.iter().map(|word| u64::from_le_bytes(*word)).chain(last)
 }
 
-/// The rows that lie back to back in `words`.
+/// Iterates over the rows that are stored back to back in `words`.
 pub(super) fn rows_of(mut words: &[AtomicU64]) -> impl Iterator<Item = Packed<'_>> {
     std::iter::from_fn(move || {
         let row = (!words.is_empty()).then(|| Packed::first_of(words))?;
@@ -58,16 +59,16 @@ pub(super) fn rows_of(mut words: &[AtomicU64]) -> impl Iterator<Item = Packed<'_
     })
 }
 
-/// A packed row, where it lies.
+/// A reference to a packed row.
 #[derive(Clone, Copy)]
 pub(super) struct Packed<'a> {
     head: u64,
-    /// All of the row, its head included.
+    /// The whole row, including its header.
     pub(super) words: &'a [AtomicU64],
 }
 
 impl<'a> Packed<'a> {
-    /// The row with which these words begin.
+    /// Returns the row at the start of `words`.
     #[inline]
     pub(super) fn first_of(words: &'a [AtomicU64]) -> Self {
         let row = Self { head: words[0].load(Relaxed), words };
@@ -102,7 +103,7 @@ impl<'a> Packed<'a> {
         self.value_len().is_none()
     }
 
-    /// What the row takes, with two slots of the index.
+    /// Returns the memory that the row uses, counting two index slots.
     pub(super) fn bytes(self) -> u64 {
         8 * (self.words.len() as u64 + 2)
     }
@@ -117,14 +118,14 @@ impl<'a> Packed<'a> {
         self.key_len() == other.key_len() && self.key_words().eq(other.key_words())
     }
 
-    /// A copy of the key. `buffer` is only reused.
+    /// Returns a copy of the key. `buffer` is scratch space.
     pub(super) fn key(self, buffer: &mut Vec<u8>) -> StoredKey {
         buffer.clear();
         buffer.extend(self.key_words().flat_map(u64::to_le_bytes));
         StoredKey::new(&buffer[..self.key_len()])
     }
 
-    /// Shows key, version and value. `buffer` is only reused.
+    /// Calls `see` with the row's key, version and value, and returns its result. `buffer` is scratch space.
     pub(super) fn lend(self, buffer: &mut Vec<u8>, see: &mut dyn FnMut(&[u8], Lent) -> bool) -> bool {
         buffer.resize(8 * self.words.len(), 0);
         let words = buffer.as_chunks_mut().0.iter_mut().zip(self.words);
@@ -133,7 +134,7 @@ impl<'a> Packed<'a> {
         see(&buffer[8 * HEAD_WORDS..][..self.key_len()], value)
     }
 
-    /// A copy of version and value, so that no reader keeps the buffer.
+    /// Copies out the version and value, so that a caller who keeps them does not pin the chunk.
     pub(super) fn entry(self) -> Entry {
         let mut value = vec![0; self.value_len()?];
         let (words, (whole, rest)) = (&self.words[self.value_at()..], value.as_chunks_mut());
@@ -144,7 +145,7 @@ impl<'a> Packed<'a> {
         Some(Versioned { version: self.version(), value: value.into() })
     }
 
-    /// Writes the row, with another link, to the beginning of `place`.
+    /// Copies the row to the start of `place`, replacing its link.
     #[inline]
     pub(super) fn copy_to(self, place: &[AtomicU64], link: u32) {
         place[0].store(self.head >> 32 << 32 | u64::from(link), Relaxed);

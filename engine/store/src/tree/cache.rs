@@ -1,7 +1,10 @@
-//! The block cache of a node, and the memory that its tables may take from it for their filters and indexes.
+//! The node's block cache, and the accounting for index and filter partitions that SSTables pin in memory.
 //!
-//! Once the cache has been full, a block enters it only with its second miss. Random reads of much data miss nearly
-//! always, and would each pay for an eviction.
+//! Pinned (*held*) partitions and cached blocks share `store.cache_bytes`, so the cache shrinks as more is pinned.
+//!
+//! Once the cache has filled up, it admits a data block only on the block's second miss. Random reads over a large
+//! data set almost always miss, and would otherwise each pay for an eviction. Index and filter blocks are always
+//! admitted.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -17,17 +20,17 @@ use crate::format::rows::RowBlock;
 
 /// The usual size of a block.
 const BLOCK_BYTES: u64 = 4096;
-/// What a block takes besides its content.
+/// The memory overhead of a cached block, in addition to its content.
 const OVERHEAD_BYTES: usize = 160;
-/// The cache gives way to held partitions in so many steps.
+/// The cache's capacity follows the pinned bytes in this many steps, so that it is rarely resized.
 const STEPS: u64 = 64;
-/// Misses that are remembered, at most.
+/// The maximum number of remembered misses.
 const MISSED_MAX: u64 = 1 << 22;
 
-/// A table's id, and the block's offset.
+/// An SSTable's id and the block's offset in the file.
 type Key = (u64, u64);
 
-/// A block as its readers need it. A table checks the kind of each block that it decodes.
+/// A decoded block. `Table::decode` checks each block's kind, so readers can rely on the variant.
 pub(super) enum Decoded {
     Rows(RowBlock),
     Index(Listing),
@@ -45,7 +48,7 @@ impl Decoded {
         listing
     }
 
-    /// Whether it is a filter that lacks the key with this hash.
+    /// Whether this is a filter that proves the absence of the key with this hash.
     pub(super) fn rules_out(&self, hash: u64) -> bool {
         matches!(self, Self::Filter(filter) if !filter.may_have(hash))
     }
@@ -60,13 +63,13 @@ impl Decoded {
     }
 }
 
-/// How often a block is going to be read.
+/// A caching hint: how often a block is expected to be read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Use {
-    /// As by a merge. It isn't kept.
+    /// The block is read once, for example by a compaction, and is not cached.
     Once,
     Sometimes,
-    /// It is a filter of a newer run, which most gets have to pass.
+    /// The block is a filter of any run but the oldest, so most gets have to consult it.
     Often,
 }
 
@@ -82,11 +85,12 @@ impl Weighter<Key, Arc<Decoded>> for ByBytes {
 pub(crate) struct Cache {
     blocks: quick_cache::sync::Cache<Key, Arc<Decoded>, ByBytes, FxBuildHasher>,
     bytes_max: u64,
-    /// What tables hold.
+    /// The size of all pinned partitions.
     held_bytes: AtomicU64,
-    /// What has entered the cache, until that was full.
+    /// The bytes inserted so far. Counting stops at `bytes_max`, which is when the admission policy starts to
+    /// apply.
     entered_bytes: AtomicU64,
-    /// Hashes of blocks that were missed lately.
+    /// A direct-mapped table with the hashes of recently missed blocks.
     missed: Box<[AtomicU32]>,
 }
 
@@ -122,13 +126,17 @@ impl Cache {
             self.entered_bytes.fetch_add(block.bytes(), Relaxed);
             return true;
         }
+
+        // Record this miss, and admit the block if its slot already recorded a miss for it. A collision only admits
+        // a block early or late.
         let hash = FxBuildHasher.hash_one(key);
         let tag = (hash >> 32) as u32;
         !matches!(block, Decoded::Rows(_))
             || self.missed[hash as usize % self.missed.len()].swap(tag, Relaxed) == tag
     }
 
-    /// Whether a table may hold so many bytes more. A quarter of the memory always follows the load.
+    /// Whether an SSTable may pin `bytes` more. Frequently used filters may fill three quarters of the memory, and
+    /// other partitions half, so at least a quarter always adapts to the workload.
     pub(super) fn spares(&self, bytes: u64, used: Use) -> bool {
         self.held_bytes.load(Relaxed) + bytes <= self.bytes_max / 4 * if used == Use::Often { 3 } else { 2 }
     }
@@ -143,6 +151,7 @@ impl Cache {
         self.follow(before, before - bytes);
     }
 
+    /// Resizes the cache after the pinned bytes changed from `before` to `after`.
     fn follow(&self, before: u64, after: u64) {
         let [before, after] = [before, after].map(|held| held.next_multiple_of(1 + self.bytes_max / STEPS));
         if before != after {
@@ -150,12 +159,12 @@ impl Cache {
         }
     }
 
-    /// What blocks and held partitions take.
+    /// Returns the memory used by cached blocks and pinned partitions.
     pub(crate) fn bytes(&self) -> u64 {
         self.blocks.weight() + self.held_bytes.load(Relaxed)
     }
 
-    /// Hits and misses so far. Held partitions count as neither.
+    /// Returns the numbers of hits and misses so far. Reads of pinned partitions count as neither.
     pub(crate) fn lookups(&self) -> (u64, u64) {
         (self.blocks.hits(), self.blocks.misses())
     }

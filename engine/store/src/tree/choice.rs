@@ -1,8 +1,13 @@
-//! Chooses a tree's next merge. The first of these that is due and whose inputs are free is taken:
+//! Chooses and runs a tree's next compaction. The compaction threads (`compactors.rs`) call `Tree::compact`
+//! repeatedly.
 //!
-//! 1. a *rewrite* of all runs, because an operator wants it or because tombstones hide much;
-//! 2. what the `policy` wants for the sake of writes, and then of reads;
-//! 3. one extent of a table that is mostly cut away.
+//! Each call takes the first of these that is due and whose inputs no other compaction is using:
+//!
+//! 1. A *rewrite* of all runs, because an operator requested it or because tombstones hide much of the data.
+//! 2. The runs that `policy` selects, first by its size rules and then to speed up reads.
+//! 3. One extent of an SSTable from which splits or range deletes have cut away the most (`garbage.rs`).
+//!
+//! Several compactions can run in one tree. A new one only takes runs that are newer than every busy run.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -20,36 +25,39 @@ use crate::error::StoreError;
 use crate::format::metadata::Size;
 use crate::limiter::MERGE_BYTES_MAX;
 
-/// The pause after a sample that found little garbage is so many times as long as the sample took.
+/// After a sample finds little garbage, the next one waits this many times as long as the sample took.
 const SAMPLE_PAUSE_PART: u32 = 100;
 const SAMPLE_PAUSE_MAX: Duration = Duration::from_secs(20);
-/// Under an even load all shards would merge all their runs at the same time. So larger ones draw their thresholds.
+/// Under an even load, all shards would start a full compaction at the same time. A tree whose oldest run has at
+/// least this size therefore uses a pseudo-random threshold between 35 and 65 percent.
 const STAGGERED_BYTES_MIN: u64 = 16 << 20;
 
-/// What came of a step of compaction.
+/// The outcome of one compaction step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Done,
-    /// No step was due.
+    /// No compaction was due.
     Idle,
-    /// Another merge or an export must end first, or the disk lacks the space.
+    /// The step should be retried later. For example, another compaction or an export must finish first, or the
+    /// disk lacks the space.
     Blocked,
 }
 
-/// What the merges of a tree know of each other. Nobody waits for the disk while holding it.
+/// The state that a tree's compactions share. Its lock is never held during disk I/O.
 #[derive(Default)]
 pub(super) struct Merges {
-    /// The inputs of those under way, by their ids.
+    /// The ids of the extents that running compactions use as input.
     busy: BTreeSet<u64>,
-    /// The last merge of all runs has failed: something smaller is next.
+    /// Whether the last compaction included the oldest run and failed. If so, a smaller one is tried next.
     has_failed: bool,
-    /// The tombstones that the tree had at its last sample, and when the next one may be taken.
+    /// The tree's tombstone count at the last sample, and the earliest time for the next sample.
     sampled: Option<(u64, Instant)>,
     has_much_hidden: bool,
-    /// The flush up to which an operator wants all rows written anew, and that up to which this was done.
+    /// The log index up to which an operator requested a rewrite. `rewritten` is the index up to which one has
+    /// finished.
     ordered: Index,
     rewritten: Index,
-    /// Why the order was given up.
+    /// Why the operator's request was abandoned.
     refusal: Option<String>,
 }
 
@@ -70,15 +78,17 @@ impl Merges {
 }
 
 impl Tables {
+    /// Describes this version for the compaction policy, with all runs available.
     pub(super) fn shape(&self, width: u8) -> Shape {
         let sizes =
             Vec::from_iter(self.runs.iter().map(|run| run.iter().map(|it| it.size.bytes).sum::<u64>()));
         let oldest = self.runs.last().filter(|_| sizes.last() >= Some(&STAGGERED_BYTES_MIN));
+        // The checksum serves as a random number that stays the same until the oldest run is rewritten.
         let newer_percent = oldest.map_or(50, |run| 35 + (run[0].table.checksum % 31) as u64);
         Shape { sizes, free: self.runs(), width: width.into(), newer_percent }
     }
 
-    /// Bytes of the runs whose merge is due or under way.
+    /// Returns the size of the runs whose compaction is due or running.
     pub(crate) fn backlog_bytes(&self, width: u8) -> u64 {
         let shape = self.shape(width);
         shape.due().map_or(0, |runs| shape.bytes(runs))
@@ -91,19 +101,20 @@ impl Tree {
         self.tables().may_have_much_hidden() && self.tables().have_much_hidden().expect("the disk works")
     }
 
-    /// Whether a tree that was just opened may have a step to take.
+    /// Whether a tree that was just opened may need a compaction.
     pub(crate) fn may_need_compaction(&self) -> bool {
         let tables = self.tables();
         self.lag().0 > 0 || tables.may_have_much_hidden() || tables.most_cut().is_some()
     }
 
-    /// Whether scans or idleness have made a merge due.
+    /// Whether scans or idleness have made a compaction due.
     pub(crate) fn is_due_for_reads(&self) -> bool {
         (self.folder.scans.load(Relaxed) > 0 || self.is_idle())
             && self.due_for_reads(&self.tables().shape(self.limiter.compact_after_tables())).is_some()
     }
 
-    /// A start alone rewrites nothing.
+    /// Whether idle compaction applies. The tree must have changed since it was opened, so a restart alone rewrites
+    /// nothing.
     fn is_idle(&self) -> bool {
         self.limiter.is_idle.load(Relaxed) && self.has_changed.load(Relaxed)
     }
@@ -114,7 +125,8 @@ impl Tree {
             .or_else(|| self.is_idle().then(|| shape.due_when_idle())?)
     }
 
-    /// Orders a rewrite of what was flushed up to an index, unless that is done. Returns whether it is.
+    /// Requests a rewrite of everything that was flushed up to `index`, and returns whether it has finished. The
+    /// caller polls. Fails if the tree is corrupt or the request was abandoned.
     pub(crate) fn rewrite_up_to(&self, index: Index) -> Result<bool, String> {
         let mut merges = self.merges.lock();
         self.folder.damage.get().cloned().or(merges.refusal.take()).map_or(Ok(()), Err)?;
@@ -122,7 +134,7 @@ impl Tree {
         Ok(merges.rewritten >= index)
     }
 
-    /// One step of compaction.
+    /// Runs one compaction, if one is due. A corrupt tree is never compacted.
     pub(crate) fn compact(&self) -> Result<Step, StoreError> {
         let step = if self.folder.damage.get().is_some() { Ok(Step::Idle) } else { self.step() };
         step.inspect_err(|error| {
@@ -133,14 +145,19 @@ impl Tree {
 
     fn step(&self) -> Result<Step, StoreError> {
         self.maybe_end_doubt()?;
+        // Read the flushed index before choosing the inputs, so that a rewrite covers at least this index.
         let (is_sampled, index) =
             (self.maybe_sample()?, self.tables().flushed.as_ref().map_or(0, |it| it.index));
         let (mut merge, is_rewrite) = match self.choose() {
             Ok(chosen) => chosen,
             Err(step) => return Ok(if is_sampled { step } else { Step::Blocked }),
         };
+
         let inputs = BTreeSet::from_iter(merge.inputs.iter().flatten().map(|extent| extent.id));
+        // `is_whole` is false if a flush cut or dropped an input, which ends the compaction early.
         let is_whole = if inputs.is_empty() { Ok(true) } else { merge.run(self) };
+
+        // Release the inputs before propagating any error.
         let mut merges = self.merges.lock();
         merges.busy.retain(|extent| !inputs.contains(extent));
         merges.has_failed = merge.is_deepest && is_whole.is_err();
@@ -151,11 +168,13 @@ impl Tree {
         Ok(Step::Done)
     }
 
-    /// Finds out whether tombstones hide much. Returns false if that has to wait.
+    /// Updates the estimate of whether tombstones hide much of the data. Returns false if a new sample is needed
+    /// but has to wait.
     fn maybe_sample(&self) -> Result<bool, StoreError> {
         let (tables, begun, mut merges) = (self.tables(), Instant::now(), self.merges.lock());
         match merges.sampled {
             _ if !tables.may_have_much_hidden() => (merges.has_much_hidden, merges.sampled) = (false, None),
+            // The previous result still applies.
             Some((tombstones, _)) if merges.has_much_hidden || tombstones == tables.size.deleted => {}
             Some((_, not_before)) if begun < not_before => return Ok(false),
             _ => {
@@ -169,24 +188,32 @@ impl Tree {
         Ok(true)
     }
 
-    /// Takes the inputs of the merge that is due, and says whether that is a rewrite. Or says why there is none.
+    /// Selects the next compaction and marks its inputs as busy. Also returns whether it is a rewrite. If there is
+    /// nothing to run, the error says whether the tree is idle or blocked.
     fn choose(&self) -> Result<(Merge, bool), Step> {
+        // This makes a system call, so it comes before the lock is taken.
         let has_room = self.has_room_to_rewrite(self.tables().size);
         let (mut merges, tables) = (self.merges.lock(), self.tables());
         if !has_room {
             merges.give_order_up("too little of the disk is free for a merge of tables");
         }
+
         let (mut shape, all) = (tables.shape(self.limiter.compact_after_tables()), tables.runs());
         shape.free = tables.runs.iter().take_while(|run: &&Run| !run.iter().any(|it| merges.has(it))).count();
         let (is_rewrite_due, has_failed) =
             (merges.has_much_hidden || merges.is_ordered(), std::mem::take(&mut merges.has_failed));
         let is_rewrite = is_rewrite_due && !has_failed && shape.free == all && has_room;
+
         let for_reads = || self.due_for_reads(&shape).inspect(|_| self.folder.scans.store(0, Relaxed));
         let mut due = is_rewrite.then_some(0..all).or_else(|| shape.due()).or_else(for_reads);
+
+        // A compaction into the oldest run may keep failing, for example for lack of space. Prefer one without that
+        // run, so that the number of runs still goes down.
         if has_failed {
             shape.free = shape.free.min(all.saturating_sub(1));
             due = shape.due().or(due);
         }
+
         let of_runs = due.map(|runs| (runs.end == all, tables.runs[runs].to_vec()));
         let of_extent = || Some((false, vec![vec![tables.most_cut().filter(|it| !merges.has(it))?.clone()]]));
         let (is_deepest, inputs) =
@@ -195,7 +222,8 @@ impl Tree {
         Ok((Merge { inputs, is_deepest, rewrites_all: is_rewrite && merges.is_ordered() }, is_rewrite))
     }
 
-    /// It guesses that each tombstone hides one of the longest rows.
+    /// Whether the disk has room for a rewrite. The estimate is optimistic: it assumes that each tombstone hides a
+    /// row of the maximum size.
     fn has_room_to_rewrite(&self, Size { bytes, disk_bytes, deleted, row_bytes_max, .. }: Size) -> bool {
         let left = bytes.saturating_sub(deleted.saturating_mul(row_bytes_max)).min(disk_bytes);
         self.limiter.has_room(&self.folder.path, left.min(MERGE_BYTES_MAX)).unwrap_or(false)

@@ -1,5 +1,5 @@
-//! Makes a tree of another one's tables: for a split child, a backup, or a follower. Tables never change, so they are
-//! linked and not written again.
+//! Creates new trees: empty ones, and ones that start from another tree's SSTables for a split child, a backup or a
+//! follower. SSTables are immutable, so they are hard-linked instead of rewritten.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,7 +11,7 @@ use crate::error::StoreError;
 use crate::manifest::{Content, TableFile, TreeVersion};
 
 impl Tree {
-    /// Makes an empty tree in a directory that doesn't exist. Only its first flush makes it durable.
+    /// Creates an empty tree in `dir`, which must not exist. The tree is not durable until its first flush.
     pub(crate) fn create(dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
         let empty = TreeVersion { list: (0, list::empty(shared.limiter.is_upgraded())), tables: Vec::new() };
         let made = fs::create_dir(dir).and_then(|()| lay_out(dir, &empty, |_| PathBuf::new()));
@@ -19,7 +19,8 @@ impl Tree {
         Self::load_checked(dir, shared)
     }
 
-    /// Lists the newest tables. Their files stay for as long as they are held.
+    /// Describes the current version. Its files remain on disk for as long as the caller holds the returned
+    /// `Tables`.
     pub(crate) fn version(&self) -> Result<(TreeVersion, Arc<Tables>), StoreError> {
         let (held, list) = {
             let list = self.list.lock();
@@ -34,18 +35,20 @@ impl Tree {
         Ok((TreeVersion { list: (0, list), tables: tables.collect::<Result<_, StoreError>>()? }, held))
     }
 
-    /// Makes a tree with the same tables, in a directory that doesn't exist. Only its next flush makes it durable.
+    /// Creates a tree with the same SSTables in `dir`, which must not exist. The copy is not durable until its next
+    /// flush.
     pub(crate) fn copy(&self, dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
         let (version, held) = self.version()?;
         lay_out(dir, &version, |table| held.path_of(table.number))
             .map_err(|error| StoreError::io(dir, &error))?;
         drop(held);
+        // If the copy cannot be opened, verify the source, so that corruption in it is recorded.
         let copy = Self::load_checked(dir, shared).inspect_err(|_| _ = self.tables().check_contents())?;
         self.tables().damage().into_iter().for_each(|damage| copy.folder.note_damage(damage.clone()));
         Ok(copy)
     }
 
-    /// The same of tables that are synced.
+    /// Like `copy`, but for downloaded SSTables that are already synced. `source` returns the path of each.
     pub(crate) fn assemble(
         dir: &Path,
         version: &TreeVersion,
@@ -56,7 +59,7 @@ impl Tree {
         Self::load_checked(dir, shared)
     }
 
-    /// Opens a tree whose tables were just checked under other names, so that none is read whole.
+    /// Opens a tree whose SSTables were just verified under other names, so none has to be read in full.
     fn load_checked(dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
         Self::load(dir, shared, &0.into())
     }
@@ -66,7 +69,7 @@ fn lay_out(dir: &Path, version: &TreeVersion, source: impl Fn(&TableFile) -> Pat
     fs::create_dir_all(dir.join(TABLES))?;
     for table in &version.tables {
         let (from, to) = (source(table), dir.join(format!("{TABLES}/{}", table.number)));
-        // Not every file system has links.
+        // Fall back to copying, because not every file system supports hard links.
         let copy = |_| {
             let mut file = File::create_new(&to)?;
             io::copy(&mut File::open(&from)?, &mut file).and_then(|_| file.sync_all())

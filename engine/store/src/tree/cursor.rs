@@ -1,4 +1,8 @@
-//! [`Cursor`]: goes through the rows of several runs, for scans and merges. It lends each row, and allocates for none.
+//! [`Cursor`]: a merging iterator over several sorted runs, used by scans and compactions.
+//!
+//! For each key it yields the row from the newest run, which may be a tombstone. Rows are borrowed from their
+//! blocks, so iterating does not allocate per row. There are few runs, so the cursor keeps them in a sorted vector
+//! instead of a heap.
 
 use super::cache::{Decoded, Use};
 use super::extent::{Extent, Run, common, overlapping};
@@ -15,15 +19,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// A scan that has gone through fewer bytes of a run reads only the block that it needs. Beyond that it reads as much
-/// at a time as it has gone through, and has the disk fetch twice as much again.
+/// Until a scan has passed this many bytes of a run, it reads one block at a time. After that, each read is as
+/// large as the distance covered so far, and the kernel is asked to read ahead twice that distance.
 const READ_AHEAD_FROM: u64 = 8 << 10;
-/// Larger reads would push each other out of the processor's cache.
+/// Larger reads would evict each other from the CPU cache.
 const READ_BYTES_MAX: u64 = 64 << 10;
 const READ_AHEAD_MAX: u64 = 2 * QUICK_BYTES_MAX;
 
 impl Tables {
-    /// The keys from `low`, inclusive, to `high`, exclusive (`None` = all), in order or in reverse; deleted ones, too.
+    /// Returns a cursor over the keys from `low` (inclusive) to `high` (exclusive, or unbounded if `None`),
+    /// including tombstones.
     pub(crate) fn rows(
         &self,
         low: &[u8],
@@ -33,6 +38,7 @@ impl Tables {
     ) -> Result<Cursor<'_>, StoreError> {
         let keys = keys_from(low, high);
         let cursor = Cursor::new(&self.runs, Course { keys, reverse, reach, used: Use::Sometimes })?;
+        // Count the scans that have to merge several runs, because enough of them trigger a compaction.
         if cursor.order.len() > 1 {
             self.folder.scans.fetch_add(1, Relaxed);
         }
@@ -40,7 +46,8 @@ impl Tables {
     }
 }
 
-/// Which stored keys are read, and how.
+/// The specification of a scan: which stored keys it reads, in which direction, and how it uses the disk and the
+/// cache.
 pub(super) struct Course {
     pub(super) keys: Keys,
     pub(super) reverse: bool,
@@ -54,12 +61,12 @@ impl Course {
     }
 }
 
-/// Stands at the newest row of a key. It is of no use after an error.
+/// An iterator that is positioned at the newest row of a key. It must not be used after an error.
 pub(crate) struct Cursor<'a> {
     course: Course,
-    /// From new to old.
+    /// One cursor per run, newest first.
     runs: Vec<RunCursor<'a>>,
-    /// The runs that stand at a row, by its key and then by their age.
+    /// The indexes of the runs that still have rows, sorted by their current key and then from newest to oldest.
     order: Vec<usize>,
 }
 
@@ -71,11 +78,12 @@ impl<'a> Cursor<'a> {
                 ..RunCursor::default()
             }));
         let mut cursor = Self { course, order: (0..runs.len()).collect(), runs };
+        // This is an insertion sort: going backwards, each run is positioned and moved into the sorted tail.
         (0..cursor.order.len()).rev().try_for_each(|at| cursor.step_at(at))?;
         Ok(cursor)
     }
 
-    /// The user's key; `None` = no row is left.
+    /// Returns the current user key, or `None` at the end.
     pub(crate) fn key(&self) -> Option<Cow<'_, [u8]>> {
         self.stored_key().map(users)
     }
@@ -84,14 +92,15 @@ impl<'a> Cursor<'a> {
         self.order.first().map(|&run| &self.runs[run].key[..])
     }
 
-    /// The value as it is stored; `None` = the key is deleted.
+    /// Returns the current value in its stored form, or `None` for a tombstone.
     pub(crate) fn value(&self) -> Option<&[u8]> {
         let run = &self.runs[*self.order.first()?];
         Some(&run.block.as_ref()?.rows().0[run.value.clone()?])
     }
 
-    /// Goes on to the next key.
+    /// Advances to the next key.
     pub(crate) fn step(&mut self) -> Result<(), StoreError> {
+        // Skip the older rows of the current key first, while the newest run still has the key to compare with.
         while let [first, second, ..] = self.order[..]
             && self.runs[first].compare(&self.runs[second]).is_eq()
         {
@@ -100,7 +109,7 @@ impl<'a> Cursor<'a> {
         self.step_at(0)
     }
 
-    /// Moves the run at this place of the order on, and back to where it belongs.
+    /// Advances the run at position `at` of `order`, and moves it back to its sorted position.
     fn step_at(&mut self, mut at: usize) -> Result<(), StoreError> {
         let Some(&run) = self.order.get(at) else { return Ok(()) };
         if !self.runs[run].step(&self.course)? {
@@ -121,13 +130,13 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Goes through one run: through its extents, their partitions, their blocks, and their rows. Of each it has those
-/// that are left, and the one that is being read.
+/// Iterates over one run, descending from extents to index partitions, blocks and rows. For each level it stores
+/// the current item and the range of items that remain.
 #[derive(Default)]
 struct RunCursor<'a> {
     extents: std::slice::Iter<'a, Arc<Extent>>,
     table: Option<&'a Table>,
-    /// Stands in for the course's keys in an extent that isn't whole.
+    /// The scan's key range intersected with the current extent, if that extent is only part of its SSTable.
     narrowed: Option<Keys>,
     partitions: Range<usize>,
     partition: Option<Cow<'a, Arc<Decoded>>>,
@@ -136,7 +145,7 @@ struct RunCursor<'a> {
     rows: Range<usize>,
     row_places: Vec<RowPlace>,
     key: Vec<u8>,
-    /// Its first bytes, padded with zeros. They decide most comparisons.
+    /// The first 16 bytes of `key`, padded with zeros. They decide most comparisons.
     key_front: u128,
     value: Option<Range<usize>>,
     reader: Reader,
@@ -148,7 +157,7 @@ impl RunCursor<'_> {
         self.key_front.cmp(&other.key_front).then_with(|| self.key.cmp(&other.key))
     }
 
-    /// Returns whether it stands at a row.
+    /// Advances to the next row. Returns false at the end of the run.
     fn step(&mut self, course: &Course) -> Result<bool, StoreError> {
         loop {
             if let Some((block, row)) = self.block.as_ref().zip(course.next(&mut self.rows)) {
@@ -165,6 +174,7 @@ impl RunCursor<'_> {
         }
     }
 
+    /// Returns the next block, moving on to the next index partition or extent when the current one is exhausted.
     fn next_block(&mut self, course: &Course) -> Result<Option<Arc<Decoded>>, StoreError> {
         loop {
             if let (Some(table), Some(partition), Some(at)) =
@@ -199,7 +209,7 @@ impl RunCursor<'_> {
     }
 
     fn enter(&mut self, block: Arc<Decoded>, Course { keys, reverse, .. }: &Course) {
-        // Only the outermost blocks can have keys beyond the bounds.
+        // Only the first and last blocks can contain keys outside the bounds.
         let ends = [self.block.is_none(), self.blocks.is_empty()];
         let (is_lowest, is_highest) = (ends[usize::from(*reverse)], ends[usize::from(!reverse)]);
         let (rows, keys) = (block.rows(), self.narrowed.as_ref().unwrap_or(keys));
@@ -214,21 +224,21 @@ impl RunCursor<'_> {
     }
 }
 
-/// The first 16 bytes of a part of a block, padded with zeros.
+/// Returns the first 16 bytes of `block[part]` as a big-endian number, padded with zeros.
 #[inline]
 fn front_of(block: &[u8], part: &Range<usize>) -> u128 {
     let bytes = block[part.start..].first_chunk().expect("a block's trailer is longer");
     u128::from_be_bytes(*bytes) & !u128::MAX.unbounded_shr(8 * part.len() as u32)
 }
 
-/// Reads the blocks of one table, several at a time in a long scan.
+/// Reads the blocks of one SSTable. During a long scan it reads several at a time.
 #[derive(Default)]
 struct Reader {
     bytes_passed: u64,
-    /// The last read, and its offset.
+    /// The bytes of the last read, which started at `offset`.
     bytes: Vec<u8>,
     offset: u64,
-    /// What the disk was last asked to fetch.
+    /// The range of the last readahead request.
     ahead: Place,
 }
 

@@ -1,9 +1,11 @@
-//! How an open tree finds and notes damage. The shard's core then has the replica replaced (`shard/src/repair.rs`).
+//! Detects and records corruption in an open tree. The shard's core then has the replica repaired from a snapshot
+//! (`shard/src/repair.rs`).
 //!
-//! A block's checksum doesn't say which table the block is of. So each read of a file also looks at its *stamp*: inode,
-//! length and time of change. Where that has changed, the table's identity is checked again.
+//! A block's checksum does not say which SSTable the block belongs to, so it cannot detect a file that was replaced
+//! by another valid SSTable. Every file read therefore also checks the file's *stamp*, a hash of its inode number,
+//! length and modification time. If the stamp has changed, the identity in the file's metadata is verified again.
 //!
-//! A damaged tree is still read and flushed, but never compacted.
+//! A corrupt tree still serves reads and accepts flushes, but it is never compacted.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -40,7 +42,7 @@ impl Folder {
         }
     }
 
-    /// Notes damage of the tree's newest list.
+    /// Verifies the tree's table list on disk, and records any error.
     pub(super) fn examine_list(&self) {
         let _naming = self.naming.lock();
         _ = list::examine(&self.path).inspect_err(|error| self.note(error));
@@ -48,7 +50,8 @@ impl Folder {
 }
 
 impl Table {
-    /// Records a failed read. Corruption also concerns the trees that a split or a backup has linked the table into.
+    /// Records a failed read. Corruption is also recorded in every tree that shares the file through a hard link,
+    /// as after a split or a backup.
     pub(super) fn note(&self, error: &StoreError) {
         self.folder.files.note_io_error(&self.folder.path, Some(self.path()), error);
         let inode = |table: &Self| fs::metadata(table.path()).ok().map(|it| it.ino());
@@ -60,7 +63,7 @@ impl Table {
         }
     }
 
-    /// Whether `file` is still this table's.
+    /// Whether `file` still contains this SSTable.
     pub(super) fn is_same(&self, file: &File, metadata: Place, reach: Reach) -> std::io::Result<bool> {
         let stamp = stamp_of(&rustix::fs::fstat(file)?);
         if stamp != self.stamp.load(Relaxed) {
@@ -73,7 +76,7 @@ impl Table {
         Ok(true)
     }
 
-    /// Checks that the table is there under its name. Reads the file only if its stamp has changed.
+    /// Checks that this SSTable still exists under its name. Reads the file only if its stamp has changed.
     pub(super) fn check_name(&self) -> Result<(), StoreError> {
         let path = self.path();
         let stamp = rustix::fs::stat(&path).map(|it| stamp_of(&it));
@@ -88,7 +91,7 @@ impl Table {
 }
 
 impl Tables {
-    /// The first damage that was found in the tree.
+    /// Returns the first corruption that was found in the tree.
     pub(crate) fn damage(&self) -> Option<&String> {
         self.folder.damage.get()
     }
@@ -97,12 +100,12 @@ impl Tables {
         self.check_each(Table::check_name)
     }
 
-    /// Reads all tables.
+    /// Reads all SSTables in full and verifies their checksums.
     pub(super) fn check_contents(&self) -> Result<(), StoreError> {
         self.check_each(|table| verify::check_whole(&table.path(), table.checksum))
     }
 
-    /// Reads one table, if the tree still has it.
+    /// Reads and verifies one SSTable, if this version contains it.
     pub(crate) fn check_table(&self, number: u64) -> Result<(), StoreError> {
         self.check_each(|table| match table.number == number {
             true => verify::check_whole(&table.path(), table.checksum),

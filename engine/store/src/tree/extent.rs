@@ -1,5 +1,8 @@
-//! [`Extent`]: the rows of a table within some keys. Runs consist of extents, so a split or a range delete takes rows
-//! out of a tree without writing any. Most extents are whole tables.
+//! [`Extent`]: the part of an SSTable that lies within a key range, similar to a virtual SSTable in Pebble.
+//!
+//! Runs consist of extents, so a split or a range delete can remove rows from a tree without rewriting any. For
+//! example, deleting `[f, m)` from an SSTable that covers `[a, z)` leaves the extents `[a, f)` and `[m, z)`, which
+//! share the file. Most extents cover a whole SSTable.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,16 +11,16 @@ use super::table::Table;
 use crate::format::Keys;
 use crate::format::metadata::Size;
 
-/// Extents that are disjoint and ascend.
+/// A sorted run: extents whose key ranges are disjoint and ascending.
 pub(super) type Run = Vec<Arc<Extent>>;
 
 pub(super) struct Extent {
-    /// No other extent of the node has it.
+    /// Unique among the node's extents. A cut creates new ids, which is how a running compaction notices it.
     pub(super) id: u64,
     pub(super) table: Arc<Table>,
-    /// Not empty, though the table may have none of them.
+    /// The range is never empty, but the SSTable may have no rows in it.
     pub(super) keys: Keys,
-    /// An estimate, unless the extent is whole.
+    /// Exact for a whole SSTable, and otherwise an estimate.
     pub(super) size: Size,
 }
 
@@ -39,23 +42,23 @@ impl Extent {
         self.keys == self.table.summary.keys
     }
 
-    /// The extent of the same table with these keys; `None` if they are none. May wait for the disk.
+    /// Returns an extent of the same SSTable for `keys`, or `None` if that range is empty. May block on disk I/O.
     pub(super) fn with(self: &Arc<Self>, keys: Keys) -> Option<Arc<Self>> {
         if keys == self.keys {
             return Some(self.clone());
         }
-        // A damaged index must keep no shard from splitting or deleting.
+        // Fall back to the old size, because a corrupt index must not prevent a split or a delete.
         let size = (!keys.is_empty()).then(|| self.table.size_of(&keys).unwrap_or(self.size))?;
         Some(Self::new(&self.table, keys, size))
     }
 }
 
-/// The keys that lie in both.
+/// Returns the intersection of two key ranges.
 pub(crate) fn common(one: &Keys, other: &Keys) -> Keys {
     (&one.start).max(&other.start).clone()..(&one.end).min(&other.end).clone()
 }
 
-/// Those of some disjoint and ascending things that have some of these keys.
+/// Returns the items that overlap `keys`. The items' ranges must be disjoint and ascending.
 pub(super) fn overlapping_by<'a, T>(all: &'a [T], keys_of: impl Fn(&T) -> &Keys, keys: &Keys) -> &'a [T] {
     let from = &all[all.partition_point(|it| keys_of(it).end <= keys.start)..];
     &from[..from.partition_point(|it| keys_of(it).start < keys.end)]
@@ -65,7 +68,7 @@ pub(super) fn overlapping<'a>(run: &'a Run, keys: &Keys) -> &'a [Arc<Extent>] {
     overlapping_by(run, |extent| &extent.keys, keys)
 }
 
-/// The runs with each extent replaced by any number of others.
+/// Returns the runs with each extent replaced by the extents that `by` returns for it.
 pub(super) fn replaced<I: IntoIterator<Item = Arc<Extent>>>(
     runs: &[Run],
     by: impl Fn(&Arc<Extent>) -> I,
@@ -73,12 +76,12 @@ pub(super) fn replaced<I: IntoIterator<Item = Arc<Extent>>>(
     runs.iter().map(|run| run.iter().flat_map(&by).collect()).collect()
 }
 
-/// The runs without some of their extents.
+/// Returns the runs without the extents for which `goes` returns true.
 pub(super) fn without(runs: &[Run], goes: impl Fn(&Extent) -> bool) -> Vec<Run> {
     replaced(runs, |extent| (!goes(extent)).then(|| extent.clone()))
 }
 
-/// The tables of some runs, each once, by their numbers.
+/// Returns the distinct SSTables of these runs, sorted by number.
 pub(super) fn tables_of(runs: &[Run]) -> Vec<Arc<Table>> {
     let mut tables = Vec::from_iter(runs.iter().flatten().map(|extent| extent.table.clone()));
     tables.sort_unstable_by_key(|table| table.number);

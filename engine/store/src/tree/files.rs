@@ -1,9 +1,9 @@
-//! The files of a node's tables: they are opened, read and removed here.
+//! Opens, reads and deletes the SSTable files of a node, and caches their descriptors.
 //!
-//! A read that must not wait ([`Reach::Memory`]) still takes what the page cache has (`page_cache.rs`). It opens a file
-//! only if the kernel knows its name (`RESOLVE_CACHED`).
+//! A read that must not block ([`Reach::Memory`]) can still use the OS page cache (`page_cache.rs`). It opens a
+//! file only if the kernel can resolve the path from its caches (`RESOLVE_CACHED`).
 //!
-//! The kernel is told not to read ahead, because a get needs one block. A scan asks for more by itself.
+//! Kernel readahead is disabled, because a get needs only one block. Scans request readahead explicitly.
 
 use super::Tables;
 use super::cache::Cache;
@@ -28,7 +28,8 @@ use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 
-/// A longer block takes longer to copy and check than to hand to a reader.
+/// The size limit for non-blocking reads. Copying and verifying a larger block takes longer than handing the read
+/// to a reader thread.
 pub(super) const QUICK_BYTES_MAX: u64 = 256 << 10;
 
 pub(crate) fn read_at(file: &File, place: Place) -> io::Result<Vec<u8>> {
@@ -44,33 +45,34 @@ pub(crate) fn read_at(file: &File, place: Place) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// How far a read may go for a block.
+/// How far a read may go to find a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reach {
-    /// To the block cache, without a system call.
+    /// Only the block cache. The read makes no system call.
     Cache,
-    /// To the block cache and the page cache. The read fails where it would have to wait.
+    /// The block cache and the page cache. The read fails if it would have to block.
     Memory,
-    /// To the disk.
+    /// Both caches and the disk.
     Disk,
 }
 
-/// What the trees of a node share of their tables' files.
+/// The caches and file handling that all trees of a node share.
 pub(crate) struct Files {
     pub(crate) cache: Cache,
-    /// By their tables' ids.
+    /// Open files, keyed by SSTable id.
     open: quick_cache::sync::Cache<u64, Arc<File>, UnitWeighter, FxBuildHasher>,
-    /// The id of the next table or extent.
+    /// The id for the next SSTable or extent.
     pub(super) next_id: AtomicU64,
-    /// Removes tables that a merge has replaced. A long file takes tens of milliseconds.
+    /// The thread that deletes obsolete SSTables. Deleting a large file takes tens of milliseconds.
     pub(crate) remover: Arc<Pool>,
     page_cache: PageCache,
-    /// What each tree has published.
+    /// The published version of each tree.
     trees: Mutex<Vec<Weak<ArcSwap<Tables>>>>,
-    /// Rises when a tree is found corrupt, and when its I/O errors begin or end.
+    /// Incremented when a tree is found to be corrupt, and when its I/O errors begin or end.
     pub(crate) damage_count: AtomicU64,
     pub(super) io_faults: IoFaults,
-    /// The node has stopped, and the directory may be another's by now.
+    /// Set when the node has stopped, because another node may own the directory from then on. The read lock is
+    /// held while a file is opened or deleted.
     is_closed: RwLock<bool>,
 }
 
@@ -100,24 +102,24 @@ impl Files {
         self.trees.lock().push(Arc::downgrade(tables));
     }
 
-    /// Where each open tree publishes its tables.
+    /// Returns the cells in which the open trees publish their versions.
     pub(super) fn published(&self) -> Vec<Weak<ArcSwap<Tables>>> {
         let mut trees = self.trees.lock();
         trees.retain(|tree| tree.strong_count() > 0);
         trees.clone()
     }
 
-    /// The newest tables of each open tree.
+    /// Returns the current version of each open tree.
     pub(crate) fn trees(&self) -> Vec<Arc<Tables>> {
         self.published().iter().filter_map(Weak::upgrade).map(|tree| tree.load_full()).collect()
     }
 
-    /// From now on no file is opened or removed.
+    /// Prevents any further file from being opened or deleted.
     pub(crate) fn close(&self) {
         *self.is_closed.write() = true;
     }
 
-    /// Removes a file, if it is there and the node still runs.
+    /// Deletes a file, unless the node has stopped. A missing file is not an error.
     pub(super) fn remove(&self, path: &Path) -> io::Result<()> {
         let is_closed = self.is_closed.read();
         match (!*is_closed).then(|| std::fs::remove_file(path)) {
@@ -126,18 +128,19 @@ impl Files {
         }
     }
 
-    /// Closes a table's file.
+    /// Drops an SSTable's descriptor from the file cache.
     pub(super) fn forget(&self, table: &Table) {
         self.open.remove(&table.id);
     }
 
-    /// A table's file, which stays open for the next read.
+    /// Returns an SSTable's open file, and caches it for the next read.
     pub(super) fn get(&self, table: &Table, reach: Reach) -> io::Result<Arc<File>> {
         if reach == Reach::Cache {
             return Err(io::ErrorKind::WouldBlock.into());
         } else if let Some(file) = self.open.get(&table.id) {
             return Ok(file);
         }
+
         let is_closed = self.is_closed.read();
         if *is_closed {
             return Err(io::Error::other("the node has shut down"));
@@ -153,7 +156,8 @@ impl Files {
             )?
             .into(),
         });
-        // Both only save work. A new access time would have to wait for the file system's journal.
+        // Both calls are optimizations, so errors are ignored. Updating the access time could block on the file
+        // system's journal.
         let _ = fadvise(&file, 0, None, Advice::Random);
         let _ = rustix::fs::fcntl_setfl(&file, OFlags::NOATIME);
         self.open.insert(table.id, file.clone());
@@ -176,10 +180,10 @@ impl Files {
     }
 }
 
-/// Has the kernel begin to read these bytes of a file.
+/// Asks the kernel to start reading this range of the file.
 pub(super) fn read_ahead(file: &File, place: Place) {
     if let Some(len) = NonZeroU64::new(place.len) {
-        // Without it the scan is only slower.
+        // A failure only makes the scan slower.
         let _ = fadvise(file, place.offset, Some(len), Advice::WillNeed);
     }
 }

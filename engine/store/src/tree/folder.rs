@@ -1,6 +1,7 @@
-//! [`Folder`]: the owner of a tree's directory. Each table holds it, so it outlives them all.
+//! [`Folder`]: the owner of a tree's directory. Every SSTable holds a reference to it, so the directory outlives
+//! them all.
 //!
-//! Invariant: no owner touches a file once the node has stopped. The next start removes what is left.
+//! Invariant: no file is opened or deleted after the node has stopped. The next startup removes whatever is left.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
@@ -11,21 +12,21 @@ use parking_lot::Mutex;
 use super::TABLES;
 use super::files::Files;
 
-/// A tree's directory, and what all versions of the tree share.
+/// A tree's directory, and the state that all versions of the tree share.
 pub(super) struct Folder {
     pub(super) path: PathBuf,
     pub(super) files: Arc<Files>,
-    /// The number of the next table.
+    /// The file number for the next SSTable.
     pub(super) next_table: AtomicU64,
-    /// Scans that had to look into several runs, since the last merge for their sake.
+    /// The number of scans that had to read several runs since scans or idleness last triggered a compaction.
     pub(super) scans: AtomicU64,
-    /// Held while the list is written or examined.
+    /// Held while the table list is written or verified.
     pub(super) naming: Mutex<()>,
-    /// The first damage that was found in it.
+    /// The first corruption that was found in the tree.
     pub(super) damage: OnceLock<String>,
-    /// Removes the directory. It is set once nothing names the tree.
+    /// Deletes the directory when the `Folder` is dropped. It is set once nothing refers to the tree.
     pub(super) removal: OnceLock<Box<dyn FnOnce() + Send + Sync>>,
-    /// Files whose removal has failed.
+    /// Files that could not be deleted yet.
     leftovers: Mutex<Vec<PathBuf>>,
 }
 
@@ -48,7 +49,8 @@ impl Folder {
         self.path.join(format!("{TABLES}/{table}"))
     }
 
-    /// Removes a file whose name is never used again.
+    /// Deletes a file, or remembers it for a retry. The name must never be reused, because the retry would delete
+    /// the new file.
     pub(super) fn remove(&self, path: PathBuf) {
         if let Err(error) = self.files.remove(&path) {
             tracing::warn!(path = %path.display(), %error, "a file can't be removed yet; the next flush tries again");

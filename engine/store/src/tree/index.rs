@@ -1,8 +1,10 @@
-//! A table's index and its filter. Each consists of [`Partitions`] of a few KiB, or of one in a small table and in
-//! those of releases up to 0.2.0.
+//! An SSTable's partitioned index and Bloom filter.
 //!
-//! A table *holds* a partition from its first use on, if the cache spares the memory (`cache.rs`). A get then takes
-//! neither a lock nor a reference for it. Other partitions pass through the cache.
+//! Each consists of [`Partitions`] of a few KiB, which a top-level index (their *listing*) locates by key. Small
+//! SSTables, and those written by releases up to 0.2.0, have a single partition.
+//!
+//! An SSTable pins (*holds*) a partition on first use if the cache can spare the memory (`cache.rs`). A get can
+//! then use the partition without a lock or a reference count. All other partitions go through the block cache.
 
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
@@ -16,13 +18,13 @@ use crate::format::listing::Listing;
 use crate::format::metadata::Size;
 use crate::format::{Keys, Place};
 
-/// A table's index, or its filter.
+/// An SSTable's index or its filter.
 pub(super) struct Partitions {
     kind: Kind,
-    /// That of their listing, or of the only one.
+    /// The position of the top-level index, or of the only partition if `is_listed` is false.
     place: Place,
     is_listed: bool,
-    /// Read at the first use.
+    /// The top-level index and the pinned partitions. Loaded on first use.
     top: OnceLock<Top>,
 }
 
@@ -52,11 +54,12 @@ impl Partitions {
         Ok(self.top.get_or_init(|| top))
     }
 
-    /// The places and last keys of the partitions.
+    /// Returns the top-level index, which has the position and last key of each partition.
     pub(super) fn listing(&self, table: &Table, reach: Reach) -> Result<&Listing, StoreError> {
         self.top(table, reach).map(|top| &top.listing)
     }
 
+    /// Returns the partition with number `at`, and pins it if the cache can spare the memory.
     pub(super) fn get(
         &self,
         table: &Table,
@@ -68,20 +71,23 @@ impl Partitions {
         if let Some(partition) = held[at].get() {
             return Ok(Cow::Borrowed(partition));
         }
+
         let (place, cache) = (listing.place(at), table.cache());
         if used == Use::Once {
             return table.load(place, self.kind, reach).map(Cow::Owned);
         } else if reach == Reach::Cache || !cache.spares(place.len, used) {
             return table.block(place, self.kind, reach).map(Cow::Owned);
         }
+
         let partition = table.load(place, self.kind, reach)?;
+        // Two threads may load the partition at once. Only the one that pins it accounts for its memory.
         if held[at].set(partition.clone()).is_ok() {
             cache.hold(partition.bytes());
         }
         Ok(Cow::Owned(partition))
     }
 
-    /// The only partition that may have the key.
+    /// Returns the only partition that can contain the key.
     pub(super) fn find(
         &self,
         table: &Table,
@@ -97,10 +103,10 @@ impl Partitions {
     }
 }
 
-/// What the index tells of the rows. A block's bytes count for its last key: a long row always ends its block.
-/// These may wait for the disk.
+/// Size and position queries that use only the index. They may block on disk I/O. A block's bytes are attributed to
+/// its last key, because a large row always ends its block.
 impl Table {
-    /// Shows the last key and the bytes on disk of each block within some keys.
+    /// Calls `see` with the last key and the on-disk size of each block within `keys`.
     pub(super) fn visit_blocks(
         &self,
         keys: &Keys,
@@ -116,13 +122,13 @@ impl Table {
         Ok(())
     }
 
-    /// The only block that may have the key.
+    /// Returns the position of the only block that can contain the key.
     pub(super) fn place_of(&self, key: &[u8], reach: Reach) -> Result<Option<Place>, StoreError> {
         let partition = self.layout(reach)?.index.find(self, key, reach, Use::Sometimes)?;
         Ok(partition.and_then(|it| it.listing().find(key).map(|block| it.listing().place(block))))
     }
 
-    /// The bytes on disk of the blocks below a key.
+    /// Returns the on-disk size of all blocks before the one that can contain the key.
     pub(super) fn offset_of(&self, key: &[u8]) -> Result<u64, StoreError> {
         let (keys, end) = (&self.summary.keys, self.summary.size.disk_bytes);
         Ok(match key {
@@ -136,10 +142,11 @@ impl Table {
         Ok(self.summary.size.part(self.offset_of(&keys.end)?.saturating_sub(self.offset_of(&keys.start)?)))
     }
 
-    /// The last key of the block in which a byte lies.
+    /// Returns the last key of the block that contains the byte at `offset`.
     pub(super) fn key_at(&self, offset: u64) -> Result<Vec<u8>, StoreError> {
         let index = &self.layout(Reach::Disk)?.index;
         let partition = |at| index.get(self, at, Reach::Disk, Use::Sometimes);
+        // Binary search for the last partition whose first block starts at or before `offset`.
         let (mut low, mut high) = (0, index.listing(self, Reach::Disk)?.len());
         while let middle = (low + high) / 2
             && middle > low
@@ -147,6 +154,7 @@ impl Table {
             *if partition(middle)?.listing().place(0).offset <= offset { &mut low } else { &mut high } =
                 middle;
         }
+
         let partition = partition(low)?;
         let listing = partition.listing();
         Ok(listing

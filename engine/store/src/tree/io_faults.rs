@@ -1,11 +1,13 @@
-//! [`IoFaults`]: the trees whose files currently fail with I/O errors.
+//! [`IoFaults`]: tracks the trees whose files currently fail with I/O errors.
 //!
-//! An I/O error says nothing about the data, so the replica is kept. It only leaves leading and reads to other
-//! replicas (`shard/src/repair.rs`). It then touches few files, so a *probe* finds out when the error has cleared: it
-//! opens the tables that failed, and writes a small file next to them.
+//! An I/O error does not imply that the data is corrupt, so the replica is kept. It only leaves leadership and
+//! reads to other replicas (`shard/src/repair.rs`). Because it then rarely touches its files, a periodic *probe*
+//! detects when the error has cleared. The probe opens the SSTables that failed and writes a small file next to
+//! them.
 //!
-//! A bad sector also shows up as an I/O error, and never clears. A table therefore counts as corrupt once reading it
-//! has failed with `EIO` in [`BAD_SECTOR_PROBES`] consecutive probes, while the disk accepted the probe's write.
+//! A bad sector also appears as an I/O error, but never clears. An SSTable therefore counts as corrupt once reading
+//! it has failed with `EIO` in [`BAD_SECTOR_PROBES`] consecutive probes during which the disk accepted the probe's
+//! write.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -24,7 +26,8 @@ use crate::error::{ErrorKind, StoreError};
 /// A tree is probed this long after its last error or probe.
 const PROBE_AFTER: Duration = Duration::from_secs(1);
 const BAD_SECTOR_PROBES: u32 = 30;
-/// If a crash leaves this file behind, the next start removes it like the draft of a list.
+/// If a crash leaves this file behind, the next startup deletes it, because its name looks like a draft of a table
+/// list.
 const PROBE_FILE: &str = ".tmp-probe";
 
 /// Keyed by the tree's directory, because a first flush can fail before the tree exists.
@@ -36,7 +39,7 @@ struct IoFault {
     /// The first error.
     error: String,
     probe_at: Instant,
-    /// The tables that could not be read, and whether a read itself failed with `EIO`.
+    /// The SSTables that could not be read, each with whether a read itself failed with `EIO`.
     tables: BTreeMap<PathBuf, bool>,
     /// Consecutive probes that found only unreadable sectors.
     bad_sector_probes: u32,
@@ -79,7 +82,7 @@ impl Files {
         !self.io_faults.0.lock().is_empty()
     }
 
-    /// Probes the trees that are due at `now`. Waits for the disk.
+    /// Probes the trees that are due at `now`. Blocks on disk I/O.
     pub(crate) fn probe_io_errors(&self, now: Instant) {
         let mut due = self.io_faults.0.lock().clone();
         due.retain(|_, fault| fault.probe_at <= now);
@@ -144,7 +147,7 @@ fn probe_writes(dir: &Path) -> io::Result<()> {
     }
     list::check_writable(dir)?;
     write_and_remove(&dir.join(PROBE_FILE))?;
-    // A start removes this name as well, because it is a table number that no list contains.
+    // Startup also deletes this name, because it is a table number that no list contains.
     write_and_remove(&dir.join(TABLES).join(u64::MAX.to_string()))
 }
 

@@ -1,11 +1,16 @@
-//! A tree's list: its runs, and the snapshot of its last flush. So rows, mark and members become durable at once.
+//! A tree's *table list*: the durable record of its runs, which corresponds to RocksDB's MANIFEST. The list also
+//! contains the snapshot of the last flush, so the rows, the applied position and the membership become durable
+//! atomically.
 //!
 //! ```text
 //! magic "FLOELST1" | rkyv archive of `Content`
 //! ```
 //!
-//! It lies in a `pair` of files. It says enough of each table that a start reads none. A tree of an earlier release has
-//! a `released` list, until its first change after the upgrade is finished. That list goes once the pair is durable.
+//! The whole list is rewritten on every change, into two alternating files (`pair`). It holds enough metadata about
+//! each SSTable that startup does not have to read any of them.
+//!
+//! A tree from an earlier release keeps its list in the old format (`released`) until its first change after the
+//! upgrade is finished. The old list is deleted once the new one is durable.
 
 mod pair;
 mod released;
@@ -37,7 +42,7 @@ const MAGIC: &[u8; 8] = b"FLOELST1";
 
 #[derive(Archive, Serialize, Deserialize)]
 struct Content {
-    /// By their numbers.
+    /// Sorted by number.
     tables: Vec<ListedTable>,
     runs: Vec<Vec<ListedExtent>>,
     head: Option<Head>,
@@ -46,15 +51,15 @@ struct Content {
 #[derive(Archive, Serialize, Deserialize)]
 struct ListedExtent {
     table: u64,
-    /// `None` = it is whole.
+    /// The extent's keys and size, or `None` if it covers the whole SSTable.
     part: Option<Box<(Keys, Size)>>,
 }
 
-/// What a flush brings besides rows.
+/// What a flush stores in addition to its rows.
 #[derive(Archive, Serialize, Deserialize, Clone)]
 pub(crate) struct Head {
     pub(super) flushed: Flushed,
-    /// A snapshot's whole file. It is empty in a copy of the tree.
+    /// The complete snapshot file. It is empty in a copy of the tree.
     pub(super) snapshot: Bytes,
 }
 
@@ -66,12 +71,12 @@ impl Head {
     }
 }
 
-/// Where a tree's last flush stands.
+/// The shard, log index and key range of a tree's last flush.
 #[derive(Archive, Serialize, Deserialize, Clone)]
 pub(crate) struct Flushed {
     pub(crate) shard: u64,
     pub(crate) index: Index,
-    /// The shard's range. No extent goes beyond it.
+    /// The shard's key range. No extent extends beyond it.
     pub(super) keys: Keys,
 }
 
@@ -83,17 +88,18 @@ impl Flushed {
 
 enum Format {
     Pair(Pair),
-    /// With the last number that was given out.
+    /// The old format, with the last list number that was used.
     Released(u64),
 }
 
-/// What an open tree knows of its list on disk.
+/// An open tree's knowledge of its table list on disk.
 pub(super) struct List {
     format: Format,
-    /// What was last written with success.
+    /// The runs in the last list that was written successfully.
     runs: Vec<Run>,
     pub(super) head: Option<Head>,
-    /// After an error a start may find a later list, which names these tables.
+    /// Set after a failed write, which may still have reached the disk. A restart could then find a list that
+    /// refers to these SSTables, so they must not be deleted.
     in_doubt: Option<Vec<Arc<Table>>>,
     has_released_files: bool,
 }
@@ -125,12 +131,12 @@ impl List {
         })
     }
 
-    /// The tables that it names.
+    /// Returns the version that the list describes.
     pub(super) fn tables(&self, folder: &Arc<Folder>) -> Tables {
         Tables::new(folder, self.runs.clone(), self.head.as_ref().map(|head| head.flushed.clone()))
     }
 
-    /// Its bytes for a copy of the tree.
+    /// Serializes the list for a copy of the tree.
     pub(super) fn encode(&self) -> Vec<u8> {
         match self.format {
             Format::Pair(_) => {
@@ -144,12 +150,13 @@ impl List {
         self.in_doubt.is_some()
     }
 
-    /// Whether the next list can name any part of a table.
+    /// Whether the next list can refer to arbitrary parts of an SSTable, which the old format cannot.
     pub(super) fn takes_cuts(&self, tree: &Tree) -> bool {
         matches!(self.format, Format::Pair(_)) || tree.limiter.is_upgraded()
     }
 
-    /// What some runs are within a shard's range, when a start reads them from a list of this format.
+    /// Trims runs to the shard's key range, giving the extents that startup would derive from a list in this
+    /// format.
     pub(super) fn fit(&self, runs: &[Run], keys: &Keys) -> Vec<Run> {
         replaced(runs, |extent| match self.format {
             Format::Pair(_) => extent.with(common(&extent.keys, keys)),
@@ -157,7 +164,8 @@ impl List {
         })
     }
 
-    /// Makes these runs and this head the tree's, durably.
+    /// Durably replaces the list. After an error the list is *in doubt*: a restart may find either the old or the
+    /// new one.
     pub(super) fn write(
         &mut self,
         tree: &Tree,
@@ -166,15 +174,19 @@ impl List {
     ) -> Result<(), StoreError> {
         match (&self.format, &head) {
             (Format::Released(_), _) if tree.limiter.is_upgraded() => self.format = Format::Pair(Pair::new()),
+            // The old format has no field for the snapshot, so it is stored as a row in a run of its own.
             (Format::Released(_), Some(head)) => {
                 let mut rows = Rows::new(tree, Reason::Flush);
                 runs.insert(0, rows.add(&END, Some(&[&head.snapshot])).and_then(|()| rows.finish())?);
             }
             _ => {}
         }
+
+        // Protect the new SSTables from deletion before writing, because even a failed write may become durable.
         let (folder, named) = (&tree.folder, tables_of(&runs));
         let new = named.iter().filter(|table| !table.is_listed());
         self.in_doubt.get_or_insert_default().extend(new.inspect(|table| table.set_listed(true)).cloned());
+
         let _naming = folder.naming.lock();
         let written = match &mut self.format {
             Format::Pair(pair) => pair.write(&folder.path, &encode(&runs, head.clone())),
@@ -184,11 +196,15 @@ impl List {
             }
         };
         written.map_err(|error| StoreError::io(&folder.path, &error))?;
+
+        // The new list is durable, so no restart can find an earlier one. SSTables that only earlier lists referred
+        // to are now deleted as soon as their last reader drops them.
         let former = tables_of(&self.runs).into_iter().chain(self.in_doubt.take().unwrap_or_default());
         let is_replaced =
             |table: &Arc<Table>| named.binary_search_by_key(&table.number, |it| it.number).is_err();
         former.filter(is_replaced).for_each(|table| table.set_listed(false));
         (self.runs, self.head) = (runs, head);
+
         folder.remove_leftovers();
         if self.has_released_files {
             self.outdated_files(&folder.path).for_each(|path| folder.remove(path));
@@ -197,7 +213,7 @@ impl List {
         Ok(())
     }
 
-    /// Earlier lists, in the released format.
+    /// Returns the obsolete list files in the old format.
     pub(super) fn outdated_files(&self, dir: &Path) -> impl Iterator<Item = std::path::PathBuf> {
         let kept = if let Format::Released(number) = self.format { Some(number) } else { None };
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
@@ -207,7 +223,8 @@ impl List {
     }
 }
 
-/// `None` = the tree has a released list. A crash may have left the beginning of a pair beside it.
+/// Reads the pair of list files. Returns `None` if the tree has a list in the old format, next to which a crash may
+/// have left an incomplete pair.
 fn find_pair(dir: &Path) -> Result<Option<Found>, StoreError> {
     // If it is unknown whether a file exists, reading it reports the actual error.
     let may_exist = |name| dir.join(name).try_exists().unwrap_or(true);
@@ -243,24 +260,26 @@ fn decode(folder: &Arc<Folder>, bytes: &[u8]) -> Result<(Option<Head>, Vec<Run>)
     check_order(&path, &runs).map(|()| (head, runs))
 }
 
+/// Checks that the extents of each run are disjoint and ascending.
 fn check_order(list: &Path, runs: &[Run]) -> Result<(), StoreError> {
     let overlaps = |run: &&Run| !run.is_sorted_by(|one, next| one.keys.end <= next.keys.start);
     let Some(run) = runs.iter().find(overlaps) else { return Ok(()) };
+    // Verify the SSTables first, so that the error names a replaced file if that is the cause.
     run.iter().try_for_each(|it| verify::check_whole(&it.table.path(), it.table.checksum))?;
     Err(StoreError::corrupt_at(list, 0, "the tables of a run overlap"))
 }
 
-/// The bytes of a list without tables.
+/// Returns the serialized form of an empty list.
 pub(super) fn empty(is_upgraded: bool) -> Vec<u8> {
     if is_upgraded { encode(&[], None).into() } else { released::encode(&[]) }
 }
 
-/// Writes the list of a new tree, without a sync.
+/// Writes the list of a new tree, without syncing it.
 pub(super) fn lay_out(dir: &Path, (number, list): &(u64, Vec<u8>)) -> io::Result<()> {
     if list.starts_with(MAGIC) { Pair::lay_out(dir, list) } else { released::lay_out(dir, *number, list) }
 }
 
-/// Reads the list of an open tree, and restores a damaged copy of it.
+/// Verifies the list of an open tree. If one of its two files is corrupt, restores it from the other.
 pub(super) fn examine(dir: &Path) -> Result<(), StoreError> {
     let Some(found) = find_pair(dir)? else { return released::read(dir).map(drop) };
     let Some(error) = found.invalid_copy() else { return Ok(()) };
@@ -268,7 +287,7 @@ pub(super) fn examine(dir: &Path) -> Result<(), StoreError> {
     found.settle(dir).map_err(|error| StoreError::io(dir, &error))
 }
 
-/// Checks that the files of the list may be overwritten.
+/// Checks that the list's files can be opened for writing.
 pub(super) fn check_writable(dir: &Path) -> io::Result<()> {
     for path in [0, 1].map(|file| pair::path_of(dir, file)) {
         match File::options().read(true).write(true).open(path) {
@@ -283,7 +302,8 @@ pub(super) fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// The numbers of the tables that the tree in `dir` lists. `None` = its list can't be read.
+/// Returns the numbers of the SSTables that belong to the tree in `dir`, or `None` if its table list cannot be
+/// read.
 pub fn tables_of_tree(dir: &Path) -> Option<Vec<u64>> {
     Some(match find_pair(dir).ok()? {
         Some(found) => {

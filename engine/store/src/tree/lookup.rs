@@ -1,4 +1,7 @@
-//! A get in the tables: through a table's filter and index to one block of rows.
+//! Point lookups in a tree's SSTables.
+//!
+//! A get visits the runs from newest to oldest. In each, at most one SSTable covers the key. The get checks that
+//! SSTable's Bloom filter, finds the data block through its index, and stops at the first value or tombstone.
 
 use super::cache::Use;
 use super::extent::Run;
@@ -12,16 +15,16 @@ use bytes::Bytes;
 use floe_shard::Versioned;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// After so many hits in a row a table is expected to have the next key, too.
+/// After this many consecutive hits, an SSTable is expected to contain the next key too, and its filter is skipped.
 const HITS_MIN: u8 = 16;
 
 impl Tables {
-    /// A key's value. May wait for the disk.
+    /// Returns a key's value. May block on disk I/O.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Versioned>, StoreError> {
         self.get_within(key, Reach::Disk)
     }
 
-    /// A key's value; `None` = that takes the disk, or fails.
+    /// Returns a key's value without blocking. Returns `None` if the lookup needs the disk or fails.
     pub(crate) fn get_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
         self.get_within(key, Reach::Memory).ok()
     }
@@ -35,8 +38,8 @@ impl Tables {
         find(around(&self.runs, &key), &key, reach, copy)?.flatten().transpose()
     }
 
-    /// Whether filters that are in memory rule the key out. Makes no system call. A get brings in the partitions for
-    /// its key.
+    /// Whether filters that are already in memory prove that the key is absent. Makes no system call. A regular get
+    /// loads the filter partitions for its key.
     pub(crate) fn surely_lack(&self, key: &[u8]) -> bool {
         let key = stored(key);
         let hash = hash_of(&key);
@@ -45,7 +48,8 @@ impl Tables {
     }
 }
 
-/// The tables in whose extents a stored key lies, from new to old, and how much their filters are used.
+/// Iterates from newest to oldest over the SSTables whose extents cover a stored key, each with the caching hint
+/// for its filter.
 pub(super) fn around<'a>(runs: &'a [Run], key: &[u8]) -> impl Iterator<Item = (&'a Table, Use)> {
     runs.iter().zip(1..).filter_map(move |(run, nth)| {
         let extent = run.get(run.partition_point(|extent| *extent.keys.end <= *key))?;
@@ -54,7 +58,8 @@ pub(super) fn around<'a>(runs: &'a [Run], key: &[u8]) -> impl Iterator<Item = (&
     })
 }
 
-/// Shows the value of a stored key in the first table that has the key. `Some(None)` = it is deleted there.
+/// Finds the first SSTable that contains a stored key, and passes the value to `see`. Returns `Some(None)` for a
+/// tombstone, and `None` if no SSTable contains the key.
 pub(super) fn find<'a, T>(
     tables: impl Iterator<Item = (&'a Table, Use)>,
     key: &[u8],
@@ -63,7 +68,7 @@ pub(super) fn find<'a, T>(
 ) -> Result<Option<Option<T>>, StoreError> {
     let hash = hash_of(key);
     for (table, used) in tables {
-        // While gets find their keys in the oldest run, its filters would only take memory and reads.
+        // While gets keep finding their keys in the oldest run, its filters would only waste memory and reads.
         let expects_key = used != Use::Often && table.hits.load(Relaxed) >= HITS_MIN;
         if !expects_key && table.rules_out(key, hash, reach, used)? {
             table.count(false, used);
@@ -81,7 +86,8 @@ pub(super) fn find<'a, T>(
 }
 
 impl Table {
-    /// Writes only what changes, since all readers share the line.
+    /// Updates the count of consecutive hits. It is stored only if it changes, because all readers share the cache
+    /// line.
     fn count(&self, is_hit: bool, used: Use) {
         let before = self.hits.load(Relaxed);
         let after = if is_hit { HITS_MIN.min(before + 1) } else { 0 };

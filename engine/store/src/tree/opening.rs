@@ -1,4 +1,4 @@
-//! Opens a tree, and removes what a crash has left.
+//! Opens an existing tree, and removes the files that a crash has left behind.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -13,11 +13,12 @@ use super::list::{List, sync};
 use super::{TABLES, Tables, Tree, TreeResources};
 use crate::error::StoreError;
 
-/// What one start reads of tables without a noted identity, as after an upgrade. The scrub checks the others.
+/// The most that one startup reads to verify SSTables without a recorded identity, for example after an upgrade.
+/// The scrub verifies the rest.
 pub(super) const UNKNOWN_BYTES_MAX: u64 = 1 << 30;
 
 impl Tree {
-    /// Opens a tree that was made before.
+    /// Opens an existing tree.
     pub(crate) fn open(dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
         Self::load(dir, shared, &shared.unknown_bytes_left)
     }
@@ -34,7 +35,8 @@ impl Tree {
         Ok(Self::from_list(&folder, list, shared))
     }
 
-    /// Opens a tree even if tables are missing, for [`Tree::salvage`]. New tables get the formats that its list has.
+    /// Opens a tree for [`Tree::salvage`], even if SSTables are missing. New SSTables are written in the format
+    /// generation of the tree's list.
     pub(crate) fn open_corrupt(dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
         let folder = Folder::new(dir, &shared.files);
         let tree = Self::from_list(&folder, List::open(&folder, &0.into())?, shared);
@@ -55,10 +57,10 @@ impl Tree {
     }
 }
 
-/// Removes other lists, and tables that aren't listed. Anything else among the tables is moved aside: it may be an
-/// operator's copy, and releases up to 0.3.0 fail at it.
+/// Deletes obsolete lists and unlisted SSTables. Any other file in the SSTable directory is moved aside, because it
+/// may be an operator's copy and releases up to 0.3.0 fail on it.
 ///
-/// None of this affects the tree's contents, so errors are only logged, and the next start tries again.
+/// None of this affects the tree's contents, so errors are only logged, and the next startup tries again.
 fn clear_up(folder: &Folder, list: &List, listed: &BTreeSet<u64>) {
     let number = |name: &str| name.parse().ok().filter(|number: &u64| number.to_string() == name);
     let dir = &folder.path;
@@ -74,7 +76,9 @@ fn clear_up(folder: &Folder, list: &List, listed: &BTreeSet<u64>) {
     if obsolete.is_empty() {
         return;
     }
-    // A kill may have come before the list's name was synced. Until it is, a power cut can bring an older list back.
+
+    // The process may have been killed before the list's directory entry was synced. Until it is, a power failure
+    // can bring back an older list that needs these files.
     if let Err(error) = sync(dir) {
         return tracing::warn!(dir = %dir.display(), %error, "cannot sync the directory; its obsolete files stay");
     }
@@ -96,7 +100,7 @@ fn move_aside(from: &Path, to: &Path) {
     }
 }
 
-/// `stray-NAME`, with a number appended if an earlier start has used that name.
+/// Returns the path `stray-NAME`, with a number appended if that name is taken.
 pub(super) fn unused_stray_name(dir: &Path, name: &OsStr) -> PathBuf {
     let mut path = dir.join(format!("stray-{}", name.display()));
     let mut attempt = 1;

@@ -1,14 +1,16 @@
-//! Reads of what the page cache has, for threads that must not wait for the disk.
+//! Non-blocking reads from the OS page cache, for threads that must not wait for the disk.
 //!
-//! They read with `RWF_NOWAIT`, which costs as much as a plain read. On newer kernels such a read starts the disk when
-//! it fails. That takes five times as long as asking, and it waits if the disk's queue is full. So a thread first asks
-//! whether the pages are there (`cachestat`).
+//! Reads use `RWF_NOWAIT`, which costs the same as a plain read when it hits. On newer kernels, however, a miss
+//! starts disk I/O. That takes five times as long as asking whether the pages are cached, and it blocks if the
+//! disk's queue is full. A thread therefore asks first, with `cachestat`.
 //!
-//! Asking makes a hit half as expensive again. So nobody asks while the cache is *warm*: the node's last reads were all
-//! hits, in quick succession. Where the kernel can't be asked, only a warm cache is read. The threads that may wait
-//! then try the page cache first, and so find out when it is warm.
+//! Asking makes a hit about 50 % more expensive, so it is skipped while the cache is *warm*, meaning that the
+//! node's recent reads were all hits in quick succession. If the kernel does not support `cachestat`, non-blocking
+//! reads are attempted only while the cache is warm. Threads that may block then try the page cache first, which is
+//! how the node learns that it is warm.
 //!
-//! Some file systems refuse `RWF_NOWAIT`. tmpfs has no disk, and is read plainly. On the others every read is a miss.
+//! Some file systems reject `RWF_NOWAIT`. On tmpfs a plain read is used instead, because there is no disk to wait
+//! for. On the others, every non-blocking read counts as a miss.
 
 use floe_os::sys;
 use floe_raft::Nanos;
@@ -21,22 +23,23 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 /// After this many hits in a row, the next read is expected to hit as well.
 const STREAK_MIN: u32 = 1024;
-/// That holds only for a read that comes within this time of the last hit.
+/// The expectation applies only to a read within this time of the last hit.
 const QUICK_SUCCESSION_NS: Nanos = 500_000;
 
-/// What a node knows of the page cache. While that is warm its threads rarely write here, and so share the cache line.
+/// A node's estimate of whether the page cache is warm. While it is, threads rarely write these fields, so they do
+/// not contend for the cache line.
 #[derive(Default)]
 pub(super) struct PageCache {
-    /// Hits in a row, up to [`STREAK_MIN`].
+    /// The number of consecutive hits, capped at [`STREAK_MIN`].
     streak: AtomicU32,
-    /// The time of one of the last hits.
+    /// The time of a recent hit.
     hit_at: AtomicU64,
     cannot_ask: AtomicBool,
     is_on_tmpfs: AtomicBool,
 }
 
 impl PageCache {
-    /// Bytes of a file, if the page cache has all of them. For a thread that must not wait.
+    /// Reads a range of a file if all of it is in the page cache. Intended for threads that must not block.
     pub(super) fn read(&self, now: Nanos, file: &File, offset: u64, len: usize) -> Option<Vec<u8>> {
         if self.is_warm(now) || self.is_on_tmpfs.load(Relaxed) || self.has(file, offset, len) {
             return self.try_read(now, file, offset, len);
@@ -44,17 +47,18 @@ impl PageCache {
         None
     }
 
-    /// Whether threads that may wait should call [`PageCache::try_read`] first.
+    /// Whether threads that may block should call [`PageCache::try_read`] first.
     pub(super) fn wants_tries(&self) -> bool {
         self.cannot_ask.load(Relaxed)
     }
 
-    /// [`PageCache::read`] without asking. A miss may start the disk.
+    /// Like [`PageCache::read`], but does not ask the kernel first. A miss may start disk I/O.
     pub(super) fn try_read(&self, now: Nanos, file: &File, offset: u64, len: usize) -> Option<Vec<u8>> {
         let mut bytes = vec![0; len];
         if self.is_on_tmpfs.load(Relaxed) {
             return file.read_exact_at(&mut bytes, offset).ok().map(|()| bytes);
         }
+
         let read = preadv2(file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT);
         if read == Err(Errno::OPNOTSUPP)
             && rustix::fs::fstatfs(file).is_ok_and(|it| it.f_type == libc::TMPFS_MAGIC)
@@ -62,10 +66,12 @@ impl PageCache {
             self.is_on_tmpfs.store(true, Relaxed);
             return self.try_read(now, file, offset, len);
         }
+
         if read != Ok(len) {
             self.streak.store(0, Relaxed);
             return None;
         }
+
         if self.streak.load(Relaxed) < STREAK_MIN {
             self.streak.fetch_add(1, Relaxed);
         }
@@ -80,7 +86,7 @@ impl PageCache {
             && now.saturating_sub(self.hit_at.load(Relaxed)) < QUICK_SUCCESSION_NS
     }
 
-    /// Whether the kernel says that it has the pages.
+    /// Whether the kernel reports that the pages are cached.
     fn has(&self, file: &File, offset: u64, len: usize) -> bool {
         if self.cannot_ask.load(Relaxed) {
             return false;
@@ -102,7 +108,7 @@ mod tests {
 
     #[test]
     fn where_the_kernel_cannot_be_asked_only_a_warm_cache_is_read() {
-        // Beside the program, because the directory for temporary files may have no disk.
+        // Use the executable's directory, because the temporary directory may not be backed by a disk.
         let mut file = tempfile::tempfile_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
         file.write_all(b"block").unwrap();
         if preadv2(&file, &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT).is_err() {

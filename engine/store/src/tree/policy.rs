@@ -1,70 +1,119 @@
-//! Which runs are merged. It is decided by their sizes alone.
+//! The size-tiered compaction policy: decides from the sizes of a tree's sorted runs which of them to compact.
 //!
-//! A few runs of like size become one, so a row is written once more each time its run grows by that factor. All runs
-//! become one when the newer ones are about half as large as the oldest, which bounds the space of overwritten rows.
-//! The cost of a put therefore grows with the logarithm of the shard's size over a flush's size.
+//! This module only does arithmetic. `choice.rs` describes the tree as a `Shape`, asks which runs are due, and
+//! starts the compaction. The policy resembles RocksDB's universal compaction. All shards of a node share one write
+//! buffer, so a flush can be tiny compared with its shard. Compacting only runs of similar size rewrites a row once
+//! each time its run grows by a constant factor, so write amplification grows with the logarithm of the shard's
+//! size divided by the flush size.
 //!
-//! Invariant: only neighbours are merged, so the runs stay ordered by age.
+//! # Rules
+//!
+//! Runs are listed from newest to oldest. `Shape::due` applies the first of these rules that matches:
+//!
+//! 1. **Space amplification** (`all`). If there are at least `width` runs, and the newer runs together are about
+//!    half as large as the oldest, all runs are compacted. This bounds the space that overwritten rows occupy.
+//! 2. **Similar size** (`alike`). If at least `width` adjacent runs have a similar size, they are compacted.
+//! 3. **Run count** (`cheapest`). If the tree has 20 runs or more, the `width` adjacent runs with the smallest
+//!    total size are compacted.
+//!
+//! Two more rules reduce read amplification: `due_after` compacts runs that have slowed down many scans, and
+//! `due_when_idle` uses the time in which the node has nothing else to do.
+//!
+//! Invariant: only adjacent runs are compacted, so the runs stay ordered by age. Reads depend on that, because they
+//! take a key from the first run that contains it.
+//!
+//! # Example
+//!
+//! Suppose that `width` is 4, `newer_percent` is 50, each flush writes 8 MiB, and no key is overwritten. Brackets
+//! mark the runs that are chosen.
+//!
+//! ```text
+//! run sizes in MiB, newest first
+//!  8  8  8  32  400             nothing is due: 32 is more than twice 8, so only three runs are similar
+//! [8  8  8  8]  32  400         one more flush makes four similar runs (rule 2)
+//!  32  32  400                  the result
+//! [32  32  32  32]  400         eight flushes later, rule 2 matches in the next tier
+//!  128  400                     the result
+//! [8  32  32  128  400]         nine flushes later, the newer runs total 200, half of 400 (rule 1)
+//!  600                          the result
+//! ```
+//!
+//! # Write stalls
+//!
+//! `Lag` is the compaction debt, measured in surplus runs. With a `width` of 4, it becomes urgent when 8 similar
+//! runs have piled up or the tree has 20 runs. From then on writers are throttled, and at 30 runs the tree stops
+//! accepting flushes.
 
 use std::ops::Range;
 
-/// From so many runs on some are merged, whatever their sizes.
+/// With this many runs or more, some are compacted regardless of their sizes.
 const RUNS_CROWDED: usize = 20;
-/// From so many on nothing is flushed until compaction has caught up.
+/// With this many runs or more, the tree accepts no flush until compaction has caught up.
 pub(crate) const RUNS_MAX: usize = 30;
-/// Smaller runs all cost the same to merge, which is the syncs.
+/// Runs below this size all count as similar, because the cost of compacting them is dominated by the syncs.
 const BYTES_MIN: u64 = 16 << 10;
-/// A scan's look into one more run takes as long as merging so many bytes.
+/// Cost model for scans: seeking into one more run takes as long as compacting this many bytes.
 const BYTES_PER_SEEK: u64 = 1 << 10;
-/// An idle node merges a run with the newer ones if they have this part of its size.
+/// An idle node compacts a run with all newer ones if they total at least `1 / IDLE_PART` of its size.
 const IDLE_PART: u64 = 4;
-/// No merge for the sake of scans counts as smaller, and an idle node makes no smaller one.
+/// The minimum cost that is assumed for a compaction triggered by scans, and the minimum size of an idle
+/// compaction.
 const SCANNED_BYTES_MIN: u64 = 16 << 20;
 
-/// How far a tree's merges are behind: the runs that it has too many.
+/// A tree's compaction debt: the number of runs that it has in excess of what the policy wants.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Lag(pub(crate) u8);
 
 impl Lag {
-    /// From here on writers are slowed, so merges get extra threads and no rate limit.
+    /// From this debt on writers are throttled, so compaction gets extra threads and is exempt from the rate limit.
     const URGENT: u8 = 4;
-    /// That of a tree which takes no flush.
+    /// The debt of a tree with `RUNS_MAX` runs, which accepts no more flushes.
     const MAX: u8 = (RUNS_MAX - RUNS_CROWDED) as u8 + Self::URGENT;
 
     pub(crate) fn is_urgent(self) -> bool {
         self.0 >= Self::URGENT
     }
 
+    /// Converts the debt into write pressure, which is 0 below `URGENT` and rises linearly to almost 255 at `MAX`.
     /// See [`floe_shard::StateMachine::strain`].
     pub(crate) fn strain(self) -> u8 {
         self.0.saturating_sub(Self::URGENT - 1) * (u8::MAX / (Self::MAX - Self::URGENT + 1))
     }
 }
 
-/// A tree, as far as the choice goes.
+/// The input of the compaction picker: a tree's run sizes and the policy's parameters.
 pub(super) struct Shape {
-    /// Bytes of the runs, from new to old.
+    /// The uncompressed size of each run in bytes, newest first.
     pub(super) sizes: Vec<u64>,
-    /// Only so many of the newest may be chosen.
+    /// Only the newest `free` runs may be chosen, for example because the next one is already being compacted.
     pub(super) free: usize,
-    /// So many runs of like size are merged.
+    /// How many runs of similar size trigger a compaction (`store.compact_after_tables`).
     pub(super) width: usize,
-    /// All are merged when the newer ones have so many percent of the oldest.
+    /// All runs are compacted when the newer ones total this percentage of the oldest.
     pub(super) newer_percent: u64,
 }
 
 impl Shape {
+    /// Returns the runs that the three size rules want compacted, as indexes into `sizes`.
     pub(super) fn due(&self) -> Option<Range<usize>> {
         self.all().or_else(|| self.alike()).or_else(|| self.cheapest())
     }
 
+    /// Returns the compaction debt, which is the larger of two measures.
     pub(super) fn lag(&self) -> Lag {
+        // A group of exactly `width` similar runs is normal. Each further run arrived before compaction could
+        // finish.
         let piled_up = self.alike().map_or(0, |runs| runs.len() - self.width);
+        // This measure is offset so that it reaches `URGENT` at exactly `RUNS_CROWDED` runs.
         let crowded = (self.sizes.len() + usize::from(Lag::URGENT)).saturating_sub(RUNS_CROWDED);
         Lag(piled_up.max(crowded).min(Lag::MAX.into()) as u8)
     }
 
-    /// The newest runs whose merge costs less than they have cost these scans.
+    /// Returns the longest sequence of newest runs whose compaction costs no more than the seeks that it would have
+    /// saved the last `scans` scans.
+    ///
+    /// For example, compacting 5 runs into one saves each scan 4 seeks, which are worth 4 KiB. If the runs total 40
+    /// MiB, the compaction is due after 10,240 scans.
     pub(super) fn due_after(&self, scans: u64) -> Option<Range<usize>> {
         let pays = |runs: &Range<usize>| {
             scans * (runs.len() as u64 - 1) * BYTES_PER_SEEK
@@ -73,8 +122,10 @@ impl Shape {
         (2..=self.free).rev().map(|count| 0..count).find(pays)
     }
 
-    /// What an idle node merges, for the sake of later reads.
+    /// Returns the runs that an idle node compacts to speed up later reads.
     pub(super) fn due_when_idle(&self) -> Option<Range<usize>> {
+        // Find the oldest run that is worth rewriting, because enough newer data lies above it. This avoids
+        // rewriting a large run for the sake of a few small flushes.
         let pays = |oldest: &usize| self.bytes(0..*oldest) >= self.sizes[*oldest] / IDLE_PART;
         (1..self.free)
             .rfind(pays)
@@ -86,14 +137,21 @@ impl Shape {
         self.sizes[runs].iter().sum()
     }
 
+    /// Rule 1: returns all runs if the newer ones may hide too much of the oldest.
     fn all(&self) -> Option<Range<usize>> {
         let (oldest, newer) = self.sizes.split_last()?;
+        // A full compaction needs every run to be available. Requiring `width` runs keeps a small tree from being
+        // rewritten after every flush.
         let may = self.free == self.sizes.len() && self.free >= self.width;
         (may && newer.iter().sum::<u64>() >= oldest * self.newer_percent / 100).then_some(0..self.free)
     }
 
-    /// The first runs that are enough, and of which none is more than twice as large as all before it.
+    /// Rule 2: returns the newest group of at least `width` adjacent runs of similar size.
+    ///
+    /// A run joins the group if it is at most twice as large as the largest run already in it. There is no lower
+    /// bound, because including a small run is cheap, and skipping it would break the group.
     fn alike(&self) -> Option<Range<usize>> {
+        // The longest group whose newest run is `start`.
         let from = |start: usize| {
             let mut largest = self.sizes[start].max(BYTES_MIN);
             let is_alike = |size: &&u64| {
@@ -103,10 +161,13 @@ impl Shape {
             };
             start..start + self.sizes[start..self.free].iter().take_while(is_alike).count()
         };
+
         (0..self.free).map(from).find(|runs| runs.len() >= self.width)
     }
 
+    /// Rule 3: if the tree has too many runs, returns the adjacent runs that are cheapest to compact.
     fn cheapest(&self) -> Option<Range<usize>> {
+        // Running compactions may leave fewer than `width` runs available. Any two still reduce the count.
         let width =
             Some(self.width.min(self.free)).filter(|width| *width > 1 && self.sizes.len() >= RUNS_CROWDED)?;
         (0..=self.free - width).map(|start| start..start + width).min_by_key(|runs| self.bytes(runs.clone()))
@@ -119,7 +180,8 @@ mod tests {
 
     const FLUSH: u64 = 64 << 10;
 
-    /// Overwrites a shard of so many flushes twice. Returns how often a byte is written, and the most runs at rest.
+    /// Overwrites a shard of the given size, in flushes, twice. Returns the write amplification and the highest
+    /// number of runs that remained after compaction.
     fn overwrite(flushes: u64, width: usize) -> (u64, usize) {
         let (mut shape, mut merged, mut most) =
             (Shape { sizes: vec![flushes * FLUSH], free: 1, width, newer_percent: 50 }, 0, 0);

@@ -1,7 +1,8 @@
-//! Finds the key ranges that a corrupt tree can't read, and rewrites the tree without them.
+//! Finds the key ranges that a corrupt tree cannot read, and rewrites the tree without them.
 //!
-//! A corrupt block may hold the newest value of any key in its range, or that key's deletion. So the rows of *older*
-//! runs in that range are dropped, too: keeping them could bring back an overwritten value. Rows of newer runs stay.
+//! A corrupt block may hold the newest value of any key in its range, or a tombstone for it. The rows of *older*
+//! runs in that range are therefore dropped too, because keeping them could resurrect an overwritten value. Rows of
+//! newer runs are kept.
 //!
 //! ```text
 //! run 0, newest    a . . . . k . . . . z     kept
@@ -9,8 +10,8 @@
 //! run 2, oldest    a . . x x x x x . . z     x: dropped
 //! ```
 //!
-//! What remains is merged into one new run, and the list is replaced in one step. After a crash the tree is therefore
-//! either unchanged or salvaged, and it never refers to a corrupt file afterwards.
+//! The remaining rows are compacted into one new run, and the table list is replaced atomically. After a crash the
+//! tree is therefore either unchanged or salvaged, and a salvaged tree never refers to a corrupt file.
 
 use std::fs;
 use std::sync::Arc;
@@ -30,17 +31,18 @@ use crate::format::block::Kind;
 use crate::format::rows::RowBlock;
 use crate::limiter::Reason;
 
-/// The corruption in a shard's tables.
+/// The corruption that was found in a shard's SSTables.
 #[derive(Debug, Default)]
 pub struct Corruption {
-    /// One message per corrupt table.
+    /// One message per corrupt SSTable.
     pub errors: Vec<String>,
-    /// The ranges in which rows are lost, ascending. There are none if only filters or unused rows are corrupt.
+    /// The key ranges in which rows are lost, in ascending order. Empty if only filters or unused rows are corrupt.
     pub lost_ranges: Vec<KeyRange>,
 }
 
 impl Tree {
-    /// Reads all tables. With `drops_rows` it also rewrites the tree, if any is corrupt.
+    /// Verifies all SSTables. If `drops_rows` is set and any is corrupt, also rewrites the tree without the lost
+    /// ranges.
     pub(crate) fn salvage(&self, drops_rows: bool) -> Result<Corruption, StoreError> {
         let runs = self.tables().runs.clone();
         let mut errors = Vec::new();
@@ -53,6 +55,9 @@ impl Tree {
             }
             corrupt.push(table);
         }
+
+        // Go from the newest run to the oldest, so that each run loses the ranges that are unreadable in newer
+        // runs.
         let mut lost: Vec<Keys> = Vec::new();
         let mut remaining = Vec::new();
         for run in &runs {
@@ -70,6 +75,7 @@ impl Tree {
             remaining
                 .push(lost[..lost_in_newer_runs].iter().fold(kept, |run, keys| without_keys(&run, keys)));
         }
+
         if drops_rows && !corrupt.is_empty() {
             self.replace_runs(remaining, &corrupt)?;
         }
@@ -109,7 +115,8 @@ fn is_unreadable(error: &StoreError) -> bool {
     matches!(error.kind(), ErrorKind::Corruption | ErrorKind::ReadFailed)
 }
 
-/// `None` if the data is unreadable. Any other error must not cost rows, so it ends the salvage.
+/// Returns `None` if the data is unreadable. Any other error aborts the salvage, because it must not cause rows to
+/// be dropped.
 fn if_readable<T>(read: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
     match read {
         Err(error) if is_unreadable(&error) => Ok(None),
@@ -166,7 +173,7 @@ fn without_keys(run: &Run, keys: &Keys) -> Run {
     left
 }
 
-/// Sorts ranges of stored keys, joins those that touch, and converts them to the user's keys.
+/// Sorts ranges of stored keys, joins those that touch, and converts them to user keys.
 fn user_ranges(mut ranges: Vec<Keys>) -> Vec<KeyRange> {
     ranges.retain(|keys| !keys.is_empty());
     ranges.sort_by(|one, other| one.start.cmp(&other.start));

@@ -1,8 +1,9 @@
-//! The scrub reads every table once per `scrub_period`, so that damage is found while other replicas are sound.
+//! The background scrub, which verifies every SSTable once per `scrub_period` so that corruption is found while
+//! other replicas are still healthy.
 //!
-//! A *cursor* goes round all 64-bit numbers in that time, and a table is read when the cursor passes the low half of
-//! its checksum. That spreads the reads evenly, and needs no state per table. The cursor is saved now and then, so a
-//! node that restarts often gets round as well.
+//! A *cursor* cycles through all 64-bit numbers once per period, and an SSTable is read when the cursor passes the
+//! low half of its checksum. Checksums are uniformly distributed, so this spreads the reads evenly without any
+//! state per SSTable. The cursor is saved periodically, so a node that restarts often still completes its rounds.
 //!
 //! ```text
 //! store/scrub   cursor u64; any value will do
@@ -24,16 +25,16 @@ use super::{Tables, verify};
 use floe_os::pool::Pool;
 
 const CURSOR: &str = "scrub";
-/// A round has at least so many steps, which lie at most so far apart.
+/// A round has at least `STEPS_MIN` steps, which are at most `STEP_MAX` apart.
 const STEPS_MIN: u32 = 16;
 const STEP_MAX: Duration = Duration::from_secs(60);
 const SAVED_EVERY: Duration = Duration::from_secs(600);
 const READ_BYTES: usize = 256 << 10;
 const ALIGNMENT: usize = 4096;
-/// Bytes per second while a table is read, unless the round needs more.
+/// The read rate in bytes per second, unless a higher one is needed to finish the round in time.
 const RATE_MIN: f64 = (8 << 20) as f64;
 
-/// The scrub of one node. It has a thread only during a step.
+/// The scrub of one node. It uses a thread only while a step is running.
 pub(crate) struct Scrub {
     files: Arc<Files>,
     path: PathBuf,
@@ -43,7 +44,7 @@ pub(crate) struct Scrub {
 }
 
 struct Plan {
-    /// `Duration::MAX` = there is no scrub.
+    /// `Duration::MAX` disables the scrub.
     period: Duration,
     cursor: u64,
     stepped_at: Instant,
@@ -70,7 +71,7 @@ impl Scrub {
         }
     }
 
-    /// Begins the next step, if that is due.
+    /// Starts the next step if it is due.
     pub(crate) fn maybe_step(self: &Arc<Self>) {
         let mut plan = self.plan.lock();
         let (passed, period) = (plan.stepped_at.elapsed(), plan.period);
@@ -82,18 +83,19 @@ impl Scrub {
         }
     }
 
-    /// Returns when nothing is read any more.
+    /// Stops the scrub, and returns once it has stopped reading.
     pub(crate) fn stop(&self) {
         self.plan.lock().stops = true;
         self.stopped.notify_all();
         self.thread.close();
     }
 
+    /// Verifies the SSTables that the cursor passes as it advances from `from` by `span`.
     fn step(&self, from: u64, span: u64, period: Duration) {
         let bytes: u64 = self.files.trees().iter().map(|tree| tree.size_of_files.disk_bytes).sum();
         let rate = RATE_MIN.max(2.0 * bytes as f64 / period.as_secs_f64());
         for tree in self.files.published() {
-            // Tables aren't held while one is read: they would keep the space that a merge frees.
+            // Do not hold a version while reading, because it would pin the files that a compaction replaces.
             let newest = || tree.upgrade().map(|tree| tree.load_full()).filter(|it| it.damage().is_none());
             for (number, checksum) in newest().map_or_else(Vec::new, |tables| tables.due(from, span)) {
                 let Some(path) = newest().map(|tables| tables.path_of(number)) else { break };
@@ -104,17 +106,19 @@ impl Scrub {
                 newest().into_iter().for_each(|tables| tables.on_scrubbed(number, is_sound));
             }
         }
+
         let (mut plan, cursor) = (self.plan.lock(), from.wrapping_add(span));
         (plan.cursor, plan.is_stepping) = (cursor, false);
         if plan.saved_at.elapsed() >= SAVED_EVERY {
             plan.saved_at = Instant::now();
             drop(plan);
-            // Without it the next start goes on somewhere else.
+            // If this fails, the next startup merely continues from a different position.
             _ = fs::write(&self.path, cursor.to_le_bytes());
         }
     }
 
-    /// Reads past the page cache, where the file system allows that: the cache may hide what the disk holds.
+    /// Computes a file's checksum at `rate` bytes per second. Uses direct I/O if the file system allows it, because
+    /// the page cache may hide corruption on the disk.
     fn checksum_of(&self, path: &Path, rate: f64) -> io::Result<u128> {
         let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(path);
         let (file, mut buffer) = (direct.or_else(|_| File::open(path))?, vec![0; READ_BYTES + ALIGNMENT]);
@@ -134,15 +138,17 @@ impl Scrub {
 }
 
 impl Tables {
-    /// The numbers and checksums of the tables that the cursor passes.
+    /// Returns the numbers and checksums of the SSTables that the cursor passes.
     fn due(&self, from: u64, span: u64) -> Vec<(u64, u128)> {
         let all = self.files.iter().map(|table| (table.number, table.checksum));
         all.filter(|&(_, checksum)| (checksum as u64).wrapping_sub(from) <= span).collect()
     }
 
-    /// A table that seems bad is read again, to find the place. A merge may also have removed it meanwhile.
+    /// Handles the result for one SSTable, and verifies the table list. A suspect SSTable is read again to locate
+    /// the corruption, unless a compaction has removed it in the meantime.
     fn on_scrubbed(&self, number: u64, is_sound: bool) {
         if !is_sound {
+            // Evict the file from the page cache, so that the second read also sees what is on the disk.
             _ = verify::open(&self.path_of(number)).map(|file| fadvise(file, 0, None, Advice::DontNeed));
             if let Err(error) = self.check_table(number) {
                 tracing::error!("the scrub can't read a table: {error}");

@@ -1,5 +1,7 @@
-//! [`Table`]: one table of a tree. It owns its file, and all that read the file share it. The file is opened when it
-//! is first read.
+//! [`Table`]: one SSTable of a tree.
+//!
+//! A `Table` owns its file, and all readers of the file share the `Table`. The file is opened on the first read.
+//! Once the table list no longer refers to it, the file is deleted when the last reference is dropped.
 
 use std::fs::File;
 use std::io;
@@ -26,23 +28,23 @@ use crate::format::rows::RowBlock;
 
 pub(super) struct Table {
     pub(super) folder: Arc<Folder>,
-    /// Its file's name.
+    /// The file's name.
     pub(super) number: u64,
-    /// Its name in the node's caches.
+    /// Identifies the SSTable in the node's caches.
     pub(super) id: u64,
-    /// Of the whole file.
+    /// The checksum of the whole file.
     pub(super) checksum: u128,
     pub(super) summary: Summary,
-    /// The file's stamp (`damage.rs`) when it was last known to be this table.
+    /// The file's stamp (see `damage.rs`) when its identity was last verified.
     pub(super) stamp: AtomicU64,
-    /// Gets in a row that have found their keys in it, up to a bound.
+    /// The number of consecutive gets that found their key here, up to a cap.
     pub(super) hits: AtomicU8,
     layout: OnceLock<Layout>,
-    /// If not, the file goes with the table's last holder.
+    /// Whether a table list may refer to the file. If not, dropping the `Table` deletes it.
     is_listed: AtomicBool,
 }
 
-/// What a tree's list says of a table. Its archived layout is part of that list.
+/// An SSTable's entry in the table list. Its archived layout is part of the list's format.
 #[derive(Archive, Serialize, Deserialize)]
 pub(super) struct ListedTable {
     pub(super) number: u64,
@@ -51,12 +53,12 @@ pub(super) struct ListedTable {
     summary: Summary,
 }
 
-/// Where the parts of a table lie.
+/// The positions of an SSTable's sections.
 pub(super) struct Layout {
     pub(super) index: Partitions,
     pub(super) filter: Option<Partitions>,
     metadata: Place,
-    /// Of its rows, and of its index.
+    /// How the data blocks and the index blocks are compressed.
     compressed: [Compressed; 2],
 }
 
@@ -87,7 +89,7 @@ impl Table {
         Self { folder, number, id, checksum, summary, stamp, hits, layout, is_listed }
     }
 
-    /// For a table of which nothing more is known. Reads its metadata.
+    /// Opens an SSTable that has no entry in a table list to describe it, by reading its metadata.
     pub(super) fn open(folder: &Arc<Folder>, number: u64, checksum: u128) -> Result<Self, StoreError> {
         let path = folder.path_of(number);
         let file = verify::open(&path)?;
@@ -137,17 +139,18 @@ impl Table {
         self.is_listed.store(is_listed, Release);
     }
 
-    /// A block from the cache, or else from the file.
+    /// Returns a block from the cache, or else from the file.
     pub(super) fn block(&self, place: Place, kind: Kind, reach: Reach) -> Result<Arc<Decoded>, StoreError> {
         self.cache().get_or_load((self.id, place.offset), || self.load(place, kind, reach))
     }
 
-    /// A block from the file.
+    /// Reads a block from the file, bypassing the block cache.
     pub(super) fn load(&self, place: Place, kind: Kind, reach: Reach) -> Result<Arc<Decoded>, StoreError> {
         self.decode(&self.read(place, reach, |_| {})?, place, kind, reach)
     }
 
-    /// Bytes of the file, which `before_read` is shown first.
+    /// Reads raw bytes from the file. `before_read` is called with the open file first, for example to request
+    /// readahead.
     pub(super) fn read(
         &self,
         place: Place,
@@ -164,7 +167,7 @@ impl Table {
         self.judge(read(), place, reach)
     }
 
-    /// Checks and decodes the block that `bytes` begin with.
+    /// Verifies and decodes the block at the start of `bytes`.
     pub(super) fn decode(
         &self,
         bytes: &[u8],
@@ -182,8 +185,8 @@ impl Table {
         self.judge(block::read(bytes, kind, compressed).map(decode), place, reach).map(Arc::new)
     }
 
-    /// Notes the damage that a read has met; `None` = the file is another table. A read that may not wait leaves that
-    /// to the one that follows it.
+    /// Converts the result of a read and records any error. `Ok(None)` means that the file is not the expected
+    /// SSTable. A non-blocking read records nothing, because it will be repeated as a blocking read.
     fn judge<T>(&self, read: io::Result<Option<T>>, place: Place, reach: Reach) -> Result<T, StoreError> {
         let error = match read {
             Ok(Some(found)) => return Ok(found),

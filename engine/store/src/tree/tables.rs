@@ -1,4 +1,5 @@
-//! [`Tables`]: one version of a tree, and what it tells without reading rows.
+//! [`Tables`]: an immutable version of a tree, and the queries that it can answer without reading rows. Holding a
+//! version keeps its SSTable files on disk.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,14 +13,15 @@ use crate::error::StoreError;
 use crate::format::Keys;
 use crate::format::metadata::Size;
 
-/// Runs of a damaged tree, which takes no new writes beyond [`RUNS_MAX`]. A released list has room for 256.
+/// The run limit for flushes into a corrupt tree, which rejects new writes from [`RUNS_MAX`] runs on. The old list
+/// format has room for 256 runs.
 const DAMAGED_RUNS_MAX: usize = 200;
 
 pub(crate) struct Tables {
-    /// From new to old. None is empty.
+    /// The runs, newest first. None is empty.
     pub(super) runs: Vec<Run>,
     pub(crate) size: Size,
-    /// The tables of the runs, from old to new. They may have rows that lie in no extent.
+    /// The SSTables that the runs refer to, oldest first. They may contain rows outside of any extent.
     pub(super) files: Vec<Arc<Table>>,
     pub(crate) size_of_files: Size,
     pub(super) folder: Arc<Folder>,
@@ -27,12 +29,13 @@ pub(crate) struct Tables {
     pub(crate) flushed: Option<Flushed>,
 }
 
-/// The last holder of a replaced table is mostly a core or a caller, and neither may wait for its file to be removed.
+/// The last holder of a replaced SSTable is usually a core or a caller's thread. Neither may block while the file
+/// is deleted, so that is handed to the remover thread.
 impl Drop for Tables {
     fn drop(&mut self) {
         if !self.files.iter().all(|table| table.is_listed()) {
             let held = self.take_files();
-            // Without a thread they are dropped here.
+            // If no thread is available, the SSTables are dropped here.
             let _ = self.folder.files.remover.run(move || drop(held));
         }
     }
@@ -51,7 +54,9 @@ impl Tables {
         std::mem::take(&mut self.files)
     }
 
-    /// The runs, with a newer one above them. One of `bytes_min` joins the newest if it goes on where that ends.
+    /// Returns the runs with `newer` added on top. If its first extent has at least `bytes_min` bytes and starts
+    /// after the end of the newest run, it extends that run instead, so sequential inserts create no additional
+    /// runs.
     pub(super) fn below(&self, newer: Run, bytes_min: u64) -> Vec<Run> {
         let (mut runs, first) = (self.runs.clone(), newer.first().filter(|it| it.size.bytes >= bytes_min));
         let is_continued =
@@ -71,12 +76,13 @@ impl Tables {
         self.folder.path_of(table)
     }
 
-    /// Whether another flush may add a run. A damaged tree gets no compaction, and must still let its log go.
+    /// Whether another flush may add a run. A corrupt tree has a higher limit, because it is never compacted but
+    /// must still flush so that the WAL can be truncated.
     pub(crate) fn take_flushes(&self) -> bool {
         !self.are_piled_up() || self.damage().is_some() && self.runs() < DAMAGED_RUNS_MAX
     }
 
-    /// Whether too many runs wait for compaction.
+    /// Whether too many runs are waiting for compaction.
     pub(crate) fn are_piled_up(&self) -> bool {
         self.runs() >= RUNS_MAX
     }
@@ -85,18 +91,18 @@ impl Tables {
         self.runs.len()
     }
 
-    /// Names of its tables' files.
+    /// Returns the file numbers of the SSTables.
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
         self.files.iter().map(|table| table.number)
     }
 
-    /// An estimate for some keys, from the indexes. Waits for the disk.
+    /// Estimates the size of a key range from the indexes. Blocks on disk I/O.
     pub(crate) fn size_of(&self, keys: &Keys) -> Result<Size, StoreError> {
         let extents = self.runs.iter().flat_map(|run| overlapping(run, keys));
         extents.map(|extent| extent.table.size_of(&common(&extent.keys, keys))).sum()
     }
 
-    /// Shows one key of each block, with the bytes that it stands for. Waits for the disk.
+    /// Calls `see` with one key per block and the number of bytes that it represents. Blocks on disk I/O.
     pub(crate) fn sample(&self, see: &mut dyn FnMut(&[u8], u64)) -> Result<(), StoreError> {
         for Extent { table, keys, .. } in self.extents().map(Arc::as_ref) {
             table.visit_blocks(keys, |key, bytes| see(&users(key), table.summary.size.part(bytes).bytes))?;
@@ -104,7 +110,7 @@ impl Tables {
         Ok(())
     }
 
-    /// The version and the user's bytes of a stored value.
+    /// Splits a stored value into its version and the user's bytes.
     pub(crate) fn split_version<'a>(&self, value: &'a [u8]) -> Result<(u64, &'a [u8]), StoreError> {
         let Some((version, value)) = value.split_first_chunk() else {
             let dir = self.folder.path.display();

@@ -1,4 +1,4 @@
-//! Checks a tree's files, and says where they are damaged.
+//! Verifies a tree's files and locates corruption in them.
 
 use std::fs::File;
 use std::io;
@@ -13,7 +13,8 @@ use crate::format::metadata::Metadata;
 use crate::format::{Place, sections};
 use crate::manifest::SummedFile;
 
-/// An I/O error at this point says nothing about the file: the whole disk may be away for a moment.
+/// Opens a file for reading. `EIO` at this point does not count against the file, because the whole disk may be
+/// briefly unavailable.
 pub(super) fn open(path: &Path) -> Result<File, StoreError> {
     File::open(path).map_err(|error| match error.raw_os_error() {
         Some(libc::EIO) => StoreError::io(path, &error),
@@ -21,10 +22,10 @@ pub(super) fn open(path: &Path) -> Result<File, StoreError> {
     })
 }
 
-/// The sections of a file.
+/// A file's table of contents, which locates its named sections.
 pub(super) struct Sections<'a> {
     path: &'a Path,
-    /// From "TOC!" on, and where that lies.
+    /// The table of contents, starting at "TOC!". `offset` is its position in the file.
     contents: Vec<u8>,
     offset: u64,
 }
@@ -71,19 +72,21 @@ pub(super) fn identity(path: &Path) -> Result<u64, StoreError> {
     Ok(Sections::read(&file, path)?.metadata(&file)?.summary.identity)
 }
 
-/// Reads a whole table, and compares it with the checksum in its tree's list.
+/// Reads a whole SSTable and compares it with the checksum from the table list.
 pub(crate) fn check_whole(path: &Path, checksum: u128) -> Result<(), StoreError> {
     let file = open(path)?;
     match file.metadata().and_then(|it| SummedFile::new(file, it.len())) {
         Ok(summed) if summed.checksum() == checksum => Ok(()),
         read => {
+            // Look for a corrupt block. If every block is valid, the file is a different SSTable.
             check_blocks(path)?;
             Err(read.map_or_else(StoreError::reading(path, 0), |_| StoreError::foreign_table(path)))
         }
     }
 }
 
-/// Finds a table's first bad block. The blocks follow each other, up to the section with the format's version.
+/// Returns an error for the first corrupt block of an SSTable. The blocks are contiguous up to the section with the
+/// format version.
 pub(super) fn check_blocks(path: &Path) -> Result<(), StoreError> {
     let file = open(path)?;
     let (mut offset, end) = (0, Sections::read(&file, path)?.need("table_version")?.offset);
@@ -93,7 +96,7 @@ pub(super) fn check_blocks(path: &Path) -> Result<(), StoreError> {
     identity(path).map(drop)
 }
 
-/// Returns where the block ends.
+/// Verifies the block at `offset`, and returns the offset of its end.
 fn check_block(file: &File, offset: u64) -> io::Result<u64> {
     let head = Head::read(&read_at(file, Place { offset, len: HEAD_BYTES as u64 })?)?;
     let content = Place { offset: offset + HEAD_BYTES as u64, len: head.len as u64 };

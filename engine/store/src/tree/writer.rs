@@ -1,4 +1,5 @@
-//! [`Rows`]: makes a run of rows that come in ascending order.
+//! [`Rows`]: writes rows in ascending key order as a sorted run, starting a new SSTable whenever one is full.
+//! Flushes, compactions and snapshot staging all use it.
 
 use std::fs::File;
 use std::io;
@@ -15,10 +16,10 @@ use crate::format::filter::Layout;
 use crate::limiter::{Reason, Writing};
 use crate::manifest::SummedFile;
 
-/// So many bytes go to a file at once.
+/// Output is buffered until it reaches this size.
 const WRITE_BYTES: usize = 64 << 10;
 
-/// Rows on their way into a tree. Their files go unless a list comes to name them.
+/// A writer for one run. Its files are deleted again unless they are committed to the table list.
 pub(crate) struct Rows<'a> {
     tree: &'a Tree,
     writing: Writing<'a>,
@@ -27,7 +28,8 @@ pub(crate) struct Rows<'a> {
     last_key: Vec<u8>,
 }
 
-/// A table that is being written. It owns the file until that is whole.
+/// An SSTable that is being written. Dropping it deletes the file, unless `finish` has passed ownership to a
+/// `Table`.
 struct Draft<'a> {
     folder: &'a Arc<Folder>,
     number: u64,
@@ -101,7 +103,7 @@ impl<'a> Rows<'a> {
         self.add(&stored(key), None)
     }
 
-    /// Adds a row as it is stored. The value comes in parts; `None` = the key is deleted.
+    /// Adds a row in its stored form. The value is given in parts, and `None` writes a tombstone.
     #[inline]
     pub(super) fn add(&mut self, key: &[u8], value: Option<&[&[u8]]>) -> Result<(), StoreError> {
         if *key <= *self.last_key {
@@ -122,12 +124,12 @@ impl<'a> Rows<'a> {
         Ok(())
     }
 
-    /// Adds rows that lie in a table already.
+    /// Appends an existing extent to the run without rewriting it.
     pub(super) fn add_extent(&mut self, extent: Arc<Extent>) -> Result<(), StoreError> {
         self.end_table().map(|()| self.done.push(extent))
     }
 
-    /// Returns the run, whose tables are durable.
+    /// Makes the SSTables and their directory entries durable, and returns the run.
     pub(super) fn finish(mut self) -> Result<Run, StoreError> {
         self.end_table()?;
         if !self.last_key.is_empty() {

@@ -1,14 +1,18 @@
-//! [`Pair`]: two files that hold a tree's list, and are overwritten in place.
+//! [`Pair`]: stores a tree's table list in two files that are overwritten in place.
 //!
 //! ```text
 //! list.0, list.1   XXH3-128 of the rest, without the padding | the pair's identity u64 | sequence number u64
 //!                  | length u64 | content | zeros
 //! ```
 //!
-//! A change is written to one file and synced, and is then copied to the other without a sync. The next change begins
-//! with that other file. So a change takes one sync, and damage to one file costs nothing.
+//! A change is written to one file and synced, and then copied to the other file without a sync. The next change
+//! starts with that other file. A change therefore costs one sync, and corruption of a single file loses nothing. A
+//! reader takes the valid file with the higher sequence number.
 //!
-//! Invariant: a file is overwritten only while the other one durably has the last change that has succeeded.
+//! For example, change 7 is synced to `list.0` and copied to `list.1`. Change 8 then overwrites `list.1` first. If
+//! a power failure tears that write, `list.0` still durably holds change 7.
+//!
+//! Invariant: a file is overwritten only while the other one durably holds the last successful change.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -23,7 +27,8 @@ use crate::error::{ErrorKind, StoreError};
 use crate::tree::new_identity;
 use crate::tree::verify;
 
-/// A file's length is a multiple of this. So it seldom changes, and a sync needn't wait for the file system's journal.
+/// Files are padded to a multiple of this size. Their length then rarely changes, so a sync does not have to wait
+/// for the file system's journal.
 const PAGE_BYTES: usize = 4096;
 const READ_RETRIES: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -31,9 +36,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Pair {
     identity: u64,
     sequence: u64,
-    /// The file that is written first.
+    /// The file that the next change is written to first.
     next: usize,
-    /// This process has synced the other file, and the names of both.
+    /// Whether this process has synced the other file and the directory entries of both.
     is_settled: bool,
 }
 
@@ -46,27 +51,31 @@ impl Pair {
         Self { identity: new_identity(), sequence: 0, next: 0, is_settled: false }
     }
 
-    /// Writes both files of a new tree, without a sync.
+    /// Writes both files of a new tree, without syncing them.
     pub(super) fn lay_out(dir: &Path, content: &[u8]) -> io::Result<()> {
         let bytes = Self::new().encode(content);
         (0..2).try_for_each(|file| fs::write(path_of(dir, file), &bytes))
     }
 
-    /// After an error a start may find this content, or an earlier one.
+    /// Durably writes new content. After an error, a restart may find either this content or an earlier one.
     pub(super) fn write(&mut self, dir: &Path, content: &[u8]) -> io::Result<()> {
         let [first, second] = [self.next, 1 - self.next].map(|file| path_of(dir, file));
         self.is_settled &= first.exists();
+        // The other file may exist only in the page cache, for example after a process crash. It must be durable
+        // before `first` is overwritten.
         if !self.is_settled {
             open_to_write(&second)?.sync_data()?;
         }
+
         self.sequence += 1;
         let bytes = self.encode(content);
         overwrite(&first, &bytes)?.sync_data()?;
         if !self.is_settled {
             sync(dir)?;
         }
+
         (self.next, self.is_settled) = (1 - self.next, second.exists());
-        // The change is durable without it.
+        // The change is already durable, so an error here is ignored.
         _ = overwrite(&second, &bytes);
         Ok(())
     }
@@ -94,20 +103,22 @@ fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// The newer file of a pair.
+/// The result of reading a pair: the contents of the newer valid file.
 pub(super) struct Found {
     pub(super) pair: Pair,
     pub(super) content: Bytes,
-    /// The sequence number of the other file, or what is wrong with it.
+    /// The other file's sequence number, or the error from reading it.
     other: Result<u64, StoreError>,
 }
 
 impl Found {
     pub(super) fn read(dir: &Path) -> Result<Self, StoreError> {
         let mut both = [0, 1].map(|file| read_with_retries(dir, file));
+        // Errors sort first, so the second element is the newest readable file, if there is one.
         both.sort_by_key(|file| file.as_ref().ok().map(|(pair, _)| pair.sequence));
         match both {
-            // The file that can't be read may be the newer one. A bad sector in one file is what the copy is for.
+            // The unreadable file may be the newer one, so a transient error must not fall back to the other.
+            // Corruption and bad sectors do fall back, because they are what the copy is for.
             [Err(error), Ok(_)] if !matches!(error.kind(), ErrorKind::Corruption | ErrorKind::ReadFailed) => {
                 Err(error)
             }
@@ -123,18 +134,18 @@ impl Found {
         }
     }
 
-    /// What is wrong with the other file, if anything.
+    /// Returns the error from reading the other file, if there was one.
     pub(super) fn invalid_copy(&self) -> Option<&StoreError> {
         self.other.as_ref().err()
     }
 
-    /// If the files differ, this one is made durable, and is copied over the other.
+    /// If the two files differ, syncs the newer one and copies it over the other.
     pub(super) fn settle(&self, dir: &Path) -> io::Result<()> {
         if self.other == Ok(self.pair.sequence) {
             return Ok(());
         }
         sync(&path_of(dir, 1 - self.pair.next))?;
-        // The disk may be full.
+        // Errors are ignored, because the disk may be full and the newer file is already durable.
         _ = overwrite(&path_of(dir, self.pair.next), &self.pair.encode(&self.content))
             .and_then(|it| it.sync_data());
         sync(dir)

@@ -1,5 +1,6 @@
-//! A tree's list as releases up to 0.3.0 have it, in lsm-tree's format. It is written until the upgrade is finished.
-//! Each list is a file of its own, and `current` names the newest by a rename.
+//! The table list format of releases up to 0.3.0, which is that of the lsm-tree crate. It is still written until
+//! the upgrade is finished. Each list is a separate file, and `current` is replaced by a rename to point to the
+//! newest.
 //!
 //! ```text
 //! current      number u64 | XXH3-128 of the file v<number> | 0 u8
@@ -8,14 +9,15 @@
 //! identities   tables x { low half of the checksum u64 | identity u64 }
 //! ```
 //!
-//! The oldest run lies in the last level, and the others in the first. A table's *base* is added to the sequence
-//! numbers of its rows, which puts them above those of all older runs.
+//! The oldest run is stored in the last level and all others in the first. An SSTable's *base* is added to the
+//! sequence numbers of its rows, which places them above the rows of all older runs.
 //!
-//! Such a list names only whole tables, so each extent is its table's part of the shard's range. The last flush's
-//! snapshot is the newest row of the key [`END`].
+//! This format can only refer to whole SSTables, so each extent is the intersection of its SSTable with the shard's
+//! key range. The snapshot of the last flush is stored as the newest row of the key [`END`].
 //!
-//! A start can't compare the checksums of all tables. So `identities` notes which identity goes with each. That file is
-//! a cache: it is never synced, and a table that it doesn't vouch for is read whole. Earlier releases ignore it.
+//! Startup cannot afford to verify the checksum of every SSTable, so `identities` records which identity belongs to
+//! each checksum. That file is only a cache. It is never synced, and an SSTable without a matching entry is read in
+//! full. Earlier releases ignore it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -40,22 +42,23 @@ use crate::tree::verify::{self, Sections};
 use crate::tree::{END, Reach};
 
 pub(super) const CURRENT: &str = "current";
-/// What is about to be `current`.
+/// The temporary file that is renamed to `current`.
 const DRAFT: &str = ".tmp";
 pub(super) const IDENTITIES: &str = "identities";
 const IDENTITIES_BYTES_MAX: u64 = 4 << 20;
 const LEVELS: u8 = 7;
 
-/// The numbers and checksums of the tables of each run.
+/// The number and checksum of each SSTable, grouped by run.
 type Listed = Vec<Vec<(u64, u128)>>;
 
-/// Makes the list with this number the tree's, durably. No number is used twice.
+/// Durably writes a list and makes it the current one. A list number must never be reused.
 pub(super) fn write(dir: &Path, number: u64, runs: &[Run]) -> io::Result<()> {
     let list = encode(runs);
     for (name, bytes) in [(&*name_of(number), &list), (DRAFT, &current_for(number, &list))] {
         File::create(dir.join(name))
             .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))?;
     }
+    // The list's directory entry must be durable before `current` points to it.
     sync(dir)?;
     fs::rename(dir.join(DRAFT), dir.join(CURRENT))?;
     sync(dir).map(|()| note_identities(dir, runs))
@@ -66,7 +69,7 @@ pub(super) fn lay_out(dir: &Path, number: u64, list: &[u8]) -> io::Result<()> {
     fs::write(dir.join(CURRENT), current_for(number, list))
 }
 
-/// Whether a file is of this format, and of no use beside the list `kept`.
+/// Whether a file belongs to this format and is obsolete, given that the list numbered `kept` is current.
 pub(super) fn is_outdated(name: &str, kept: Option<u64>) -> bool {
     let number = name.strip_prefix('v').and_then(|it| it.parse().ok()).filter(|it| name_of(*it) == name);
     name.starts_with(DRAFT)
@@ -74,7 +77,7 @@ pub(super) fn is_outdated(name: &str, kept: Option<u64>) -> bool {
         || kept.is_none() && [CURRENT, IDENTITIES].contains(&name)
 }
 
-/// Opens the listed tables, and checks that each is the one that is meant.
+/// Opens the listed SSTables, and checks that each file is the one that the list refers to.
 pub(super) fn open(
     folder: &Arc<Folder>,
     listed: Listed,
@@ -103,12 +106,14 @@ pub(super) fn head_in(dir: &Path, runs: &[Run]) -> Result<Option<Head>, StoreErr
     Ok(Some(Head::new(&head, snapshot)))
 }
 
-/// Fails if the table is another one. A bad block is only noted, since it spoils no other rows.
+/// Fails if the file contains a different SSTable. A corrupt block is only recorded, because it does not affect
+/// other rows.
 fn check(table: &Table, noted: Option<u64>, unknown_bytes_left: &AtomicU64) -> Result<(), StoreError> {
     let afford = |left: u64| left.checked_sub(table.summary.size.disk_bytes);
     match noted {
         Some(noted) if noted == table.summary.identity => {}
         Some(_) => verify::check_whole(&table.path(), table.checksum)?,
+        // The startup budget for reading SSTables is used up, so this one is left to the scrub.
         None if unknown_bytes_left.fetch_update(Relaxed, Relaxed, afford).is_err() => {}
         None => match verify::check_whole(&table.path(), table.checksum) {
             Err(error) if verify::check_blocks(&table.path()).is_err() => table.folder.note(&error),
@@ -121,9 +126,9 @@ fn check(table: &Table, noted: Option<u64>, unknown_bytes_left: &AtomicU64) -> R
 fn note_identities(dir: &Path, runs: &[Run]) {
     let pairs = runs.iter().flatten().flat_map(|it| [it.table.checksum as u64, it.table.summary.identity]);
     let bytes = Vec::from_iter(pairs.flat_map(u64::to_le_bytes));
-    // On ext4, a file that was emptied is written out when it is closed.
+    // Overwrite without truncating first, because ext4 writes out a truncated file when it is closed.
     let file = File::options().write(true).create(true).truncate(false).open(dir.join(IDENTITIES));
-    // Without it the next start is only slower.
+    // A failure only makes the next startup slower.
     _ = file.and_then(|mut file| file.write_all(&bytes).and_then(|()| file.set_len(bytes.len() as u64)));
 }
 
@@ -138,7 +143,7 @@ fn name_of(list: u64) -> String {
     format!("v{list}")
 }
 
-/// What `current` holds while this list is the newest.
+/// Returns the contents of `current` for this list.
 fn current_for(number: u64, list: &[u8]) -> Vec<u8> {
     [&number.to_le_bytes()[..], &xxh3_128(list).to_le_bytes(), &[0]].concat()
 }
@@ -189,7 +194,7 @@ fn decode(mut bytes: &[u8]) -> Option<Listed> {
     Some(runs)
 }
 
-/// The number and the content of the list that `current` names.
+/// Returns the number and the contents of the list that `current` points to.
 pub(super) fn read(dir: &Path) -> Result<(u64, Listed), StoreError> {
     let path = dir.join(CURRENT);
     let current = fs::read(&path).map_err(StoreError::reading(&path, 0))?;
