@@ -1,8 +1,9 @@
-//! The boot record: to which node a data directory belongs, and which WAL streams it has.
+//! The boot record says which node a data directory belongs to and which WAL streams it contains.
 //!
-//! One small file, `node.floe`, replaced atomically at each start (temporary name, rename, directory
-//! sync). Core 0 reads and writes it before any core recovers, and once more when every core has
-//! settled. Layout, little-endian:
+//! It is one small file, `node.floe`, which is replaced atomically at each start: written under a temporary name,
+//! renamed, and made durable by a directory sync. Core 0 reads and rewrites it before any core recovers its WAL,
+//! and rewrites it again when every core has *settled*, that is, has all its shards durable in its own stream. The
+//! layout is little-endian:
 //!
 //! ```text
 //! +-----------+---------+---------+-----------+------------+------------+-------------+-------------+
@@ -13,13 +14,16 @@
 //! | per member: node 8  ...                                             | CRC-32C of all before  4  |
 //! +---------------------------------------------------------------------+---------------------------+
 //! ```
-//! Only a cluster that was founded with `boundaries` has version 3. They follow the members, each behind a u32 length.
 //!
+//! The format version is 2, or 3 for a cluster that was bootstrapped with `boundaries`. In version 3 the boundary
+//! keys follow the members, each preceded by its length as a u32.
 //!
-//! Flag bit 0 means *settled once*: every bootstrap shard is in the log. From then on a missing stream is a lost disk,
-//! never a new node. Bits 1 and 2 are the [`Stage`]. Older builds write 0 there, and found the cluster at their first
-//! start; so 0 is `Founded`. Bit 3 says that a release with splits made the directory; older builds ignore it. Bit 4
-//! says that no release before 0.4 has run on it; those clear the bit.
+//! | flag bit | meaning |
+//! |---|---|
+//! | 0 | The node has settled at least once, so all its initial shards are in the WAL. From then on, a missing stream means a lost disk and never a new node. |
+//! | 1, 2 | The [`Stage`]. Older builds bootstrap the cluster at their first start and write 0 here, so 0 is `Founded`. |
+//! | 3 | The directory was created by a release that supports splits. Older builds ignore this bit. |
+//! | 4 | No release before 0.4 has run on the directory. Those releases clear this bit. |
 
 use crate::key_text::escape;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -35,12 +39,13 @@ const STAGE_SHIFT: u32 = 1;
 const FLAG_KNEW_SPLITS: u32 = 1 << 3;
 const FLAG_KNEW_VERSIONS: u32 = 1 << 4;
 
-/// The streams of one core count. The stream of core `i` is `first + i`.
+/// The WAL streams that a node writes while it has a given number of cores. Core `i` writes stream `first + i`.
+/// Changing the number of cores starts a new set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamSet {
-    /// Id of core 0's stream; ids are never reused.
+    /// The id of core 0's stream. Stream ids are never reused.
     pub first: u32,
-    /// How many.
+    /// The number of cores, and so of streams.
     pub cores: u16,
 }
 
@@ -52,30 +57,33 @@ impl StreamSet {
     }
 }
 
-/// A cluster's number as settings have it: in decimal if it fits there, else in hexadecimal.
+/// Formats a cluster number the way it is written in the configuration: in decimal if it fits into an `i64`, and
+/// otherwise in hexadecimal.
 pub fn cluster_text(number: u128) -> String {
     if i64::try_from(number).is_ok() { number.to_string() } else { format!("{number:#x}") }
 }
 
-/// The most shards that a cluster begins with. Every node makes all their descriptors at each start.
+/// The maximum number of initial shards. It is limited because every node builds all their descriptors at each
+/// start.
 pub const FIRST_SHARDS_MAX: u32 = 200_000;
 
-/// The settings that the shards of a new cluster are made from. They never change, because others would found other
-/// shards.
+/// The bootstrap settings, from which the initial shards of a cluster are computed. They can never change, because
+/// different settings would produce different shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Founding {
-    /// All nodes, ascending.
+    /// The founders (the nodes that bootstrap the cluster), in ascending order.
     pub members: Vec<NodeId>,
-    /// How many shards.
+    /// The number of initial shards.
     pub shards: u32,
-    /// Replicas of each shard.
+    /// The number of replicas of each shard.
     pub replication: u32,
-    /// The first keys of all shards but the first, ascending. Without any, the key space is cut evenly.
+    /// The start keys of all shards except the first, in ascending order. If this is empty, the key space is
+    /// divided evenly.
     pub boundaries: Vec<Vec<u8>>,
 }
 
 impl Founding {
-    /// The first shards.
+    /// Computes the descriptors of the initial shards.
     pub fn descriptors(&self) -> Vec<Descriptor> {
         let mut shards = pre_split(&self.members, self.shards, self.replication as usize);
         for (at, key) in (1..shards.len()).zip(&self.boundaries) {
@@ -85,7 +93,7 @@ impl Founding {
         shards
     }
 
-    /// The boundaries as the record holds them.
+    /// Encodes the boundaries as they are stored in the boot record.
     pub(crate) fn boundary_bytes(&self) -> impl Iterator<Item = u8> {
         self.boundaries
             .iter()
@@ -103,17 +111,19 @@ impl fmt::Display for Founding {
     }
 }
 
-/// How far a node is with the founding of its cluster (`founding.rs`).
+/// How far a node has come in bootstrapping its cluster. `worker/founding.rs` describes the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 #[repr(u32)]
 pub enum Stage {
-    /// The node creates its part of the first shards, or has done so.
+    /// The node is creating its replicas of the initial shards, or has done so.
     Founded = 0,
-    /// The node's directory was empty, and nothing is decided yet.
+    /// The node started with an empty directory, and nothing is decided yet.
     New = 1,
-    /// All other nodes had founded nothing either. So this node may found its shards, however late it does.
+    /// The node has seen that no other founder had bootstrapped yet either. It may therefore create its initial
+    /// replicas, however late it does so.
     Ready = 2,
-    /// The node's directory was empty when the cluster existed already. So the node never creates shards by itself.
+    /// The node started with an empty directory when the cluster already existed, so it never creates the initial
+    /// shards.
     Joined = 3,
 }
 
@@ -133,43 +143,44 @@ impl Stage {
     }
 }
 
-/// What the file says.
+/// The contents of `node.floe`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootRecord {
-    /// The cluster it belongs to.
+    /// The cluster that the directory belongs to.
     pub cluster: u128,
-    /// The node it belongs to.
+    /// The node that the directory belongs to.
     pub node: NodeId,
-    /// The settings that its shards were made from.
+    /// The settings from which the initial shards were computed.
     pub founding: Founding,
-    /// How far the node is with making them.
+    /// How far the node has come in bootstrapping the cluster.
     pub stage: Stage,
-    /// The directory id. It is drawn at the first start, and every segment of the log carries it.
+    /// The directory id, chosen at random at the first start. Every WAL segment carries it.
     pub store_uuid: u128,
-    /// Raised at every start; higher than any stream's, and durable before anything is sent.
+    /// Incremented at every start. It is higher than the boot epoch of any stream, and is durable before the node
+    /// sends anything.
     pub boot_epoch: u64,
-    /// Whether all bootstrap shards are in the log.
+    /// Whether all the node's initial shards are durable in the WAL.
     pub settled: bool,
-    /// Whether the directory is known to have been made by a release with splits.
+    /// Whether the directory is known to have been created by a release that supports splits.
     pub knew_splits: bool,
-    /// Only releases with a cluster version have run on the directory.
+    /// Whether only releases with a cluster version (0.4 and later) have run on the directory.
     pub knew_versions: bool,
-    /// Oldest first; the last one is in use, the others await their removal.
+    /// The stream sets, oldest first. The last one is in use, and the others are waiting to be removed.
     pub sets: Vec<StreamSet>,
 }
 
 impl BootRecord {
-    /// The set in use.
+    /// The stream set in use.
     pub fn current(&self) -> StreamSet {
         *self.sets.last().expect("a record has at least one set: both ways to make one add it")
     }
 
-    /// Sets of other core counts that may still hold something.
+    /// The stream sets of earlier core counts, which may still hold data.
     pub fn old_sets(&self) -> &[StreamSet] {
         &self.sets[..self.sets.len() - 1]
     }
 
-    /// The file's bytes.
+    /// Encodes the record as the contents of the file.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(128);
         out.put_slice(MAGIC);
@@ -187,6 +198,7 @@ impl BootRecord {
         out.put_u32_le(u32::try_from(members.len()).expect("each member is in the configuration"));
         out.put_u32_le(*shards);
         out.put_u32_le(*replication);
+
         for set in &self.sets {
             out.put_u32_le(set.first);
             out.put_u16_le(set.cores);
@@ -194,14 +206,15 @@ impl BootRecord {
         }
         members.iter().for_each(|member| out.put_u64_le(member.0));
         out.extend(self.founding.boundary_bytes());
+
         out.put_u32_le(crc(&out));
         out.freeze()
     }
 
-    /// Reads a file's bytes. Never panics.
+    /// Decodes the contents of the file. Never panics, whatever the input.
     ///
     /// # Errors
-    /// Says what is wrong with them.
+    /// Returns a description of what is wrong with the file.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         const FIXED: usize = 8 + 4 + 4 + 16 + 8 + 16 + 8 + 4 + 4 + 4 + 4;
         if bytes.len() < FIXED + 4 || !bytes.starts_with(MAGIC) {
@@ -211,6 +224,7 @@ impl BootRecord {
         if tail.get_u32_le() != crc(body) {
             return Err("its checksum is wrong".into());
         }
+
         let mut rest = &body[8..];
         let version = rest.get_u32_le();
         if ![VERSION, VERSION_WITH_BOUNDARIES].contains(&version) {
@@ -218,12 +232,15 @@ impl BootRecord {
                 "its format version is {version}; this build knows {VERSION} and {VERSION_WITH_BOUNDARIES}"
             ));
         }
+
         let flags = rest.get_u32_le();
         let (settled, stage) = (flags & FLAG_SETTLED != 0, Stage::of_flags(flags));
         let (cluster, node) = (rest.get_u128_le(), NodeId(rest.get_u64_le()));
         let (store_uuid, boot_epoch) = (rest.get_u128_le(), rest.get_u64_le());
         let (count, members) = (rest.get_u32_le() as usize, rest.get_u32_le() as usize);
         let (shards, replication) = (rest.get_u32_le(), rest.get_u32_le());
+        // Check the counts against the remaining length before allocating. Version 2 ends after the members, and
+        // version 3 must continue with boundaries.
         let left = rest.len().checked_sub((count + members) * 8);
         if count == 0 || left.is_none_or(|left| (left == 0) != (version == VERSION)) {
             return Err(format!(
@@ -231,6 +248,7 @@ impl BootRecord {
                 rest.len()
             ));
         }
+
         let mut sets = Vec::with_capacity(count);
         for _ in 0..count {
             sets.push(StreamSet { first: rest.get_u32_le(), cores: rest.get_u16_le() });
@@ -242,6 +260,7 @@ impl BootRecord {
             let key = rest.try_get_u32_le().ok().and_then(|len| rest.split_off(..len as usize));
             boundaries.push(key.ok_or("it ends within a boundary")?.to_vec());
         }
+
         let founding = Founding { members, shards, replication, boundaries };
         let knew_splits = flags & FLAG_KNEW_SPLITS != 0;
         let knew_versions = flags & FLAG_KNEW_VERSIONS != 0;
@@ -260,7 +279,7 @@ impl BootRecord {
     }
 }
 
-/// Directory of a stream below `wal/`.
+/// The name of a stream's directory under `wal/`.
 pub fn stream_name(stream: u32) -> String {
     format!("{stream:08x}")
 }
@@ -299,8 +318,8 @@ pub(crate) mod tests {
         }
     }
 
-    /// The record as older builds write it, which found the cluster at their first start: node 3 of 1 to 3 in cluster
-    /// 7.
+    /// Older builds bootstrap the cluster at their first start and record no stage. This is such a record, for node
+    /// 3 of nodes 1 to 3 in cluster 7.
     #[test]
     fn a_record_without_a_stage_is_of_a_node_that_has_founded() {
         for settled in [0, 1] {

@@ -1,18 +1,20 @@
-//! [`KeyBounds`]: Rust's ranges as ranges of keys.
+//! [`KeyBounds`] lets the API accept Rust's range syntax. This module converts such ranges into the half-open
+//! `KeyRange` that shards use.
 
 use bytes::Bytes;
 use floe_shard::{KEY_BYTES_MAX, KeyRange};
 use std::ops::{Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive};
 
-/// A range of keys: `a..b`, `a..=b`, `a..`, `..b`, `..=b`, `..`, a pair of [`Bound`]s, or a [`KeyRange`]. A bound is
-/// anything that holds bytes. Keys are ordered byte by byte.
+/// A range of keys: `a..b`, `a..=b`, `a..`, `..b`, `..=b`, `..`, a pair of [`Bound`]s, or a [`KeyRange`]. A bound
+/// can be of any type that implements `AsRef<[u8]>`. Keys are compared bytewise.
 ///
-/// The ranges mean what they mean in Rust. `"a"..""` and `"b".."a"` are empty, and only a missing bound is open. A
-/// [`KeyRange`] keeps its own rule, by which an empty `end` is open.
+/// Ranges have their usual meaning in Rust, so only an omitted bound is unbounded. For example, `"a"..""` and
+/// `"b".."a"` are both empty. The exception is [`KeyRange`], in which an empty `end` means that there is no upper
+/// bound.
 ///
-/// [`RangeBounds`] would need a type annotation for `..`, so this is a trait of its own.
+/// This trait is used instead of [`RangeBounds`], which would need a type annotation for `..`.
 pub trait KeyBounds {
-    /// The lower and the upper bound.
+    /// Returns the lower and the upper bound.
     fn key_bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>);
 }
 
@@ -48,7 +50,8 @@ impl KeyBounds for KeyRange {
     }
 }
 
-/// The same keys as a half-open range whose ends are no longer than a key may be. `None` if the range is empty.
+/// Converts `bounds` into a half-open range that contains the same keys, and whose ends do not exceed the maximum
+/// key length. Returns `None` if the range is empty.
 pub fn half_open(bounds: &impl KeyBounds) -> Option<KeyRange> {
     let (start, end) = bounds.key_bounds();
     let start = match start {
@@ -64,7 +67,8 @@ pub fn half_open(bounds: &impl KeyBounds) -> Option<KeyRange> {
     end.as_ref().is_none_or(|end| start < *end).then(|| KeyRange { start, end: end.unwrap_or_default() })
 }
 
-/// `bound` itself, or, if it is too long for a key, the first key above it. `None` if no key lies above it.
+/// Returns `bound` itself or, if it is longer than a key may be, the first valid key above it. Returns `None` if
+/// there is no such key.
 fn first_key_from(bound: &[u8]) -> Option<Bytes> {
     if bound.len() <= KEY_BYTES_MAX {
         return Some(Bytes::copy_from_slice(bound));
@@ -72,12 +76,12 @@ fn first_key_from(bound: &[u8]) -> Option<Bytes> {
     Some(with_prefix(&bound[..KEY_BYTES_MAX]).end).filter(|end| !end.is_empty())
 }
 
-/// All keys that begin with `prefix`.
+/// Returns the range of all keys that begin with `prefix`.
 pub fn with_prefix(prefix: &[u8]) -> KeyRange {
     KeyRange::prefix(Bytes::copy_from_slice(prefix))
 }
 
-/// The first byte string after `key`.
+/// Returns the smallest byte string that is greater than `key`.
 pub fn successor(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }

@@ -1,36 +1,40 @@
-//! Errors of the public API: one type per kind of operation. Each variant says whether the operation surely didn't
-//! happen or may have. All of them convert into `Error`.
+//! The error types of the public API. Each kind of operation has its own type, and all of them convert into
+//! `floe::Error`. Every variant says whether the operation is guaranteed not to have been applied, or whether it
+//! may have been.
 //!
-//! `is_retryable` means the same on every type: the same call may succeed later, and making it again can't apply a
-//! write twice. Its matches are exhaustive, so a new variant forces that decision.
+//! `is_retryable` means the same on every type: the same call may succeed later, and repeating it cannot apply a
+//! write twice. Its matches are exhaustive, so that whoever adds a variant has to make that decision.
 //!
-//! Released programs expect `Unavailable` of a stopped node. So here, and nowhere else, that is known by its text.
+//! Applications built against earlier releases expect a stopped node to report `Unavailable`, so that case has no
+//! variant of its own. `is_retryable` recognizes it by its text, `NODE_STOPPED`.
 
 use crate::op::{NODE_STOPPED, Reply};
 use floe_shard::CommandError;
 use floe_shard::request::{BusyReason, Refusal, UnknownReason};
 use std::time::Duration;
 
-/// Why a call about the cluster has no result. Each such call may be made again.
+/// Why a call that inspects or changes the cluster failed. It is always safe to repeat such a call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClusterError {
-    /// Surely not done: the cluster refuses.
+    /// The cluster rejected the request for the given reason. Nothing was changed.
     #[error("{0}")]
     Refused(String),
-    /// Surely not done: the role of the client's certificate lacks what the text names.
+    /// The role in the client's certificate lacks the permission that the text names. Nothing was changed.
     #[error("denied: {0}")]
     Denied(String),
-    /// Surely not done: the cluster can't change yet.
+    /// The cluster has no meta shard yet, for example because a node still runs an older release. Nothing was
+    /// changed.
     #[error("the cluster has no meta shard: {0}")]
     NoMetaShard(String),
-    /// A change may have been made.
+    /// No response arrived, for the given reason. If the call asked for a change, that change may have been made.
     #[error("no answer: {0}")]
     Unanswered(String),
 }
 
 impl ClusterError {
-    /// Whether the same call may succeed later. Making a change of the cluster twice does no harm.
+    /// Returns whether the same call may succeed later. Repeating a change to the cluster is harmless, so this is
+    /// `true` for `Unanswered`, unless the client is embedded in a node that has stopped.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Unanswered(reason) => !reason.ends_with(NODE_STOPPED),
@@ -39,26 +43,27 @@ impl ClusterError {
     }
 }
 
-/// The outcome of a write that was decided. [`WriteOutcome::written`] turns a failed condition into an error.
+/// The outcome of a write that its shard has executed: either it was applied, or one of its conditions failed.
+/// [`WriteOutcome::written`] turns a failed condition into an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteOutcome {
     /// The write was applied.
     Written {
-        /// New version of every key that was written. A key's version grows with each write to it.
+        /// The new version of every key that was written. A key's version increases with each write to it.
         version: u64,
     },
-    /// A condition didn't hold, so nothing was changed.
+    /// A condition did not hold, so nothing was changed.
     ConditionFailed {
-        /// The condition's number, counted from 0.
+        /// The position of the failed condition among the batch's conditions, starting at 0.
         condition: u32,
     },
 }
 
 impl WriteOutcome {
-    /// The new version of the keys that were written.
+    /// Returns the new version of the keys that were written.
     ///
     /// # Errors
-    /// A condition didn't hold, so nothing was changed.
+    /// Returns `ConditionFailed` if a condition did not hold. Nothing was changed in that case.
     pub fn written(self) -> Result<u64, ConditionFailed> {
         match self {
             Self::Written { version } => Ok(version),
@@ -67,16 +72,18 @@ impl WriteOutcome {
     }
 }
 
-/// The outcome of a batch across shards. Its keys get different versions, so it has none.
+/// The outcome of an atomic batch across shards. Unlike `WriteOutcome` it has no version, because each shard
+/// assigns its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[must_use = "a condition may have failed"]
 pub enum CommitOutcome {
-    /// All of the batch is applied.
+    /// The whole batch was applied.
     Committed,
-    /// Nothing was changed.
+    /// A condition did not hold, so nothing was changed.
     ConditionFailed {
-        /// One of the conditions that didn't hold, counted from 0. Additions are numbered on behind them.
+        /// The position of one of the conditions that failed, starting at 0. Additions to counters can fail too,
+        /// and are numbered after the conditions.
         condition: u32,
     },
 }
@@ -85,7 +92,7 @@ impl CommitOutcome {
     /// Turns a failed condition into an error.
     ///
     /// # Errors
-    /// A condition didn't hold, so nothing was changed.
+    /// Returns `ConditionFailed` if a condition did not hold. Nothing was changed in that case.
     pub fn committed(self) -> Result<(), ConditionFailed> {
         match self {
             Self::Committed => Ok(()),
@@ -94,29 +101,32 @@ impl CommitOutcome {
     }
 }
 
-/// Why a transaction is not known to have committed. Only a [`WriteError::OutcomeUnknown`] leaves that open.
+/// Why a transaction is not known to have committed. After [`WriteError::OutcomeUnknown`] it may have committed.
+/// Use `is_surely_not_done` to tell whether it is guaranteed not to have.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransactError {
-    /// Something that it has read has changed, or that shard has split or changed its leader. Begin again.
+    /// Something that the transaction read has changed since, or a shard that it read from has split or changed its
+    /// leader. The transaction did not commit. Run it again from the beginning.
     #[error("conflict: something that the transaction has read has changed; run it again")]
     Conflict,
-    /// It breaks the limit that the text names.
+    /// The transaction exceeds the limit that the text names.
     #[error("too large: {0}")]
     TooLarge(String),
-    /// It adds to this key, whose value is no whole number in decimal. Or the sum overflows 64 bits.
+    /// The transaction adds to this key, but the key's value is not a decimal integer, or the sum overflows 64
+    /// bits.
     #[error("key \"{}\" holds no whole number in decimal, or the sum overflows", crate::key_text::escape(.0))]
     NotACounter(bytes::Bytes),
-    /// A read has failed.
+    /// One of the transaction's reads failed.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// A write is invalid, or the commit has failed.
+    /// One of the transaction's writes is invalid, or the commit failed.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
 
 impl TransactError {
-    /// Whether the same transaction may succeed later, and surely hasn't committed.
+    /// Returns whether the transaction is guaranteed not to have committed and may succeed if it is run again.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Conflict => true,
@@ -126,11 +136,14 @@ impl TransactError {
         }
     }
 
-    /// Whether the transaction surely hasn't committed.
+    /// Returns whether the transaction is guaranteed not to have committed. This includes permanent errors, so a
+    /// retry loop should call `is_retryable` instead.
     pub fn is_surely_not_done(&self) -> bool {
         !matches!(self, Self::Write(error) if !error.is_surely_not_done())
     }
 
+    /// Converts a violated limit: limits on the transaction's size become `TooLarge`, and all others an invalid
+    /// write.
     pub(crate) fn of_limit(limit: CommandError) -> Self {
         match limit {
             CommandError::TransactionTooLarge(_)
@@ -142,68 +155,77 @@ impl TransactError {
     }
 }
 
-/// A condition of a write didn't hold, so nothing was changed. Read again, and build a new batch.
+/// A condition of a write did not hold, so nothing was changed. To try again, read the current values and build a
+/// new batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("condition {condition} didn't hold, so nothing was written")]
 #[non_exhaustive]
 pub struct ConditionFailed {
-    /// The condition's number, counted from 0.
+    /// The position of the failed condition among the batch's conditions, starting at 0.
     pub condition: u32,
 }
 
-/// Why a write is not known to be done.
+/// Why a write did not return an outcome.
+///
+/// Every variant guarantees that the write was not applied and never will be, with two exceptions: after
+/// `OutcomeUnknown` it may have been applied, and after `ReplyTooLong` it was. A retry loop should call
+/// `is_retryable`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError {
-    /// Surely not done: the command breaks a limit.
+    /// Not applied: the command violates a limit, for example on the length of a key.
     #[error("invalid write: {0}")]
     Invalid(#[from] CommandError),
-    /// Surely not done: the keys belong to several shards; `Client::write_across` takes
-    /// such a batch.
+    /// Not applied: the batch's keys belong to more than one shard. `Client::write_across` applies such a batch
+    /// atomically.
     #[error(
         "the batch spans shards: split it at key \"{}\", or keep it atomic with `write_across` or `transact`",
         crate::key_text::escape(boundary)
     )]
     SpansShards {
-        /// First key of the second shard.
+        /// The first key of the second shard.
         boundary: bytes::Bytes,
     },
-    /// Surely not done: a bound is reached. Try again later, slower.
+    /// Not applied: a queue or a resource is at its limit. Back off and try again.
     #[error("busy: {0}; try again later")]
     Busy(BusyReason),
-    /// Surely not done: the deadline passed before anything was begun (no leader in reach, say).
+    /// Not applied: the deadline passed before the write started, for example because no leader was reachable.
     #[error("the deadline passed; the write was not begun")]
     TimedOut,
-    /// Surely not done: a command has a key outside of the shard that it was sent to. A split may have parted its keys.
-    /// Clients follow splits by themselves, so the same command fails again: send one command per shard.
+    /// Not applied: the command has a key outside the shard that it was sent to, perhaps because a split has
+    /// separated its keys. Clients already follow splits automatically, so the same command would fail again. Send
+    /// one command per shard instead.
     #[error("the command has a key outside of its shard: send one command per shard")]
     Rerouted,
-    /// Surely not done: the node can't serve.
+    /// Not applied: the node cannot serve the request, for the given reason.
     #[error("unavailable: {0}")]
     Unavailable(String),
-    /// Surely not done, and trying the same again won't help: the state machine refuses the command, or this change of
-    /// members isn't possible.
+    /// Not applied, and retrying will not help: the state machine rejected the command, or the requested membership
+    /// change is not possible.
     #[error("refused: {0}")]
     Refused(String),
-    /// Surely not done: the role of the client's certificate lacks what the text names.
+    /// Not applied: the role in the client's certificate lacks the permission that the text names.
     #[error("denied: {0}")]
     Denied(String),
-    /// Not known: the write may have been done, or may yet be.
+    /// The write may have been applied, or may still be applied later. Repeating it could apply it twice.
     #[error("the outcome is unknown ({0}): the write may have been done, or may yet be")]
     OutcomeUnknown(UnknownReason),
-    /// Surely done, but the state machine's reply had more than 8 KiB and was dropped.
+    /// The write was applied, but the state machine's reply was larger than 8 KiB and was dropped.
     #[error("the command was applied as version {version}, but its reply is over the limit of 8 KiB")]
     ReplyTooLong {
-        /// The command's index in its shard's log.
+        /// The version that the write was given. It is not necessarily the command's index in the Raft log, because
+        /// versions jump ahead at merges, recoveries and restores.
         version: u64,
     },
 }
 
 impl WriteError {
-    /// Whether the same write may succeed later, and surely wasn't done. A retry loop asks this.
+    /// Returns whether the write is guaranteed not to have been applied and may succeed later. This is the check
+    /// that a retry loop needs.
     ///
     /// It is `false` for an unknown outcome, because a retry could apply the write twice. It is also `false` for an
-    /// embedded client whose node has stopped. An outage can last, so bound the loop all the same.
+    /// embedded client whose node has stopped. An outage can last a long time, so a retry loop should still have a
+    /// limit.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Busy(_) | Self::TimedOut => true,
@@ -218,51 +240,55 @@ impl WriteError {
         }
     }
 
-    /// Whether the write surely didn't happen. That includes permanent errors, so a retry loop should ask
-    /// [`WriteError::is_retryable`] instead.
+    /// Returns whether the write is guaranteed not to have been applied. This includes permanent errors, so a retry
+    /// loop should call [`WriteError::is_retryable`] instead.
     pub fn is_surely_not_done(&self) -> bool {
         !matches!(self, Self::OutcomeUnknown(_) | Self::ReplyTooLong { .. })
     }
 }
 
-/// Why a read has no result. A read changes nothing, so trying it again does no harm.
+/// Why a read failed. A read changes nothing, so it is always safe to repeat. `is_retryable` says whether that can
+/// help.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
     /// The key is empty or too long.
     #[error("invalid read: {0}")]
     Invalid(#[from] CommandError),
-    /// A bound is reached. Try again later, slower.
+    /// A queue or a resource is at its limit. Back off and try again.
     #[error("busy: {0}; try again later")]
     Busy(BusyReason),
-    /// The deadline passed. A scan of many rows may need more time than one deadline; `Pages` have a
-    /// deadline for each page.
+    /// The deadline passed. If a scan has too many rows to finish within one deadline, use `Pages`, which gives
+    /// each page its own deadline.
     #[error("the deadline passed")]
     TimedOut,
-    /// The key lies outside of the shard that was asked. Clients follow splits by themselves, so a node is faulty.
+    /// A node reported that the key is outside the shard that was asked. Clients follow splits automatically, so
+    /// this means that the node is faulty.
     #[error("a node says that the key lies outside of its shard: that node is faulty")]
     Rerouted,
-    /// The replica here may be older than the read allows. The value is its greatest possible age; `None` = not known.
-    /// Try another node, or allow a greater age.
+    /// The local replica may be staler than the read allows. The value is an upper bound on its staleness, or
+    /// `None` if no bound is known. Try another node, or allow more staleness.
     #[error("too stale: the replica here is {}", describe_age(.0))]
     TooStale(Option<Duration>),
-    /// The view that a scan reads is gone: it was held for 30 s, its node stopped, or that node's write buffer is
-    /// full. To go on in a new view, ask `Pages` for the next page again.
+    /// The view (the point-in-time state of one shard) that a scan was reading has been released, because it was
+    /// held for 30 s, its node stopped, or that node's write buffer filled up. To continue in a newer view, ask
+    /// `Pages` for the next page again.
     #[error("the view that the scan reads is gone; the rows that follow are from a newer one")]
     SnapshotGone,
-    /// Trying again won't help: the role of the client's certificate lacks what the text names.
+    /// The role in the client's certificate lacks the permission that the text names. Retrying will not help.
     #[error("denied: {0}")]
     Denied(String),
-    /// The node can't serve.
+    /// The node cannot serve the request, for the given reason.
     #[error("unavailable: {0}")]
     Unavailable(String),
-    /// Trying again won't help: the state machine refuses the read.
+    /// The state machine rejected the read. Retrying will not help.
     #[error("refused: {0}")]
     Refused(String),
 }
 
 impl ReadError {
-    /// Whether the same read may succeed later. It is `false` for an embedded client whose node has stopped.
+    /// Returns whether the same read may succeed later. It is `false` for an embedded client whose node has
+    /// stopped.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Busy(_) | Self::TimedOut | Self::TooStale(_) | Self::SnapshotGone => true,
@@ -271,7 +297,8 @@ impl ReadError {
         }
     }
 
-    /// The error for an answer whose outcome is unknown.
+    /// Converts an unknown outcome. A read has no effect to be in doubt about, so this is a timeout or
+    /// `Unavailable`.
     #[doc(hidden)]
     pub fn from_unknown(reason: UnknownReason) -> Self {
         match reason {
@@ -284,34 +311,36 @@ impl ReadError {
     }
 }
 
-/// Why a leadership is not known to have moved.
+/// Why a leadership transfer is not known to have succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// The leadership stays where it is: another transfer of the shard runs, the target didn't catch up in time, or a
-    /// bound is reached. Try again later.
+    /// The leader is unchanged: another transfer of this shard is in progress, the target did not catch up in time,
+    /// or a queue is at its limit. Try again later.
     #[error("busy: {0}; try again later")]
     Busy(BusyReason),
-    /// The leadership stays where it is: the deadline passed before anything was begun (no leader in reach, say).
+    /// The leader is unchanged: the deadline passed before the transfer started, for example because no leader was
+    /// reachable.
     #[error("the deadline passed; the transfer was not begun")]
     TimedOut,
-    /// The node can't serve. The leadership stays where it is, or has gone elsewhere.
+    /// The node cannot serve the request. The leader is unchanged, or a node other than the target now leads.
     #[error("unavailable: {0}")]
     Unavailable(String),
-    /// The leadership stays where it is, and trying the same again won't help: the target has no replica of the shard,
-    /// say.
+    /// The leader is unchanged, and retrying will not help, for example because the target has no replica of the
+    /// shard.
     #[error("refused: {0}")]
     Refused(String),
-    /// The leadership stays where it is: the role of the client's certificate lacks what the text names.
+    /// The leader is unchanged: the role in the client's certificate lacks the permission that the text names.
     #[error("denied: {0}")]
     Denied(String),
-    /// Not known: leadership may have moved, or may yet. Asking again is harmless.
+    /// Leadership may have moved, or may still move. It is safe to ask again.
     #[error("the outcome is unknown ({0}): leadership may have moved, or may yet")]
     OutcomeUnknown(UnknownReason),
 }
 
 impl TransferError {
-    /// Whether the same call may succeed later. Transferring a leadership twice does no harm.
+    /// Returns whether the same call may succeed later. Repeating a leadership transfer is harmless, so this is
+    /// `true` for an unknown outcome as well.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Busy(_) | Self::TimedOut | Self::OutcomeUnknown(_) => true,
@@ -321,7 +350,8 @@ impl TransferError {
     }
 }
 
-/// Gives an error its `from_refusal`: these arms, and those that all errors share.
+/// Implements `from_refusal` for an error type, from the given match arms followed by the arms that all types
+/// share.
 macro_rules! from_refusal {
     ($error:ty: $($refusal:pat => $own:expr,)*) => {
         impl $error {
@@ -354,6 +384,7 @@ from_refusal! { TransferError:
     lasting @ Refusal::NotAMember { .. } => Self::Refused(explain(&lasting)),
 }
 
+/// Describes a refusal for which the error type has no dedicated variant.
 fn explain(refusal: &Refusal) -> String {
     match refusal {
         Refusal::NotLeader { leader: Some(leader) } => format!("node {leader} leads the shard"),
@@ -375,18 +406,18 @@ fn describe_age(age: &Option<Duration>) -> String {
     }
 }
 
-/// Why a read has no result.
+/// Converts the reply to a failed read into its error.
 pub fn read_failure(answer: Reply) -> ReadError {
     failure(answer, ReadError::from_refusal, ReadError::from_unknown)
 }
 
-/// The error for an answer of another kind than the call expects.
+/// Converts a reply that is not the kind the caller expected into an error.
 pub fn failure<E>(answer: Reply, refused: fn(Refusal) -> E, unknown: fn(UnknownReason) -> E) -> E {
     match answer {
         Reply::Refused(refusal) => refused(refusal),
         Reply::Unknown(reason) => unknown(reason),
-        // Peers' answers are checked where they come in. One that gets here all the same must not panic a caller's
-        // thread.
+        // Responses from peers are validated on arrival. If a mismatched one gets here anyway, it must not panic
+        // the caller's thread.
         _ => unknown(UnknownReason::BadAnswer),
     }
 }

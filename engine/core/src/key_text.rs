@@ -1,9 +1,9 @@
-//! Keys as text, in commands, files, settings, certificates and messages. `\t`, `\n`, `\r`, `\\` and `\xNN` stand for
-//! bytes.
+//! The text form of binary keys, as used in commands, files, settings, certificates and messages. Printable UTF-8
+//! stands for itself, and the escapes `\t`, `\n`, `\r`, `\\` and `\xNN` stand for all other bytes.
 
 use floe_shard::KEY_BYTES_MAX;
 
-/// Writes bytes as text. Tabs, line ends, backslashes, control characters and invalid UTF-8 become escapes.
+/// Converts bytes to text, escaping tabs, line breaks, backslashes, control characters and invalid UTF-8.
 pub fn escape(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -24,9 +24,9 @@ pub fn escape(bytes: &[u8]) -> String {
     out
 }
 
-/// A row as a line of an export or a backup, its end included.
+/// Formats a row as one tab-separated line of an export or a backup, including the newline.
 pub fn tsv_line(key: &[u8], value: &[u8]) -> String {
-    // At a file's beginning, this character would be dropped as a byte-order mark.
+    // Escape a leading U+FEFF, because at the start of a file it would be dropped as a byte-order mark.
     match key.strip_prefix("\u{feff}".as_bytes()) {
         Some(rest) => format!("\\xef\\xbb\\xbf{}\t{}\n", escape(rest), escape(value)),
         None => format!("{}\t{}\n", escape(key), escape(value)),
@@ -41,7 +41,7 @@ fn escape_byte(out: &mut String, byte: u8) {
 /// The inverse of [`escape`].
 ///
 /// # Errors
-/// If the text has a backslash that begins no escape.
+/// Fails if a backslash does not start a valid escape.
 pub fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.iter();
@@ -67,7 +67,8 @@ pub fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
     Ok(out)
 }
 
-/// The key that a text stands for; `None` if it has no byte, too many, or a backslash that begins no escape.
+/// Parses the text form of a key. Returns `None` if the key is empty or too long, or if the text has an invalid
+/// escape.
 pub fn parse(text: &str) -> Option<Vec<u8>> {
     unescape(text.as_bytes()).ok().filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()))
 }

@@ -1,20 +1,25 @@
-//! All of a node that the simulator runs, above the replicas and the log. It knows neither sockets, TLS nor tables.
+//! The deterministic part of a Floe node, built on the replicas (`floe-shard`) and the write-ahead log
+//! (`floe-wal`). It knows nothing about sockets, TLS or SSTables, so the simulator runs it unchanged.
 //!
-//! | module | its job |
+//! Start with `Op`, which lists everything that a caller can ask for, and `Worker::step`, which is one iteration of
+//! a core's event loop.
+//!
+//! | module | responsibility |
 //! |---|---|
-//! | [`worker`] | one core: start, turns, routing of requests, stop |
-//! | [`seam`] | a core's inputs and effects |
-//! | [`watch`] | a consumer's side of a watch |
-//! | [`expiry`] | marks and sweeps the rows that the placement driver's rules let expire |
+//! | [`worker`] | one core: startup, the event loop, request routing and shutdown |
+//! | [`seam`] | the interface between a core and its I/O driver: inputs and effects |
+//! | [`watch`] | the consumer's side of a watch |
+//! | [`expiry`] | finds and deletes the rows whose TTL has passed |
 //! | [`transaction`] | transactions, batches across shards and snapshots, for callers and coordinators |
-//! | [`merge`] | carries out the merges that the placement driver orders |
-//! | [`views`] | the states that a core publishes or holds for readers |
-//! | [`routing`] | which shard has a key, when a request is sent again, and where its answer arrives |
-//! | [`protocol`] | what travels between processes, and its encodings |
-//! | [`op`] | what callers ask, and what comes of it |
-//! | [`placement`] | a cluster that changes: registry, placement driver, planner, recovery |
+//! | [`merge`] | executes the shard merges that the placement driver orders |
+//! | [`views`] | the read-only states that a core publishes or holds for readers |
+//! | [`routing`] | finds a key's shard, retries requests, and delivers responses to callers |
+//! | [`protocol`] | the messages between processes, and their encodings |
+//! | [`op`] | requests and their replies |
+//! | [`placement`] | cluster management: the registry, the placement driver, the planner and recovery |
 //!
-//! Each module uses only those below it. This crate is a part of `floe`, and promises no stable interface.
+//! Each module depends only on those below it in the table. This crate is an internal part of `floe` and has no
+//! stable interface, apart from the types that `floe` re-exports.
 
 #![forbid(unsafe_code)]
 #![allow(missing_docs, reason = "most of what is public here is so only for the other parts of floe")]

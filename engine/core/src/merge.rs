@@ -1,5 +1,8 @@
-//! Carries the requests of a merge between two leaders: `shard/src/ownership/merge.rs` draws them. Nothing here is
-//! tried for long. The placement driver, or the frozen shard's leader, asks again.
+//! Sends the requests of a shard merge between the two leaders. `shard/src/ownership/merge.rs` describes the
+//! protocol.
+//!
+//! Both functions run as background tasks and make one short attempt. They do not need to persist, because the
+//! placement driver or the frozen shard's leader starts them again until the merge is done.
 
 use crate::op::Reply;
 use crate::placement::MergeOrder;
@@ -9,28 +12,34 @@ use floe_shard::ownership::{Frozen, MergeRequest};
 use floe_shard::{Descriptor, LeaderRequest, Refusal};
 use std::sync::Arc;
 
-/// Has the right shard freeze, if the left one could take it in.
+/// Asks the right shard to freeze, provided that the left one could absorb it, and records the result in the order.
 pub async fn freeze(port: Arc<dyn Port>, order: Arc<MergeOrder>) {
     let MergeOrder { left, right, deadline, outcome } = &*order;
     let ask = |shard: &Descriptor, request| {
         port.ask_leader(shard.route(), LeaderRequest::Merge(request), *deadline)
     };
     port.routing_table().learn([left, right]);
+
+    // Ask the left shard first, because a frozen shard never resumes by itself.
     let mut result =
         ask(left, MergeRequest::MayAbsorb(right.range.start.clone(), right.epoch.range + 1)).await.outcome();
     if result.is_ok() {
         result = ask(right, MergeRequest::Freeze).await.outcome();
     }
+
+    // `BadCommand` is a permanent rejection. After any other failure the placement driver may order the merge
+    // again.
     outcome.get_or_init(|| match result {
         Err(Reply::Refused(Refusal::BadCommand { reason })) => Err(reason),
         _ => Ok(result.is_ok()),
     });
 }
 
-/// Sends a frozen shard to its left neighbour, and has this node learn what has come of it.
+/// Sends a frozen shard's state to its left neighbor, and then updates this node's routing table with the result.
 pub async fn absorb(port: Arc<dyn Port>, Frozen { descriptor: right, snapshot }: Frozen) {
     let (left, deadline) = (Position::Below(right.range.start.clone()), port.now() + 1_000 * MS);
-    // The short question finds the leader, and afterwards its new descriptor.
+    // `MayAbsorb` is a small request. It finds the leader before the state is sent, and fetches the left shard's
+    // new descriptor afterwards.
     let question = LeaderRequest::Merge(MergeRequest::MayAbsorb(right.range.start, right.epoch.range));
     let ask =
         || port.route(&left, deadline, |shard| port.ask_leader(shard.route(), question.clone(), deadline));

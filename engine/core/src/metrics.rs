@@ -1,4 +1,7 @@
-//! The figures that a core counts. Only the core writes them, and any thread may read them. No decision uses them.
+//! A node's counters, gauges and latency histograms.
+//!
+//! Each core has its own `CoreMetrics`. The core updates it, and any thread may read it. `Metrics` is the total
+//! over all cores of a node at one moment.
 
 use crate::protocol::control::Notice;
 use crate::protocol::control::figures::CoreLoad;
@@ -13,7 +16,7 @@ use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// The kind of a number: a counter only grows, a gauge also falls.
+/// Whether a metric of this kind can decrease. A counter only increases.
 macro_rules! is_gauge {
     (counter) => {
         false
@@ -23,7 +26,7 @@ macro_rules! is_gauge {
     };
 }
 
-/// A node's number from those of two cores. `highest` is a gauge that isn't added up.
+/// Combines the values of two cores. `highest` is a gauge of which the node reports the maximum instead of the sum.
 macro_rules! combined {
     (highest, $one:expr, $other:expr) => {
         $one.max($other)
@@ -38,43 +41,44 @@ macro_rules! numbers {
         released { $($(#[doc = $doc:literal])* $kind:ident $name:ident,)* }
         added { $($(#[doc = $added_doc:literal])* $added_kind:ident $added:ident,)* }
     ) => {
-        /// One core's numbers: counters, which only grow, and gauges.
+        /// The metrics of one core. Counters only increase, and gauges can also decrease.
         #[derive(Default)]
         pub struct CoreMetrics {
             $($(#[doc = $doc])* pub $name: AtomicU64,)*
-            /// Nanoseconds from request to answer, as the core sees it.
+            /// Nanoseconds from a request's arrival at the core to its response.
             pub request_latency: Latency,
-            /// Nanoseconds from the issue of a WAL write to its completion.
+            /// Nanoseconds from submitting a WAL write to its completion.
             pub wal_write_latency: Latency,
-            /// How long the core's turns took.
+            /// The durations of the core's event loop iterations (turns).
             pub turn_lengths: TurnLengths,
-            /// The leading node of each shard, as far as this core knows it.
+            /// The leader of each shard, as far as this core knows.
             pub leaders: Mutex<BTreeMap<ShardId, Option<NodeId>>>,
             /// Why the core has failed, if it has.
             pub failure: OnceLock<String>,
-            /// What the node's operator should know while the node has no replicas. Core 0 writes it.
+            /// A message for the operator while the node has no replicas. Only core 0 sets it.
             pub notice: Mutex<Option<Notice>>,
         }
 
-        /// A core's numbers that were added after release 0.2.0. [`CoreMetrics`] dereferences to them.
+        /// The metrics of a core that were added after release 0.2.0. [`CoreMetrics`] dereferences to this type, so
+        /// they can be accessed like its own fields.
         #[derive(Default)]
         #[non_exhaustive]
         pub struct AddedMetrics {
             $($(#[doc = $added_doc])* pub $added: AtomicU64,)*
-            /// Rises with every change of [`CoreMetrics::leaders`].
+            /// Incremented at every change to [`CoreMetrics::leaders`].
             pub leader_changes: AtomicU64,
-            /// The last replicas that were found damaged, each with the reason.
+            /// The replicas that were most recently found to be corrupt, each with the reason.
             #[doc(hidden)]
             pub damage: Mutex<Vec<(ShardId, String)>>,
-            /// Keys that stay locked in the shards that the core leads.
+            /// Keys that have remained locked in the shards that this core leads.
             #[doc(hidden)]
             pub locked_keys: Mutex<Vec<LockedKey>>,
-            /// Keys at which transactions have waited in line lately, and how often.
+            /// Keys on which transactions have recently queued, and how often.
             #[doc(hidden)]
             pub contended_keys: Mutex<Vec<ContendedKey>>,
             #[doc(hidden)]
             pub load: Mutex<CoreLoad>,
-            /// For shards without a replica on this node: where the core forwards their requests to.
+            /// For each shard without a replica on this node, the node to which this core forwards its requests.
             #[doc(hidden)]
             pub forwards_to: Mutex<BTreeMap<ShardId, NodeId>>,
         }
@@ -83,8 +87,9 @@ macro_rules! numbers {
     };
 }
 
-/// Programs may build a [`CoreMetrics`] by a literal, so it can't get new fields. The new ones are therefore kept in
-/// the private part of one of its fields.
+/// Applications can construct a [`CoreMetrics`] with a struct literal, so adding a field would break them. Newer
+/// metrics are therefore stored in a private field of one of its members, and are reached through this
+/// implementation.
 impl Deref for CoreMetrics {
     type Target = AddedMetrics;
 
@@ -95,35 +100,35 @@ impl Deref for CoreMetrics {
 
 macro_rules! totals {
     ($($(#[doc = $doc:literal])* $kind:ident $name:ident,)*) => {
-        /// The numbers of all cores of a node added up at one moment.
+        /// The metrics of a node at one moment, combined over all its cores.
         #[derive(Clone, Debug)]
         #[non_exhaustive]
         pub struct Metrics {
             $($(#[doc = $doc])* pub $name: u64,)*
-            /// Nanoseconds from request to answer, as the cores see it.
+            /// Nanoseconds from a request's arrival at a core to its response.
             pub request_latency: Histogram<u64>,
-            /// Nanoseconds from the issue of a WAL write to its completion.
+            /// Nanoseconds from submitting a WAL write to its completion.
             pub wal_write_latency: Histogram<u64>,
-            /// Nanoseconds that the durable store kept a core with a command, of one command in 61; empty with
-            /// another store.
+            /// Nanoseconds that a core spent applying a command to the durable store, sampled for one command in
+            /// 61. It is empty with any other store.
             pub apply_latency: Histogram<u64>,
-            /// How long each core's turns took, in order of the cores.
+            /// The durations of each core's event loop iterations, indexed by core.
             pub turn_lengths: Vec<TurnsCounted>,
         }
 
         impl Metrics {
-            /// Every number with its name and its meaning.
+            /// Returns the name, description and value of every counter and gauge.
             pub fn counters(&self) -> Vec<(&'static str, &'static str, u64)> {
                 vec![$((stringify!($name), concat!($($doc),*).trim_ascii(), self.$name),)*]
             }
 
-            /// Whether the number with this name in [`Self::counters`] can fall again. The number's meaning is accepted
-            /// in place of its name, but its wording may change between releases.
+            /// Returns whether the metric with this name in [`Self::counters`] is a gauge, and so can decrease. The
+            /// description is accepted in place of the name, but its wording may change between releases.
             pub fn is_gauge(name: &str) -> bool {
                 $(is_gauge!($kind) && [stringify!($name), concat!($($doc),*).trim_ascii()].contains(&name))||*
             }
 
-            /// Adds the cores up.
+            /// Reads the metrics of the given cores and combines them.
             pub fn sum<'a>(cores: impl IntoIterator<Item = &'a CoreMetrics>) -> Self {
                 let mut sum = Self {
                     $($name: 0,)*
@@ -296,8 +301,9 @@ numbers! {
     }
 }
 
-/// Upper bounds of the buckets in which turns are counted, in nanoseconds. One more bucket holds longer ones. For
-/// comparison: by the defaults a leader should be heard every 30 ms, and is replaced after 150 to 300 ms.
+/// The upper bounds, in nanoseconds, of the buckets of `TurnLengths`. One more bucket counts all longer turns. For
+/// comparison, with the default settings a leader is expected to be heard from every 30 ms, and is replaced after
+/// 150 to 300 ms of silence.
 pub const TURN_BOUNDS_NS: [u64; 9] = [
     100_000,
     1_000_000,
@@ -311,8 +317,8 @@ pub const TURN_BOUNDS_NS: [u64; 9] = [
 ];
 const TURN_BUCKETS: usize = TURN_BOUNDS_NS.len() + 1;
 
-/// A histogram of how long a core's turns took. A turn is one iteration of the core's event loop, during which it takes
-/// no new input. The buckets are fixed, so that readers can subtract one reading from another.
+/// A histogram of how long a core's turns took. A turn is one iteration of the core's event loop, during which it
+/// accepts no new input. The buckets are fixed, so that one reading can be subtracted from another.
 #[derive(Default)]
 pub struct TurnLengths {
     counts: [AtomicU64; TURN_BUCKETS],
@@ -321,22 +327,22 @@ pub struct TurnLengths {
     added: AddedMetrics,
 }
 
-// It was released with this trait. Its methods never reach the mutex in `added`.
+// The type was released with this auto trait, so it must keep it. Its methods never touch the mutexes in `added`.
 impl std::panic::RefUnwindSafe for TurnLengths {}
 
 /// A reading of [`TurnLengths`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TurnsCounted {
-    /// Number of turns per bucket: no longer than its bound in [`TURN_BOUNDS_NS`], and longer than the bound before.
-    /// The last bucket has no bound.
+    /// The number of turns in each bucket. A bucket counts the turns that took longer than the previous bound in
+    /// [`TURN_BOUNDS_NS`], but no longer than its own. The last bucket has no upper bound.
     pub counts: [u64; TURN_BUCKETS],
-    /// How long all of them took, in nanoseconds.
+    /// The total duration of all turns, in nanoseconds.
     pub sum_ns: u64,
 }
 
 impl TurnLengths {
-    /// Counts a turn. Only the core may call this.
+    /// Records a turn. Only the core's own thread may call this, because the update is not an atomic increment.
     pub fn record(&self, ns: u64) {
         add(&self.counts[TURN_BOUNDS_NS.partition_point(|&bound| bound < ns)], 1);
         add(&self.sum_ns, ns);
@@ -350,7 +356,8 @@ impl TurnLengths {
 }
 
 impl CoreMetrics {
-    /// Locks `leaders` for a change. It is counted under the lock, so whoever sees the count also finds the change.
+    /// Locks `leaders` for a change. `leader_changes` is incremented under the lock, so a reader that sees the new
+    /// count and then takes the lock also sees the change.
     pub(crate) fn change_leaders(&self) -> MutexGuard<'_, BTreeMap<ShardId, Option<NodeId>>> {
         let leaders = self.leaders.lock();
         self.leader_changes.fetch_add(1, Ordering::Release);
@@ -358,7 +365,8 @@ impl CoreMetrics {
     }
 }
 
-/// Adds to a counter that only this core writes.
+/// Adds to a counter that only this core writes. With a single writer, a load and a store can replace an atomic
+/// increment.
 pub fn add(counter: &AtomicU64, by: u64) {
     counter.store(counter.load(Ordering::Relaxed) + by, Ordering::Relaxed);
 }
@@ -368,7 +376,7 @@ pub fn set(counter: &AtomicU64, to: u64) {
     counter.store(to, Ordering::Relaxed);
 }
 
-/// The notice for the operator of the node with these cores; `None` if the node has replicas.
+/// Returns the notice for the operator of the node that has these cores, or `None` if the node has replicas.
 #[doc(hidden)]
 pub fn notice(cores: &[Arc<CoreMetrics>]) -> Option<Notice> {
     let has_none = cores.iter().all(|core| core.leaders.lock().is_empty());

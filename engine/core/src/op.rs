@@ -1,7 +1,8 @@
-//! [`Op`] and [`Reply`]: all that is routed to a shard's leader or to a node, and what comes of it.
+//! [`Op`] is any request that is routed to a shard's leader or to a node, and [`Reply`] is its result.
 //!
-//! Clients, mailboxes, cores and gateways know only these two. Neither is released, so both may grow.
-//! `protocol/ops.rs` says how they travel between processes.
+//! Clients, mailboxes, cores and gateways handle requests only in this form. Neither type is part of the released
+//! API, so both can gain variants. `protocol/ops.rs` converts them to and from the messages that travel between
+//! processes.
 
 mod meta;
 mod transaction;
@@ -20,76 +21,82 @@ use floe_shard::{
 };
 use std::sync::Arc;
 
-/// What an op counts for in byte budgets, besides its keys and values.
+/// The fixed overhead that byte budgets charge for an op, in addition to its keys and values.
 pub const OP_BYTES: usize = 136;
 
-/// What is asked.
+/// A request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     /// Replicates and applies a command.
     Write { shard: ShardId, command: Bytes },
-    /// Reads a key or a page. With `is_keys_only` a page loses its values before it leaves a node.
+    /// Reads a key or one page of a scan. With `is_keys_only`, the page's values are dropped before it leaves the
+    /// node.
     Read { shard: ShardId, range_epoch: u64, query: Query, consistency: Consistency, is_keys_only: bool },
-    /// Asks a program's own state machine.
+    /// Queries a custom state machine.
     Query { route: Route, key: Bytes, payload: Bytes, consistency: Consistency },
-    /// Hands a shard's leadership over.
+    /// Transfers a shard's leadership.
     TransferLeadership { shard: ShardId, to: NodeId },
     /// Changes a shard's members.
     ChangeMembers { shard: ShardId, changes: Vec<MemberChange>, force: bool },
-    /// Any other request to a shard's leader. It may be repeated, unless it has a command.
+    /// Any other request to a shard's leader. It is safe to repeat, unless it carries a command.
     Leader(Route, Arc<LeaderRequest>),
-    /// The node that is asked coordinates this commit.
+    /// Commits a batch across shards. The node that receives it acts as the coordinator.
     Transact(Arc<Transact>, Option<Line>),
-    /// The node that is asked takes a snapshot. With a backup's id, its views become checkpoints.
+    /// Takes a snapshot across shards, coordinated by the node that receives it. With a backup's id, the snapshot's
+    /// views are saved as checkpoints.
     Snapshot { spans: Vec<Span>, backup: Option<u128> },
-    /// Asks a node about the views that it holds.
+    /// A request about the views that the given node holds.
     Holder(NodeId, HolderRequest),
-    /// Asks the placement driver, which is the meta shard's leader.
+    /// A request to the placement driver, which is the meta shard's leader.
     Meta(Arc<MetaRequest>),
 }
 
-/// The queues and frames that an op and its reply take. Only [`Lane::Shard`] keeps ops in order, and sheds load.
+/// The class of an op, which selects the queues and frames that it and its reply use. Only [`Lane::Shard`]
+/// preserves order and sheds load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
+    /// Reads, writes, queries, leadership transfers and membership changes.
     Shard,
+    /// Commits, snapshots, and the other requests to leaders and to holders of views.
     Coordination,
+    /// Requests to the placement driver.
     Meta,
 }
 
-/// What comes of an [`Op`].
+/// The result of an [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// The command was applied, and its keys have this version.
     Written { version: u64 },
-    /// The condition with this number didn't hold, so nothing was changed.
+    /// The condition at this position did not hold, so nothing was changed.
     ConditionFailed { condition: u32 },
-    /// A key's value, or what a state machine says to a command or a query.
+    /// A key's value, or a state machine's response to a command or a query.
     Value(Option<Versioned>),
     /// A page of a scan.
     Rows { rows: Vec<Row>, rest: Rest },
-    /// The op was carried out, and has nothing to tell.
+    /// The op succeeded and has no result.
     Done,
-    /// To an [`Op::Leader`].
+    /// The reply to an [`Op::Leader`].
     Leader(Box<LeaderReply>),
-    /// To a `Resume` whose pause was unbroken.
+    /// The reply to a `Resume`, if the shard's writes stayed paused throughout.
     View(Box<HeldView>),
     /// A snapshot's id, and its views in order of their keys.
     Snapshot(Box<(u128, Vec<HeldView>)>),
     /// The number of each checkpoint, and whether it is durable.
     Checkpoints(Vec<(u64, bool)>),
-    /// The placement driver's last word.
+    /// The placement driver's final response.
     Meta(Box<MetaResult>),
-    /// The op surely had no effect.
+    /// The op is guaranteed to have had no effect.
     Refused(Refusal),
-    /// The op may have had an effect, or may yet have one.
+    /// The op may have had an effect, or may still have one.
     Unknown(UnknownReason),
 }
 
-/// What a step of async code has brought, or else the reply that ends the whole.
+/// The result of one step in async code. The error is the reply with which the whole operation ends.
 pub type Outcome<T = Reply> = Result<T, Reply>;
 
 impl Op {
-    /// The shard whose core deals with it.
+    /// The shard that determines which core handles the op.
     #[inline]
     pub fn shard(&self) -> ShardId {
         match self {
@@ -113,7 +120,7 @@ impl Op {
         }
     }
 
-    /// Whether a second copy could have an effect of its own.
+    /// Whether executing the op a second time could have an additional effect.
     #[inline]
     pub fn changes_something(&self) -> bool {
         match self {
@@ -130,7 +137,7 @@ impl Op {
         }
     }
 
-    /// What it has a leader propose.
+    /// The command that the op asks a leader to propose, if any.
     #[inline]
     pub fn command(&self) -> Option<&Bytes> {
         match self {
@@ -140,7 +147,7 @@ impl Op {
         }
     }
 
-    /// How fresh its reply must be, if it is a read or a query.
+    /// The required consistency, if the op is a read or a query.
     #[inline]
     pub fn consistency(&self) -> Option<Consistency> {
         match self {
@@ -155,19 +162,21 @@ impl Op {
         self.consistency().is_some()
     }
 
-    /// Whether it frees a lock, a pause or frozen keys. No backpressure refuses it then.
+    /// Whether the op releases a lock, a pause or the keys of a frozen shard. Such ops are exempt from
+    /// backpressure.
     #[inline]
     pub fn frees(&self) -> bool {
         matches!(self, Self::Leader(_, request) if request.frees())
     }
 
-    /// Whether it is a poll that may wait for long. Those have a bound of their own, and count in no other.
+    /// Whether the op is a long poll of a watch. Long polls have their own limit and do not count against any
+    /// other.
     #[inline]
     pub fn parks(&self) -> bool {
         matches!(self, Self::Leader(_, it) if matches!(**it, LeaderRequest::Changes(ChangesRequest::Poll { patience: Patience::Write, .. })))
     }
 
-    /// Whether it is of a watch or of expiry.
+    /// Whether the op belongs to a watch or to TTL expiry.
     pub fn needs_finished_upgrade(&self) -> bool {
         match self {
             Self::Leader(_, request) => matches!(**request, LeaderRequest::Changes(_)),
@@ -176,13 +185,14 @@ impl Op {
         }
     }
 
-    /// The view that a scan goes on in. The node that holds it serves the op, whoever leads.
+    /// The view in which a scan continues. The node that holds the view serves the op, even if it is not the
+    /// leader.
     #[inline]
     pub fn view(&self) -> Option<ViewId> {
         if let Self::Read { query: Query::Scan { view, .. }, .. } = self { *view } else { None }
     }
 
-    /// What it counts for in byte budgets.
+    /// The size that byte budgets charge for the op.
     #[inline]
     pub fn size(&self) -> usize {
         OP_BYTES
@@ -204,8 +214,9 @@ impl Op {
             }
     }
 
-    /// Whether a working node could give this reply. A faulty one may send rows that would make a scan jump or never
-    /// end. The senders of the other lanes' ops check their replies themselves.
+    /// Whether a correct node could have given this reply to the op. For example, a faulty node might return rows
+    /// that would make a scan skip keys or never end. Outside `Lane::Shard` the check is loose, because the senders
+    /// of those ops validate their replies themselves.
     pub fn accepts(&self, reply: &Reply) -> bool {
         match (self, reply) {
             (_, Reply::Refused(_) | Reply::Unknown(_))
@@ -224,19 +235,20 @@ impl Op {
 }
 
 impl Reply {
-    /// Stands for a reply of another kind than its op has.
+    /// Replaces a reply whose kind does not match its op.
     pub const MISFIT: Self = Self::Unknown(UnknownReason::BadAnswer);
 
     pub fn busy(reason: BusyReason) -> Self {
         Self::Refused(Refusal::Busy(reason))
     }
 
-    /// The op will never be taken.
+    /// A permanent rejection: repeating the op will not help.
     pub fn bad(reason: String) -> Self {
         Self::Refused(Refusal::BadCommand { reason })
     }
 
-    /// An error if the op was refused or its effect is unknown. A write that was applied is merely done.
+    /// Returns an error if the op was rejected or its outcome is unknown. `Written` becomes `Done`, so the version
+    /// is dropped.
     pub fn outcome(self) -> Outcome {
         match self {
             Self::Refused(_) | Self::Unknown(_) => Err(self),
@@ -245,12 +257,12 @@ impl Reply {
         }
     }
 
-    /// What a leader has replied.
+    /// Extracts the reply to an `Op::Leader`.
     pub fn of_leader(self) -> Outcome<LeaderReply> {
         if let Self::Leader(reply) = self.outcome()? { Ok(*reply) } else { Err(Self::MISFIT) }
     }
 
-    /// Whether the op has missed the shard's leader, and may find it in a moment.
+    /// Whether the op failed to reach the shard's leader, so that a retry may succeed shortly.
     pub fn is_of_routing(&self) -> bool {
         matches!(
             self,
@@ -260,7 +272,8 @@ impl Reply {
         )
     }
 
-    /// Bytes of its rows or lists. Other replies count as 0: they are small, and no more than there are ops.
+    /// The size of the reply's rows or lists. Other replies count as 0, because they are small and their number is
+    /// bounded by the number of ops.
     #[inline]
     pub fn row_bytes(&self) -> usize {
         match self {

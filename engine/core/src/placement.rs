@@ -1,5 +1,8 @@
-//! A cluster that changes: which nodes it has, and where its replicas should be. Nothing here does I/O or reads a
-//! clock.
+//! Cluster management: which nodes the cluster has, and where its replicas and leaders should be. Nothing here does
+//! I/O or reads a clock. `worker/agent.rs` and `worker/placement.rs` drive it.
+//!
+//! The *placement driver* has a role similar to TiKV's PD, but it is not a separate service. It runs on whichever
+//! node leads shard 0, the *meta shard*, and keeps its durable state in that shard's rows.
 //!
 //! ```text
 //!  every node                                        the node that leads the meta shard
@@ -10,37 +13,57 @@
 //!  transport, clients <-- nodes --+                   rows of the meta shard: registry, directory
 //! ```
 //!
-//! - `registry`: nodes, settings and moves; every node has a copy.
-//! - `directory`: the newest descriptor of each shard that a leader has reported.
-//! - `meta_request`: what nodes and operators ask.
-//! - `placement_driver`: answers meta requests, and changes the registry.
-//! - `planner`: finds moves that repair, drain and spread, among the shards that `sweep` picks.
-//! - `leaders`, `slowness`: which node should lead which shard.
-//! - `splits`, `range_pin`: which shards split next, and rules for ranges.
-//! - `merges`, `kept`: which shards merge next, and the boundaries that stay.
-//! - `recovery`: the way back from a lost majority, also of the meta shard.
-//! - `ttl`: the ranges whose rows expire.
-//! - `version`: which release's formats the cluster may write.
-//! - `stalls`: which orders make no progress.
-//! - `status`: what operators see.
-//! - `cluster_state`: what the threads of one node share of all this.
+//! # Reports and orders
 //!
-//! `worker/agent.rs` and `worker/placement.rs` drive it. No data depends on any of it: a move is made for one
-//! membership epoch of its shard, and the shard's leader decides each step by what it knows itself.
+//! Each node reports to the placement driver once per second, and ten times as often while something is moving. If
+//! the node's copy of the registry is out of date, the reply carries the current one. Reports are not written to
+//! the Raft log, so an idle cluster writes nothing.
 //!
-//! - Each node reports to the placement driver every second, and ten times as often while something moves. The reply
-//!   brings a newer registry. Reports aren't logged, so the logs of an idle cluster come to rest.
-//! - The registry decides who may connect and what should move, never who votes. So an old copy of it harms no data.
-//! - A move is an order in the registry, and not a part of the shard's descriptor, because that is a released format.
-//!   The price is that a leader which has just started needs the meta shard to go on with a move.
-//! - An order acts within two membership epochs of its own. If its learner outlasts them, the placement driver gives
-//!   the move up under the current epoch. An order that only removes a voter can be withdrawn, because it is one step
-//!   under one epoch. The registry holds a bounded number of orders.
-//! - A node's number belongs to one data directory until the node is in no shard.
-//! - A replica that all others have left knows no leader, and reports that. The placement driver replies with the
-//!   applied descriptor that has removed it.
-//! - The meta shard, shard 0, is left out of `Engine::status`, `Engine::leaders` and the map, because released programs
-//!   count their shards there.
+//! The registry contains *orders*, such as "move shard 7's replica from node 3 to node 4". A shard's leader finds
+//! the order in its node's copy of the registry and executes it. Its reports show the progress, and the placement
+//! driver removes the order when it is complete.
+//!
+//! # Safety
+//!
+//! The safety of user data does not depend on this module:
+//!
+//! - The registry decides who may connect and what should move, but never who votes. A stale copy therefore cannot
+//!   harm any data.
+//! - A move is valid for one membership epoch of its shard, and the shard's leader decides each step from its own
+//!   state.
+//! - An order has no effect beyond two membership epochs after its own. If its learner still exists then, the
+//!   placement driver abandons the move under the current epoch. An order that only removes a voter can simply be
+//!   withdrawn, because it is a single step under a single epoch. The number of orders in the registry is bounded.
+//! - A node number stays bound to one data directory until the node is no longer a member of any shard.
+//!
+//! # Design notes
+//!
+//! - A move is stored in the registry instead of the shard's descriptor, because the descriptor is a released
+//!   format. The drawback is that a leader whose node has just started needs the meta shard in order to continue a
+//!   move.
+//! - A replica that was removed without noticing has no leader, and says so in its reports. The placement driver
+//!   responds with the applied descriptor that removed it.
+//! - `Engine::status`, `Engine::leaders` and the shard map omit the meta shard, because applications built against
+//!   earlier releases use them to count their shards.
+//!
+//! # Submodules
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `registry` | nodes, settings and orders; every node has a copy |
+//! | `directory` | the newest reported descriptor of each shard |
+//! | `meta_request` | the requests that nodes and operators send |
+//! | `placement_driver` | serves those requests and changes the registry |
+//! | `planner`, `sweep` | finds the moves that repair, drain and rebalance, among the shards that `sweep` selects |
+//! | `leaders`, `slowness` | decides which node should lead each shard |
+//! | `splits`, `range_pin` | decides which shards split next; placement rules for key ranges |
+//! | `merges`, `kept` | decides which shards merge next; the boundaries that must stay |
+//! | `recovery` | recovers shards that have lost their majority, including the meta shard |
+//! | `ttl` | the key ranges whose rows expire |
+//! | `version` | which release's formats the cluster may write |
+//! | `stalls` | detects orders that make no progress |
+//! | `status` | the types that operators see |
+//! | `cluster_state` | the cluster state that the threads of one node share |
 
 mod cluster_state;
 mod directory;

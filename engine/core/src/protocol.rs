@@ -1,9 +1,12 @@
-//! What travels between processes.
+//! The wire protocol between nodes, and between clients and nodes.
 //!
-//! A connection begins with a [`hello`] from each end, which is judged by the [`incarnations`] that a node has noted.
-//! Frames follow ([`codec`]). They carry reads, writes and Raft's messages, or else [`control`] messages, among them
-//! those of a [`transaction`]. Only [`v5`] knows how peers without control frames are served. [`ops`] puts
-//! each op and reply into one of these.
+//! A connection starts with a handshake in which each end sends a [`hello`]. A node checks its peer's hello against
+//! the [`incarnations`] that it has recorded, to detect a lost or outdated data directory.
+//!
+//! After that, both ends send frames ([`codec`]). A frame carries either a batch of reads, writes and Raft
+//! messages, or a [`control`] message, which includes the messages of a [`transaction`]. [`ops`] chooses the
+//! message for each op and reply. Peers up to protocol 5 have no control frames, and [`v5`] translates control
+//! messages for them.
 
 pub mod codec;
 pub mod control;

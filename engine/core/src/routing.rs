@@ -1,8 +1,9 @@
-//! A request's way from its caller to a shard, and its answer's way back.
+//! The caller's side of a request: finding its shard, retrying it, and waiting for its response.
+//! `worker/routing.rs` has the core's side, which finds the shard's leader.
 //!
-//! The [`routing_table`] knows which shard has a key. A [`routed_request`] is sent again when that table has a newer
-//! route, or when it is an exactly-[`once`] write whose outcome is unknown. The answer arrives in a [`slot`]. Async
-//! code sends its requests through a [`port`], and runs as a [`task`].
+//! The [`routing_table`] maps keys to shards. A [`routed_request`] is sent again when the table has a newer route,
+//! or when it is an exactly-[`once`] write whose outcome is unknown. The response is delivered into a [`slot`].
+//! Async code, such as a transaction's coordinator, sends its requests through a [`port`] and runs as a [`task`].
 
 pub mod once;
 pub mod port;

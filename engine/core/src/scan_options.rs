@@ -1,35 +1,36 @@
-//! Which rows a scan reads.
+//! The range, limit and direction of a scan.
 
 use bytes::Bytes;
 use floe_shard::{Data, KeyRange};
 
-/// Which rows `Client::scan` and `Client::pages` return, in which order. `Client::scan_range` takes Rust's ranges
-/// instead.
+/// Selects the rows that `Client::scan` and `Client::pages` return, and their order. The default is all rows in
+/// ascending key order. To use Rust's range syntax instead, call `Client::scan_range`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanOptions {
-    /// First key of the range; empty = from the first key there is.
+    /// The start of the range, inclusive. If it is empty, the range has no lower bound.
     pub start: Bytes,
-    /// End of the range: this key and later ones are not returned; empty = to the last key there is.
+    /// The end of the range, exclusive. If it is empty, the range has no upper bound.
     pub end: Bytes,
-    /// Returns at most this many rows; 0 = all.
+    /// The maximum number of rows to return, or 0 for no limit.
     pub limit: usize,
-    /// Reads from the end of the range towards its start.
+    /// Whether to scan in descending key order, starting at the end of the range.
     pub reverse: bool,
 }
 
 impl ScanOptions {
-    /// All keys that begin with `prefix`.
+    /// Selects all keys that begin with `prefix`.
     pub fn prefix<P>(prefix: impl Data<P>) -> Self {
         let KeyRange { start, end } = KeyRange::prefix(prefix.into_bytes());
         Self { start, end, ..Self::default() }
     }
 
-    /// Keys from `start`, inclusive, to `end`, exclusive.
+    /// Selects the keys from `start`, inclusive, to `end`, exclusive. An empty `end` means that there is no upper
+    /// bound.
     pub fn range<S, E>(start: impl Data<S>, end: impl Data<E>) -> Self {
         Self { start: start.into_bytes(), end: end.into_bytes(), ..Self::default() }
     }
 
-    /// Returns at most `limit` rows; 0 = all.
+    /// Limits the scan to `limit` rows. 0 means no limit.
     pub fn limit(self, limit: usize) -> Self {
         Self { limit, ..self }
     }

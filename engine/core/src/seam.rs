@@ -1,11 +1,11 @@
-//! The seam: a core is a function from [`Input`]s to [`Effects`].
+//! The interface between a core and its I/O driver. A core does no I/O itself: it is a function from [`Input`]s to
+//! [`Effects`], a design often called sans-I/O. See [`crate::worker::Worker`].
 //!
-//! Four drivers carry these to and from the world: the simulator, a bare io_uring, epoll and glommio. Everything on the
-//! core's side is deterministic: the same inputs at the same times give the same effects. See
-//! [`crate::worker::Worker`].
+//! Four drivers implement the other side: the simulator, io_uring, epoll and glommio. The core is deterministic, so
+//! the same inputs at the same times produce the same effects.
 //!
-//! The kinds of effects don't depend on each other, so a driver carries them out in any order. Whatever must wait for a
-//! disk call is held back inside the core.
+//! Effects of different kinds do not depend on each other, so a driver may execute them in any order. Anything that
+//! must wait for a disk operation, such as a vote, is held back inside the core until the operation has completed.
 
 use crate::op::{Op, Reply};
 use crate::placement::MergeOrder;
@@ -26,22 +26,22 @@ use std::sync::Arc;
 /// A command up to this size may share its buffer with others.
 pub const SHARED_COMMAND_BYTES_MAX: usize = 4 << 10;
 
-/// Something that happened to a core.
+/// An event that the driver passes to a core.
 #[derive(Debug)]
 pub enum Input {
-    /// A client of this node asks for something. It comes back in `Effects::answers` or
-    /// `Effects::misrouted`, with this id.
+    /// A request from a client of this node. Its result appears under the same id in `Effects::answers` or
+    /// `Effects::misrouted`.
     Request {
-        /// The driver's number for it; never reused while unanswered.
+        /// The driver's id for the request. It is not reused before the request is answered.
         id: RequestId,
         /// When the caller stops waiting.
         deadline: Nanos,
-        /// Until when the request may wait here for a leader to be known.
+        /// How long the request may wait here for a leader to become known.
         park_until: Nanos,
-        /// What is asked.
+        /// The request.
         request: Op,
     },
-    /// A connection to a core of another node is up, hellos exchanged and accepted.
+    /// A connection to a core of another node is established, and both ends have accepted the handshake.
     PeerUp {
         /// The other end.
         peer: CoreAddr,
@@ -50,66 +50,66 @@ pub enum Input {
         /// The newest protocol version that it speaks.
         version: u16,
     },
-    /// The connection is gone; frames in either direction may be lost.
+    /// A connection was closed. Frames in either direction may have been lost.
     PeerDown {
         /// The other end.
         peer: CoreAddr,
     },
-    /// What waits to be sent to a peer has grown or shrunk. It comes before a turn's other inputs.
+    /// The length of a peer's send queue has changed. This precedes the other inputs of a turn.
     SendQueue {
         /// The peer.
         peer: CoreAddr,
-        /// Bytes that wait, rounded down to whole MiB.
+        /// The number of queued bytes, rounded down to a whole MiB.
         bytes: usize,
     },
-    /// A frame for a peer was dropped: too much waits to be sent there.
+    /// A frame for a peer was dropped because its send queue is full.
     FrameDropped {
         /// The peer that the frame was for.
         peer: CoreAddr,
     },
-    /// A whole frame whose header and checksum are right ([`crate::protocol::codec`]).
+    /// A complete frame whose header and checksum have been verified ([`crate::protocol::codec`]).
     Frame {
         /// Who sent it.
         from: CoreAddr,
         /// The frame's body, aligned to 8 bytes.
         body: Bytes,
     },
-    /// As `Frame`, for a heartbeat or its answer.
+    /// Like `Frame`, for a heartbeat between cores or its response.
     Support {
         /// Who sent it.
         from: CoreAddr,
         /// The frame's body, aligned to 8 bytes.
         body: Bytes,
     },
-    /// As `Frame`, for a control message.
+    /// Like `Frame`, for a control message.
     Control {
         /// Who sent it.
         from: CoreAddr,
         /// The frame's body, aligned to 16 bytes.
         body: Bytes,
     },
-    /// Bytes came in that complete no frame yet. They show that the peer is alive while a long frame arrives.
+    /// Part of a frame has arrived. This shows that the peer is alive while a long frame is being received.
     Arriving {
         /// Who sent them.
         from: CoreAddr,
     },
-    /// A disk call came back.
+    /// A disk operation has completed.
     Disk {
-        /// Which call.
+        /// The operation's id.
         op: OpId,
         /// Its result.
         result: DiskResult,
     },
-    /// Another core of this node says something.
+    /// A message from another core of this node.
     Core {
         /// The other core's number.
         from: u16,
-        /// What it says.
+        /// The message.
         message: CoreMessage,
     },
-    /// The core has these settings from now on.
+    /// Replaces the core's settings.
     Tune(Arc<CoreTuning>),
-    /// Shut down cleanly: refuse new requests, seal the log, then report `Event::Stopped`.
+    /// Starts a clean shutdown: the core rejects new requests, seals its WAL, and then reports `Event::Stopped`.
     Shutdown,
 }
 
@@ -119,7 +119,7 @@ impl Input {
         if let Self::Request { request, .. } = self { Some(request.shard()) } else { None }
     }
 
-    /// The input for a frame between cores.
+    /// Wraps a frame from another node's core in the input for its kind.
     pub fn of_frame(from: CoreAddr, kind: FrameKind, body: Bytes) -> Self {
         match kind {
             FrameKind::Support => Self::Support { from, body },
@@ -129,17 +129,17 @@ impl Input {
     }
 }
 
-/// What cores of one node say to each other. Always delivered, in order.
+/// A message between the cores of one node. These are delivered reliably and in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CoreMessage {
-    /// From core 0 to the others: the node's boot record is durable, so recover and start. It comes once more when the
-    /// node's founding is decided: create the shards that the record says.
+    /// From core 0 to the others: the boot record is durable, so they can recover and start. It is sent again once
+    /// the node has decided whether to bootstrap the cluster, so that they can create the initial shards.
     Boot(Arc<crate::boot_record::BootRecord>),
-    /// To core 0: every shard that has its home on this core is durable in this core's own stream.
+    /// To core 0: all shards that belong to the sender are durable in the sender's own WAL stream.
     Settled,
-    /// From the core of a shard that has split to that of its child.
+    /// From the core of a shard that has split to the core of its child: the child's half of the state.
     Half(SplitChildMessage),
-    /// The way back: the split is finished on this node.
+    /// The response to `Half`: the split is complete on this node.
     SplitFinished {
         /// The shard that has split.
         parent: ShardId,
@@ -166,51 +166,52 @@ impl fmt::Debug for SplitChildMessage {
     }
 }
 
-/// What a core wants done. Buffers are drained and reused by the driver. The kinds are independent:
-/// whatever must wait for a disk call is held back by the core itself.
+/// The work that a core asks its driver to do. The driver drains the buffers and reuses them. It may process the
+/// fields in any order, because the core itself holds back whatever must wait for a disk operation.
 #[derive(Default)]
 pub struct Effects {
-    /// Disk calls to start.
+    /// Disk operations to start.
     pub disk: DiskCalls,
-    /// Frames to send, in order per peer. A frame for a peer that isn't connected is
-    /// dropped.
+    /// Frames to send, in order for each peer. A frame for a peer that is not connected is dropped.
     pub sends: Vec<(CoreAddr, OutFrame)>,
-    /// Frames with heartbeats or election messages. They are short, and overtake those of `sends`.
+    /// Frames with heartbeats or election messages. They are short, and are sent ahead of those in `sends`.
     pub urgent_sends: Vec<(CoreAddr, OutFrame)>,
-    /// Answers for this node's clients.
+    /// Responses for this node's clients.
     pub answers: Vec<(RequestId, Reply)>,
-    /// Their requests that took an outdated route.
+    /// Requests of this node's clients that used an outdated route.
     pub misrouted: Vec<(RequestId, Misrouted)>,
-    /// What the node is to do for the core.
+    /// Background work that the node runs for the core.
     pub tasks: Vec<BackgroundTask>,
     /// Messages for other cores of this node.
     pub to_cores: Vec<(u16, CoreMessage)>,
     /// Connections to close.
     pub disconnects: Vec<(CoreAddr, DisconnectReason)>,
-    /// What the node must know.
+    /// Events to report to the node.
     pub events: Vec<Event>,
 }
 
-/// Work for transactions, merges and backups that reaches beyond one core. The core waits for none of it.
+/// Work for transactions, merges, expiry and backups that involves more than one core. The core does not wait for
+/// it.
 pub enum BackgroundTask {
-    /// For the node's coordinator.
+    /// Hands unfinished transactions to the node's coordinator, which resolves them.
     Recover(Vec<Recovery>),
-    /// A merge is to begin.
+    /// Starts a shard merge.
     Merge(Arc<MergeOrder>),
-    /// Shards are to be asked or swept.
+    /// Surveys shards for expiry, or deletes their expired rows.
     Expiry(crate::expiry::ExpiryTask),
-    /// A frozen shard is to go to its left neighbour.
+    /// Sends a frozen shard to its left neighbor.
     Absorb(Frozen),
-    /// This backup's checkpoint with this number is to be made durable.
+    /// Makes a checkpoint durable. The fields are the backup's id, the checkpoint's number and its state.
     SaveCheckpoint(u128, u64, Box<Checkpoint>),
-    /// The files of the checkpoint with this number are to be removed.
+    /// Removes the files of the checkpoint with this number.
     RemoveCheckpoint(u64),
 }
 
-/// A request that is handed back with its refusal, so that its caller needn't keep a copy for another try.
+/// A request that is returned together with its refusal, so that the caller does not need to keep a copy for
+/// retries.
 #[derive(Debug)]
 pub struct Misrouted {
-    /// What was asked.
+    /// The original request.
     pub request: Op,
     /// When the caller stops waiting.
     pub deadline: Nanos,
@@ -221,57 +222,59 @@ pub struct Misrouted {
 /// Why a connection is to be closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DisconnectReason {
-    /// The bytes that came in are no valid frame.
+    /// The received bytes are not a valid frame.
     #[error(transparent)]
     BadFrame(#[from] CodecError),
-    /// Nothing has come in for long, although the peer should send heartbeats: the peer or the connection is stuck.
+    /// Nothing has arrived for a long time although the peer should be sending heartbeats, so the peer or the
+    /// connection is stuck.
     #[error("nothing has come in for five election timeouts: the peer or the connection is stuck")]
     Silent,
-    /// A recovery has given the peer up.
+    /// A recovery has declared the peer permanently lost.
     #[error("the node was given up as lost")]
     Barred,
 }
 
-/// A change in a core's life that its node must know.
+/// A change in a core's state that is reported to its node.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Recovery is done; requests are served from now on.
+    /// The core has recovered its WAL and now serves requests.
     Started(StartReport),
-    /// A shard has a new leader as seen from here.
+    /// This core's view of a shard's leader has changed.
     Leader {
         /// The shard.
         shard: ShardId,
         /// The leading node, if known.
         leader: Option<NodeId>,
     },
-    /// Shut down; nothing is in flight any more.
+    /// The core has shut down, and nothing is in flight.
     Stopped,
-    /// This core can't start or go on; it acknowledges nothing from now on. Reads and writes are
-    /// refused.
+    /// The core cannot start or cannot continue. From now on it acknowledges nothing, and rejects all reads and
+    /// writes.
     Failed(Failure),
 }
 
-/// What a node, or one of its cores, recovered at its start.
+/// What a node, or one of its cores, recovered from disk at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StartReport {
-    /// Replicas restored from the log.
+    /// The number of replicas restored from the write-ahead log (WAL).
     pub shards: usize,
-    /// Log frames replayed.
+    /// The number of WAL frames replayed.
     pub frames: u64,
-    /// Bytes of log read.
+    /// The number of WAL bytes read.
     pub bytes: u64,
-    /// Bytes of a torn tail that were cut off (never acknowledged).
+    /// The number of bytes discarded from the end of the WAL because their write was incomplete. They were never
+    /// acknowledged.
     pub torn_bytes: u64,
-    /// Replicas that were moved to another core's log, because the number of cores has changed.
+    /// The number of replicas moved to another core's WAL because the number of cores has changed.
     pub rehomed: usize,
-    /// Boot epoch of this start. It rises with every start of the node.
+    /// The boot epoch of this start. It increases with every start of the node.
     pub boot_epoch: u64,
-    /// The directory id: a random number that the data directory got at its first start.
+    /// The directory id, a random number that was assigned to the data directory at its first start.
     pub store_uuid: u128,
 }
 
 impl StartReport {
-    /// Adds what another core of the same node found.
+    /// Adds the report of another core of the same node to this one.
     pub fn add(&mut self, other: &StartReport) {
         self.shards += other.shards;
         self.frames += other.frames;
@@ -283,16 +286,16 @@ impl StartReport {
     }
 }
 
-/// Why a core can't go on.
+/// Why a core cannot continue.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// The data directory belongs to another cluster or node, or is damaged.
+    /// The data directory is corrupt, or belongs to another cluster or node.
     #[error("{0}")]
     Boot(String),
-    /// The log is damaged: which file, where, whose data, and what to do.
+    /// The WAL is corrupt. The text names the file, the offset and the affected shards, and says what to do.
     #[error("{0}")]
     Corrupt(String),
-    /// A write or sync failed. What was not acknowledged may be lost; what was is not.
+    /// A write or a sync failed. Unacknowledged writes may be lost, but acknowledged ones are not.
     #[error("{0}")]
     Disk(String),
 }

@@ -1,34 +1,36 @@
-//! The settings of one core. They cross the seam as `Input::Tune`.
+//! The settings of one core. The driver passes them to the core in `Input::Tune`.
 
 use floe_raft::Nanos;
 use floe_shard::changes::WatchLimits;
 use floe_shard::{BatchLimits, SessionLimits, ShardConfig};
 use floe_wal::WalSettings;
 
-/// The highest limit K on a log's frames in flight. Segments state this K, and each frame states the K in force. So the
-/// next boot skips the sequences of all lost frames, however K was tuned.
+/// The highest allowed value of K, the limit on a WAL's frames in flight. Segment headers record this maximum, and
+/// each frame records the K that was in force. The next start can therefore skip the sequence numbers of all lost
+/// frames, however K was changed at runtime.
 pub const FRAMES_IN_FLIGHT_MAX: u32 = 64;
 
-/// Valid settings of one core. Those that can't change while it runs are as at its start.
+/// The validated settings of one core. Settings that cannot change at runtime keep the values they had at startup.
 #[derive(Clone, Debug)]
 pub struct CoreTuning {
     /// Raft and shard settings.
     pub shard: ShardConfig,
-    /// Bounds on the replicas' batches.
+    /// Limits on the replicas' batches.
     pub limits: BatchLimits,
-    /// Bounds on the results of exactly-once writes.
+    /// Limits on the stored results of exactly-once writes.
     pub sessions: SessionLimits,
-    /// Bounds on what is kept for watches. `buffer_bytes` is that of the whole node.
+    /// Limits on the changes that are buffered for watches. `buffer_bytes` applies to the whole node.
     pub watch: WatchLimits,
-    /// The log's settings. `bytes_max` is this core's part of the node's bound.
+    /// The WAL's settings. `bytes_max` is this core's share of the node's limit.
     pub wal: WalSettings,
-    /// The log is sealed after this time without a write.
+    /// The WAL is sealed after this long without a write.
     pub seal_after_ns: Nanos,
-    /// A small frame waits for the one before it, but only until that one has been in flight for this long.
+    /// The group commit delay: a small WAL frame waits for the previous one, but only until that one has been in
+    /// flight for this long.
     pub frame_gap_ns: Nanos,
-    /// Requests that the driver takes from the mailbox for one turn.
+    /// The maximum number of requests that the driver takes from the mailbox for one turn.
     pub turn_requests_max: usize,
-    /// While many writes are under way, new ones gather for at most this long.
+    /// While many writes are in flight, new ones are held back for at most this long to form a larger batch.
     pub write_wait_ns_max: Nanos,
 }
 

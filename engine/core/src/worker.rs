@@ -1,23 +1,32 @@
-//! One core: the replicas, the log and the requests of one thread, as a function from inputs to
-//! effects.
+//! One core of a node: the replicas, WAL and requests of one thread, written as a function from inputs to effects.
 //!
-//! A *turn* ([`Worker::step`]) drains everything that has come in, steps each touched replica once, and then makes one
-//! pass: one WAL frame for all replicas (group commit) and one frame per peer with everything for it. So batches form
-//! by themselves, without a timer.
+//! A *turn* ([`Worker::step`]) is one iteration of the core's event loop. It takes all pending inputs, steps each
+//! affected replica once, and then produces one WAL frame for all replicas (group commit) and one network frame per
+//! peer. Batches therefore grow with the load, without a batching timer.
 //!
-//! `Core` runs the turns. Its owners keep their state private, and share only a `Context`: the `Router` has the
-//! requests under way, the `Agent` reports to the placement driver, `Founders` decides on the first shards, and
-//! `Stopping` ends the core.
+//! `Worker` takes the core through its phases: it reads the boot record (`boot`), recovers the WAL (`start`,
+//! `restore`), and then runs turns in `Core`. The components of `Core` keep their state private and share only a
+//! `Context`:
 //!
-//! A node keeps these rules across its cores. A request is forwarded once, and only the node where it came in retries
-//! it, so at most one copy of a write is under way. An answer counts only if it comes from where its request was sent
-//! last.
+//! | component | responsibility |
+//! |---|---|
+//! | `Router` | tracks the requests in flight, and forwards them to leaders |
+//! | `Agent` | reports to the placement driver, and executes its orders |
+//! | `Founders` | bootstraps the cluster's initial shards |
+//! | `Backpressure` | keeps memory, disk space and the WAL within their limits |
+//! | `Stopping` | shuts the core down |
 //!
-//! Invariants, each asserted or held by construction:
-//! - Acknowledgements, votes and `persisted` depend on durability. They leave only when everything appended before them
-//!   is in the contiguous durable prefix of the stream.
-//! - A request that was taken in is answered exactly once, by its deadline at the latest.
-//! - After a failed write the core acknowledges nothing and sends nothing any more.
+//! # Invariants
+//!
+//! Each of these is asserted or holds by construction:
+//!
+//! - Acknowledgements, votes and `persisted` notifications are released only when everything appended before them
+//!   is in the contiguous durable prefix of the WAL stream.
+//! - Every accepted request is answered exactly once, at its deadline at the latest.
+//! - A request is forwarded over at most one hop, and only the node that received it from the client retries it. A
+//!   response counts only if it comes from where the request was last sent. So at most one copy of a write is in
+//!   flight.
+//! - After a failed disk write, the core acknowledges nothing and sends nothing.
 
 mod agent;
 mod backpressure;
@@ -72,34 +81,34 @@ use floe_wal::disk::{DiskPath, OpOwner};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Makes an empty state machine for a shard.
+/// A function that creates an empty state machine for the given shard.
 pub type MachineFactory = Arc<dyn Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync>;
 
-/// Everything a core must know.
+/// The configuration of one core, and its handles to the state that it shares with the rest of the node.
 #[derive(Clone)]
 pub struct WorkerConfig {
-    /// Which core of which node.
+    /// This core's node and number.
     pub me: CoreAddr,
-    /// Cores of this node.
+    /// The number of cores of this node.
     pub cores: u16,
     /// The cluster's id.
     pub cluster: u128,
     /// The directory id, if the data directory is new.
     pub new_store_uuid: u128,
-    /// The settings that `bootstrap` was made from. They must be the same at every start.
+    /// The settings from which `bootstrap` was computed. They must be the same at every start.
     pub founding: Founding,
     /// Raft and shard settings.
     pub shard: ShardConfig,
-    /// The log's settings. `bytes_max` is this core's part of the node's bound.
+    /// The WAL's settings. `bytes_max` is this core's share of the node's limit.
     pub wal: WalSettings,
-    /// The first shards of the cluster. The core creates its part of them at the first start. Later they only say which
-    /// shards exist.
+    /// The cluster's initial shards. At the first start, the core creates its replicas of them. After that the list
+    /// only says which shards exist.
     pub bootstrap: Arc<Vec<Descriptor>>,
-    /// Makes state machines.
+    /// Creates state machines.
     pub machines: MachineFactory,
-    /// The most requests under way at once. Further ones are refused as `Busy`.
+    /// The maximum number of requests in flight. Further requests are rejected as `Busy`.
     pub requests_max: usize,
-    /// The driver drops frames for a peer when so many bytes wait for it.
+    /// The driver drops frames for a peer once this many bytes are queued for it.
     pub send_queue_bytes_max: usize,
     /// The views that callers' threads read under a lease.
     pub cells: Arc<ReadCells>,
@@ -109,9 +118,10 @@ pub struct WorkerConfig {
     pub commons: Arc<commons::Commons>,
     /// How full the node's disk is.
     pub disk: Arc<DiskSpace>,
-    /// How often a call of this thread has found no file descriptor. A restore that fails for that shows no damage.
+    /// Returns how often this thread has run out of file descriptors. A restore that fails for that reason is not a
+    /// sign of corruption.
     pub descriptors_lacked: fn() -> u64,
-    /// What the node knows of its cluster; `None` in tests that need no meta shard.
+    /// What the node knows about its cluster. It is `None` in tests that need no meta shard.
     pub cluster_state: Option<Arc<ClusterState>>,
 }
 
@@ -128,17 +138,17 @@ impl WorkerConfig {
 }
 
 enum Phase {
-    /// Core 0 reads and raises the boot record; the others wait for it.
+    /// Core 0 is updating the boot record, and the other cores wait for it.
     Booting(Option<Box<Boot>>),
-    /// Reading the log and the snapshots.
+    /// The core is reading its WAL and its snapshots.
     Starting(Box<Start>, Arc<BootRecord>),
     Running(Box<Core>),
-    /// The core has failed, was shut down or is lost, for this reason.
+    /// The core has failed, has shut down, or belongs to a node that was declared lost. The text gives the reason.
     Ended(String),
 }
 
 impl Phase {
-    /// Why a core that doesn't run takes no request.
+    /// The reason given for rejecting requests while the core is not running.
     fn excuse(&self) -> String {
         if let Self::Ended(reason) = self { reason.clone() } else { "the node is starting".into() }
     }
@@ -149,14 +159,15 @@ pub struct Worker {
     config: WorkerConfig,
     seed: u64,
     phase: Phase,
-    /// Connections that came up before the core runs, with the peers' core counts and protocol versions.
+    /// Connections that were established before the core started running, with each peer's core count and protocol
+    /// version.
     early_peers: BTreeMap<CoreAddr, (u16, u16)>,
     early_core_messages: Vec<CoreMessage>,
     early_tuning: Option<Arc<CoreTuning>>,
 }
 
 impl Worker {
-    /// A core at its start. The same configuration, seed and inputs give the same effects.
+    /// Starts a core. The same configuration, seed and inputs always produce the same effects.
     pub fn new(config: WorkerConfig, seed: u64, _now: Nanos, effects: &mut Effects) -> Self {
         let boot = (config.me.core == 0).then(|| {
             let identity = Identity {
@@ -179,7 +190,7 @@ impl Worker {
         }
     }
 
-    /// One turn: takes all inputs, and adds what is to be done to the effects.
+    /// Runs one turn: consumes all inputs, and appends the resulting work to `effects`.
     pub fn step(&mut self, now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects) {
         add(&self.config.metrics.turns, 1);
         let (mut inputs, mut follows_request) = (inputs.drain(..), false);
@@ -188,15 +199,17 @@ impl Worker {
             if let Some(multi) = self.multi().filter(|_| is_request) {
                 multi.prefetch(!follows_request, |ahead| inputs.as_slice().get(ahead)?.shard());
             }
-            // Another thread has written the command, and it will be copied three times.
+            // The command was written by another thread and is about to be copied three times, so prefetch it.
             if let [_, Input::Request { request: Op::Write { command, .. }, .. }, ..] = inputs.as_slice() {
                 floe_raft::prefetch(&command[..]);
             }
+
             follows_request = is_request;
             if let Err(failure) = self.take(now, input, effects) {
                 self.fail(now, failure, effects);
             }
         }
+
         if let Phase::Running(running) = &mut self.phase {
             match running.turn(now, effects) {
                 Ok(Progress::Running) => {}
@@ -211,22 +224,22 @@ impl Worker {
         }
     }
 
-    /// When the core wants a turn even without input; `Nanos::MAX` = never.
+    /// When the core needs a turn even if there is no input. `Nanos::MAX` means never.
     pub fn deadline(&self) -> Nanos {
         self.core().map_or(Nanos::MAX, Core::deadline)
     }
 
-    /// Whether another turn would do something at once, without input.
+    /// Whether another turn would have work to do immediately, even without input.
     pub fn has_work(&self) -> bool {
         self.core().is_some_and(Core::has_work)
     }
 
-    /// The replicas, for checkers and status; `None` unless the core runs.
+    /// The replicas, for checkers and status reports. Returns `None` unless the core is running.
     pub fn multi(&self) -> Option<&MultiRaft> {
         self.core().map(Core::multi)
     }
 
-    /// The replicas, for the simulator's faults; `None` unless the core runs.
+    /// The replicas, for the simulator's fault injection. Returns `None` unless the core is running.
     #[doc(hidden)]
     pub fn multi_mut(&mut self) -> Option<&mut MultiRaft> {
         match &mut self.phase {
@@ -235,22 +248,23 @@ impl Worker {
         }
     }
 
-    /// The files of this core's log, for checkers; none unless the core runs.
+    /// The files of this core's WAL, for checkers. Empty unless the core is running.
     pub fn log_files(&self) -> Vec<DiskPath> {
         self.core().into_iter().flat_map(|core| core.shared.wal.files()).cloned().collect()
     }
 
-    /// The shards whose replicas the last step may have changed, for checkers; none unless the core runs.
+    /// The shards whose replicas the last step may have changed, for checkers. Empty unless the core is running.
     pub fn turned(&self) -> &[ShardId] {
         self.core().map_or(&[], Core::turned)
     }
 
-    /// The status of each replica; `None` unless the core runs.
+    /// The status of each replica. Returns `None` unless the core is running.
     pub fn statuses(&self) -> Option<Vec<ShardStatus>> {
         Some(self.multi()?.statuses().collect())
     }
 
-    /// The status of up to `limit` replicas, in order, from the one after `shard` on; `None` unless the core runs.
+    /// The status of up to `limit` replicas in shard order, starting after `shard`. Returns `None` unless the core
+    /// is running.
     pub fn statuses_after(&self, shard: Option<ShardId>, limit: usize) -> Option<Vec<ShardStatus>> {
         Some(self.multi()?.statuses_after(shard, limit).collect())
     }
@@ -259,11 +273,12 @@ impl Worker {
         if let Phase::Running(core) = &self.phase { Some(core) } else { None }
     }
 
+    /// Handles one input according to the current phase.
     fn take(&mut self, now: Nanos, input: Input, effects: &mut Effects) -> Result<(), Failure> {
         match (&mut self.phase, input) {
             (Phase::Running(running), input) => running.take(now, input, effects)?,
             (_, Input::PeerUp { peer, cores, version }) => {
-                // A connection that states another core count is left over from the node's former process.
+                // A connection with a different core count is left over from that node's previous process.
                 self.early_peers.retain(|other, stated| other.node != peer.node || stated.0 == cores);
                 self.early_peers.insert(peer, (cores, version));
             }
@@ -302,7 +317,8 @@ impl Worker {
                 effects.events.push(Event::Stopped);
                 *phase = Phase::Ended("the node has shut down".into());
             }
-            // Frames that come before the start are lost, as on a network. Nothing waits for the other inputs.
+            // Frames that arrive before the core runs are dropped, as a network might drop them. Nothing waits for
+            // the remaining inputs.
             _ => {}
         }
         Ok(())
@@ -313,6 +329,7 @@ impl Worker {
         self.phase = Phase::Starting(Box::new(start), record);
     }
 
+    /// Enters the running phase, and replays the inputs that were deferred during startup.
     fn run(
         &mut self,
         now: Nanos,
@@ -334,17 +351,19 @@ impl Worker {
         Ok(())
     }
 
-    /// Stops this core for good: answers everything that waits and says why.
+    /// Stops this core permanently, and answers all pending requests.
     fn fail(&mut self, now: Nanos, failure: Failure, effects: &mut Effects) {
         let reason = failure.to_string();
         tracing::error!(core = %self.config.me, %reason, "this core stops");
-        // The first failure is the cause, so a later one doesn't replace it.
+        // The first failure is the root cause, so a later one does not replace it.
         let _ = self.config.metrics.failure.set(reason.clone());
         if let Phase::Running(running) = &mut self.phase {
             self.config.cells.close(running.multi().shards());
             running.answer_all(now, effects);
         }
-        // Nothing that this turn prepared may leave: it could depend on records that didn't become durable.
+
+        // Discard this turn's disk operations and frames, because they could depend on records that never became
+        // durable.
         effects.disk.clear();
         effects.sends.clear();
         effects.urgent_sends.clear();

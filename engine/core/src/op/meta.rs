@@ -1,39 +1,42 @@
-//! What comes of a request to the placement driver. The archived layout is part of protocol 6.
+//! The results of requests to the placement driver, and their conversion to and from `Reply`. The archived layout
+//! is part of protocol 6.
 
 use super::{NODE_STOPPED, Reply};
 use crate::placement::MetaReply;
 use floe_shard::{NodeId, Refusal, ShardId};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Why a control request, or a meta request, has no reply.
+/// Why a control request or a meta request failed.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum ControlError {
-    /// Surely not done, for this reason.
+    /// Rejected for this reason, without any effect.
     Refused(String),
-    /// Surely not done: the client's certificate lacks what the text names.
+    /// Rejected without any effect, because the client's certificate lacks the permission that the text names.
     Denied(String),
-    /// Surely not done: the node that should reply runs a release that doesn't know the request.
+    /// Rejected without any effect, because the responding node runs a release that does not know the request.
     Unsupported,
-    /// Surely not done: the node has no replica of the meta shard. To a client: the cluster has no meta shard.
+    /// Rejected without any effect, because the node has no replica of the meta shard. When a client gets this
+    /// error, it means that the cluster has no meta shard.
     NoMetaShard,
-    /// The node doesn't lead the meta shard; the node that does, if it is known. Another node may reply.
+    /// The node does not lead the meta shard. The value is the leader, if it is known. Another node may be able to
+    /// respond.
     NotLeader(Option<u64>),
-    /// The node can't serve, for this reason. Another node may.
+    /// The node cannot serve the request, for this reason. Another node may be able to.
     Unavailable(String),
-    /// The placement driver hasn't replied, for this reason. A change may have been made.
+    /// The placement driver did not respond, for this reason. A requested change may have been made.
     Unanswered(String),
 }
 
-/// What comes of a meta request.
+/// The result of a meta request.
 pub type MetaResult = Result<MetaReply, ControlError>;
 
 impl ControlError {
-    /// What a caller hears if no leader of the meta shard was found in time.
+    /// The error text for a request that found no leader of the meta shard before its deadline.
     pub const NO_LEADER: &str = "the meta shard has no leader in reach; it needs a majority of its nodes";
 }
 
 impl Reply {
-    /// What the reply means to the sender of an [`Op::Meta`](super::Op::Meta).
+    /// Interprets this as the reply to an [`Op::Meta`](super::Op::Meta).
     pub fn into_meta(self) -> MetaResult {
         Err(match self {
             Self::Meta(result) => return *result,
@@ -51,7 +54,7 @@ impl Reply {
     }
 }
 
-/// An error becomes a refusal if another node may reply.
+/// An error that another node might not return becomes a refusal, so that routing can try elsewhere.
 impl From<MetaResult> for Reply {
     fn from(result: MetaResult) -> Self {
         Self::Refused(match result {

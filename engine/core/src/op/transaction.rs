@@ -1,58 +1,60 @@
-//! What the ops of transactions and snapshots carry. The archived layouts are part of the protocol.
+//! The payloads of the ops for transactions and snapshots. The archived layouts are part of the protocol.
 
 use floe_shard::LeaderRequest;
 use floe_shard::ownership::MergeRequest;
 use floe_shard::transaction::{Check, Cleanup, Part, SmallBytes, Span, Ticket};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// A batch on any keys.
+/// An atomic batch whose keys may span shards.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Transact {
     pub batch: Part,
-    /// The shard with this key decides.
+    /// The shard that owns this key is the primary, whose Raft log decides whether the batch commits.
     pub primary: SmallBytes,
     /// The fields of the caller's `Stamp`, if the batch is exactly-once.
     pub stamp: Option<(u128, u64, u64)>,
 }
 
-/// Comes with the commit of a transaction, whose conditions are its reads.
+/// A transaction's place in the queue for contended keys. It accompanies the commit, whose conditions are the
+/// transaction's reads.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Line {
-    /// The call's ticket. Its claims stay after a failure, until the caller leaves.
+    /// The call's ticket. Its claims remain after a failed commit, until the caller leaves the queue.
     pub ticket: Ticket,
-    /// Otherwise the ticket is used only once the commit has been refused.
+    /// Whether the call has already joined the queue. If not, the ticket is used only after the commit has been
+    /// rejected.
     pub is_joined: bool,
 }
 
-/// What a node is asked about the views that it holds.
+/// A request to a node about the views that it holds.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum HolderRequest {
-    /// Lets go of this snapshot's views.
+    /// Releases the views of this snapshot.
     Release(u128),
-    /// Which checkpoints has this backup? They count as used.
+    /// Lists the checkpoints of this backup, and marks them as still in use.
     ListCheckpoints(u128),
-    /// Drops these checkpoints of a backup; `None` = all.
+    /// Drops these checkpoints of a backup, or all of them if the list is `None`.
     DropCheckpoints(u128, Option<Vec<u64>>),
-    /// The snapshot's client is still there. Since protocol 7.
+    /// Reports that the snapshot's client is still alive. Since protocol 7.
     Renew(u128),
-    /// Replaces a snapshot by several, each with some of its views. Since protocol 7.
+    /// Replaces a snapshot with several new ones, each holding some of its views. Since protocol 7.
     Share(u128, Vec<(u128, Vec<u64>)>),
 }
 
-/// A shard's state that a node holds for a snapshot.
+/// Identifies a shard's state that a node holds for a snapshot.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct HeldView {
     pub shard: u64,
     /// The shard's range.
     pub span: Span,
-    /// The last log entry in the state.
+    /// The index of the last Raft entry that the state includes.
     pub index: u64,
     pub node: u64,
     /// The view's number on that node.
     pub number: u64,
 }
 
-/// Bytes of the keys and rows in a request to a leader.
+/// The size of the keys and rows in a request to a leader.
 pub(super) fn size_of_leader_request(request: &LeaderRequest) -> usize {
     match request {
         LeaderRequest::Pause { spans, .. } => spans.iter().map(Span::size).sum(),

@@ -1,10 +1,11 @@
-//! What the threads of one node share about their cluster. Cores look at the cluster state regularly, so nobody is
-//! woken.
+//! `ClusterState` is what the threads of one node know about their cluster, behind one mutex. The cores, the
+//! transport and the thread that watches the registry all use it. Cores poll it during housekeeping, so an update
+//! never has to wake anybody.
 //!
-//! It also notes which release each peer runs, because older ones can't apply every entry. The first release would skip
-//! a command of version 2, so a leader accepts none before it knows that its followers are newer. A shard gets its
-//! first `Expiry` entry only when all nodes know that kind (`all_know_expiry`). From then on the shard's session table
-//! itself shows that they do.
+//! It also records which release each peer runs, because older releases cannot apply every kind of log entry. For
+//! example, the first release would skip a command of version 2, so a leader accepts none until it knows that its
+//! followers are newer. Likewise, a shard gets its first `Expiry` entry only when all nodes understand that kind
+//! (`all_know_expiry`). From then on, the shard's own session table shows that they do.
 
 use super::meta_request::{NodeInfo, ShardReport};
 use super::recovery::NodeRecovery;
@@ -19,84 +20,88 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// What a node's configuration says.
+/// The fixed part of the cluster state, which comes from the node's configuration.
 #[derive(Clone, Debug)]
 pub struct ClusterStateSetup {
     /// The cluster's number.
     pub cluster: u128,
-    /// The settings that the first shards were made from.
+    /// The settings from which the initial shards were computed.
     pub founding: Founding,
-    /// This node. Its directory id and its boot epoch follow when it has booted.
+    /// This node. Its directory id and boot epoch are not known here; see `Pins::node_info`.
     pub node_info: NodeInfo,
-    /// The nodes in `members`, with their addresses.
+    /// The nodes in the `members` setting, with their addresses.
     pub listed: BTreeMap<NodeId, String>,
     /// The kind of the shards' state machine.
     pub machine: String,
-    /// Whether that machine can split.
+    /// Whether that state machine supports splits.
     pub can_split: bool,
-    /// Whether it can merge.
+    /// Whether it supports merges.
     pub can_merge: bool,
-    /// Whether it has files.
+    /// Whether it keeps its data in files.
     pub has_files: bool,
-    /// The node's release. Only the simulator has another one than the newest.
+    /// The node's release. It is always the newest one, except in the simulator.
     pub release: ClusterVersion,
     /// The setting `finish_upgrade_alone`.
     pub finishes_alone: bool,
-    /// The settings of the cluster, if this node becomes its first placement driver.
+    /// The cluster's initial settings, used if this node becomes the first placement driver.
     pub policy: Policy,
-    /// Time between two reports. While something moves it is a tenth of this.
+    /// The time between two reports. While something is moving, reports are ten times as frequent.
     pub interval_ns: Nanos,
 }
 
-/// A node's shared view of its cluster: its copy of the registry, its peers, and the news between its cores and the
-/// placement driver.
+/// A node's shared view of its cluster: its copy of the registry, its peers, and the information in transit between
+/// its cores and the placement driver.
 #[derive(Debug)]
 pub struct ClusterState {
     pub setup: ClusterStateSetup,
     pins: Mutex<Pins>,
 }
 
-/// The part of the cluster state that is behind its lock.
+/// The mutable part of the cluster state, which is protected by its lock. Despite the name, it is unrelated to
+/// `RangePin`.
 #[derive(Debug, Default)]
 pub struct Pins {
     pub node_info: NodeInfo,
     pub registry: Option<Arc<Registry>>,
-    /// What the placement driver said last, and when.
+    /// The latest status from the placement driver, and when it arrived.
     pub status: Option<(Nanos, ClusterStatus)>,
     pub placement_term: u64,
-    /// Somebody waits for the next reply of the placement driver.
+    /// A caller is waiting for the placement driver's next reply, so the next report should be sent now.
     pub wants_news: bool,
-    /// From the first shard's core to the meta shard's: the descriptor to found that with.
+    /// The descriptor with which to bootstrap the meta shard. The first shard's core posts it for the meta shard's
+    /// core.
     pub founders: Option<Descriptor>,
-    /// From the cores: what the placement driver is yet to be told.
+    /// The shard reports that the cores have posted and that have not been sent yet.
     pub untold: BTreeMap<ShardId, ShardReport>,
-    /// From each core: when it last looked at its replicas, and how many it had.
+    /// For each core, when it last scanned its replicas and how many it had.
     pub cores: BTreeMap<u16, (Nanos, u64)>,
-    /// To the cores: who should lead shards that are led here.
+    /// For the cores: the recommended leaders of shards that this node leads.
     pub preferred: BTreeMap<ShardId, NodeId>,
-    /// To the cores: descriptors that may have removed replicas of this node.
+    /// For the cores: newer descriptors, which may have removed replicas of this node.
     pub newer: BTreeMap<ShardId, Descriptor>,
     /// The nodes that the meta shard's core is connected to.
     pub connected: BTreeSet<NodeId>,
-    /// Since when each other member has been without such a connection.
+    /// For each other member without such a connection, since when it has had none.
     pub absent: BTreeMap<NodeId, Nanos>,
-    /// The release with which each node has connected last.
+    /// The release that each node ran when it last connected.
     releases: BTreeMap<NodeId, ClusterVersion>,
     /// No release before 0.4 has run on the node's directory.
     knew_versions: bool,
-    /// The node's shards may have been founded by a release without splits.
+    /// The node's shards may have been created by a release without splits.
     may_be_taken_over: bool,
-    /// Shards whose voters here don't exist.
+    /// Shards that should have a voter on this node, but whose replica does not exist.
     pub missed: BTreeMap<ShardId, Missed>,
-    /// Node infos that nodes have shown this one themselves. They count until the registry knows of the same start.
+    /// Node infos that were received directly from the nodes they describe. Each applies until the registry knows
+    /// of the same boot epoch.
     pub(super) shown: BTreeMap<u64, NodeInfo>,
-    /// Where others say that nodes are. Such a node is asked there for its node info.
+    /// Addresses of nodes as reported by third parties. Each is only a hint, and the node is asked there for its
+    /// own info.
     pub hearsay: BTreeSet<(NodeId, String)>,
-    /// The boot epoch with which each peer has connected last.
+    /// The boot epoch that each peer had when it last connected.
     starts: BTreeMap<u64, u64>,
-    /// This node runs on an older copy of its directory, so it doesn't show its node info.
+    /// This node is running on an outdated copy of its directory, so it does not advertise its node info.
     pub is_older_copy: bool,
-    /// The plan of the last recovery, and the survey that the cores are asked for.
+    /// The plan of the last recovery, and the survey that the cores are asked to contribute to.
     pub recovery: NodeRecovery,
 }
 
@@ -115,20 +120,20 @@ impl Pins {
     }
 }
 
-/// A shard whose voter on this node doesn't exist.
+/// A shard that should have a voter on this node, but whose replica does not exist.
 #[derive(Debug)]
 pub struct Missed {
     /// The shard's first key.
     pub start: Bytes,
-    /// Since when no replica here is known to have that key.
+    /// Since when no replica on this node is known to contain that key.
     pub since: Nanos,
-    /// The shard's replica on this node, as the directory listed it when the placement driver heard from this data
+    /// The replica that the placement driver's directory listed for this node when it last heard from this data
     /// directory.
     pub listed: Option<ReplicaId>,
 }
 
 impl ClusterState {
-    /// A cluster state with the copy of the registry that the node has kept.
+    /// Creates the state, with the copy of the registry that the node has saved, if any.
     pub fn new(setup: ClusterStateSetup, copy: Option<Registry>) -> Arc<Self> {
         let pins =
             Pins { node_info: setup.node_info.clone(), registry: copy.map(Arc::new), ..Pins::default() };
@@ -139,7 +144,7 @@ impl ClusterState {
         self.pins.lock()
     }
 
-    /// Completes the node's info.
+    /// Fills in what is known only once the boot record has been read.
     pub(crate) fn on_boot(&self, record: &BootRecord) {
         self.pins().may_be_taken_over =
             record.settled && !record.knew_splits || record.stage == Stage::Joined;
@@ -148,28 +153,29 @@ impl ClusterState {
         (node_info.store, node_info.boot_epoch) = (record.store_uuid, record.boot_epoch);
     }
 
-    /// A peer has connected.
+    /// Records the release of a peer that has connected.
     pub fn on_hello(&self, node: NodeId, release: ClusterVersion) {
         self.pins().releases.insert(node, release);
     }
 
-    /// The cluster's version, or a lower one while the node's copy of the registry is old or missing.
+    /// The cluster version. The result can be too low while the node's copy of the registry is stale or missing,
+    /// but never too high.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.registry().map_or(ClusterVersion::V0_1, |registry| registry.cluster_version())
     }
 
-    /// Whether every node that may get a replica applies [`Expiry`](floe_shard::Expiry) entries.
+    /// Whether every node that may get a replica can apply [`Expiry`](floe_shard::Expiry) entries.
     pub(crate) fn all_know_expiry(&self) -> bool {
         self.cluster_version() >= ClusterVersion::V0_3
             || self.releases().maybe_before(ClusterVersion::V0_3).is_none()
     }
 
-    /// Says why the shards' state machine takes no transactions.
+    /// Fails if the shards' state machine does not support transactions.
     pub fn check_machine(&self) -> Result<(), String> {
         version::check_machine(&self.setup.machine)
     }
 
-    /// Names a connected node that runs a release without transactions.
+    /// Fails if a connected node runs a release without transactions.
     pub fn check_none_is_outdated(&self) -> Result<(), String> {
         let pins = self.pins();
         let connected = Releases(pins.connected.iter().map(|&node| (node, pins.release_of(node))).collect());
@@ -177,18 +183,20 @@ impl ClusterState {
         Err(format!("node {node} runs an older release: upgrade it, then run `floe enable transactions`"))
     }
 
-    /// Says why a node of this release can't take part.
+    /// Fails if a node of this release is too old for the cluster version.
     pub fn check_takes(&self, release: ClusterVersion) -> Result<(), String> {
         self.registry().map_or(Ok(()), |registry| registry.check_takes(release))
     }
 
-    /// What the other nodes that may get a replica have told this process.
+    /// The releases of all other nodes that may get a replica, as far as this process has learned them from
+    /// handshakes.
     pub(crate) fn releases(&self) -> Releases {
         let pins = self.pins();
         let mut nodes = BTreeSet::from_iter(self.setup.listed.keys().chain(&pins.connected).copied());
         for NodeRecord { node_info, standing } in pins.registry.iter().flat_map(|registry| &registry.nodes) {
             let node = NodeId(node_info.node);
-            // An evicted node can be admitted over the connection that it has, without another hello.
+            // An evicted node still counts while it is connected, because it can be admitted again without another
+            // handshake.
             let is_out = *standing == MemberState::Gone
                 || *standing == MemberState::Evicted && !pins.connected.contains(&node);
             _ = if is_out { nodes.remove(&node) } else { nodes.insert(node) };
@@ -197,15 +205,16 @@ impl ClusterState {
         Releases(nodes.into_iter().map(|node| (node, pins.release_of(node))).collect())
     }
 
-    /// A peer has passed all checks with this boot epoch. A node info of another start may be that of a copy.
+    /// Records that a peer with this boot epoch has passed all handshake checks. Its node info from any other boot
+    /// epoch is dropped, because that may have come from a copy of its directory.
     pub fn on_start_of(&self, node: NodeId, boot_epoch: u64) {
         let mut pins = self.pins();
         pins.starts.insert(node.0, boot_epoch);
         pins.shown.retain(|_, node_info| node_info.node != node.0 || node_info.boot_epoch == boot_epoch);
     }
 
-    /// The random identity of the cluster: the directory id of its first placement driver. A lone founder knows it at
-    /// once. Founders from a list of members learn it with the first registry, and have 0 until then.
+    /// The cluster's random identity, which is the directory id of its first placement driver. A single founder
+    /// knows it immediately. Multiple founders learn it from the first registry, and return 0 until then.
     pub fn origin(&self) -> u128 {
         let pins = self.pins();
         match &pins.registry {
@@ -215,7 +224,8 @@ impl ClusterState {
         }
     }
 
-    /// The members that aren't known to apply commands of version 2, and whether each is known not to.
+    /// The members that are not known to support commands of version 2. The flag is true if the member is known not
+    /// to.
     pub(crate) fn stragglers(&self) -> Vec<(NodeId, bool)> {
         let (members, pins) = (self.members(), self.pins());
         let noted = |is_so: &dyn Fn(&Registry) -> bool| pins.registry.as_deref().is_some_and(is_so);
@@ -237,13 +247,14 @@ impl ClusterState {
         self.pins().registry.clone()
     }
 
-    /// What the placement driver has said of the cluster, unless it hasn't been heard for five intervals.
+    /// The latest status from the placement driver, or `None` if it is more than five intervals old.
     pub fn status(&self, now: Nanos) -> Option<ClusterStatus> {
         let (at, status) = self.pins().status.clone()?;
         (now < at + 5 * self.setup.interval_ns).then_some(status)
     }
 
-    /// Why this node is cut off from its cluster: it is gone, or it hears neither a peer nor the meta shard.
+    /// Explains why this node is cut off from its cluster, if it is: it has been drained or declared lost, or it
+    /// can reach neither a peer nor the meta shard.
     pub fn isolation(&self, now: Nanos) -> Option<String> {
         let NodeInfo { node, address, .. } = self.pins().node_info.clone();
         if let Some(why) = self.why_lost() {
@@ -260,8 +271,11 @@ impl ClusterState {
         })
     }
 
-    /// A machine that has lost its directory joins as a new node, and nothing tells it its old number. So while a node
-    /// is new or empty, it names any earlier node that has replicas and that it has never met.
+    /// Returns a warning if this node may be the replacement of an earlier one.
+    ///
+    /// A machine that has lost its directory joins as a new node, and has no way to learn its old number. So while
+    /// a node is new or empty, it points out any earlier node that still has replicas and that it has never been
+    /// connected to.
     pub fn unmet_predecessor(&self) -> Option<String> {
         let pins = self.pins();
         let (me, is_new) = (pins.node_info.node, pins.node_info.boot_epoch == 1);
@@ -281,7 +295,7 @@ impl ClusterState {
         })
     }
 
-    /// Notes the nodes that the meta shard's core is connected to.
+    /// Records the nodes that the meta shard's core is connected to.
     pub(crate) fn note_connected(&self, now: Nanos, connected: BTreeSet<NodeId>) {
         let (members, mut pins) = (self.members(), self.pins());
         let absent =
@@ -298,7 +312,7 @@ impl ClusterState {
         self.setup.interval_ns / if is_calm { 1 } else { 10 }
     }
 
-    /// Takes a committed registry, if it is a newer one of this node's cluster.
+    /// Adopts a committed registry if it belongs to this node's cluster and is newer than the current copy.
     pub fn offer(&self, offered: Registry) {
         let mut pins = self.pins();
         let is_wanted = match &pins.registry {
@@ -307,6 +321,8 @@ impl ClusterState {
                     && offered.version > known.version
                     && pins.recovery.admits(known, &offered)
             }
+            // Without a copy there is no origin to compare. Accept a registry that lists this directory, or that
+            // lists this node's number as one of several founders without binding it to another directory.
             None => {
                 let has_room = |record: &NodeRecord| !record.has_other_store(pins.node_info.store);
                 let is_member = offered.owner_of(pins.node_info.store).is_some()
@@ -324,17 +340,19 @@ impl ClusterState {
         }
     }
 
-    /// What this node shows others, so that all find together without the meta shard. Its own node info comes last.
+    /// The addresses and the registry that this node gossips, so that nodes can find each other without the meta
+    /// shard. Its own node info comes last.
     pub fn show(&self) -> (Vec<NodeInfo>, Option<Registry>) {
         let pins = self.pins();
         let node_infos = pins.shown.values().chain([&pins.node_info]).filter(|_| !pins.is_older_copy);
         (node_infos.cloned().collect(), pins.registry.as_deref().cloned())
     }
 
-    /// Takes what another node shows.
+    /// Merges another node's gossip.
     ///
-    /// A node info may be that of a copy of a directory, whose boot epoch can be any. So only a node's own word counts,
-    /// the last one wins, and none counts against a start that is connected.
+    /// A node info may come from a copy of a directory, which can have any boot epoch. Therefore only a node's
+    /// statement about itself is trusted, and the most recently received one wins. It is ignored if the node is
+    /// currently connected with a different boot epoch.
     pub fn see(&self, mut node_infos: Vec<NodeInfo>, copy: Option<Registry>) {
         copy.into_iter().for_each(|copy| self.offer(copy));
         let Some(registry) = self.registry() else { return };
@@ -351,31 +369,35 @@ impl ClusterState {
         }
     }
 
-    /// The addresses at which this node swaps node infos in this round. `seeds` finds those to join at, if it has any.
+    /// The addresses to gossip with in this round. `seeds` resolves the addresses at which the node joins, if it
+    /// has any.
     pub fn whom_to_ask(&self, round: usize, seeds: Option<impl FnOnce() -> Vec<String>>) -> BTreeSet<String> {
         let (setup, connected) = (&self.setup, self.pins().connected.clone());
         let hearsay = std::mem::take(&mut self.pins().hearsay);
-        // Until the registry has this node's address, a peer may have it for only some of its connections.
+        // After this node's address has changed, a peer may be using the new one for only some of its connections.
+        // So gossip with connected peers too, until the registry has the new address.
         let NodeInfo { node: me, address, .. } = self.pins().node_info.clone();
         let has_moved = self.record_of(NodeId(me)).is_some_and(|it| it.node_info.address != address);
-        // Nodes in `members` know each other.
+        // Nodes in the `members` setting already know each other's addresses.
         let is_apart = |node| {
             (has_moved || !connected.contains(&node))
                 && !setup.listed.contains_key(&node)
                 && node.0 != setup.node_info.node
         };
+
         let members = self.members();
         let apart = members.clone().into_iter().chain(hearsay).filter(|(node, _)| is_apart(*node));
         let mut addresses: BTreeSet<_> = apart.map(|(_, address)| address).collect();
         if !addresses.is_empty() || seeds.is_some() && self.registry().is_none() {
-            // Others may know where those are now.
+            // The missing nodes may have moved, so also ask the seeds and one other member.
             addresses.extend(seeds.into_iter().flat_map(|seeds| seeds()));
             addresses.extend(members.values().nth(round % members.len().max(1)).cloned());
         }
         addresses
     }
 
-    /// All nodes that aren't gone, with their addresses. An address in `members` counts more than any other.
+    /// All nodes that are not gone, with their addresses. An address in the `members` setting takes precedence over
+    /// any other.
     pub fn members(&self) -> BTreeMap<NodeId, String> {
         let (pins, mut members) = (self.pins(), self.setup.listed.clone());
         members.entry(NodeId(pins.node_info.node)).or_insert_with(|| pins.node_info.address.clone());
@@ -395,7 +417,7 @@ impl ClusterState {
         members
     }
 
-    /// What the node's copy of the registry says of a node. One that a recovery has barred is gone.
+    /// Looks a node up in the local copy of the registry. A node that a recovery has barred is reported as gone.
     pub fn record_of(&self, node: NodeId) -> Option<NodeRecord> {
         let record = self.registry()?.node(node.0)?.clone();
         Some(if self.pins().recovery.bars(node) {
@@ -405,8 +427,8 @@ impl ClusterState {
         })
     }
 
-    /// Has this node's copy of the registry accept another directory id under a number, without the meta shard. A newer
-    /// registry ends that.
+    /// Makes the local copy of the registry accept a different directory id for a node, without involving the meta
+    /// shard. The change lasts until a newer registry arrives.
     pub fn forget_store(&self, node: NodeId) {
         if let Some(registry) = &mut self.pins().registry
             && let Ok(record) = Arc::make_mut(registry).node_mut(node.0)
@@ -415,7 +437,7 @@ impl ClusterState {
         }
     }
 
-    /// The registry that a cluster begins with, if this node is its first placement driver.
+    /// Builds the cluster's initial registry, for when this node is its first placement driver.
     pub fn first_registry(&self) -> Registry {
         let ClusterStateSetup { cluster, founding, listed, machine, policy, .. } = self.setup.clone();
         let own = self.pins().node_info.clone();
@@ -428,12 +450,16 @@ impl ClusterState {
             };
             NodeRecord { node_info, standing: MemberState::Active }
         };
+
+        // A cluster that an earlier release may have created keeps its behavior: no automatic splits or merges, and
+        // no transactions until an operator enables them.
         let is_taken_over = self.pins().may_be_taken_over;
         let policy = if is_taken_over { policy.taken_over() } else { policy };
         let is_new =
             !is_taken_over && self.pins().knew_versions && self.setup.release == ClusterVersion::NEWEST;
         let mut with_splits = self.pins().releases.clone();
         with_splits.retain(|_, release| *release >= ClusterVersion::V0_2);
+
         let mut registry = Registry {
             is_new,
             transactions: if is_taken_over { Transactions::Off } else { Transactions::Wanted },
@@ -448,7 +474,7 @@ impl ClusterState {
             next_shard: u64::from(founding.shards) + 1,
             nodes: founding.members.iter().map(record).collect(),
             boundaries: founding.boundaries,
-            // A founder may be lost before its first report.
+            // Use what the handshakes have shown, because a founder may be lost before its first report.
             can_split: with_splits.keys().map(|node| (node.0, self.setup.can_split)).collect(),
             ..Registry::empty(policy)
         };

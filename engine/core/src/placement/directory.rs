@@ -1,13 +1,18 @@
-//! The directory: the newest descriptor of each shard that the placement driver has heard of.
+//! The directory is the placement driver's catalog of shards. It holds the newest descriptor that has been reported
+//! for each shard, along with the shard's leader and size.
 //!
-//! Descriptors are rows of the meta shard, by start key, so the next placement driver also knows shards without a
-//! leader. Leaders and sizes change too often for a log: the next placement driver is told them anew. Sums and indexes
-//! follow each report, so that nobody has to walk all shards.
+//! Descriptors are persisted as rows of the meta shard, keyed by start key, so that the next placement driver also
+//! knows the shards that have no leader. Leaders and sizes change too often to be logged, so they are reported
+//! again to each new placement driver. Totals and indexes are updated with every report, so that no operation has
+//! to scan all shards.
 //!
 //! ```text
 //! "shard/" start key            the descriptor
 //! "shard:" id u64, big-endian   the descriptor of a shard whose start key is too long for the first form
 //! ```
+//!
+//! When two descriptors overlap, the one with the higher range epoch can *supersede* the other, for example after a
+//! merge. A superseded shard is dropped from the directory.
 
 use super::kept::KeptBoundaries;
 use super::meta_request::ShardReport;
@@ -22,24 +27,24 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 pub(crate) const DIRECTORY_START: &[u8] = b"shard/";
 pub(crate) const DIRECTORY_END: &[u8] = b"shard;";
 const BY_ID: &[u8] = b"shard:";
-/// Descriptors in one write, and the bytes after which it takes no further one.
+/// The maximum number of descriptors in one write, and the size at which no more are added.
 const ROWS_MAX: usize = 1024;
 const WRITE_BYTES_MAX: usize = 256 << 10;
-/// Rows that one write deletes.
+/// The maximum number of rows that one write deletes.
 const DELETES_MAX: usize = 64;
-/// No shard counts as larger, so that no sum of sizes overflows.
+/// Reported sizes are capped at this value, so that no sum of sizes can overflow.
 const BYTES_MAX: u64 = 1 << 42;
 
-/// What is known of one shard.
+/// The directory's entry for one shard.
 pub(super) struct Listing {
     pub descriptor: Descriptor,
-    /// The node that said last that it leads, and its term.
+    /// The node that most recently reported being the leader, followed by its term.
     pub leader: Option<u64>,
     term: u64,
     pub bytes: u64,
     pub percent: u8,
     pub is_busy: bool,
-    /// Where its leader wants it to split.
+    /// The key at which the leader proposes to split the shard.
     pub split_at: Option<Vec<u8>>,
 }
 
@@ -52,7 +57,7 @@ impl Listing {
         self.descriptor.shard.0
     }
 
-    /// Whether a leader has told the shard's size.
+    /// Whether a leader has reported the shard's size.
     fn is_measured(&self) -> bool {
         self.term > 0
     }
@@ -66,7 +71,7 @@ impl Listing {
         self.descriptor.replicas.iter().map(|place| place.node.0)
     }
 
-    /// The nodes of the voters, as they will be after a joint configuration.
+    /// The nodes of the voters. During a joint configuration, these are the voters of the new configuration.
     pub fn voters(&self) -> impl Iterator<Item = u64> {
         let places = self.descriptor.replicas.iter();
         places
@@ -78,8 +83,8 @@ impl Listing {
         self.descriptor.replica_on(NodeId(node)).is_some()
     }
 
-    /// A silent voter, if the move only removes a replica and would leave no majority that is up. The shard's leader
-    /// refuses such a move.
+    /// If the move only removes a replica, and that would leave no majority of live voters, returns one of the
+    /// silent voters. The shard's leader rejects such a move.
     pub fn blocker(&self, record: &MoveRecord, is_up: impl Fn(u64) -> bool) -> Option<u64> {
         let staying = self.voters().filter(|&node| Some(node) != record.from);
         let (up, silent): (Vec<_>, Vec<_>) = staying.partition(|&node| is_up(node));
@@ -87,7 +92,7 @@ impl Listing {
     }
 }
 
-/// What one node has. The figures leave the meta shard out.
+/// The shards on one node. The counts and sizes exclude the meta shard.
 #[derive(Default)]
 pub(super) struct Holding {
     /// The shards with a replica on the node, the meta shard included.
@@ -102,11 +107,11 @@ impl Holding {
     }
 }
 
-/// What all listings add up to.
+/// Totals over all listings.
 #[derive(Default)]
 struct Sums {
     holdings: BTreeMap<u64, Holding>,
-    /// How many shards each node has said last that it leads.
+    /// The number of shards that each node leads, according to the latest reports.
     led: BTreeMap<u64, u64>,
     /// The size of all shards but the meta shard.
     bytes: u64,
@@ -116,7 +121,7 @@ struct Sums {
 }
 
 impl Sums {
-    /// Counts a listing in, or out again.
+    /// Adds a listing to the totals, or subtracts it.
     fn count(&mut self, listing: &Listing, is_in: bool) {
         let add =
             |sum: &mut u64, part| *sum = if is_in { sum.wrapping_add(part) } else { sum.wrapping_sub(part) };
@@ -144,21 +149,22 @@ impl Sums {
 #[derive(Default)]
 pub(super) struct Directory {
     shards: BTreeMap<u64, Listing>,
-    /// Shards whose rows are out of date.
+    /// Shards whose persisted rows are out of date.
     unstored: BTreeSet<u64>,
     sums: Sums,
-    /// All shards but the meta shard, by their first keys.
+    /// All shards except the meta shard, by start key.
     starts: BTreeMap<Bytes, u64>,
-    /// How many shards end at each key. One that has split may not have said so yet.
+    /// The number of shards that end at each key. It can exceed one while a shard that has split has not reported
+    /// that yet.
     ends: BTreeMap<Bytes, u32>,
-    /// The keys of the rows of superseded shards.
+    /// The keys of superseded shards' rows, which are waiting to be deleted.
     dropped: BTreeSet<Vec<u8>>,
     pub kept: KeptBoundaries,
-    /// Ends at which no known shard begins.
+    /// The keys at which a shard should begin, but no known shard does.
     gaps: BTreeSet<Bytes>,
-    /// Rises with each new descriptor.
+    /// Incremented with each new descriptor.
     version: u64,
-    /// Listings that were looked at.
+    /// The number of lookups, for tests.
     #[cfg(test)]
     pub visits: std::cell::Cell<u64>,
 }
@@ -190,13 +196,15 @@ impl Directory {
         self.owner_of(&descriptor.range.start).map(|it| &it.descriptor).filter(|it| it.supersedes(descriptor))
     }
 
-    /// Notes the range of a shard that is taken out or new, and drops the shards that it supersedes.
+    /// Indexes the range of a shard that is new or has been taken out of `shards`, and drops the shards that it
+    /// supersedes.
     fn index(&mut self, descriptor: &Descriptor) {
         let Descriptor { shard, range, .. } = descriptor;
         self.version += 1;
         if *shard == ShardId::META {
             return;
         }
+
         let within = self.starts.range(range.start.clone()..).take_while(|(start, _)| range.contains(start));
         let over = within
             .filter_map(|(_, it)| self.shards.get(it))
@@ -208,6 +216,7 @@ impl Directory {
             self.dropped.insert(row_key(&over));
             self.kept.lost.extend(self.kept.has(&over.range.start).then_some(over.range.start));
         }
+
         self.dropped.remove(&row_key(descriptor));
         self.starts.insert(range.start.clone(), shard.0);
         *self.ends.entry(range.end.clone()).or_default() += 1;
@@ -230,22 +239,25 @@ impl Directory {
         }
     }
 
-    /// Whether a shard that once was known is superseded. A new placement driver may lack one that isn't.
+    /// Whether a shard that was once known has been superseded. Its absence alone does not prove that, because a
+    /// new placement driver may not have heard of every shard yet.
     pub fn is_over(&self, shard: u64) -> bool {
         self.get(shard).is_none() && self.is_measured() && self.is_stored()
     }
 
-    /// Takes in what a node says of a shard. Returns the encoded descriptor of the shard or of its successor, if that
-    /// is newer than the node's.
+    /// Processes a node's report about a shard. If the directory has a newer descriptor of the shard or of its
+    /// successor, returns that in encoded form.
     ///
     /// # Errors
-    /// The descriptor can't be read.
+    /// The reported descriptor cannot be decoded.
     pub fn hear(&mut self, node: u64, report: &ShardReport) -> Result<Option<Vec<u8>>, BadDescriptor> {
         let told = Descriptor::decode(&report.descriptor)?;
         let (shard, epoch) = (told.shard.0, told.epoch);
         if let Some(owner) = self.superseder(&told) {
             return Ok(Some(owner.encode().to_vec()));
         }
+
+        // Take the listing out of the totals while it is being changed. `put` adds it again.
         let known = self.take(shard);
         let is_news = known.as_ref().is_none_or(|known| known.descriptor.epoch < epoch);
         known.iter().filter(|_| is_news).for_each(|known| self.unindex(&known.descriptor));
@@ -255,6 +267,7 @@ impl Directory {
             (listing.descriptor, listing.split_at) = (told, None);
             self.unstored.extend((!listing.is_meta()).then_some(shard));
         }
+
         match report.term {
             Some(term) if term >= listing.term => {
                 (listing.leader, listing.term, listing.is_busy) = (Some(node), term, report.is_busy);
@@ -264,15 +277,17 @@ impl Directory {
                     .clone()
                     .filter(|key| key.len() <= KEY_BYTES_MAX && epoch == listing.descriptor.epoch);
             }
+            // A leader of an earlier term has been deposed, so its report is ignored.
             Some(_) => {}
             None => listing.leader = listing.leader.filter(|&leader| leader != node),
         }
+
         let newer = (listing.descriptor.epoch > epoch).then(|| listing.descriptor.encode().to_vec());
         self.put(listing);
         Ok(newer)
     }
 
-    /// Hands rows that are out of date to `write`, which says whether they have entered the log.
+    /// Passes the outdated rows to `write`, which returns whether it has appended them to the Raft log.
     pub fn store(&mut self, mut write: impl FnMut(&WriteBatch) -> bool) {
         let (mut batch, mut bytes, mut last) = (WriteBatch::new(), 0, 0);
         for &shard in self.unstored.iter().take(ROWS_MAX) {
@@ -284,6 +299,7 @@ impl Directory {
                 break;
             }
         }
+
         let dropped = Vec::from_iter(self.dropped.iter().take(DELETES_MAX).cloned());
         dropped.iter().for_each(|key| _ = batch.delete(key.clone()));
         if !batch.is_empty() && write(&batch) {
@@ -294,7 +310,7 @@ impl Directory {
         self.kept.store(write);
     }
 
-    /// Whether all rows have entered the log.
+    /// Whether all descriptors have been appended to the Raft log.
     pub fn is_stored(&self) -> bool {
         self.unstored.is_empty()
     }
@@ -305,23 +321,23 @@ impl Directory {
         self.shards.get(&shard)
     }
 
-    /// A shard whose row has entered the log. What is concluded from it enters the log later, so the next placement
-    /// driver doesn't find the conclusion without its reason.
+    /// Returns a shard only if its row has been appended to the Raft log. Any decision based on it is appended
+    /// later, so the next placement driver cannot find the decision without the fact that it rests on.
     pub fn stored(&self, shard: u64) -> Option<&Listing> {
         self.get(shard).filter(|_| !self.unstored.contains(&shard))
     }
 
-    /// The shards from this id on. The meta shard has the lowest.
+    /// The ids of all shards from `first` on, in ascending order. The meta shard has the lowest id.
     pub fn ids_from(&self, first: u64) -> impl Iterator<Item = u64> {
         self.shards.range(first..).map(|(&shard, _)| shard)
     }
 
-    /// How many shards there are, with the meta shard.
+    /// The number of shards, including the meta shard.
     pub fn count(&self) -> u64 {
         self.shards.len() as u64
     }
 
-    /// How many shards there are, without the meta shard.
+    /// The number of shards, excluding the meta shard.
     pub fn count_of_users(&self) -> u64 {
         self.count() - u64::from(self.shards.contains_key(&0))
     }
@@ -345,13 +361,13 @@ impl Directory {
         self.sums.holdings.iter().filter(|(_, holding)| !holding.shards.is_empty()).map(|(&node, _)| node)
     }
 
-    /// Whether every shard is led by a node that counts.
+    /// Whether every shard is led by a node for which `counts` is true.
     pub fn are_all_led(&self, counts: impl Fn(u64) -> bool) -> bool {
         let led = self.sums.led.iter().filter(|(node, _)| counts(**node));
         self.is_complete() && led.map(|(_, shards)| shards).sum::<u64>() == self.count()
     }
 
-    /// Whether leaders have told the sizes of all shards.
+    /// Whether the leaders have reported the sizes of all shards.
     pub fn is_measured(&self) -> bool {
         self.is_complete() && self.sums.measured == self.count()
     }
@@ -366,12 +382,12 @@ impl Directory {
         self.starts.contains_key(key)
     }
 
-    /// Whether it is known what follows a range with this end.
+    /// Whether a range with this end is followed by a known shard, or by the end of the key space.
     pub fn is_known_end(&self, end: &[u8]) -> bool {
         end.is_empty() || self.is_boundary(end)
     }
 
-    /// The shard that has this key.
+    /// The shard that owns this key.
     pub fn owner_of(&self, key: &[u8]) -> Option<&Listing> {
         let (_, &shard) = self.starts.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
         self.get(shard).filter(|known| known.descriptor.range.contains(key))
@@ -383,19 +399,20 @@ impl Directory {
         self.get(shard).filter(|known| known.descriptor.range.end == key)
     }
 
-    /// The first key of a shard that no node has reported. A shard that is yet to be split off isn't missed, since its
-    /// parent still has its keys. Ids don't tell: that of a cancelled split is never used.
+    /// The start of the first range that no known shard covers. A child that has not been split off yet leaves no
+    /// gap, because its parent still owns its keys. Missing ids would not reveal a missing shard, because the id of
+    /// a cancelled split is never used.
     pub fn first_gap(&self) -> Option<&Bytes> {
         self.gaps.first()
     }
 
-    /// Whether the nodes of every shard are known. Those of the meta shard count if its leader has told them.
+    /// Whether the placement of every shard is known: there are no gaps, and the meta shard's leader has reported.
     pub fn is_complete(&self) -> bool {
         self.gaps.is_empty() && self.get(0).is_some_and(|meta| meta.leader.is_some())
     }
 }
 
-/// A shard keeps its start key, and so its row.
+/// The key of a shard's row. A shard's start key never changes, so neither does this.
 fn row_key(descriptor: &Descriptor) -> Vec<u8> {
     let by_start = [DIRECTORY_START, &descriptor.range.start].concat();
     if by_start.len() <= KEY_BYTES_MAX {

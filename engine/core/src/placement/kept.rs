@@ -1,10 +1,11 @@
-//! [`KeptBoundaries`]: the boundaries that operators have asked for. No shards merge across them by themselves.
+//! [`KeptBoundaries`] is the set of shard boundaries that operators have requested. Shards never merge
+//! automatically across them.
 //!
 //! ```text
 //! "kept/" CRC-64 of the key, big-endian      an empty row of the meta shard
 //! ```
 //!
-//! Two keys with one checksum only keep a boundary too many.
+//! Only a checksum of each key is stored. A collision is harmless, because it merely keeps one boundary too many.
 
 use std::collections::BTreeSet;
 
@@ -14,14 +15,14 @@ use floe_shard::WriteBatch;
 use floe_os::sys::crc64;
 
 pub(crate) const KEPT_PREFIX: &[u8] = b"kept/";
-/// Rows in one write.
+/// The maximum number of rows in one write.
 const ROWS_MAX: usize = 4096;
 
 #[derive(Default)]
 pub(super) struct KeptBoundaries {
     all: BTreeSet<u64>,
     unstored: BTreeSet<u64>,
-    /// Those that a merge has removed all the same, since it was under way. They are to be made again.
+    /// Kept boundaries that were removed by a merge that was already in progress. They have to be created again.
     pub lost: BTreeSet<Bytes>,
 }
 
@@ -41,12 +42,12 @@ impl KeptBoundaries {
         }
     }
 
-    /// Whether all rows have entered the log.
+    /// Whether all changes have been appended to the Raft log.
     pub fn is_stored(&self) -> bool {
         self.unstored.is_empty()
     }
 
-    /// Hands rows that are out of date to `write`, which says whether they have entered the log.
+    /// Passes the outdated rows to `write`, which returns whether it has appended them to the Raft log.
     pub fn store(&mut self, write: impl FnOnce(&WriteBatch) -> bool) {
         let mut batch = WriteBatch::new();
         for sum in self.unstored.iter().take(ROWS_MAX) {

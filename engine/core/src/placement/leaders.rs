@@ -1,15 +1,31 @@
-//! [`Leaders`]: which node should lead which shard. Each node tells its [`Load`] once per interval, and the reply names
-//! better leaders for some of its shards. They are judged in this order:
+//! [`Leaders`] is the placement driver's leader balancer. Each node sends its [`Load`] once per report interval,
+//! and the reply recommends a better leader for some of the shards that it leads. The node then transfers their
+//! leadership. Nothing is persisted, and elections never wait for the balancer.
+//!
+//! The voters of a shard are compared by these criteria, in order:
 //!
 //! 1. The node has the label that the shard's pin prefers.
-//! 2. It isn't slow.
-//! 3. For a hot shard: it has far fewer requests per core.
-//! 4. It leads fewer shards per core.
+//! 2. The node is not slow (`slowness.rs`).
+//! 3. For a hot shard, the node would have far fewer requests per core.
+//! 4. The node leads fewer shards per core.
 //!
-//! Nothing is stored, and no election waits for it. Nothing moves to and fro: a hand-over for load never turns the gap
-//! between two nodes round, it counts as done while it is under way, and the shard then rests.
+//! Three rules prevent oscillation. A transfer for load never reverses the imbalance between the two nodes. A
+//! transfer counts as complete while it is still in progress, so that it is not corrected for twice. And a shard is
+//! not transferred again for `REST` intervals.
 //!
-//! All times are in intervals between reports.
+//! # Example
+//!
+//! Nodes 1 and 2 have one core each and lead equally many shards. Node 1 serves 10,000 requests per second, and
+//! node 2 serves 2,000.
+//!
+//! - Shard 7 on node 1 gets 3,000 requests per second. With it, node 2 would serve 5,000, which is less than three
+//!   quarters of node 1's 10,000. Once that has been true for `LASTING` intervals, the shard is transferred. The
+//!   balancer immediately assumes rates of 7,000 and 5,000, and ignores the two nodes' reported rates until their
+//!   measurements reflect the transfer.
+//! - If the shard got 9,000 requests per second, it would stay. Node 2 would then serve 11,000, so the transfer
+//!   would only move the hot spot.
+//!
+//! All times in this module are counted in report intervals.
 
 use super::directory::{Directory, Listing};
 use super::slowness::{Times, slow_nodes};
@@ -20,29 +36,33 @@ use std::collections::{BTreeMap, BTreeSet};
 
 type Intervals = u64;
 
-/// A node gets leaderships once it has been heard, and fit, for this long.
+/// A node receives leaderships only after it has been reporting, and healthy, for this long.
 const CALM: Intervals = 4;
+/// A node receives no leaderships once its last report is older than this.
 const SILENT_AFTER: Intervals = 3;
-/// For this long a node has to be slow or overloaded before anything moves, and fast before it counts as fast again.
+/// A node must be slow or overloaded for this long before anything moves. A slow node must be fast for this long
+/// before it counts as fast again.
 const LASTING: Intervals = 10;
-/// A hand-over that no report shows after this time has failed.
+/// A transfer has failed if no report confirms it within this time.
 const DONE_WITHIN: Intervals = 4;
+/// The cooldown after a transfer, during which the shard is not transferred again.
 const REST: Intervals = 10;
-/// After this time the nodes' windows of samples have forgotten a hand-over.
+/// After this long, the nodes' measurements no longer include the time before a transfer.
 const MEASURED_WITHIN: Intervals = 22;
-/// A hot shard has at least so many requests per second, and this part of those of its node's mean core.
+/// A shard is hot if it gets at least `HOT_RATE` requests per second, and at least `1 / HOT_PART` of its node's
+/// average rate per core.
 const HOT_RATE: u64 = 100;
 const HOT_PART: u64 = 8;
-/// Hand-overs in one reply.
+/// The maximum number of transfers in one reply.
 const NAMED_MAX: usize = 512;
 
-/// What a node has measured in the last few seconds. The archived layout is part of protocol 7.
+/// A node's load over the last few seconds. The archived layout is part of protocol 7.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     pub(crate) node: u64,
     pub(crate) boot_epoch: u64,
     pub(crate) cores: u16,
-    /// All its cores take writes and leaderships.
+    /// Whether all its cores accept writes and leaderships.
     pub(crate) is_fit: bool,
     pub(crate) times: Times,
     pub(crate) requests_per_second: u32,
@@ -50,53 +70,63 @@ pub struct Load {
     pub(crate) busiest: Vec<(u64, u32)>,
 }
 
+/// The balancer's model of one node.
 #[derive(Default)]
 struct Node {
     load: Load,
     heard_at: Intervals,
+    /// The node receives no leaderships before this time.
     takes_from: Intervals,
-    /// Rounds in a row in which it has taken none of the leaderships that it was to get.
+    /// The number of consecutive rounds in which all transfers to this node failed.
     failures: u32,
     is_slow: bool,
-    /// When its times last agreed with that.
+    /// When the node's reported latencies last agreed with `is_slow`.
     agreed_at: Intervals,
-    /// Its requests per second, and its hot shards. Until `measured_from` they follow the hand-overs, and no report.
+    /// The node's requests per second, followed by its hot shards with their rates. Until `measured_from`, both are
+    /// estimated from the transfers instead of being taken from reports.
     rate: u64,
     hot: BTreeMap<u64, u64>,
     measured_from: Intervals,
-    /// When it last had no hot shard that would be better off elsewhere.
+    /// When the node last had no hot shard that should move elsewhere.
     relaxed_at: Intervals,
-    /// The shards that it leads once the hand-overs under way are done.
+    /// The number of shards that it will lead once the transfers in progress are complete.
     leads: u64,
-    /// The shard at which its next slice begins.
+    /// The shard at which the next scan of its shards starts.
     next: u64,
 }
 
 impl Node {
+    /// Whether the node may receive leaderships now.
     fn takes(&self, now: Intervals) -> bool {
         (self.takes_from..=self.heard_at + SILENT_AFTER).contains(&now)
     }
 
+    /// Divides by the number of cores, in fixed point with 16 fractional bits.
     fn per_core(&self, amount: u64) -> u64 {
         (amount << 16) / u64::from(self.load.cores.max(1))
     }
 
+    /// Whether this node would still lead no more shards per core than `other` after taking one from it.
     fn leads_fewer_than(&self, other: &Self) -> bool {
         self.per_core(self.leads + 1) <= other.per_core(other.leads.saturating_sub(1))
     }
 }
 
+/// Why a shard should get another leader.
 #[derive(Clone, Copy, PartialEq)]
 enum Reason {
+    /// The target has the preferred label, or the current leader is slow.
     Rank,
+    /// The shard is hot, and the target has far fewer requests.
     Heat,
+    /// The target leads fewer shards per core.
     Count,
 }
 
 #[derive(Default)]
 pub(super) struct Leaders {
     nodes: BTreeMap<u64, Node>,
-    /// By shard: from where to where, and since when.
+    /// The transfers in progress, by shard: source node, target node and start time.
     under_way: BTreeMap<u64, (u64, u64, Intervals)>,
     resting_until: BTreeMap<u64, Intervals>,
     reviewed_at: Intervals,
@@ -107,7 +137,8 @@ impl Leaders {
         self.nodes.get(&node).map(|it| it.load.cores.max(1))
     }
 
-    /// Returns shards of the node, each with the node that should lead it. O(nodes) if all is well, else O([`SLICE`]).
+    /// Processes a node's load report, and returns the transfers that the node should make as pairs of shard and
+    /// target. Takes O(nodes) time if the cluster is balanced, and O([`SLICE`]) otherwise.
     pub fn advise(
         &mut self,
         now: Intervals,
@@ -117,15 +148,20 @@ impl Leaders {
     ) -> Vec<(u64, u64)> {
         let Some(record) = registry.node(load.node) else { return Vec::new() };
         self.hear(now, load, record.standing == MemberState::Active);
+
+        // The work that covers all nodes is done once per interval, for whichever report comes first.
         if std::mem::replace(&mut self.reviewed_at, now) < now {
             self.judge_times(now);
             self.count(now, directory);
         }
+
         let (mut named, mut is_overloaded, ordered) = (Vec::new(), false, registry.ordered());
         let (shards, may_cool) = (
             self.shards_to_look_at(now, load.node, registry, directory),
             now >= self.nodes[&load.node].relaxed_at + LASTING,
         );
+
+        // Skip shards that are being moved or split.
         for shard in
             shards.into_iter().filter(|shard| !ordered.contains(shard)).filter_map(|it| directory.get(it))
         {
@@ -135,13 +171,16 @@ impl Leaders {
             {
                 continue;
             }
+
             let Some((to, reason)) = self.better_leader(now, shard, load.node, registry) else { continue };
             is_overloaded |= reason == Reason::Heat;
+            // Do not react to a short burst: a transfer for heat requires that the overload has lasted.
             if (reason != Reason::Heat || may_cool) && named.len() < NAMED_MAX {
                 self.book(now, shard.shard(), load.node, to);
                 named.push((shard.shard(), to));
             }
         }
+
         if !is_overloaded {
             self.node(load.node).relaxed_at = now;
         }
@@ -152,14 +191,19 @@ impl Leaders {
         self.nodes.entry(node).or_default()
     }
 
+    /// Updates the model of a node from its report.
     fn hear(&mut self, now: Intervals, load: &Load, is_active: bool) {
         let node = self.node(load.node);
+        // A node that is new or has restarted begins with a fresh model and a waiting period.
         if node.load.boot_epoch != load.boot_epoch {
             *node = Node { takes_from: now + CALM, agreed_at: now, relaxed_at: now, ..Node::default() };
         } else if !load.is_fit || !is_active {
             node.takes_from = node.takes_from.max(now + CALM);
         }
+
         (node.load, node.heard_at) = (load.clone(), now);
+        // Shortly after a transfer, the report still includes requests for shards that have moved. Keep the
+        // estimate from `book` until then.
         if now >= node.measured_from {
             node.rate = load.requests_per_second.into();
             let least = HOT_RATE.max(node.rate / u64::from(load.cores.max(1)) / HOT_PART);
@@ -172,25 +216,29 @@ impl Leaders {
         }
     }
 
-    /// At most a third of the nodes count as slow.
+    /// Decides which nodes are slow. At most a third of the nodes can be.
     fn judge_times(&mut self, now: Intervals) {
         self.nodes.retain(|_, node| now <= node.heard_at + LASTING);
         let times = self.nodes.iter().map(|(&number, node)| (number, node.load.times)).collect();
         let mut room = self.nodes.len() / 3;
         let slow = BTreeSet::from_iter(slow_nodes(&times).iter().take(room).map(|it| it.node));
+
         for (number, node) in &mut self.nodes {
+            // The verdict flips only after the latencies have contradicted it for `LASTING` intervals.
             if node.is_slow == slow.contains(number) || now >= node.agreed_at + LASTING {
                 (node.is_slow, node.agreed_at) = (slow.contains(number), now);
             }
+            // That delay can leave earlier verdicts in place, so enforce the limit of one third again.
             node.is_slow &= room > 0;
             room -= usize::from(node.is_slow);
         }
     }
 
-    /// Ends the hand-overs that are done or have failed, and counts each node's shards.
+    /// Removes the transfers that have completed or failed, and recounts the shards that each node leads.
     fn count(&mut self, now: Intervals, directory: &Directory) {
         self.resting_until.retain(|_, until| now < *until);
         self.nodes.iter_mut().for_each(|(&number, node)| node.leads = directory.holding(number).leads);
+
         let mut has_taken = BTreeMap::new();
         self.under_way.retain(|&shard, &mut (from, to, since)| {
             let leader = directory.get(shard).and_then(|it| it.leader);
@@ -198,21 +246,26 @@ impl Leaders {
                 *has_taken.entry(to).or_default() |= leader == Some(to);
                 return false;
             }
+
+            // The directory does not show this transfer yet, so count it as if it were complete.
             self.nodes.entry(to).and_modify(|to| to.leads += 1);
             self.nodes
                 .entry(from)
                 .and_modify(|it| it.leads = it.leads.saturating_sub((leader == Some(from)).into()));
             true
         });
+
         for (to, has_taken) in has_taken {
             let Some(node) = self.nodes.get_mut(&to) else { continue };
-            // Writers may wait each time, so such a node is asked ever more rarely.
+            // Each failed attempt may stall the shard's writers, so back off exponentially from a node that keeps
+            // failing.
             node.failures = if has_taken { 0 } else { 5.min(node.failures + 1) };
             node.takes_from = node.takes_from.max(now + (1 << node.failures) - 1);
         }
     }
 
-    /// The node's hot shards, and its next slice if there is a reason for that.
+    /// Returns the shards to evaluate: the node's hot shards, plus the next slice of all its shards if any of those
+    /// might need another leader.
     fn shards_to_look_at(
         &mut self,
         now: Intervals,
@@ -227,6 +280,8 @@ impl Leaders {
                 .nodes
                 .values()
                 .any(|other| other.takes(now) && !other.is_slow && other.leads_fewer_than(node));
+
+        // Continue where the previous slice ended, and wrap around.
         let slice =
             held.range(node.next..).chain(held.range(..node.next)).take(if has_reason { SLICE } else { 0 });
         let shards = Vec::from_iter(node.hot.keys().chain(slice).copied());
@@ -234,6 +289,7 @@ impl Leaders {
         shards
     }
 
+    /// Picks the best of the shard's other voters, and returns it if it is enough of an improvement on `leader`.
     fn better_leader(
         &self,
         now: Intervals,
@@ -242,33 +298,43 @@ impl Leaders {
         registry: &Registry,
     ) -> Option<(u64, Reason)> {
         let label = registry.pin_of(&shard.descriptor.range).and_then(|pin| pin.leader.as_ref());
+        // A lower rank is better, and the label outweighs slowness.
         let rank = |node: &Node| {
             let lacks =
                 |label| registry.node(node.load.node).is_none_or(|it| !it.node_info.labels.contains(label));
             (label.is_some_and(lacks), node.is_slow)
         };
+
         let from = &self.nodes[&leader];
         let rate = from.hot.get(&shard.shard());
+        // The requests per core that a node would have with this shard, or `None` if the shard is not hot.
         let heat = |to: &Node| rate.map(|rate| to.per_core(to.rate + rate));
+
         let others = shard.voters().filter(|&node| node != leader).filter_map(|node| self.nodes.get(&node));
         let to = others
             .filter(|to| to.takes(now))
             .min_by_key(|to| (rank(to), heat(to), to.per_core(to.leads + 1)))?;
+
         let reason = match (heat(to), from.per_core(from.rate)) {
+            // A difference in rank decides by itself, whatever the load.
             _ if rank(to) != rank(from) => (rank(to) < rank(from)).then_some(Reason::Rank),
+            // Never move a hot shard to a node that would become at least as busy as the source is now.
             (Some(there), here) if there >= here => None,
             _ if to.leads_fewer_than(from) => Some(Reason::Count),
+            // A transfer for heat alone must leave the target at least 25 % below the source's current load.
             (there, here) => there.filter(|there| *there <= here / 4 * 3).map(|_| Reason::Heat),
         };
         Some((to.load.node, reason?))
     }
 
+    /// Records a transfer and applies it to the model, so that later decisions already take it into account.
     fn book(&mut self, now: Intervals, shard: u64, from: u64, to: u64) {
         self.under_way.insert(shard, (from, to, now));
         self.resting_until.insert(shard, now + REST);
         self.node(to).leads += 1;
         let from = self.node(from);
         from.leads = from.leads.saturating_sub(1);
+        // A hot shard takes its request rate with it.
         if let Some(rate) = from.hot.remove(&shard) {
             (from.rate, from.measured_from) = (from.rate.saturating_sub(rate), now + MEASURED_WITHIN);
             let to = self.node(to);

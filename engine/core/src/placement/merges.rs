@@ -1,7 +1,12 @@
-//! [`Merges`]: which neighbours merge next. `shard/src/ownership/merge.rs` draws the protocol.
+//! [`Merges`] decides which adjacent shards merge next. `shard/src/ownership/merge.rs` describes the protocol.
 //!
-//! An order isn't stored. Before the right shard freezes nothing has happened, and afterwards its leader goes on by
-//! itself. An order names both range epochs, so a late one does no harm.
+//! Two shards merge automatically when both have been small and idle for `merge_after_seconds`, unless the boundary
+//! between them is an initial one, belongs to a pin, or was requested by an operator. An operator can also request
+//! a merge.
+//!
+//! Unlike moves and splits, merge orders are not persisted. Nothing has changed before the right shard freezes, and
+//! afterwards its leader finishes the merge by itself. An order names the range epochs of both shards, so a delayed
+//! one is harmless.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -18,44 +23,46 @@ use super::status::mebibytes;
 use super::sweep::SLICE;
 use crate::key_text::escape;
 
-/// Automatic merges at a time.
+/// The maximum number of concurrent automatic merges.
 const RUNNING_MAX: usize = 16;
-/// An order is made anew after so long.
+/// An order expires after this long, and can then be issued again.
 const PATIENCE_NS: Nanos = 10_000_000_000;
-/// Two shards merge by themselves if they have this part of the size at which a shard splits, or of the default size.
+/// Two shards merge automatically only if together they have at most `1 / SMALL_PART` of the split size. If
+/// splitting by size is disabled, the default split size is used.
 const SMALL_PART: u64 = 4;
 const DEFAULT_SPLIT_BYTES: u64 = 512 << 20;
 
-/// Two neighbours of which the right one is to freeze.
+/// An order to merge two adjacent shards, starting with freezing the right one.
 #[derive(Debug)]
 pub struct MergeOrder {
     pub(crate) left: Descriptor,
     pub(crate) right: Descriptor,
     pub(crate) deadline: Nanos,
-    /// Whether it has frozen, or why it never will.
+    /// Whether the right shard has frozen, or the reason why the merge was permanently rejected.
     pub(crate) outcome: OnceLock<Result<bool, String>>,
 }
 
-/// What the placement driver knows besides its registry.
+/// What the planning of merges needs to know in addition to the registry.
 pub(super) struct Setting<'a> {
     pub now: Nanos,
-    /// Why the nodes can't merge shards, if they can't.
+    /// Why the cluster cannot merge shards, if it cannot.
     pub obstacle: Option<&'a String>,
-    /// Whether the shards' machine has files. Others split at an eighth of the size.
+    /// Whether the state machine keeps its data in files. In-memory shards split at one eighth of the size.
     pub has_files: bool,
-    /// Whether a shard has a leader that reports.
+    /// Whether a shard has a leader whose node is reporting.
     pub is_led: &'a dyn Fn(&Listing) -> bool,
 }
 
 #[derive(Default)]
 pub(super) struct Merges {
-    /// By the right shard. With each, whether an operator had made its boundary.
+    /// The orders in progress, by right shard. The flag says whether the boundary was a kept one, which an operator
+    /// had requested.
     running: BTreeMap<u64, (Arc<MergeOrder>, bool)>,
-    /// Orders that the core has yet to pass on.
+    /// Orders that the core has not dispatched yet.
     pub new: Vec<Arc<MergeOrder>>,
-    /// Since when each shard and its left neighbour were small and idle at every look.
+    /// For each candidate, since when it and its left neighbor have been small and idle at every check.
     idle_since: BTreeMap<u64, Nanos>,
-    /// The id at which the next look begins.
+    /// The shard id at which the next scan starts.
     next: u64,
 }
 
@@ -64,7 +71,11 @@ impl Merges {
         self.running.values().all(|(order, _)| matches!(order.outcome.get(), Some(Err(_))))
     }
 
-    /// Removes the boundary at `key`, if the shard `seen` still begins there.
+    /// Serves an operator's request to remove the boundary at `key`. It is called repeatedly until the boundary is
+    /// gone.
+    ///
+    /// The merge starts only if the shard `seen` still begins at `key`. Otherwise the reply names the shard that
+    /// does, so that a delayed request cannot remove a boundary that was created later.
     pub fn by_hand(
         &mut self,
         seen: Option<u64>,
@@ -82,10 +93,12 @@ impl Merges {
                 escape(key)
             ));
         }
+
         self.end_orders(setting.now, directory);
         let Some(right) = directory.owner_of(key) else { return Ok(MetaReply::NotYet) };
         if right.descriptor.range.start != key {
-            // Callers see a split before the directory does. A cancelled order has lost its key, and may be done, too.
+            // Callers learn of a split before the directory does, so the boundary may already exist. A cancelled
+            // order no longer has its key, but its split may have happened too.
             let may_have_split = |order: &SplitRecord| {
                 order.shard == right.shard()
                     && (order.key == key || order.is_cancelled())
@@ -103,7 +116,9 @@ impl Merges {
             self.running.remove(&right.shard());
             return Err(why);
         }
+
         let Some(left) = directory.ending_at(key) else { return Ok(MetaReply::NotYet) };
+        // Reject a merge that the next split by size would undo.
         let limit = setting.limit(draft.policy.split_bytes);
         if limit > 0 && left.bytes + right.bytes >= limit {
             let (side, larger) = if left.bytes >= right.bytes { ("left", left) } else { ("right", right) };
@@ -112,6 +127,7 @@ impl Merges {
                 "the {side} side, shard {shard}, is too large: with its {bytes} the merged shard would split again"
             ));
         }
+
         if draft.allow_merges(setting.obstacle)? && self.may_begin([left, right], draft, setting) {
             self.begin([left, right], directory.kept.has(key), setting.now);
             directory.kept.set(key, false);
@@ -119,17 +135,21 @@ impl Merges {
         Ok(MetaReply::NotYet)
     }
 
-    /// Ends the orders that are over, and looks at the next slice of the shards.
+    /// Removes finished orders, and searches the next slice of the shards for automatic merges.
     pub fn plan(&mut self, draft: &mut Registry, directory: &mut Directory, setting: &Setting) {
         self.end_orders(setting.now, directory);
         let wait_ns @ 1.. = Nanos::from(draft.policy.merge_after_seconds) * 1_000_000_000 else {
             return self.idle_since.clear();
         };
+
+        // The initial shards have the lowest ids. Skipping them as right shards preserves the initial boundaries.
         let slice =
             Vec::from_iter(directory.ids_from(self.next.max(u64::from(draft.founding.1) + 1)).take(SLICE));
         let end = slice.get(SLICE - 1).map_or(u64::MAX, |last| last + 1);
+        // Take the slice's timers out, and put back below only those of pairs that still qualify.
         let before = BTreeMap::from_iter(self.idle_since.extract_if(self.next..end, |_, _| true));
         self.next = end % u64::MAX;
+
         let split_bytes = Some(draft.policy.split_bytes).filter(|&it| it > 0).unwrap_or(DEFAULT_SPLIT_BYTES);
         for right in slice.into_iter().filter_map(|shard| directory.get(shard)) {
             let key = &right.descriptor.range.start;
@@ -150,6 +170,7 @@ impl Merges {
                 && self.running.len() < RUNNING_MAX
                 && self.may_begin([left, right], draft, setting)
             {
+                // The first merge has to wait until the registry that allows merges is committed.
                 if draft.allow_merges(setting.obstacle) != Ok(true) {
                     return self.idle_since.extend(before);
                 }
@@ -173,7 +194,8 @@ impl Merges {
         self.new.push(order);
     }
 
-    /// A refusal stays until its deadline, for an operator who waits.
+    /// Removes the orders that are finished or expired. A rejected order stays until its deadline, so that a
+    /// waiting operator can be given the reason.
     fn end_orders(&mut self, now: Nanos, directory: &mut Directory) {
         self.running.retain(|&shard, (order, was_kept)| {
             if let Some(Err(_)) = order.outcome.get() {
@@ -188,11 +210,13 @@ impl Merges {
 }
 
 impl Setting<'_> {
+    /// The size at which a shard of this state machine splits.
     fn limit(&self, split_bytes: u64) -> u64 {
         split_bytes / if self.has_files { 1 } else { floe_shard::IN_MEMORY_PART }
     }
 }
 
+/// Whether a pin starts or ends at this key.
 fn is_pinned(key: &Bytes, registry: &Registry) -> bool {
     let pins = &registry.pins[..registry.pins.partition_point(|pin| pin.start <= *key)];
     pins.last().is_some_and(|pin| pin.start == *key || pin.end == *key)

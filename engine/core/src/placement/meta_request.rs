@@ -1,8 +1,11 @@
-//! Meta requests to the placement driver, and their replies. Their archived layouts are part of the protocol.
+//! *Meta requests* are the requests to the placement driver. Their archived layouts, and those of their replies,
+//! are part of the protocol.
 //!
-//! A meta request may be sent again when its answer is late, so copies of it can arrive at any time. A copy of a
-//! [`MetaRequest::ChangeAt`] or a [`MetaRequest::SplitAt`] has no effect once the registry has changed. Each accepted
-//! change raises the registry's version, even one that finds nothing to do.
+//! A meta request is sent again when its reply is late, so duplicates can arrive at any time. A delayed "drain node
+//! 3" must not undo a later "admit node 3", for example. Operators' changes therefore use compare-and-swap: the
+//! sender first asks for the registry's version, and then sends a [`MetaRequest::ChangeAt`] or a
+//! [`MetaRequest::SplitAt`] that has no effect unless the registry still has that version. Every accepted change
+//! increments the version, even if it finds nothing to do.
 
 use super::Load;
 use super::range_pin::RangePin;
@@ -22,105 +25,108 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 const MAGIC: &[u8] = b"floemet2";
 
-/// What a node says of itself.
+/// A node's description of itself.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// Its number. While it joins, that is the one which its certificate names, or 0.
+    /// The node's number. While the node is joining, this is the number in its certificate, or 0.
     pub node: u64,
     /// Its directory id.
     pub store: u128,
-    /// The boot epoch of its start.
+    /// The boot epoch of its current start.
     pub boot_epoch: u64,
-    /// Where others reach it.
+    /// The address at which others reach it.
     pub address: String,
-    /// Such as `zone=a`, the widest first.
+    /// Its labels, such as `zone=a`, starting with the largest failure domain.
     pub labels: Vec<String>,
 }
 
-/// What a node tells the placement driver regularly.
+/// A node's periodic report to the placement driver.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     pub(crate) node_info: NodeInfo,
     /// The version of the node's copy of the registry.
     pub(crate) known: u64,
-    /// Bytes that moves may take of its disk.
+    /// The disk space that is available for incoming replicas, in bytes.
     pub(crate) room: u64,
     pub(crate) replicas: u64,
     pub(crate) has_meta_replica: bool,
     /// Whether the node's state machine implements `split`.
     pub(crate) can_split: bool,
-    /// Whether it implements `merge`. It lies in what was padding.
+    /// Whether it implements `merge`. This field occupies what used to be padding.
     pub(crate) can_merge: bool,
-    /// Shards that it leads and that have changed, and those of which it knows no leader.
+    /// The shards that the node leads and that have changed, and the shards for which it knows no leader.
     pub(crate) shards: Vec<ShardReport>,
 }
 
-/// What a node knows of one shard.
+/// A node's report about one shard.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardReport {
     /// The encoded descriptor that the node has applied.
     pub(crate) descriptor: Vec<u8>,
-    /// The term in which the node leads; `None` = it knows no leader.
+    /// The term in which the node leads the shard, or `None` if it does not.
     pub(crate) term: Option<u64>,
     pub(crate) bytes: u64,
-    /// How far the newcomer of a move has been fed.
+    /// How much of the shard has been sent to the target of a move.
     pub(crate) percent: u8,
-    /// The shard has too many requests to merge by itself. It lies in what was padding.
+    /// The shard gets too many requests to merge automatically. This field occupies what used to be padding.
     pub(crate) is_busy: bool,
-    /// Where the shard should split, by size or by load.
+    /// The key at which the shard should split because of its size or load.
     pub(crate) split_at: Option<Vec<u8>>,
 }
 
-/// What nodes and operators ask.
+/// A request from a node or an operator to the placement driver.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "a box would change the archived layout, which is released")]
 pub enum MetaRequest {
-    /// A node reports.
+    /// A node's periodic report.
     Report(Report),
-    /// The registry is to change, whatever has happened since this was sent. The reply is a committed registry that has
-    /// the change. Nodes join with this; operators use it only with older releases.
+    /// Changes the registry unconditionally. The reply is a committed registry that includes the change. Nodes use
+    /// this to join. Operators use it only with older releases.
     Change(Change),
-    /// What is the cluster's status?
+    /// Asks for the cluster's status.
     Status,
-    /// Why is this shard where it is?
+    /// Asks why this shard's replicas are where they are.
     Explain(u64),
-    /// Which moves would begin now under [`Balance::Full`](super::Balance)?
+    /// Asks which moves would start now under [`Balance::Full`](super::Balance).
     Plan,
-    /// A node shows the node infos that it has and its copy of the registry to another one, which answers with its own.
+    /// Gossip between two nodes: the sender's node infos and its copy of the registry. The receiver replies with
+    /// its own.
     Swap(Vec<NodeInfo>, Option<Registry>),
-    /// Shards are to begin at these keys, whatever has happened since this was sent. The reply comes when they do.
-    /// Operators use it only with older releases.
+    /// Unconditionally requests shard boundaries at these keys. The reply is sent once they exist. Operators use it
+    /// only with older releases.
     Split(Vec<Vec<u8>>),
-    /// Stands for `ControlRequest::Ranges` up to protocol 5.
+    /// The encoding of `ControlRequest::Ranges` up to protocol 5.
     Ranges(u64),
-    /// The registry is to change if it still has this version. `None` only asks for the version.
+    /// Changes the registry if it still has this version. `None` only asks for the version.
     ChangeAt(Option<u64>, Change),
-    /// Which orders make no progress?
+    /// Asks which orders are making no progress.
     Stuck,
-    /// [`MetaRequest::Split`], but new boundaries are noted only if the registry still has this version. `None` only
-    /// asks for the version.
+    /// Like [`MetaRequest::Split`], but new boundaries are recorded only if the registry still has this version.
+    /// `None` only asks for the version.
     SplitAt(Option<u64>, Vec<Vec<u8>>),
-    /// The boundary at this key is to go, if this shard still begins there. The reply comes when it is gone.
+    /// Removes the boundary at this key, provided that the given shard still begins there. The reply is sent once
+    /// the boundary is gone.
     Merge(Option<u64>, Vec<u8>),
-    /// At which of these keys may shards merge by themselves? Needs cluster version 0.4.
+    /// Asks at which of these keys shards may merge automatically. Requires cluster version 0.4.
     AutomaticAmong(Vec<Vec<u8>>),
-    /// The boundaries at these keys count as if the cluster had made them. Needs cluster version 0.4.
+    /// Treats the boundaries at these keys as if automatic splits had created them. Requires cluster version 0.4.
     MakeAutomatic(Vec<Vec<u8>>),
-    /// A node tells its load. Needs cluster version 0.4.
+    /// A node's load report. Requires cluster version 0.4.
     Load(Load),
-    /// Which rows expire?
+    /// Asks for the TTL rules.
     Ttls,
-    /// A range is to have this TTL in nanoseconds, or none, if the rules still have this version. `None` only asks for
-    /// the version. Needs cluster version 0.4.
+    /// Sets a range's TTL in nanoseconds, or removes it, if the rules still have this version. `None` as the
+    /// version only asks for it. Requires cluster version 0.4.
     SetTtl(Option<u64>, Span, Option<u64>),
-    /// A restore is about to raise the versions of some range to this floor. The meta shard raises its own first, so
-    /// that a recovery knows of the floor even if the range is lost. Needs cluster version 0.5.
+    /// Announces that a restore is about to raise the row versions of some range to this floor. The meta shard
+    /// raises its own versions first, so that a recovery knows of the floor even if that range is lost. Requires
+    /// cluster version 0.5.
     RecordVersions(u64),
 }
 
 impl MetaRequest {
-    /// Whether a node of this protocol may be sent the request. One of protocol 6 closes the connection at a request
-    /// that it doesn't know. Earlier ones refuse it.
+    /// Whether the request may be sent to a node that speaks this protocol version. A node with protocol 6 closes
+    /// the connection when it gets an unknown request, whereas earlier ones reject the request.
     pub fn fits(&self, protocol: u16) -> bool {
         match self {
             Self::AutomaticAmong(_)
@@ -136,85 +142,88 @@ impl MetaRequest {
     }
 }
 
-/// A change of the registry.
+/// A change to the registry.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A new data directory asks for a node number. It names its kind of state machine.
+    /// A new data directory asks for a node number. The string is its kind of state machine.
     Join(NodeInfo, String),
-    /// This node's replicas are to move away.
+    /// Moves all replicas off this node.
     Drain(u64),
-    /// This node is being taken out of its shards.
+    /// Records that this node is being removed from its shards.
     Evict(u64),
-    /// This node may have replicas again.
+    /// Allows this node to have replicas again.
     Admit(u64),
-    /// A replica is to move.
+    /// Moves a replica.
     Move {
         /// The shard.
         shard: u64,
-        /// The membership epoch that the asker has seen.
+        /// The membership epoch that the sender has seen.
         epoch: u64,
         /// The node that has the replica.
         from: u64,
-        /// The node that is to have it.
+        /// The node that should get it.
         to: u64,
     },
-    /// The cluster has these settings from now on.
+    /// Replaces the cluster-wide settings.
     Policy(Policy),
-    /// A range has these rules from now on.
+    /// Sets the placement rules of a range.
     Pin(RangePin),
-    /// The range that begins at this key has no rules any more.
+    /// Removes the placement rules of the range that begins at this key.
     Unpin(Vec<u8>),
-    /// This shard's move or split is to end, and the boundaries that wait within it are dropped. Only a
-    /// [`MetaRequest::ChangeAt`] may ask for this.
+    /// Cancels this shard's move or split, and drops the requested boundaries in its range. It is only allowed in a
+    /// [`MetaRequest::ChangeAt`].
     Cancel(u64),
-    /// The cluster is to take transactions, and no older nodes. `true` = an operator asks. Else only a new cluster
-    /// does, or a lone node without an address.
+    /// Enables transactions, which also locks out nodes of older releases. The flag is `true` if an operator is
+    /// asking. Otherwise this succeeds only in a new cluster, or on a single node without an address.
     EnableTransactions(bool),
-    /// The cluster is to have the newest version that the placement driver knows, and no older nodes.
+    /// Raises the cluster version to the newest one that the placement driver knows, which locks out nodes of older
+    /// releases.
     FinishUpgrade,
 }
 
-/// The reply to a [`MetaRequest`] that isn't refused.
+/// The reply to a successful [`MetaRequest`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum MetaReply {
-    /// To a report.
+    /// The reply to a report.
     Heard {
-        /// The placement driver's term. A new placement driver has to be told everything.
+        /// The placement driver's term. When it changes, the node must report all its shards again.
         term: u64,
         /// The registry, if it is newer than the node's copy.
         registry: Option<Registry>,
-        /// The cluster's status a moment ago.
+        /// A recent status of the cluster.
         status: Box<ClusterStatus>,
         /// Encoded descriptors that are newer than those in the report.
         newer: Vec<Vec<u8>>,
     },
-    /// To a change.
+    /// The reply to a change.
     Changed(Registry),
-    /// To [`MetaRequest::Status`].
+    /// The reply to [`MetaRequest::Status`].
     Status(ClusterStatus),
-    /// To [`MetaRequest::Explain`].
+    /// The reply to [`MetaRequest::Explain`].
     Explanation(Explanation),
-    /// To [`MetaRequest::Plan`].
+    /// The reply to [`MetaRequest::Plan`].
     Plan(Vec<MoveStatus>),
-    /// To a split and to [`MetaRequest::Ranges`]: where to go on asking, and encoded descriptors. A split's reply has a
-    /// page of them. It counts the keys that the page is for, in their order and without duplicates; 0 = all.
+    /// The reply to a split or to [`MetaRequest::Ranges`]: the position at which to continue, and a page of encoded
+    /// descriptors. For a split, the position is the number of requested keys that the page covers, after sorting
+    /// them and removing duplicates. 0 means that it covers all of them.
     Ranges(u64, Vec<Vec<u8>>),
-    /// The placement driver is to be asked again in a moment. This never leaves its core.
+    /// The request must be evaluated again shortly. This never leaves the placement driver's core.
     NotYet,
-    /// To [`MetaRequest::Swap`].
+    /// The reply to [`MetaRequest::Swap`].
     Swap(Vec<NodeInfo>, Option<Registry>),
-    /// To [`MetaRequest::ChangeAt`] and [`MetaRequest::SplitAt`]: nothing was changed, since the registry has this
-    /// version.
+    /// A reply to [`MetaRequest::ChangeAt`] or [`MetaRequest::SplitAt`]: nothing was changed, because the registry
+    /// has this version.
     Version(u64),
-    /// To [`MetaRequest::Stuck`].
+    /// The reply to [`MetaRequest::Stuck`].
     Stuck(Vec<StuckOrder>),
-    /// To [`MetaRequest::Merge`]: nothing was changed, since this shard begins at the key.
+    /// A reply to [`MetaRequest::Merge`]: nothing was changed, because this is the shard that begins at the key.
     Shard(u64),
-    /// To [`MetaRequest::AutomaticAmong`] and [`MetaRequest::MakeAutomatic`]: shards may merge at these of the keys.
+    /// The reply to [`MetaRequest::AutomaticAmong`] and [`MetaRequest::MakeAutomatic`]: the keys at which shards
+    /// may merge automatically.
     Automatic(Vec<Vec<u8>>),
-    /// To [`MetaRequest::Load`]: shards of the node, each with the node that should lead it.
+    /// The reply to [`MetaRequest::Load`]: some of the node's shards, each with the node that should lead it.
     Leaders(Vec<(u64, u64)>),
-    /// The rules, each with how long it is overdue, and those that a recovery has removed.
+    /// The TTL rules, each with how long it is overdue, followed by the rules that a recovery has removed.
     Ttls(Vec<(Rule, u64)>, Vec<Rule>),
 }
 

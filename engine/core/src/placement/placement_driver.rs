@@ -1,8 +1,13 @@
-//! The placement driver: the meta shard's leader in one term. It hears reports, answers operators, and decides what
-//! changes.
+//! `PlacementDriver` is the state of the meta shard's leader during one term. It processes the nodes' reports,
+//! serves operators' requests, and decides what should change. `worker/placement.rs` calls it and does its writes.
 //!
-//! It works on a draft of the committed registry. Its core writes the draft if that differs. A write may be lost, so a
-//! change counts as done only once it is in the committed registry.
+//! Each request is evaluated against a *draft*, which is a copy of the committed registry. If the draft has changed
+//! afterwards, the core proposes it. A proposal can be lost, so a change counts as done only once it appears in the
+//! committed registry.
+//!
+//! For example, a request to drain node 3 marks the node as draining in the draft. The core proposes the draft and
+//! parks the request. When it evaluates the request again after the commit, there is nothing left to change, and
+//! the operator gets the reply.
 
 use super::directory::{Directory, Listing};
 use super::leaders::Leaders;
@@ -19,17 +24,19 @@ use floe_shard::{Descriptor, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Intervals without a report after which a node is silent.
+/// The number of report intervals without a report after which a node is silent.
 const SILENT_AFTER: Nanos = 3;
-/// Intervals for which a voter of the meta shard may say that it has no replica.
+/// The number of intervals for which a voter of the meta shard may report having no replica before it is removed.
 const LACKING_AFTER: Nanos = 5;
-/// Intervals for which a new placement driver waits for the sizes of all shards before it balances without some.
+/// The number of intervals for which a new placement driver waits for the sizes of all shards before it balances
+/// with incomplete data.
 const SIZES_WITHIN: Nanos = 10;
-/// Nodes in a registry, those that are gone included. With [`NODE_INFO_BYTES_MAX`] this keeps it within one value.
+/// The maximum number of nodes in the registry, including those that are gone. Together with
+/// [`NODE_INFO_BYTES_MAX`], this keeps the registry within the size limit of one value.
 const NODES_MAX: usize = 4096;
 const NODE_INFO_BYTES_MAX: usize = 700;
 
-/// What the placement driver has noted of a node.
+/// What the placement driver remembers about a node. It is not persisted.
 #[derive(Clone, Copy, Default)]
 struct Notes {
     heard_at: Option<Nanos>,
@@ -38,7 +45,7 @@ struct Notes {
     replicas: u64,
     lacks_meta_since: Option<Nanos>,
     lacks_merge: bool,
-    /// Until then the node's moves so far use up its rate.
+    /// Earlier moves have used up the node's rate limits for sending and receiving until these times.
     sends_until: Nanos,
     receives_until: Nanos,
 }
@@ -53,15 +60,15 @@ pub(crate) struct PlacementDriver {
     listens_since: Nanos,
     notes: BTreeMap<u64, Notes>,
     directory: Directory,
-    /// When a shard has left a node.
+    /// When a shard left a node, keyed by shard and node.
     left: BTreeMap<(u64, u64), Nanos>,
-    /// The shard, the epoch and the target of each move whose bytes count against the rate.
+    /// The shard, epoch and target of each move that has already been charged against the rate limits.
     charged: BTreeSet<(u64, u64, Option<u64>)>,
     stalls: Stalls,
     sweep: Sweep,
     merges: Merges,
     leaders: Leaders,
-    /// Whether the shards' machine has files.
+    /// Whether the state machine keeps its data in files.
     pub(crate) has_files: bool,
     /// The releases of the other nodes.
     pub(crate) releases: Releases,
@@ -69,12 +76,13 @@ pub(crate) struct PlacementDriver {
     pub(crate) finishes_alone: bool,
     /// Why a write to the meta shard has failed since the last survey.
     write_error: Option<String>,
-    /// The last survey, and its time.
+    /// The time and result of the last planning pass.
     surveyed: Option<(Nanos, ClusterStatus)>,
 }
 
 impl PlacementDriver {
-    /// `stored` are the rows of the directory. Nodes report at least every `interval_ns`.
+    /// Starts a term. `stored` contains the persisted rows of the directory. Nodes report at least every
+    /// `interval_ns`.
     pub fn new(
         now: Nanos,
         me: u64,
@@ -95,8 +103,9 @@ impl PlacementDriver {
         }
     }
 
-    /// Answers a meta request, and makes the changes that follow from it in `draft`, a copy of the committed registry.
-    /// The reply to a [`Change`] counts only if the draft is unchanged.
+    /// Serves a meta request, and makes any resulting changes in `draft`, a copy of the committed registry. The
+    /// reply to a [`Change`] is valid only if the draft was left unchanged, because only then is the change
+    /// committed.
     pub fn answer(
         &mut self,
         now: Nanos,
@@ -153,7 +162,8 @@ impl PlacementDriver {
         })
     }
 
-    /// Whether the placement driver has led for long enough that every live node has reported.
+    /// Whether the placement driver knows enough to act: either all nodes and shards have reported, or it has led
+    /// long enough for every live node to have done so.
     pub fn is_informed(&self, now: Nanos, registry: &Registry) -> bool {
         let has_all = || {
             registry.members().all(|record| {
@@ -164,12 +174,13 @@ impl PlacementDriver {
         now >= self.began_at + 2 * self.interval_ns || has_all()
     }
 
-    /// Hands rows of the directory to `write`, which says why they haven't entered the log.
+    /// Passes the directory's changed rows to `write`, which returns an error if it could not append them to the
+    /// Raft log.
     pub fn store_directory(&mut self, mut write: impl FnMut(&WriteBatch) -> Result<(), String>) {
         self.directory.store(|rows| write(rows).map_err(|why| self.write_error = Some(why)).is_ok());
     }
 
-    /// Takes in the key of a stored row of a kept boundary.
+    /// Loads a kept boundary from the key of its stored row.
     pub fn load_kept(&mut self, row_key: &[u8]) {
         self.directory.kept.load(row_key);
     }
@@ -178,7 +189,7 @@ impl PlacementDriver {
         self.directory.owner_of(key)?.leader
     }
 
-    /// The merges that are to begin.
+    /// Takes the merge orders that have not been dispatched yet.
     pub fn take_merges(&mut self) -> Vec<Arc<MergeOrder>> {
         std::mem::take(&mut self.merges.new)
     }
@@ -204,13 +215,14 @@ impl PlacementDriver {
         )
     }
 
-    /// How many listings were looked at.
+    /// The number of directory lookups so far.
     #[cfg(test)]
     pub fn visits(&self) -> u64 {
         self.directory.visits.get()
     }
 
-    /// A write hasn't entered the meta shard's log. If that lasts, the status says so.
+    /// Records that a write could not be appended to the meta shard's log. If that persists, it is reported as a
+    /// stuck order.
     pub fn on_write_error(&mut self, why: String) {
         self.write_error = Some(why);
     }
@@ -262,7 +274,7 @@ impl PlacementDriver {
         draft.plan_splits(&self.directory, is_led, is_stuck, |node| self.leaders.cores_of(node));
     }
 
-    /// The cluster's status, and the moves that may begin now.
+    /// Runs one pass of the planner. Returns the cluster's status and the moves that may start now.
     fn survey(&mut self, now: Nanos, registry: &Registry) -> (ClusterStatus, Vec<MoveRecord>) {
         let mut sweep = std::mem::take(&mut self.sweep);
         let mut surveyed = self.planner(now, registry).survey(self.me, &mut sweep);
@@ -271,7 +283,8 @@ impl PlacementDriver {
         surveyed
     }
 
-    /// A node is up from its first report on, but its new address shows only once that start is committed.
+    /// Returns the cluster's status. A restarted node is up from its first report, but its new address appears only
+    /// when that is committed, so the cluster does not count as settled until then.
     fn status(&mut self, now: Nanos, committed: &Registry) -> ClusterStatus {
         let mut status = self.survey(now, committed).0;
         let mut heard = committed.members().map(|it| &it.node_info).filter(|it| self.is_heard(now, it.node));
@@ -289,7 +302,9 @@ impl PlacementDriver {
         self.stalls.note(now, orders.into_iter().chain(write));
     }
 
+    /// Processes a node's report.
     fn hear(&mut self, now: Nanos, report: &Report, draft: &mut Registry) -> Result<MetaReply, String> {
+        // Copy the registry before changing the draft, because nodes must only ever receive committed versions.
         let registry = (draft.version > report.known).then(|| draft.clone());
         let NodeInfo { node, store, boot_epoch, .. } = report.node_info;
         let record = draft.node_mut(node)?;
@@ -299,17 +314,21 @@ impl PlacementDriver {
         record.node_info = checked(&report.node_info)?;
         draft.can_split.insert(node, report.can_split);
         draft.maybe_raise(&self.releases, self.finishes_alone);
+
         let mut newer = Vec::new();
         for shard in &report.shards {
             let heard = self.directory.hear(node, shard);
             newer.extend(heard.map_err(|error| format!("a shard in the report can't be read: {error}"))?);
         }
+
         let votes = self.directory.get(0).is_some_and(|meta| meta.voters().any(|voter| voter == node));
         let notes = self.notes.entry(node).or_default();
         (notes.heard_at, notes.room, notes.replicas) = (Some(now), report.room, report.replicas);
         (notes.lacks_merge, notes.boot_epoch) = (!report.can_merge, boot_epoch);
         notes.lacks_meta_since =
             notes.lacks_meta_since.or(Some(now)).filter(|_| votes && !report.has_meta_replica);
+
+        // Planning is driven by reports, but is rate limited so that its cost does not grow with their number.
         let pause = self.interval_ns / if draft.is_busy() || !self.merges.is_idle() { 20 } else { 2 };
         let status = match &self.surveyed {
             Some((at, status)) if now < at + pause => status.clone(),
@@ -318,19 +337,24 @@ impl PlacementDriver {
         Ok(MetaReply::Heard { term: self.term, registry, status: status.into(), newer })
     }
 
-    /// Ends the moves that are over, lets empty nodes go, and begins the next moves.
+    /// Does the periodic planning: removes finished orders, updates the states of nodes that are leaving, and
+    /// starts new splits, merges and moves.
     fn look_after(&mut self, now: Nanos, draft: &mut Registry) -> ClusterStatus {
         let hosts: BTreeSet<u64> = self.directory.hosts().collect();
         let heard = draft.members().filter(|record| self.is_heard(now, record.node_info.node)).count();
-        // If many are silent at once, the network is likelier to be broken than they are.
+        // If many nodes are silent at once, a network problem is more likely than that they all died. Restart the
+        // timers, so that none is declared dead.
         if heard < 2 * hosts.iter().filter(|&&node| !self.is_heard(now, node)).count() {
             self.listens_since = now;
         }
+
         self.charge_moves(now, draft);
         self.end_moves(now, draft);
         self.plan_splits(now, draft);
         self.with_merges(now, draft, Merges::plan);
-        // The next placement driver must find the rows that show a node to be empty.
+
+        // A node is declared empty only after the rows that show this are in the log, so that the next placement
+        // driver finds them too.
         let knows_hosts = self.directory.is_complete() && self.directory.is_stored();
         for record in draft.nodes.iter_mut().filter(|_| knows_hosts) {
             let node = record.node_info.node;
@@ -339,11 +363,12 @@ impl PlacementDriver {
             record.standing = match record.standing {
                 MemberState::Draining if is_empty && has_tidied => MemberState::Gone,
                 MemberState::Evicting if is_empty => MemberState::Evicted,
-                // Somebody has given it a replica by hand, so its directory id counts again.
+                // The node was given a replica manually, so its directory id must be enforced again.
                 MemberState::Evicted if !is_empty && self.notes(node).replicas > 0 => MemberState::Active,
                 other => other,
             };
         }
+
         self.note_stalls(now, draft);
         let (status, moves) = self.survey(now, draft);
         if self.is_informed(now, draft) {
@@ -353,7 +378,7 @@ impl PlacementDriver {
         status
     }
 
-    /// Counts the bytes of new moves against the rate of their nodes.
+    /// Charges the size of each new move against the rate limits of its source and its target.
     fn charge_moves(&mut self, now: Nanos, registry: &Registry) {
         let before = std::mem::take(&mut self.charged);
         for record in &registry.moves {
@@ -370,6 +395,8 @@ impl PlacementDriver {
         }
     }
 
+    /// Removes the moves that are finished or can be withdrawn, and abandons those whose target has become
+    /// unusable.
     fn end_moves(&mut self, now: Nanos, draft: &mut Registry) {
         self.left.retain(|_, at| now < *at + REST_NS);
         let is_informed = self.is_informed(now, draft);
@@ -381,23 +408,27 @@ impl PlacementDriver {
             if stored.is_some_and(|descriptor| record.order().is_over(descriptor))
                 || self.directory.is_over(record.shard)
             {
-                // A node that comes back from the dead is to get its part again.
+                // Start the cooldown only for a live node. One that returns from the dead should get its share
+                // back.
                 let left = if record.is_given_up { record.to } else { record.from };
                 let left = left.filter(|&node| self.is_heard(now, node));
                 self.left.extend(left.map(|node| ((record.shard, node), now)));
                 continue;
             }
-            // A removal is one step under one epoch. If a leader with an old copy of the order still takes it, any
-            // later order for that epoch is over. So it can be withdrawn, and the shard is planned anew.
+
+            // A removal is a single step under a single epoch, so a blocked one can be withdrawn and the shard
+            // planned again. If a leader with an old copy of the order still executes it, that ends any later order
+            // for the same epoch.
             let is_blocked = |shard: &Listing| {
                 shard.descriptor.epoch.membership == record.epoch
                     && shard.blocker(&record, |node| self.is_heard(now, node)).is_some()
             };
-            // Earlier releases put no bound on removals.
+            // Earlier releases did not limit the number of removals in the registry.
             let is_surplus = record.to.is_none() && draft.moves.len() >= MOVE_RECORDS_MAX;
             if is_surplus || is_informed && self.directory.get(record.shard).is_some_and(is_blocked) {
                 continue;
             }
+
             if let Some(to) = record.to.filter(|_| !record.is_given_up) {
                 let Health { state, room, .. } = self.health(now, draft, to);
                 let is_full = state == NodeState::Up && room == 0 && record.shard > 0;
@@ -411,7 +442,8 @@ impl PlacementDriver {
         }
     }
 
-    /// Makes a change only in the version of the registry that its sender has seen.
+    /// Makes a change only if the registry still has the version that the sender has seen. Otherwise replies with
+    /// the current version.
     fn change_at(
         &mut self,
         now: Nanos,
@@ -428,7 +460,7 @@ impl PlacementDriver {
         })
     }
 
-    /// Notes new boundaries only in the version of the registry that their sender has seen.
+    /// Adds new cuts only if the registry still has the version that the sender has seen.
     fn split_at(
         &mut self,
         now: Nanos,
@@ -447,6 +479,8 @@ impl PlacementDriver {
         Ok(reply)
     }
 
+    /// Applies a change to the draft. Requests are evaluated repeatedly, so a change that is already in effect
+    /// succeeds.
     fn change(&mut self, now: Nanos, change: &Change, draft: &mut Registry) -> Result<(), String> {
         match *change {
             Change::Join(ref node_info, ref machine) => self.join(now, node_info, machine, draft),
@@ -500,7 +534,7 @@ impl PlacementDriver {
 
     fn cancel(&self, shard: u64, draft: &mut Registry) -> Result<(), String> {
         draft.cancel_splits(self.listing(shard)?, self.releases.surely_before(ClusterVersion::V0_3))?;
-        // A removal is withdrawn. Any other move has to be undone by the shard's leader.
+        // A removal can simply be withdrawn. Any other move has to be undone by the shard's leader.
         draft.moves.retain(|record| record.shard != shard || record.to.is_some());
         for record in draft.moves.iter_mut().filter(|record| record.shard == shard && !record.is_given_up) {
             (record.is_given_up, record.reason) = (true, "cancelled by the operator".into());
@@ -508,6 +542,7 @@ impl PlacementDriver {
         Ok(())
     }
 
+    /// Assigns the next node number to a new data directory.
     fn join(
         &mut self,
         now: Nanos,
@@ -515,6 +550,7 @@ impl PlacementDriver {
         machine: &str,
         draft: &mut Registry,
     ) -> Result<(), String> {
+        // A repeated request finds its directory already registered, and must not get a second number.
         let mut owner = draft.owner_of(node_info.store);
         if_planted!(Planted::JoinedTwice => owner.take_if(|it| !self.notes.contains_key(&it.node_info.node)));
         if owner.is_some() {
@@ -526,6 +562,7 @@ impl PlacementDriver {
                 "the cluster's state machine is \"{theirs}\", and this node's is \"{machine}\""
             ));
         }
+
         let node = draft
             .nodes
             .last()
@@ -538,25 +575,29 @@ impl PlacementDriver {
                 node_info.node
             ));
         }
+
         draft.nodes.push(NodeRecord {
             node_info: NodeInfo { node, ..checked(node_info)? },
             standing: MemberState::Active,
         });
         draft.numbers_to_skip = 0;
-        // Its report follows; until then its machine counts as one like the others.
+        // Assume that its state machine can split, until its first report says otherwise.
         draft.can_split.insert(node, true);
-        // The newcomer is silent, and not dead, until it reports.
+        // Backdate the last report, so that the new node counts as silent, and not as dead, until it reports.
         self.notes.entry(node).or_default().heard_at = now.checked_sub(SILENT_AFTER * self.interval_ns);
         Ok(())
     }
 }
 
-/// Takes a changed registry if its sender has seen the draft's version. Returns whether the draft has the change.
+/// Adopts `changed` as the draft if the sender has seen the draft's version. Returns whether the draft now includes
+/// the change.
 fn accept(seen: Option<u64>, changed: Registry, draft: &mut Registry) -> bool {
+    // A repeated request finds a newer version. It succeeds if its change is already in effect.
     if seen != Some(draft.version) {
         return seen.is_some() && changed == *draft;
     }
-    // The version rises even if nothing else changes: that voids the copies of all earlier changes.
+    // Increment the version even if nothing else changes, so that delayed copies of all earlier requests are
+    // rejected.
     *draft = Registry { version: draft.version + 1, ..changed };
     true
 }
@@ -586,7 +627,7 @@ fn set_standing(draft: &mut Registry, node: u64, wanted: MemberState) -> Result<
                 "node {node} is the last node that takes replicas: let another one join first"
             ));
         }
-        // The next data directory that reports under the number gets it.
+        // Unbind the number, so that the next data directory that reports under it gets it.
         (MemberState::Evicted, _) => (record.standing, record.node_info.store) = (wanted, 0),
         _ => record.standing = wanted,
     }

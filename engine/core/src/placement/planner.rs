@@ -1,9 +1,18 @@
-//! Finds the moves that come next. It mends in this order: replicas that are lost or lacking, replicas on draining
-//! nodes or outside of their pins, surplus replicas, replicas that share a label, uneven load.
+//! The planner decides which replicas to move next. The placement driver builds a `Planner` for each pass, from the
+//! registry, the directory and the health of the nodes. It addresses problems in this order:
 //!
-//! A node's *load* is the size of its shards, plus a fixed part for each replica. So one number evens out both bytes
-//! and counts. Moves under way count as done. Nothing moves to and fro: a move for load never turns the gap between
-//! two nodes round, and the shard doesn't go back for [`REST_NS`].
+//! 1. Replicas that are on dead nodes or are missing.
+//! 2. Replicas on draining nodes, or on nodes that their pin does not allow.
+//! 3. Surplus replicas.
+//! 4. Replicas of one shard whose nodes share a label, such as a zone.
+//! 5. Uneven load.
+//!
+//! A node's *load* is the size of its shards plus a fixed cost per replica, so one number balances both bytes and
+//! replica counts. Moves in progress are counted as complete.
+//!
+//! Two rules prevent oscillation. A move for load never reverses the imbalance between two nodes: for example, a
+//! replica that weighs 100 MiB moves only if the loads differ by at least 200 MiB. And the shard does not move back
+//! for [`REST_NS`].
 
 mod labels;
 mod overview;
@@ -16,42 +25,43 @@ use super::status::{NodeState, mebibytes};
 use floe_raft::Nanos;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// For this long a shard doesn't return, for the sake of load, to the node that it has left.
+/// After a shard has left a node, it is not moved back there for load balancing for this long.
 pub(super) const REST_NS: Nanos = 600_000_000_000;
-/// Two nodes are even if their loads differ by less than this part of the higher one.
+/// Two nodes are balanced if their loads differ by less than `1 / EVEN_PART` of the higher one.
 const EVEN_PART: u64 = 20;
 /// [`SMALL_PER_MOVE`] shards below this size count as one move.
 const SMALL_BYTES: u64 = 1 << 20;
 const SMALL_PER_MOVE: u32 = 8;
-/// Moves that get on at a time. All moves lie in the registry's one row, which every node is sent when it changes.
+/// The maximum number of moves that are making progress at the same time. All moves are stored in the registry, a
+/// single row that is sent to every node whenever it changes.
 pub(super) const MOVES_MAX: usize = 256;
-/// Moves in the registry, with those that are held up.
+/// The maximum number of moves in the registry, including blocked ones.
 pub(super) const MOVE_RECORDS_MAX: usize = 2048;
 
-/// What the placement driver knows of a node besides the registry.
+/// What the placement driver knows about a node in addition to the registry.
 #[derive(Clone, Copy)]
 pub(super) struct Health {
     /// `Up`, `Silent` or `Dead`.
     pub state: NodeState,
     pub room: u64,
-    /// The node is a voter of the meta shard, but never made its replica.
+    /// The node is a voter of the meta shard, but has never created its replica.
     pub lacks_meta_replica: bool,
-    /// Whether the rate of moves lets the node send, and receive.
+    /// Whether the rate limit on moves currently allows the node to send, and to receive.
     pub may_send: bool,
     pub may_receive: bool,
 }
 
-/// A node as it will be once the moves are done.
+/// A node as it will be once the moves in progress are complete.
 struct Host<'a> {
     record: &'a NodeRecord,
     health: Health,
     load: u64,
-    /// Moves that the node feeds and receives, counted in small shards.
+    /// The moves that the node is sending and receiving, in units of one small shard.
     sending: u32,
     receiving: u32,
 }
 
-/// Why a replica moves, the most urgent reason first.
+/// A reason to move a replica. The most urgent comes first.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Concern {
     Repair,
@@ -64,7 +74,7 @@ enum Concern {
 const CONCERNS: [Concern; 5] =
     [Concern::Repair, Concern::Drain, Concern::Surplus, Concern::Labels, Concern::Load];
 
-/// The move that a shard needs, or why that can't be made; `None` = the shard needs none.
+/// The move that a shard needs, or the reason why it is impossible. `None` means that the shard needs no move.
 type Need = Option<Result<MoveRecord, String>>;
 
 /// The outcome of planning.
@@ -72,21 +82,21 @@ type Need = Option<Result<MoveRecord, String>>;
 pub(super) struct Plan {
     /// Moves that may begin now.
     pub moves: Vec<MoveRecord>,
-    /// Shards whose moves wait for their turn, the most urgent first.
+    /// Shards whose moves are waiting for capacity, most urgent first.
     pub waiting: Vec<u64>,
-    /// A shard that needs a move which can't be made, and why.
+    /// One shard that needs a move that is impossible, and the reason.
     pub hindrance: Option<(u64, String)>,
 }
 
 pub(super) struct Planner<'a> {
     registry: &'a Registry,
     directory: &'a Directory,
-    /// When a shard has left a node, if that was less than [`REST_NS`] ago.
+    /// When each shard left each node, for moves less than [`REST_NS`] ago.
     left: &'a BTreeMap<(u64, u64), Nanos>,
     hosts: BTreeMap<u64, Host<'a>>,
     /// What each replica adds to the load besides its bytes.
     fixed_load: u64,
-    /// Whether leaders have told every shard's size, or have had the time to.
+    /// Whether the leaders have reported the size of every shard, or have had enough time to.
     knows_loads: bool,
     /// The shards that have an order.
     ordered: BTreeSet<u64>,
@@ -95,8 +105,8 @@ pub(super) struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// `has_waited` = a shard whose size isn't told by now has no leader. `is_stuck` says that of a shard's move.
-    /// O(nodes + orders).
+    /// Takes O(nodes + orders) time. `has_waited` means that enough time has passed for every shard with a leader
+    /// to have reported its size. `is_stuck` says whether a shard's move is stuck.
     pub fn new(
         registry: &'a Registry,
         directory: &'a Directory,
@@ -116,7 +126,8 @@ impl<'a> Planner<'a> {
         let mut planner =
             Self { registry, directory, left, hosts, fixed_load, knows_loads, ordered, moves_left: 0 };
         registry.moves.iter().for_each(|record| planner.book(record));
-        // A move that is held up keeps no other one waiting.
+
+        // A blocked move does not count against the concurrency limit, so it cannot hold up the others.
         let gets_on = |record: &&MoveRecord| {
             directory.get(record.shard).is_some_and(|shard| planner.leader(shard).is_some())
                 && record.to.is_none_or(|to| planner.is_up(to))
@@ -127,7 +138,7 @@ impl<'a> Planner<'a> {
         planner
     }
 
-    /// Plans for these shards. O(shards × nodes).
+    /// Plans moves for these shards. Takes O(shards × nodes) time.
     pub fn plan(mut self, shards: impl Iterator<Item = u64>) -> Plan {
         let (mut plan, directory) = (Plan::default(), self.directory);
         let free = shards.filter(|shard| !self.ordered.contains(shard));
@@ -142,7 +153,7 @@ impl<'a> Planner<'a> {
                     }
                     Some(Ok(_)) => plan.waiting.push(shard.shard()),
                     other => {
-                        // A lesser concern may still be met.
+                        // Keep the shard, because a less urgent move may still be possible.
                         let hindrance = other.and_then(Result::err).map(|why| (shard.shard(), why));
                         plan.hindrance = plan.hindrance.take().or(hindrance);
                         return true;
@@ -150,7 +161,8 @@ impl<'a> Planner<'a> {
                 }
                 false
             });
-            // Until repairs and drains have begun, it isn't known where their load goes.
+            // Stop while repairs or drains are waiting. Until they start, it is unknown where their load will go,
+            // so less urgent moves would be planned on wrong numbers.
             if !plan.waiting.is_empty() && concern != Concern::Repair {
                 break;
             }
@@ -162,14 +174,14 @@ impl<'a> Planner<'a> {
         node.and_then(|node| self.hosts.get_mut(&node)).map(change);
     }
 
-    /// Counts a move as done, and as under way.
+    /// Accounts for a move: the loads change as if it were complete, and it uses up concurrency on both nodes.
     fn book(&mut self, record: &MoveRecord) {
         let Some(shard) = self.directory.get(record.shard).filter(|_| !record.is_given_up) else { return };
         let weight = self.weight(shard);
         self.change(record.from.filter(|&from| shard.is_on(from)), |host| host.load -= weight);
         self.change(record.to.filter(|&to| !shard.is_on(to)), |host| host.load += weight);
         self.change(record.to, |host| host.health.room = host.health.room.saturating_sub(shard.bytes));
-        // A move that is stuck keeps no other one waiting.
+        // A move that cannot progress uses no concurrency, so it does not hold up the others.
         if self.leader(shard).is_some() && record.to.is_some_and(|to| self.is_up(to)) {
             let size = if shard.bytes < SMALL_BYTES { 1 } else { SMALL_PER_MOVE };
             self.change(shard.leader, |host| host.sending += size);
@@ -177,6 +189,8 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Whether the concurrency and rate limits of both nodes allow the move to start. Removals and moves of the
+    /// meta shard are exempt.
     fn is_due(&self, shard: &Listing, record: &MoveRecord) -> bool {
         let (Some(source), Some(to)) = (self.leader(shard), record.to) else { return true };
         let (target, most) = (&self.hosts[&to], self.registry.policy.moves_per_node * SMALL_PER_MOVE);
@@ -204,12 +218,13 @@ impl<'a> Planner<'a> {
         self.registry.pin_of(&shard.descriptor.range).filter(|_| !shard.is_meta())
     }
 
-    /// A label that the shard's pin asks for, and that the node lacks.
+    /// A label that the shard's pin requires and the node lacks.
     fn lacking_label(&self, shard: &Listing, host: &Host) -> Option<&'a String> {
         self.pin(shard)?.labels.iter().find(|label| !host.record.node_info.labels.contains(label))
     }
 
-    /// The cluster looks after its meta shard and after pins whatever the operator has chosen.
+    /// The balancing mode for a shard. The meta shard and shards whose pins constrain their placement are always
+    /// fully managed, whatever the cluster's mode is.
     fn balance(&self, shard: &Listing) -> Balance {
         if shard.is_meta() || self.pin(shard).is_some_and(RangePin::places) {
             Balance::Full
@@ -218,6 +233,8 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// The target number of voters. For the meta shard it is five if five nodes are active and not dead, and
+    /// otherwise three.
     fn voters_wanted(&self, shard: &Listing) -> usize {
         let lasts = |host: &&Host| {
             host.record.standing == MemberState::Active && host.health.state != NodeState::Dead
@@ -232,6 +249,7 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// The move that a shard needs for one concern, if the shard is currently able to execute it.
     fn need(&self, shard: &Listing, concern: Concern) -> Need {
         let may_spread =
             || self.balance(shard) == Balance::Full && shard.voters().all(|node| self.is_up(node));
@@ -295,13 +313,14 @@ impl<'a> Planner<'a> {
         self.replace(shard, host, format!("its pin asks for {label}, which node {} lacks", host.node()))
     }
 
+    /// Moves a replica off a node, or only removes it if the shard does not need a replacement.
     fn replace(&self, shard: &Listing, from: &Host, reason: String) -> Need {
         let others = || shard.voters().filter(|&node| node != from.node());
         let is_learner = others().count() == shard.voters().count();
         let is_spare =
             is_learner || others().filter(|&node| self.is_up(node)).count() >= self.voters_wanted(shard);
         let to = self.target(shard, Some(from)).filter(|_| !is_spare);
-        // The meta shard shrinks with its cluster, but it is the last to leave a node.
+        // The meta shard shrinks with its cluster, but its replica is the last to leave a node.
         let is_last = || self.directory.holding(from.node()).replicas() == 0;
         if to.is_some() || is_spare || shard.is_meta() && others().count() > 0 && is_last() {
             return Some(Ok(record(shard, Some(from), to, reason)));
@@ -309,6 +328,7 @@ impl<'a> Planner<'a> {
         self.no_target(shard, &reason)
     }
 
+    /// Explains why no node can take a replica. This is not a problem for the meta shard, which just stays smaller.
     fn no_target(&self, shard: &Listing, reason: &str) -> Need {
         let free =
             self.hosts.values().filter(|host| !shard.is_on(host.node()) && host.state() != NodeState::Gone);
@@ -325,6 +345,7 @@ impl<'a> Planner<'a> {
         })
     }
 
+    /// Removes a surplus voter, preferring one that shares labels with the others, and then the most loaded.
     fn trim(&self, shard: &Listing) -> Option<MoveRecord> {
         let (voters, wanted) = (shard.voters().count(), self.voters_wanted(shard));
         let all = self.voters(shard).filter(|_| voters > wanted);
@@ -332,6 +353,7 @@ impl<'a> Planner<'a> {
         Some(record(shard, Some(from), None, format!("it has {voters} voters and needs {wanted}")))
     }
 
+    /// Finds the move that narrows the largest gap in load, without making the spread over labels worse.
     fn spread(&self, shard: &Listing) -> Option<MoveRecord> {
         let pairs = self.voters(shard).filter_map(|from| {
             let is_better = |to: &&Host| {
@@ -348,13 +370,14 @@ impl<'a> Planner<'a> {
         Some(record(shard, Some(from), Some(to), reason))
     }
 
-    /// The best node for a replica in place of that on `from`.
+    /// The best node for a new replica, which replaces the one on `from` if that is given.
     fn target(&self, shard: &Listing, from: Option<&Host>) -> Option<&Host<'a>> {
         let able = self.hosts.values().filter(|host| self.objection(shard, host.node()).is_none());
         able.min_by_key(|host| (self.crowding(shard, from, host), host.load))
     }
 
-    /// How much `host` has in common with the shard's voters other than `without`. A label outweighs all later ones.
+    /// Scores how many labels `host` shares with the shard's voters other than `without`. Lower is better. Each
+    /// label gets four bits of the score, so that an earlier label outweighs all later ones.
     fn crowding(&self, shard: &Listing, without: Option<&Host>, host: &Host) -> u64 {
         let sharing = |label| {
             let others = self.voters(shard).filter(|other| Some(other.node()) != without.map(Host::node));
@@ -369,7 +392,7 @@ impl<'a> Planner<'a> {
             .sum()
     }
 
-    /// Why a node can't get a replica of the shard, as the end of a sentence.
+    /// Why a node cannot get a replica of the shard, phrased to follow "node N".
     pub fn objection(&self, shard: &Listing, node: u64) -> Option<String> {
         let Some(host) = self.hosts.get(&node) else { return Some("doesn't exist".into()) };
         host.objection(shard)

@@ -1,4 +1,5 @@
-//! [`RangePin`]: an operator's rules for a range of keys.
+//! [`RangePin`] holds an operator's placement rules for a key range. The registry stores the pins, and the planner,
+//! the leader balancer and the planning of splits and merges obey them.
 
 mod stored;
 
@@ -6,58 +7,65 @@ use bytes::Bytes;
 use floe_shard::{KEY_BYTES_MAX, KeyRange};
 use std::fmt;
 
-/// Rules for the shards that lie within a range: see `Admin::pin`. Shards with `replication` or
-/// `labels` are placed as under [`Balance::Full`](super::Balance), whatever the cluster's balance is.
+/// Placement rules for the shards within a key range: whether they may split, how many voters they have, and which
+/// nodes hold and lead them. Create a pin with `range` or `prefix`, add rules to it, and pass it to `Admin::pin`,
+/// which also creates shard boundaries at both ends of the range.
+///
+/// Pins must not overlap, and all pins together may take about 64 KiB. If a pin sets `replication` or `labels`, its
+/// shards are placed as under [`Balance::Full`](super::Balance), whatever the cluster's balancing mode is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RangePin {
-    /// The range's first key.
+    /// The start of the range, inclusive.
     pub start: Vec<u8>,
-    /// The first key after the range; empty = it has no end.
+    /// The end of the range, exclusive. If it is empty, the range has no upper bound.
     pub end: Vec<u8>,
-    /// Whether new boundaries may come within the range. Those that it has already stay.
+    /// Whether shards within the range may split. Existing boundaries are not affected.
     pub may_split: bool,
-    /// Voters of each shard, 1 to 7; `None` = as in the rest of the cluster.
+    /// The number of voters of each shard, from 1 to 7. With `None`, the cluster's setting applies.
     pub replication: Option<u32>,
-    /// Only nodes with all of these labels get replicas.
+    /// Replicas are placed only on nodes that have all of these labels.
     pub labels: Vec<String>,
-    /// Voters on nodes with this label lead, as long as one of them can. It moves no replica.
+    /// Leaders are placed on nodes with this label, as long as a voter on such a node is able to lead. This does
+    /// not move any replica.
     pub leader: Option<String>,
 }
 
 impl RangePin {
-    /// A pin of the keys from `start`, inclusive, to `end`, exclusive. It has no rules yet.
+    /// Creates a pin without any rules for the keys from `start`, inclusive, to `end`, exclusive.
     pub fn range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
         let (start, end) = (start.as_ref().to_vec(), end.as_ref().to_vec());
         Self { start, end, may_split: true, replication: None, labels: Vec::new(), leader: None }
     }
 
-    /// A pin of all keys that begin with `prefix`. It has no rules yet.
+    /// Creates a pin without any rules for all keys that begin with `prefix`.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
         let KeyRange { start, end } = KeyRange::prefix(Bytes::copy_from_slice(prefix.as_ref()));
         Self::range(start, end)
     }
 
-    /// Forbids splits within the range, so that one batch can always write any of its keys.
+    /// Forbids new splits within the range. If the range is a single shard, one batch can then always write any of
+    /// its keys.
     #[must_use]
     pub fn no_split(self) -> Self {
         Self { may_split: false, ..self }
     }
 
-    /// Sets the number of voters of each shard in the range.
+    /// Sets the number of voters of each shard in the range, from 1 to 7.
     #[must_use]
     pub fn replication(self, voters: u32) -> Self {
         Self { replication: Some(voters), ..self }
     }
 
-    /// Keeps the range on nodes with this label, such as `disk=ssd`.
+    /// Keeps the range on nodes that have this label, such as `disk=ssd`. With several labels, a node must have all
+    /// of them.
     #[must_use]
     pub fn label(mut self, label: impl Into<String>) -> Self {
         self.labels.push(label.into());
         self
     }
 
-    /// Prefers leaders on nodes with this label, such as `region=eu`. It needs cluster version 0.4.
+    /// Prefers leaders on nodes that have this label, such as `region=eu`. Requires cluster version 0.4.
     #[must_use]
     pub fn leader(self, label: impl Into<String>) -> Self {
         Self { leader: Some(label.into()), ..self }
@@ -76,12 +84,12 @@ impl RangePin {
             && (self.end == range.end || !range.end.is_empty() && self.contains(&range.end))
     }
 
-    /// Whether the pin says where replicas are to be.
+    /// Whether the pin constrains the number or the location of replicas.
     pub(super) fn places(&self) -> bool {
         self.replication.is_some() || !self.labels.is_empty()
     }
 
-    /// What the pin takes in the registry, roughly.
+    /// The approximate size of the pin in the registry.
     pub(super) fn bytes(&self) -> usize {
         64 + self.start.len() + self.end.len() + self.all_labels().map(|label| 8 + label.len()).sum::<usize>()
     }

@@ -1,4 +1,8 @@
-//! The way back from a lost majority. It needs no leader: the operator's process asks each survivor by itself.
+//! Recovers a cluster whose shards have permanently lost their majority. The meta shard may be one of them, so a
+//! recovery needs no leader: the operator's process talks to each surviving node directly.
+//!
+//! It works in rounds. The process *surveys* the survivors' replicas, computes a *plan*, stores the plan on every
+//! survivor, and has them execute it:
 //!
 //! ```text
 //! survey all survivors --> Recoverer::next --> store a plan on all --> carry it out, with the next survey --+
@@ -6,21 +10,38 @@
 //!          +--------------------------------------- store a plan without orders on all <--------------------+
 //! ```
 //!
-//! The first plan only bars the lost nodes. Later ones force new quorums, and then release the shards with the keys
-//! that no newer shard has (`shard/src/ownership/recovery.rs`).
+//! # Example
 //!
-//! - `node`: what a survivor keeps and answers;
-//! - `losses`: how lost nodes that come back learn that they are out;
-//! - `report`: what all surveys together say of each shard, and whose each key is;
-//! - `stale copy`: rows of a lost child that are left only in a replica of its parent;
-//! - `floors`: the ids, epochs and versions from which recovered shards continue;
-//! - `recoverer`: which step comes next;
-//! - `assessment`: what the operator is shown.
+//! Shard 7 had voters on nodes 1, 2 and 3, and nodes 2 and 3 are lost.
 //!
-//! Invariants:
-//! - A node carries out only the plan that it has stored, and only once all survivors have stored it.
-//! - Orders are made only while all survivors have a plan without any. So no order of a run that was cut comes late.
-//! - Nodes are surveyed one after another, so an order needs two surveys in a row that agree on it.
+//! 1. The first plan only bars nodes 2 and 3, so that the survivors reject them from now on.
+//! 2. The next plan with orders forces a new quorum. Node 1 has the newest surviving log, so it becomes the only
+//!    voter and commits its whole log. The shard serves nothing yet.
+//! 3. That log may have contained splits and merges, so only the next survey shows the shard's final range. A
+//!    further plan *releases* the shard with the keys that no newer shard owns, and it serves again.
+//! 4. The placement driver adds replicas as usual.
+//!
+//! `shard/src/ownership/recovery.rs` has the replica's side of these steps.
+//!
+//! # Invariants
+//!
+//! - A node executes only the plan that it has stored, and only after all survivors have stored it.
+//! - New orders are made only while all survivors have a plan without orders. So no order of an interrupted run can
+//!   take effect late.
+//! - Nodes are surveyed one after another, so a survey is not an atomic snapshot. An order is therefore made only
+//!   if two consecutive surveys agree on it.
+//!
+//! # Submodules
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `node` | what a survivor stores and responds |
+//! | `losses` | how a lost node that comes back learns that it is excluded |
+//! | `report` | combines the surveys into the state of each shard and the owner of each key |
+//! | `stale_copy` | rows of a lost child that survive only in a replica of its parent |
+//! | `floors` | the ids, epochs and versions from which recovered shards continue |
+//! | `recoverer` | decides the next step |
+//! | `assessment` | the summary that the operator sees |
 
 mod assessment;
 mod floors;
@@ -42,26 +63,28 @@ pub use losses::{GIVEN_UP, Losses, given_up};
 pub(crate) use node::NodeRecovery;
 pub use recoverer::{Recoverer, RecoveryOptions, Step};
 
-/// The next node that joins gets a number this far above all known ones.
+/// After the meta shard was recovered, the next node that joins skips this many numbers, because the lost majority
+/// may have assigned some.
 const NODES_AHEAD: u32 = 1_000;
 
-/// What every survivor stores, in `recovery.floe`. Its archived layout is a format.
+/// The plan that every survivor stores in `recovery.floe`. Its archived layout is an on-disk format.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Rises with each plan, also from one recovery to the next. A plan that raises versions takes their floor as its
-    /// number, which is how later recoveries know of it.
+    /// Increases with each plan, including from one recovery to the next. A plan that raises row versions uses
+    /// their floor as its number, which is how later recoveries learn of that floor.
     pub number: u64,
-    /// The nodes that are barred for good.
+    /// The nodes that are permanently barred.
     pub lost: Vec<u64>,
-    /// No split may give a lower shard id.
+    /// The lowest shard id that a later split may assign.
     next_shard: u64,
-    /// If the meta shard was lost: the newest copy of the registry, and the version that the registry goes on with.
+    /// If the meta shard was lost: the newest surviving copy of the registry, and the version with which the
+    /// registry continues.
     registry: Option<(Registry, u64)>,
-    /// Node, shard and order.
+    /// The orders, each preceded by its node and its shard.
     pub orders: Vec<(u64, u64, RecoveryOrder)>,
 }
 
-/// What a survivor is asked. Both are repeated while the reply is [`RecoveryReply::NotYet`].
+/// A request to a survivor. The sender repeats it as long as the reply is [`RecoveryReply::NotYet`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryRequest {
     /// Makes a plan durable, and bars its lost nodes.
@@ -70,29 +93,29 @@ pub enum RecoveryRequest {
     Survey(SurveyPage),
 }
 
-/// Names a page of a survey.
+/// Identifies a page of a survey.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SurveyPage {
-    /// A number that no earlier survey had.
+    /// A number that no earlier survey has used.
     pub round: u64,
-    /// The cores first carry out the plan with this number.
+    /// The number of the plan that the cores should execute before they report.
     pub carries_out: Option<u64>,
-    /// Replicas that earlier pages had.
+    /// The number of replicas on earlier pages.
     pub skipped: u64,
 }
 
-/// The reply to a [`RecoveryRequest`] that isn't refused.
+/// The reply to a successful [`RecoveryRequest`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryReply {
-    /// The disk or the cores are at it.
+    /// The node is still working on the request.
     NotYet,
     /// The plan is durable.
     Stored,
-    /// A page, and whether it is the last one. Only that has more than replicas.
+    /// A page, and whether it is the last one. All other pages contain only replicas.
     Survey(Box<Survey>, bool),
 }
 
-/// What one survivor has.
+/// The state of one survivor.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survey {
     /// The survivor.
@@ -101,31 +124,31 @@ pub struct Survey {
     pub registry: Option<Registry>,
     /// The nodes that it knows of, with their addresses.
     pub members: Vec<(u64, String)>,
-    /// Those that a core is connected to.
+    /// The nodes that any of its cores is connected to.
     pub connected: Vec<u64>,
     /// Its plan.
     pub plan: Plan,
     /// Its replicas.
     pub replicas: Vec<ReplicaReport>,
-    /// Other shards, each with the lowest replica that may come.
+    /// Shards whose replicas it has destroyed, each with the lowest replica id that it would still accept.
     pub tombstones: Vec<(u64, u64)>,
 }
 
 impl Plan {
-    /// The identity of its cluster, if it has a copy of the registry.
+    /// The identity of the plan's cluster, if the plan contains a copy of the registry.
     pub fn origin(&self) -> Option<u128> {
         self.registry.as_ref().map(|(copy, _)| copy.origin)
     }
 
-    /// The copy that the registry begins anew with, if the meta shard was founded empty. Which boundaries were made by
-    /// hand is lost then, so no shards merge by themselves.
+    /// The registry with which a meta shard starts that was recreated empty. Automatic merges are turned off,
+    /// because the record of which boundaries operators requested has been lost.
     pub(crate) fn first_registry(&self) -> Option<Registry> {
         let mut registry = self.amended(&self.registry.as_ref()?.0)?;
         registry.policy.merge_after_seconds = 0;
         Some(registry)
     }
 
-    /// The registry with what the plan says; `None` if it has that.
+    /// Applies the plan to a registry. Returns `None` if the registry already reflects it.
     pub(crate) fn amended(&self, stored: &Registry) -> Option<Registry> {
         let mut next = stored.clone();
         if let Some((copy, version)) = self.registry.as_ref().filter(|(_, version)| stored.version < *version)
@@ -136,6 +159,7 @@ impl Plan {
             };
             next.numbers_to_skip += NODES_AHEAD;
         }
+
         next.next_shard = next.next_shard.max(self.next_shard);
         for record in next.nodes.iter_mut().filter(|it| self.lost.contains(&it.node_info.node)) {
             record.standing = MemberState::Gone;
@@ -143,7 +167,9 @@ impl Plan {
         if next == *stored {
             return None;
         }
-        // A recovered shard has one voter, and entries that no earlier release knows.
+
+        // A recovered shard has only one voter, so repairs must be on. Its log also has entries that releases
+        // before 0.3 cannot apply, so the cluster version must be at least 0.3.
         (next.policy.balance, next.policy.balance_after_split) =
             (next.policy.balance.max(Balance::RepairOnly), false);
         Some(Registry { transactions: Transactions::On, has_merges: true, ..next })

@@ -1,4 +1,16 @@
-//! The registry: one row of the meta shard. Its archived layout is a format on disk and on the wire.
+//! The registry holds the cluster's metadata: its nodes, settings, pins and orders. It is a single row of the meta
+//! shard. Only the placement driver changes it, and every node keeps a copy that may be out of date.
+//!
+//! Its archived layout is a format on disk and on the wire, so newer fields occupy what used to be padding. The
+//! magic in front of a stored registry depends on the cluster version, so that a release that is too old cannot
+//! read it:
+//!
+//! | magic | written by |
+//! |---|---|
+//! | `floemet1` | builds before splits (`registry/first.rs`) |
+//! | `floemet2` | cluster version 0.2 |
+//! | `floemet3` | cluster version 0.3 |
+//! | `floemet4` | cluster version 0.4 and later |
 
 mod first;
 
@@ -15,15 +27,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-/// Which replicas a cluster moves automatically. Drains and manual moves are carried out in every mode.
+/// The balancing mode, which determines which replicas a cluster moves automatically. Drains and manual moves are
+/// executed in every mode.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Balance {
-    /// None. The default of a cluster that was founded from a list of members, but see
-    /// [`Policy::balance_after_split`].
+    /// Replicas are not moved automatically. This is the default for a cluster that was bootstrapped from a list of
+    /// members, but see [`Policy::balance_after_split`].
     Off,
-    /// Replicas of dead nodes are replaced, shards with too few replicas get more, and voters are spread over zones.
+    /// Replicas on dead nodes are replaced, under-replicated shards get more replicas, and voters are spread over
+    /// zones.
     RepairOnly,
-    /// As `RepairOnly`, and the nodes' loads are evened out. The default of a cluster that grew from one node.
+    /// Like `RepairOnly`, and in addition the load is balanced across nodes. This is the default for a cluster that
+    /// grew from a single node.
     Full,
 }
 
@@ -37,43 +52,52 @@ impl fmt::Display for Balance {
     }
 }
 
-/// The cluster-wide settings. They are stored in the meta shard, and survive restarts.
+/// The cluster-wide settings. They are stored in the meta shard, so they survive restarts.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Policy {
     /// Which replicas the cluster moves automatically.
     pub balance: Balance,
-    /// Voters that each shard should have: 1 to 7. It begins as the founders' `replication`.
+    /// The number of voters that each shard should have, from 1 to 7. Its initial value is the `replication`
+    /// setting with which the cluster was bootstrapped.
     pub replication: u32,
-    /// A node counts as dead after it has been silent for this long. At least 1 s; default ten minutes.
+    /// How long a node must be silent before it is considered dead. The minimum is 1 s, and the default is ten
+    /// minutes.
     pub dead_after: Duration,
-    /// Concurrent moves that a node sends, and that it receives: 1 to 64 each. Eight shards below 1 MiB count as one.
-    /// Default 2.
+    /// How many moves a node may send concurrently, and how many it may receive, from 1 to 64. Eight shards below 1
+    /// MiB count as one move. The default is 2.
     pub moves_per_node: u32,
-    /// Two neighbours merge when they have been far below the limits of size and load for so many seconds. The first
-    /// boundaries stay, and so do those of `Admin::split` and of pins. 0 = never. Default
-    /// 3,600; 0 in a cluster that an earlier release has founded.
-    // It lies in what was padding, so older releases ignore it, and write 0.
+    /// Two adjacent shards merge once they have been far below the size and load limits for this many seconds. The
+    /// cluster's initial boundaries are never removed in this way, and neither are those created by `Admin::split`
+    /// or by pins.
+    ///
+    /// 0 disables automatic merges. The default is 3,600, or 0 in a cluster that an earlier release created.
+    // This field occupies what used to be padding, so older releases ignore it and write 0.
     pub merge_after_seconds: u32,
-    /// Bytes per second that a node sends for moves, and that it receives, as a mean over several moves. At least 1
-    /// MiB; default 64 MiB.
+    /// The rate at which a node may send data for moves, and at which it may receive, in bytes per second. It
+    /// limits the average over several moves, not the speed of a single one. The minimum is 1 MiB, and the default
+    /// is 64 MiB.
     pub move_bytes_per_second: u64,
-    /// A shard splits at this size, or at an eighth of it if its state machine keeps everything in memory. 0 = never,
-    /// else at least 1 MiB. Default 512 MiB; 0 in a cluster that an earlier release has founded, or a node without an
-    /// address.
+    /// A shard splits when it reaches this size, or an eighth of it if its state machine keeps everything in
+    /// memory.
+    ///
+    /// 0 disables splitting by size. Any other value must be at least 1 MiB. The default is 512 MiB, or 0 in a
+    /// cluster that an earlier release created and on a node without an address.
     pub split_bytes: u64,
-    /// A shard splits if its leader gets this many requests per second for ten seconds, and some key divides them
-    /// evenly. Reads under a lease don't count. 0 = never, else at least 20. Default 10,000 in a new cluster that grows
-    /// from one node, and 0 in others.
+    /// A shard splits if its leader gets this many requests per second for ten seconds, and some key divides those
+    /// requests evenly. Reads that are served under a lease do not count.
+    ///
+    /// 0 disables splitting by load. Any other value must be at least 20. The default is 10,000 in a new cluster
+    /// that grows from a single node, and 0 otherwise.
     pub split_load: u32,
-    /// Whether `balance` becomes [`Balance::Full`] at the first automatic split. It is set in a new cluster that is
-    /// founded from a list of members, and is cleared whenever `balance` isn't off. While it is set, voters are spread
-    /// over zones.
+    /// Whether `balance` changes to [`Balance::Full`] at the first automatic split. It is set in a new cluster that
+    /// is bootstrapped from a list of members, and is cleared whenever `balance` is set to anything but `Off`.
+    /// While it is set, voters are spread over zones even though `balance` is `Off`.
     pub balance_after_split: bool,
 }
 
 impl Policy {
-    /// The defaults.
+    /// Returns the default settings with the given balancing mode and number of voters.
     pub fn new(balance: Balance, replication: u32) -> Self {
         let dead_after = Duration::from_secs(600);
         Self {
@@ -89,7 +113,8 @@ impl Policy {
         }
     }
 
-    /// Programs of an earlier release may rely on keys that stay in one shard.
+    /// Turns off automatic splits and merges, for a cluster that an earlier release created. Its applications may
+    /// rely on certain keys staying in one shard.
     pub(super) fn taken_over(self) -> Self {
         Self { split_bytes: 0, merge_after_seconds: 0, split_load: 0, balance_after_split: false, ..self }
     }
@@ -111,37 +136,37 @@ impl Policy {
     }
 }
 
-/// What the operator wants of a node, and how far that is.
+/// A node's membership state, which follows from the operator's commands.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberState {
     /// The node may get replicas.
     Active,
-    /// The operator takes the node out of its shards.
+    /// The operator is removing the node from its shards.
     Evicting,
-    /// The node is in no shard, so its number may come back with another data directory.
+    /// The node is not in any shard, so its number may be reused with another data directory.
     Evicted,
-    /// The node's replicas move away.
+    /// The node's replicas are being moved away.
     Draining,
-    /// The node was drained. Its number is never given again.
+    /// The node has been drained, or a recovery has declared it lost. Its number is never reused.
     Gone,
 }
 
 /// One node in the registry.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct NodeRecord {
-    /// What the node said of itself last. A founder that hasn't reported yet has the directory id 0.
+    /// The node's latest description of itself. A founder that has not reported yet has the directory id 0.
     pub node_info: NodeInfo,
-    /// What the operator wants of it.
+    /// The node's membership state.
     pub standing: MemberState,
 }
 
 impl NodeRecord {
-    /// Whether the node's number belongs to another data directory than this one.
+    /// Whether the node's number is bound to a data directory other than `store`.
     pub fn has_other_store(&self, store: u128) -> bool {
         ![0, store].contains(&self.node_info.store) && self.standing != MemberState::Evicted
     }
 
-    /// Whether this data directory has been started later than under this boot epoch.
+    /// Whether this data directory is known to have been started with a higher boot epoch than the given one.
     pub fn has_later_start(&self, store: u128, boot_epoch: u64) -> bool {
         self.node_info.store == store && self.node_info.boot_epoch > boot_epoch
     }
@@ -164,8 +189,11 @@ impl MoveRecord {
         Move { shard: ShardId(shard), epoch, from: from.map(NodeId), to: to.map(NodeId), is_given_up }
     }
 
-    /// An order says nothing beyond two epochs after its own, so that an old copy of it harms no later learner. If
-    /// other changes have used these up and the learner is still there, the order is given up under a newer epoch.
+    /// Abandons a move whose learner has outlived the order.
+    ///
+    /// An order is valid for only two epochs after its own, so that an old copy of it cannot harm a later learner.
+    /// If other membership changes have used those up and the learner still exists, the order is moved to a newer
+    /// epoch and marked as given up, so that the leader removes the learner.
     pub fn maybe_follow_learner(&mut self, descriptor: &Descriptor) {
         let place = self.to.and_then(|to| descriptor.replica_on(NodeId(to)));
         let epoch = descriptor.epoch.membership;
@@ -182,7 +210,7 @@ pub(super) struct SplitRecord {
     pub shard: u64,
     pub range_epoch: u64,
     pub child: u64,
-    /// Empty once the split is cancelled.
+    /// The split key. It is cleared when the split is cancelled.
     pub key: Vec<u8>,
 }
 
@@ -192,20 +220,21 @@ impl SplitRecord {
     }
 }
 
-/// Whether a cluster takes transactions.
+/// Whether a cluster accepts transactions.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transactions {
-    /// Not before an operator says so: an earlier release has run it.
+    /// Disabled until an operator enables them, because an earlier release has run the cluster.
     Off,
-    /// As soon as all members are known to run a release that has them.
+    /// To be enabled as soon as all members are known to run a release that supports them.
     Wanted,
-    /// For good.
+    /// Permanently enabled.
     On,
 }
 
-/// A registry with transactions is stored behind this, so that no earlier release runs its cluster.
+/// The magic of a registry with transactions enabled. Earlier releases do not know it, so they cannot run such a
+/// cluster.
 const MAGIC_WITH_TRANSACTIONS: &[u8] = b"floemet3";
-/// The same from version 0.4 on.
+/// The corresponding magic for cluster version 0.4 and later.
 const MAGIC_WITH_VERSION: &[u8] = b"floemet4";
 const _: () = assert!(std::mem::offset_of!(ArchivedRegistry, origin) == 16, "`transactions` moves no field");
 const _: () = assert!(size_of::<ArchivedPolicy>() == 56, "`merge_after_seconds` moves no field");
@@ -213,19 +242,22 @@ const _: () = assert!(size_of::<ArchivedPolicy>() == 56, "`merge_after_seconds` 
 /// A cluster's nodes, settings, moves and splits.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Registry {
-    /// Rises with each change.
+    /// Increases with each change.
     pub version: u64,
-    /// This and the next four lie in what was padding in `floemet2`. So older nodes ignore them, and write zeros.
+    /// This and the next four fields occupy what was padding in `floemet2`, so older nodes ignore them and write
+    /// zeros.
     pub transactions: Transactions,
-    /// Shards may have merged, or were recovered. So a range may be wider than a map says, or have another shard.
+    /// Whether shards may have been merged or recovered. If so, a shard's range may be wider than a cached map
+    /// says, or may belong to another shard.
     pub has_merges: bool,
-    /// The cluster's version, if that is 0.4 or later. Read it through [`Self::cluster_version`].
+    /// The cluster version, if it is 0.4 or later. Read it through [`Self::cluster_version`].
     pub(super) finished: ClusterVersion,
-    /// This release has founded the cluster, which gets the newest version once all founders are known to run it.
+    /// The cluster was bootstrapped by this release, and gets the newest version as soon as all founders are known
+    /// to run it.
     pub(super) is_new: bool,
-    /// Node numbers that a lost majority may have given. The next node that joins skips them.
+    /// How many node numbers the next joining node skips, because a lost majority may have assigned them.
     pub(super) numbers_to_skip: u32,
-    /// The directory id of the first placement driver. It tells apart clusters that have the same number.
+    /// The directory id of the first placement driver. It distinguishes clusters that have the same cluster number.
     pub origin: u128,
     pub cluster: u128,
     /// The fields of [`Founding`], for nodes that join.
@@ -233,26 +265,26 @@ pub struct Registry {
     pub(super) boundaries: Vec<Vec<u8>>,
     /// The kind of the shards' state machine.
     pub(super) machine: String,
-    /// The id that the next split gets.
+    /// The shard id that the next split assigns.
     pub(super) next_shard: u64,
-    /// The settings of the cluster.
+    /// The cluster-wide settings.
     pub policy: Policy,
-    /// All nodes that ever were members, by ascending number.
+    /// Every node that has ever been a member, in ascending order.
     pub nodes: Vec<NodeRecord>,
-    /// The moves under way; a shard has one at most.
+    /// The moves in progress, at most one per shard.
     pub(super) moves: Vec<MoveRecord>,
-    /// The splits under way.
+    /// The splits in progress.
     pub(super) splits: Vec<SplitRecord>,
-    /// Boundaries that operators want, and that don't exist yet.
+    /// Boundaries that operators have requested and that do not exist yet.
     pub(super) cuts: BTreeSet<Vec<u8>>,
-    /// Rules for ranges that don't overlap, in order of their keys.
+    /// The pins, in key order. They do not overlap.
     pub(super) pins: Vec<RangePin>,
     /// The nodes that have run a release with splits, and whether their state machines can split.
     pub(super) can_split: BTreeMap<u64, bool>,
 }
 
 impl Registry {
-    /// A registry of nothing.
+    /// A registry without nodes or orders.
     pub(super) fn empty(policy: Policy) -> Self {
         let (founding, boundaries, machine, nodes, moves, splits, cuts, pins, can_split) = Default::default();
         Self {
@@ -278,7 +310,8 @@ impl Registry {
         }
     }
 
-    /// Reads a registry that this build or an earlier one has stored.
+    /// Decodes a registry that this build or an earlier one has stored. Returns `None` if it is invalid or has a
+    /// newer cluster version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         unpack(bytes)
             .or_else(|| unpack_behind(MAGIC_WITH_TRANSACTIONS, bytes))
@@ -289,7 +322,7 @@ impl Registry {
             .or_else(|| unpack_behind::<first::FirstRegistry>(b"floemet1", bytes).map(Self::from))
     }
 
-    /// The registry as it is stored.
+    /// Encodes the registry, with the magic for its cluster version.
     pub fn encode(&self) -> Bytes {
         match self.cluster_version() {
             ClusterVersion::V0_2 => pack(self),
@@ -298,7 +331,8 @@ impl Registry {
         }
     }
 
-    /// Whether the registry allows merges. If not, this draft of it does. That takes version 0.3.
+    /// Enables merges in this draft, which raises the cluster version to at least 0.3. Returns whether they were
+    /// already enabled.
     pub(super) fn allow_merges(&mut self, obstacle: Option<&String>) -> Result<bool, String> {
         obstacle.cloned().map_or(Ok(()), Err)?;
         self.raise_to(ClusterVersion::V0_3);
@@ -320,17 +354,17 @@ impl Registry {
         self.nodes.iter().find(|record| record.node_info.store == store)
     }
 
-    /// The nodes that aren't gone.
+    /// The nodes that are not gone.
     pub fn members(&self) -> impl Iterator<Item = &NodeRecord> {
         self.nodes.iter().filter(|record| record.standing != MemberState::Gone)
     }
 
-    /// The moves under way.
+    /// The moves in progress.
     pub fn moves(&self) -> impl Iterator<Item = Move> {
         self.moves.iter().map(MoveRecord::order)
     }
 
-    /// The splits under way that aren't cancelled.
+    /// The splits in progress that have not been cancelled.
     pub fn splits(&self) -> impl Iterator<Item = Split> {
         let wanted = self.splits.iter().filter(|order| !order.is_cancelled());
         wanted.map(|&SplitRecord { shard, range_epoch, child, ref key }| Split {
@@ -347,13 +381,14 @@ impl Registry {
         cancelled.map(|order| (ShardId(order.shard), order.range_epoch))
     }
 
-    /// The shards that are to move, or have a part in a split.
+    /// The shards that have a move order, or are the parent or the child in a split order.
     pub(super) fn ordered(&self) -> BTreeSet<u64> {
         let splitting = self.splits.iter().flat_map(|order| [order.shard, order.child]);
         self.moves.iter().map(|record| record.shard).chain(splitting).collect()
     }
 
-    /// Whether the shard is to move, or has a part in a split. O(orders): use [`Self::ordered`] for many shards.
+    /// Whether the shard has a move order or takes part in a split. Takes O(orders) time, so use [`Self::ordered`]
+    /// to check many shards.
     pub(super) fn has_order(&self, shard: u64) -> bool {
         self.move_of(shard).is_some()
             || self.splits.iter().any(|order| [order.shard, order.child].contains(&shard))
@@ -363,14 +398,14 @@ impl Registry {
         self.moves.iter().find(|record| record.shard == shard)
     }
 
-    /// Whether somebody waits for the next change.
+    /// Whether any move, split, drain or eviction is in progress.
     pub(super) fn is_busy(&self) -> bool {
         let is_leaving =
             |record: &NodeRecord| matches!(record.standing, MemberState::Evicting | MemberState::Draining);
         !self.moves.is_empty() || self.splits_pending() > 0 || self.nodes.iter().any(is_leaving)
     }
 
-    /// The settings that the first shards were made from; `None` if no shards can be made from them.
+    /// The cluster's bootstrap settings, or `None` if they are invalid.
     pub fn founding(&self) -> Option<Founding> {
         let (ref members, shards, replication) = self.founding;
         let is_sound =

@@ -1,15 +1,16 @@
-//! Which nodes are much slower than the others. The placement driver and `floe status` judge alike.
+//! Finds nodes whose network round trips or WAL writes are much slower than the cluster's median. The leader
+//! balancer and `floe status` both use this, so they apply the same rule.
 
 use floe_raft::Nanos;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// A node is slow if it takes so many times as long as the others, and longer than [`SLOW_NS`].
+/// A node is slow if its latency is more than this many times the median, and also more than [`SLOW_NS`].
 const SLOW_TIMES: u64 = 5;
 pub const SLOW_NS: Nanos = 20_000_000;
 
-/// A node's usual times. The archived layout is part of protocol 7.
+/// A node's typical latencies. The archived layout is part of protocol 7.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Times {
     round_trip_ns: Option<Nanos>,
@@ -17,7 +18,8 @@ pub struct Times {
 }
 
 impl Times {
-    /// The medians over a node's links and over its cores. Of two, the lower one counts.
+    /// Takes the median of each kind of sample, for example over a node's links and over its cores. For an even
+    /// number of samples it takes the lower middle one.
     pub fn of(round_trips: impl Iterator<Item = Nanos>, log_writes: impl Iterator<Item = Nanos>) -> Self {
         let median = |mut all: Vec<Nanos>| {
             all.sort_unstable();
@@ -27,7 +29,7 @@ impl Times {
     }
 }
 
-/// What takes a node too long.
+/// A slow node, what is slow about it, and how that compares with the median.
 pub struct Slowness {
     pub node: u64,
     pub what: &'static str,
@@ -35,7 +37,7 @@ pub struct Slowness {
     pub usual_ns: Nanos,
 }
 
-/// The slowest comes first.
+/// Returns the slow nodes, slowest first.
 pub fn slow_nodes(nodes: &BTreeMap<u64, Times>) -> Vec<Slowness> {
     let all = || nodes.values();
     let usual = Times::of(all().filter_map(|it| it.round_trip_ns), all().filter_map(|it| it.log_write_ns));

@@ -1,13 +1,16 @@
-//! Which shards split next.
+//! Decides which shards split next.
 //!
-//! A boundary that an operator wants is a *cut*, and waits in the registry. Leaders report the keys at which their
-//! shards should split by size or by load. Either becomes an order, which gives the next shard id to one parent, one
-//! range epoch and one key. So a second proposal of an order has no effect, and no two shards get one id. Every node
-//! has a meta shard for these ids, even one without an address. A shard has one order at a time, to split or to move.
+//! Splits have two sources. A boundary that an operator requests is called a *cut*, and waits in the registry. In
+//! addition, leaders report the keys at which their shards should split because of size or load.
 //!
-//! A cancelled order stays in the registry, because a leader with an older copy may still carry it out. It asks the
-//! parent to raise its range epoch without a split. The parent's log decides which of the two happens. Either way the
-//! child's id is never given again.
+//! Either kind becomes an order, which binds the next shard id to one parent, one range epoch and one key.
+//! Proposing an order twice therefore has no effect, and no two shards get the same id. Even a single node without
+//! an address has a meta shard, because it needs these ids. A shard has at most one order at a time, either to
+//! split or to move.
+//!
+//! A cancelled order stays in the registry, because a leader with an older copy may still execute it. It now tells
+//! the parent to increment its range epoch without splitting, and the parent's Raft log decides which of the two
+//! happens. Either way, the child's id is never reused.
 
 use super::ClusterVersion;
 use super::directory::{Directory, Listing};
@@ -19,23 +22,24 @@ use floe_shard::{Descriptor, KEY_BYTES_MAX, KeyRange, ShardId};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
 
-/// Orders that get on at a time.
+/// The maximum number of orders that are making progress at the same time.
 const ORDERS_MAX: usize = 16;
-/// Orders in the registry, with those that are held up, and the bytes of their keys after which none is added.
+/// The maximum number of orders in the registry, including blocked ones, and the total size of their keys at which
+/// no more are added.
 const ORDER_RECORDS_MAX: usize = 1024;
 const ORDER_BYTES_MAX: usize = 1 << 20;
-/// Up to so many shards, a split passes over ids to find an empty core.
+/// Up to this many shards, a split skips ids so that the next child lands on the core with the fewest shards.
 const EVENED_MAX: u64 = 1024;
-/// It passes over none from here on, so that a recovery skips more ids than all splits have.
+/// Ids are skipped only below this value, so that a recovery always jumps further ahead than splits have skipped.
 const SKIPPED_BELOW: u64 = 1 << 15;
-/// What cuts may take of the registry, and what pins may.
+/// The space that cuts, and then pins, may take in the registry.
 const CUT_BYTES_MAX: usize = 256 << 10;
 const PIN_BYTES_MAX: usize = 64 << 10;
-/// The reply to a split ends with the key whose shards bring it to this many bytes.
+/// The reply to a split request ends with the key whose descriptors bring it to this size.
 const PAGE_BYTES: usize = 256 << 10;
 
 impl Registry {
-    /// Refuses unless the machines of all nodes split.
+    /// Fails unless every node's state machine is known to support splits.
     pub(super) fn check_abilities(&self) -> Result<(), String> {
         let mut nodes = self
             .members()
@@ -50,14 +54,15 @@ impl Registry {
         })
     }
 
-    /// The pin that a range lies within.
+    /// Returns the pin that covers the whole range, if there is one.
     pub(crate) fn pin_of(&self, range: &KeyRange) -> Option<&RangePin> {
         self.pins[..self.pins.partition_point(|pin| pin.start <= range.start)]
             .last()
             .filter(|pin| pin.covers(range))
     }
 
-    /// Notes the cuts of a committed registry as kept, and asks again for kept boundaries that a merge has removed.
+    /// Marks the cuts of a committed registry as kept boundaries. If a concurrent merge has removed a kept
+    /// boundary, requests it again.
     pub(super) fn keep_cuts(&mut self, directory: &mut Directory) {
         self.cuts.iter().for_each(|key| directory.kept.set(key, true));
         let mut lost = std::mem::take(&mut directory.kept.lost);
@@ -67,7 +72,8 @@ impl Registry {
         directory.kept.lost = lost;
     }
 
-    /// Those of the keys that are neither kept nor among the cluster's first boundaries.
+    /// Returns the keys at which shards may merge automatically: those that are neither kept nor initial
+    /// boundaries.
     pub(super) fn automatic_among(&self, keys: &[Vec<u8>], directory: &Directory) -> MetaReply {
         let is_first = |key: &[u8]| {
             directory.is_boundary(key)
@@ -78,17 +84,19 @@ impl Registry {
         )
     }
 
-    /// Keeps these boundaries no longer, unless somebody has just asked for them.
+    /// Stops keeping these boundaries, except for those that are still pending as cuts.
     pub(super) fn make_automatic(&self, keys: &[Vec<u8>], directory: &mut Directory) -> MetaReply {
         keys.iter().filter(|key| !self.cuts.contains(*key)).for_each(|key| directory.kept.set(key, false));
         if directory.kept.is_stored() { self.automatic_among(keys, directory) } else { MetaReply::NotYet }
     }
 
+    /// Returns the pin that forbids a split at this key, if there is one.
     fn pin_against(&self, key: &[u8]) -> Option<&RangePin> {
         self.pins.iter().find(|pin| !pin.may_split && pin.contains(key) && pin.start != key)
     }
 
-    /// Takes keys as cuts. Once all are boundaries, the reply has a page of the shards on both sides of them.
+    /// Adds the keys as cuts. The reply is `NotYet` until all of them are boundaries, and then one page of the
+    /// shards on both sides of them.
     pub(super) fn cut(&mut self, keys: &[Vec<u8>], directory: &Directory) -> Result<MetaReply, String> {
         if let Some(key) = keys.iter().find(|key| !(1..=KEY_BYTES_MAX).contains(&key.len())) {
             return Err(format!(
@@ -96,6 +104,7 @@ impl Registry {
                 key.len()
             ));
         }
+
         let keys = BTreeSet::from_iter(keys.iter().map(|key| &key[..]));
         let lacking = Vec::from_iter(keys.iter().filter(|key| !directory.is_boundary(key)));
         for &key in &lacking {
@@ -111,17 +120,22 @@ impl Registry {
                 self.cuts.len()
             ));
         }
+
         if !lacking.is_empty() || self.splits.iter().any(|order| keys.contains(&order.key[..])) {
             return Ok(MetaReply::NotYet);
         }
         Ok(page_beside(&keys, directory))
     }
 
+    /// Adds a pin or replaces the one with the same range, and requests boundaries at both its ends.
     pub(super) fn pin(&mut self, pin: &RangePin, directory: &Directory) -> Result<(), String> {
         pin.validate()?;
         if pin.leader.is_some() && self.cluster_version() < ClusterVersion::V0_4 {
             return Err("preferred leaders need cluster version 0.4: run `floe upgrade finish`".into());
         }
+
+        // A pin that forbids splits must not be accepted while an order could still split its range. That includes
+        // a cancelled order, which a leader with an older registry may yet execute.
         let open = |order: &SplitRecord| {
             let parent = directory.get(order.shard).filter(|_| !pin.may_split);
             parent.map(|it| &it.descriptor).filter(|it| it.epoch.range <= order.range_epoch)
@@ -141,6 +155,7 @@ impl Registry {
                 ));
             }
         }
+
         self.pins.retain(|other| (&other.start, &other.end) != (&pin.start, &pin.end));
         if let Some(other) =
             self.pins.iter().find(|other| other.contains(&pin.start) || pin.contains(&other.start))
@@ -151,12 +166,14 @@ impl Registry {
         if self.pins.iter().map(RangePin::bytes).sum::<usize>() > PIN_BYTES_MAX {
             return Err(format!("all pins together may take {PIN_BYTES_MAX} bytes: remove some"));
         }
+
         self.cuts.retain(|key| pin.may_split || !pin.contains(key));
         let ends = Vec::from_iter([&pin.start, &pin.end].into_iter().filter(|key| !key.is_empty()).cloned());
         self.cut(&ends, directory).map(drop)
     }
 
-    /// Cancels the split of a shard, and drops the cuts within it. `outdated` is a node of an earlier release.
+    /// Cancels a shard's split and drops the cuts in its range. `outdated` names a node whose release is too old to
+    /// support cancellation, if there is one.
     pub(super) fn cancel_splits(&mut self, parent: &Listing, outdated: Option<u64>) -> Result<(), String> {
         let (shard, Descriptor { range, epoch, .. }) = (parent.shard(), &parent.descriptor);
         let is_open = |order: &&mut SplitRecord| order.shard == shard && epoch.range <= order.range_epoch;
@@ -173,7 +190,7 @@ impl Registry {
         Ok(())
     }
 
-    /// The shards that have cuts within them, in order of their keys. O(log shards) for each.
+    /// The shards that contain cuts, in key order. Takes O(log shards) time for each.
     pub(super) fn shards_to_cut<'a>(&'a self, directory: &'a Directory) -> impl Iterator<Item = &'a Listing> {
         let mut last: Option<&Listing> = None;
         self.cuts.iter().filter_map(move |key| {
@@ -185,8 +202,9 @@ impl Registry {
         })
     }
 
-    /// Ends the splits that are over, and orders the next ones. `is_led` says whether a shard has a leader that
-    /// reports, and `is_stuck` whether its split has made no progress for long. O(orders + cuts).
+    /// Removes the finished splits and orders the next ones. `is_led` says whether a shard has a leader that is
+    /// reporting, and `is_stuck` whether its split has made no progress for a long time. Takes O(orders + cuts)
+    /// time.
     pub(super) fn plan_splits(
         &mut self,
         directory: &Directory,
@@ -199,7 +217,8 @@ impl Registry {
         if self.check_abilities().is_err() {
             return;
         }
-        // An order that is held up keeps no other one waiting.
+
+        // A blocked order does not count against the concurrency limit, so it cannot hold up the others.
         let gets_on = |order: &&SplitRecord| {
             !order.is_cancelled() && directory.get(order.shard).is_some_and(&is_led) && !is_stuck(order.shard)
         };
@@ -208,12 +227,15 @@ impl Registry {
         if self.splits.iter().map(|order| order.key.len()).sum::<usize>() >= ORDER_BYTES_MAX {
             return;
         }
+
         let mut ordered = self.ordered();
+        // Requested boundaries take priority over splits by size or load.
         let wanting = self.shards_to_cut(directory).chain(directory.wishes());
         let next = wanting
             .filter(|it| is_led(it) && ordered.insert(it.shard()))
             .filter_map(|it| Some((it.shard(), it.descriptor.epoch.range, self.key_to_split_at(it)?)));
         for (shard, range_epoch, key) in Vec::from_iter(next.take(free)) {
+            // The first automatic split turns on rebalancing, if the policy asks for that.
             if !self.cuts.contains(&key) && std::mem::take(&mut self.policy.balance_after_split) {
                 self.policy.balance = Balance::Full;
             }
@@ -223,7 +245,8 @@ impl Registry {
         }
     }
 
-    /// The first id after `next_shard` whose core has the fewest shards. Many shards are even enough by chance.
+    /// Returns the first id after `next_shard` that maps to the core with the fewest shards. With many shards,
+    /// chance already spreads them evenly enough.
     fn id_on_emptiest_core(&self, directory: &Directory, cores: u16) -> u64 {
         let (first, core_of) = (self.next_shard + 1, |id| usize::from(ShardId(id).core(cores)));
         if directory.count() > EVENED_MAX {
@@ -243,17 +266,17 @@ impl Registry {
         let cuts = Vec::from_iter(from_start.take_while(|key| range.contains(key)));
         let wish =
             shard.split_at.as_ref().filter(|key| range.is_parted_by(key) && self.pin_against(key).is_none());
-        // The middle one first, so that parent and child go on splitting in parallel.
+        // Split at the middle cut first, so that the parent and the child can continue splitting in parallel.
         cuts.get(cuts.len() / 2).copied().or(wish).cloned()
     }
 
-    /// Boundaries that are wanted, or are being made.
+    /// The number of boundaries that have been requested or are being created.
     pub(super) fn splits_pending(&self) -> u64 {
         (self.cuts.len() + self.splits.iter().filter(|order| !self.cuts.contains(&order.key)).count()) as u64
     }
 }
 
-/// The shards on both sides of the first boundaries.
+/// Returns the descriptors on both sides of as many of the keys as fit into one page.
 fn page_beside(keys: &BTreeSet<&[u8]>, directory: &Directory) -> MetaReply {
     let (mut page, mut bytes, mut last) = (Vec::new(), 0, None);
     for (done, key) in (0..).zip(keys) {
@@ -272,7 +295,8 @@ fn page_beside(keys: &BTreeSet<&[u8]>, directory: &Directory) -> MetaReply {
 }
 
 impl SplitRecord {
-    /// Whether the parent has left the order's range epoch, and the next placement driver finds what has come of that.
+    /// Whether the order can be removed: the parent has left the order's range epoch, and the result is stored
+    /// where the next placement driver will find it.
     fn is_over(&self, directory: &Directory) -> bool {
         let parent = directory.stored(self.shard).map(|parent| &parent.descriptor);
         let Some(parent) = parent.filter(|it| it.epoch.range > self.range_epoch) else {
@@ -280,7 +304,8 @@ impl SplitRecord {
         };
         match directory.get(self.child) {
             Some(child) => child.leader.is_some() && directory.stored(self.child).is_some(),
-            // After a split the parent would end where the child begins.
+            // If the split had happened, the parent would end where the unreported child begins. So if its end is a
+            // known boundary, there is no child to wait for.
             None => directory.is_known_end(&parent.range.end),
         }
     }

@@ -1,22 +1,23 @@
-//! Notices orders that make no progress: moves, splits, drains and evictions.
+//! Detects orders that make no progress: moves, splits, drains and evictions.
 //!
-//! The planner says how far each order is and what it waits for. An order is *stuck* once it has stayed at one point
-//! for [`STUCK_AFTER`] intervals. That time begins anew with each leader of the meta shard.
+//! The planner reports how far each order has come and what it is waiting for. An order is *stuck* if its progress
+//! has not changed for [`STUCK_AFTER`] report intervals. The timers are kept in memory, so they restart with each
+//! new leader of the meta shard.
 
 use super::status::{Order, StuckOrder};
 use floe_raft::Nanos;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Intervals between reports after which an order without progress is stuck.
+/// The number of report intervals without progress after which an order is stuck.
 const STUCK_AFTER: Nanos = 30;
 
 /// An order that waits for something.
 pub(super) struct Waiting {
     pub order: Order,
-    /// Changes whenever the order gets on.
+    /// An opaque value that changes whenever the order makes progress.
     pub progress: [u64; 2],
-    /// The order and what it waits for, in words.
+    /// A description of the order and of what it is waiting for.
     pub text: String,
 }
 
@@ -25,7 +26,7 @@ pub(super) struct Waiting {
 pub(super) struct Stalls(BTreeMap<Order, (Nanos, Waiting)>);
 
 impl Stalls {
-    /// Takes all orders that wait now.
+    /// Replaces the set of waiting orders. An order keeps its timer if its progress is unchanged.
     pub fn note(&mut self, now: Nanos, all: impl Iterator<Item = Waiting>) {
         let before = std::mem::take(&mut self.0);
         for waiting in all {

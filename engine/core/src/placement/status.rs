@@ -1,4 +1,5 @@
-//! What operators see of a cluster. The archived layouts are part of the protocol.
+//! The types in which the placement driver describes the cluster to operators. `floe` re-exports them, and their
+//! archived layouts are part of the protocol.
 
 use super::range_pin::RangePin;
 use super::registry::Policy;
@@ -7,48 +8,50 @@ use rkyv::{Archive, Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
 
-/// The state of a cluster, as the leader of its meta shard knows it. Figures are up to a second old.
+/// The state of a cluster, as known to its placement driver (the leader of the meta shard). The numbers come from
+/// the nodes' periodic reports, so they can be about a second old.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterStatus {
     /// The node that leads the meta shard.
     pub meta_leader: u64,
-    /// The nodes of the meta shard's voters.
+    /// The nodes that have a voting replica of the meta shard.
     pub meta_voters: Vec<u64>,
-    /// The settings of the cluster.
+    /// The cluster-wide settings.
     pub policy: Policy,
-    /// All nodes that ever were members.
+    /// Every node that has ever been a member, including drained ones.
     pub nodes: Vec<ClusterNode>,
-    /// The moves under way.
+    /// The replica moves in progress.
     pub moves: Vec<MoveStatus>,
-    /// Splits that were requested or are in progress.
+    /// The number of splits that have been requested or are in progress.
     pub splits_pending: u64,
-    /// The rules for ranges.
+    /// The placement rules for key ranges.
     pub pins: Vec<RangePin>,
-    /// The number of shards, without the meta shard.
+    /// The number of shards, not counting the meta shard.
     pub shards: u64,
-    /// The id that the next new shard gets. Some stay unused: that of a cancelled split, and those of crowded cores.
+    /// The id that the next new shard will get. Ids have gaps: the id of a cancelled split is never used, and ids
+    /// are skipped to spread shards evenly over cores.
     pub next_shard: u64,
-    /// Shards that have fewer than [`Policy::replication`] voters on live nodes. In a cluster of more than 2,048
-    /// shards, counting them takes some seconds.
+    /// The number of shards that have fewer voters on live nodes than [`Policy::replication`], or their pin, asks
+    /// for. With more than 2,048 shards it is updated incrementally, and can lag by several seconds.
     pub under_replicated: u64,
-    /// Why a replica that should move can't; empty if no move is blocked.
+    /// Why a replica that should move cannot. It is empty if no move is blocked.
     pub hindrance: String,
-    /// Whether every shard has a leader, no move or split is under way, and none waits for its turn.
+    /// Whether every shard has a leader, and no move or split is in progress or waiting to start.
     pub is_settled: bool,
-    /// The release whose formats the cluster writes.
-    // It lies in what was padding.
+    /// The cluster version, which is the release whose formats the cluster writes.
+    // This field occupies what used to be padding in the archived layout.
     pub version: ClusterVersion,
 }
 
 impl ClusterStatus {
-    /// The node with this number.
+    /// Returns the node with this number, if there is one.
     pub fn node(&self, node: u64) -> Option<&ClusterNode> {
         self.nodes.iter().find(|other| other.node == node)
     }
 }
 
-/// An operation that the cluster has to carry out.
+/// An operation that the cluster has accepted but not finished.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Order {
@@ -64,15 +67,15 @@ pub enum Order {
     Move(u64),
 }
 
-/// An order that has made no progress for 30 s.
+/// An order that has made no progress for at least 30 s.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StuckOrder {
     /// The order.
     pub order: Order,
-    /// For how long it has made no progress. The time restarts with each new leader of the meta shard.
+    /// How long it has made no progress. This timer restarts when the meta shard gets a new leader.
     pub stuck_for: Duration,
-    /// The order, what it waits for and how to end it, in words.
+    /// A description of the order, what it is waiting for, and how to end it.
     pub reason: String,
 }
 
@@ -82,13 +85,13 @@ impl fmt::Display for StuckOrder {
     }
 }
 
-/// One node of a cluster. Its figures leave the meta shard out.
+/// One node of a cluster. Its counts and sizes exclude the meta shard.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterNode {
-    /// Its number.
+    /// The node's number.
     pub node: u64,
-    /// Where others reach it.
+    /// The address at which other nodes and clients reach it.
     pub address: String,
     /// Its labels, such as `zone=a`.
     pub labels: Vec<String>,
@@ -98,7 +101,7 @@ pub struct ClusterNode {
     pub replicas: u64,
     /// The number of shards that it leads.
     pub leads: u64,
-    /// The size of the shards that it has replicas of, as their leaders measure it.
+    /// The total size of the shards that it has replicas of, as measured by their leaders.
     pub bytes: u64,
 }
 
@@ -106,17 +109,18 @@ pub struct ClusterNode {
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NodeState {
-    /// The node sends its regular reports.
+    /// The node is sending its periodic reports.
     Up,
-    /// The node hasn't reported for three seconds.
+    /// The node has not reported for three seconds.
     Silent,
-    /// The node hasn't reported for [`Policy::dead_after`], although two thirds of the nodes have. It may come back.
+    /// The node has not reported for [`Policy::dead_after`], while at least two thirds of the nodes have. It can
+    /// still come back.
     Dead,
-    /// The node was evicted, and gets no replicas until it is admitted.
+    /// The node has been evicted, and gets no replicas until it is admitted again.
     Evicted,
     /// The node's replicas are being moved away.
     Draining,
-    /// The node was drained, and may be switched off for good.
+    /// The node has been drained, or a recovery has declared it lost. It can be shut down permanently.
     Gone,
 }
 
@@ -135,17 +139,17 @@ impl fmt::Display for NodeState {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MoveStatus {
-    /// The shard; 0 is the meta shard.
+    /// The shard's id. Shard 0 is the meta shard.
     pub shard: u64,
-    /// The node that loses its replica; `None` = the shard gets one more.
+    /// The node that loses its replica, or `None` if the move only adds a replica.
     pub from: Option<u64>,
-    /// The node that gets a replica; `None` = the shard has one less afterwards.
+    /// The node that gets a replica, or `None` if the move only removes a replica.
     pub to: Option<u64>,
-    /// The shard's size.
+    /// The shard's size in bytes.
     pub bytes: u64,
     /// How much of the shard has been sent, in percent.
     pub percent: u8,
-    /// Why the replica moves.
+    /// Why the replica is being moved.
     pub reason: String,
 }
 
@@ -165,25 +169,25 @@ impl fmt::Display for MoveStatus {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Explanation {
-    /// The shard's first key.
+    /// The start of the shard's key range, inclusive.
     pub start: Vec<u8>,
-    /// The first key after the shard; empty = it is the last one.
+    /// The end of the shard's key range, exclusive. It is empty for the last shard.
     pub end: Vec<u8>,
-    /// The pin that the shard lies within.
+    /// The pin that covers the shard, if there is one.
     pub pin: Option<RangePin>,
-    /// The shard's membership epoch.
+    /// The shard's membership epoch, which increases whenever its members change.
     pub epoch: u64,
-    /// The nodes of its voters.
+    /// The nodes that have a voting replica.
     pub voters: Vec<u64>,
     /// The node that leads it, if that is known.
     pub leader: Option<u64>,
-    /// Its size.
+    /// The shard's size in bytes.
     pub bytes: u64,
-    /// Its move, if one is under way.
+    /// The shard's move, if one is in progress.
     pub moving: Option<MoveStatus>,
-    /// What happens to the shard next, and why, in words.
+    /// A description of what will happen to the shard next, and why.
     pub verdict: String,
-    /// For each node, in words: its load, and whether it has a replica or could get one.
+    /// One line of text per node, with its load and whether it has a replica or could get one.
     pub nodes: Vec<String>,
 }
 

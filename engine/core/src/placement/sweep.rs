@@ -1,7 +1,8 @@
-//! Which shards the planner looks at next.
+//! Selects the shards that the planner examines in each pass.
 //!
-//! A look takes one *slice* of the shards, and the next look takes the next one. It also takes again the shards whose
-//! moves had to wait. So its work doesn't grow with the cluster. A cluster of one slice is looked at whole each time.
+//! A pass, called a *look*, covers one *slice* of the shards, and the next pass continues with the next slice. Each
+//! pass also revisits the shards whose moves had to wait. The cost of a pass therefore does not grow with the
+//! cluster. A cluster that fits into one slice is examined completely every time.
 
 use super::directory::Directory;
 use super::range_pin::RangePin;
@@ -9,10 +10,11 @@ use super::registry::{MemberState, Policy};
 use super::status::NodeState;
 use std::collections::BTreeSet;
 
-/// Shards in a slice, and the most that are taken again.
+/// The number of shards in a slice, which is also the maximum number that are revisited.
 pub(super) const SLICE: usize = 2048;
 
-/// What any shard's need for a move depends on, apart from loads.
+/// Everything except load that determines whether a shard needs a move. When it changes, all shards must be
+/// examined again.
 #[derive(PartialEq)]
 pub(super) struct Circumstances {
     pub policy: Policy,
@@ -27,19 +29,19 @@ pub(super) struct Sweep {
     next: u64,
     again: Vec<u64>,
     circumstances: Option<Circumstances>,
-    /// Shards that weren't looked at since the circumstances changed, or since some shard needed a move.
+    /// How many shards have not been examined since the circumstances changed, or since a shard last needed a move.
     unseen: u64,
-    /// The shards that were under-replicated when they were looked at last.
+    /// The shards that were under-replicated when they were last examined.
     short: BTreeSet<u64>,
 }
 
 impl Sweep {
-    /// Begins a look, and returns its shards.
+    /// Starts a pass, and returns the shards to examine.
     pub fn begin(&mut self, directory: &Directory, circumstances: Circumstances) -> BTreeSet<u64> {
         let before = directory.ids_from(0).take_while(|&shard| shard < self.next);
         let slice = Vec::from_iter(directory.ids_from(self.next).chain(before).take(SLICE));
         if slice.contains(&0) {
-            // Once per round: some may be superseded.
+            // Once per full round, drop the shards that no longer exist because another has superseded them.
             self.short.retain(|&shard| directory.ids_from(shard).next() == Some(shard));
         }
         self.next = slice.last().map_or(0, |last| last.saturating_add(1));
@@ -54,7 +56,7 @@ impl Sweep {
         _ = if is_short { self.short.insert(shard) } else { self.short.remove(&shard) };
     }
 
-    /// Ends a look. `again` are the shards that the next one is to take as well, the most urgent first.
+    /// Ends a pass. `again` lists the shards that the next pass should revisit, most urgent first.
     pub fn end(&mut self, directory: &Directory, again: impl Iterator<Item = u64>, has_found_moves: bool) {
         self.again = again.take(SLICE).collect();
         if has_found_moves {
@@ -62,7 +64,7 @@ impl Sweep {
         }
     }
 
-    /// Whether all shards were looked at since the last change, and since the last one that needed a move.
+    /// Whether every shard has been examined since the last change, and since a shard last needed a move.
     pub fn is_through(&self) -> bool {
         self.unseen == 0
     }

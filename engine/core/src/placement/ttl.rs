@@ -1,5 +1,6 @@
-//! The rules of expiry. They are one row of the meta shard, together with the clock that ages their marks. The archived
-//! layouts are a format on disk, and part of protocol 7.
+//! The TTL rules, which say which key ranges expire. They are stored in one row of the meta shard, together with
+//! the clock that measures the age of their marks (see the `expiry` module). The archived layouts are an on-disk
+//! format and part of protocol 7.
 
 use crate::key_text::escape;
 use bytes::Bytes;
@@ -16,15 +17,16 @@ const RULES_BYTES_MAX: usize = 64 << 10;
 const TTL_NS_MIN: Nanos = 1_000_000_000;
 pub const EMPTY_RANGE: &str = "the range is empty: its end must lie above its start";
 
-/// A range whose rows expire: see `Admin::set_ttl`.
+/// A key range whose rows expire. See `Admin::set_ttl`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TtlRule {
-    /// The keys.
+    /// The keys to which the rule applies.
     pub range: KeyRange,
-    /// A row is deleted this long after its last write, or somewhat later.
+    /// How long after its last write a row expires. Expired rows are deleted in the background, so a row can remain
+    /// somewhat longer.
     pub ttl: Duration,
-    /// For how long the oldest expired rows have been waiting for their sweep.
+    /// How long the oldest expired rows have been waiting to be deleted.
     pub overdue: Duration,
 }
 
@@ -47,7 +49,7 @@ impl fmt::Display for TtlRule {
 /// A [`TtlRule`] as it is stored.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// Its marks name it by this. It changes when the TTL is shortened, which discards them.
+    /// The id by which marks refer to the rule. Shortening the TTL assigns a new id, which discards the old marks.
     pub(crate) id: u64,
     pub(crate) span: Span,
     pub(crate) ttl_ns: Nanos,
@@ -66,13 +68,13 @@ impl Rule {
 /// All rules, as the meta shard stores them.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// Rises with each request that is accepted, which voids the copies of all earlier ones.
+    /// Incremented by every accepted request, so that delayed copies of earlier requests are rejected.
     pub version: u64,
-    /// It never runs faster than true time.
+    /// The clock that ages the marks. It never runs faster than real time, so no row expires early.
     pub clock: Nanos,
-    /// In the order of their keys.
+    /// The rules, in key order.
     pub all: Vec<Rule>,
-    /// What a recovery has removed, until the next change.
+    /// The rules that a recovery has removed. They are kept until the next change, so that operators can see them.
     pub removed: Vec<Rule>,
 }
 
@@ -85,7 +87,7 @@ impl Rules {
         pack_behind(MAGIC, self)
     }
 
-    /// The next version, in which a range has this TTL or none.
+    /// Returns the next version of the rules, in which the range has this TTL, or no TTL for `None`.
     pub fn with(&self, span: &Span, ttl_ns: Option<Nanos>) -> Result<Self, String> {
         let mut next = Self { version: self.version + 1, removed: Vec::new(), ..self.clone() };
         let former = next.all.extract_if(.., |rule| rule.span == *span).next();
@@ -95,6 +97,8 @@ impl Rules {
             Some(former) if ttl_ns >= Some(former.ttl_ns) => former.id,
             _ => next.version,
         };
+
+        // Only an empty span does not overlap itself.
         if !span.overlaps(span) {
             return Err(EMPTY_RANGE.into());
         }
@@ -104,6 +108,7 @@ impl Rules {
                 other.shown(0)
             ));
         }
+
         next.all.extend(ttl_ns.map(|ttl_ns| Rule { id, span: span.clone(), ttl_ns }));
         next.all.sort_by(|one, other| one.span.start().cmp(other.span.start()));
         match ttl_ns {
@@ -115,7 +120,8 @@ impl Rules {
         }
     }
 
-    /// After a recovery of the meta shard, which may have lost a removal.
+    /// Removes all rules after a recovery of the meta shard. The recovery may have lost an operator's removal of a
+    /// rule, and that rule must not delete rows again.
     pub fn recovered(mut self) -> Self {
         self.removed.append(&mut self.all);
         Self { version: self.version + (1 << 32), ..self }

@@ -1,19 +1,22 @@
-//! The cluster version: which release's formats a cluster may write.
+//! The cluster version says which release's formats a cluster may write. It makes rolling upgrades safe: a new
+//! format is not used until every node can read it.
 //!
-//! It is one ordered number in the registry. The placement driver raises it only when every node that may get a replica
-//! has connected with a release that knows it. From then on older nodes are refused.
+//! The version is stored in the registry and only ever increases. The placement driver raises it only when every
+//! node that may get a replica has connected with a release that supports it. From then on, nodes of older releases
+//! are rejected.
 //!
-//! | version | is reached by | allows |
+//! | version | reached by | allows |
 //! |---|---|---|
-//! | 0.2 | the birth of the meta shard | splits, commands of version 2 |
-//! | 0.3 | `floe enable transactions`, a merge, a recovery | transactions, merges, sessions that expire |
-//! | 0.4 | `floe upgrade finish` | what `docs/src/formats.md` marks with it |
-//! | 0.5 | `floe upgrade finish` | the same, for release 0.5 |
+//! | 0.2 | creating the meta shard | splits, commands of version 2 |
+//! | 0.3 | `floe enable transactions`, a merge or a recovery | transactions, merges, expiring client sessions |
+//! | 0.4 | `floe upgrade finish` | the formats that `docs/src/formats.md` lists for 0.4 |
+//! | 0.5 | `floe upgrade finish` | the formats that it lists for 0.5 |
 //!
-//! A new format gets a constant here, and its writer asks [`ClusterState::cluster_version`](super::ClusterState).
+//! To add a format, add a constant here and have the writer check
+//! [`ClusterState::cluster_version`](super::ClusterState).
 //!
-//! Invariant: a node's copy of the registry may be old, so it may take the version for lower than it is, never for
-//! higher. Readers therefore know every format, whatever the version says.
+//! Invariant: a node's copy of the registry may be stale, so the node may underestimate the version, but never
+//! overestimates it. Readers must therefore accept every format, whatever they think the version is.
 
 use super::registry::{Registry, Transactions};
 use floe_shard::NodeId;
@@ -27,14 +30,15 @@ pub const PROTOCOL_0_4: u16 = 7;
 pub const PROTOCOL_0_5: u16 = 8;
 
 /// The release whose formats a cluster writes. Its nodes may run that release or a later one.
-/// `Admin::finish_upgrade` raises it, and nothing lowers it.
-// A number and no enum, so that a client can read the status of a cluster that is newer than itself.
+/// `Admin::finish_upgrade` raises the version, and it can never be lowered.
+// This is a number instead of an enum, so that a client can read the status of a cluster that is newer than itself.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub struct ClusterVersion(u8);
 
 impl ClusterVersion {
-    /// Some version before 0.4: the meta shard's leader runs a release that doesn't say which. It is below all others.
+    /// An unknown version before 0.4, because the meta shard's leader runs a release that does not report it. It
+    /// compares lower than all other versions.
     pub const UNKNOWN: Self = Self(0);
     /// Release 0.1.
     pub const V0_1: Self = Self(1);
@@ -49,7 +53,8 @@ impl ClusterVersion {
     /// The newest version that this build knows.
     pub const NEWEST: Self = Self::V0_5;
 
-    /// The release of a node or a client that speaks this protocol. Each later release raises both by one.
+    /// The release of a node or client that speaks this protocol version. From release 0.4 on, each release
+    /// increments both by one.
     pub(crate) fn of_protocol(protocol: u16) -> Self {
         match protocol {
             ..4 => Self::V0_1,
@@ -69,17 +74,18 @@ impl fmt::Display for ClusterVersion {
     }
 }
 
-/// The release of each other node that may get a replica. It is unknown until the node connects to this process.
+/// The release of every other node that may get a replica. A node's release is `UNKNOWN` until it connects to this
+/// process.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Releases(pub BTreeMap<NodeId, ClusterVersion>);
 
 impl Releases {
-    /// A node that may run a release before this one.
+    /// Returns a node that is not known to run at least this release.
     pub fn maybe_before(&self, release: ClusterVersion) -> Option<u64> {
         self.0.iter().find(|(_, runs)| **runs < release).map(|(node, _)| node.0)
     }
 
-    /// A node that is known to run a release before this one.
+    /// Returns a node that is known to run an earlier release than this one.
     pub fn surely_before(&self, release: ClusterVersion) -> Option<u64> {
         self.0.iter().find(|(_, runs)| (ClusterVersion::V0_1..release).contains(runs)).map(|(node, _)| node.0)
     }
@@ -94,7 +100,7 @@ impl Registry {
         self.finished.max(if has_transactions { ClusterVersion::V0_3 } else { ClusterVersion::V0_2 })
     }
 
-    /// Raises the version to 0.3 or a later one. The caller has made sure of the nodes' releases.
+    /// Raises the version to 0.3 or later. The caller must have checked the nodes' releases.
     pub(super) fn raise_to(&mut self, version: ClusterVersion) {
         self.transactions = Transactions::On;
         if version > ClusterVersion::V0_3 {
@@ -102,7 +108,8 @@ impl Registry {
         }
     }
 
-    /// Says which node keeps the cluster from a version. `what` needs that version.
+    /// Fails if some node prevents the cluster from reaching `version`. `what` begins the error message, for
+    /// example "merges need".
     pub(super) fn check_releases(
         &self,
         version: ClusterVersion,
@@ -115,7 +122,7 @@ impl Registry {
         })
     }
 
-    /// Whether the cluster is one node without an address, which no operator's command can reach.
+    /// Whether the cluster is a single node without an address, which no operator's command can reach.
     fn is_embedded(&self) -> bool {
         matches!(&self.nodes[..], [only] if only.node_info.address.is_empty())
     }
@@ -135,7 +142,8 @@ impl Registry {
         Ok(())
     }
 
-    /// See [`Change::FinishUpgrade`](super::Change). A node that isn't up may be on its way back to its former release.
+    /// See [`Change::FinishUpgrade`](super::Change). The release of a node that is down counts as unknown, because
+    /// it may be in the middle of a rollback.
     pub(super) fn finish_upgrade(
         &mut self,
         releases: &Releases,
@@ -152,10 +160,11 @@ impl Registry {
         Ok(())
     }
 
-    /// Raises the version where no operator has to ask: in a new cluster, and in an embedded node that may.
+    /// Raises the version in the cases that need no operator: in a new cluster, and on an embedded node with
+    /// `finish_upgrade_alone`.
     pub(super) fn maybe_raise(&mut self, releases: &Releases, finishes_alone: bool) {
-        // A founder of an earlier release makes this a cluster that is being upgraded. With founders of release 0.4
-        // it still begins at version 0.4, as it would if one of those led the meta shard.
+        // If a founder runs a release before 0.4, this is not a new cluster but one that is being upgraded. With
+        // founders of release 0.4 it still starts at version 0.4, as it would if one of them led the meta shard.
         self.is_new &= releases.surely_before(ClusterVersion::V0_4).is_none();
         if self.is_new
             && releases.maybe_before(ClusterVersion::V0_4).is_none()
@@ -163,7 +172,8 @@ impl Registry {
         {
             self.raise_to(ClusterVersion::V0_4);
         }
-        // Both are tried again with the next report.
+
+        // Errors are ignored, because both steps are tried again with the next report.
         if self.is_new || finishes_alone && self.is_embedded() {
             _ = self.finish_upgrade(releases, |_| true);
         }
@@ -172,7 +182,7 @@ impl Registry {
         }
     }
 
-    /// Says why a node of this release can't take part.
+    /// Fails if a node of this release is too old for the cluster version.
     pub(crate) fn check_takes(&self, release: ClusterVersion) -> Result<(), String> {
         match self.cluster_version() {
             version if version <= release.max(ClusterVersion::V0_2) => Ok(()),
@@ -184,7 +194,7 @@ impl Registry {
     }
 }
 
-/// Says why this kind of state machine takes no transactions.
+/// Fails if this kind of state machine does not support transactions.
 pub(super) fn check_machine(kind: &str) -> Result<(), String> {
     const OWN: &str =
         "only the built-in stores take transactions, and this cluster has a state machine of its own";

@@ -1,6 +1,8 @@
-//! The wire codec. A frame between two cores carries one [`PeerBatch`]: everything that one core has for the other in
-//! one turn; a heartbeat and an answer (`support.rs`); or one control message. Between a client and a node, a frame
-//! carries a batch of requests or answers, one [`Info`], or one control message.
+//! The encoding of frames.
+//!
+//! Between two cores, a frame carries one of three things: a [`PeerBatch`] with everything that one core has for
+//! the other in one turn, a heartbeat and a response (`support.rs`), or a control message. Between a client and a
+//! node, it carries a batch of requests or responses, an [`Info`], or a control message.
 //!
 //! ```text
 //! frame = header (32 bytes) + body
@@ -21,17 +23,22 @@
 //! 28  CRC-32C of 0..28   4
 //! ```
 //!
-//! The metadata is plain columns and rows of fixed size (`wire`); all bytes that a batch carries (entries, commands,
-//! keys, values, texts) are payloads, in the order in which the batch names them. On receipt a payload
-//! is a slice of the body's buffer, aligned to 8; on sending, only payloads below [`COPY_BYTES_MAX`] are copied.
+//! A batch's metadata consists of fixed-size rows and plain columns (`wire`). All variable-length data, such as
+//! entries, commands, keys, values and texts, follows as payloads, in the order in which the metadata refers to
+//! them. This avoids copies: a received payload is an 8-byte-aligned slice of the body's buffer, and the sender
+//! copies only payloads below [`COPY_BYTES_MAX`].
 //!
-//! Invariants: a peer isn't trusted, so nothing here panics, or allocates by a length that wasn't checked against the
-//! bytes at hand. Decoding gives exactly what was encoded. A receiver must understand bits 0-3 of the flags, and may
-//! ignore bits 4-7.
+//! # Invariants
 //!
-//! The driver calls [`parse_header`] and [`check_body`], the worker `encode` and `decode`.
+//! - Input from a peer is not trusted. Decoding never panics, and never allocates according to a length that has
+//!   not been checked against the bytes received.
+//! - Decoding returns exactly what was encoded.
+//! - A receiver must understand bits 0 to 3 of the flags, and may ignore bits 4 to 7.
+//!
+//! The driver calls [`parse_header`] and [`check_body`]. The worker calls `encode` and `decode`.
 
-/// The archived layout is the wire format: a change here needs a new protocol version.
+/// Asserts the size and alignment of archived types at compile time. Their layout is the wire format, so a change
+/// requires a new protocol version.
 macro_rules! pin {
     ($($archived:ty = $size:literal, $align:literal;)*) => {
         $(const _: () = assert!(
@@ -69,41 +76,47 @@ use bytes::Bytes;
 #[cfg(doc)]
 use floe_shard::peer::PeerBatch;
 
-/// Bytes of a frame's header.
+/// The size of a frame's header, in bytes.
 pub const HEADER_LEN: usize = 32;
-/// Largest body that is accepted. One entry may have up to 16 MiB.
+/// The maximum size of a frame body. It leaves room for one log entry of up to 16 MiB.
 pub const FRAME_BYTES_MAX: usize = 24 << 20;
-/// The newest protocol version that this build speaks. From version 2 on, long frames between cores are cut into
-/// pieces. From version 3 on, nodes have a meta shard. From version 4 on, shards split, and commands may have version
-/// 2. Version 5 has the refusals that come with TLS. Version 6 has control frames, support between cores, queries
-/// of own state machines, and hellos that name the cluster's identity. Version 7 has the cluster version, short rows,
-/// and further control requests. Version 8 identifies release 0.5; `docs/src/formats.md` lists what it adds.
+/// The newest protocol version that this build speaks.
+///
+/// | version | adds |
+/// |---|---|
+/// | 2 | long frames between cores are cut into pieces |
+/// | 3 | the meta shard |
+/// | 4 | splits, and commands of version 2 |
+/// | 5 | the refusals for TLS |
+/// | 6 | control frames, support between cores, queries of custom state machines, and the cluster's identity in hellos |
+/// | 7 | the cluster version, short rows, and more control requests |
+/// | 8 | identifies release 0.5; `docs/src/formats.md` lists what it adds |
 pub const PROTOCOL_VERSION: u16 = PROTOCOL_0_5;
-/// Oldest version that this build speaks.
+/// The oldest protocol version that this build speaks.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
 
 const MAGIC: [u8; 4] = *b"FLOE";
-/// Part of a cut frame: `pieces.rs`.
+/// The kind of a piece of a long frame. See `pieces.rs`.
 const KIND_PIECE: u8 = 2;
-/// The version that headers state. Frames are the same in both protocol versions.
+/// The version in frame headers. It is independent of the protocol version.
 const FRAME_VERSION: u16 = 1;
-/// Flags that a receiver must know; none is defined yet.
+/// The flags that a receiver must understand. None is defined yet.
 const FLAGS_MUST: u8 = 0x0F;
-/// The two lengths at the start of a body.
+/// The size of the two lengths at the start of a body.
 const PROLOGUE_LEN: usize = 8;
 
 const _: () = assert!(HEADER_LEN.is_multiple_of(16), "header and body share a buffer when sent");
 const _: () = assert!(FRAME_BYTES_MAX <= u32::MAX as usize, "lengths on the wire are 32 bits");
 
-/// A frame to send: its parts in order, to be written back to back.
+/// An encoded frame, as a sequence of buffers to be written back to back.
 #[derive(Clone, Debug, Default)]
 pub struct OutFrame {
-    /// Header, metadata and small payloads are in few parts; big payloads stand alone.
+    /// The header, the metadata and small payloads share a few buffers. Each large payload has its own.
     pub parts: Vec<Bytes>,
 }
 
 impl OutFrame {
-    /// Bytes on the wire.
+    /// The frame's size on the wire.
     pub fn len(&self) -> usize {
         self.parts.iter().map(Bytes::len).sum()
     }
@@ -114,46 +127,46 @@ impl OutFrame {
     }
 }
 
-/// Why bytes from a peer are not a frame, or not a batch. The connection can't be used any more.
+/// Why the bytes from a peer could not be decoded. The connection cannot be used afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CodecError {
-    /// The bytes are no header, or the reader lost its place in the stream.
+    /// The bytes are not a header, or the reader has lost its position in the stream.
     #[error("frame does not start with the magic number")]
     Magic,
-    /// The header states a version that frames don't have.
+    /// The header has an unknown frame version.
     #[error("frame has version {0} instead of {FRAME_VERSION}")]
     Version(u16),
     /// The header's checksum is wrong.
     #[error("frame header has a wrong checksum")]
     HeaderChecksum,
-    /// A kind of frame that this version doesn't know.
+    /// The frame's kind is unknown to this build.
     #[error("unknown frame kind {0}")]
     Kind(u8),
-    /// The frame has a flag that must be understood, and this version doesn't know it.
+    /// The frame has a mandatory flag that this build does not know.
     #[error("unknown frame flags {0:#04x}")]
     Flags(u8),
-    /// The body is over [`FRAME_BYTES_MAX`].
+    /// The body exceeds [`FRAME_BYTES_MAX`].
     #[error("frame body of {0} bytes is over the limit of {FRAME_BYTES_MAX}")]
     TooLong(u64),
-    /// The body has another length than the header says.
+    /// The body's length differs from the one in the header.
     #[error("frame body has {got} bytes instead of {expected}")]
     BodyLength {
         /// The length that the header states.
         expected: usize,
-        /// The length of the body that came.
+        /// The length of the received body.
         got: usize,
     },
     /// The body's checksum is wrong.
     #[error("frame body has a wrong checksum")]
     BodyChecksum,
-    /// The body's buffer is not aligned to 8 bytes: the receiver's fault.
+    /// The body's buffer is not aligned to 8 bytes, which is a bug in the receiver.
     #[error("frame body is not aligned to 8 bytes")]
     Misaligned,
-    /// The archive is damaged or of another version.
+    /// The archive is corrupt or has a different layout.
     #[error("frame metadata is not valid: {0}")]
     Metadata(String),
-    /// A number names no variant that this version knows.
+    /// A number does not correspond to any variant that this build knows.
     #[error("unknown {what} {number}")]
     Unknown {
         /// What the number stands for: "entry kind", for example.
@@ -170,17 +183,17 @@ pub enum CodecError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// A `PeerBatch`: what one core has for another.
+    /// A `PeerBatch` of Raft messages, requests and responses.
     Batch = 0,
-    /// An [`Info`]; only between a client and a node.
+    /// An [`Info`]. Only used between a client and a node.
     Info = 1,
     /// A control message.
     Control = 3,
-    /// A heartbeat or its answer; only between cores.
+    /// A heartbeat or its response. Only used between cores.
     Support = 4,
 }
 
-/// A frame's header, after it was checked.
+/// A validated frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHead {
     kind: FrameKind,
@@ -195,7 +208,7 @@ impl FrameHead {
         self.kind
     }
 
-    /// Bytes of the body that follows; at most [`FRAME_BYTES_MAX`].
+    /// The size of the body that follows, which is at most [`FRAME_BYTES_MAX`].
     pub fn body_len(&self) -> usize {
         PROLOGUE_LEN + self.meta_len as usize + self.payload_len as usize
     }
@@ -206,7 +219,7 @@ pub fn checksum(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
-/// Whether a small file begins with this magic, and ends with the checksum of all before.
+/// Whether a small file begins with this magic and ends with the checksum of everything before it.
 pub fn is_sealed(magic: &[u8], file: &[u8]) -> bool {
     file.split_last_chunk()
         .is_some_and(|(body, crc)| body.starts_with(magic) && checksum(body).to_le_bytes() == *crc)
@@ -218,18 +231,18 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(raw)
 }
 
-/// Checks a header of a frame between cores: magic, version, checksum, kind, flags and bounds.
+/// Parses the header of a frame between cores, and validates its magic, version, checksum, kind, flags and lengths.
 ///
 /// # Errors
-/// Names what is wrong with the header. Nothing has been allocated then.
+/// The header is invalid. Nothing has been allocated at that point.
 pub fn parse_header(header: &[u8; HEADER_LEN]) -> Result<FrameHead, CodecError> {
     parse_header_of(&[FrameKind::Batch, FrameKind::Support, FrameKind::Control], header)
 }
 
-/// Checks a header of a frame between a client and a node, as [`parse_header`].
+/// Like [`parse_header`], for a frame between a client and a node.
 ///
 /// # Errors
-/// Names what is wrong with the header. Nothing has been allocated then.
+/// The header is invalid. Nothing has been allocated at that point.
 pub fn parse_client_header(header: &[u8; HEADER_LEN]) -> Result<(FrameHead, FrameKind), CodecError> {
     let head = parse_header_of(&[FrameKind::Batch, FrameKind::Info, FrameKind::Control], header)?;
     Ok((head, head.kind))
@@ -261,7 +274,7 @@ fn parse_header_of(kinds: &[FrameKind], header: &[u8; HEADER_LEN]) -> Result<Fra
 /// Checks a body's length and checksum against its header.
 ///
 /// # Errors
-/// Says which of the two is wrong.
+/// The length or the checksum does not match.
 pub fn check_body(head: &FrameHead, body: &[u8]) -> Result<(), CodecError> {
     if body.len() != head.body_len() {
         return Err(CodecError::BodyLength { expected: head.body_len(), got: body.len() });

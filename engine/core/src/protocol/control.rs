@@ -1,10 +1,14 @@
-//! The control plane: everything that a node is asked besides reads and writes of shards, and what it replies.
+//! The control plane: all requests to a node other than reads and writes of shards, and their replies.
 //!
-//! A [`ControlMessage`] travels in a frame of kind 3, as one rkyv archive. The archived layouts are part of protocol 6.
-//! Older peers and clients know no such frames, and `v5.rs` translates for them.
+//! A [`ControlMessage`] is sent in a frame of kind 3, as one rkyv archive. The archived layouts are part of
+//! protocol 6. Older peers and clients do not know such frames, so `v5.rs` translates for them.
 //!
-//! A new request needs a variant here, an arm in `transport/gateway/control.rs` (who may ask, and the reply to a
-//! client), an arm in `worker/inbox.rs` (the reply to a peer's core), and a call in `client/remote/connector.rs`.
+//! A new request needs changes in four files:
+//!
+//! 1. A variant here.
+//! 2. An arm in `transport/gateway/control.rs`, which checks who may ask and replies to clients.
+//! 3. An arm in `worker/inbox.rs`, which replies to other nodes' cores.
+//! 4. A method in `client/remote/connector.rs`.
 
 pub mod check;
 mod driver_kind;
@@ -31,46 +35,46 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// The first protocol version with control frames.
 pub const CONTROL_VERSION: u16 = 6;
 
-/// What a node is asked.
+/// A control request to a node.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "control requests are rare")]
 pub enum ControlRequest {
-    /// What should the node's operator know?
+    /// Asks for the node's notice to its operator.
     Notice,
-    /// What is the state of the node's TLS?
+    /// Asks for the node's TLS status.
     Tls,
-    /// Which driver does the node run on?
+    /// Asks which I/O driver the node uses.
     Driver,
-    /// The node is to change settings.
+    /// Changes the node's settings.
     Tune(Tune),
-    /// A request about the cluster. The node passes most of them on to the placement driver.
+    /// A request about the cluster. The node forwards most of these to the placement driver.
     Meta(MetaRequest),
-    /// Between cores: how far is the node with founding the cluster?
+    /// Between cores: asks how far the node has come in bootstrapping the cluster.
     Founding,
-    /// Between cores: which descriptors has the node's routing table learned, after the first so many?
+    /// Between cores: asks for the descriptors that the node's routing table has learned, skipping this many.
     Ranges(u64),
-    /// Which keys stay locked in the shards that the node leads?
+    /// Asks which keys have remained locked in the shards that the node leads.
     LockedKeys,
-    /// An operator recovers the cluster, and this node is a survivor.
+    /// A step of a recovery in which this node is a survivor.
     Recover(RecoveryRequest),
-    /// Which members isn't the node connected to?
+    /// Asks which members the node is not connected to.
     Absent,
-    /// Which checkpoints of a backup does the node hold? From protocol 7.
+    /// Asks which backup checkpoints the node holds. Since protocol 7.
     Checkpoints,
-    /// The asker knows of these lost nodes. Which does the node know of? Since protocol 7.
+    /// Sends the lost nodes that the sender knows of, and asks for the node's list. Since protocol 7.
     Losses(Box<Losses>),
-    /// A step of the check with this id, which compares replicas.
+    /// A step of the consistency check with this id.
     Check(u128, CheckStep),
-    /// The node is to merge the tables of some replicas. It is asked until it is done.
+    /// Compacts the SSTables of some replicas. The sender repeats the request until the node is done.
     Compact(CompactOrder),
-    /// At which keys do transactions wait in line? Since protocol 7.
+    /// Asks on which keys transactions are queuing. Since protocol 7.
     ContendedKeys,
-    /// How busy is the node? Since protocol 7.
+    /// Asks for the node's counters and load. Since protocol 7.
     Figures,
 }
 
 impl ControlRequest {
-    /// Whether a node of this protocol may be sent the request: see [`MetaRequest::fits`].
+    /// Whether the request may be sent to a node that speaks this protocol version. See [`MetaRequest::fits`].
     pub fn fits(&self, protocol: u16) -> bool {
         match self {
             Self::Meta(request) => request.fits(protocol),
@@ -89,37 +93,37 @@ impl ControlRequest {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "control replies are rare")]
 pub enum ControlReply {
-    /// `None` = the node has nothing to say.
+    /// `None` if the node has no notice.
     Notice(Option<Notice>),
-    /// `None` = the node has no TLS.
+    /// `None` if the node does not use TLS.
     Tls(Option<(CertificateInfo, TrustInfo)>),
     /// The driver in use.
     Driver(DriverKind),
-    /// The settings in force afterwards, or why the changes are refused.
+    /// The settings after the change, or the reason why it was rejected.
     Tune(Result<Vec<SettingStatus>, String>),
-    /// What the placement driver, or the node in its place, has replied.
+    /// The reply of the placement driver, or of the node itself.
     Meta(MetaReply),
-    /// The node's stage, and a checksum of the settings that it founds with. The first release tells no checksum.
+    /// The node's stage, and a checksum of its bootstrap settings. The first release sends no checksum.
     Founding(Stage, Option<u64>),
-    /// How many descriptors the asker has been told by now, and the new ones, encoded.
+    /// The total number of descriptors that the sender has now been given, and the new ones in encoded form.
     Ranges(u64, Vec<Vec<u8>>),
-    /// Some of them, if there are many.
+    /// The locked keys, or only some of them if there are many.
     LockedKeys(Vec<LockedKey>),
-    /// What the survivor has, or has done.
+    /// The survivor's reply.
     Recover(RecoveryReply),
-    /// Each with the time for which it has been away.
+    /// Each absent member, and how long it has been disconnected.
     Absent(Vec<(u64, std::time::Duration)>),
-    /// `None` = it holds none.
+    /// `None` if the node holds no checkpoints.
     Checkpoints(Option<HeldCheckpoints>),
-    /// The later one of both lists. A node that doesn't trust the asker with that tells its own.
+    /// The later of the two lists. If the sender is not trusted to change the list, the node returns its own.
     Losses(Box<Losses>),
-    /// How far the node is.
+    /// The node's progress in the check.
     Check(CheckReply),
-    /// How far the node is.
+    /// The node's progress in the compaction.
     Compact(Compacted),
-    /// The most contended one comes first.
+    /// The keys, most contended first.
     ContendedKeys(Vec<ContendedKey>),
-    /// Its counts, and the load of its cores.
+    /// The node's counters and the load of its cores.
     Figures(Box<figures::NodeFigures>),
 }
 
@@ -147,29 +151,30 @@ impl From<ControlError> for ClusterError {
 pub enum ControlMessage {
     /// A request.
     Request {
-        /// The sender's number for it.
+        /// The sender's id for the request.
         id: u64,
-        /// How long the sender waits.
+        /// How long the sender will wait for the reply.
         remaining_ns: Nanos,
-        /// What is asked.
+        /// The request itself.
         request: ControlRequest,
     },
-    /// What came of the request with this id.
+    /// The result of the request with this id.
     Reply(u64, Result<ControlReply, ControlError>),
-    /// A client asks for a part of what a node knows. Any certificate allows that.
+    /// A client's lookup of members, ranges, leaders or status. Every certificate is allowed to send it.
     Lookup(Lookup),
     /// A node's reply to a lookup.
     Listing(Listing),
-    /// The sender stops. It has answered every request that it took; all others, and all that come later, are refused.
+    /// The sender is shutting down. It has answered every request that it accepted, so all other requests,
+    /// including any still in transit, count as rejected.
     Farewell,
     /// Requests and replies of transactions and snapshots.
     Transactions(Vec<TransactionMessage>),
-    /// Between cores, from protocol 7 on: about the repair of a damaged replica.
+    /// Between cores, from protocol 7 on: a message about the repair of a corrupt replica.
     Repair(floe_shard::RepairMessage),
 }
 
 impl ControlMessage {
-    /// Encodes one frame; `None` if it would be too long.
+    /// Encodes one frame. Returns `None` if it would be too long.
     pub fn encode(&self) -> Option<Vec<u8>> {
         codec::encode_archive(FrameKind::Control, self)
     }
@@ -177,19 +182,20 @@ impl ControlMessage {
     /// Decodes the body of a control frame.
     ///
     /// # Errors
-    /// Names what is wrong; the connection that it came from should be closed.
+    /// The body is invalid, and its connection should be closed.
     pub fn decode(body: &[u8]) -> Result<Self, CodecError> {
         codec::decode_archive(body)
     }
 }
 
-/// A notice to a node's operator: what the node waits for, or why it has no shards.
+/// A message for a node's operator that explains what the node is waiting for, or why it has no shards.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Notice {
-    /// Whether the node waits for something before it can work. If not, it merely has no shards.
+    /// Whether the node cannot work until something else happens. If this is `false`, the node is working but has
+    /// no shards.
     pub waits: bool,
-    /// The reason, and what to do.
+    /// The reason, and what to do about it.
     pub text: String,
 }
 
@@ -200,31 +206,31 @@ impl Notice {
     }
 }
 
-/// An order to compact the replicas that have keys of a range.
+/// An order to compact the replicas that overlap a key range.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct CompactOrder {
-    /// A random number.
+    /// A random id.
     pub id: u64,
     pub start: Vec<u8>,
-    /// Empty = there is none.
+    /// The end of the range. If it is empty, there is no upper bound.
     pub end: Vec<u8>,
 }
 
-/// What a node has done of a [`CompactOrder`].
+/// A node's progress with a [`CompactOrder`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Compacted {
     pub replicas: u64,
-    /// The first few.
+    /// The first few failures.
     pub failures: Vec<String>,
     pub is_done: bool,
 }
 
-/// Changes of a node's settings.
+/// Changes to a node's settings.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Tune {
-    /// Names and values.
+    /// The name and the new value of each setting.
     pub changes: Vec<(String, String)>,
-    /// The node only checks the changes.
+    /// Whether this is a dry run, in which the node only validates the changes.
     pub is_trial: bool,
 }
 
@@ -234,13 +240,13 @@ pub struct Tune {
 pub struct SettingStatus {
     /// The setting's name.
     pub name: String,
-    /// The value in force.
+    /// The current value.
     pub value: String,
-    /// The default of the node's build.
+    /// The default value in the node's build.
     pub default: String,
     /// Where the value comes from.
     pub source: SettingSource,
-    /// When the setting may change, in words.
+    /// A description of when the setting can be changed.
     pub changes: String,
 }
 
@@ -254,11 +260,11 @@ impl SettingStatus {
 /// Where the value of a setting comes from.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SettingSource {
-    /// The node was started with this value, and it is the default.
+    /// The node was started with this value, which is the default.
     Default,
-    /// The node was started with this value, and it isn't the default.
+    /// The node was started with this value, which differs from the default.
     Configuration,
-    /// The node was started with another value.
+    /// The value has been changed since the node started.
     Tuned,
 }
 

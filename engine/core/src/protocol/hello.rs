@@ -1,4 +1,16 @@
-//! The hellos that both ends of a connection exchange before the first frame.
+//! The handshake that precedes the first frame of a connection. Between two current nodes it runs as follows:
+//!
+//! ```text
+//! dialer                           acceptor
+//! hello, offering a postscript ->
+//!                               <- reply with code 65535: send the postscript
+//! postscript ->                    checks the cluster, the target and the dialer's directory
+//!                               <- reply with the acceptor's hello, or a refusal
+//! checks the acceptor
+//! last word: accept or refuse ->
+//! ```
+//!
+//! The messages have fixed sizes:
 //!
 //! ```text
 //! hello, 80 bytes, little-endian        reply and last word, 256 bytes
@@ -17,25 +29,32 @@
 //! 76  CRC-32C of 0..76     4            32  CRC-32C of 0..32              4
 //! ```
 //!
-//! A *client* (kind 1) may connect to any node. It has no node id, directory id, or boot epoch (all 0), and may leave
-//! the cluster open (0): the reply names it. Its connection stays with the node's
-//! gateway. `for rows` is 1 if the client comes to read and write rows. It is 0
-//! in commands that administer the cluster, and in clients of older builds.
+//! # Clients
 //!
-//! An address says nothing about who answers there. So from protocol version 6 on, a node that connects names the node
-//! that it means, and both ends name their *origin*: the random identity of their cluster ([`ClusterState::origin`]).
-//! Older builds read exactly 80 bytes, so a core only offers this *postscript*, by byte 19. The acceptor asks for it
-//! with a reply of code 65535, and checks it before it judges anything else. A client finds the origin in the reply.
+//! A *client* (kind 1) may connect to any node, and its connection stays with that node's gateway. Its node id,
+//! directory id and boot epoch are all 0. It may also send 0 as the cluster, and learn the cluster from the reply.
+//! `for rows` is 1 if the client connects in order to read and write rows. It is 0 for administrative commands and
+//! for clients of older builds.
+//!
+//! # The postscript
+//!
+//! An address does not prove who is listening there. So from protocol 6 on, the dialer names the node that it wants
+//! to reach, and both ends state their *origin*, the random identity of their cluster ([`ClusterState::origin`]).
+//! Older builds read exactly 80 bytes, so these fields are in a separate *postscript*, which a core offers by
+//! setting byte 19. The acceptor requests it with a reply of code 65535, and checks it before anything else. A
+//! client finds the origin in the reply.
 //!
 //! [`ClusterState::origin`]: crate::placement::ClusterState::origin
 //!
-//! A node never changes its data directory, and never goes back to an older copy of it. To check this, each end tells a
-//! number of its own last start, and the other's last start that it knows. Both compare what they are told with what
-//! they have noted (`incarnations.rs`).
+//! # Detecting a lost or outdated directory
 //!
-//! If both nodes tell their starts (older builds say 0), the one that connects has the last word: it sends a reply like
-//! the acceptor's. So both logs have the reason of a refusal, whichever end refuses, and a connection counts only when
-//! both ends have agreed.
+//! A node must never change its data directory, or go back to an older copy of it. To detect that, each end sends a
+//! random number that identifies its own latest start, and the number of the other end's latest start that it
+//! knows. Both compare what they receive with what they have recorded (`incarnations.rs`).
+//!
+//! If both nodes send a start number (older builds send 0), the dialer has the *last word*: it sends a reply in the
+//! same format as the acceptor's. A connection therefore counts only once both ends have agreed, and the reason for
+//! a refusal appears in the logs of both, whichever end refused.
 
 use crate::placement::ClusterVersion;
 use crate::protocol::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum, is_sealed};
@@ -43,11 +62,11 @@ use crate::protocol::incarnations::Objection;
 use floe_raft::Bug;
 use floe_shard::NodeId;
 
-/// Bytes of a hello.
+/// The size of a hello.
 pub const HELLO_LEN: usize = 80;
-/// Bytes of a reply to a hello.
+/// The size of a reply to a hello.
 pub const REPLY_LEN: usize = 256;
-/// A node that claims more cores than this isn't believed, because other nodes connect to each of them.
+/// A hello that claims more cores than this is rejected, because other nodes would connect to each of them.
 const CORES_MAX: u16 = 1024;
 const HELLO_MAGIC: [u8; 8] = *b"FLOEHELO";
 const REPLY_MAGIC: [u8; 8] = *b"FLOEREPL";
@@ -70,7 +89,7 @@ pub enum HelloKind {
     Client = 1,
 }
 
-/// What the two ends of a new connection tell each other.
+/// The information that each end of a new connection sends about itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
     /// Oldest protocol version the sender speaks.
@@ -93,23 +112,24 @@ pub struct Hello {
     pub target_core: u16,
     /// Boot epoch of the sender's node.
     pub boot_epoch: u64,
-    /// A number drawn at the start of the sender's node; 0 = it tells none.
+    /// A random number that identifies the current start of the sender's node, or 0 if it sends none.
     pub start: u32,
-    /// The number of the receiver's last start that the sender has noted; 0 = none.
+    /// The number of the receiver's latest start that the sender has recorded, or 0 if it has none.
     pub known: u32,
-    /// Whether a client is known to come to read and write rows.
+    /// Whether the sender is a client that is known to read and write rows.
     pub for_rows: bool,
-    /// Whether a core sends a postscript if it is asked to.
+    /// Whether the sender is a core that will send a postscript on request.
     pub has_postscript: bool,
-    /// The identity of the sender's cluster; 0 = it tells none. It travels in the postscript, or in the reply.
+    /// The identity of the sender's cluster, or 0 if it sends none. It is carried in the postscript or in the
+    /// reply.
     pub origin: u128,
-    /// The node that the sender means; 0 = it tells none. It travels in the postscript.
+    /// The node that the sender wants to reach, or 0 if it names none. It is carried in the postscript.
     pub target: NodeId,
-    /// When the last recovery began that the sender knows of; 0 = it tells none. It travels in the reply.
+    /// When the last recovery known to the sender began, or 0 if it names none. It is carried in the reply.
     pub recovered_at: u64,
 }
 
-/// Why a hello was turned down. The number is part of the protocol.
+/// Why a hello was rejected. The numbers are part of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum RefusalCode {
@@ -123,23 +143,24 @@ pub enum RefusalCode {
     OwnNode = 4,
     /// The acceptor has no such core.
     NoSuchCore = 5,
-    /// Another node, or the acceptor itself, has the sender's directory id: a copied data directory.
+    /// The sender's directory id belongs to another node or to the acceptor, so a data directory has been copied.
     DuplicateStore = 6,
-    /// The sender has the higher node id: it should be the one that accepts.
+    /// The sender has the higher node id, so it should accept the connection instead of dialing.
     WrongDirection = 7,
-    /// The acceptor is stopping, is lost, or can't note the sender's directory id.
+    /// The acceptor is shutting down, has been declared lost, or cannot record the sender's directory id.
     NotReady = 8,
-    /// The acceptor serves as many clients as it may.
+    /// The acceptor has reached its limit on clients.
     ManyClients = 9,
-    /// The sender's node had another directory id before: its disk was lost, or its directory is the wrong one.
+    /// The sender's node used to have a different directory id: it has lost its disk, or was started on the wrong
+    /// directory.
     OtherStore = 10,
     /// The sender's node runs on an older copy of its directory.
     OlderCopy = 11,
-    /// The node that refuses runs on an older copy of its own directory.
+    /// The node that sends the refusal runs on an older copy of its own directory.
     OwnOlderCopy = 12,
     /// Another node or core was expected at the other end.
     Misfit = 13,
-    /// The sender has come without TLS, or its certificate isn't that of who it says it is.
+    /// The sender connected without TLS, or its certificate does not match the identity that it claims.
     Tls = 14,
 }
 
@@ -165,37 +186,37 @@ impl RefusalCode {
     }
 }
 
-/// The answer to a hello.
+/// The reply to a hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HelloReply {
-    /// Frames may follow. The hello is that of the node that replies.
+    /// The connection is accepted, and frames may follow. The hello is that of the replying node.
     Accepted(Hello),
-    /// The postscript that the hello has offered is to follow. Another reply answers both.
+    /// Requests the postscript that the hello has offered. Another reply follows after that.
     GoOn,
-    /// The connection is closed after this.
+    /// The connection is rejected, and will be closed.
     Refused {
-        /// Why.
+        /// The reason.
         code: RefusalCode,
-        /// The reason in words; at most 160 bytes are sent.
+        /// A description of the reason. At most 160 bytes of it are sent.
         text: String,
     },
 }
 
-/// Why bytes are not a hello or a reply.
+/// Why received bytes are not a valid hello or reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
     /// The bytes belong to another protocol.
     #[error("not a floe hello")]
     Magic,
-    /// The bytes are damaged.
+    /// The bytes are corrupt.
     #[error("a hello with a wrong checksum")]
     Checksum,
-    /// A field has a value that makes no sense.
+    /// A field has an invalid value.
     #[error("a hello with an invalid {0}")]
     Field(&'static str),
 }
 
-/// Who this node is, for its hellos; known in full when its boot record is durable.
+/// This node's identity, as stated in its hellos. It is complete once the boot record is durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HelloIdentity {
     /// The cluster.
@@ -204,9 +225,9 @@ pub struct HelloIdentity {
     pub node: NodeId,
     /// Its directory id.
     pub store_uuid: u128,
-    /// Higher at every start.
+    /// Increases with every start.
     pub boot_epoch: u64,
-    /// Its cores.
+    /// The number of its cores.
     pub cores: u16,
 }
 
@@ -220,12 +241,12 @@ impl HelloIdentity {
 }
 
 impl Hello {
-    /// Whether the sender knows splits, and the meta shard as it is since then.
+    /// Whether the sender supports splits, and the form of the meta shard that came with them.
     pub fn knows_splits(&self) -> bool {
         self.protocol_max >= 4
     }
 
-    /// Whether the sender takes control requests in frames of their own.
+    /// Whether the sender understands control frames.
     pub fn has_control_frames(&self) -> bool {
         self.protocol_max >= crate::protocol::control::CONTROL_VERSION
     }
@@ -235,12 +256,12 @@ impl Hello {
         ClusterVersion::of_protocol(self.protocol_max)
     }
 
-    /// The code under which the sender can read a refusal that is about TLS.
+    /// The code with which to reject the sender for a TLS problem. Senders before protocol 5 do not know `Tls`.
     pub fn code_for_tls(&self) -> RefusalCode {
         if self.protocol_max >= 5 { RefusalCode::Tls } else { RefusalCode::Version }
     }
 
-    /// The hello of a client; `cluster` 0 = whichever answers.
+    /// The hello of a client. A `cluster` of 0 accepts any cluster.
     pub fn of_client(cluster: u128) -> Self {
         Self {
             protocol_min: PROTOCOL_VERSION_MIN,
@@ -263,16 +284,16 @@ impl Hello {
         }
     }
 
-    /// Whether the sender tells its origin as soon as it knows that.
+    /// Whether the sender states its origin as soon as it knows it.
     pub fn knows_origins(&self) -> bool {
         self.protocol_max >= 6
     }
 
-    /// Whether the sender of this hello is of the cluster of `own`, and means that node, as far as both tell. Nothing
-    /// else that it says may be believed or judged before this.
+    /// Checks that the sender of this hello belongs to the same cluster as `own` and wants to reach that node, as
+    /// far as both have stated this. Nothing else in the hello may be trusted or acted on before this check.
     ///
     /// # Errors
-    /// Why the two aren't meant to meet.
+    /// The sender has reached the wrong cluster or the wrong node.
     pub fn check_meant_for(&self, own: &Self) -> Result<(), Objection> {
         let are_known = self.origin != 0 && own.origin != 0;
         if are_known && self.origin != own.origin && !Bug::OriginNotChecked.is_planted() {
@@ -302,7 +323,7 @@ impl Hello {
         Ok(Self { origin, target: NodeId(target), ..self })
     }
 
-    /// Whether the node that connects has the last word.
+    /// Whether the dialer ends the handshake with a reply of its own.
     pub fn has_last_word(&self, other: &Self) -> bool {
         self.start != 0 && other.start != 0
     }
@@ -313,7 +334,7 @@ impl Hello {
         (newest >= self.protocol_min.max(other.protocol_min)).then_some(newest)
     }
 
-    /// Its bytes.
+    /// Encodes the hello, without its postscript.
     pub fn encode(&self) -> [u8; HELLO_LEN] {
         let mut out = [0; HELLO_LEN];
         out[8..10].copy_from_slice(&self.protocol_min.to_le_bytes());
@@ -332,10 +353,10 @@ impl Hello {
         seal(HELLO_MAGIC, out)
     }
 
-    /// Reads a hello.
+    /// Parses a hello.
     ///
     /// # Errors
-    /// If these are not the bytes of one.
+    /// The bytes are not a valid hello.
     pub fn parse(bytes: &[u8; HELLO_LEN]) -> Result<Self, HelloError> {
         check_seal(HELLO_MAGIC, bytes)?;
         let hello = Self {
@@ -374,7 +395,7 @@ impl Hello {
     }
 }
 
-/// Puts the magic first, and the checksum last.
+/// Writes the magic at the start and the checksum at the end.
 fn seal<const N: usize>(magic: [u8; 8], mut out: [u8; N]) -> [u8; N] {
     out[..8].copy_from_slice(&magic);
     let crc = checksum(&out[..N - 4]);
@@ -387,7 +408,7 @@ fn check_seal(magic: [u8; 8], bytes: &[u8]) -> Result<(), HelloError> {
     if is_sealed(&magic, bytes) { Ok(()) } else { Err(fault) }
 }
 
-/// `N` bytes at `at`; both are constants of the layout.
+/// Copies the `N` bytes at offset `at`. Both are constants of the layout.
 fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     let mut out = [0; N];
     out.copy_from_slice(&bytes[at..at + N]);
@@ -395,7 +416,7 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 }
 
 impl HelloReply {
-    /// Its bytes; a text that is too long is cut.
+    /// Encodes the reply. A text that is too long is truncated.
     pub fn encode(&self) -> [u8; REPLY_LEN] {
         let mut out = [0; REPLY_LEN];
         match self {
@@ -415,10 +436,10 @@ impl HelloReply {
         seal(REPLY_MAGIC, out)
     }
 
-    /// Reads a reply.
+    /// Parses a reply.
     ///
     /// # Errors
-    /// If these are not the bytes of one.
+    /// The bytes are not a valid reply.
     pub fn parse(bytes: &[u8; REPLY_LEN]) -> Result<Self, HelloError> {
         check_seal(REPLY_MAGIC, bytes)?;
         let code = u16::from_le_bytes(field(bytes, 8));

@@ -1,23 +1,30 @@
-//! What a node has noted of its peers and of itself, and which peers it therefore refuses. The rule is plain data and
-//! functions, which the simulator runs, too. `PeerStores` keeps it on a disk.
+//! Detects nodes that come back with less data than they had. This module is pure logic, which the simulator also
+//! runs, and `PeerStores` persists its state.
 //!
-//! Two things must never come back under a node's number, because its replicas would have forgotten votes and
-//! acknowledged entries: an empty directory, and an older copy of the node's own.
-//! - *Another directory.* Every new data directory draws a directory id. Peers note the first one that a node comes
-//!   with.
-//! - *An older copy.* Each start of a node draws a number and notes it before anybody is told. Peers note the last one
-//!   that they were told, and repeat it in their hellos. A node that is reminded of a start that it doesn't know of
-//!   runs on a copy from before that start, however often the copy itself has been started since. Peers also refuse a
-//!   boot epoch that is lower than the one they know, or the same one with another number; that needs no word of the
-//!   node itself.
+//! A node must never return with an empty directory or with an older copy of its own, because its replicas would
+//! have forgotten votes and acknowledged entries.
 //!
-//! A node that has learned that it runs on an older copy notes that too, and stays away from all peers. Builds before
-//! protocol version 6 also noted that of a sound node which had got another node's address. So an operator may have
-//! their verdict dropped ([`PeerIncarnations::recheck`]), and the peers judge anew.
+//! - *A different directory.* Every new data directory gets a random directory id. Peers record the first id that
+//!   they see for a node, and reject any other.
+//! - *An older copy.* At each start, a node picks a random *start number* and persists it before telling anybody.
+//!   Peers record the latest number that they have seen, and repeat it in their hellos. A node that is shown a
+//!   number that it does not know must be running on a copy from before that start. Peers also reject a boot epoch
+//!   that is lower than the one they know, or the same boot epoch with a different number, which needs no
+//!   cooperation from the node.
 //!
-//! Two things aren't noticed. One is a copy that was taken while the node ran, and put back before it was started
-//! again. The other concerns a peer that hasn't been connected since the copy was taken: it accepts the copy until
+//! For example, node 2's directory is backed up after start A. The node restarts as B and connects to node 1, and
+//! later the backup is restored. However often the copy is started, its list of starts never contains B. When node
+//! 1 mentions B in its hello, node 2 knows that it is outdated.
+//!
+//! A node that has learned this persists the verdict and connects to no peer. Builds before protocol 6 could also
+//! reach that verdict for a healthy node that had been given another node's address. An operator can have such a
+//! verdict dropped ([`PeerIncarnations::recheck`]), so that the peers check the node again.
+//!
+//! Two cases are not detected. One is a copy that was taken while the node was running and restored before its next
+//! start. The other is a peer that has not been connected since the copy was taken, which accepts the copy until
 //! another peer objects.
+//!
+//! # File format
 //!
 //! ```text
 //! +----------+--------+---------+---------+----------+
@@ -29,8 +36,9 @@
 //! +----------------------------------------------------+----------------------------+
 //! ```
 //!
-//! Little-endian. Flag bit 0: this directory is an older copy. Bit 1: a peer that meant this very node has shown that.
-//! Version 1 had no flags, no starts, and of a peer only node and directory id.
+//! All numbers are little-endian. Flag bit 0 says that this directory is an older copy. Bit 1 says that this was
+//! shown by a peer that really meant to reach this node. Version 1 had no flags and no starts, and only the node
+//! and directory id of each peer.
 
 use crate::placement::{MemberState, NodeRecord};
 use crate::protocol::codec::{checksum, is_sealed};
@@ -46,16 +54,17 @@ const FLAG_OLDER_COPY: u32 = 1;
 const FLAG_CERTAIN: u32 = 2;
 const PEER_LEN_1: usize = 8 + 16;
 const PEER_LEN: usize = PEER_LEN_1 + 8 + 4;
-/// Starts that are remembered. If there were more, an unknown start may just be a forgotten one.
+/// The number of starts that are remembered. Once the list is full, an unknown start proves nothing, because it may
+/// have been forgotten.
 const STARTS_MAX: usize = 1 << 16;
 
-/// What is noted of a peer.
+/// What is recorded about a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Peer {
     store: u128,
-    /// Boot epoch of the peer's last start that was noted; 0 = none was.
+    /// The boot epoch of the peer's latest recorded start, or 0 if there is none.
     boot_epoch: u64,
-    /// The number of that start; 0 = it told none.
+    /// The number of that start, or 0 if the peer sent none.
     start: u32,
 }
 
@@ -63,18 +72,18 @@ struct Peer {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerIncarnations {
     peers: BTreeMap<NodeId, Peer>,
-    /// Numbers of this node's own starts that peers may have been told, oldest first.
+    /// The numbers of this node's own starts that peers may have seen, oldest first.
     starts: Vec<u32>,
     is_older_copy: bool,
-    /// That verdict can't stem from a mistaken address.
+    /// Whether `is_older_copy` is known not to be the result of a wrong address.
     is_certain: bool,
 }
 
-/// Why there is no connection, in words of at most 160 bytes, which is what a reply can hold.
+/// Why a connection is rejected. The text has at most 160 bytes, so that it fits into a reply.
 pub type Objection = (RefusalCode, String);
 
 impl PeerIncarnations {
-    /// Takes in the number of this node's start under way. **Must:** be durable before a hello has it.
+    /// Records the number of this node's current start. It **must** be durable before any hello contains it.
     pub fn begin(&mut self, start: u32) {
         if self.starts.last() != Some(&start) {
             self.starts.push(start);
@@ -83,37 +92,40 @@ impl PeerIncarnations {
         }
     }
 
-    /// Whether this start was taken in.
+    /// Whether this is the most recently recorded start.
     pub fn has_begun(&self, start: u32) -> bool {
         self.starts.last() == Some(&start)
     }
 
-    /// Whether one of this node's starts had the number.
+    /// Whether any of this node's starts had this number.
     pub fn knows(&self, start: u32) -> bool {
         self.starts.contains(&start)
     }
 
-    /// Adds to a hello to `peer` the number of this start, and the peer's last start that is known here.
+    /// Adds two numbers to a hello for `peer`: that of this node's current start, and that of the peer's latest
+    /// known start.
     pub fn introduce(&self, hello: Hello, peer: NodeId) -> Hello {
         let known = self.peers.get(&peer).map_or(0, |peer| peer.start);
         Hello { start: self.starts.last().copied().unwrap_or(0), known, ..hello }
     }
 
-    /// Whether there may be a connection with the node whose hello is `peer`; `own` is this node's hello.
+    /// Decides whether to connect with the node that sent the hello `peer`. `own` is this node's hello.
     ///
     /// # Errors
-    /// Why not.
+    /// Either node has a copied, replaced or outdated directory.
     pub fn judge(&self, own: &Hello, peer: &Hello) -> Result<(), Objection> {
         let (node, store) = (peer.node, peer.store_uuid);
         if self.is_older_copy {
             return Err(self.verdict(own.node));
         }
+
         let is_its = |(owner, its): &(&NodeId, &Peer)| its.store == store && **owner != node;
         let owner = self.peers.iter().find(is_its).map(|(owner, _)| *owner);
         if let Some(owner) = owner.or((store == own.store_uuid).then_some(own.node)) {
             let text = format!("store {store:032x} is that of {owner}: was a data directory copied?");
             return Err((RefusalCode::DuplicateStore, text));
         }
+
         let Some(before) = self.peers.get(&node) else { return Ok(()) };
         if before.store != store {
             return Err(other_store(node));
@@ -123,6 +135,8 @@ impl PeerIncarnations {
         if peer.boot_epoch < before.boot_epoch || (peer.boot_epoch == before.boot_epoch && is_another) {
             return Err(older_copy(RefusalCode::OlderCopy, node));
         }
+
+        // Finally check this node itself: the peer must not know of a start that this directory has never seen.
         let has_all = self.starts.len() < STARTS_MAX;
         if peer.known != 0 && has_all && !self.knows(peer.known) {
             return Err(own_copy(own.node));
@@ -130,11 +144,11 @@ impl PeerIncarnations {
         Ok(())
     }
 
-    /// Notes a peer that is connected. **Must:** be durable before the connection counts.
+    /// Records a connected peer. It **must** be durable before the connection is used.
     pub fn note(&mut self, peer: &Hello) {
         let Hello { node, store_uuid: store, boot_epoch, start, known, .. } = *peer;
         let before = self.peers.insert(node, Peer { store, boot_epoch, start });
-        // A node that makes its list anew learns from its peers which of its own starts they know.
+        // A node that is rebuilding its list learns from its peers which of its own starts they know.
         if before.is_none() && known != 0 && !self.knows(known) {
             self.starts.insert(0, known);
         }
@@ -149,7 +163,7 @@ impl PeerIncarnations {
         self.peers.remove(&node);
     }
 
-    /// This node runs on an older copy of its directory.
+    /// Records that this node runs on an older copy of its directory.
     pub fn give_up(&mut self) {
         (self.is_older_copy, self.is_certain) = (true, true);
     }
@@ -159,7 +173,7 @@ impl PeerIncarnations {
         !self.is_certain && std::mem::take(&mut self.is_older_copy)
     }
 
-    /// What `own`, which has given up, says of itself.
+    /// The objection with which the node `own` reports that it is an older copy.
     pub fn verdict(&self, own: NodeId) -> Objection {
         if self.is_certain || !self.is_older_copy {
             return own_copy(own);
@@ -176,7 +190,7 @@ impl PeerIncarnations {
         self.is_older_copy
     }
 
-    /// The bytes of the file.
+    /// Encodes the contents of the file.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(28 + PEER_LEN * self.peers.len() + 4 * self.starts.len());
         out.put_slice(MAGIC);
@@ -196,10 +210,10 @@ impl PeerIncarnations {
         out.freeze()
     }
 
-    /// Reads the file.
+    /// Decodes the contents of the file.
     ///
     /// # Errors
-    /// Why it can't be used.
+    /// The file is corrupt or has an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let (body, _) = bytes.split_last_chunk::<4>().ok_or("it is cut off")?;
         if !is_sealed(MAGIC, bytes) || body.len() < 16 {
@@ -215,6 +229,7 @@ impl PeerIncarnations {
         if rest.len() != peers * peer_len + starts * 4 {
             return Err(format!("it claims {peers} peers and {starts} starts in {} bytes", rest.len()));
         }
+
         let mut peer = || {
             let (node, store) = (NodeId(rest.get_u64_le()), rest.get_u128_le());
             let (boot_epoch, start) =
@@ -232,10 +247,11 @@ impl PeerIncarnations {
     }
 }
 
-/// Whether the registry lets a peer connect. It also knows peers that this node has never met.
+/// Checks a peer against its record in the registry, which also covers peers that this node has never been
+/// connected to.
 ///
 /// # Errors
-/// Why not.
+/// The peer is gone, or has a replaced or outdated directory.
 pub fn judge_by_registry(record: &NodeRecord, peer: &Hello) -> Result<(), Objection> {
     let Hello { node, store_uuid, boot_epoch, .. } = *peer;
     match () {
@@ -276,7 +292,7 @@ mod tests {
     use super::*;
     use crate::protocol::hello::HelloIdentity;
 
-    /// A node: its peer incarnations, and how often it was started.
+    /// A node, with its recorded incarnations and the number of its starts.
     #[derive(Clone)]
     struct Node {
         id: u64,
@@ -306,7 +322,8 @@ mod tests {
         }
     }
 
-    /// Both ends judge, and note each other if neither objects; else who is said to run on an older copy.
+    /// Runs a handshake. If neither end objects, they record each other. Otherwise returns who is found to run on
+    /// an older copy.
     fn connect(one: &mut Node, other: &mut Node) -> Option<u64> {
         let (from_one, from_other) = (one.hello(other), other.hello(one));
         let verdicts = [
@@ -368,7 +385,7 @@ mod tests {
         second.incarnations = PeerIncarnations::default();
         for number in [22, 23] {
             second.start(number);
-            // Its peer is told, and the connection breaks before that notes it.
+            // The peer receives the hello, but the connection breaks before the peer records it.
             let hello = first.hello(&second);
             assert_eq!(second.incarnations.judge(&second.hello(&first), &hello), Ok(()));
             second.incarnations.note(&hello);

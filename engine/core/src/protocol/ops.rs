@@ -1,7 +1,8 @@
-//! How an [`Op`] and a [`Reply`] travel. Each [`Lane`] has its kind of message, and all three layouts are released.
+//! Converts an [`Op`] and its [`Reply`] to and from the messages on the wire. Each [`Lane`] has its own kind of
+//! message, and all three layouts are released formats.
 //!
-//! A scan that wants keys only says so in the lowest byte of its `bytes_max`. An older node ignores that, and sends the
-//! values.
+//! The layout of a scan has no field for "keys only", so that is encoded in the lowest byte of `bytes_max`. An
+//! older node ignores the marker and sends the values too.
 
 use super::control::{CONTROL_VERSION, ControlMessage, ControlReply, ControlRequest};
 use super::transaction::{InLine, TransactionMessage, TransactionRequest, result_of};
@@ -10,10 +11,10 @@ use crate::placement::PROTOCOL_0_4;
 use floe_raft::Nanos;
 use floe_shard::{Answer, CommandHead, NodeId, PeerMessage, Query, Request, Route};
 
-/// No released client sends this lowest byte for another reason.
+/// The marker in the lowest byte of `bytes_max`. No released client sends this byte for any other reason.
 const KEYS_ONLY: u32 = 0xA5;
 
-/// An op or a reply, ready for its kind of frame.
+/// An op or a reply, converted to the message for its kind of frame.
 #[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
 pub enum Message {
     Batch(PeerMessage),
@@ -22,8 +23,8 @@ pub enum Message {
 }
 
 impl Message {
-    /// `id` is the sender's number for the op, and `origin` the node where it came in. The sender keeps the op
-    /// for another try, and the message shares its keys, commands and batches.
+    /// Converts an op. `id` is the sender's id for it, and `origin` is the node that received it from the client.
+    /// The message shares the op's keys, commands and batches, so the sender can cheaply keep the op for a retry.
     pub fn of_op(id: u64, origin: NodeId, remaining_ns: Nanos, op: &Op) -> Self {
         let batch = |request| Self::Batch(PeerMessage::Request { id, origin, remaining_ns, request });
         let transaction = |request| Self::Transaction(TransactionMessage::Request(id, remaining_ns, request));
@@ -58,7 +59,7 @@ impl Message {
         }
     }
 
-    /// The reply to the op with this number, in that op's lane.
+    /// Converts the reply to the op with this id and lane.
     pub fn of_reply(id: u64, lane: Lane, mut reply: Reply) -> Self {
         if let Reply::Refused(refusal) = &mut reply {
             refusal.make_released();
@@ -105,7 +106,7 @@ fn answer_of(reply: Reply) -> Answer {
     }
 }
 
-/// Says why a node with this protocol can't be sent the op.
+/// Fails if a node with this protocol version would not understand the op.
 pub fn check_protocol(op: &Op, NodeId(node): NodeId, version: u16) -> Result<(), String> {
     let unfinished =
         || format!("node {node} runs an older release: upgrade it, then run `floe upgrade finish`");

@@ -1,7 +1,8 @@
-//! How the ops of `Lane::Coordination` and their replies travel. Many share one control frame. The archived layouts
-//! are part of the protocol.
+//! The wire form of the ops in `Lane::Coordination` and of their replies. Many of these messages share one control
+//! frame. The archived layouts are part of the protocol.
 //!
-//! `Prepare` and `Commit` aren't among them: they are commands, and travel as writes unless they have a ticket.
+//! `Prepare` and `Commit` have no message here. They are commands, and are sent as ordinary writes unless they have
+//! a ticket.
 
 use crate::op::{HeldView, HolderRequest, Line, OP_BYTES, Op, Reply, Transact};
 use crate::protocol::codec::{busy_reason, unknown_reason};
@@ -17,23 +18,24 @@ use rkyv::with::Unshare;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::sync::Arc;
 
-/// A frame takes no further message once it has this many bytes.
+/// No more messages are added to a frame once it has this size.
 const FRAME_BYTES: usize = 1 << 20;
-/// What a message counts for besides its keys and values.
+/// The fixed overhead that is charged for a message, in addition to its keys and values.
 const MESSAGE_BYTES: usize = 128;
 
 pub const FOR_NODES: &str = "only a node may send the steps of a commit or of a snapshot";
 
-/// What a transaction or a snapshot asks.
+/// A request that belongs to a transaction or a snapshot.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum TransactionRequest {
-    /// The node that is asked coordinates the commit.
+    /// Commits a batch, with the receiving node as the coordinator.
     Transact(#[rkyv(with = Unshare)] Arc<Transact>),
-    /// The node that is asked takes a snapshot. With a backup's id, its views become checkpoints.
+    /// Takes a snapshot across shards, coordinated by the receiving node. With a backup's id, its views are saved
+    /// as checkpoints.
     Snapshot { spans: Vec<Span>, backup: Option<u128> },
-    /// For the leader of a shard, in a range epoch.
+    /// A request to a shard's leader, with the shard's id and range epoch.
     Leader((u64, u64), #[rkyv(with = Unshare)] Arc<LeaderRequest>),
-    /// For this node.
+    /// A request about the views that this node holds.
     Holder(u64, HolderRequest),
     /// `Transact` with a ticket. Since protocol 7.
     TransactInLine(Box<InLine>),
@@ -43,15 +45,15 @@ pub enum TransactionRequest {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct InLine(#[rkyv(with = Unshare)] pub Arc<Transact>, pub Line);
 
-/// The reply to a [`TransactionRequest`] that hasn't failed.
+/// The reply to a successful [`TransactionRequest`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum TransactionReply {
     /// Committed, applied, or released.
     Done,
-    /// The condition with this number doesn't hold.
+    /// The condition at this position does not hold.
     ConditionFailed(u32),
     Leader(LeaderReply),
-    /// To a `Resume` whose pause was unbroken.
+    /// The reply to a `Resume`, if the shard's writes stayed paused throughout.
     View(HeldView),
     /// A snapshot's id, and its views in order of their keys.
     Snapshot(u128, Vec<HeldView>),
@@ -59,8 +61,8 @@ pub enum TransactionReply {
     Checkpoints(Vec<(u64, bool)>),
 }
 
-/// Why a request has no reply. Most variants stand for the [`Refusal`] of their name. Only after `Unknown` may the
-/// request have had an effect.
+/// Why a request failed. Most variants correspond to the [`Refusal`] of the same name. The request can have had an
+/// effect only in the case of `Unknown`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
     Busy(u8),
@@ -73,56 +75,58 @@ pub enum Failure {
     DeadlinePassed,
     Unavailable(String),
     Denied(String),
-    /// It will never be taken.
+    /// A permanent rejection.
     Refused(String),
-    /// The cluster takes no transactions yet. No other node would.
+    /// Transactions are not enabled in the cluster, so no other node would accept the request either.
     Disabled(String),
     Unknown(u8),
 }
 
-/// What comes of a [`TransactionRequest`].
+/// The result of a [`TransactionRequest`].
 pub type TransactionResult = Result<TransactionReply, Failure>;
 
-/// A request with its sender's number for it and the time that it has left, or what came of one.
+/// A request with the sender's id for it and the time until its deadline, or the result of a request.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum TransactionMessage {
     Request(u64, Nanos, TransactionRequest),
     Reply(u64, TransactionResult),
 }
 
-/// A key that stays locked.
+/// A key that a transaction has kept locked for an unusually long time.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LockedKey {
-    /// The key, or the start of a range.
+    /// The locked key, or the start of a locked range.
     pub key: Bytes,
-    /// The shard that has it.
+    /// The shard that owns the key.
     pub shard: u64,
-    /// The shard that must say whether the transaction has committed.
+    /// The transaction's primary shard, which must confirm whether it has committed before the lock can be
+    /// released.
     pub waits_for: u64,
-    /// For how long it has been locked, at least.
+    /// A lower bound on how long the key has been locked.
     pub age: std::time::Duration,
 }
 
-/// A key at which transactions wait for each other.
+/// A key on which transactions are waiting for each other.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ContendedKey {
     /// The key, or the start of a range.
     pub key: Bytes,
-    /// How often a request had to wait there, in the last 5 to 10 s.
+    /// How often a request had to wait for it in the last 5 to 10 s.
     pub waits: u64,
 }
 
-/// What a node keeps on its disk for a backup that isn't finished.
+/// The checkpoints that a node keeps on disk for an unfinished backup.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HeldCheckpoints {
-    /// How many checkpoints there are. Each is the state of one shard.
+    /// The number of checkpoints. Each is the state of one shard.
     pub count: u64,
-    /// The time since the backup asked for them, or since the node started. A backup that runs asks every few seconds.
+    /// The time since the backup last asked for them, or since the node started. A running backup asks every few
+    /// seconds.
     pub unused_for: std::time::Duration,
-    /// When the node drops them, unless the backup goes on.
+    /// The time until the node drops them, unless the backup continues.
     pub dropped_in: std::time::Duration,
 }
 
@@ -141,7 +145,7 @@ impl From<TransactionRequest> for Op {
 }
 
 impl TransactionReply {
-    /// Bytes of its rows or lists; 0 if it has none.
+    /// The size of the reply's rows or lists, or 0 if it has none.
     pub fn size(&self) -> usize {
         match self {
             Self::Leader(reply) => reply.row_bytes(),
@@ -181,7 +185,8 @@ impl From<TransactionResult> for Reply {
     }
 }
 
-/// Refuses a client's command that is a step of a commit. With one, it could abort a part of another's transaction.
+/// Rejects a client's command if it is an internal step of a commit. Otherwise a client could abort a part of
+/// someone else's transaction.
 pub fn refuse_step(command: &[u8]) -> Result<(), Refusal> {
     match CommandHead::version_of(command) {
         STEP_VERSION.. => Err(Refusal::BadCommand { reason: FOR_NODES.into() }),
@@ -236,7 +241,7 @@ impl Failure {
 }
 
 impl TransactionMessage {
-    /// What it counts for in byte budgets.
+    /// The size that byte budgets charge for the message.
     pub(crate) fn size(&self) -> usize {
         match self {
             Self::Request(_, _, request) => MESSAGE_BYTES + Op::from(request.clone()).size() - OP_BYTES,
@@ -245,7 +250,7 @@ impl TransactionMessage {
         }
     }
 
-    /// Groups messages so that each group fits a frame.
+    /// Groups messages so that each group fits into a frame.
     pub fn group(messages: Vec<Self>) -> impl Iterator<Item = ControlMessage> {
         let mut messages = messages.into_iter();
         std::iter::from_fn(move || {
@@ -261,8 +266,8 @@ impl TransactionMessage {
 }
 
 impl Op {
-    /// What release 0.3 is asked instead; `None` = it knows nothing of the kind. It has no tickets, and answers only
-    /// the first of several reads.
+    /// Converts the op to its equivalent in release 0.3, or returns `None` if there is none. That release has no
+    /// tickets, and only the first of several reads is sent to it.
     pub fn for_0_3(&self) -> Option<Self> {
         Some(match self {
             Self::Leader(route, request) if let LeaderRequest::ReadMany(reads) = &**request => {

@@ -1,17 +1,17 @@
-//! Control messages as they travel up to protocol 5: as a get of shard 0, and as its value. No other file knows this
-//! encoding. It is used only with older peers and clients.
+//! The encoding of control messages up to protocol 5, which has no control frames. A request is sent as a get on
+//! shard 0, and its reply as the value. This is used only with older peers and clients.
 //!
-//! | request | range epoch | key | value of the answer |
+//! | request | range epoch | key | value in the response |
 //! |---|---|---|---|
-//! | notice | 0 | empty | the text; its version is 2 if the node waits, else 1 |
-//! | TLS | 0 | `floetls1` | `floetls1`, an archived `CertificateInfo` |
-//! | tune | 0 | `floetun1`, an archived `Tune` | `floetun1`, an archived `Result` of settings |
-//! | meta | 1 | `floemet2`, an archived `MetaRequest` | `floemet2`, an archived `Result` of a `Reply` |
-//! | founding | as a notice, between cores, with a reserved id | | the stage's word; its version is the checksum |
-//! | ranges | as a meta request, with a reserved id | | |
+//! | notice | 0 | empty | the text; its version is 2 if the node is waiting, and otherwise 1 |
+//! | TLS | 0 | `floetls1` | `floetls1`, then an archived `CertificateInfo` |
+//! | tune | 0 | `floetun1`, then an archived `Tune` | `floetun1`, then an archived `Result` of settings |
+//! | meta | 1 | `floemet2`, then an archived `MetaRequest` | `floemet2`, then an archived `Result` of a `MetaReply` |
+//! | founding | 0 | like a notice, but between cores and with a reserved id | the name of the stage; its version is the checksum |
+//! | ranges | 1 | like a meta request, with a reserved id | like a meta request |
 //!
-//! A farewell is an answer with the id [`ALL_OTHERS`]. A node answers a key that it doesn't know with its notice. The
-//! first release answers that there is no such shard.
+//! A farewell is a response with the id [`ALL_OTHERS`]. A node responds to an unknown key with its notice. The
+//! first release responds that there is no such shard.
 
 use crate::boot_record::Stage;
 use crate::op::{MetaResult, Reply};
@@ -29,11 +29,11 @@ use rkyv::Archived;
 
 const TLS: &[u8] = b"floetls1";
 const TUNE: &[u8] = b"floetun1";
-/// The range epoch of the meta shard. A read of shard 0 under epoch 0 asks a node about itself.
+/// The range epoch of the meta shard. A read of shard 0 with epoch 0 is a request about the node itself.
 const META_EPOCH: u64 = 1;
 const FOUNDING_ID: u64 = u64::MAX - 1;
 const RANGES_ID: u64 = u64::MAX - 3;
-/// How an older placement driver refuses a request of a later release.
+/// The text with which an older placement driver rejects a request of a later release.
 const UNSUPPORTED: &str = "the meta shard's leader doesn't know this question: upgrade its node";
 const STAGES: [(Stage, &str); 4] =
     [(Stage::New, "new"), (Stage::Ready, "ready"), (Stage::Founded, "founded"), (Stage::Joined, "founded")];
@@ -45,7 +45,7 @@ const _: () = assert!(
     "the archived layout is the wire format"
 );
 
-/// The message that stands for `message` from `origin`; `None` if older nodes don't know it.
+/// Encodes a control message from the node `origin`. Returns `None` if older nodes have no equivalent.
 pub fn encode(message: ControlMessage, origin: NodeId) -> Option<PeerMessage> {
     Some(match message {
         ControlMessage::Request { id, remaining_ns, request } => {
@@ -79,13 +79,13 @@ pub fn encode(message: ControlMessage, origin: NodeId) -> Option<PeerMessage> {
     })
 }
 
-/// The id and the answer that stand for a farewell.
+/// The id and the response that encode a farewell.
 pub fn farewell() -> (u64, Answer) {
     (ALL_OTHERS, Answer::Refused(Refusal::NotLeader { leader: None }))
 }
 
-/// The control message that a message of an older node stands for, if any. `is_meta` says whether the receiver has
-/// given an id to a meta request.
+/// Decodes a message from an older node, if it encodes a control message. `is_meta` says whether an id belongs to
+/// one of the receiver's meta requests.
 pub fn decode(message: &PeerMessage, is_meta: impl FnOnce(u64) -> bool) -> Option<ControlMessage> {
     match *message {
         PeerMessage::Request { id, remaining_ns, ref request, .. } => {
@@ -108,7 +108,7 @@ pub fn decode(message: &PeerMessage, is_meta: impl FnOnce(u64) -> bool) -> Optio
     }
 }
 
-/// The control request that a client's request stands for; `None` if it is one to a shard.
+/// Decodes a client's control request. Returns `None` if it is an ordinary request to a shard.
 pub fn decode_request(request: &Request) -> Option<Result<ControlRequest, ControlError>> {
     let known = match request {
         _ if request.shard() != ShardId::META => return None,
@@ -126,7 +126,7 @@ pub fn decode_request(request: &Request) -> Option<Result<ControlRequest, Contro
     Some(known.ok_or(ControlError::Unsupported))
 }
 
-/// The answer that stands for a reply.
+/// Encodes a reply as the response to a get.
 pub fn encode_reply(reply: Result<ControlReply, ControlError>) -> Answer {
     let value = |version, value| Answer::Value(Some(Versioned { version, value }));
     let meta = |reply: Result<MetaReply, String>| value(1, placement::pack(&reply));
@@ -152,12 +152,12 @@ pub fn encode_reply(reply: Result<ControlReply, ControlError>) -> Answer {
     }
 }
 
-/// The reply that an answer stands for. Only the kind of `asked` counts.
+/// Decodes the response to a request. Only the variant of `asked` matters, not its contents.
 pub fn decode_reply(asked: &ControlRequest, answer: &Answer) -> Result<ControlReply, ControlError> {
     let said = match (asked, answer) {
         (_, Answer::Value(said)) => said.as_ref(),
         (ControlRequest::Founding, Answer::Refused(Refusal::NoSuchShard { .. })) => {
-            // The first release founds at its first start.
+            // The first release bootstraps the cluster at its first start.
             return Ok(ControlReply::Founding(Stage::Founded, None));
         }
         (ControlRequest::Meta(_), _) | (_, Answer::Refused(Refusal::Denied { .. })) => {

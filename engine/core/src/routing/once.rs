@@ -1,15 +1,19 @@
-//! The caller's side of exactly-once writes. A stamp in each command names a client session and the write's number in
-//! it. The shard looks the stamp up in its session table before it executes the command.
+//! The caller's side of exactly-once writes.
+//!
+//! Each command carries a *stamp* with the id of a client session and the write's sequence number in it. Before a
+//! shard executes the command, it looks the stamp up in its session table, and answers a duplicate with the stored
+//! result. The stamp also contains the lowest number that is still in flight, so that the shard can discard the
+//! results below it.
 
 use floe_shard::Stamp;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Writes that a client session may have under way.
+/// The maximum number of writes that a client session may have in flight.
 const OPEN_MAX: usize = 1024;
 
-/// A client session: numbers the exactly-once writes of one client and its clones.
+/// A client session, which numbers the exactly-once writes of one client and its clones.
 #[derive(Debug)]
 pub struct Handle {
     id: u128,
@@ -22,7 +26,7 @@ struct Numbers {
     open: BTreeSet<u64>,
 }
 
-/// A write that is under way. Shards keep its result until this is dropped.
+/// A write in flight. Shards keep its result at least until this is dropped, within their limits on sessions.
 #[derive(Debug)]
 pub struct OpenWrite {
     handle: Arc<Handle>,
@@ -38,12 +42,13 @@ impl Numbers {
 }
 
 impl Handle {
-    /// A client session with a random id.
+    /// Creates a client session. `id` must be random.
     pub fn new(id: u128) -> Arc<Self> {
         Arc::new(Self { id, numbers: Mutex::default() })
     }
 
-    /// Numbers a write, by the caller's wall clock; `None` if too many are under way.
+    /// Assigns the next number, which is also above the caller's wall-clock time. Returns `None` if too many writes
+    /// are in flight.
     pub fn open(self: &Arc<Self>, clock_ns: u64) -> Option<OpenWrite> {
         let mut numbers = self.numbers.lock();
         (numbers.open.len() < OPEN_MAX)
@@ -52,7 +57,8 @@ impl Handle {
 }
 
 impl OpenWrite {
-    /// Gives the write a new number. No copy under the old one may have been executed, or be under way.
+    /// Gives the write a new number above `horizon`. This is safe only if no copy with the old number has been
+    /// executed or is still in flight.
     pub(super) fn renumber_above(&mut self, horizon: u64) {
         let mut numbers = self.handle.numbers.lock();
         numbers.open.remove(&self.stamp.number);

@@ -1,4 +1,5 @@
-//! [`Port`]: what async code reaches of the world, in a node and in the simulator.
+//! [`Port`] is the interface through which async code, such as a transaction's coordinator, reaches shards, clocks
+//! and randomness. Nodes, remote clients and the simulator implement it, so they all run the same code.
 
 use super::routing_table::{Position, RoutingTable};
 use super::slot::Wait;
@@ -9,24 +10,25 @@ use floe_shard::{Descriptor, LeaderRequest, Refusal, Route};
 use std::sync::atomic::Ordering::Relaxed;
 
 pub const MS: Nanos = 1_000_000;
-/// How long a request may take for which nobody waits.
+/// The timeout of a request whose response nobody waits for.
 pub const UNAWAITED_NS: Nanos = 5_000 * MS;
 
-/// The world, as transactions see it. Requests are sent at once, and are answered by their deadlines.
+/// The environment of async code. A request is sent immediately, without waiting to be polled, and is answered by
+/// its deadline.
 pub trait Port: Send + Sync {
-    /// The time that deadlines go by.
+    /// The monotonic time to which deadlines refer.
     fn now(&self) -> Nanos;
-    /// The time that numbers exactly-once writes.
+    /// The wall-clock time, which is used to number exactly-once writes.
     fn wall(&self) -> u64;
     /// A random number.
     fn random(&self) -> u64;
-    /// Is answered after this long.
+    /// Returns a future that completes after this long.
     fn sleep(&self, ns: Nanos) -> Wait;
-    /// The map to route by.
+    /// The routing table.
     fn routing_table(&self) -> &RoutingTable;
-    /// Has the map learn the range at a position, if it doesn't fill its gaps by itself.
+    /// Fetches the range at a position into the routing table, if the table does not fill its gaps automatically.
     fn look_up(&self, position: Position, deadline: Nanos) -> Wait;
-    /// Sends one copy of an op.
+    /// Sends an op once, without retries.
     fn send(&self, request: Op, deadline: Nanos) -> Wait;
 }
 
@@ -35,7 +37,7 @@ impl dyn Port + '_ {
         u128::from(self.random()) << 64 | u128::from(self.random())
     }
 
-    /// A ticket above all that this node or client has drawn or heard of.
+    /// Returns a ticket whose number is higher than any that this node or client has issued or seen.
     pub(crate) fn draw_ticket(&self) -> Ticket {
         let highest = self.routing_table().highest_ticket.fetch_add(1, Relaxed);
         Ticket { number: highest.saturating_add(1), call: self.random() }
@@ -52,7 +54,8 @@ impl dyn Port + '_ {
         self.send(Op::Leader(route, request.into()), deadline)
     }
 
-    /// Learns from a request that has missed the leader of the shard at a position. Any other failure is returned.
+    /// Updates the routing table after a request has missed the leader of the shard at `position`. Any other
+    /// failure is returned as an error.
     pub(crate) fn mend_route(&self, position: &Position, failure: Reply, deadline: Nanos) -> Outcome<()> {
         match failure {
             Reply::Refused(Refusal::WrongEpoch { descriptor }) => self.routing_table().learn([&*descriptor]),
@@ -63,7 +66,8 @@ impl dyn Port + '_ {
         Ok(())
     }
 
-    /// Has `send` ask the shard at a position, again and again until that finds the shard's leader.
+    /// Calls `send` with the shard at `position`, and retries with backoff until the request reaches that shard's
+    /// leader or the deadline passes.
     pub async fn route(
         &self,
         position: &Position,
@@ -88,9 +92,9 @@ impl dyn Port + '_ {
     }
 }
 
-/// Random pauses, so that those who have met don't meet again.
+/// Backoff with random jitter, so that requests that have collided do not collide again.
 pub struct Backoff {
-    /// The longest pause after each try, in milliseconds. After the last it begins anew.
+    /// The maximum pause after each attempt, in milliseconds. The schedule repeats after its last entry.
     longest_ms: &'static [u64],
     tries: usize,
 }
@@ -102,11 +106,11 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// A call whose deadline is near takes no longer pause than this.
+    /// A pause is limited to half of the time until the deadline, but that limit is never lower than this.
     const SHORT_NS: Nanos = 32 * MS;
 
-    /// For leaders that keep no line.
-    /// Long pauses thin a crowd out. Short ones follow, so that those who have lost often get their turn.
+    /// The schedule for conflicts on leaders that do not queue transactions. The long pauses at the start thin out
+    /// the contenders. The short ones after that give a transaction that has lost repeatedly a better chance.
     pub(crate) fn for_conflicts() -> Self {
         Self {
             longest_ms: &[8, 256, 512, 16, 16, 16, 16, 16, 16, 16, 16, 8, 8, 8, 8, 8, 8, 8, 8, 8, 8],
@@ -114,8 +118,10 @@ impl Backoff {
         }
     }
 
+    /// Sleeps for the next pause.
+    ///
     /// # Errors
-    /// No time would be left after the pause.
+    /// The pause would reach the deadline.
     pub async fn wait(&mut self, port: &dyn Port, deadline: Nanos) -> Outcome<()> {
         let longest = self.longest_ms[self.tries % self.longest_ms.len()] * MS;
         let pause = port.random() % longest.min(Self::SHORT_NS.max(deadline.saturating_sub(port.now()) / 2));

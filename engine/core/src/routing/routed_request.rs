@@ -1,15 +1,21 @@
-//! [`RoutedRequest`]: one call, from its first attempt to its outcome. It decides whether an answer ends the call.
+//! [`RoutedRequest`] is the retry logic of one call. Given the response to an attempt, it decides whether the call
+//! is over or another attempt, called a *copy*, should be sent.
 //!
-//! The caller's side retries a misrouted request; the core doesn't. After a split the child may live on another core,
-//! and only the caller knows the key of a custom command. A node does this for the gets and batches of its remote
-//! clients, too.
+//! A misrouted request is retried on the caller's side instead of in the core, because after a split the child may
+//! be on another core, and only the caller knows the key of a custom command. A node does the same for the gets and
+//! batches of its remote clients.
 //!
-//! - A request that took an outdated route surely had no effect, and is sent again by the new one.
-//! - A remote client's request that is aimed at a gap of the map waits until its range is looked up.
-//! - Any other write that may have been executed is never sent again, unless it is exactly-once. Once such a write was
-//!   in doubt, a refusal no longer means "not done": it refers to one copy, and another may be committed.
+//! - A request that used an outdated route is guaranteed to have had no effect, and is sent again on the new route.
+//! - A remote client's request whose key falls into a gap in the map waits until that range has been looked up.
+//! - A write that may have been executed is never sent again, unless it is exactly-once.
+//! - Once an attempt of an exactly-once write has had an unknown outcome, the write is *in doubt*. A later refusal
+//!   then no longer means "not applied", because it refers to only one copy.
 //!
-//! Time is an argument, so the simulator runs this as it is. `dispatch.rs` runs it for real callers.
+//! For example, the first copy of an exactly-once write times out, and the second is rejected because the deadline
+//! has passed. The first copy may still be committed, so the caller is told that the outcome is unknown.
+//!
+//! Time is passed in as an argument, so the simulator runs this code unchanged. `dispatch.rs` drives it for real
+//! callers.
 
 use super::once::OpenWrite;
 use super::routing_table::{Position, RoutingTable};
@@ -18,20 +24,21 @@ use bytes::Bytes;
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::{CommandHead, Descriptor, KeyRange, Query, Refusal, ShardMap, UnknownReason, with_batch};
 
-/// The pause before a copy that has no better route than the last one. It doubles each time.
+/// The initial pause before a retry that has no better route than the last attempt. It doubles each time.
 const PAUSE_MIN_NS: Nanos = 2_000_000;
 const PAUSE_MAX_NS: Nanos = 32_000_000;
-/// How long the first copy of an exactly-once write may go unanswered. It doubles with each one that does.
+/// The timeout of the first attempt of an exactly-once write. It doubles each time an attempt times out.
 const PATIENCE_NS: Nanos = 1_000_000_000;
 
-/// What a request's shard is found by.
+/// How to find the shard of a request.
 #[derive(Clone, Debug)]
 pub enum RoutingKey {
-    /// The keys in the request. A scan's page has none, and goes back to its scan.
+    /// By the keys in the request. The page of a scan is not rerouted, but handed back to its scan.
     Inside,
-    /// As `Inside`, for a batch that may delete up to its shard's end: the end that its caller knew.
+    /// Like `Inside`, for a batch that may delete up to the end of its shard. The value is the end that the caller
+    /// knew.
     UpTo(Bytes),
-    /// The key that came with a command of the caller's own machine.
+    /// By the key that the caller supplied with a command for a custom state machine.
     Key(Bytes),
 }
 
@@ -42,10 +49,10 @@ pub struct RoutedRequest {
     routing_key: RoutingKey,
     deadline: Nanos,
     once: Option<Box<Once>>,
-    /// The refusal that has shown the route to be wrong.
+    /// The refusal that showed the route to be outdated.
     misrouted: Option<Box<Refusal>>,
     pause_ns: Nanos,
-    /// The request has been aimed at nothing but gaps.
+    /// Whether every attempt so far has been aimed at a gap in the map.
     is_unrouted: bool,
 }
 
@@ -53,12 +60,12 @@ pub struct RoutedRequest {
 struct Once {
     write: OpenWrite,
     patience_ns: Nanos,
-    /// Why the outcome of an earlier copy isn't known.
+    /// Why the outcome of an earlier copy is unknown, if it is.
     doubt: Option<UnknownReason>,
 }
 
 impl RoutedRequest {
-    /// A routed request that ends by `deadline`.
+    /// Starts a call that ends at `deadline` at the latest.
     pub fn new(request: Op, routing_key: RoutingKey, deadline: Nanos) -> Self {
         let is_unrouted = range_epoch_of(&request) == Some(0);
         Self {
@@ -78,17 +85,18 @@ impl RoutedRequest {
         self.once = Some(Box::new(Once { write, patience_ns: PATIENCE_NS, doubt: None }));
     }
 
-    /// The copy that is to be sent now, and its deadline.
+    /// Returns the copy to send now, and its deadline.
     pub fn copy(&self, now: impl FnOnce() -> Nanos) -> (Op, Nanos) {
         let patient_until =
             self.once.as_ref().map_or(Nanos::MAX, |once| now().saturating_add(once.patience_ns));
         (self.request.clone(), self.deadline.min(patient_until))
     }
 
-    /// Takes the answer to a copy. Returns the pause after which [`RoutedRequest::reroute`] and the next copy are due.
+    /// Handles the response to a copy. Returns how long to pause before calling [`RoutedRequest::reroute`] and
+    /// sending the next copy.
     ///
     /// # Errors
-    /// The call is over, and this is its caller's answer.
+    /// The call is over, and the error is the reply for its caller.
     pub fn on_answer(
         &mut self,
         now: Nanos,
@@ -102,6 +110,7 @@ impl RoutedRequest {
                     routing_table.learn([&**descriptor]);
                 }
                 self.misrouted = Some(Box::new(refusal));
+                // Do not pause if a newer route is already known, or if `reroute` is going to end the call.
                 if self
                     .owner(&routing_table.map())
                     .is_some_and(|owner| owner.map_or(true, |owner| self.is_better(owner)))
@@ -114,6 +123,8 @@ impl RoutedRequest {
                 once.patience_ns =
                     once.patience_ns.saturating_mul(1 + u64::from(reason == UnknownReason::DeadlinePassed));
             }
+            // The shard no longer remembers numbers this low. Renumbering is safe only if no earlier copy can have
+            // been executed.
             (Reply::Refused(Refusal::Forgotten { horizon }), Some(once)) if once.doubt.is_none() => {
                 once.write.renumber_above(horizon);
                 change_head(&mut self.request, |head| head.stamp = Some(once.write.stamp));
@@ -121,6 +132,7 @@ impl RoutedRequest {
             (Reply::Refused(refusal), Some(once)) if once.may_outlast(&refusal) => last_word = refusal,
             (answer, _) => return Err(self.end_with(answer)),
         }
+
         let pause = self.pause_ns;
         self.pause_ns = PAUSE_MAX_NS.min(2 * pause);
         if now + pause < self.deadline { Ok(pause) } else { Err(self.end_with(Reply::Refused(last_word))) }
@@ -129,7 +141,7 @@ impl RoutedRequest {
     /// Routes the next copy by the newest map, if the last one was misrouted.
     ///
     /// # Errors
-    /// No shard can take the request as it is, and this is its caller's answer.
+    /// No single shard can serve the request, and the error is the reply for its caller.
     pub fn reroute(&mut self, routing_table: &RoutingTable) -> Result<(), Reply> {
         let (Some(refusal), map) = (self.misrouted.take(), routing_table.map()) else { return Ok(()) };
         let owner = self
@@ -147,12 +159,12 @@ impl RoutedRequest {
         Ok(())
     }
 
-    /// Where the request's keys lie, if it is aimed at a gap of the map.
+    /// The position of the request's keys, if the request is aimed at a gap in the map.
     pub fn position_in_gap(&self) -> Option<Position> {
         (range_epoch_of(&self.request)? == 0).then(|| self.position())?
     }
 
-    /// Where the request's keys lie.
+    /// The position of the request's keys.
     pub fn position(&self) -> Option<Position> {
         Some(match (&self.routing_key, &self.request) {
             (RoutingKey::Key(key), _) | (_, Op::Read { query: Query::Get { key }, .. }) => {
@@ -166,10 +178,10 @@ impl RoutedRequest {
         })
     }
 
-    /// Goes on after the ranges at [`RoutedRequest::position_in_gap`] were looked up. Returns what
-    /// [`RoutedRequest::on_answer`] does.
+    /// Continues after the ranges at [`RoutedRequest::position_in_gap`] have been looked up. The result is that of
+    /// [`RoutedRequest::on_answer`].
     pub fn on_lookup(&mut self, now: Nanos, routing_table: &RoutingTable) -> Result<Nanos, Reply> {
-        // A caller that has found a gap has known no shard's end.
+        // A caller that only found a gap could not know the shard's end, so use the end that was just looked up.
         if self.is_unrouted
             && let (Some(position), RoutingKey::UpTo(end)) = (self.position_in_gap(), &mut self.routing_key)
             && let Some(entry) = position.entry_in(&routing_table.map())
@@ -183,17 +195,18 @@ impl RoutedRequest {
         )
     }
 
-    /// When the call ends at the latest.
+    /// The deadline of the whole call.
     pub fn deadline(&self) -> Nanos {
         self.deadline
     }
 
-    /// Bytes of the request.
+    /// The size of the request.
     pub fn size(&self) -> usize {
         self.request.size()
     }
 
-    /// What the caller hears if no further copy follows this answer.
+    /// The reply for the caller if no retry follows this response. A refusal becomes an unknown outcome if an
+    /// earlier copy is in doubt.
     pub fn end_with(&self, answer: Reply) -> Reply {
         match (answer, self.once.as_ref().and_then(|once| once.doubt)) {
             (Reply::Refused(_), Some(doubt)) => Reply::Unknown(doubt),
@@ -201,7 +214,8 @@ impl RoutedRequest {
         }
     }
 
-    /// The shard that has the request's keys, or the boundary between them. `None` = that can't be told here.
+    /// The shard that owns the request's keys, or a refusal with the boundary that separates them. Returns `None`
+    /// if that cannot be determined here.
     fn owner<'a>(&self, map: &'a ShardMap) -> Option<Result<&'a Descriptor, Refusal>> {
         if let (RoutingKey::Key(key), _) | (_, Op::Read { query: Query::Get { key }, .. }) =
             (&self.routing_key, &self.request)
@@ -212,7 +226,7 @@ impl RoutedRequest {
         let owner = map.locate(&span.start)?;
         if span.end.is_empty() {
             let RoutingKey::UpTo(end) = &self.routing_key else { return None };
-            // After a merge the batch would delete more than its caller meant.
+            // The shard has grown through a merge, so the batch would delete more than its caller intended.
             if owner.epoch.range > 0 && owner.range.is_parted_by(end) {
                 return None;
             }
@@ -225,7 +239,7 @@ impl RoutedRequest {
         })
     }
 
-    /// The keys of a batch, from the lowest to the highest.
+    /// The range from the lowest to the highest key of a batch.
     fn span(&self) -> Option<KeyRange> {
         let Op::Write { command, .. } = &self.request else { return None };
         with_batch(CommandHead::split(command)?.1, |batch| batch.span()).ok()
@@ -247,7 +261,8 @@ fn range_epoch_of(request: &Op) -> Option<u64> {
 }
 
 impl Once {
-    /// Whether a later copy is worth sending. A caller hears of overload at once, unless that would leave it in doubt.
+    /// Whether to retry after this refusal. Overload is reported to the caller immediately, unless that would leave
+    /// the write in doubt.
     fn may_outlast(&self, refusal: &Refusal) -> bool {
         match refusal {
             Refusal::DeadlinePassed | Refusal::Unavailable { .. } | Refusal::NotLeader { .. } => true,

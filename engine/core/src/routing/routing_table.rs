@@ -1,11 +1,15 @@
-//! [`RoutingTable`]: the map of the shards that a node or a remote client routes by.
+//! [`RoutingTable`] is the cached map from keys to shards by which a node or a remote client routes requests.
 //!
-//! A node's routing table learns of splits from replicas here, from refusals, and from other nodes
-//! (`worker/splits.rs`). A remote client's routing table begins as one gap, and learns the ranges that its calls need.
+//! A node's table learns of splits from its own replicas, from refusals, and from other nodes (`worker/splits.rs`).
+//! A remote client's table starts out empty, and learns the ranges that its calls need.
 //!
-//! A routing table always covers every key. A newer descriptor takes its keys from the entries that had them. The
-//! rest of these becomes a *gap* with range epoch 0, which no shard serves. Nodes fill gaps from each other, so
-//! the table is never saved, and a restart doesn't need the meta shard.
+//! A table always covers every key. A newer descriptor takes its keys from the entries that had them, and what
+//! remains of those entries becomes a *gap*: an entry with range epoch 0, which no shard serves. For example, a
+//! table has shard 1 with `a..z` and learns that it now covers only `a..m`. Then `m..z` is a gap until the table
+//! learns of the child.
+//!
+//! Nodes fill their gaps from each other, so the table is never persisted and a restart does not need the meta
+//! shard.
 
 use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
@@ -15,15 +19,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-/// Bytes of descriptors that [`RoutingTable::since`] hands out at a time, roughly.
+/// The approximate size of the descriptors that one call of [`RoutingTable::since`] returns.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// A place among the keys whose shard is wanted.
+/// A position in the key space whose shard is to be found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Position {
     /// This key.
     At(Bytes),
-    /// The keys right below this one; empty = the highest keys.
+    /// The keys immediately below this one, as a reverse scan needs. An empty key means the end of the key space.
     Below(Bytes),
 }
 
@@ -36,7 +40,7 @@ impl Position {
         }
     }
 
-    /// The shard or the gap that lies there.
+    /// The shard or the gap at this position.
     pub fn entry_in<'a>(&self, map: &'a ShardMap) -> Option<&'a Descriptor> {
         match self {
             Self::At(key) => map.locate(key),
@@ -45,36 +49,38 @@ impl Position {
     }
 }
 
-/// A map that any thread reads without a lock.
+/// A copy-on-write shard map that any thread can read without a lock.
 #[derive(Debug, Default)]
 pub struct RoutingTable {
     map: ArcSwap<ShardMap>,
-    /// What the map has learned, in that order. Whoever changes the map holds this lock.
+    /// The descriptors that the map has learned, in order. Its lock also serializes changes to the map.
     journal: Mutex<Vec<Descriptor>>,
     is_doubted: AtomicBool,
-    /// The highest number of a transaction's ticket that was drawn here, or that a leader has told.
+    /// The highest ticket number of any transaction that was issued here or reported by a leader.
     pub(super) highest_ticket: AtomicU64,
 }
 
 impl RoutingTable {
-    /// A routing table that begins with these shards, which cover every key.
+    /// Creates a table with these shards, which must cover every key.
     pub fn new(shards: &[Descriptor]) -> Self {
         Self { map: ArcSwap::from_pointee(ShardMap::new(shards.to_vec())), ..Self::default() }
     }
 
-    /// A routing table that knows no shard: all keys lie in one gap.
+    /// Creates a table that knows no shard, so that all keys are in one gap.
     pub fn blank() -> Self {
         let first = pre_split(&[NodeId(0)], 1, 1).remove(0);
         Self::new(&[Descriptor { epoch: Epoch::default(), ..first }])
     }
 
-    /// The map as it is now. It covers every key, maybe with [gaps](ShardMap::learn).
+    /// The current map. It covers every key, possibly with [gaps](ShardMap::learn).
     pub fn map(&self) -> Guard<Arc<ShardMap>> {
         self.map.load()
     }
 
-    /// Takes in descriptors that replicas have applied. O(log shards) for each one that is news.
+    /// Adds descriptors, which must have been applied by some replica. Takes O(log shards) time for each one that
+    /// is new.
     pub fn learn<'a>(&self, descriptors: impl IntoIterator<Item = &'a Descriptor>) {
+        // Filter first, so that the common case of nothing new takes no lock and copies nothing.
         let mut news = descriptors.into_iter().filter(|descriptor| self.map().lacks(descriptor)).peekable();
         if news.peek().is_none() {
             return;
@@ -85,12 +91,12 @@ impl RoutingTable {
         self.map.store(Arc::new(map));
     }
 
-    /// Whether some keys have an owner that isn't known.
+    /// Whether the owner of some keys is unknown.
     pub fn has_gaps(&self) -> bool {
         self.map().has_gaps()
     }
 
-    /// A shard doesn't serve, so it may have a successor. The node's peers are to be asked.
+    /// Requests a refresh from the node's peers, because a shard is not serving and may have a successor.
     pub fn doubt(&self) {
         self.is_doubted.store(true, Relaxed);
     }
@@ -99,7 +105,7 @@ impl RoutingTable {
         self.is_doubted.swap(false, Relaxed)
     }
 
-    /// Refuses a shard that the map doesn't have.
+    /// Fails if the map does not contain the shard.
     pub fn check_shard(&self, shard: ShardId) -> Result<(), Refusal> {
         let unknown = || Refusal::BadCommand { reason: format!("there is no shard {shard}") };
         self.map().get(shard).map(drop).ok_or_else(unknown)
@@ -121,7 +127,7 @@ impl RoutingTable {
         fitting.collect()
     }
 
-    /// [`RoutingTable::learn`] for descriptors as they travel.
+    /// Like [`RoutingTable::learn`], for encoded descriptors. Invalid ones are ignored.
     pub fn learn_encoded(&self, descriptors: &[Vec<u8>]) {
         self.learn(&Vec::from_iter(descriptors.iter().filter_map(|bytes| Descriptor::decode(bytes).ok())));
     }

@@ -1,5 +1,5 @@
-//! [`Slot`]: where the answer to one request arrives. It is a plain future, and can be waited for without any executor.
-//! Plain puts and gets share `Completions` instead.
+//! [`Slot`] is a one-shot channel for the response to one request. The caller can await it as a future, block on it
+//! without an executor, or supply a callback. Plain puts and gets use the shared `Completions` instead.
 
 use crate::op::Reply;
 use floe_os::clock;
@@ -15,13 +15,13 @@ use std::time::Duration;
 enum SlotState {
     Empty,
     Waiting(Waker),
-    /// Nobody waits: this is called with the answer.
+    /// Nobody is waiting. This callback gets the response instead.
     Calls(Box<dyn FnOnce(Reply) + Send>),
     Answered(Reply),
     Taken,
 }
 
-/// Where one answer arrives.
+/// Receives one response.
 pub struct Slot {
     state: Mutex<SlotState>,
     arrived: Condvar,
@@ -33,12 +33,13 @@ impl Slot {
         Arc::new(Self { state: Mutex::new(SlotState::Empty), arrived: Condvar::new() })
     }
 
-    /// A slot that nobody waits for. `call` gets the answer on the thread that brings it, so it must be quick.
+    /// Creates a slot with a callback. `call` runs on the thread that delivers the response, which may be a core,
+    /// so it must be quick.
     pub fn calling(call: Box<dyn FnOnce(Reply) + Send>) -> Arc<Self> {
         Arc::new(Self { state: Mutex::new(SlotState::Calls(call)), arrived: Condvar::new() })
     }
 
-    /// Puts the answer in and wakes the waiter. Only the first answer counts.
+    /// Stores the response and wakes the waiter. Any later response is ignored.
     pub fn answer(&self, answer: Reply) {
         let mut state = self.state.lock();
         let waker = match std::mem::replace(&mut *state, SlotState::Taken) {
@@ -61,8 +62,8 @@ impl Slot {
         }
     }
 
-    /// Waits on this thread, without an executor, until `until` by [`floe_os::clock::now`] at the latest. If no answer
-    /// has come by then, the outcome of the request isn't known.
+    /// Blocks this thread until the response arrives, or until [`floe_os::clock::now`] reaches `until`. In the
+    /// latter case the outcome of the request is unknown.
     pub fn wait(&self, until: Nanos) -> Reply {
         let mut state = self.state.lock();
         loop {
@@ -97,20 +98,20 @@ impl Slot {
     }
 }
 
-/// How long a thread waits beyond the deadline of its request: the core answers at the deadline and knows more about
-/// the outcome, but it may be late, or hang.
+/// How long a thread keeps waiting after its request's deadline. The core responds at the deadline and knows more
+/// about the outcome, but it may be late or may hang.
 pub const GRACE_NS: Nanos = 1_000_000_000;
 
-/// Waits for a slot's answer. Dropping it abandons the wait, not the command.
+/// A future for a slot's response. Dropping it stops the waiting, but does not cancel the request.
 pub struct Wait {
-    /// Where the answer arrives.
+    /// The slot that receives the response.
     pub slot: Arc<Slot>,
     /// The request's deadline.
     pub deadline: Nanos,
 }
 
 impl Wait {
-    /// Waits on this thread: for the core's answer, or, should it never come, until a second after the deadline.
+    /// Blocks this thread until the response arrives, or until one second after the deadline.
     pub fn wait(&self) -> Reply {
         self.slot.wait(self.deadline.saturating_add(GRACE_NS))
     }

@@ -1,4 +1,5 @@
-//! Runs futures without an executor.
+//! Runs futures without an executor: a spawned future is polled by whichever thread wakes it. Coordinators and
+//! background tasks use this, so they need no async runtime and also run in the simulator.
 
 use super::slot::GRACE_NS;
 use floe_os::clock;
@@ -14,7 +15,7 @@ type Boxed = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 enum State {
     Waiting(Boxed),
-    /// A thread polls the future, or it is done.
+    /// A thread is polling the future, or the future has completed.
     Polled {
         is_woken: bool,
     },
@@ -22,7 +23,8 @@ enum State {
 
 struct Task(Mutex<State>);
 
-/// Polls a future now, and later on each thread that wakes it. That may be a core, so it must never block.
+/// Polls a future now, and again on whichever thread wakes it. That thread may be a core, so the future must never
+/// block.
 pub fn spawn(future: impl Future<Output = ()> + Send + 'static) {
     Arc::new(Task(Mutex::new(State::Waiting(Box::pin(future))))).wake();
 }
@@ -30,11 +32,14 @@ pub fn spawn(future: impl Future<Output = ()> + Send + 'static) {
 impl Wake for Task {
     fn wake(self: Arc<Self>) {
         let mut state = self.0.lock();
+        // If another thread is already polling the future, setting the flag makes that thread poll once more.
         let State::Waiting(mut future) = std::mem::replace(&mut *state, State::Polled { is_woken: true })
         else {
             return;
         };
+
         let waker = Waker::from(Arc::clone(&self));
+        // Poll without holding the lock, because the future may wake itself or be woken meanwhile.
         while let State::Polled { is_woken: is_woken @ true } = &mut *state {
             *is_woken = false;
             drop(state);
@@ -55,7 +60,8 @@ impl Wake for Unpark {
     }
 }
 
-/// Waits for a future on this thread. `None` = it isn't done a second after its deadline, because a core hangs.
+/// Blocks this thread on a future. Returns `None` if the future is still pending one second after its deadline,
+/// which happens when a core hangs.
 pub fn block_on<T>(future: impl Future<Output = T>, deadline: Nanos) -> Option<T> {
     let (mut future, waker) = (pin!(future), Waker::from(Arc::new(Unpark(thread::current()))));
     loop {
@@ -68,7 +74,7 @@ pub fn block_on<T>(future: impl Future<Output = T>, deadline: Nanos) -> Option<T
     }
 }
 
-/// Returns to the executor once.
+/// Yields to the executor once.
 pub async fn yield_now() {
     let mut went = false;
     std::future::poll_fn(|context| {
@@ -81,7 +87,7 @@ pub async fn yield_now() {
     .await;
 }
 
-/// One task's result, for which several futures wait.
+/// The result of one task, for which several futures can wait.
 pub(crate) struct Promise<T> {
     value: OnceLock<T>,
     wakers: Mutex<Vec<Waker>>,
@@ -94,6 +100,7 @@ impl<T> Default for Promise<T> {
 }
 
 impl<T> Promise<T> {
+    /// Sets the value, unless it is already set, and wakes all waiters.
     pub(crate) fn keep(&self, value: T) {
         _ = self.value.set(value);
         let wakers = std::mem::take(&mut *self.wakers.lock());
@@ -103,6 +110,7 @@ impl<T> Promise<T> {
     pub(crate) fn wait(&self) -> impl Future<Output = &T> {
         let mut place = None;
         std::future::poll_fn(move |context| {
+            // Check the value under the lock. `keep` sets it before taking the wakers, so no wakeup is lost.
             let mut wakers = self.wakers.lock();
             if let Some(value) = self.value.get() {
                 return Poll::Ready(value);

@@ -1,6 +1,12 @@
-//! A core's part in a cluster that changes. Each core carries out the moves and splits of the shards that
-//! it leads, and posts news of them to the node's cluster state. The core that owns the meta shard's id takes the news
-//! to the placement driver.
+//! `Agent` connects a core to the placement driver.
+//!
+//! Every core executes the moves and splits that the registry orders for the shards that it leads. It also posts
+//! changes to those shards, called *news*, to the node's `ClusterState`. The core that owns the meta shard's id
+//! collects the news of all cores into the node's periodic report, and stores the reply in the `ClusterState`,
+//! where the other cores find it.
+//!
+//! Reports are incremental: a shard is included only if it has changed since the current placement driver was last
+//! told about it. When the placement driver's term changes, all shards are reported again.
 
 use super::context::Context;
 use super::load;
@@ -17,41 +23,42 @@ use floe_shard::ownership::Service;
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ShardId, SplitLimits};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Shards in one report, and the bytes after which it takes no further one.
+/// The maximum number of shards in one report, and the size at which no more are added.
 const SHARDS_MAX: usize = 1024;
 const REPORT_BYTES_MAX: usize = 1 << 20;
-/// Replicas that one turn looks at.
+/// The maximum number of replicas that one turn examines.
 const LOOKS_MAX: usize = 2048;
-/// While more replicas than that change between two looks, a size is news only if it has changed by so much.
+/// While more than `LOOKS_MAX` replicas change between two scans, a size is reported only if it has changed by at
+/// least this much.
 const SIZE_NEWS_BYTES_MIN: u64 = 64 << 10;
-/// Intervals between reports over which a shard's load is measured.
+/// The number of report intervals over which a shard's load is measured.
 const LOAD_WINDOW: u64 = 10;
 
-/// What a core has told of its shards.
+/// Tracks what a core has reported about its shards.
 #[derive(Default)]
 pub(crate) struct Agent {
-    /// When the last look at the shards began, and how many it took.
+    /// When the last scan of the shards began, and how many shards it covered.
     looked: Option<(Nanos, u64)>,
-    /// The shards that the look under way hasn't come to.
+    /// The shards that the current scan has not reached yet.
     unseen: Vec<ShardId>,
-    /// Shards whose replicas knew no leader at that look, or didn't serve. They may be superseded.
+    /// Shards whose replicas had no leader or were not serving during that scan. They may have been superseded.
     unled: Vec<ShardId>,
-    /// When to look next whether missed voters may still come from replicas here.
+    /// When to check next whether replicas on this node can still produce the voters that are missing here.
     look_at_missed_at: Nanos,
-    /// Epoch, term, size, progress, wish to split and load of each shard that is led here, as the placement driver of
-    /// `placement_term` is told them.
+    /// For each shard that this core leads, the state last posted for the placement driver of `placement_term`: the
+    /// epoch, term, size, move progress, whether it wants to split, and whether it is busy.
     told: BTreeMap<ShardId, (Epoch, u64, u64, u8, [bool; 2])>,
     placement_term: u64,
     report_at: Nanos,
-    /// When the node's load is due. It follows a report that was heard.
+    /// When the next load report is due. It is sent after a successful regular report.
     load_at: Nanos,
-    /// The shards in the report that is under way.
+    /// The shards in the report that is in flight.
     reporting: Option<Vec<(ShardId, ShardReport)>>,
-    /// That report had no room for all news.
+    /// Whether news was left over because that report was full.
     is_report_full: bool,
-    /// Why the placement driver has refused the last report.
+    /// Why the placement driver rejected the last report.
     refusal: Option<String>,
-    /// The shards that the registry had moves for at the last look.
+    /// The shards that had move orders when the registry was last read.
     moving: BTreeSet<ShardId>,
     pub(super) ranges: RangePoller,
     /// The registry says that shards may have merged.
@@ -59,15 +66,17 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    /// Does the core's part. Called regularly.
+    /// Does the core's periodic cluster work. Called during housekeeping. `takes_part` is false until the node has
+    /// decided whether to bootstrap, while the core is stopping, and while its disk is stuck.
     pub(super) fn look_after_cluster(&mut self, takes_part: bool, router: &mut Router, cx: &mut Context) {
         let cluster_state = cx.config.cluster_state.as_deref();
         if cluster_state.is_none() {
-            // Nobody founds a meta shard here, so nothing has to wait for one.
+            // Without a cluster state there will never be a meta shard, so nothing should wait for one.
             cx.multi.note_meta_alive();
         }
         cx.multi.allow_expiry(cluster_state.is_none_or(ClusterState::all_know_expiry));
         cluster_state.into_iter().for_each(|it| maybe_survey(it, cx));
+
         let Some(cluster_state) = cluster_state.filter(|_| takes_part) else { return };
         if let Some(reply) = router.take_report_reply() {
             let is_heard = matches!(reply, Ok(MetaReply::Heard { .. }));
@@ -76,9 +85,11 @@ impl Agent {
                 self.maybe_tell_load(cluster_state, router, cx);
             }
         }
+
         self.follow_cluster_state(cluster_state, cx);
         router.expect_merges(self.has_merges);
         self.maybe_look_at_shards(cluster_state, cx);
+
         if cx.config.owns(ShardId::META) {
             let founders = cluster_state.pins().founders.take();
             founders.into_iter().for_each(|founders| cx.multi.maybe_found_meta(cx.now, founders));
@@ -89,6 +100,7 @@ impl Agent {
         }
     }
 
+    /// Passes the registry's orders, and whatever else the placement driver has sent, to this core's replicas.
     fn follow_cluster_state(&mut self, cluster_state: &ClusterState, cx: &mut Context) {
         let mut pins = cluster_state.pins();
         pins.founders = pins.founders.take().or_else(|| cx.multi.meta_founders());
@@ -99,6 +111,7 @@ impl Agent {
         let (registry, has_older) =
             (pins.registry.clone(), pins.older().any(|node| cx.connections.reaches(node)));
         drop(pins);
+
         newer.iter().for_each(|(_, descriptor)| cx.multi.maybe_leave(descriptor));
         match registry {
             Some(registry) => {
@@ -114,35 +127,42 @@ impl Agent {
                     cx.multi.cancel_split(cx.now, shard, range_epoch);
                 }
             }
+            // There is no registry yet. The meta shard is not created while a connected node runs a release without
+            // one.
             None if has_older => {}
             None => cx.multi.maybe_propose_meta(cx.now),
         }
     }
 
-    /// Looks at the shards that have changed, at a slice of them in each turn. A core with many looks less often.
+    /// Scans the shards that have changed, one slice per call, and posts their news. A core with many changed
+    /// shards scans less often.
     fn maybe_look_at_shards(&mut self, cluster_state: &ClusterState, cx: &mut Context) {
         let placement_term = cluster_state.pins().placement_term;
+        // A new placement driver knows no leaders or sizes, so report every shard again.
         if std::mem::replace(&mut self.placement_term, placement_term) != placement_term {
             (self.told, self.looked, self.unled) = Default::default();
             self.unseen = cx.multi.shards().collect();
         }
+
         let pause_for = |shards: u64| {
             (cluster_state.pause_ns() * (1 + shards / 2048)).min(cluster_state.setup.interval_ns)
         };
         if self.unseen.is_empty() && self.looked.is_none_or(|(at, shards)| cx.now >= at + pause_for(shards)) {
             let changed = cx.multi.take_changed().into_iter();
-            // The progress of a transfer takes no turn.
+            // A snapshot transfer progresses without marking its shard as changed, so always include moving shards.
             let due = BTreeSet::from_iter(changed.chain(self.unled.drain(..)).chain(self.moving.clone()));
             self.looked = Some((cx.now, due.len() as u64));
             self.unseen = due.into_iter().collect();
         } else if self.unseen.is_empty() {
             return;
         }
+
         self.looked.get_or_insert((cx.now, 0));
         let shards = self.unseen.split_off(self.unseen.len().saturating_sub(LOOKS_MAX));
         shards.iter().for_each(|&shard| maybe_give_way(shard, cx));
         look_for_splits(cluster_state, &shards, cx);
         let (news, replicas) = (self.news_of(&shards, cx), cx.multi.replica_count() as u64);
+        // A shard without a leader may have been merged away, so have the routing table checked against the peers.
         if !self.unled.is_empty() {
             cx.config.cells.routing_table.doubt();
         }
@@ -150,12 +170,13 @@ impl Agent {
             self.look_at_missed_at = cx.now + pause_for(replicas) / 2;
             look_at_missed(cluster_state, cx);
         }
+
         let mut pins = cluster_state.pins();
         pins.untold.extend(news);
         pins.cores.insert(cx.config.me.core, (cx.now, replicas));
     }
 
-    /// What the placement driver is yet to be told of these shards.
+    /// Returns reports for those of the shards that have changed since they were last posted.
     fn news_of(&mut self, shards: &[ShardId], cx: &mut Context) -> Vec<(ShardId, ShardReport)> {
         let mut news = Vec::new();
         let is_crowded = self.looked.is_some_and(|(_, shards)| shards > LOOKS_MAX as u64);
@@ -176,7 +197,7 @@ impl Agent {
                 }
                 _ => glance.bytes,
             };
-            // A split needs room before it frees any.
+            // A split needs disk space before it frees any, so do not ask for one while the disk is nearly full.
             let split_at =
                 glance.split_at.filter(|_| cx.config.disk.fill() == Fill::Roomy).map(<[u8]>::to_vec);
             let is_news = match glance
@@ -197,6 +218,7 @@ impl Agent {
         news
     }
 
+    /// Sends the node's report, if it is due and none is in flight.
     fn maybe_report(&mut self, cluster_state: &ClusterState, router: &mut Router, cx: &mut Context) {
         if cluster_state.registry().is_some_and(|registry| registry.splits().next().is_some()) {
             self.report_at = self.report_at.min(cx.now + cluster_state.pause_ns());
@@ -209,12 +231,14 @@ impl Agent {
         cluster_state.note_connected(cx.now, cx.connections.nodes().collect());
         let (interval, mut pins) = (cluster_state.setup.interval_ns, cluster_state.pins());
 
-        // A node with a core that has ended or hangs is to count as silent.
+        // If any core has stopped or hangs, send nothing, so that the whole node is considered silent.
         if pins.cores.values().filter(|(at, _)| cx.now < at + 3 * interval).count()
             < usize::from(cx.config.cores)
         {
             return;
         }
+        // Hold the news back until the placement driver's term is known, because learning it triggers a full
+        // rescan.
         let shards = if pins.placement_term > 0 { take_news(&mut pins.untold) } else { Vec::new() };
         self.is_report_full = !shards.is_empty() && !pins.untold.is_empty();
         let report = Report {
@@ -233,6 +257,7 @@ impl Agent {
         router.admit(Origin::Agent, cx.now + interval, cx.now + interval / 20, op, cx);
     }
 
+    /// Sends the node's load to the leader balancer, at most once per interval.
     fn maybe_tell_load(&mut self, cluster_state: &ClusterState, router: &mut Router, cx: &mut Context) {
         if cx.now >= self.load_at && cluster_state.cluster_version() >= ClusterVersion::V0_4 {
             let (interval, boot_epoch) =
@@ -243,24 +268,29 @@ impl Agent {
         }
     }
 
+    /// Handles the reply to a regular report or a load report.
     fn take_reply(&mut self, reply: MetaResult, cluster_state: &ClusterState, cx: &mut Context) {
         let (shards, mut pins) = (self.reporting.take().unwrap_or_default(), cluster_state.pins());
         if let Ok(MetaReply::Leaders(named)) = reply {
             return pins.preferred =
                 named.into_iter().map(|(shard, node)| (ShardId(shard), NodeId(node))).collect();
         }
+
         if let Err(ControlError::Refused(why)) = &reply
             && self.refusal.replace(why.clone()).as_ref() != Some(why)
         {
             tracing::warn!("the meta shard refuses this node's reports, so the node counts as silent: {why}");
         }
+
         let Ok(MetaReply::Heard { term, registry, status, newer }) = reply else {
+            // The report failed. Queue its news again, unless something newer has been posted meanwhile.
             for (shard, report) in shards {
                 pins.untold.entry(shard).or_insert(report);
             }
             self.report_at = cx.now + cluster_state.setup.interval_ns / 5;
             return;
         };
+
         let has_more = std::mem::replace(&mut pins.placement_term, term) != term || self.is_report_full;
         self.refusal = None;
         pins.status = Some((cx.now, *status));
@@ -273,6 +303,7 @@ impl Agent {
                 missed.listed = listed.and_then(|it| Some(it.replica_on(cx.config.me.node)?.replica));
             }
         }
+
         cx.config.cells.routing_table.learn(newer.values());
         pins.newer.extend(newer);
         drop(pins);
@@ -281,6 +312,7 @@ impl Agent {
     }
 }
 
+/// Has the leaders among these shards check whether they should split because of size or load.
 fn look_for_splits(cluster_state: &ClusterState, shards: &[ShardId], cx: &mut Context) {
     let Some(registry) = cluster_state.registry().filter(|_| cluster_state.setup.can_split) else {
         return;

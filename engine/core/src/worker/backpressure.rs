@@ -1,5 +1,7 @@
-//! Backpressure: keeps a core within its limits of disk space, memory and log size. Near a limit, the core refuses
-//! proposals that would take more, and flushes the replicas that hold the most.
+//! Keeps a core within its limits on disk space, memory and WAL size. Near a limit, the core rejects proposals that
+//! would use more, and flushes the replicas that hold the most.
+//!
+//! This is the hard limit. `brake.rs` is the soft one, which only slows writers down.
 
 use crate::worker::WorkerConfig;
 use floe_os::space::Fill;
@@ -9,27 +11,29 @@ use floe_shard::{BusyReason, Fitness, MultiRaft, ShardId};
 use floe_wal::{Wal, WalSettings};
 use std::sync::atomic::Ordering;
 
-/// How often the largest replica is flushed on a disk that is nearly full, so that deleted rows leave the tables.
+/// How often the largest replica is flushed while the disk is nearly full, so that deleted rows are removed from
+/// the SSTables.
 const SHORT_FLUSH_NS: Nanos = 1_000_000_000;
-/// How often the core looks after shards that nobody writes to.
+/// How often the core starts a round over all its shards, including idle ones.
 const ROUND_NS: Nanos = 5_000_000_000;
-/// Shards that one turn looks at. So a round over very many takes longer, and costs no more per second.
+/// The number of shards that one call visits. With very many shards a round takes longer, but costs no more per
+/// second.
 const LOOKS_MAX: usize = 16;
 
-/// A round over a core's shards that is under way.
+/// The progress of the current round over a core's shards.
 #[derive(Default)]
 struct Round {
     last: Option<ShardId>,
-    /// The size of the states so far.
+    /// The total size of the shards visited so far.
     bytes: u64,
 }
 
-/// Whether the disk has no space for new segments. Only freed ones can be used next.
+/// Whether the disk has no space for new WAL segments, so that only freed ones can be reused.
 pub(crate) fn lacks_segments(config: &WorkerConfig, wal: &Wal) -> bool {
     wal.is_tight() || config.disk.fill() == Fill::Full
 }
 
-/// Tells the replicas which proposals to refuse. Cheap: once per turn.
+/// Tells the replicas which proposals to reject. It is cheap enough to be called in every turn.
 pub(crate) fn refuse_proposals(
     log_bytes_max: u64,
     config: &WorkerConfig,
@@ -50,7 +54,7 @@ pub(crate) fn refuse_proposals(
     wal.save_room(disk > Fill::Roomy);
 }
 
-/// Tells the operator when the core begins or ceases to leave leading to others.
+/// Logs when the core becomes too unhealthy to lead, and when it recovers.
 pub(crate) fn report_fitness(config: &WorkerConfig, multi: &MultiRaft) {
     let (core, fitness) = (config.me, multi.liveness().fitness);
     let unfit = u64::from(fitness != Fitness::Fit);
@@ -67,14 +71,14 @@ pub(crate) fn report_fitness(config: &WorkerConfig, multi: &MultiRaft) {
 
 /// Decides when shards are flushed to free space.
 pub(crate) struct Backpressure {
-    /// On a disk that is nearly full: when to flush next.
+    /// When to flush next while the disk is nearly full.
     flush_at: Nanos,
     /// When the next round over all shards begins.
     round_at: Nanos,
     round: Option<Round>,
-    /// If the log has more bytes than this, the shards that keep its oldest segment are flushed or copied forward.
+    /// When the WAL exceeds this size, the shards that pin its oldest segment are flushed or copied to its end.
     pub(super) log_bytes_max: u64,
-    /// The same for a log at rest.
+    /// The corresponding limit for an idle WAL.
     resting_bytes_max: u64,
 }
 
@@ -83,13 +87,13 @@ impl Backpressure {
         Self { flush_at: now, round_at: now, round: None, log_bytes_max, resting_bytes_max: u64::MAX }
     }
 
-    /// The settings have changed. The next round works out how long the log may be.
+    /// Starts the next round early after a change of settings, so that the WAL's limit is recomputed.
     pub(crate) fn on_tune(&mut self, now: Nanos) {
         self.round_at = now;
     }
 
-    /// Flushes shards whose logs or memory take too much. On a disk that is nearly full, everything that can be removed
-    /// is.
+    /// Flushes the shards that hold too much WAL or memory. If the disk is nearly full, frees everything that can
+    /// be freed.
     pub(crate) fn free_space(
         &mut self,
         now: Nanos,
@@ -101,6 +105,7 @@ impl Backpressure {
         if let Some((shard, bytes)) = (now >= self.round_at).then(|| multi.take_out_of_room()).flatten() {
             tracing::error!(%shard, bytes, "a replica can't catch up: this disk has no room for its snapshot");
         }
+
         self.sweep(now, config, wal, multi);
         let log_bytes_max = match () {
             () if lacks_segments(config, wal) => 0,
@@ -110,18 +115,20 @@ impl Backpressure {
         multi.free_bases(&wal.bases_due(log_bytes_max));
         multi.maybe_flush_deleted();
         multi.set_disk_room(config.disk.room_for_snapshots());
+
         let pressure = multi.pressure();
         if pressure > Pressure::None || is_short && now >= self.flush_at {
             self.flush_at = now + SHORT_FLUSH_NS;
             multi.flush_largest();
         }
+        // Views that are held for scans keep flushed memtables alive, so release them as a last resort.
         if pressure == Pressure::Full {
             config.cells.views.let_all_go();
         }
     }
 
-    /// Goes on with the round over all shards, and renews their views. Otherwise the view of a shard that nobody writes
-    /// to would for ever keep memory and tables that were flushed or merged since.
+    /// Continues the round over all shards, and refreshes their published views. Otherwise the view of an idle
+    /// shard would forever hold on to memtables and SSTables that have since been flushed or compacted.
     fn sweep(&mut self, now: Nanos, config: &WorkerConfig, wal: &Wal, multi: &MultiRaft) {
         let WalSettings { bytes_max, segment_bytes_min, .. } = config.wal;
         if now >= self.round_at {
@@ -140,7 +147,7 @@ impl Backpressure {
         if next.len() == LOOKS_MAX {
             self.round = Some(round);
         } else if wal.is_at_rest(now) {
-            // At rest the log may have twice the size of its shards' states at most.
+            // An idle WAL may be at most twice as large as its shards' states.
             self.resting_bytes_max =
                 (2 * round.bytes).clamp((4 * segment_bytes_min).min(bytes_max), bytes_max);
         }

@@ -1,7 +1,13 @@
-//! Reads, checks, raises and rewrites the boot record ([`BootRecord`]), one disk call after the other.
+//! Reads, validates and rewrites the boot record ([`BootRecord`]). `Boot` is a state machine that issues one disk
+//! operation at a time:
 //!
-//! Each start raises the boot epoch. Then `start.rs` reads the log streams, and `settle.rs` removes those of older core
-//! counts. Once a node has settled, a missing stream means a lost disk, never a new node.
+//! ```text
+//! list the directory -> read node.floe -> list wal/ -> write node.floe.new -> rename it -> sync the directory
+//! ```
+//!
+//! Each start increments the boot epoch. Afterwards `start.rs` reads the WAL streams, and `settle.rs` removes the
+//! streams of earlier core counts. Once a node has settled, a missing stream means a lost disk and never a new
+//! node, so the node refuses to start.
 
 use crate::boot_record::{BootRecord, Founding, Stage, StreamSet, cluster_text, stream_name};
 use floe_raft::{Planted, is_planted};
@@ -15,16 +21,16 @@ const FILE: &str = "node.floe";
 const FILE_NEW: &str = "node.floe.new";
 const FILE_LEN_MAX: usize = 64 << 10;
 
-/// The node that opens the directory, by its configuration.
+/// The identity that the configuration gives the node, which the directory must match.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// The cluster it must belong to.
     pub cluster: u128,
     /// The node it must belong to.
     pub node: NodeId,
-    /// The settings that the node's shards must have been made from.
+    /// The settings from which the cluster's initial shards must have been computed.
     pub founding: Founding,
-    /// Cores it is opened with.
+    /// The number of cores for this start.
     pub cores: u16,
     /// The directory id, if the data directory is new.
     pub new_store_uuid: u128,
@@ -42,7 +48,7 @@ enum Step {
     Done,
 }
 
-/// Reads, checks, raises and rewrites the boot record; run by core 0.
+/// Reads, validates and rewrites the boot record. It runs on core 0.
 pub struct Boot {
     identity: Identity,
     step: Step,
@@ -50,19 +56,19 @@ pub struct Boot {
 }
 
 impl Boot {
-    /// Begins a start.
+    /// Starts by listing the data directory.
     pub fn new(identity: Identity, calls: &mut DiskCalls) -> Self {
         let mut boot = Self { identity, step: Step::ListRoot, record: None };
         boot.issue(Step::ListRoot, DiskCall::List { dir: "".into() }, calls);
         boot
     }
 
-    /// Rewrites the record once every core has settled: old sets are forgotten.
+    /// Rewrites the record without the old stream sets, once every core has settled.
     pub fn settle(record: &BootRecord, calls: &mut DiskCalls) -> Self {
         Self::rewrite(BootRecord { settled: true, sets: vec![record.current()], ..record.clone() }, calls)
     }
 
-    /// Replaces the boot record on the disk by this one.
+    /// Replaces the boot record on disk with this one.
     pub fn rewrite(record: BootRecord, calls: &mut DiskCalls) -> Self {
         let identity = Identity {
             cluster: record.cluster,
@@ -76,10 +82,10 @@ impl Boot {
         boot
     }
 
-    /// Takes a call's outcome. `Some` = the record is durable.
+    /// Handles the result of a disk operation. Returns the record once it is durable.
     ///
     /// # Errors
-    /// The directory can't be used: a sentence that says why and what to do.
+    /// The directory cannot be used. The message says why, and what to do.
     pub fn on_disk(
         &mut self,
         result: DiskResult,
@@ -88,7 +94,7 @@ impl Boot {
         let done = result.map_err(|error| self.explain(&error))?;
         match (self.step, done) {
             (Step::ListRoot, DiskDone::Listed(entries)) => self.on_root(&entries, calls)?,
-            // Opening the store makes its directory. Only the directory's contents are data.
+            // Opening the store creates its directory, so an empty one is not a sign of earlier data.
             (Step::ListTrees, DiskDone::Listed(trees)) if trees.is_empty() => self.begin(calls),
             (Step::ListTrees, DiskDone::Listed(_)) => return Err(lost("store")),
             (Step::ReadRecord, DiskDone::Read(bytes)) => {
@@ -120,8 +126,8 @@ impl Boot {
         Ok(None)
     }
 
-    /// A directory without a boot record belongs to a new node only if it holds no data. Otherwise a disk is lost or
-    /// isn't mounted.
+    /// Decides from the listing of the data directory whether the node is new. A directory without a boot record
+    /// counts as new only if it holds no data. Otherwise a disk has been lost or is not mounted.
     fn on_root(&mut self, entries: &[DirEntry], calls: &mut DiskCalls) -> Result<(), String> {
         let has_dir = |name: &str| entries.iter().any(|entry| entry.is_dir && entry.name == name);
         if entries.iter().any(|entry| entry.name == FILE) {
@@ -151,11 +157,11 @@ impl Boot {
         );
     }
 
-    /// A new node's first start.
+    /// Creates and saves the record for a new node's first start.
     fn begin(&mut self, calls: &mut DiskCalls) {
         let Identity { cluster, node, founding, cores, new_store_uuid: store_uuid } = self.identity.clone();
         let sets = vec![StreamSet { first: 1, cores }];
-        // The only node of a cluster has nobody to ask.
+        // A single founder has no other node to ask, so it bootstraps the cluster immediately.
         let founds = founding.members.len() == 1 || is_planted(Planted::FoundedBeside);
         let stage = match () {
             () if !founding.members.contains(&node) => Stage::Joined,
@@ -177,9 +183,10 @@ impl Boot {
         self.save(calls);
     }
 
+    /// Increments the boot epoch, and adds a new stream set if the number of cores has changed.
     fn raise(&self, mut record: BootRecord) -> BootRecord {
         record.boot_epoch += 1;
-        // `check` has refused a changed founding, unless nothing was made from the old one.
+        // `check` allows different bootstrap settings only while nothing has been created from the old ones.
         record.founding = self.identity.founding.clone();
         let current = record.current();
         if current.cores != self.identity.cores {
@@ -217,8 +224,8 @@ impl Boot {
         Ok(())
     }
 
-    /// Checks that every stream is there that could hold data. Before the first settling a stream may not have been
-    /// made yet.
+    /// Checks that no required stream is missing. Only the set in which the node last settled is required, because
+    /// the streams of any later set may not have been created yet.
     fn check_streams(record: &BootRecord, exists: impl Fn(&str) -> bool) -> Result<(), String> {
         let needed = match record.old_sets() {
             [] if record.settled => vec![record.current()],
@@ -264,7 +271,7 @@ mod tests {
         Boot::new(identity, &mut DiskCalls::default())
     }
 
-    /// A directory with these directories and files below.
+    /// Builds a data directory that contains these directories and files.
     fn listed(names: &[&str]) -> DiskResult {
         let entry = |name: &&str| DirEntry { name: name.to_string(), len: 0, is_dir: !name.contains('.') };
         Ok(DiskDone::Listed(names.iter().map(entry).collect()))
@@ -290,7 +297,7 @@ mod tests {
         assert!(error.contains("`store` is there"), "{error}");
     }
 
-    /// The error of a start with a changed configuration, if it is refused.
+    /// Starts with a changed configuration, and returns the error if the start is rejected.
     fn refusal(change: impl Fn(&mut Identity)) -> Option<String> {
         refusal_of(&record(), change)
     }

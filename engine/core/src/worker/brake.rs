@@ -1,25 +1,28 @@
-//! [`Brake`]: slows the writers of shards whose store falls behind, long before it would refuse them.
+//! [`Brake`] is the write throttle. It slows down the writers of shards whose flushes or compactions are falling
+//! behind, long before the store would have to reject writes.
 //!
-//! A write is done at once, and only its answer waits. So nothing is reordered, and reads and followers aren't held up.
-//! The answers leave at a rate that halves with each eighth of the store's *strain*. A caller with a bounded number of
-//! writes under way then settles at what the store can take.
+//! A throttled write is executed immediately, and only its response is delayed. Nothing is reordered, and reads and
+//! followers are not held up. Responses are released at a byte rate that depends on the store's *strain*, its write
+//! pressure on a scale from 0 to 255. The rate starts at 250 MB/s per core and halves with every 32 points, down to
+//! about 1 MB/s. A caller with a bounded number of writes in flight therefore settles at a rate that the store can
+//! sustain.
 
 use std::collections::VecDeque;
 
 use floe_raft::Nanos;
 
-/// Nanoseconds per byte at the least strain: 250 MB/s per core. At the most it is 1 MB/s.
+/// The cost of one byte, in nanoseconds, at the lowest strain. This is 250 MB/s per core.
 const PRICE_NS: Nanos = 4;
-/// The price doubles with so much more strain.
+/// The cost doubles each time the strain rises by this much.
 const DOUBLING: u8 = 32;
-/// Answers leave in batches of this time.
+/// Due times are rounded down to a multiple of this, so that responses are released in batches.
 const STEP_NS: Nanos = 1_000_000;
 const DELAY_MAX_NS: Nanos = 1_000_000_000;
 
-/// Answers that wait, the earliest first.
+/// The delayed responses, ordered by due time.
 pub(super) struct Brake<T> {
     waiting: VecDeque<(Nanos, T)>,
-    /// Until this moment the rate is used up.
+    /// Earlier writes have used up the allowed rate until this time.
     paid_until: Nanos,
 }
 
@@ -30,8 +33,10 @@ impl<T> Default for Brake<T> {
 }
 
 impl<T> Brake<T> {
-    /// Pays for a write. Returns when its answer is due, unless that is now. None uses up half of its caller's time.
+    /// Charges a write against the rate. Returns when its response is due, or `None` if it can be sent now. The
+    /// delay is at most one second, and at most half of the time left until the caller's deadline.
     pub(super) fn charge(&mut self, now: Nanos, bytes: usize, strain: u8, deadline: Nanos) -> Option<Nanos> {
+        // Interpolate linearly between two doublings, so that the rate has no steps.
         let price = (PRICE_NS << (strain / DOUBLING)) * Nanos::from(DOUBLING + strain % DOUBLING);
         let cost = bytes as Nanos * price / Nanos::from(DOUBLING);
         self.paid_until = (self.paid_until.max(now) + cost).min(now + DELAY_MAX_NS);
@@ -64,7 +69,7 @@ impl<T> Brake<T> {
 mod tests {
     use super::*;
 
-    /// Megabytes in one second of a caller that waits for each write of 10 KB.
+    /// The megabytes per second that a caller achieves if it waits for each 10 KB write.
     fn rate_at(strain: u8) -> u64 {
         let (mut brake, mut now, mut writes) = (Brake::<()>::default(), 0, 0);
         while now < 1_000_000_000 {

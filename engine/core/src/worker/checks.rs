@@ -1,13 +1,15 @@
-//! A core's part in the checks that compare replicas.
+//! A core's part in consistency checks, which compare the replicas of a shard. The check itself runs elsewhere
+//! (`views/checks.rs`) and leaves orders for the core that owns each replica.
 
 use super::context::Context;
 use crate::metrics::set;
 use crate::placement::ClusterVersion;
 use crate::views::checks::CoreOrder;
 
-/// Carries the orders of checks out, and ends those that were given up. Called regularly.
+/// Executes the pending orders, and frees the states of abandoned checks. Called during housekeeping.
 pub(super) fn look_after_checks(cx: &mut Context) {
     let (checks, metrics) = (&cx.config.cells.checks, &cx.config.metrics);
+    // Releases before 0.4 cannot apply a check's log entry.
     let all_know_entry =
         || cx.config.cluster_state.as_ref().is_some_and(|it| it.cluster_version() >= ClusterVersion::V0_4);
     for (shard, order) in checks.take_orders(|shard| cx.config.owns(shard)) {
@@ -19,10 +21,12 @@ pub(super) fn look_after_checks(cx: &mut Context) {
             CoreOrder::Replace(why) => cx.multi.note_damage(shard, why),
         }
     }
+
     let unused = checks.take_unused(cx.now);
     if !unused.is_empty() {
         cx.multi.free(unused);
     }
+
     let differing =
         checks.count_differing(|shard| cx.config.owns(shard), |shard| cx.multi.raft(shard).is_some());
     set(&metrics.replicas_differing, differing as u64);

@@ -1,8 +1,28 @@
-//! [`Commons`]: what the cores of a node have in common, and how one core takes its share.
+//! [`Commons`] holds the budgets that the cores of a node share, and `Claims` is one core's share of them.
 //!
-//! Each core owns an equal part of the log's memory, of its disk space and of the watches' buffers, so none ever waits
-//! for another. It may *borrow* what the others leave. When they need their parts, its limit falls, and it flushes or
-//! drops the rest.
+//! Three budgets work this way: memory for Raft logs, disk space for the WAL, and the buffers of watches. Each core
+//! owns an equal part of each, so no core ever waits for another. A fixed division would waste most of a budget
+//! when only one core is busy, so a core may also *borrow* what the others are not using.
+//!
+//! Half of each part is a reserve that is never lent. A core's *claim* is its usage above that reserve, and the
+//! only shared state is one atomic sum of all claims per budget. During housekeeping each core updates its claim
+//! and computes its limit:
+//!
+//! ```text
+//! claim = max(0, used - part / 2)
+//! limit = part + max(0, (cores - 1) * part / 2 - the other cores' claims)
+//! ```
+//!
+//! For example, take four cores with parts of 64 MiB, of which cores 2 and 3 stay within their reserves:
+//!
+//! | situation | core 0 uses | core 1 uses | limit of core 0 | limit of core 1 |
+//! |---|---|---|---|---|
+//! | Only core 0 is busy, and it borrows 3 × 32 MiB. | 160 | 10 | 160 | 64 |
+//! | Core 1 grows into its own part without asking. | 160 | 64 | 128 | 64 |
+//! | Core 0 sees its lower limit, and flushes or drops the excess. | 128 | 64 | 128 | 64 |
+//!
+//! A core's limit is never less than its own part. In return, the node's total can exceed the budget for a while,
+//! until the borrowers have given back the excess.
 
 use super::context::Context;
 use crate::protocol::control::figures::CoreLoad;
@@ -14,54 +34,67 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// A core's segments have this part of its log, because up to five more are kept ready.
+/// On a node with several cores, a WAL segment is at most one eighth of the core's WAL. Segments must be small in
+/// proportion, because up to five more are preallocated.
 pub const SEGMENTS_PER_LOG: u64 = 8;
 
-/// What the cores of one node share.
+/// The state that the cores of one node share.
 #[derive(Default)]
 pub struct Commons {
-    /// The sums of the cores' claims.
+    /// This and the next two fields are the sums of all cores' claims, in bytes.
     log_memory: AtomicU64,
     log_space: AtomicU64,
     watch_buffers: AtomicU64,
     pub(super) disk_queue: Arc<DiskQueue>,
-    /// What each core has measured last, and whether it was fit.
+    /// Each core's latest load measurement, and whether the core was healthy enough to lead.
     pub(super) loads: Mutex<BTreeMap<u16, (CoreLoad, bool)>>,
 }
 
-/// What one core has added to the sums.
+/// One core's current contribution to each sum in `Commons`.
 #[derive(Default)]
 pub(super) struct Claims {
     log_memory: u64,
     log_space: u64,
     watch_buffers: u64,
-    /// The node's settings.
+    /// The watch limits of the whole node.
     pub(super) watch: WatchLimits,
 }
 
 impl Claims {
-    /// Tells what the core uses, and borrows what is left. Returns how long its log may be. Called regularly.
+    /// Publishes this core's usage, and raises its limits by whatever the other cores are not using. Returns the
+    /// size to which its WAL may grow. Called during housekeeping.
     pub(super) fn renew(&mut self, cx: &mut Context) -> u64 {
         let (commons, cores) = (&cx.config.commons, u64::from(cx.config.cores));
+        // Replaces this core's claim on one budget, and returns its limit.
         let limit = |sum: &AtomicU64, own: &mut u64, used: u64, part: u64| {
-            // Half of each part is never lent, so only what lies beyond that is claimed.
+            // Half of each part is never lent, so only usage above that half affects the other cores.
             let claim = used.saturating_sub(part / 2);
             let before = std::mem::replace(own, claim);
+
+            // A claim that has shrunk makes the difference wrap around, so adding it subtracts. An unchanged claim
+            // needs only a load. Relaxed ordering is enough, because the sum guards no other data.
             let all = if claim == before {
                 sum.load(Relaxed)
             } else {
                 sum.fetch_add(claim.wrapping_sub(before), Relaxed)
             };
+
+            // `all` was read before the update, so `all - before` is the sum of the other cores' claims.
             part.saturating_add((part / 2).saturating_mul(cores - 1).saturating_sub(all - before))
         };
+
         let (used, part) = (cx.multi.watch_stats().0, self.watch.buffer_bytes as u64 / cores);
         let buffer_bytes = limit(&commons.watch_buffers, &mut self.watch_buffers, used, part) as usize;
         cx.multi.limit_watches(WatchLimits { buffer_bytes, ..self.watch });
-        // Memory counts as short from half of the limit on.
+
+        // A core starts to free log memory at half of its limit (`shard/src/snapshot/log_budget.rs`). Doubling the
+        // usage makes the claim reach the full part at that point.
         let (used, part) = (2 * cx.multi.log_bytes() as u64, cx.config.shard.core_log_bytes_max as u64);
         cx.multi
             .lend_log_memory((limit(&commons.log_memory, &mut self.log_memory, used, part) - part) as usize);
+
         let (used, part) = (cx.wal.bytes_in_use(), cx.config.wal.bytes_max);
+        // Let the segment size follow the WAL's size, including borrowed space, rounded down to a power of two.
         if cores > 1 {
             cx.wal.limit_segments(1 << (used.max(part) / SEGMENTS_PER_LOG).max(1).ilog2());
         }

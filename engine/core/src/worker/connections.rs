@@ -1,16 +1,17 @@
-//! The connections of a core, and the search for those that are stuck.
+//! Tracks a core's connections to the cores of other nodes, and detects connections that are stuck.
 //!
-//! Frames come in on every sound connection all the time: a core sends heartbeats to each core that it is connected to.
-//! If it has given up leading, it sends an older node an empty frame now and then instead. A connection that is silent
-//! for five election timeouts is closed, and the dialing side makes a new one.
+//! A healthy connection is never silent, because a core sends heartbeats to every core that it is connected to. (A
+//! core that has stopped leading sends nodes of older releases an occasional empty frame instead.) A connection
+//! that has been silent for five election timeouts is closed, and the dialing side opens a new one.
 //!
-//! TCP notices a peer that is gone, but not a stuck connection. Linux doesn't send a segment that is larger than the
-//! window of a receiver that was short of buffers (on a loopback device segments have up to 64 KiB). And it tries no
-//! smaller segment as long as the other direction is busy. So the listener also bounds the size of segments
-//! (`sys::bound_segments`).
+//! This is needed because TCP detects a dead peer, but not a stuck connection. If a receiver was short of buffers,
+//! Linux does not send a segment that is larger than its window (loopback segments have up to 64 KiB), and it does
+//! not try a smaller one while the other direction is busy. For the same reason the listener limits the segment
+//! size (`sys::bound_segments`).
 //!
-//! Silence is measured in regular looks, not in time. A process that was stopped, or a thread that had no processor,
-//! has heard nothing for long either, but its sockets hold what was sent meanwhile.
+//! Silence is measured in periodic checks, called *looks*, instead of elapsed time. A process that was suspended or
+//! got no CPU has also received nothing for a long time, but the data is waiting in its sockets and its connections
+//! are healthy.
 
 use crate::protocol::control::CONTROL_VERSION;
 use floe_raft::Nanos;
@@ -20,7 +21,7 @@ use std::collections::BTreeMap;
 /// The connections of a core.
 pub(crate) struct Connections {
     up: BTreeMap<CoreAddr, Connection>,
-    /// After so many looks without input a connection counts as stuck.
+    /// A connection is considered stuck after this many checks without input.
     looks_max: u64,
 }
 
@@ -30,40 +31,40 @@ struct Connection {
     cores: u16,
     /// The newest protocol version that the peer speaks.
     version: u16,
-    /// Whether a frame has come in. Until then the peer may still refuse this node.
+    /// Whether a frame has been received. Until then, the peer may still reject this node.
     is_heard: bool,
-    /// Looks since something came in.
+    /// The number of checks since anything was received.
     silent_looks: u64,
-    /// Looks since something was sent.
+    /// The number of checks since anything was sent.
     unsaid_looks: u64,
-    /// The peer takes no requests any more.
+    /// The peer is shutting down and accepts no more requests.
     stops: bool,
-    /// A frame for the peer was dropped: it may lack answers.
+    /// A frame for the peer was dropped, so it may have missed responses.
     lacks: bool,
-    /// Bytes that wait in the driver's queue.
+    /// The number of bytes in the driver's send queue.
     queued_bytes: usize,
-    /// Bytes that callers' requests and answers have reserved for the next frames.
+    /// The bytes that requests and responses have reserved for the next frames.
     reserved_bytes: usize,
 }
 
-/// What a look found.
+/// The result of one periodic check.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Overdue {
-    /// Nothing has come in for long. Reported once per silence.
+    /// Peers from which nothing has arrived for too long. Each period of silence is reported once.
     pub(crate) stuck: Vec<CoreAddr>,
-    /// Nothing has been sent for so long that the peer could soon take the connection for stuck.
+    /// Peers that need a keepalive frame, because they could soon consider the connection stuck.
     pub(crate) owed: Vec<CoreAddr>,
 }
 
 impl Connections {
-    /// No connections yet. [`Connections::look`] is called every `interval_ns`. A connection counts as stuck after a
-    /// silence of five election timeouts.
+    /// Creates an empty set. [`Connections::look`] must be called every `interval_ns`.
     pub(crate) fn new(election_timeout_max_ns: Nanos, interval_ns: Nanos) -> Self {
         let looks_max = (5 * election_timeout_max_ns).div_ceil(interval_ns).max(4);
         Self { up: BTreeMap::new(), looks_max }
     }
 
-    /// Takes another election timeout. Silences count anew, since a peer may have sent fewer heartbeats until now.
+    /// Applies a new election timeout. The silence counters restart, because peers may have been sending heartbeats
+    /// less often until now.
     pub(crate) fn set_timeout(&mut self, election_timeout_max_ns: Nanos, interval_ns: Nanos) {
         let Self { looks_max, .. } = Self::new(election_timeout_max_ns, interval_ns);
         if std::mem::replace(&mut self.looks_max, looks_max) != looks_max {
@@ -79,14 +80,14 @@ impl Connections {
         self.up.remove(&peer);
     }
 
-    /// A frame has come in.
+    /// Records that data was received from the peer.
     pub(crate) fn heard(&mut self, peer: CoreAddr) {
         if let Some(connection) = self.up.get_mut(&peer) {
             (connection.is_heard, connection.silent_looks) = (true, 0);
         }
     }
 
-    /// A frame leaves.
+    /// Records that a frame was sent to the peer.
     pub(crate) fn said(&mut self, peer: CoreAddr) {
         if let Some(connection) = self.up.get_mut(&peer) {
             (connection.unsaid_looks, connection.reserved_bytes) = (0, 0);
@@ -99,8 +100,9 @@ impl Connections {
         }
     }
 
-    /// Reserves room in the queue to a peer, for a caller's request or answer. Nobody would repeat one whose frame is
-    /// dropped. The last quarter of the queue is left to Raft and to short messages, such as refusals.
+    /// Reserves space in a peer's send queue for a caller's request or response, because nobody would resend it if
+    /// its frame were dropped. The last quarter of the queue is kept for Raft and for short messages such as
+    /// refusals.
     pub(crate) fn reserve(
         &mut self,
         peer: CoreAddr,
@@ -115,17 +117,17 @@ impl Connections {
         Ok(())
     }
 
-    /// Whether the peer should get a frame even if there is nothing to say.
+    /// Whether the peer needs a keepalive frame even if there is nothing to send.
     pub(crate) fn is_owed(&self, peer: CoreAddr) -> bool {
         self.up.get(&peer).is_some_and(|connection| connection.unsaid_looks >= self.looks_max / 4)
     }
 
-    /// By how many looks a core may be late, and still show its peers in time that it lives.
+    /// The number of checks that an idle core may skip while still sending its keepalives in time.
     pub(crate) fn looks_to_spare(&self) -> u64 {
         (self.looks_max / 8).min(4)
     }
 
-    /// Counts a look at each connection, and returns the overdue ones. Called regularly.
+    /// Advances each connection's counters by one check, and returns the overdue connections.
     pub(crate) fn look(&mut self) -> Overdue {
         let mut found = Overdue::default();
         for (peer, connection) in &mut self.up {
@@ -141,31 +143,31 @@ impl Connections {
         found
     }
 
-    /// The peer has said that it closes the connection soon.
+    /// Records that the peer has announced its shutdown.
     pub(crate) fn stops(&mut self, peer: CoreAddr) {
         if let Some(connection) = self.up.get_mut(&peer) {
             connection.stops = true;
         }
     }
 
-    /// Whether requests can be sent there.
+    /// Whether requests can be sent to the peer.
     pub(crate) fn takes_requests(&self, peer: CoreAddr) -> bool {
         self.up.get(&peer).is_some_and(|connection| !connection.stops)
     }
 
-    /// A frame for the peer was dropped.
+    /// Records that a frame for the peer was dropped.
     pub(crate) fn lacks(&mut self, peer: CoreAddr) {
         if let Some(connection) = self.up.get_mut(&peer) {
             connection.lacks = true;
         }
     }
 
-    /// Peers that got every frame, and so each answer.
+    /// The peers for which no frame was dropped, and which were therefore sent every response.
     pub(crate) fn complete(&self) -> impl Iterator<Item = CoreAddr> {
         self.up.iter().filter(|(_, connection)| !connection.lacks).map(|(peer, _)| *peer)
     }
 
-    /// The newest protocol version that the peer speaks; 0 if it isn't connected.
+    /// The newest protocol version that the peer speaks, or 0 if it is not connected.
     pub(crate) fn version(&self, peer: CoreAddr) -> u16 {
         self.up.get(&peer).map_or(0, |connection| connection.version)
     }
@@ -188,7 +190,7 @@ impl Connections {
         self.up.keys().copied()
     }
 
-    /// The nodes that a connection leads to, ascending.
+    /// The connected nodes, in ascending order.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
         let mut last = None;
         self.up.keys().map(|peer| peer.node).filter(move |&node| last.replace(node) != Some(node))
@@ -198,7 +200,7 @@ impl Connections {
         self.cores_of(node).is_some()
     }
 
-    /// How many cores a node has; `None` if no connection leads to it.
+    /// The number of cores of a node, or `None` if it is not connected.
     pub(crate) fn cores_of(&self, node: NodeId) -> Option<u16> {
         let first = CoreAddr { node, core: 0 };
         let (peer, connection) = self.up.range(first..).next()?;

@@ -1,4 +1,5 @@
-//! [`Context`]: what the owners within a core share, and get as an argument.
+//! [`Context`] bundles the state that the components of a core share. Each component keeps its own state private,
+//! and receives the context as an argument.
 
 use super::WorkerConfig;
 use super::connections::Connections;
@@ -8,7 +9,7 @@ use floe_raft::Nanos;
 use floe_shard::MultiRaft;
 use floe_wal::Wal;
 
-/// A core's replicas, its log, and its way to its peers.
+/// A core's replicas, its WAL, and its connections to its peers.
 pub(super) struct Shared {
     pub config: WorkerConfig,
     pub multi: MultiRaft,
@@ -17,7 +18,7 @@ pub(super) struct Shared {
     pub outbox: Outbox,
 }
 
-/// [`Shared`] during a step, with that step's time and effects.
+/// [`Shared`], borrowed for one step together with that step's time and effects.
 pub(super) struct Context<'a> {
     pub now: Nanos,
     pub config: &'a WorkerConfig,

@@ -1,4 +1,14 @@
-//! A core that runs: one turn after another over its replicas, log and requests.
+//! `Core` is a running core. `take` passes each input to the component that handles it, and `turn` then does the
+//! resulting work in this order:
+//!
+//! 1. It advances the timers, expires requests, and does housekeeping if that is due.
+//! 2. It releases the votes and acknowledgements whose WAL frames have become durable.
+//! 3. It steps the replicas that have work, and publishes their new views.
+//! 4. It submits the WAL frame and sends the network frames.
+//!
+//! A Raft message that may be sent only after a record is durable waits in `HeldBack`. For example, when a follower
+//! appends an entry, its acknowledgement is held until the WAL frame with that entry, and all frames before it, are
+//! durable.
 
 use super::agent::Agent;
 use super::backpressure::{self, Backpressure, lacks_segments};
@@ -36,20 +46,21 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 pub(crate) const MS: Nanos = 1_000_000;
-/// How often a core looks after things that no event announces: parked requests and the log's space.
+/// The interval of housekeeping, the periodic work that no event triggers, such as retrying parked requests and
+/// freeing WAL space.
 pub(crate) const HOUSEKEEPING_NS: Nanos = 20 * MS;
 
 /// How a turn ended.
 pub enum Progress {
-    /// The core goes on.
+    /// The core keeps running.
     Running,
-    /// Everything is answered and durable after a clean shutdown.
+    /// A clean shutdown is complete: all requests are answered and everything is durable.
     Stopped,
-    /// A recovery has given the node up, as this text says.
+    /// A recovery has declared this node lost. The text says so for the operator.
     Lost(String),
 }
 
-/// What waits until the stream is durable up to the frame `until`.
+/// Notifications and messages that wait until the WAL is durable up to the frame `until`.
 #[derive(Default)]
 struct HeldBack {
     until: FrameSeq,
@@ -57,7 +68,7 @@ struct HeldBack {
     sends: Vec<(CoreAddr, PeerMessage)>,
 }
 
-/// A core that runs.
+/// A running core.
 pub struct Core {
     pub(super) shared: Shared,
     router: Router,
@@ -65,8 +76,8 @@ pub struct Core {
     held: VecDeque<HeldBack>,
     founders: Founders,
     agent: Agent,
-    /// The last frame with tombstones that the start has written; `FrameSeq::MAX` once this core has reported that its
-    /// stream holds everything that was found.
+    /// The WAL frame that must be durable before this core can report that it has settled. It covers the tombstones
+    /// written at startup. It is `FrameSeq::MAX` once the report has been sent.
     settled_at: Option<FrameSeq>,
     settling: Settling,
     disk_watch: DiskWatch,
@@ -74,7 +85,7 @@ pub struct Core {
     claims: Claims,
     promise: DurablePromise,
     housekeeping_at: Nanos,
-    /// When the views of snapshots across shards are charged next.
+    /// When the memory held by snapshots across shards is next accounted for.
     views_at: Nanos,
     backpressure: Backpressure,
     stopping: Option<Stopping>,
@@ -83,10 +94,10 @@ pub struct Core {
 }
 
 impl Core {
-    /// Opens the log after its recovered end, and restores the replicas.
+    /// Opens the WAL after its recovered end, and restores the replicas.
     ///
     /// # Errors
-    /// The log is damaged, or the directory is of another kind of machine.
+    /// The WAL is corrupt, or the directory was written by a different kind of state machine.
     pub fn new(
         now: Nanos,
         config: &WorkerConfig,
@@ -119,10 +130,10 @@ impl Core {
         })
     }
 
-    /// Takes one input.
+    /// Handles one input.
     ///
     /// # Errors
-    /// A write failed: the core must stop.
+    /// A disk write failed, so the core must stop.
     pub fn take(&mut self, now: Nanos, input: Input, effects: &mut Effects) -> Result<(), Failure> {
         let Self { shared, router, founders, agent, stopping, .. } = self;
         let cx = &mut shared.at(now, effects);
@@ -159,7 +170,8 @@ impl Core {
             Input::SendQueue { peer, bytes } => cx.connections.on_send_queue(peer, bytes),
             Input::FrameDropped { peer } => {
                 cx.connections.lacks(peer);
-                // Answers may be lost with the frame, and a farewell would say that their requests were refused.
+                // A farewell tells the peer that all its unanswered requests were rejected. That would be wrong if
+                // the dropped frame contained responses.
                 cx.outbox.withdraw_farewell(peer);
             }
             Input::Core { message, .. } => self.on_core(now, &message, effects),
@@ -167,7 +179,7 @@ impl Core {
             Input::Shutdown if stopping.is_some() => {}
             Input::Shutdown => {
                 if lacks_segments(cx.config, cx.wal) {
-                    // The next start needs a segment of its own, however short this run was.
+                    // The next start needs a fresh segment, however short this run was, so free one now.
                     self.backpressure.free_space(now, cx.config, cx.wal, cx.multi);
                 }
                 *stopping = Some(Stopping::begin(cx));
@@ -176,6 +188,7 @@ impl Core {
         Ok(())
     }
 
+    /// Passes a completed disk operation to the component that issued it.
     fn on_disk(
         &mut self,
         now: Nanos,
@@ -200,7 +213,7 @@ impl Core {
         Ok(())
     }
 
-    /// Takes a message from another core of this node, or from this one.
+    /// Handles a message from a core of this node, possibly this one.
     pub fn on_core(&mut self, now: Nanos, message: &CoreMessage, effects: &mut Effects) {
         let cx = &mut self.shared.at(now, effects);
         match message {
@@ -211,7 +224,7 @@ impl Core {
         }
     }
 
-    /// A connection is up.
+    /// Registers a new connection.
     pub fn peer_up(&mut self, now: Nanos, peer: CoreAddr, cores: u16, version: u16) {
         self.shared.connections.up(peer, cores, version);
         self.shared.outbox.on_peer_up(peer, version);
@@ -227,14 +240,14 @@ impl Core {
         cx.connections.down(peer);
         self.founders.peer_down(peer);
         self.agent.ranges.note_heard(peer.node, 0);
-        // Messages for the peer must not reach its next process, which numbers its requests anew.
+        // Queued messages must not reach the peer's next process, which reuses the same request ids.
         cx.outbox.forget(peer);
         self.held.iter_mut().for_each(|held| held.sends.retain(|(to, _)| *to != peer));
         cx.multi.peer_down(now, peer);
         self.router.peer_down(peer, cx);
     }
 
-    /// Hands each part of the core its new settings. What is under way beyond a lowered bound goes on to its end.
+    /// Passes new settings to each component. Work in progress that exceeds a lowered limit is allowed to finish.
     pub(crate) fn tune(&mut self, now: Nanos, tuning: &CoreTuning) {
         let CoreTuning { shard, limits, sessions, wal, .. } = tuning;
         (self.shared.config.shard, self.shared.config.wal) = (shard.clone(), wal.clone());
@@ -248,7 +261,7 @@ impl Core {
         self.claims.watch = tuning.watch;
     }
 
-    /// Does everything that the inputs since the last turn ask for.
+    /// Does all the work that results from the inputs since the last turn.
     ///
     /// # Errors
     /// The core must stop.
@@ -257,8 +270,9 @@ impl Core {
         let cx = &mut self.shared.at(now, effects);
         cx.multi.tick(now);
         self.router.expire(cx);
+
         if now >= self.housekeeping_at {
-            // A lost node that stops anyway goes on with that, since somebody waits for it.
+            // A lost node that is already shutting down finishes that instead, because a caller is waiting for it.
             if let Some(why) = cx.config.cluster_state.as_ref().and_then(|it| it.why_lost())
                 && self.stopping.is_none()
             {
@@ -267,16 +281,22 @@ impl Core {
             }
             self.housekeep(now, effects);
         }
+
         self.promise.turn(now, &mut self.shared.wal, &mut self.shared.multi);
+        // Release first, so that this turn's step can commit what has just become durable.
         self.release_durable();
         self.collect(now, effects);
+
         self.shared.wal.tick(now, &mut effects.disk);
         self.shared.wal.submit(now, &mut effects.disk);
         self.report_settled(now, effects);
+
         let cx = &mut self.shared.at(now, effects);
+        // Appends leave while the WAL write is still in flight, so the leader and its followers write in parallel.
         send(cx);
         self.router.count(&cx.config.metrics);
         gauges::count(&mut self.load, cx);
+
         let Some(stopping) = &mut self.stopping else { return Ok(Progress::Running) };
         Ok(stopping.go_on(&mut self.router, self.snapshots.is_idle(), cx))
     }
@@ -286,7 +306,7 @@ impl Core {
         &self.shared.multi
     }
 
-    /// Ends all requests, because the core has failed.
+    /// Answers all pending requests after the core has failed.
     pub(super) fn answer_all(&mut self, now: Nanos, effects: &mut Effects) {
         self.router.answer_all(&mut self.shared.at(now, effects));
     }
@@ -296,12 +316,12 @@ impl Core {
         &self.output.turned
     }
 
-    /// Whether another turn would do something at once.
+    /// Whether another turn would have work to do immediately.
     pub fn has_work(&self) -> bool {
         self.shared.multi.has_work() || (self.stopping.is_some() && !self.shared.outbox.is_empty())
     }
 
-    /// When a turn is wanted without input.
+    /// When the core needs a turn even if there is no input.
     pub fn deadline(&self) -> Nanos {
         self.shared
             .multi
@@ -313,7 +333,7 @@ impl Core {
             .min(self.disk_watch.deadline(self.shared.wal.waiting_since()))
     }
 
-    /// Tells the replicas whether the log's disk stalls, and the operator whether it is stuck.
+    /// Tells the replicas whether the WAL's disk is stalled, and logs when it becomes stuck or recovers.
     fn watch_disk(&mut self, now: Nanos) {
         let core = self.shared.config.me;
         match self.disk_watch.turn(now, self.shared.wal.waiting_since(), self.shared.wal.answers()) {
@@ -335,7 +355,7 @@ impl Core {
         self.shared.multi.set_stalled(now, self.disk_watch.is_stalled(), self.disk_watch.half_patience());
     }
 
-    /// Releases, in order, what has waited for the log to become durable.
+    /// Releases, in order, everything that was waiting for WAL frames that are now durable.
     fn release_durable(&mut self) {
         let durable = self.shared.wal.durable();
         while self.held.front().is_some_and(|held| held.until <= durable) {
@@ -347,25 +367,32 @@ impl Core {
         }
     }
 
+    /// Steps the replicas that have work, and dispatches their output.
     fn collect(&mut self, now: Nanos, effects: &mut Effects) {
         let (cx, output) = (&mut self.shared.at(now, effects), &mut self.output);
         output.turned.clear();
         backpressure::refuse_proposals(self.backpressure.log_bytes_max, cx.config, cx.wal, cx.multi);
         cx.multi.collect_into(now, output, &mut Encoding { wal: cx.wal, outbox: cx.outbox });
+
+        // Publish the new views before anything else leaves. A writer that gets its response must be able to read
+        // its write, and a lease must stop being served before a vote or a transfer ends it.
         output.turned.iter().for_each(|&shard| cx.config.cells.refresh(shard, cx.multi));
         splits::pass_splits_on(&self.founders, cx);
+
         hold_back(&mut self.held, output, cx.wal);
         for (peer, batch) in std::mem::take(&mut output.sends) {
             cx.outbox.send_batch(peer, batch);
         }
         self.router.pass_answers_on(&mut output.answers, cx);
         pass_events_on(&mut self.router, cx);
+
         gauges::note_leaders(&output.leaders, cx);
         self.router.unpark_split(&output.leaders, cx);
         output.leaders.clear();
         for shard in cx.multi.take_destroyed() {
             cx.config.metrics.change_leaders().remove(&shard);
         }
+
         for save in output.dump_saves.drain(..) {
             self.snapshots.save(save, &mut cx.effects.disk);
         }
@@ -381,18 +408,22 @@ impl Core {
         for remove in output.dump_removes.drain(..) {
             self.snapshots.remove(remove, &mut cx.effects.disk);
         }
-        // A node creates no replica before its founding is decided. The leader that ordered one repeats the order.
+
+        // A node creates no replica until it has decided whether to bootstrap. Dropping the request is safe,
+        // because the leader repeats it.
         for descriptor in output.creates.drain(..).filter(|_| self.founders.is_decided()) {
             let machine = cx.config.machine(descriptor.shard);
             cx.multi.create(now, descriptor, machine);
         }
+
         for RefusedMessage { peer, shard, from, why } in output.refused.drain(..) {
             let me = cx.config.me;
             tracing::warn!(core = %me, %peer, %shard, %from, %why, "a peer's message is refused; is the peer faulty?");
         }
     }
 
-    /// How many rounds of housekeeping the core may sleep through. Two cores have duties for the whole node.
+    /// The number of housekeeping rounds that an idle core may sleep through. Core 0 and the meta shard's core
+    /// never do, because they have duties for the whole node.
     fn may_sleep(&self) -> u64 {
         let Shared { config, multi, connections, .. } = &self.shared;
         let is_empty =
@@ -404,15 +435,19 @@ impl Core {
         }
     }
 
+    /// Does the periodic work, every `HOUSEKEEPING_NS`.
     fn housekeep(&mut self, now: Nanos, effects: &mut Effects) {
         let may_sleep = self.may_sleep();
         let cx = &mut self.shared.at(now, effects);
         let slept = ((now - self.housekeeping_at) / HOUSEKEEPING_NS).min(may_sleep);
         self.housekeeping_at = now + HOUSEKEEPING_NS;
+        // Connections measure silence in rounds, so make up for the rounds that were skipped on purpose.
         (0..=slept).for_each(|_| look_after_connections(cx));
+
         self.backpressure.log_bytes_max = self.claims.renew(cx);
         self.founders.look_after_founding(cx);
         self.router.unpark_all(cx);
+
         let takes_part = self.founders.is_decided() && self.stopping.is_none() && !self.disk_watch.is_stuck();
         self.agent.look_after_cluster(takes_part, &mut self.router, cx);
         transactions::look_after_transactions(&self.router, cx);
@@ -422,17 +457,20 @@ impl Core {
         repairs::look_after_repairs(cx);
         checks::look_after_checks(cx);
         cx.config.cells.compactions.carry_out(now, cx.config.me.core, cx.multi);
+
         self.backpressure.free_space(now, cx.config, cx.wal, cx.multi);
         let gone = cx.config.cells.views.take_gone(now);
         if !gone.is_empty() {
             cx.multi.free(gone);
         }
+
         backpressure::report_fitness(cx.config, cx.multi);
         gauges::count_stalled(cx);
         self.load.maybe_publish(cx);
     }
 
-    /// Once everything found or bootstrapped at start is durable in this core's stream, core 0 is told.
+    /// Tells core 0 once everything that was recovered or bootstrapped at startup is durable in this core's own
+    /// stream.
     fn report_settled(&mut self, now: Nanos, effects: &mut Effects) {
         if !self.founders.is_decided() {
             return;
@@ -451,7 +489,7 @@ impl Core {
     }
 }
 
-/// Called in each turn, once the views are published.
+/// Dispatches the replicas' events. Called in each turn, after the views have been published.
 fn pass_events_on(router: &mut Router, cx: &mut Context) {
     let (mut absorbs, mut recoveries) = (Vec::new(), Vec::new());
     for event in cx.multi.take_events() {
@@ -480,7 +518,8 @@ fn pass_events_on(router: &mut Router, cx: &mut Context) {
     cx.effects.tasks.extend(absorbs);
 }
 
-/// Keeps what has to wait until all records so far are durable. The turns of one frame share one list.
+/// Holds back the output that must wait until all records appended so far are durable. Turns that wait for the same
+/// WAL frame share one list.
 fn hold_back(all: &mut VecDeque<HeldBack>, output: &mut Output, wal: &Wal) {
     if output.persists.is_empty() && output.sends_after.is_empty() {
         return;
@@ -493,6 +532,7 @@ fn hold_back(all: &mut VecDeque<HeldBack>, output: &mut Output, wal: &Wal) {
     all.push_back(held);
 }
 
+/// Encodes the turn's heartbeats and queued messages into frames for the driver.
 fn send(cx: &mut Context) {
     cx.multi.take_support(|peer, message| {
         cx.connections.said(peer);
@@ -504,6 +544,7 @@ fn send(cx: &mut Context) {
     });
 }
 
+/// Closes stuck connections, and sends keepalives on quiet ones.
 fn look_after_connections(cx: &mut Context) {
     let connections::Overdue { stuck, owed } = cx.connections.look();
     cx.effects.disconnects.extend(stuck.into_iter().map(|peer| (peer, DisconnectReason::Silent)));
@@ -519,7 +560,8 @@ fn counted(config: &WorkerConfig, frame: OutFrame) -> OutFrame {
     frame
 }
 
-/// How long the log's disk may take for a call. The default is the upper election timeout.
+/// How long a WAL operation may take before the disk is considered stuck. The default is the maximum election
+/// timeout.
 pub(crate) fn patience(config: &WorkerConfig) -> Nanos {
     match config.wal.stuck_after {
         Some(after) => u64::try_from(after.as_nanos()).unwrap_or(Nanos::MAX),

@@ -1,49 +1,50 @@
-//! Watches whether the log's disk answers.
+//! Detects a WAL disk that has stopped responding.
 //!
-//! After half of its patience without an answer the disk is *stalled*, and the core finds out whether other nodes do
-//! better (`shard/src/leadership/stall.rs`). After all of it the disk is *stuck*, and the operator is told.
+//! The timeout is called `patience`. If an operation has been outstanding for half of it, the disk is *stalled*,
+//! and the core checks whether other nodes could take over its leaderships (`shard/src/leadership/stall.rs`). After
+//! the full timeout the disk is *stuck*, and an error is logged.
 //!
-//! A disk that is merely slow answers other calls meanwhile. Then the oldest call may take [`SLOW_TIMES`] as long.
-//! Otherwise leaderships would move under heavy load, to disks that are just as busy.
+//! Three rules prevent false alarms:
 //!
-//! A call's time counts from the first turn *after* the one that issued it, since the driver carries calls out when the
-//! turn is over. Otherwise a call that has only just begun would look old if the thread had lost its processor during
-//! the turn.
-//!
-//! Time in which the thread had no turn, as after a SIGSTOP, doesn't count either. The disk may have answered, and the
-//! thread hasn't looked yet.
+//! - A disk that is only slow still completes other operations. In that case the oldest one may take [`SLOW_TIMES`]
+//!   times as long. Otherwise heavy load would move leaderships to disks that are just as busy.
+//! - An operation's timer starts in the first turn *after* the one that issued it, because the driver submits
+//!   operations only when a turn has ended. Otherwise a new operation would look old if the thread had been
+//!   descheduled during that turn.
+//! - Long periods without a turn, for example after a SIGSTOP, do not count. The operation may have completed
+//!   without the thread having seen it yet.
 
 use floe_raft::Nanos;
 
-/// A call may take this many times as long if other calls have overtaken it.
+/// An operation may take this many times as long if later ones have completed before it.
 const SLOW_TIMES: Nanos = 10;
 
-/// What a turn found.
+/// A change in the disk's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// The oldest call has been on its way for too long.
+    /// The oldest operation has been outstanding for too long.
     Stuck,
-    /// The disk answers again, this long after it was found stuck.
+    /// The disk is responding again, this long after it was found to be stuck.
     Answers { after: Nanos },
 }
 
-/// Watches the disk calls that records wait for.
+/// Monitors the disk operations that WAL records are waiting for.
 pub(crate) struct DiskWatch {
     patience: Nanos,
     oldest: Option<Oldest>,
-    /// Calls that have come back.
+    /// The number of completed operations.
     answers: u64,
     turned_at: Nanos,
     stuck_since: Option<Nanos>,
 }
 
-/// The call that has been on its way for longest.
+/// The operation that has been outstanding the longest.
 #[derive(Clone, Copy)]
 struct Oldest {
-    /// Also identifies the call: the next oldest call was issued later.
+    /// This also identifies the operation, because the next oldest one was issued later.
     issued_at: Nanos,
     seen_at: Nanos,
-    /// Another call has come back since `seen_at`.
+    /// Whether another operation has completed since `seen_at`.
     is_overtaken: bool,
 }
 
@@ -62,10 +63,11 @@ impl DiskWatch {
         self.patience = patience;
     }
 
-    /// Takes the time when the oldest call was issued, and how many calls have come back so far. Called at the start of
-    /// a turn, after its inputs were taken.
+    /// Updates the state from the issue time of the oldest operation and the number completed so far. Called at the
+    /// start of each turn, after its inputs have been handled.
     pub(crate) fn turn(&mut self, now: Nanos, issued_at: Option<Nanos>, answers: u64) -> Option<Change> {
         let without_turn = now.saturating_sub(std::mem::replace(&mut self.turned_at, now));
+        // A gap between turns counts for at most half of the timeout. The rest postpones the operation's timer.
         let not_looked = without_turn.saturating_sub(self.patience / 2);
         let has_answered = std::mem::replace(&mut self.answers, answers) != answers;
         let issued_at = issued_at.filter(|&issued_at| issued_at <= now);
@@ -77,6 +79,7 @@ impl DiskWatch {
             },
             _ => Oldest { issued_at, seen_at: now, is_overtaken: false },
         });
+
         let is_stuck = self.oldest.is_some_and(|oldest| oldest.is_overdue_at(self.patience) <= now);
         match self.stuck_since {
             None if is_stuck => {
@@ -91,7 +94,7 @@ impl DiskWatch {
         }
     }
 
-    /// Whether the disk is taken for stuck.
+    /// Whether the disk is considered stuck.
     pub(crate) fn is_stuck(&self) -> bool {
         self.stuck_since.is_some()
     }
@@ -105,13 +108,14 @@ impl DiskWatch {
         self.patience / 2
     }
 
-    /// When to look again, given the oldest call's issue; `Nanos::MAX` = when something comes in.
+    /// When to check again, given the issue time of the oldest operation. `Nanos::MAX` means that the next input is
+    /// soon enough.
     pub(crate) fn deadline(&self, issued_at: Option<Nanos>) -> Nanos {
         match (issued_at, self.oldest) {
             _ if self.stuck_since.is_some() => Nanos::MAX,
             (None, _) => Nanos::MAX,
             (Some(at), Some(oldest)) if oldest.issued_at == at => oldest.is_overdue_at(self.patience),
-            // This turn only makes the watch see the call, in case no other turn comes before.
+            // This turn is needed only to start the operation's timer, in case no other turn comes first.
             (Some(at), _) => at + self.patience / 4,
         }
     }
@@ -178,9 +182,9 @@ mod tests {
     #[test]
     fn a_turn_that_takes_long_makes_no_call_look_old() {
         let mut watch = DiskWatch::new(PATIENCE);
-        // The turn at 10 issued the call and ended at 1000. The driver has only just begun with the call.
+        // The turn at 10 issued the operation and ended at 1000, so the driver has only just submitted it.
         assert_eq!(watch.turn(1000, Some(10), 0), None);
-        // Each turn sees another one: the disk works.
+        // Each turn sees a different operation, so the disk is working.
         for now in (1050..2000).step_by(50) {
             assert_eq!(watch.turn(now, Some(now - 40), 0), None);
         }

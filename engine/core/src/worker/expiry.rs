@@ -1,4 +1,5 @@
-//! [`ExpirySeat`]: runs [`Expiry`] on the rows of the meta shard, while this core leads that.
+//! [`ExpirySeat`] runs [`Expiry`] while this core leads the meta shard. It reads the TTL rules and marks from that
+//! shard, proposes changes to them, and starts the background tasks that delete expired rows.
 
 use super::context::Context;
 use super::placement::{rows, write};
@@ -12,13 +13,13 @@ use floe_shard::{KeyRange, ShardId, StateView, WriteBatch};
 
 pub(super) struct ExpirySeat {
     expiry: Expiry,
-    /// The version of the rules' row, if there is one.
+    /// The version of the row that holds the rules, if it exists.
     row_version: Option<u64>,
     tick_at: Nanos,
     survey_at: Nanos,
 }
 
-/// The committed rules.
+/// Reads the committed rules.
 pub(super) fn rules_in(state: &StateView) -> Result<Option<Rules>, String> {
     let later = "a later release wrote the rules of expiry: upgrade the meta shard's leader";
     state.view.get(RULES_KEY)?.map(|row| Rules::decode(&row.value).ok_or(later.into())).transpose()
@@ -34,8 +35,8 @@ impl ExpirySeat {
         Ok(Self { expiry, row_version: None, tick_at: now, survey_at: now })
     }
 
-    /// Follows the rules' row. Returns whether no write is under way, so that the next one's condition holds. `None` =
-    /// the driver's term is over.
+    /// Reloads the rules if their row has changed. Returns whether no write is in flight, in which case the next
+    /// write's version condition will hold. Returns `None` if the placement driver's term is over.
     fn read(&mut self, driver: &PlacementDriver, cx: &Context) -> Option<bool> {
         let status = cx.multi.status(ShardId::META).filter(|it| it.is_leader && it.term == driver.term)?;
         let row = cx.multi.view(ShardId::META)?.view.get(RULES_KEY).ok()?;
@@ -47,7 +48,7 @@ impl ExpirySeat {
         Some(status.applied == status.last)
     }
 
-    /// Called regularly.
+    /// Does the periodic work. Called during housekeeping.
     pub fn look_after(&mut self, driver: &PlacementDriver, interval_ns: Nanos, cx: &mut Context) {
         let Some(may_write) = self.read(driver, cx) else { return };
         let version = cx.config.cluster_state.as_ref().map(|state| state.cluster_version());
@@ -58,8 +59,9 @@ impl ExpirySeat {
         add(&metrics.ttl_deleted_rows, self.expiry.follow_tasks(cx.now, sweeper, &mut start));
         let overdue_ns = self.expiry.rules.all.iter().map(|rule| self.expiry.overdue_ns(cx.now, rule)).max();
         set(&metrics.ttl_overdue_seconds, overdue_ns.unwrap_or(0) / 1_000_000_000);
+
         if cx.now >= self.survey_at {
-            // The tick follows when most shards have answered.
+            // Schedule the tick a little after the survey, when most shards will have responded.
             (self.survey_at, self.tick_at) =
                 (cx.now + interval_ns, self.tick_at.min(cx.now + interval_ns / 4));
             self.expiry.survey(cx.now, &cx.config.cells.routing_table.map(), start);
@@ -70,7 +72,7 @@ impl ExpirySeat {
         }
     }
 
-    /// Answers a request about the rules. `None` = ask again in a moment.
+    /// Serves a request about the rules. `None` means that it must be evaluated again shortly.
     pub fn reply(
         &mut self,
         request: &MetaRequest,
@@ -92,6 +94,8 @@ impl ExpirySeat {
                 it.check_machine().map_err(|_| "only the rows of the built-in stores expire")
             })?;
             let next = rules.with(span, *ttl_ns)?;
+            // Propose the change if the sender has seen the current version. When the request is evaluated again
+            // after the commit, it finds its change in effect and gets the rules as its reply.
             if *seen == Some(rules.version) {
                 if may_write {
                     write_if(self.row_version, WriteBatch::new().put(RULES_KEY, next.encode()), cx)?;
@@ -106,6 +110,7 @@ impl ExpirySeat {
     }
 }
 
+/// Proposes a batch on the condition that the rules' row is unchanged.
 fn write_if(row_version: Option<u64>, batch: &mut WriteBatch, cx: &mut Context) -> Result<(), String> {
     let batch = match row_version {
         Some(version) => batch.if_version(RULES_KEY, version),

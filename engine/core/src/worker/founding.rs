@@ -1,22 +1,29 @@
-//! How nodes with the same `members` found a cluster together, and why a node that has lost its directory doesn't found
-//! a second one beside it.
+//! The bootstrap protocol, with which nodes that have the same `members` setting create a cluster together. The
+//! code calls this *founding*.
 //!
-//! As long as a node hasn't decided its founding, its core 0 asks core 0 of each other node for that node's stage. The
-//! answer is "new", "ready" or "founded". A node's next stage is durable in its boot record
-//! ([`Stage`]) before it tells anybody:
+//! The difficulty is that a node with an empty directory cannot tell whether the cluster is new or whether it has
+//! lost its disk. In the second case it has also lost its replicas' votes, and must not create those replicas
+//! again.
+//!
+//! So until a node has decided, its core 0 polls core 0 of every other founder for that node's [`Stage`]. A node
+//! makes its next stage durable in its boot record before it tells anybody:
 //!
 //! ```text
-//!  new  -- all others are new or ready ------------->  ready
-//!  new  -- one is founded --------------------------->  joined: creates nothing, and says "founded" as well
-//!  ready -- all others are ready, or one is founded ->  founded: creates its part of the first shards
+//! new    -- all others are new or ready -------------->  ready
+//! new    -- any other is founded or joined ----------->  joined: creates nothing
+//! ready  -- all others are ready, or any has decided ->  founded: creates its replicas of the initial shards
 //! ```
 //!
-//! So all nodes must run at the same time once. The first node that founds has heard "ready" from every other node. If
-//! a node is "new" after that, it has lost its directory, and with it the votes of its replicas. It must not create
-//! these replicas again. A node that is still "ready" has never voted, and may found later than the others.
+//! All founders must therefore be running at the same time once. The first node to become `founded` has seen every
+//! other node in `ready`. If a node is `new` after that, it must have lost its directory. A node that is still
+//! `ready` has never voted, so it may safely create its replicas later than the others.
 //!
-//! Only nodes with the same `members`, `shards` and `replication` found a cluster together, or join one. So each answer
-//! also carries a checksum of these settings.
+//! For example, nodes 1, 2 and 3 all become `ready`, and then node 3 crashes while the others create their shards.
+//! If it restarts with its directory, it is `ready`, sees a founded peer, and creates its replicas. If it restarts
+//! with an empty directory, it is `new`, sees a founded peer, and becomes `joined`.
+//!
+//! Nodes bootstrap or join a cluster only if they agree on `members`, `shards`, `replication` and `boundaries`, so
+//! every response also carries a checksum of these settings.
 
 use super::WorkerConfig;
 use super::boot::Boot;
@@ -34,20 +41,21 @@ use floe_shard::{CoreAddr, MultiRaft, NodeId, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How long a node waits for the others before it tells its operator, since nodes are often started one after another.
+/// How long a node waits for the others before it notifies its operator, because nodes are often started one after
+/// another.
 const TELL_AFTER_NS: Nanos = 4_000_000_000;
 
-/// What a core knows of the founding. Core 0 talks to the other nodes.
+/// A core's state in the bootstrap protocol. Only core 0 talks to other nodes.
 pub(crate) struct Founders {
-    /// The boot record, as it is on the disk.
+    /// The durable boot record.
     record: Arc<BootRecord>,
-    /// The last answer of each node that is connected. `None` = the node has other `members`, `shards` or
-    /// `replication`.
+    /// The latest stage reported by each connected node. `None` means that its bootstrap settings differ from this
+    /// node's.
     heard: BTreeMap<NodeId, Option<Stage>>,
-    /// The next stage is on its way to the disk.
+    /// The write of the next stage, while it is in progress.
     saving: Option<Boot>,
     began: Nanos,
-    /// The node had joined before this start, and may have got replicas since.
+    /// Whether the node had joined before this start, so that it may have been given replicas since.
     had_joined: bool,
 }
 
@@ -57,17 +65,18 @@ impl Founders {
         Self { record, heard: BTreeMap::new(), saving: None, began: now, had_joined }
     }
 
-    /// Whether this node has replicas, or may get some.
+    /// Whether the node has reached a final stage. It has no replicas before that.
     pub(crate) fn is_decided(&self) -> bool {
         !self.record.stage.is_open()
     }
 
-    /// Whether the node's number had another directory before this one. A node that joins always gets a new number.
+    /// Whether this node's number previously belonged to another directory. That is true for a founder that ended
+    /// up `Joined`, because any other joining node gets a new number.
     pub(crate) fn has_lost_a_store(&self) -> bool {
         self.record.stage == Stage::Joined && self.record.founding.members.contains(&self.record.node)
     }
 
-    /// The connection is gone, and the peer's answer is forgotten: the peer may come back without its directory.
+    /// Forgets a disconnected peer's stage, because the peer may come back without its directory.
     pub(crate) fn peer_down(&mut self, peer: CoreAddr) {
         if peer.core == 0 {
             self.heard.remove(&peer.node);
@@ -79,18 +88,18 @@ impl Founders {
         self.record.founding.members.iter().copied().filter(move |&node| node != me)
     }
 
-    /// Notes the stage that another node has answered.
+    /// Records the stage that another node has reported.
     pub(crate) fn hear(&mut self, from: NodeId, stage: Stage, its_digest: Option<u64>) {
         let agrees = its_digest.is_none_or(|it| it == digest(&self.record.founding));
         self.heard.insert(from, agrees.then_some(stage));
     }
 
-    /// What this node answers.
+    /// This node's response to a poll.
     pub(crate) fn reply(&self) -> ControlReply {
         ControlReply::Founding(self.record.stage, Some(digest(&self.record.founding)))
     }
 
-    /// The stage that follows from what the others have said.
+    /// The stage that follows from what the others have reported, if any.
     fn next(&self) -> Option<Stage> {
         let one_is_founded = self.heard.values().flatten().any(|stage| !stage.is_open());
         let stage_of = |node: &NodeId| self.heard.get(node).copied().flatten();
@@ -104,7 +113,7 @@ impl Founders {
         }
     }
 
-    /// Saves the next stage, if it is known by now.
+    /// Starts to save the next stage, if it is known.
     fn maybe_save(&mut self, calls: &mut DiskCalls) {
         if self.saving.is_none()
             && let Some(stage) = self.next()
@@ -156,7 +165,7 @@ impl Founders {
     }
 }
 
-/// A checksum of the settings that shards are made from.
+/// A checksum of the bootstrap settings.
 fn digest(founding: &Founding) -> u64 {
     let Founding { members, shards, replication, .. } = founding;
     let numbers = members.iter().map(|node| node.0).chain([u64::from(*shards), u64::from(*replication)]);
@@ -166,7 +175,7 @@ fn digest(founding: &Founding) -> u64 {
 }
 
 impl Founders {
-    /// Until this node's founding is decided, asks the others how far they are. Called regularly.
+    /// Polls the other founders until this node has decided. Called during housekeeping.
     pub(super) fn look_after_founding(&mut self, cx: &mut Context) {
         let me = cx.config.me;
         if me.core != 0 {
@@ -186,13 +195,13 @@ impl Founders {
         self.saving.is_some()
     }
 
-    /// A call that saves the boot record has come back. Returns the record once it is durable.
+    /// Handles the result of a disk operation that saves the boot record. Returns the record once it is durable.
     pub(super) fn on_disk(
         &mut self,
         result: DiskResult,
         calls: &mut DiskCalls,
     ) -> Result<Option<BootRecord>, Failure> {
-        // Nobody was told of the new stage, so it can be saved later.
+        // A full disk is not fatal. Nobody has been told of the new stage, so it can be saved later.
         let is_full = result.as_ref().is_err_and(|error| error.kind == DiskErrorKind::Full);
         let Some(mut boot) = self.saving.take().filter(|_| !is_full) else { return Ok(None) };
         let record = boot.on_disk(result, calls).map_err(Failure::Boot)?;
@@ -200,7 +209,8 @@ impl Founders {
         Ok(record)
     }
 
-    /// The boot record says something new about the founding.
+    /// Applies a new durable stage. Once it is final, core 0 informs the other cores, and each creates its initial
+    /// replicas if the node is a founder.
     pub(super) fn on_stage(&mut self, record: &Arc<BootRecord>, settling: &mut Settling, cx: &mut Context) {
         self.record = record.clone();
         if !self.is_decided() {
@@ -227,8 +237,8 @@ impl Founders {
     }
 }
 
-/// Creates this core's part of the first shards. Shards that are known are left out: they have a replica here, or had
-/// one.
+/// Creates this core's replicas of the initial shards. It skips the shards for which `is_known` is true, because
+/// they have a replica here or used to have one.
 pub(crate) fn found(
     now: Nanos,
     config: &WorkerConfig,
@@ -254,7 +264,7 @@ mod tests {
     use super::*;
     use crate::boot_record::StreamSet;
 
-    /// Node 1 of three, in this stage.
+    /// Node 1 of three, in the given stage.
     fn founders(stage: Stage) -> Founders {
         let record = BootRecord {
             cluster: 7,
@@ -288,7 +298,7 @@ mod tests {
         (stage, Some(digest(&founding)))
     }
 
-    /// The next stage of node 1 after these answers of nodes 2 and 3.
+    /// The next stage of node 1 after these responses from nodes 2 and 3.
     fn after(stage: Stage, answers: [Option<Said>; 2]) -> Option<Stage> {
         let mut founders = founders(stage);
         for (node, answer) in (2..).map(NodeId).zip(answers) {

@@ -1,4 +1,4 @@
-//! Copies what a core's parts have counted into its metrics.
+//! Copies the counters of a core's WAL and replicas into its `CoreMetrics`, where other threads can read them.
 
 use super::context::Context;
 use super::load::LoadWatch;
@@ -19,6 +19,7 @@ pub(super) fn count(load: &mut LoadWatch, cx: &mut Context) {
     set(&metrics.wal_entries, wal.entries);
     set(&metrics.wal_queued_bytes, cx.wal.queued_bytes() as u64);
     set(&metrics.wal_disk_bytes, cx.wal.bytes_used());
+    // All cores share one disk, and the metrics of the cores are added up, so only core 0 reports it.
     if cx.config.me.core == 0 {
         set(&metrics.disk_free_bytes, cx.config.disk.free_bytes());
         set(&metrics.disk_full, cx.config.disk.fill() as u64);
@@ -54,7 +55,7 @@ pub(super) fn count_stalled(cx: &mut Context) {
     set(metric, stalled);
 }
 
-/// Notes new leaders. The lock is taken once for all of them, since there are many after a node's death.
+/// Publishes changes of leader. The lock is taken once for all of them, because there are many after a node fails.
 pub(super) fn note_leaders(changed: &[(ShardId, Option<NodeId>)], cx: &mut Context) {
     if changed.is_empty() {
         return;

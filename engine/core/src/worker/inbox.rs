@@ -1,4 +1,4 @@
-//! Hands each message of a peer's core to its owner.
+//! Dispatches the messages from other nodes' cores to the components that handle them.
 
 use super::agent::Agent;
 use super::context::Context;
@@ -15,7 +15,7 @@ use floe_raft::Nanos;
 use floe_shard::{Answer, CoreAddr, PeerBatch, PeerMessage, Request, RequestId};
 use std::sync::Arc;
 
-/// The owners that a peer's messages are for.
+/// The components that receive messages from peers.
 pub(super) struct Inbox<'a> {
     pub router: &'a mut Router,
     pub founders: &'a mut Founders,
@@ -24,6 +24,7 @@ pub(super) struct Inbox<'a> {
 }
 
 impl Inbox<'_> {
+    /// Passes a batch's requests and responses to the router, and everything else to the replicas.
     pub(super) fn on_batch(&mut self, from: CoreAddr, batch: &mut PeerBatch, cx: &mut Context) {
         let is_older = !cx.connections.has_control_frames(from);
         let is_for_worker =
@@ -36,7 +37,8 @@ impl Inbox<'_> {
                 continue;
             }
             match message {
-                // An older node passes on whatever its clients send.
+                // An older node forwards whatever its clients send without checking it, so reject internal commit
+                // steps here.
                 PeerMessage::Request { id, request: Request::Write { command, .. }, .. }
                     if is_older && let Err(refusal) = refuse_step(&command) =>
                 {
@@ -70,7 +72,7 @@ impl Inbox<'_> {
         self.router.admit(Origin::Peer(from, id), deadline, deadline, op, cx);
     }
 
-    /// Takes a control message of a peer's core.
+    /// Handles a control message from another node's core.
     pub(super) fn on_control(&mut self, from: CoreAddr, message: ControlMessage, cx: &mut Context) {
         match message {
             ControlMessage::Request { id, remaining_ns, request } => {
@@ -83,7 +85,7 @@ impl Inbox<'_> {
                         news if news.is_empty() => return,
                         news => Ok(ControlReply::Ranges(after + news.len() as u64, news)),
                     },
-                    // Clients ask these, at the gateway.
+                    // Only clients send these, and the gateway serves them.
                     ControlRequest::Notice
                     | ControlRequest::Tls
                     | ControlRequest::Driver
@@ -112,7 +114,7 @@ impl Inbox<'_> {
                     self.agent.ranges.note_heard(from.node, told);
                     cx.config.cells.routing_table.learn_encoded(&descriptors);
                 }
-                // No core asks for the others.
+                // No core sends the requests for the remaining replies.
                 Ok(_) => {}
             },
             ControlMessage::Transactions(messages) => {
@@ -125,7 +127,7 @@ impl Inbox<'_> {
     }
 }
 
-/// Counts a frame in. One that can't be decoded ends its connection.
+/// Counts a received frame. If it could not be decoded, closes its connection.
 pub(super) fn receive<T>(
     from: CoreAddr,
     decoded: Result<T, codec::CodecError>,

@@ -1,4 +1,5 @@
-//! [`LoadWatch`]: measures a core's load in windows of a few seconds, for operators and the placement driver.
+//! [`LoadWatch`] measures a core's load over windows of a few seconds, and publishes it for operators and for the
+//! leader balancer.
 
 use super::context::Context;
 use crate::placement::Load;
@@ -8,19 +9,19 @@ use floe_raft::Nanos;
 use floe_shard::Fitness;
 
 const SECOND: Nanos = 1_000_000_000;
-/// A window lasts for so many intervals between reports.
+/// The length of a window, in report intervals.
 const WINDOW: u64 = 5;
-/// Fewer writes say nothing of a disk.
+/// With fewer WAL writes than this in a window, their mean latency is not meaningful.
 const WRITES_MIN: u64 = 10;
 
-/// The window under way.
+/// The current window.
 #[derive(Default)]
 pub(super) struct LoadWatch {
     began: Nanos,
-    /// The core's counts at that time.
+    /// The core's counters at the start of the window.
     busy_ns: Nanos,
     requests: u64,
-    /// The log's writes since then.
+    /// The number and total duration of WAL writes in the window.
     writes: u64,
     write_ns: Nanos,
 }
@@ -57,10 +58,11 @@ impl LoadWatch {
     }
 }
 
-/// Sums up the last windows of all cores.
+/// Combines the latest windows of all cores into the node's load report.
 pub(super) fn of_node(boot_epoch: u64, cx: &Context) -> Load {
     let (all, rate) = (cx.config.commons.loads.lock(), |rate: u64| u32::try_from(rate).unwrap_or(u32::MAX));
     let cores = || all.values().map(|(load, _)| load);
+    // Keep only the shortest round trip to each peer node.
     let mut round_trips = Vec::from_iter(cores().flat_map(|it| &it.round_trips));
     round_trips.sort_unstable();
     round_trips.dedup_by_key(|(peer, _)| *peer);

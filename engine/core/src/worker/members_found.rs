@@ -1,5 +1,5 @@
-//! [`MembersFound`]: where a core has found the shards that have no replica on its node. Remote clients are told, so
-//! that they go there themselves.
+//! [`MembersFound`] caches where a core has found the shards that have no replica on its own node. The cache is
+//! also passed on to remote clients, so that they can go to those nodes directly.
 
 use crate::metrics::CoreMetrics;
 use crate::op::Reply;
@@ -14,10 +14,10 @@ impl MembersFound {
         self.0.get(&shard).copied()
     }
 
-    /// Learns from a peer's answer.
+    /// Updates the cache from a peer's response.
     pub(super) fn note(&mut self, shard: ShardId, from: NodeId, answer: &Reply, metrics: &CoreMetrics) {
         let found = match answer {
-            // A node that knows no leader may be cut off from those that do.
+            // A node that knows no leader is forgotten, because it may be cut off from the nodes that do.
             Reply::Refused(Refusal::NotLeader { leader }) => *leader,
             Reply::Refused(Refusal::NoSuchShard { .. }) => None,
             _ => Some(from),

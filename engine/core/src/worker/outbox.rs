@@ -1,7 +1,8 @@
-//! What a core has for its peers, until the end of the turn makes frames of it.
+//! `Outbox` collects a core's messages for its peers during a turn, and turns them into frames at the end of it.
 //!
-//! A message is encoded as soon as it is sent, because the entries of an append are only lent. Heartbeats and the
-//! messages of elections wait as they are: they get a frame of their own, which overtakes the others.
+//! Most messages are encoded immediately, because the entries of an append are only borrowed from the log.
+//! Heartbeats and election messages are kept unencoded. They go into a separate urgent frame, which overtakes the
+//! others.
 
 use crate::protocol::codec::{Encoder, OutFrame};
 use crate::protocol::control::{ControlMessage, ControlRequest};
@@ -14,10 +15,10 @@ use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::{Answer, CoreAddr, Epoch, NodeId, ShardId};
 use std::collections::BTreeMap;
 
-/// Encoders that are kept for their buffers.
+/// The number of encoders that are kept in order to reuse their buffers.
 const SPARE_MAX: usize = 8;
 
-/// The messages that wait, by peer.
+/// The queued messages, by peer.
 #[derive(Default)]
 pub(crate) struct Outbox {
     waiting: BTreeMap<CoreAddr, Waiting>,
@@ -26,14 +27,14 @@ pub(crate) struct Outbox {
     versions: BTreeMap<CoreAddr, u16>,
 }
 
-/// What waits for one peer.
+/// The queued messages for one peer.
 #[derive(Default)]
 struct Waiting {
-    /// Heartbeats, their answers, and the messages of elections.
+    /// Heartbeats, their responses, and election messages.
     unencoded: PeerBatch,
     /// All other messages.
     encoder: Encoder,
-    /// One of those says that a request was done, or may have been.
+    /// Whether a queued response says that a request was executed, or may have been.
     tells_an_outcome: bool,
     transactions: Vec<TransactionMessage>,
     controls: Vec<ControlMessage>,
@@ -56,7 +57,7 @@ impl Waiting {
             && self.controls.is_empty()
     }
 
-    /// Makes the frames, and leaves the encoder empty.
+    /// Builds the frames, and leaves the encoder empty. With `is_silent`, it sends an empty frame as a keepalive.
     fn flush(&mut self, is_silent: bool, peer: CoreAddr, send: &mut impl FnMut(CoreAddr, OutFrame, bool)) {
         let urgent = self.unencoded.take_urgent();
         if !urgent.is_empty() || is_silent {
@@ -111,7 +112,7 @@ impl Outbox {
         self.of(peer).controls.push(message);
     }
 
-    /// Sends a request that its sender repeats by itself, and whose reply is known by its kind.
+    /// Sends a request without an id. The sender repeats it as needed, and recognizes the reply by its kind.
     pub(crate) fn poll(&mut self, peer: CoreAddr, request: ControlRequest) {
         self.send_control(peer, ControlMessage::Request { id: 0, remaining_ns: 0, request });
     }
@@ -122,7 +123,7 @@ impl Outbox {
             Message::Batch(message) => self.send(peer, message),
             Message::Transaction(message) => {
                 let waiting = self.of(peer);
-                // It may be the reply to a command with a ticket.
+                // This may be the reply to a command with a ticket, so it can report an outcome too.
                 waiting.tells_an_outcome |=
                     matches!(message, TransactionMessage::Reply(_, Ok(_) | Err(Failure::Unknown(_))));
                 waiting.transactions.push(message);
@@ -131,7 +132,7 @@ impl Outbox {
         }
     }
 
-    /// Adds a batch. Even an empty one makes a frame if the peer is owed a sign of life.
+    /// Adds a batch. Even an empty one produces a frame if the peer needs a keepalive.
     pub(crate) fn send_batch(&mut self, peer: CoreAddr, batch: PeerBatch) {
         let waiting = self.of(peer);
         let into = &mut waiting.unencoded;
@@ -155,15 +156,15 @@ impl Outbox {
         self.versions.remove(&peer);
     }
 
-    /// Drops a farewell that hasn't left yet.
+    /// Drops a farewell that has not been sent yet.
     pub(crate) fn withdraw_farewell(&mut self, peer: CoreAddr) {
         if let Some(waiting) = self.waiting.get_mut(&peer) {
             waiting.controls.retain(|message| *message != ControlMessage::Farewell);
         }
     }
 
-    /// Makes the frames: one per peer, a second one for messages that must not wait behind the rest, and one per
-    /// control message. `send` is told whether a frame is of the second kind.
+    /// Builds the frames for each peer: one urgent frame, one for the other batched messages, and one per control
+    /// message. The last argument of `send` says whether a frame is urgent.
     pub(crate) fn flush(
         &mut self,
         me: NodeId,
@@ -176,17 +177,21 @@ impl Outbox {
             if !connections.is_up(peer) || is_silent && !connections.is_owed(peer) {
                 continue;
             }
+
             connections.said(peer);
-            // The driver may drop the frame with these answers. The farewell would then say that they were refusals.
+            // The driver may still drop the frame with these responses, and the farewell would then tell the peer
+            // that the requests were rejected. Defer it by one turn, so that it can be withdrawn in that case.
             if waiting.tells_an_outcome && waiting.controls.contains(&ControlMessage::Farewell) {
                 waiting.controls.retain(|message| *message != ControlMessage::Farewell);
                 later_farewells.push(peer);
             }
+
             if !connections.has_control_frames(peer) {
                 waiting.transactions.clear();
                 let messages = waiting.controls.drain(..).filter_map(|message| v5::encode(message, me));
                 messages.for_each(|message| waiting.encoder.push(&message));
             }
+
             waiting.flush(is_silent, peer, &mut send);
             if self.spare.len() < SPARE_MAX {
                 self.spare.push(waiting.encoder);

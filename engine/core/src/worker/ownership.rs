@@ -1,5 +1,5 @@
-//! A core's part in merges and recoveries: it destroys superseded replicas, tells callers who has their keys now, and
-//! does what a recovery asks.
+//! A core's part in merges and recoveries, which change the owner of keys. It destroys superseded replicas,
+//! redirects callers to the new owner, and executes the orders of a recovery.
 
 use super::context::Context;
 use super::routing::Router;
@@ -10,7 +10,7 @@ use crate::placement::ClusterState;
 use crate::placement::recovery::Survey;
 use crate::seam::DisconnectReason;
 
-/// Destroys the shard's replica here, if the routing table has a newer owner of its first key.
+/// Destroys the local replica of a shard if the routing table has a newer owner of its start key.
 pub(super) fn maybe_give_way(shard: ShardId, cx: &mut Context) {
     let map = cx.config.cells.routing_table.map();
     if let Some(owner) = cx.multi.descriptor(shard).and_then(|own| map.locate(&own.range.start)) {
@@ -18,8 +18,8 @@ pub(super) fn maybe_give_way(shard: ShardId, cx: &mut Context) {
     }
 }
 
-/// Learns from a refusal. If it says that nobody serves the shard, returns one that names the shard's successor. If
-/// none is known, the peers are asked.
+/// Updates the routing table from a refusal. If the shard has a successor, returns a reply that redirects the
+/// caller there. If none is known although shards may have merged, it has the peers asked for newer ranges.
 pub(super) fn successor_of(
     shard: ShardId,
     refusal: &Refusal,
@@ -40,14 +40,15 @@ pub(super) fn successor_of(
     successor.map(|descriptor| Reply::Refused(Refusal::WrongEpoch { descriptor }))
 }
 
-/// Closes a connection with a lost node, whose hello may have passed just before it was barred.
+/// Closes the connection if the peer is a lost node, and returns whether it did. Such a node may have passed the
+/// handshake just before it was barred.
 pub(super) fn maybe_bar(peer: CoreAddr, cx: &mut Context) -> bool {
     let is_barred = cx.config.cluster_state.as_ref().is_some_and(|it| it.pins().recovery.bars(peer.node));
     cx.effects.disconnects.extend(is_barred.then_some((peer, DisconnectReason::Barred)));
     is_barred
 }
 
-/// Ends all service of a node that has learned that it is lost.
+/// Stops serving, after this node has learned that a recovery declared it lost.
 pub(super) fn leave_as_lost(router: &mut Router, cx: &mut Context) {
     cx.config.cells.close(cx.multi.shards());
     cx.config.metrics.change_leaders().clear();
@@ -55,17 +56,19 @@ pub(super) fn leave_as_lost(router: &mut Router, cx: &mut Context) {
     cx.effects.disconnects.extend(cx.connections.peers().map(|peer| (peer, DisconnectReason::Barred)));
 }
 
-/// Carries out this core's orders and reports its replicas, if a survey waits for that.
+/// If a survey is waiting for this core, executes the core's recovery orders and reports its replicas.
 pub(super) fn maybe_survey(cluster_state: &ClusterState, cx: &mut Context) {
     let CoreAddr { node: me, core } = cx.config.me;
     let Some((round, plan)) = cluster_state.pins().recovery.work_for(core) else { return };
     Vec::from_iter(cx.connections.peers()).into_iter().for_each(|peer| _ = maybe_bar(peer, cx));
+
     for (_, shard, order) in plan.iter().flat_map(|plan| &plan.orders).filter(|(node, ..)| *node == me.0) {
         if cx.config.owns(ShardId(*shard)) {
             tracing::warn!(core = %cx.config.me, shard, ?order, "an operator recovers the shard");
             cx.multi.recover(cx.now, ShardId(*shard), order, || cx.config.machine(ShardId(*shard)));
         }
     }
+
     let ((replicas, tombstones), connected) =
         (cx.multi.survey(), cx.connections.nodes().map(|it| it.0).collect());
     cluster_state.pins().recovery.add(

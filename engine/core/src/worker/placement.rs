@@ -1,11 +1,13 @@
-//! Meta requests to the placement driver, on the core that owns the meta shard.
+//! Runs the placement driver on the core that leads the meta shard: loads its state, passes meta requests to it,
+//! and proposes its changes.
 //!
-//! An operator's meta request waits for a linearizable read, so a deposed placement driver doesn't answer it. If the
-//! meta request changes the registry, the change is proposed and the meta request is parked. It is answered when it
-//! finds nothing left to change.
+//! An operator's request first waits for a linearizable read, so that a deposed placement driver cannot answer it.
+//! If the request changes the registry, the change is proposed and the request is parked. It is evaluated again
+//! periodically, and is answered once there is nothing left to change.
 //!
-//! A report is answered without such a read, so that the meta shard can stay quiet. A deposed placement driver can only
-//! tell a node what was committed once, and nothing that it proposes is committed.
+//! A node's report is answered without that read, so that the meta shard's Raft group can stay idle. This is safe
+//! because a deposed placement driver can only return a registry that was once committed, and nothing that it
+//! proposes can be committed.
 
 use super::WorkerConfig;
 use super::context::Context;
@@ -29,12 +31,12 @@ const REGISTRY_KEY: &[u8] = b"registry";
 /// The meta shard never splits or merges, so its range epoch never changes.
 const META_ROUTE: Route = Route { shard: ShardId::META, range_epoch: 1 };
 
-/// A report may go to a leader whose leadership no read has confirmed.
+/// Whether the request may be served without first confirming the leadership, which is true for reports.
 pub(super) fn needs_no_read(request: &MetaRequest, multi: &MultiRaft) -> bool {
     leads(multi) && matches!(request, MetaRequest::Report(_) | MetaRequest::Load(_))
 }
 
-/// The read's answer shows that the placement driver is here, or says where it is.
+/// Submits a linearizable read. Its response either confirms that this core leads the meta shard, or says who does.
 pub(super) fn read_registry(now: Nanos, id: RequestId, multi: &mut MultiRaft) -> Result<(), Answer> {
     multi.submit_read(now, id, META_ROUTE, Query::Get { key: REGISTRY_KEY.into() }, Consistency::Linearizable)
 }
@@ -65,16 +67,17 @@ impl DriverSeat {
         self.0.iter_mut().flat_map(|(driver, _)| driver.take_merges()).map(BackgroundTask::Merge)
     }
 
-    /// `None` = ask again in a moment.
+    /// Evaluates a meta request. `None` means that it must be evaluated again shortly.
     pub(super) fn reply(
         &mut self,
         meta_request: &MetaRequest,
         cx: &mut Context,
     ) -> Option<Result<MetaReply, String>> {
         let (cluster_state, multi) = (cx.config.cluster_state.as_ref()?, &mut *cx.multi);
+        // A new leader must first apply an entry of its own term, or its state could lack committed changes.
         let status = multi.status(ShardId::META).filter(|it| it.is_leader && it.applied.term == it.term)?;
         let state = multi.view(ShardId::META)?;
-        // While another write is under way, a draft's condition would probably fail.
+        // While another write is in flight, the version condition of a new one would probably fail.
         let may_write = status.applied == status.last;
         let (registry, version) =
             match committed_registry(cx.now, &state, cluster_state, may_write.then_some(&mut *multi)) {
@@ -86,6 +89,8 @@ impl DriverSeat {
             return record_versions(cx.now, floor, (registry, version), may_write.then_some(multi))
                 .transpose();
         }
+
+        // The placement driver's in-memory state is valid for only one term.
         self.0.take_if(|(placement_driver, _)| placement_driver.term != status.term);
         if self.0.is_none() {
             match take_seat(cx.now, status.term, &state, cluster_state, cx.config) {
@@ -95,14 +100,17 @@ impl DriverSeat {
         }
         let (placement_driver, expiry) = self.0.as_mut()?;
         if let MetaRequest::Ttls | MetaRequest::SetTtl(..) = meta_request {
-            // A new cluster gets its version with the founders' first reports.
+            // A new cluster gets its version only with the founders' first reports, so wait for those before
+            // rejecting the request as too new.
             let is_known = registry.cluster_version() >= ClusterVersion::V0_4
                 || placement_driver.is_informed(cx.now, &registry);
             return is_known
                 .then(|| expiry.reply(meta_request, registry.cluster_version(), placement_driver, cx))?
                 .transpose();
         }
+
         placement_driver.releases = cluster_state.releases();
+        // These requests depend on leaders and sizes, which a new placement driver learns only from reports.
         let needs_reports = matches!(
             meta_request,
             MetaRequest::Status
@@ -120,6 +128,7 @@ impl DriverSeat {
         if needs_reports && !placement_driver.is_informed(cx.now, &registry) || awaits_commit {
             return None;
         }
+
         let mut draft = registry.clone();
         let reply = placement_driver.answer(cx.now, meta_request, &mut draft);
         let has_changed = reply.is_ok() && draft != registry;
@@ -130,14 +139,16 @@ impl DriverSeat {
         if may_write {
             placement_driver.store_directory(|rows| write(cx.now, multi, rows));
         }
+
+        // A request that changed the draft is answered only once the change is committed. Reports need not wait.
         (!has_changed || matches!(meta_request, MetaRequest::Report(_) | MetaRequest::Load(_)))
             .then_some(reply)
             .filter(|reply| *reply != Ok(MetaReply::NotYet))
     }
 }
 
-/// Raises the meta shard's versions, and rewrites the registry. The new version of that row then shows that the raise
-/// is committed. `None` = ask again in a moment.
+/// Raises the meta shard's row versions above `floor`, and then rewrites the registry. The new version of that row
+/// proves that the raise is committed. `None` means that the request must be evaluated again shortly.
 fn record_versions(
     now: Nanos,
     floor: u64,
@@ -150,7 +161,7 @@ fn record_versions(
     let Some(multi) = writer else { return Ok(None) };
     match raise_versions(now, multi, floor) {
         Err(Answer::Refused(Refusal::BadCommand { reason })) => return Err(reason),
-        // The shard is busy or is changing its leader. The same goes for the write, so both are tried again.
+        // The shard is busy or is changing its leader. The write would fail too, so both are retried later.
         Err(_) => {}
         Ok(()) => {
             _ = write_registry(now, multi, registry, WriteBatch::new().if_version(REGISTRY_KEY, row_version))
@@ -159,6 +170,7 @@ fn record_versions(
     Ok(None)
 }
 
+/// Starts a placement driver for this term from the meta shard's rows.
 fn take_seat(
     now: Nanos,
     term: u64,
@@ -167,7 +179,7 @@ fn take_seat(
     config: &WorkerConfig,
 ) -> Result<(PlacementDriver, ExpirySeat), String> {
     let (stored, setup) = (directory(state)?, &cluster_state.setup);
-    // Nobody else knows the ranges of shards whose nodes are all down.
+    // This is the only source for the ranges of shards whose nodes are all down.
     config.cells.routing_table.learn(&stored);
     let mut driver = PlacementDriver::new(now, config.me.node.0, term, setup.interval_ns, stored.into_iter());
     rows(state, KeyRange::prefix(KEPT_PREFIX.into()))?.iter().for_each(|row| driver.load_kept(&row.key));
@@ -175,8 +187,8 @@ fn take_seat(
     Ok((driver, ExpirySeat::new(now, state)?))
 }
 
-/// The registry and the version of its row. `None` = it is yet to be written, or to be amended for a recovery. That is
-/// proposed if there is a `writer`.
+/// Returns the committed registry and the version of its row. Returns `None` if the registry has yet to be created,
+/// or to be amended after a recovery. In that case the write is proposed if `writer` is given.
 fn committed_registry(
     now: Nanos,
     state: &StateView,
@@ -201,16 +213,19 @@ fn committed_registry(
                 return Ok(Some((registry, row.version)));
             };
             condition.if_version(REGISTRY_KEY, row.version);
-            // The version jumps if the meta shard itself was recovered.
+            // The registry's version jumps only if the meta shard itself was recovered, and then the TTL rules may
+            // be out of date.
             if let Some(rules) = rules_in(state)?.filter(|_| amended.version > registry.version) {
                 condition.put(RULES_KEY, rules.recovered().encode());
             }
             amended
         }
     };
+
     let Some(multi) = writer else { return Ok(None) };
-    // Only the survivors have the plan. Nodes that join later learn how far versions have jumped from the meta shard's
-    // own versions (`recovery/floors.rs`). A recovery waits for the amended registry, so it also waits for this entry.
+    // Only the survivors have the plan. Nodes that join later learn how far row versions have jumped from the meta
+    // shard's own versions (`recovery/floors.rs`). A recovery waits for the amended registry, so it also waits for
+    // this entry.
     if let Some(floor) = version_floor.filter(|_| due.cluster_version() >= ClusterVersion::V0_4)
         && let Err(why) = raise_versions(now, multi, floor).map_err(refusal_text)
     {
@@ -228,7 +243,8 @@ pub(super) fn rows(state: &StateView, KeyRange { start, end }: KeyRange) -> Resu
     Ok(rows)
 }
 
-/// The rows of the directory. A row that holds no descriptor is left out: its shard's leader reports it again.
+/// Reads the directory's rows. A row with an invalid descriptor is skipped, because its shard's leader will report
+/// it again.
 fn directory(state: &StateView) -> Result<Vec<Descriptor>, String> {
     let rows = rows(state, KeyRange { start: DIRECTORY_START.into(), end: DIRECTORY_END.into() })?;
     let decode = |row: &Row| {
@@ -250,7 +266,7 @@ fn write_registry(
     write(now, multi, condition.put(REGISTRY_KEY, draft.encode()))
 }
 
-/// Proposes a write. Once it has entered the log, it is committed or this term ends.
+/// Proposes a write to the meta shard. Once it is in the log, either it is committed or this term ends.
 pub(super) fn write(now: Nanos, multi: &mut MultiRaft, batch: &WriteBatch) -> Result<(), String> {
     let command = floe_shard::encode(batch, META_ROUTE.range_epoch).map_err(|error| error.to_string())?;
     multi.submit_write(now, NOBODY, ShardId::META, command).map_err(refusal_text)

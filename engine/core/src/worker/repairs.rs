@@ -1,5 +1,5 @@
-//! A core's part in the repair of damaged replicas (`shard/src/repair.rs`): it carries their messages, tells the
-//! operator, and routes reads around them.
+//! A core's part in the repair of corrupt replicas (`shard/src/repair.rs`). It sends their messages, logs what
+//! happens, and routes reads to healthy replicas.
 
 use super::context::Context;
 use crate::metrics::{add, set};
@@ -8,7 +8,7 @@ use crate::placement::PROTOCOL_0_4;
 use crate::protocol::control::ControlMessage;
 use floe_shard::{Refusal, RepairEvent};
 
-/// Findings of damage that a core keeps for the metrics.
+/// The number of corruption reports that a core keeps for its metrics.
 const FINDINGS_MAX: usize = 16;
 
 pub(super) fn look_after_repairs(cx: &mut Context) {
@@ -35,8 +35,9 @@ pub(super) fn look_after_repairs(cx: &mut Context) {
             RepairEvent::Send(peer, message) if cx.connections.version(peer) >= PROTOCOL_0_4 => {
                 cx.outbox.send_control(peer, ControlMessage::Repair(message));
             }
-            // That core isn't connected yet. The replica asks again.
+            // That core is not connected yet. The replica will ask again.
             RepairEvent::Send(peer, _) if cx.connections.version(peer) == 0 => {}
+            // A node before release 0.4 does not know repair messages, so decline on its behalf.
             RepairEvent::Send(peer, message) => cx.multi.receive_repair(cx.now, peer, message.declined()),
         }
     }
@@ -44,7 +45,8 @@ pub(super) fn look_after_repairs(cx: &mut Context) {
     set(&metrics.replicas_with_io_errors, cx.multi.replicas_with_io_errors() as u64);
 }
 
-/// If a read has met damage or an I/O error here, returns the refusal that leads to a sound replica.
+/// If a local read has failed because of corruption or an I/O error, returns the refusal that sends it to a healthy
+/// replica.
 #[inline]
 pub(super) fn detour(op: &Op, answer: &Reply, cx: &Context) -> Option<Reply> {
     if !matches!(answer, Reply::Refused(Refusal::Unavailable { .. })) {

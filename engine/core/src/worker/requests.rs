@@ -1,8 +1,8 @@
-//! Requests under way at one core: those of this node's clients, and those that other nodes forwarded.
+//! The table of requests in flight at one core, both from this node's clients and forwarded by other nodes.
 //!
-//! A request is in one of three places: with the replicas (`Submitted`), on its way to the node that
-//! leads (`Forwarded`), or waiting for a leader to be known (`Parked`). Each has a deadline; a lower
-//! bound of all deadlines is kept, so that looking for expired ones costs nothing until one can be.
+//! A request is in one of three states: handed to the local replicas (`Submitted`), sent to the leader's node
+//! (`Forwarded`), or waiting for a leader to become known (`Parked`). Each request has a deadline. The table keeps
+//! a lower bound on all deadlines, so checking for expired requests costs nothing until one can have expired.
 
 use crate::op::Op;
 use crate::routing::port::MS;
@@ -10,10 +10,11 @@ use floe_raft::{Nanos, if_planted, prefetch};
 use floe_shard::CoreAddr;
 use floe_shard::request::RequestId;
 
-/// An id that the table never gives out, for a proposal whose answer nobody waits for.
+/// An id that the table never assigns, for proposals whose response nobody waits for.
 pub(crate) const NOBODY: RequestId = RequestId(u64::MAX);
 
-/// For every so many requests in flight, the next search for expired ones waits another millisecond.
+/// After a scan for expired requests, the next one is delayed by one millisecond for every this many requests in
+/// flight.
 const SEARCHED_PER_MS: usize = 1024;
 
 /// Where a request came from.
@@ -21,56 +22,56 @@ const SEARCHED_PER_MS: usize = 1024;
 pub enum Origin {
     /// A client of this node.
     Local(RequestId),
-    /// A core of another node, and the number that it gave the request.
+    /// A core of another node, with that core's id for the request.
     Peer(CoreAddr, u64),
-    /// This core, which reports to the placement driver.
+    /// This core's `Agent`, which reports to the placement driver.
     Agent,
 }
 
 impl Origin {
-    /// Whether the request came in at this node, which alone may try it again.
+    /// Whether the request originated at this node. Only that node may retry it.
     pub(crate) fn is_local(self) -> bool {
         !matches!(self, Self::Peer(..))
     }
 }
 
-/// Where a request is.
+/// The state of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// With the replicas of this core.
+    /// Handed to this core's replicas.
     Submitted,
-    /// At the core that leads, as far as is known.
+    /// Sent to the core that is believed to lead the shard.
     Forwarded(CoreAddr),
     /// Waiting for a leader to be known or connected.
     Parked,
 }
 
-/// One request under way.
+/// One request in flight.
 #[derive(Debug)]
 pub struct Pending {
     /// Where the request came from.
     pub origin: Origin,
     /// When the caller stops waiting.
     pub deadline: Nanos,
-    /// Until when the request may be parked. Its caller can ask another node then.
+    /// How long the request may stay parked. After that it is rejected, so that its caller can try another node.
     pub park_until: Nanos,
-    /// When it came in.
+    /// When the request arrived.
     pub since: Nanos,
-    /// Where it is.
+    /// The request's state.
     pub place: Place,
-    /// How many nodes were asked because there is no replica of its shard here.
+    /// How many nodes have been tried because this node has no replica of the shard.
     pub asked: usize,
-    /// The request itself, kept for another try.
+    /// The request itself, kept for retries.
     pub op: Op,
 }
 
-/// A slab of requests. An id names a slot and counts its uses, so that a late answer doesn't reach the slot's next
-/// request.
+/// A slab of requests. An id consists of a slot and its generation, so that a late response cannot be mistaken for
+/// one to the slot's next request.
 pub struct Requests {
     slots: Vec<(u32, Option<Pending>)>,
     free: Vec<u32>,
     earliest: Nanos,
-    /// How many of them [park](Op::parks), and what those take.
+    /// The number of [long polls](Op::parks) among the requests, followed by their estimated memory.
     pub(super) polls: usize,
     pub(super) poll_bytes: usize,
 }
@@ -81,12 +82,12 @@ impl Requests {
         Self { slots: Vec::new(), free: Vec::new(), earliest: Nanos::MAX, polls: 0, poll_bytes: 0 }
     }
 
-    /// How many are under way.
+    /// The number of requests in flight.
     pub fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
-    /// Whether no request is under way.
+    /// Whether no request is in flight.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -109,24 +110,24 @@ impl Requests {
         id(at, *usage)
     }
 
-    /// Says that a request is going to be looked at soon. It changes nothing but the time that this takes.
+    /// Prefetches a request's slot into the CPU cache.
     pub(crate) fn prefetch(&self, request: RequestId) {
         self.slots.get(parts(request).0 as usize).into_iter().for_each(prefetch);
     }
 
-    /// The request with this id, if it is still under way.
+    /// The request with this id, if it is still in flight.
     pub fn get(&self, request: RequestId) -> Option<&Pending> {
         let (at, usage) = parts(request);
         self.slots.get(at as usize).filter(|(current, _)| *current == usage)?.1.as_ref()
     }
 
-    /// [`Requests::get`] for a change.
+    /// The mutable form of [`Requests::get`].
     pub fn get_mut(&mut self, request: RequestId) -> Option<&mut Pending> {
         let (at, usage) = parts(request);
         self.slots.get_mut(at as usize).filter(|(current, _)| *current == usage)?.1.as_mut()
     }
 
-    /// Takes the request out.
+    /// Removes a request, which invalidates its id.
     pub fn remove(&mut self, request: RequestId) -> Option<Pending> {
         let op = &self.get(request)?.op;
         if op.parks() {
@@ -141,15 +142,17 @@ impl Requests {
         slot.take()
     }
 
-    /// When [`Requests::expired`] next has work: a lower bound of all deadlines, give or take its pause.
+    /// When [`Requests::expired`] next has work. This is a lower bound on all deadlines, except for the delay after
+    /// a long scan.
     pub fn earliest(&self) -> Nanos {
         if self.is_empty() { Nanos::MAX } else { self.earliest }
     }
 
-    /// Collects the ids of requests whose deadline has passed. O(1) while no deadline can have passed.
+    /// Collects the ids of the requests whose deadlines have passed. Takes O(1) time while no deadline can have
+    /// passed.
     ///
-    /// In a long queue some deadline passes in every turn. So a search of many requests is followed by a pause, which
-    /// keeps the searches at a small share of the core's time, and lets a request expire a few milliseconds late.
+    /// With many requests, some deadline passes in every turn. A long scan is therefore followed by a pause, which
+    /// keeps scans to a small share of the core's time, at the cost of expiring requests a few milliseconds late.
     pub fn expired(&mut self, now: Nanos, out: &mut Vec<RequestId>) {
         if now < self.earliest() {
             return;
@@ -177,7 +180,7 @@ impl Default for Requests {
     }
 }
 
-/// What a parked poll takes here, at its replica and in its session, roughly.
+/// Estimates the memory that a long poll uses here, in its replica and in its client session.
 fn poll_bytes(op: &Op) -> usize {
     4 * op.size()
 }

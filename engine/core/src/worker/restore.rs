@@ -1,4 +1,9 @@
-//! Makes a running core from what was found at start: opens the core's log, and restores each shard's replica.
+//! The last step of a core's startup. From what `start.rs` has read, it opens the core's WAL for writing and
+//! restores each shard's replica.
+//!
+//! If a replica's snapshot or files are corrupt, the node still starts, and the replica is marked as having lost
+//! its state so that it can be repaired. Errors that say nothing about the data, such as I/O errors, fail the start
+//! instead.
 
 use crate::boot_record::{BootRecord, stream_name};
 use crate::metrics::set;
@@ -16,7 +21,7 @@ use floe_shard::{MultiRaft, Results, ShardId, StateMachine, kinds, open_dump_wit
 use floe_wal::{Record, Wal, WalConfig, WalSettings};
 use std::sync::Arc;
 
-/// Opens the log after its recovered end, and restores the replicas.
+/// Opens the WAL after its recovered end, and restores the replicas.
 pub(super) fn open(
     now: Nanos,
     config: &WorkerConfig,
@@ -29,14 +34,17 @@ pub(super) fn open(
     let wal_config = wal_config(&config.wal, record, stream);
     let mut wal = Wal::new(wal_config, found.own.as_ref(), now, &mut effects.disk);
     wal.share_disk(config.commons.disk_queue.clone(), config.cores);
-    // What `config` lacks comes with the first `Input::Tune`.
+    // The settings that `config` lacks arrive with the first `Input::Tune`.
     wal.tune(&config.wal, CoreTuning::default().seal_after_ns, 0);
+
     let mut multi = MultiRaft::new(config.me, config.shard.clone(), record.boot_epoch, seed);
-    // One stuck key must not stop the core's other shards.
+    // Requests that wait for one locked key must not use up all the core's request slots.
     multi.limit_blocked(config.requests_max / 2);
     let promise =
         DurablePromise::start(now, wanted_promise_ns(&config.shard.raft), &found, &mut wal, &mut multi);
     let report = report(record, &found);
+
+    // Copy tombstones from old streams into this core's own, because the old streams will be removed.
     for (&shard, &lowest_replica) in &found.tombstones {
         let own = found.own.as_ref().and_then(|own| own.tombstones.get(&shard));
         if own.is_none_or(|&own| own < lowest_replica) {
@@ -44,6 +52,7 @@ pub(super) fn open(
         }
         multi.forbid(shard, lowest_replica);
     }
+
     let known: std::collections::BTreeSet<ShardId> =
         found.shards.iter().map(|found| found.state.shard).collect();
     for shard in found.shards {
@@ -52,6 +61,7 @@ pub(super) fn open(
     set(&config.metrics.replicas_damaged, multi.damaged_replicas() as u64);
     let is_known = |shard| known.contains(&shard) || found.tombstones.contains_key(&shard);
     founding::found(now, config, record, &mut multi, is_known);
+
     tracing::info!(
         core = %config.me, shards = report.shards, frames = report.frames, bytes = report.bytes,
         torn_bytes = report.torn_bytes, rehomed = report.rehomed, boot_epoch = report.boot_epoch,
@@ -94,9 +104,9 @@ fn report(record: &BootRecord, found: &FoundAtStart) -> StartReport {
     }
 }
 
-/// Drops the log entries that the machine's own files hold already. A crash between a flush and its record leaves such
-/// entries. The last of them, `to`, was in the log before it was applied, so it must still be there. Returns whether it
-/// is.
+/// Drops the log entries that the state machine's files already include. A crash between a flush and its WAL record
+/// leaves such entries. The last of them, `to`, was logged before it was applied, so it must be in the log. Returns
+/// `false` if it is not.
 fn skip_applied(state: &mut ShardState, to: Mark) -> bool {
     if to != state.flushed {
         let Some(at) = state.entries.iter().position(|entry| entry.mark == to) else { return false };
@@ -106,15 +116,15 @@ fn skip_applied(state: &mut ShardState, to: Mark) -> bool {
     true
 }
 
-/// Why a replica's state isn't restored.
+/// Why a replica's state could not be restored.
 enum Unrestored {
-    /// A file of this replica is to blame. The node goes on without the state.
+    /// One of this replica's files is corrupt or missing. The node continues without the state.
     Lost(String),
     /// The node can't start.
     Fatal(Failure),
 }
 
-/// Restores the machine from the snapshot that the log names, and returns the session table.
+/// Restores the state machine from the snapshot that the WAL names, and returns the session table.
 fn restore_state(
     state: &mut ShardState,
     snapshot: Result<Bytes, String>,
@@ -125,7 +135,8 @@ fn restore_state(
     let lost = |why: String| Unrestored::Lost(format!("{path}: {why}"));
     let (head, mut results, body) =
         open_dump_with(&snapshot.map_err(lost)?).map_err(|error| lost(error.to_string()))?;
-    // After a crash, the log may go on from files that are ahead of their snapshot.
+
+    // After a crash, the log may continue from the state machine's files, which are then newer than their snapshot.
     let fits = |mark: Mark| mark == state.flushed || machine.has_files() && mark.index < state.flushed.index;
     if head.shard != state.shard || !fits(head.mark) {
         return Err(lost(format!(
@@ -134,18 +145,21 @@ fn restore_state(
         )));
     }
     if head.mark == state.flushed {
-        // The log's record of a flush only names the snapshot, which has the descriptor of that time.
+        // The WAL record of a flush only names the snapshot, so the descriptor of that time comes from the
+        // snapshot.
         state.descriptor = head.descriptor.encode();
     }
+
     let lacked = descriptors_lacked();
     machine.restore(&body).map_err(|error| match kinds::unreadable(&body, machine.kind_name()) {
         Some(why) => Unrestored::Fatal(Failure::Boot(format!("{path}: {error}; {why}"))),
-        // The files may be intact, so the replica must not be replaced. It can't run without them either.
+        // The files may be intact, so the replica must not be replaced. It cannot run without them either.
         None if machine.io_error().is_some() || descriptors_lacked() > lacked => {
             Unrestored::Fatal(Failure::Disk(error.to_string()))
         }
         None => Unrestored::Lost(error.to_string()),
     })?;
+
     let newer = machine.newer().filter(|_| !is_planted(Planted::FilesAheadReplayed));
     let found = newer.as_ref().unwrap_or(&head);
     if let Some(flushed) = machine.newer_results().filter(|_| found.mark != head.mark) {
@@ -162,11 +176,12 @@ fn restore_state(
     Ok(results)
 }
 
-/// Adds the replica. If its snapshot, the machine's own files and the log don't fit together, its state is lost.
+/// Adds a replica. If its snapshot, its state machine's files and its log are inconsistent, it is marked as having
+/// lost its state.
 ///
 /// # Errors
-/// The log is damaged, another kind of machine has written the snapshot, or an I/O error keeps the machine from
-/// opening its files.
+/// The log is corrupt, the snapshot was written by another kind of state machine, or an I/O error prevents the
+/// state machine from opening its files.
 fn restore(
     now: Nanos,
     config: &WorkerConfig,

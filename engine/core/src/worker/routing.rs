@@ -1,10 +1,19 @@
-//! Where a request goes: to the replicas of this core, to the node that leads, or back with a refusal.
+//! `Router` owns a core's requests from admission to response. It submits each one to the local replica, forwards
+//! it to the leader's node, parks it until a leader is known, or rejects it.
 //!
-//! A request that was forwarded here is never forwarded on: its origin is told who leads and tries
-//! there. So no request travels in circles, and at most one copy of a write is ever under way.
+//! A request that was forwarded here is never forwarded again. Instead its origin is told who the leader is, and
+//! tries there. So no request can loop, and at most one copy of a write is ever in flight.
 //!
-//! A node without a replica of a shard asks its peers in turn, and remembers where it found one. A meta request is
-//! routed as a read of the meta shard is, and may be repeated as a read may.
+//! For example, a client of node 1 writes to a shard whose leadership has just moved from node 2 to node 3:
+//!
+//! 1. Node 1's replica rejects the write with `NotLeader`, naming node 2, and node 1 forwards it there.
+//! 2. Node 2 rejects it with `NotLeader`, naming node 3. That proves that this copy had no effect, so node 1
+//!    forwards it to node 3.
+//! 3. If that connection breaks before the response arrives, the outcome is unknown and the router does not retry.
+//!    A read would be parked and tried again.
+//!
+//! A node without a replica of the shard tries its peers one after another, and remembers where it found one. A
+//! meta request is routed like a read of the meta shard, and is as safe to repeat as a read.
 
 use super::brake::Brake;
 use super::context::Context;
@@ -25,25 +34,26 @@ use floe_shard::request::{BusyReason, Refusal, RequestId, UnknownReason};
 use floe_shard::{Answer, Consistency, CoreAddr, NodeId, Route, ShardId, ViewId};
 use std::collections::BTreeSet;
 
-/// Meta requests that are taken beyond `requests_max`, so that a busy node doesn't count as silent.
+/// The number of meta requests that are admitted beyond `requests_max`, so that an overloaded node can still report
+/// and is not considered silent.
 const META_BEYOND: usize = 256;
-/// What the parked polls of a node may take.
+/// The memory that a node's long polls may use.
 const POLL_BYTES_MAX: usize = 64 << 20;
-/// A request is prefetched this many answers before its own.
+/// While responses are processed, the request this many places ahead is prefetched.
 const ANSWERS_AHEAD: usize = 4;
-/// A request up to this size is forwarded without a reservation.
+/// A request up to this size is forwarded without reserving space in the send queue.
 const SHORT_BYTES_MAX: usize = 512;
 
-/// The requests under way at one core.
+/// Routes the requests in flight at one core.
 #[derive(Default)]
 pub(super) struct Router {
     requests: Requests,
     parked: Vec<RequestId>,
     members_found: MembersFound,
     pub(super) seat: DriverSeat,
-    /// What came of the agent's report.
+    /// The result of the agent's last report.
     report_reply: Option<MetaResult>,
-    /// The core stops, and takes no new requests.
+    /// The core is shutting down, and accepts no new requests.
     is_closed: bool,
     /// The registry says that shards may have merged.
     has_merges: bool,
@@ -62,6 +72,7 @@ impl Router {
         self.requests.len() - self.requests.polls + self.brake.len()
     }
 
+    /// Stops accepting requests. Throttled responses are released, and long polls are sent to another node.
     pub(super) fn close(&mut self, cx: &mut Context) {
         self.is_closed = true;
         self.release_delayed(Nanos::MAX, cx);
@@ -95,17 +106,20 @@ impl Router {
         set(&metrics.requests_pending, self.under_way() as u64);
     }
 
-    /// The peer has refused all requests that it hasn't answered.
+    /// Handles a peer's farewell. Every request that it has not answered is guaranteed to have had no effect, so
+    /// even writes can be retried.
     pub(super) fn peer_stops(&mut self, peer: CoreAddr) {
         self.forwarded_to(peer).into_iter().for_each(|id| self.park(id));
     }
 
-    /// A connection is gone. Writes that were forwarded to the peer have an unknown outcome; reads are tried again.
+    /// Handles a closed connection. Writes that were forwarded to the peer have an unknown outcome, and reads are
+    /// retried.
     pub(super) fn peer_down(&mut self, peer: CoreAddr, cx: &mut Context) {
         for id in self.forwarded_to(peer) {
             self.retry_or(id, Reply::Unknown(UnknownReason::Disconnected), cx);
         }
-        // Nobody takes the answers to the requests that the peer forwarded here.
+
+        // Drop the requests that the peer forwarded here, because their responses can no longer be delivered.
         self.brake.forget(|(origin, ..)| matches!(origin, Origin::Peer(from, _) if *from == peer));
         let from_there = |pending: &Pending| matches!(pending.origin, Origin::Peer(from, _) if from == peer);
         let orphans: Vec<_> =
@@ -121,6 +135,7 @@ impl Router {
         there.map(|(id, _)| id).collect()
     }
 
+    /// Admits a request and makes its first attempt, or rejects it if the core is closed or overloaded.
     pub(super) fn admit(
         &mut self,
         origin: Origin,
@@ -131,10 +146,12 @@ impl Router {
     ) {
         let beyond = match &op {
             Op::Meta(_) => META_BEYOND,
-            // The locks and the pauses that they free bound these.
+            // Requests that release locks or pauses are bounded by the number of those. Long polls have their own
+            // limit below.
             op if op.frees() || op.parks() => usize::MAX,
             _ => 0,
         };
+
         let refusal = if self.is_closed {
             Some(match origin {
                 Origin::Local(_) | Origin::Agent => {
@@ -160,13 +177,15 @@ impl Router {
         if let Some(refusal) = refusal {
             return self.deliver(origin, op.lane(), Reply::Refused(refusal), cx);
         }
+
         let place = Place::Parked;
         let pending = Pending { origin, deadline, park_until, since: cx.now, place, asked: 0, op };
         let id = self.requests.insert(pending);
         self.try_once(id, cx);
     }
 
-    /// Hands a request to the replicas here, or else to the node that leads, or else parks it.
+    /// Makes one attempt: submits the request to the local replica. If that rejects it, `on_answer` forwards or
+    /// parks it.
     fn try_once(&mut self, id: RequestId, cx: &mut Context) {
         let Some(pending) = self.requests.get_mut(id) else { return };
         if let Some(view) = pending.op.view() {
@@ -210,7 +229,7 @@ impl Router {
         }
     }
 
-    /// Has the placement driver on this core answer a meta request, or parks the request.
+    /// Passes a meta request to the placement driver on this core, and parks it if there is no reply yet.
     fn ask_placement_driver(&mut self, id: RequestId, cx: &mut Context) {
         let Some(Op::Meta(request)) = self.requests.get_mut(id).map(|it| it.op.clone()) else { return };
         match self.seat.reply(&request, cx) {
@@ -220,7 +239,8 @@ impl Router {
         cx.effects.tasks.extend(self.seat.take_merges());
     }
 
-    /// Reads the next page of a scan from the view that the request names, here or on the node that holds the view.
+    /// Reads the next page of a scan from the view that the request names, either here or on the node that holds
+    /// the view.
     fn go_on_in(&mut self, id: RequestId, view: ViewId, cx: &mut Context) {
         let Some(pending) = self.requests.get_mut(id) else { return };
         if let Some(state) = cx.config.cells.views.get(cx.now, view)
@@ -246,7 +266,8 @@ impl Router {
         }
     }
 
-    /// Takes an answer of the replicas here, or of the core `from`, to which the request was forwarded.
+    /// Handles a response, and decides whether to finish, forward or park its request. `from` is the core to which
+    /// the request was forwarded, or `None` for a response from the local replicas.
     pub(super) fn on_answer(
         &mut self,
         id: RequestId,
@@ -257,6 +278,7 @@ impl Router {
         let Some(pending) = self.requests.get_mut(id) else { return };
         let answer =
             from.is_none().then(|| repairs::detour(&pending.op, &answer, cx)).flatten().unwrap_or(answer);
+        // Ignore a response from anywhere but the core to which the request was last sent.
         if from.is_some_and(|from| pending.place != Place::Forwarded(from)) {
             return; // the answer to an earlier try
         }
@@ -270,6 +292,7 @@ impl Router {
             Some(_) => answer,
             None => settle(pending, answer, cx),
         };
+
         let is_local = pending.origin.is_local();
         let stays_here = pending.op.consistency() == Some(Consistency::LinearizableLocal);
         let is_transfer = matches!(pending.op, Op::TransferLeadership { .. });
@@ -285,16 +308,20 @@ impl Router {
         {
             return self.finish(id, better, cx);
         }
+
         match answer {
             Reply::Leader(_) if from.is_none() && LeaderSweeps::is_asked_by(&pending.op) => {
                 self.sweep(id, cx)
             }
+            // The linearizable read has confirmed that this core leads the meta shard.
             Reply::Value(_) if is_meta => self.ask_placement_driver(id, cx),
-            // That replica may have been removed long ago, and only the placement driver can tell it.
+            // Try other nodes instead of waiting. That replica may have been removed long ago, and only the
+            // placement driver can tell it so.
             Reply::Refused(Refusal::NotLeader { leader: None }) if is_local && is_meta => {
                 self.seek(id, ShardId::META, from, cx);
             }
-            // The replica here will soon find a leader to ask, or get the answer of the leader that it asked.
+            // A follower read stays here. The local replica will soon find a leader to ask for the read index, or
+            // get that leader's response.
             Reply::Refused(Refusal::NotLeader { .. }) if is_local && stays_here => self.park(id),
             Reply::Refused(Refusal::NotLeader { leader }) if is_local => self.forward(id, leader, cx),
             Reply::Refused(Refusal::NoSuchShard { shard } | Refusal::AskAnother { shard }) if is_local => {
@@ -303,10 +330,11 @@ impl Router {
                     false => self.finish(id, Reply::Refused(Refusal::NoSuchShard { shard }), cx),
                 }
             }
-            // Only the leader lets a read wait for a lock.
+            // Only the leader lets a read wait for a lock, so send it there.
             Reply::Refused(Refusal::Locked { leader }) if is_local && is_read => self.forward(id, leader, cx),
+            // A new leader has overwritten the entry, so the write had no effect and can be retried.
             Reply::Refused(Refusal::Overwritten) if is_local => self.park(id),
-            // The next leader can take the request in a moment.
+            // A leadership transfer is in progress, and the next leader can take the request shortly.
             Reply::Refused(Refusal::Busy(BusyReason::Transfer)) if !is_transfer => match is_local {
                 true => self.park(id),
                 false => {
@@ -318,7 +346,7 @@ impl Router {
         }
     }
 
-    /// The replica has confirmed that it leads, so the slice of a sweep can begin.
+    /// Starts one slice of a TTL sweep, after the replica has confirmed that it is the leader.
     fn sweep(&mut self, id: RequestId, cx: &mut Context) {
         match self.requests.get(id).and_then(|pending| self.sweeps.start(id, &pending.op)) {
             Some(task) => cx.effects.tasks.push(BackgroundTask::Expiry(task)),
@@ -326,7 +354,8 @@ impl Router {
         }
     }
 
-    /// Takes a reply in a control frame. Its id may be that of another lane's op.
+    /// Handles a reply that arrived in a control frame. Its id may belong to an op of another lane, so the lane
+    /// must match too.
     pub(super) fn on_reply(
         &mut self,
         id: RequestId,
@@ -347,6 +376,7 @@ impl Router {
         }
     }
 
+    /// Forwards a request to `leader`, or parks it if that node is unknown or cannot be reached.
     fn forward(&mut self, id: RequestId, leader: Option<NodeId>, cx: &mut Context) {
         let me = cx.config.me;
         let Some(pending) = self.requests.get_mut(id) else { return };
@@ -355,10 +385,11 @@ impl Router {
             let peer = CoreAddr { node, core: pending.op.shard().core(cores) };
             cx.connections.takes_requests(peer).then_some(peer)
         });
-        // The node that has just refused the request is still named as the leader: wait a little.
+        // Also park it if the node that has just rejected it is still named as the leader.
         let Some(peer) = target.filter(|&peer| pending.place != Place::Forwarded(peer)) else {
             return self.park(id);
         };
+
         let (op, bytes_max) = (&pending.op, cx.config.send_queue_bytes_max);
         let refused = match (op.lane(), check_protocol(op, peer.node, cx.connections.version(peer))) {
             (Lane::Meta, Err(why)) => Some(MetaResult::Err(ControlError::Refused(why)).into()),
@@ -371,6 +402,7 @@ impl Router {
         if let Some(reply) = refused {
             return self.finish(id, reply, cx);
         }
+
         pending.place = Place::Forwarded(peer);
         add(&cx.config.metrics.forwarded, u64::from(op.lane() == Lane::Shard));
         cx.outbox.send_any(peer, Message::of_op(id.0, me.node, pending.deadline.saturating_sub(cx.now), op));
@@ -383,14 +415,15 @@ impl Router {
             || cx.config.cells.routing_table.map().get(shard).is_some()
     }
 
-    /// Forwards a request for a shard that has no replica here: to the node where a replica was found last, else to all
-    /// other nodes in turn, the known members first. Members change, and nodes without a replica aren't told.
+    /// Forwards a request for a shard that has no replica here. It goes to the node where a replica was last found,
+    /// or else to each other node in turn, starting with the known members. All nodes are tried because nodes
+    /// without a replica are not told of membership changes.
     fn seek(&mut self, id: RequestId, shard: ShardId, from: Option<CoreAddr>, cx: &mut Context) {
         let cluster_state = cx.config.cluster_state.as_ref().filter(|_| shard == ShardId::META);
         let is_too_old =
             |node: &NodeId| cluster_state.is_some_and(|cluster_state| cluster_state.pins().is_older(*node));
-        // A node that refuses this one is connected for a moment, too. A request that was sent there would have an
-        // unknown outcome.
+        // Use only nodes that have sent something. A node that rejects this one also appears connected for a
+        // moment, and a request sent there would have an unknown outcome.
         let in_reach = |node: &NodeId| cx.connections.hears_of(*node, shard) && !is_too_old(node);
         let Some(pending) = self.requests.get_mut(id) else { return };
         let next = match self.members_found.get(shard).filter(in_reach) {
@@ -401,8 +434,8 @@ impl Router {
                     all.sort_by_key(|node| known.replica_on(*node).is_none());
                 }
                 let turn = pending.asked % all.len().max(1);
-                // After all nodes were asked in vain the request waits a little: a replica may just be moving from node
-                // to node.
+                // After all nodes have been tried in vain, park the request briefly, because a replica may be
+                // moving between nodes.
                 all.get(turn).copied().filter(|_| from.is_none() || turn > 0)
             }
         };
@@ -414,7 +447,8 @@ impl Router {
         if let Some(pending) = self.requests.get_mut(id) {
             pending.place = Place::Parked;
             self.parked.push(id);
-            // A write that may wait for seconds must not keep the buffer that it shares with others.
+            // A parked write may wait for seconds. Copy its command, so that it does not keep a large shared buffer
+            // alive.
             if let Op::Write { command, .. } = &mut pending.op
                 && command.len() <= SHARED_COMMAND_BYTES_MAX
                 && !command.is_unique()
@@ -424,7 +458,7 @@ impl Router {
         }
     }
 
-    /// Tries all parked requests again, and answers the sweeps that have ended. Called regularly.
+    /// Retries all parked requests, and answers the TTL sweeps that have finished. Called during housekeeping.
     pub(super) fn unpark_all(&mut self, cx: &mut Context) {
         for (id, reply) in self.sweeps.take_replies(&cx.config.metrics, |id| self.requests.get(id).is_some())
         {
@@ -441,8 +475,8 @@ impl Router {
         }
     }
 
-    /// Tries at once what is parked for shards that have split and just got a leader, since their callers' pause is
-    /// short.
+    /// Immediately retries the requests that are parked for shards that have split and have just elected a leader.
+    /// This keeps the pause that a split causes short.
     pub(super) fn unpark_split(&mut self, leaders: &[(ShardId, Option<NodeId>)], cx: &mut Context) {
         let has_split = |shard: &ShardId| cx.multi.descriptor(*shard).is_some_and(|it| it.epoch.range > 1);
         let led = Vec::from_iter(
@@ -459,7 +493,8 @@ impl Router {
         due.into_iter().for_each(|id| self.try_once(id, cx));
     }
 
-    /// A read can be tried again whatever happened to it; a write can't.
+    /// Handles an unknown outcome. A local request without side effects is parked for a retry. Any other request
+    /// ends with `answer`.
     fn retry_or(&mut self, id: RequestId, answer: Reply, cx: &mut Context) {
         match self.requests.get_mut(id) {
             Some(pending)
@@ -473,10 +508,12 @@ impl Router {
         }
     }
 
+    /// Removes a request and delivers its response.
     pub(super) fn finish(&mut self, id: RequestId, answer: Reply, cx: &mut Context) {
         let Some(Pending { origin, deadline, since, op, place, .. }) = self.requests.remove(id) else {
             return;
         };
+        // If the store is under write pressure, delay the response to a write that was applied here.
         if let (Some(command), Place::Submitted, false) = (op.command(), place, self.is_closed)
             && matches!(answer, Reply::Written { .. } | Reply::Value(_))
             && let strain @ 1.. = cx.multi.strain(op.shard())
@@ -488,6 +525,8 @@ impl Router {
         } else if op.lane() == Lane::Shard {
             self.latencies.push(cx.now.saturating_sub(since));
         }
+
+        // A misrouted request of a local client is handed back, so that the caller can send it to another shard.
         match (origin, op, answer) {
             (
                 Origin::Local(id),
@@ -511,12 +550,15 @@ impl Router {
         }
     }
 
+    /// Releases the throttled responses that are due, and ends the requests whose deadlines have passed.
     pub(super) fn expire(&mut self, cx: &mut Context) {
         self.release_delayed(cx.now, cx);
         let mut expired = Vec::new();
         self.requests.expired(cx.now, &mut expired);
         for id in expired {
             let Some(pending) = self.requests.get_mut(id) else { continue };
+            // The outcome is unknown only for a write that may have been proposed. One that was parked, or was
+            // still waiting for a lock, is guaranteed not to have been applied.
             let was_blocked = cx.multi.withdraw(pending.op.shard(), id);
             let executing = !was_blocked && pending.place != Place::Parked && pending.op.changes_something();
             let answer = if executing {
@@ -531,6 +573,7 @@ impl Router {
         }
     }
 
+    /// Ends all requests because the core is stopping or has failed.
     pub(super) fn answer_all(&mut self, cx: &mut Context) {
         self.release_delayed(Nanos::MAX, cx);
         let ids: Vec<_> = self.requests.iter().map(|(id, _)| id).collect();
@@ -546,8 +589,8 @@ impl Router {
     }
 }
 
-/// Makes an answer of the replicas here ready to leave. Rows for a peer get their room first, so that a page which is
-/// refused neither holds a view nor releases one.
+/// Prepares a response of the local replicas for sending. For a peer, space in the send queue is reserved first, so
+/// that a rejected page neither holds a view nor releases one.
 #[inline]
 fn settle(pending: &Pending, mut answer: Reply, cx: &mut Context) -> Reply {
     let op = &pending.op;
@@ -566,8 +609,8 @@ fn settle(pending: &Pending, mut answer: Reply, cx: &mut Context) -> Reply {
     cx.config.cells.views.hold_rest(cx.now, op.view(), answer)
 }
 
-/// What the caller gets if a peer's answer doesn't fit the request. Nobody knows what the peer did with the request,
-/// and to ask it again would bring the same.
+/// The reply for the caller when a peer's response does not match the request. It is unknown what the peer did with
+/// the request, and asking again would give the same result.
 fn bad_answer(config: &WorkerConfig, peer: CoreAddr, op: &Op, answer: &Reply) -> Reply {
     add(&config.metrics.answers_refused, 1);
     tracing::warn!(
@@ -581,7 +624,7 @@ fn bad_answer(config: &WorkerConfig, peer: CoreAddr, op: &Op, answer: &Reply) ->
     Reply::Refused(Refusal::Unavailable { reason })
 }
 
-/// The kind of an answer, without a caller's data.
+/// The kind of a response, for logging without revealing user data.
 fn kind_of(answer: &Reply) -> &'static str {
     match answer {
         Reply::Written { .. } => "written",

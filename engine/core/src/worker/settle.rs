@@ -1,8 +1,11 @@
-//! Removes the streams of older core counts after a start.
+//! Removes the WAL streams of earlier core counts after a start. This is called *settling*, and has three steps:
 //!
-//! First, every core writes all that it found into its own stream. When that is durable, the boot record forgets the
-//! old streams. Only then are their files removed. So a crash at any moment leaves either the old streams or new ones
-//! with the same contents. If files of forgotten streams are left, the next start removes them.
+//! 1. Every core writes all the shards that it has recovered into its own stream.
+//! 2. When that is durable on all cores, the old streams are dropped from the boot record.
+//! 3. Only then are their files removed.
+//!
+//! A crash at any point therefore leaves either the old streams or new ones with the same contents. If files of
+//! dropped streams remain, the next start removes them.
 
 use crate::boot_record::{BootRecord, stream_name};
 use crate::seam::Failure;
@@ -12,12 +15,12 @@ use floe_wal::disk::{DiskCall, DiskCalls, DiskDone, DiskErrorKind, DiskResult, O
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Boot calls with numbers above this one list or remove files of old streams.
+/// Disk operations with numbers above this one list or remove old streams. Those below it belong to `Boot`.
 const REMOVALS: u64 = 1 << 32;
 /// The directory that holds the streams' directories.
 const LOGS: &str = "wal";
 
-/// The settling of a node. Core 0 runs it, and the other cores report to core 0.
+/// The state of a node's settling. It runs on core 0, and the other cores report to it.
 pub struct Settling {
     record: Arc<BootRecord>,
     waiting_for: usize,
@@ -35,7 +38,7 @@ impl Settling {
         Self { record, waiting_for, boot: None, next: REMOVALS, listings: BTreeMap::new() }
     }
 
-    /// Notes that one more core has settled.
+    /// Records that one more core has settled. After the last one, rewrites the boot record if necessary.
     pub fn core_settled(&mut self, calls: &mut DiskCalls) {
         if_planted!(Planted::SettledEarly if self.waiting_for == 0 => return);
         assert!(self.waiting_for > 0, "a core settles once per start");
@@ -50,11 +53,11 @@ impl Settling {
         }
     }
 
-    /// Takes a call's outcome.
+    /// Handles the result of a disk operation.
     ///
     /// # Errors
-    /// The boot record can't be rewritten. A full disk is no error: the record stays as it is, and the next start
-    /// settles. Files that can't be removed are no error either.
+    /// The boot record cannot be rewritten. A full disk is not an error, because the record then stays unchanged
+    /// and the next start settles. Files that cannot be removed are not an error either.
     pub fn on_disk(&mut self, number: u64, result: DiskResult, calls: &mut DiskCalls) -> Result<(), Failure> {
         if let Some(error) = result.as_ref().err().filter(|error| error.kind == DiskErrorKind::Full) {
             tracing::warn!(%error, "the disk is full: old streams of the log are kept until the next start");
@@ -104,7 +107,7 @@ mod tests {
     use floe_shard::NodeId;
     use floe_wal::disk::{DirEntry, DiskError};
 
-    /// One core runs on stream 3, and has settled.
+    /// A node with one core, which writes stream 3 and has settled.
     fn settled(old: Option<StreamSet>, calls: &mut DiskCalls) -> Settling {
         let record = BootRecord {
             cluster: 7,

@@ -1,8 +1,9 @@
-//! Saves, reads and removes the snapshots of state machines: `dump/s<shard>-r<replica>-g<generation>`. Also runs the
-//! jobs in which state machines use files of their own.
+//! Saves, reads and removes the snapshots of state machines, which are stored as
+//! `dump/s<shard>-r<replica>-g<generation>`. It also runs the background jobs in which state machines access their
+//! own files.
 //!
-//! A snapshot is saved, and its directory synced; only then may a WAL record name it. A file that no record names is
-//! never restored, and is removed at start. So a snapshot needs no temporary name.
+//! A WAL record may name a snapshot only after the file has been saved and its directory synced. A file that no
+//! record names is never restored, and is removed at startup. A snapshot therefore needs no temporary name.
 
 use bytes::Bytes;
 use floe_raft::{Nanos, ReplicaId, if_planted};
@@ -12,10 +13,10 @@ use floe_shard::{LogThrottle, MultiRaft, ShardId};
 use floe_wal::disk::{DiskCall, DiskCalls, DiskDone, DiskPath, DiskResult, OpId, OpOwner};
 use std::collections::BTreeMap;
 
-/// The directory, below the node's.
+/// The directory of the snapshots, relative to the data directory.
 pub const SNAPSHOT_DIR: &str = "dump";
 
-/// A snapshot's file.
+/// The path of a snapshot's file.
 pub fn snapshot_path(shard: ShardId, replica: ReplicaId, generation: u64) -> DiskPath {
     format!("{SNAPSHOT_DIR}/{}", snapshot_name(shard, replica, generation)).into()
 }
@@ -25,7 +26,8 @@ pub fn snapshot_name(shard: ShardId, replica: ReplicaId, generation: u64) -> Str
     format!("s{:016x}-r{:x}-g{generation:x}", shard.0, replica.get())
 }
 
-/// Which shard a file in the directory belongs to; also for the temporary names of earlier releases.
+/// The shard that a file in the directory belongs to. This also recognizes the temporary names that earlier
+/// releases used.
 pub fn snapshot_shard(name: &str) -> Option<ShardId> {
     let id = name.strip_prefix('s')?.get(..16)?;
     u64::from_str_radix(id, 16).ok().map(ShardId)
@@ -34,7 +36,7 @@ pub fn snapshot_shard(name: &str) -> Option<ShardId> {
 #[derive(Clone, Copy)]
 enum Step {
     Save,
-    /// The snapshot was saved with this many bytes, and its name is being synced.
+    /// The snapshot has been saved with this size, and its directory is being synced.
     Sync(u64),
 }
 
@@ -45,7 +47,7 @@ enum Op {
     Job { token: u64 },
 }
 
-/// Carries the snapshots of one core to and from the disk.
+/// The disk operations in flight for one core's snapshots and jobs.
 #[derive(Default)]
 pub struct Snapshots {
     ops: BTreeMap<u64, Op>,
@@ -56,7 +58,7 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// Begins to save a snapshot.
+    /// Starts to save a snapshot.
     pub fn save(&mut self, save: DumpSave, calls: &mut DiskCalls) {
         let DumpSave { shard, replica, generation, data, is_long } = save;
         let path = snapshot_path(shard, replica, generation);
@@ -64,25 +66,25 @@ impl Snapshots {
         self.issue(op, DiskCall::Save { path, data, is_long }, calls);
     }
 
-    /// Begins to read a part of a snapshot.
+    /// Starts to read part of a snapshot.
     pub fn read(&mut self, read: DumpRead, calls: &mut DiskCalls) {
         let DumpRead { token, shard, replica, generation, offset, len } = read;
         let (path, len) = (snapshot_path(shard, replica, generation), len as usize);
         self.issue(Op::Read { token, len }, DiskCall::Read { path, offset, len }, calls);
     }
 
-    /// Removes a snapshot; nobody waits for it.
+    /// Starts to remove a snapshot. Nothing waits for the result.
     pub fn remove(&mut self, remove: DumpRemove, calls: &mut DiskCalls) {
         let path = snapshot_path(remove.shard, remove.replica, remove.generation);
         self.issue(Op::Remove, DiskCall::Remove { path }, calls);
     }
 
-    /// Begins a state machine's job.
+    /// Starts a state machine's job.
     pub fn run(&mut self, (token, job): (u64, Job), is_long: bool, calls: &mut DiskCalls) {
         self.issue(Op::Job { token }, DiskCall::Run { job, is_long }, calls);
     }
 
-    /// Takes a call's outcome and tells the replicas.
+    /// Handles the result of a disk operation, and passes it on to the replicas.
     pub fn on_disk(
         &mut self,
         now: Nanos,

@@ -1,9 +1,10 @@
-//! A core's part in splits: it passes split children between cores, keeps the node's routing table up to date, and
-//! creates voters that have missed their shard's birth.
+//! A core's part in splits. It passes each child to the core that owns it, keeps the node's routing table up to
+//! date, and creates *missed* voters: replicas of a child that no local split will produce, because this node never
+//! applied that split.
 //!
-//! Nodes learn of each other's splits without the meta shard. A node whose routing table has a gap, or fewer shards
-//! than the placement driver counts, asks its peers what they have learned since it last asked. A merge and a
-//! split leave that count as it was, so where shards merge a node also asks at intervals.
+//! Nodes learn of each other's splits without the meta shard. If a node's routing table has a gap, or has fewer
+//! shards than the placement driver reports, the node asks its peers what they have learned since it last asked. A
+//! merge and a split together leave the count unchanged, so in a cluster with merges a node also asks periodically.
 
 use super::context::Context;
 use super::founding::Founders;
@@ -17,10 +18,10 @@ use floe_shard::{CommandHead, CoreAddr, Descriptor, KeyRange, NodeId, Refusal, S
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Intervals between reports after which a node asks for ranges unprompted, if shards may have merged.
+/// If shards may have merged, a node asks its peers for ranges at least once per this many report intervals.
 const ASK_AFTER: Nanos = 10;
 
-/// Called in each turn, once the views are published.
+/// Dispatches the replicas' split events. Called in each turn, after the views have been published.
 pub(super) fn pass_splits_on(founders: &Founders, cx: &mut Context) {
     let (mut ranges, cores) = (Vec::new(), cx.config.cores);
     for event in cx.multi.take_split_events() {
@@ -41,7 +42,7 @@ pub(super) fn pass_splits_on(founders: &Founders, cx: &mut Context) {
     cx.config.cells.routing_table.learn(&ranges);
 }
 
-/// Takes the split child that a parent's core has sent.
+/// Adopts the child that its parent's core has sent.
 pub(super) fn adopt(message: &SplitChildMessage, cx: &mut Context) {
     let Some(half) = message.0.lock().take() else { return };
     let shard = half.shard();
@@ -52,7 +53,8 @@ pub(super) fn adopt(message: &SplitChildMessage, cx: &mut Context) {
     }
 }
 
-/// Creates a voter that another replica counts on, once it is clear that no replica here is going to split it off.
+/// Creates an empty voter that another replica expects on this node, once it is clear that no local replica is
+/// going to split it off.
 fn on_missed(descriptor: Descriptor, is_ordered: bool, founders: &Founders, cx: &mut Context) {
     let Some(cluster_state) = cx.config.cluster_state.as_ref().filter(|_| founders.is_decided()) else {
         return;
@@ -60,12 +62,14 @@ fn on_missed(descriptor: Descriptor, is_ordered: bool, founders: &Founders, cx: 
     let mut pins = cluster_state.pins();
     let first_seen = Missed { start: descriptor.range.start.clone(), since: cx.now, listed: None };
     let Missed { since, listed, .. } = *pins.missed.entry(descriptor.shard).or_insert(first_seen);
-    // The placement driver hears a node's second store only once the first one is in no shard. From then on no
-    // leader counts on a voter of the first one, and the directory lists none.
+
+    // If this node has lost a directory, the voter may have existed there, and recreating it would forget its
+    // votes. The placement driver accepts reports from the new directory only once the old one is in no shard. From
+    // then on no leader relies on a voter of the old one, and the placement driver's directory lists none.
     let is_listed = listed.is_some_and(|replica| descriptor.node_of(replica) == Some(cx.config.me.node));
     let is_safe = !founders.has_lost_a_store() || is_ordered && pins.status.is_some() || is_listed;
     if !is_safe && !Bug::LostVoterCreated.is_planted() {
-        // The reply has the directory's descriptor, if that is newer.
+        // Report the shard, because the reply contains the placement driver's descriptor if that is newer.
         let report = ShardReport { descriptor: descriptor.encode().to_vec(), ..ShardReport::default() };
         pins.untold.entry(descriptor.shard).or_insert(report);
     } else if cx.now >= since + 2 * cluster_state.setup.interval_ns {
@@ -75,8 +79,8 @@ fn on_missed(descriptor: Descriptor, is_ordered: bool, founders: &Founders, cx: 
     }
 }
 
-/// Tells the other cores which missed voters may still come from replicas here. O(shards of this core × log missed)
-/// while a voter is missed.
+/// Restarts the timer of each missed voter that one of this core's replicas may still produce by splitting. While
+/// any voter is missed, this takes O(shards of this core × log missed) time.
 pub(super) fn look_at_missed(cluster_state: &ClusterState, cx: &mut Context) {
     let mut pins = cluster_state.pins();
     pins.missed.retain(|&shard, _| {
@@ -101,19 +105,19 @@ pub(super) fn look_at_missed(cluster_state: &ClusterState, cx: &mut Context) {
 /// Asks peers what their routing tables have learned.
 #[derive(Default)]
 pub(super) struct RangePoller {
-    /// How many descriptors each peer has told since it was connected.
+    /// How many descriptors each peer has sent since it connected.
     heard: BTreeMap<NodeId, u64>,
-    /// When they are asked again at the latest, if shards may have merged.
+    /// When to ask the peers again at the latest, if shards may have merged.
     ask_at: Nanos,
 }
 
 impl RangePoller {
-    /// A peer has told so many descriptors since it was connected.
+    /// Records how many descriptors a peer has sent since it connected.
     pub(super) fn note_heard(&mut self, node: NodeId, descriptors: u64) {
         self.heard.insert(node, descriptors);
     }
 
-    /// Asks all peers for ranges, if the routing table may lack some.
+    /// Asks all peers for new ranges if the routing table may be missing some.
     pub(super) fn maybe_ask(&mut self, cluster_state: &ClusterState, has_merges: bool, cx: &mut Context) {
         let (routing_table, shards) = (
             &cx.config.cells.routing_table,
@@ -137,14 +141,14 @@ impl RangePoller {
     }
 }
 
-/// Keeps commands from nodes that don't know their version.
+/// Rejects commands whose version some node could not apply.
 #[derive(Default)]
 pub(super) struct CommandGate {
     all_are_current: bool,
 }
 
 impl CommandGate {
-    /// Refuses a command of version 2 while some node may run a release that would take it for another one.
+    /// Rejects a command of version 2 while some node may run a release that would misinterpret it.
     pub(super) fn check(&mut self, request: &Op, cx: &Context) -> Result<(), Reply> {
         let Op::Write { shard, command } = request else { return Ok(()) };
         if self.all_are_current || CommandHead::version_of(command) != 2 {
@@ -161,6 +165,8 @@ impl CommandGate {
             .multi
             .descriptor(*shard)
             .filter(|_| cx.multi.raft(*shard).is_some_and(|raft| raft.is_leader()));
+        // A node that is known to be too old blocks all such commands. One whose release is unknown blocks only
+        // those for shards that it has a replica of, and the leader checks that.
         let matters =
             |&(node, is_older): &_| is_older || led.is_some_and(|led| led.replica_on(node).is_some());
         let Some((NodeId(node), _)) = stragglers.into_iter().find(matters) else { return Ok(()) };
@@ -171,7 +177,7 @@ impl CommandGate {
     }
 }
 
-/// The shards whose first keys lie in one of the ranges.
+/// The shards whose start keys fall into one of the ranges.
 fn within<'a>(
     mut starts: Vec<(impl AsRef<[u8]>, ShardId)>,
     ranges: impl Iterator<Item = &'a KeyRange>,

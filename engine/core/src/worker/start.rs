@@ -1,8 +1,12 @@
-//! Finds a core's replicas at start. Every stream that may hold some of the core's shards is recovered. For each shard
-//! the newest replica's newest history wins, and the snapshot that it names is read. A replica that any stream knows to
-//! be destroyed counts in none of them.
+//! Finds a core's replicas at startup, by reading the WAL and the snapshots. `restore.rs` then builds the running
+//! replicas from them.
 //!
-//! Snapshot files that no history names are removed, before a new snapshot can get the same name. Nothing else is
+//! After the number of cores has changed, a shard's history can be in an old stream, in the core's own stream, or
+//! in both. So the core reads every stream that may contain its shards. For each shard it takes the newest replica,
+//! and that replica's newest history, and then reads the snapshot that this history names. A replica that any
+//! stream records as destroyed is ignored in all of them.
+//!
+//! Snapshot files that no history names are removed, before a new snapshot could get the same name. Nothing else is
 //! written here.
 
 use crate::boot_record::{BootRecord, StreamSet, stream_name};
@@ -17,41 +21,43 @@ use floe_wal::{Recovered, Recovery, RecoveryError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Reads of a snapshot that must fail before it counts as damaged.
+/// Reading a snapshot must fail this many times before it is considered corrupt.
 const READ_TRIES: u8 = 3;
 
-/// One shard as the disk has it.
+/// One shard as it was found on disk.
 pub struct FoundShard {
-    /// The shard's state in the log.
+    /// The shard's state according to the WAL.
     pub state: ShardState,
-    /// The snapshot that the log names, if it names one; or why it can't be read.
+    /// The contents of the snapshot that the WAL names, or the reason why it cannot be read. `None` if the WAL
+    /// names no snapshot.
     pub dump: Option<Result<Bytes, String>>,
-    /// Whether the state comes from another stream than this core's.
+    /// Whether the state comes from a stream other than this core's own.
     pub moved: bool,
 }
 
 /// Everything that a core found.
 pub struct FoundAtStart {
-    /// In order of id.
+    /// The shards, ordered by id.
     pub shards: Vec<FoundShard>,
     /// This core's own stream, if it has one already.
     pub own: Option<Recovered>,
-    /// Lowest replica accepted of each shard that was destroyed here and has no replica now.
+    /// For each shard whose replica here was destroyed and not replaced, the lowest replica id that is still
+    /// accepted.
     pub tombstones: BTreeMap<ShardId, u64>,
-    /// Largest lease promise that any stream knows of.
+    /// The longest lease promise in any stream.
     pub promise_ns: u64,
-    /// Frames and bytes replayed, and bytes of torn tails.
+    /// The number of frames and of bytes replayed, and the number of bytes discarded from torn tails.
     pub replayed: (u64, u64, u64),
 }
 
-/// A call about snapshots in flight.
+/// A disk operation on snapshots that is in flight.
 #[derive(Clone, Copy)]
 enum Load {
     /// Lists the snapshots.
     List,
-    /// Reads a snapshot of `len` bytes, that of the shard `found[at]`.
+    /// Reads the snapshot of the shard `found[at]`, which has `len` bytes.
     Dump { at: usize, len: usize, tries: u8 },
-    /// Removes a snapshot that no log names.
+    /// Removes a snapshot that no history names.
     Stray,
 }
 
@@ -69,7 +75,7 @@ pub struct Start {
 }
 
 impl Start {
-    /// Begins to read. Every core reads all streams of older sets, and its own stream of the current set.
+    /// Starts to read all streams of older sets, and this core's own stream of the current set.
     pub fn new(core: u16, cores: u16, record: &Arc<BootRecord>, calls: &mut DiskCalls) -> Self {
         let own_stream = record.current().first + u32::from(core);
         let mut streams: Vec<u32> = record.old_sets().iter().flat_map(StreamSet::ids).collect();
@@ -84,10 +90,10 @@ impl Start {
         Self { core, cores, own_stream, running, ..Self::default() }
     }
 
-    /// Takes a call's outcome. `Some` = everything is read.
+    /// Handles the result of a disk operation. Returns what was found once everything has been read.
     ///
     /// # Errors
-    /// A stream is damaged, or it or the directory of snapshots can't be read.
+    /// A stream is corrupt, or a stream or the snapshot directory cannot be read.
     pub fn on_disk(
         &mut self,
         op: OpId,
@@ -121,9 +127,9 @@ impl Start {
         Ok(())
     }
 
-    /// Picks each shard's newest replica, and of that replica the history with the highest home epoch. A replica that
-    /// any stream knows to be destroyed doesn't count. An older stream may still hold it, since old streams stay until
-    /// all cores have settled.
+    /// Picks each shard's newest replica, and of that replica the history with the highest home epoch. It skips a
+    /// replica that any stream records as destroyed. An older stream may still contain such a replica, because old
+    /// streams are kept until all cores have settled.
     fn choose(&mut self) {
         let lowest = self.lowest();
         let mut best: BTreeMap<ShardId, FoundShard> = BTreeMap::new();
@@ -144,8 +150,8 @@ impl Start {
         self.found = best.into_values().collect();
     }
 
-    /// The lowest replica that may still live, for each of this core's shards. If streams differ, the highest number
-    /// counts.
+    /// For each of this core's shards, the lowest replica id that may still exist. If the streams disagree, the
+    /// highest value applies.
     fn lowest(&self) -> BTreeMap<ShardId, u64> {
         let mut all = BTreeMap::new();
         for recovered in self.recovered.values() {
@@ -173,7 +179,7 @@ impl Start {
             (Load::Dump { at, len, tries }, Err(_)) if tries < READ_TRIES => {
                 self.read(at, len, tries + 1, calls)
             }
-            // Missing permissions say nothing about the file, so its replica must not be replaced.
+            // A permission error says nothing about the file's contents, so its replica must not be replaced.
             (Load::Dump { .. }, Err(error)) if error.kind == DiskErrorKind::ReadOnly => {
                 return Err(Failure::Disk(format!("a snapshot can't be read: {error}")));
             }
@@ -193,6 +199,7 @@ impl Start {
         self.issue(Load::Dump { at, len, tries }, DiskCall::Read { path, offset: 0, len }, calls);
     }
 
+    /// Reads the snapshots that the chosen histories name, and removes this core's other snapshot files.
     fn load_snapshots(&mut self, entries: &[DirEntry], calls: &mut DiskCalls) {
         let mut named = BTreeMap::new();
         for (at, found) in self.found.iter().enumerate().filter(|(_, found)| found.state.generation > 0) {
@@ -260,11 +267,11 @@ mod tests {
     use floe_wal::StreamEnd;
 
     const SHARD: ShardId = ShardId(4);
-    /// The core's own stream, of the newest set. Lower numbers belong to older sets.
+    /// The core's own stream, in the newest set. Lower numbers belong to older sets.
     const OWN: u32 = 9;
 
-    /// A stream that holds the shard's state, given by replica and home epoch, or its tombstone, given by the lowest
-    /// replica.
+    /// Builds a stream. `live` is the shard's replica and home epoch, and `tombstone` is the lowest replica id of
+    /// its tombstone.
     fn stream(live: Option<(u64, u64)>, tombstone: Option<u64>) -> Recovered {
         let state = live.map(|(replica, home_epoch)| ShardState {
             shard: SHARD,
@@ -291,7 +298,7 @@ mod tests {
         }
     }
 
-    /// The chosen state, as its replica, its home epoch and whether it has to move, and the tombstone that stays.
+    /// Returns the chosen replica, its home epoch, whether it has to move, and the remaining tombstone.
     fn chosen(streams: &[(u32, Recovered)]) -> (Option<(u64, u64, bool)>, Option<u64>) {
         let mut start = Start {
             core: 0,

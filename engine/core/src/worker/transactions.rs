@@ -1,4 +1,6 @@
-//! A core's part in transactions. Their requests are routed as reads are, and may be repeated as reads may.
+//! A core's part in transactions and in snapshots across shards: it holds their views, ends lock waits that are
+//! about to time out, and publishes lock metrics. Their requests are routed like reads and, unless they carry a
+//! command, are as safe to repeat.
 
 use super::context::Context;
 use super::core::MS;
@@ -15,13 +17,15 @@ use floe_shard::{BusyReason, ShardId};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// A forwarded write stops waiting for a lock this long before its deadline. So its origin hears in time that the write
-/// surely wasn't done.
+/// A forwarded write stops waiting for a lock this long before its deadline, so that its origin learns in time that
+/// the write was not applied.
 const FORWARDED_MARGIN_NS: Nanos = 100 * MS;
 /// With more blocked requests than this, they are examined only when some request is close to its deadline.
 const ALWAYS_EXAMINED_MAX: usize = 256;
 const SNAPSHOTS_EVERY_NS: Nanos = 250 * MS;
 
+/// Holds a shard's state for a snapshot, in memory or as a backup's checkpoint, and returns the reply that names
+/// it.
 pub(super) fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> Outcome {
     let (views, Resumed { snapshot, index, state, checkpoint }) = (&cx.config.cells.views, resumed);
     let span = state.range.clone().into();
@@ -44,7 +48,8 @@ pub(super) fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> O
     Ok(Reply::View(HeldView { shard: shard.0, span, index, node: views.node().0, number }.into()))
 }
 
-/// Ends the waits whose time is over, drops checkpoints, and tells operators of locks. Called regularly.
+/// Ends the lock waits that are about to time out, drops unused checkpoints, and publishes the lock metrics. Called
+/// during housekeeping.
 pub(super) fn look_after_transactions(router: &Router, cx: &mut Context) {
     let (config, multi) = (cx.config, &mut *cx.multi);
     let is_late = |it: &Pending| {
@@ -54,12 +59,14 @@ pub(super) fn look_after_transactions(router: &Router, cx: &mut Context) {
     if is_deadline_near || multi.blocked_requests() <= ALWAYS_EXAMINED_MAX {
         multi.refuse_blocked(|id| router.requests().get(id).is_none_or(is_late));
     }
+
     for (number, state) in
         config.cells.views.checkpoints.take_dropped(cx.now, config.disk.fill() > Fill::Roomy)
     {
         multi.free(Vec::from_iter(state));
         cx.effects.tasks.push(BackgroundTask::RemoveCheckpoint(number));
     }
+
     let (metrics, stats, map) = (&config.metrics, multi.lock_stats(), config.cells.routing_table.map());
     metrics.transaction_conflicts.fetch_add(multi.take_conflicts(), Relaxed);
     set(&metrics.transaction_retries, multi.transaction_retries());
@@ -77,11 +84,11 @@ pub(super) fn look_after_transactions(router: &Router, cx: &mut Context) {
     }));
 }
 
-/// Charges the snapshots' views of this core's shards, and ends the snapshots that are over. Returns when to do so
-/// next.
+/// Accounts for the memory that snapshots hold in this core's shards, and releases expired snapshots. Returns when
+/// to do this next.
 pub(super) fn look_after_snapshots(cx: &Context) -> Nanos {
     let (config, mut snapshots) = (cx.config, cx.config.cells.views.snapshots.lock());
-    // A replica that is gone shares nothing.
+    // A replica that no longer exists shares no memory with its views, so its footprint is empty.
     snapshots.charge(|shard| {
         (shard.core(config.cores) == config.me.core).then(|| cx.multi.footprint(shard).unwrap_or_default())
     });

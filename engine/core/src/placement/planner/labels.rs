@@ -1,7 +1,8 @@
-//! Keeps a shard's voters on nodes that share few labels. A node's first label is its *zone*.
+//! Spreads a shard's voters over nodes that share as few labels as possible. A node's first label is its *zone*.
 //!
-//! Founders place their first replicas by node number, because each start must find the same shards without knowing
-//! the others' labels. So labels are mended in every mode, unless the operator has chosen `off`.
+//! The initial replicas are placed by node number, because every founder must compute the same shards at each start
+//! without knowing the others' labels. They are therefore spread afterwards, in every balancing mode unless the
+//! operator has explicitly chosen `off`.
 
 use super::{Host, Need, Planner, record};
 use crate::placement::directory::Listing;
@@ -10,7 +11,8 @@ use crate::placement::status::NodeState;
 use std::collections::BTreeMap;
 
 impl Planner<'_> {
-    /// The move that parts two voters. Without one, a zone that needlessly holds a majority is a hindrance.
+    /// Returns a move that separates two voters that share a label. If there is none, reports a problem when one
+    /// zone holds a majority of the voters although it would not have to.
     pub(super) fn mend_labels(&self, shard: &Listing) -> Need {
         let is_off = self.balance(shard) == Balance::Off && !self.registry.policy.balance_after_split;
         let silent = shard.voters().find(|&node| !self.is_up(node));
@@ -31,6 +33,7 @@ impl Planner<'_> {
         )))
     }
 
+    /// Finds the move that most reduces the sharing of labels.
     fn part(&self, shard: &Listing) -> Option<MoveRecord> {
         let pairs = self.voters(shard).filter_map(|from| {
             let before = Some(self.crowding(shard, Some(from), from)).filter(|&crowding| crowding > 0)?;
@@ -43,7 +46,8 @@ impl Planner<'_> {
         Some(record(shard, Some(from), Some(to), reason))
     }
 
-    /// The zone with most of the shard's voters, if the nodes that are up would let it survive the loss of any zone.
+    /// Returns the zone that holds a majority of the shard's voters, provided that the live nodes would allow a
+    /// placement that survives the loss of any one zone.
     fn needless_majority(&self, shard: &Listing) -> Option<&str> {
         let voters = shard.voters().count();
         let minority = voters.saturating_sub(1) / 2;

@@ -1,4 +1,4 @@
-//! The planner's view of the cluster, for operators.
+//! Builds the cluster status and the explanations that operators see, from the planner's model of the cluster.
 
 use super::{CONCERNS, EVEN_PART, Host, Planner};
 use crate::placement::directory::Listing;
@@ -7,7 +7,8 @@ use crate::placement::status::{ClusterNode, ClusterStatus, Explanation, MoveStat
 use crate::placement::sweep::{Circumstances, Sweep};
 
 impl Planner<'_> {
-    /// Takes the sweep's next look. Returns the cluster's status, and the moves that may begin now.
+    /// Runs one planning pass over the sweep's next shards. Returns the cluster's status and the moves that may
+    /// start now.
     pub fn survey(self, placement_driver: u64, sweep: &mut Sweep) -> (ClusterStatus, Vec<MoveRecord>) {
         let (registry, directory) = (self.registry, self.directory);
         let all_are_led = directory.are_all_led(|node| self.is_up(node));
@@ -16,14 +17,16 @@ impl Planner<'_> {
             let up = shard.voters().filter(|&node| self.is_up(node)).count();
             sweep.note_short(shard.shard(), up < self.voters_wanted(shard));
         }
+
         let nodes = self.hosts.values().map(|host| self.row(host)).collect();
         let moves: Vec<_> = registry.moves.iter().map(|record| self.show(record)).collect();
         let plan = self.plan(shards.into_iter());
         let (hindered, hindrance) = plan.hindrance.unzip();
         let has_found_moves = !plan.moves.is_empty() || !plan.waiting.is_empty();
-        // Planned moves may never reach the registry.
+        // Revisit the planned moves too, because they may never be committed to the registry.
         let planned = plan.moves.iter().map(|record| record.shard);
         sweep.end(directory, hindered.into_iter().chain(planned).chain(plan.waiting), has_found_moves);
+
         let status = ClusterStatus {
             meta_leader: placement_driver,
             meta_voters: directory.get(0).into_iter().flat_map(Listing::voters).collect(),
@@ -102,6 +105,7 @@ impl Planner<'_> {
         }
     }
 
+    /// Describes what will happen next to a shard that is not moving.
     fn verdict(&self, shard: &Listing) -> String {
         let silent = shard.voters().find(|&node| !self.is_up(node));
         match (CONCERNS.into_iter().find_map(|concern| self.need(shard, concern)), silent) {

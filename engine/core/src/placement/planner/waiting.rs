@@ -1,4 +1,5 @@
-//! What each order waits for. An order that only waits for its turn, or for another order, is left out.
+//! Describes what each order is waiting for, so that `stalls.rs` can report the stuck ones. Work that is only
+//! waiting for capacity, or for another order, is left out.
 
 use super::{Concern, Host, Planner};
 use crate::key_text::escape;
@@ -9,7 +10,7 @@ use crate::placement::status::Order;
 use crate::placement::sweep::SLICE;
 
 impl Planner<'_> {
-    /// O(orders), and O(slice × nodes) for each node that leaves.
+    /// Lists the waiting orders. Takes O(orders) time, plus O(slice × nodes) for each node that is leaving.
     pub fn waiting(&self) -> Vec<Waiting> {
         let moves = self.registry.moves.iter().map(|record| self.waiting_move(record));
         let splits = self.registry.splits.iter().map(|record| self.waiting_split(record));
@@ -17,7 +18,7 @@ impl Planner<'_> {
         moves.chain(splits).chain(self.waiting_cuts()).chain(nodes).collect()
     }
 
-    /// Why a shard can carry out no order.
+    /// Why a shard cannot execute any order, if it cannot.
     fn obstacle(&self, shard: u64) -> Option<String> {
         match self.directory.get(shard) {
             None => Some(format!("no node has reported shard {shard}")),
@@ -86,7 +87,7 @@ impl Planner<'_> {
             _ if host.record.standing == MemberState::Evicting && holding.replicas() > 0 => {
                 format!("it is still a member of shards: run `floe evict {node}` again")
             }
-            // Shards that can't leave are the first ones sooner or later.
+            // One slice is enough. As the other shards leave, those that cannot eventually come first.
             _ if !left.is_empty() => {
                 left.iter().take(SLICE).filter(|shard| !self.ordered.contains(shard)).find_map(hindrance)?
             }

@@ -1,7 +1,8 @@
-//! How a [`RangePin`] is archived, in the registry and on the wire.
+//! The archived form of a [`RangePin`], in the registry and on the wire.
 //!
-//! The layout is released, and has no room for the leaders' label. So that follows the others, behind a prefix with a
-//! comma. No label has one. An older client passes it on, and an older placement driver refuses it.
+//! The released layout has no field for the preferred leader's label. That label is therefore appended to `labels`
+//! with the prefix `leader,`, which is unambiguous because a label cannot contain a comma. An older client passes
+//! it through unchanged, and an older placement driver rejects it.
 
 use super::RangePin;
 use rkyv::rancor::Fallible;

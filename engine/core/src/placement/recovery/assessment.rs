@@ -1,4 +1,5 @@
-//! [`RecoveryPlan`]: what an operator is shown of a recovery.
+//! [`RecoveryPlan`] is the summary of a recovery that the operator sees. It is computed from the surveys, and is
+//! not the `Plan` that the survivors store.
 
 use std::collections::BTreeSet;
 
@@ -8,23 +9,29 @@ use floe_shard::KeyRange;
 use super::Survey;
 use super::report::{RecoveryReport, Shard};
 
-/// What a recovery does, and what may be lost by it.
+/// What a recovery will do, and which data may be lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecoveryPlan {
-    /// The nodes that are left.
+    /// The surviving nodes.
     pub survivors: Vec<u64>,
-    /// The shards without a majority; 0 is the meta shard. Writes that only the lost nodes had are gone. A shard is
-    /// listed once more for the keys of a lost child that one of its replicas still has.
+    /// The shards that have lost their majority. Shard 0 is the meta shard. Writes that only the lost nodes had are
+    /// gone.
+    ///
+    /// A shard is listed an additional time if one of its replicas still has the rows of a lost shard that was
+    /// split off from it.
     pub shards: Vec<LostShard>,
-    /// No survivor has the meta shard. It begins anew from a copy of the registry, and automatic merges are turned off.
+    /// Whether no survivor has a replica of the meta shard. It is then recreated from a copy of the registry, and
+    /// automatic merges are turned off.
     pub founds_meta: bool,
-    /// Ranges that no survivor has. Nobody serves them, unless they are founded empty.
+    /// The key ranges of which no survivor has a copy. They stay unavailable unless they are recreated empty with
+    /// `RecoveryOptions::found_empty`.
     pub missing: Vec<KeyRange>,
-    /// A key and the primary key of prepared parts whose outcome may be lost, up to 64 per shard. Each is aborted
-    /// unless a survivor has its commit, so its transaction may be half done.
+    /// The prepared parts of transactions whose outcome may have been lost, up to 64 per shard. Each is given as
+    /// one of its keys and the transaction's primary key. Such a part is aborted unless a survivor has the commit,
+    /// so the transaction may end up partially applied.
     pub parts_in_doubt: Vec<(Bytes, Bytes)>,
-    /// An earlier run has barred the lost nodes.
+    /// Whether an earlier run has already barred the lost nodes.
     pub is_begun: bool,
 }
 
@@ -32,13 +39,13 @@ pub struct RecoveryPlan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LostShard {
-    /// Its id.
+    /// The shard's id.
     pub shard: u64,
-    /// Its keys that no newer shard has.
+    /// The parts of its key range that no newer shard owns.
     pub ranges: Vec<KeyRange>,
-    /// The survivor with the newest log. It becomes the only voter.
+    /// The survivor with the newest Raft log, which becomes the only voter.
     pub node: u64,
-    /// Entries of that log which aren't known to be committed. They are applied, too.
+    /// The number of entries in that log that are not known to be committed. The recovery applies them too.
     pub uncommitted: u64,
 }
 
@@ -46,6 +53,7 @@ impl RecoveryPlan {
     pub(super) fn of(report: &RecoveryReport, surveys: &[Survey], is_begun: bool) -> Self {
         let is_lost = |shard: &Shard| !shard.has_majority || report.needs_release(shard);
         let lost = report.shards.iter().filter(|(_, it)| is_lost(it));
+        // A part is in doubt if its own shard is lost, or if the primary that decides its outcome is.
         let in_doubt =
             report.shards.values().flat_map(|shard| {
                 shard.best.parts.iter().filter(move |(_, primary)| {
@@ -79,7 +87,8 @@ impl RecoveryPlan {
         }
     }
 
-    /// Whether every key, and the meta shard, has a majority without the lost nodes.
+    /// Returns whether there is nothing to recover, because every key range and the meta shard still have a
+    /// majority without the lost nodes.
     pub fn is_empty(&self) -> bool {
         self.shards.is_empty() && self.missing.is_empty() && !self.founds_meta
     }

@@ -68,7 +68,7 @@ fn skip(highest: u64, ahead: u64) -> u64 {
 }
 
 impl Plan {
-    /// The highest version from which a recovery has let a shard continue, if this plan records one.
+    /// The floor to which a recovery has raised row versions, if this plan records one.
     pub(crate) fn version_floor(&self) -> Option<u64> {
         (self.number >= VERSIONS_AHEAD).then_some(self.number)
     }

@@ -1,9 +1,11 @@
-//! [`Losses`]: which nodes a cluster has given up, and how a node learns that it is one of them.
+//! [`Losses`] is the list of nodes that recoveries have declared lost. This module also has the ways in which a
+//! node learns that it is one of them.
 //!
-//! Lost nodes may be a majority, so they would serve on by themselves. Hence every node and every client keeps the
-//! latest list that it has heard, and passes it on. That needs neither the meta shard nor a connection between cores.
+//! The lost nodes may form a majority, so if they came back they would continue to serve on their own. Every node
+//! and every client therefore keeps the latest list that it has seen and passes it on. This needs neither the meta
+//! shard nor a connection between cores.
 //!
-//! Invariant: a node that has learned that it is lost stays so, whatever it hears later.
+//! Invariant: once a node has learned that it is lost, it stays lost, whatever it hears later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,18 +19,19 @@ use crate::placement::{ClusterState, MemberState, Registry};
 
 pub const GIVEN_UP: &str = "was given up as lost by a recovery";
 
-/// What a cluster's recoveries have given up. Its archived layout is a format, on the wire and in `lost.floe`.
+/// The nodes that a cluster's recoveries have declared lost. The archived layout is used on the wire and in
+/// `lost.floe`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Losses {
-    /// When the last recovery began, by a survivor's wall clock; 0 = there was none.
+    /// When the last recovery began, according to a survivor's wall clock. It is 0 if there was none.
     pub recovered_at: Nanos,
     /// The lost nodes of all recoveries.
     pub nodes: BTreeSet<u64>,
 }
 
 impl Losses {
-    /// Takes the other list if its recovery is the later one. A recovery keeps the lost nodes of those before it. So
-    /// clocks decide only between recoveries that didn't know of each other.
+    /// Adopts the other list if it comes from a later recovery. A recovery includes the lost nodes of all earlier
+    /// ones, so a superset is later. Clocks decide only between recoveries that did not know of each other.
     pub fn keep_later(&mut self, other: Self) {
         let is_later = match (other.nodes.is_superset(&self.nodes), self.nodes.is_superset(&other.nodes)) {
             (true, false) => true,
@@ -49,21 +52,23 @@ impl Losses {
     }
 }
 
-/// What is said of a lost node. It fits into the reply to a hello.
+/// The message about a lost node. It is short enough for the reply to a hello.
 pub fn given_up(NodeId(node): NodeId) -> String {
     format!("node {node} {GIVEN_UP}. To join anew it needs an empty directory")
 }
 
 impl NodeRecovery {
-    /// Whether a registry with a higher version may take the place of the `known` one. Lost nodes that serve on raise
-    /// their version, too.
+    /// Whether a registry with a higher version may replace the `known` one. The version alone is not enough,
+    /// because lost nodes that keep serving increment theirs too. So a registry that lists a barred node as a
+    /// member again is rejected.
     pub fn admits(&self, known: &Registry, offered: &Registry) -> bool {
         let is_gone = |node| known.node(node).is_some_and(|it| it.standing == MemberState::Gone);
         !offered.members().any(|it| self.bars(NodeId(it.node_info.node)) && is_gone(it.node_info.node))
     }
 
-    /// Notices a recovery that has left this node out. No list names a node that has joined the lost ones, and
-    /// survivors of release 0.3 have no list.
+    /// Detects a recovery that has excluded this node, from a jump in the registry's version. This is needed
+    /// because no list names a node that joined the lost side afterwards, and survivors that run release 0.3 keep
+    /// no list.
     pub fn on_registry(&mut self, me: u64, known: &Registry, next: &Registry) {
         let has_me = |registry: &Registry| registry.members().any(|it| it.node_info.node == me);
         self.is_lost |= next.version - known.version > VERSIONS_AHEAD / 2 && has_me(known) && !has_me(next);
@@ -71,19 +76,19 @@ impl NodeRecovery {
 }
 
 impl ClusterState {
-    /// The latest list that this node has heard.
+    /// The latest list of lost nodes that this node has seen.
     pub fn losses(&self) -> Losses {
         self.pins().recovery.losses.clone()
     }
 
-    /// Takes a list of this node's cluster.
+    /// Merges a list that comes from this node's cluster.
     pub fn hear_losses(&self, losses: Losses) {
         let recovery = &mut self.pins().recovery;
         recovery.losses.keep_later(losses);
         recovery.is_lost |= recovery.losses.nodes.contains(&self.setup.node_info.node);
     }
 
-    /// Why this node serves nothing, if it knows that it is lost.
+    /// If this node knows that it is lost, the message that says why it no longer serves.
     pub fn why_lost(&self) -> Option<String> {
         (self.pins().recovery.is_lost && !Bug::LostNodeServesOn.is_planted())
             .then(|| given_up(NodeId(self.setup.node_info.node)))
@@ -94,8 +99,9 @@ impl ClusterState {
         self.record_of(node).is_some_and(|record| record.standing == MemberState::Gone)
     }
 
-    /// The nodes whose lists may differ from this node's, with their addresses. A member that isn't connected may have
-    /// recovered without this node. Other members and lost nodes count until they are known to `agree`.
+    /// The nodes whose lists may differ from this node's, with their addresses. A member that is not connected may
+    /// have been through a recovery without this node. If there has possibly been a recovery, the other members and
+    /// the lost nodes are also included until they are known to `agree`.
     pub fn whom_to_compare_with(&self, agree: &BTreeSet<NodeId>) -> BTreeMap<NodeId, String> {
         let (mut members, pins) = (self.members(), self.pins());
         let Some(registry) = pins.registry.as_deref() else { return BTreeMap::new() };

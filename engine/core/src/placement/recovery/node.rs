@@ -1,5 +1,8 @@
-//! A survivor's side of a recovery. No request waits: the thread that saves the node's notes, and the cores, find
-//! their work in the cluster state.
+//! A survivor's side of a recovery.
+//!
+//! Requests never block. A request leaves its work in the cluster state and is answered with `NotYet` until that
+//! work is done. The thread that saves the node's metadata picks up a new plan, and each core picks up its part of
+//! a survey.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,17 +13,17 @@ use floe_shard::NodeId;
 use super::{Losses, Plan, RecoveryReply, RecoveryRequest, Survey, SurveyPage};
 use crate::placement::ClusterState;
 
-/// A page ends with the replica that brings it to about so many bytes.
+/// A page ends with the replica that brings it to about this size.
 const PAGE_BYTES: usize = 1 << 20;
 const RIVAL: &str = "another recovery is under way: let it end, and run this one again";
 
-/// What a node has of recoveries.
+/// A node's state for recoveries.
 #[derive(Debug, Default)]
 pub struct NodeRecovery {
     /// The newest durable plan.
     pub stored: Option<Arc<Plan>>,
     unsaved: Option<Arc<Plan>>,
-    /// The survey under way, and the cores that have added to it.
+    /// The survey in progress, and the cores that have contributed to it.
     survey: Option<(SurveyPage, Survey, BTreeSet<u16>)>,
     pub(super) losses: Losses,
     /// This node knows that it is lost.
@@ -32,7 +35,7 @@ impl NodeRecovery {
         self.losses.nodes.contains(&node.0) && !Bug::LostNodesNotBarred.is_planted()
     }
 
-    /// The survey that waits for this core, with the plan that it is to carry out first.
+    /// If a survey is waiting for this core, returns its round and the plan that the core must execute first.
     pub fn work_for(&self, core: u16) -> Option<(u64, Option<Arc<Plan>>)> {
         let (asked, ..) = self.survey.as_ref().filter(|(.., cores)| !cores.contains(&core))?;
         let is_meant =
@@ -40,7 +43,7 @@ impl NodeRecovery {
         Some((asked.round, self.stored.clone().filter(is_meant)))
     }
 
-    /// Takes a core's part of a survey.
+    /// Adds a core's part to the survey of this round.
     pub fn add(&mut self, round: u64, core: u16, part: Survey) {
         if let Some((_, survey, cores)) = self.survey.as_mut().filter(|(asked, ..)| asked.round == round) {
             cores.insert(core);
@@ -52,10 +55,10 @@ impl NodeRecovery {
 }
 
 impl ClusterState {
-    /// Answers an operator who recovers the cluster. The node has so many `cores`.
+    /// Serves a request from the operator's recovery process. `cores` is the number of this node's cores.
     ///
     /// # Errors
-    /// Another operator has come in between.
+    /// Another recovery process has interfered.
     pub fn serve_recovery(&self, request: RecoveryRequest, cores: u16) -> Result<RecoveryReply, String> {
         match request {
             RecoveryRequest::Survey(page) => self.survey(page, cores),
@@ -72,20 +75,24 @@ impl ClusterState {
         }
     }
 
+    /// Starts a survey, or returns one of its pages once all cores have contributed.
     fn survey(&self, page: SurveyPage, cores: u16) -> Result<RecoveryReply, String> {
         let (members, mut pins) = (self.members(), self.pins());
         let Some((_, survey, done)) =
             pins.recovery.survey.as_ref().filter(|(asked, ..)| asked.round == page.round)
         else {
+            // A later page of a survey that this node does not have: another process has replaced it.
             if page.skipped > 0 {
                 return Err(RIVAL.into());
             }
             pins.recovery.survey = Some((page, Survey::default(), BTreeSet::new()));
             return Ok(RecoveryReply::NotYet);
         };
+
         if done.len() < cores.into() || pins.recovery.unsaved.is_some() {
             return Ok(RecoveryReply::NotYet);
         }
+
         let (rest, mut bytes) = (survey.replicas.get(page.skipped as usize..).unwrap_or_default(), 0);
         let last = rest.iter().position(|it| {
             bytes += 256
@@ -99,6 +106,7 @@ impl ClusterState {
                 false,
             ));
         }
+
         let survey = Survey {
             node: pins.node_info.node,
             registry: pins.registry.as_deref().cloned(),
@@ -110,12 +118,13 @@ impl ClusterState {
         Ok(RecoveryReply::Survey(survey.into(), true))
     }
 
-    /// The plan that waits to be made durable.
+    /// The plan that is waiting to be made durable.
     pub fn unsaved_plan(&self) -> Option<Arc<Plan>> {
         self.pins().recovery.unsaved.clone()
     }
 
-    /// A plan is durable: it was just saved, at this time of the wall clock; or a start has found it, and `wall` is 0.
+    /// Records that a plan is durable. `wall` is the current wall-clock time if the plan was just saved, and 0 if
+    /// it was found at startup.
     pub fn on_plan_saved(&self, plan: Arc<Plan>, wall: Nanos) {
         let recovery = &mut self.pins().recovery;
         recovery.losses.add(&plan, wall);

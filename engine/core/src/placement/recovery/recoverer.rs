@@ -1,5 +1,6 @@
-//! [`Recoverer`]: decides the next step of a recovery from the survivors' surveys alone. So a run may end anywhere, and
-//! another one goes on.
+//! [`Recoverer`] decides the next step of a recovery. Its decisions depend on the survivors' surveys and not on any
+//! durable state of its own, so a run can be interrupted at any point and a new run continues it. The parent module
+//! describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,21 +15,23 @@ use super::stale_copy::StaleCopy;
 use super::{Plan, Survey};
 use crate::placement::registry::{MemberState, Registry};
 
-/// A plan takes no further order once it has about so many bytes.
+/// No more orders are added to a plan once it has about this size.
 const PLAN_BYTES: usize = 2 << 20;
 
-/// What `Connector::recover` is to do.
+/// The options of `Connector::recover`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RecoveryOptions {
-    /// The nodes that are lost for good.
+    /// The nodes that are permanently lost. The recovery bars them, so they can only rejoin with an empty
+    /// directory.
     pub lost: Vec<u64>,
-    /// The first keys of those [missing](RecoveryPlan::missing) ranges that are to begin anew, without rows.
+    /// The start keys of the [missing](RecoveryPlan::missing) ranges that should be recreated empty. Any other
+    /// missing range stays unavailable.
     pub found_empty: Vec<Vec<u8>>,
 }
 
 impl RecoveryOptions {
-    /// These nodes are lost, and no range is founded empty.
+    /// Declares these nodes lost, without recreating any missing range.
     pub fn lost(nodes: impl IntoIterator<Item = u64>) -> Self {
         Self { lost: nodes.into_iter().collect(), found_empty: Vec::new() }
     }
@@ -37,13 +40,13 @@ impl RecoveryOptions {
 /// What to do before the next survey.
 #[derive(Debug)]
 pub enum Step {
-    /// Store this on every survivor.
+    /// Store this plan on every survivor.
     Store(Box<Plan>),
-    /// The next survey carries out the plan with this number.
+    /// With the next survey, have the survivors execute the plan with this number.
     CarryOut(u64),
-    /// Nothing, for this reason.
+    /// Wait, for this reason.
     Wait(String),
-    /// The recovery is over.
+    /// The recovery is complete.
     Done,
 }
 
@@ -54,7 +57,7 @@ pub struct Recoverer {
     /// The wall clock when the run began, in nanoseconds since 1970.
     began_at: Nanos,
     carried_out: u64,
-    /// What the last survey would have ordered.
+    /// The plan that the previous survey led to. The next survey must confirm it.
     wanted: Option<Plan>,
 }
 
@@ -66,7 +69,7 @@ fn newest_registry(surveys: &[Survey]) -> Result<&Registry, String> {
 }
 
 impl Recoverer {
-    /// A run that has done nothing yet. `wall` is the current time in nanoseconds since 1970.
+    /// Starts a run. `wall` is the current time in nanoseconds since 1970.
     pub fn new(options: RecoveryOptions, wall: Nanos) -> Self {
         Self { options, began_at: wall, carried_out: 0, wanted: None }
     }
@@ -75,7 +78,7 @@ impl Recoverer {
         surveys.iter().flat_map(|it| &it.plan.lost).chain(&self.options.lost).copied().collect()
     }
 
-    /// The survivors that are missing among these surveys, with the addresses that are known of each.
+    /// The survivors that are missing from these surveys, each with its known addresses.
     pub fn unsurveyed(&self, surveys: &[Survey]) -> BTreeMap<u64, BTreeSet<String>> {
         let (lost, registry, mut missing) =
             (self.lost(surveys), newest_registry(surveys).ok(), BTreeMap::<_, BTreeSet<_>>::new());
@@ -90,10 +93,10 @@ impl Recoverer {
         missing
     }
 
-    /// What is left to recover.
+    /// Summarizes what remains to be recovered.
     ///
     /// # Errors
-    /// The options don't fit the cluster.
+    /// The options do not match the cluster, for example because they name an unknown node.
     pub fn assess(&self, surveys: &[Survey]) -> Result<RecoveryPlan, String> {
         let (report, registry, lost) =
             (RecoveryReport::new(surveys)?, newest_registry(surveys)?, self.lost(surveys));
@@ -114,26 +117,30 @@ impl Recoverer {
         }
     }
 
-    /// Takes the surveys of all survivors.
+    /// Decides the next step from the surveys of all survivors.
     ///
     /// # Errors
-    /// They make no sense.
+    /// No survivor has a registry, or a survey contains an invalid descriptor.
     pub fn next(&mut self, surveys: &[Survey]) -> Result<Step, String> {
         let (registry, lost, wanted) = (newest_registry(surveys)?, self.lost(surveys), self.wanted.take());
         let stored =
             surveys.iter().map(|it| &it.plan).max_by_key(|plan| plan.number).expect("one has a registry");
+
         let mut links = surveys.iter().flat_map(|it| it.connected.iter().map(|other| (it.node, other)));
         if let Some((node, other)) = links.find(|(_, other)| lost.contains(other)) {
             return Ok(Step::Wait(format!(
                 "node {other} is still connected to node {node}: a lost node must be off"
             )));
         }
+
         let mut plan = Plan {
             number: stored.number + 1,
             lost: lost.into_iter().collect(),
             orders: Vec::new(),
             ..stored.clone()
         };
+        // First bring all survivors to the same plan without orders. That is needed if the list of lost nodes has
+        // grown, if their plans differ, or if this run has just had the stored orders executed.
         if stored.lost != plan.lost
             || surveys.iter().any(|it| it.plan != *stored)
             || self.carried_out == stored.number
@@ -143,10 +150,13 @@ impl Recoverer {
             self.carried_out = stored.number;
             return Ok(Step::CarryOut(stored.number));
         }
+
+        // All survivors now have the same plan without orders, so it is safe to make new ones.
         let report = RecoveryReport::new(surveys)?;
         let emptiest = surveys.iter().min_by_key(|it| (it.replicas.len(), it.node)).map_or(0, |it| it.node);
         let hindrance =
             Orders::new(&report, registry, &mut plan, self.began_at).make(&self.options, emptiest);
+
         let uninformed =
             surveys.iter().find(|it| it.registry.as_ref().is_none_or(|it| stored.amended(it).is_some()));
         Ok(
@@ -154,6 +164,7 @@ impl Recoverer {
                 .or(uninformed.map(|it| format!("node {} hasn't heard from the meta shard", it.node)))
             {
                 Some(why) if plan.orders.is_empty() => Step::Wait(why),
+                // Surveys are not atomic, so act only when two in a row lead to the same orders.
                 _ if wanted.as_ref().is_none_or(|wanted| wanted.orders != plan.orders) => {
                     self.wanted = Some(plan);
                     Step::Wait("the shards still change".into())
@@ -165,13 +176,13 @@ impl Recoverer {
     }
 }
 
-/// Fills a plan.
+/// Computes the orders of one plan.
 struct Orders<'a> {
     report: &'a RecoveryReport<'a>,
     registry: &'a Registry,
     plan: &'a mut Plan,
     bytes: usize,
-    /// Its shard id is the one that the next new shard gets.
+    /// Its `shard` is the id that the next new shard gets.
     floors: Floors,
 }
 
@@ -181,7 +192,8 @@ impl<'a> Orders<'a> {
         Self { report, registry, plan, bytes: 0, floors }
     }
 
-    /// Adds the orders that are due. Returns what the others wait for.
+    /// Adds the orders of the first phase that is not complete: salvage rows, force quorums, and finally release
+    /// shards. Returns what the later phases are waiting for.
     fn make(mut self, options: &RecoveryOptions, emptiest: u64) -> Option<String> {
         let (report, meta) = (self.report, self.report.shards.get(&0));
         if meta.is_none_or(|meta| !meta.has_majority) {
@@ -189,15 +201,17 @@ impl<'a> Orders<'a> {
                 + VERSIONS_AHEAD;
             self.plan.registry = Some((self.registry.clone(), version));
         }
-        // A forced quorum may destroy the replica that a salvage copies from.
+
+        // Salvage first, because forcing a quorum may destroy the replica that the rows are copied from.
         self.salvage();
         if !report.stale_copies.is_empty() || report.shards.values().any(Shard::is_new) {
             return Some("new shards are being saved".into());
         }
+
         if meta.is_none() {
             self.found(emptiest, 0, KeyRange::all(), 1);
         }
-        // A lease without a majority ends by itself.
+        // Skip a shard whose old leader still has a lease. Without a majority, the lease soon expires.
         for shard in report.shards.values().filter(|it| !it.has_majority && !it.has_lease) {
             let (replica, last, through) =
                 (shard.best.replica, shard.best.last, report.trusted_through(shard.best, &shard.descriptor));
@@ -208,10 +222,13 @@ impl<'a> Orders<'a> {
                 RecoveryOrder::ForceQuorum(ForcedQuorum { replica, last, through, floor: self.floors.epoch }),
             );
         }
+
         let unsettled = report.shards.iter().find(|(_, it)| !it.is_settled()).map(|(id, _)| *id);
         if let Some(shard) = unsettled.or(meta.is_none().then_some(0)) {
             return Some(format!("shard {shard} has no leader yet, or is changing"));
         }
+
+        // Every shard has applied its whole log, so the owner of each key is now known.
         report.shards.values().filter(|it| report.needs_release(it)).for_each(|shard| self.release(shard));
         for range in report.unowned(&KeyRange::all()) {
             if options.found_empty.iter().any(|start| *start == range.start) {
@@ -223,7 +240,8 @@ impl<'a> Orders<'a> {
     }
 
     fn add(&mut self, node: u64, shard: ShardId, range: &KeyRange, order: RecoveryOrder) {
-        // All survivors store the plan before any carries it out, so the floors are recorded before they are used.
+        // All survivors store the plan before any of them executes it, so the floors are recorded before they are
+        // used.
         self.plan.next_shard = self.floors.shard;
         if let RecoveryOrder::Release(release) = &order {
             self.plan.number = self.plan.number.max(release.version);
@@ -239,7 +257,8 @@ impl<'a> Orders<'a> {
         self.floors.shard - 1
     }
 
-    /// Orders a copy of the ranges that each replica would lose first when it replays its log.
+    /// For each replica with stale copies, orders a copy of the ranges that it would lose first when it applies its
+    /// log.
     fn salvage(&mut self) {
         let (mut stale_copies, mut first) = (Vec::from_iter(&self.report.stale_copies), BTreeMap::new());
         stale_copies.retain(|it| !it.ends_one_of(&self.report.stale_copies));
@@ -254,12 +273,13 @@ impl<'a> Orders<'a> {
         }
     }
 
+    /// Orders the creation of an empty shard.
     fn found(&mut self, node: u64, shard: u64, range: KeyRange, range_epoch: u64) {
         let descriptor = self.sole(node, shard, range, range_epoch);
         self.add(node, descriptor.shard, &descriptor.range, RecoveryOrder::Found(descriptor.encode()));
     }
 
-    /// A new shard with one voter.
+    /// The descriptor of a new shard with one voter.
     fn sole(&self, node: u64, shard: u64, range: KeyRange, range_epoch: u64) -> Descriptor {
         let replica = ReplicaId::new(self.floors.epoch).expect("it is far above 0");
         Descriptor {
@@ -272,6 +292,8 @@ impl<'a> Orders<'a> {
         }
     }
 
+    /// Orders a shard to serve again. The piece at its start keeps its id, and every other piece becomes a new
+    /// shard.
     fn release(&mut self, shard: &Shard) {
         let Descriptor { shard: own, range: whole, epoch, .. } = &shard.descriptor;
         let pieces = Vec::from_iter(shard.pieces.iter().cloned().map(|KeyRange { start, end }| {

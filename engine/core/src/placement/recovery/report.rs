@@ -1,4 +1,9 @@
-//! [`RecoveryReport`]: what the surveys of all survivors say of each shard, and whose each key is.
+//! [`RecoveryReport`] combines the surveys of all survivors into the state of each shard and the owner of each key.
+//!
+//! Surviving replicas can be arbitrarily stale, so their ranges may overlap. Keys are assigned in descending order
+//! of range epoch. For example, if a stale replica of shard 1 still covers `a..z` but its child, with a higher
+//! epoch, covers `m..z`, then shard 1 keeps only the *piece* `a..m`. A shard that has lost its own start key in
+//! this way is superseded and is left out.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,27 +17,27 @@ use super::Survey;
 use super::floors::Floors;
 use super::stale_copy::StaleCopy;
 
-/// One shard of which some survivor has a state.
+/// A shard of which some survivor has a replica with data.
 pub(super) struct Shard<'a> {
-    /// The survivor with the newest log, which is the leader if there is one.
+    /// The survivor with the newest log. If the shard has a leader, this is its node.
     pub node: u64,
     pub best: &'a ReplicaReport,
-    /// The newest that any survivor has applied.
+    /// The newest descriptor that any survivor has applied.
     pub descriptor: Descriptor,
-    /// Whether the survivors can elect a leader by themselves.
+    /// Whether the survivors can elect a leader without help.
     pub has_majority: bool,
     pub has_lease: bool,
-    /// Its keys that no newer shard has, in order. The first piece begins where the shard does.
+    /// The parts of its range that no newer shard owns, in order. The first piece begins at the shard's start key.
     pub pieces: Vec<KeyRange>,
 }
 
 #[derive(Default)]
 pub(super) struct RecoveryReport<'a> {
-    /// Without those that are superseded.
+    /// All shards that are not superseded.
     pub shards: BTreeMap<u64, Shard<'a>>,
-    /// Those that are newer than all other rows of their keys. They don't overlap.
+    /// The stale copies that have the newest surviving rows of their ranges. They do not overlap.
     pub stale_copies: Vec<StaleCopy<'a>>,
-    /// The end and the shard of each piece, by its start.
+    /// The end and the shard of each piece, by start key.
     owners: BTreeMap<Bytes, (Bytes, u64)>,
     /// The highest numbers that the surviving replicas use.
     pub highest: Floors,
@@ -41,7 +46,7 @@ pub(super) struct RecoveryReport<'a> {
 type Replicas<'a> = Vec<(u64, &'a ReplicaReport, Descriptor)>;
 
 impl<'a> RecoveryReport<'a> {
-    /// O(replicas × log shards).
+    /// Takes O(replicas × log shards) time.
     pub fn new(surveys: &'a [Survey]) -> Result<Self, String> {
         let (mut groups, mut tombstones, mut highest) =
             (BTreeMap::<u64, Replicas>::new(), BTreeMap::new(), Floors::default());
@@ -55,11 +60,15 @@ impl<'a> RecoveryReport<'a> {
                 groups.entry(it.shard.0).or_default().push((*node, report, it));
             }
         }
+
+        // Assign keys to the newest shards first. For equal epochs, a serving shard wins.
         let mut shards =
             Vec::from_iter(groups.values().filter_map(|replicas| Shard::of(replicas, &tombstones)));
         shards.sort_by_key(|shard| Reverse((shard.descriptor.epoch.range, shard.is_serving())));
         let mut report = Self { highest, ..Self::default() };
         shards.into_iter().for_each(|shard| report.add(shard));
+
+        // Find the rows that survive only in replicas that the recovery would destroy or split.
         let absorbs = Vec::from_iter(report.shards.values().flat_map(|it| &it.best.absorbs));
         let lost = report.shards.iter().filter(|(_, shard)| !shard.has_majority);
         let dropped =
@@ -70,6 +79,7 @@ impl<'a> RecoveryReport<'a> {
         Ok(report)
     }
 
+    /// The stale copies in a shard's replicas that would be lost if its quorum were forced now.
     fn dropped_by_forced_quorum(
         &self,
         shard: &Shard,
@@ -79,7 +89,7 @@ impl<'a> RecoveryReport<'a> {
         let (.., best) = replicas.iter().find(|it| it.0 == shard.node).expect("the best is one of them");
         let all =
             replicas.iter().filter(|(_, report, _)| report.last.1 > 0).flat_map(|(node, report, applied)| {
-                // Once it is applied, such a removal would destroy a replica that is needed.
+                // Stop before an uncommitted removal that would destroy a replica that is still needed.
                 let removal = report
                     .removal
                     .iter()
@@ -96,7 +106,7 @@ impl<'a> RecoveryReport<'a> {
         all.filter(is_dropped).collect()
     }
 
-    /// Keeps the newest copy of each range. An older copy that overlaps it is left for the next round.
+    /// Keeps the newest copy of each range. An older copy that overlaps a kept one is left for the next round.
     fn keep_newest(&mut self, mut stale_copies: Vec<StaleCopy<'a>>, absorbs: &[&'a PendingAbsorb]) {
         stale_copies.sort_by_key(|it| Reverse((it.range_epoch, it.through)));
         for stale_copy in stale_copies {
@@ -110,7 +120,7 @@ impl<'a> RecoveryReport<'a> {
         }
     }
 
-    /// The ranges of which no survivor has a state.
+    /// The ranges of which no survivor has any data.
     pub fn missing(&self) -> Vec<KeyRange> {
         let mut owners = self.owners.clone();
         for StaleCopy { shard, range, .. } in &self.stale_copies {
@@ -119,7 +129,7 @@ impl<'a> RecoveryReport<'a> {
         Self { owners, ..Self::default() }.unowned(&KeyRange::all())
     }
 
-    /// Gives a shard what those with higher range epochs have left of its range.
+    /// Gives a shard the parts of its range that shards with higher range epochs have not taken.
     fn add(&mut self, mut shard: Shard<'a>) {
         let Descriptor { shard: id, ref range, .. } = shard.descriptor;
         if id != ShardId::META {
@@ -133,12 +143,12 @@ impl<'a> RecoveryReport<'a> {
         self.shards.insert(id.0, shard);
     }
 
-    /// The parts of a range that no shard has.
+    /// The parts of a range that no shard owns.
     pub fn unowned(&self, range: &KeyRange) -> Vec<KeyRange> {
         self.gaps(range, |_| true)
     }
 
-    /// The parts of a range that none of some shards has.
+    /// The parts of a range that are not owned by any shard for which `counts` is true.
     fn gaps(&self, range: &KeyRange, counts: impl Fn(u64) -> bool) -> Vec<KeyRange> {
         let first =
             self.owners.range(..=range.start.clone()).next_back().map_or(&range.start, |(start, _)| start);
@@ -161,7 +171,8 @@ impl<'a> RecoveryReport<'a> {
         self.shards.get(shard).filter(|_| end.is_empty() || key < end)
     }
 
-    /// Whether a shard waits for a `Release`. A frozen one does if it was taken in before, by a shard that is lost.
+    /// Whether a shard needs a `Release` in order to serve again. A frozen shard does if it can no longer be
+    /// absorbed, for example because a shard that is now lost had already absorbed it.
     pub fn needs_release(&self, shard: &Shard) -> bool {
         let Descriptor { range, epoch, .. } = &shard.descriptor;
         let left =
@@ -176,7 +187,8 @@ impl<'a> RecoveryReport<'a> {
         }
     }
 
-    /// The last entry of a log that may be committed. A merge can't have been, if the shard has split instead.
+    /// The index of the last entry in a log that can have been committed. An `Absorb` cannot have been if a
+    /// surviving child proves that the shard split instead.
     pub fn trusted_through(&self, report: &ReplicaReport, descriptor: &Descriptor) -> Index {
         let overwritten = report.absorbs.iter().find(|absorb| {
             let within = self
@@ -193,18 +205,20 @@ impl<'a> RecoveryReport<'a> {
 }
 
 impl<'a> Shard<'a> {
+    /// Combines the replicas of one shard. Returns `None` if none of them has any data.
     fn of(replicas: &Replicas<'a>, tombstones: &BTreeMap<u64, BTreeMap<u64, u64>>) -> Option<Self> {
         let fed = || replicas.iter().filter(|(_, report, _)| report.last.1 > 0);
         let descriptor = fed().map(|(.., it)| it).max_by_key(|it| it.epoch)?.clone();
         let votes_for =
             |candidate: &ReplicaReport, (id, node): (u64, u64)| match replicas.iter().find(|it| it.0 == node)
             {
-                // A follower that was surveyed later may be ahead of its leader.
+                // A follower that was surveyed after its leader may appear to be ahead of it.
                 Some((_, voter, _)) => {
                     voter.replica == id
                         && (voter.last <= candidate.last || candidate.leads && voter.term == candidate.term)
                 }
-                // A voter that has missed the split that made its shard is created when it is needed.
+                // A voter that has missed the split that created its shard still counts, because it is created on
+                // demand.
                 None => {
                     descriptor.epoch.range > 1
                         && tombstones.get(&node).is_some_and(|own| {
@@ -212,12 +226,15 @@ impl<'a> Shard<'a> {
                         })
                 }
             };
+
+        // Simulate an election: some replica must win a majority in both halves of a joint configuration.
         let has_majority = fed().any(|(_, it, _)| {
             let wins = |half: &Vec<_>| {
                 half.is_empty() || half.iter().filter(|voter| votes_for(it, **voter)).count() > half.len() / 2
             };
             it.may_stand && it.voters.iter().all(wins)
         });
+
         let term = |it: &ReplicaReport| if Bug::LongestLogChosen.is_planted() { 0 } else { it.last.0 };
         let &(node, best, _) = fed().max_by_key(|(_, it, _)| (term(it), it.leads, it.last.1))?;
         Some(Self {
@@ -230,7 +247,7 @@ impl<'a> Shard<'a> {
         })
     }
 
-    /// Whether a recovery has just made the shard, so that it may not be durable yet.
+    /// Whether a recovery has only just created the shard, so that it may not be durable yet.
     pub fn is_new(&self) -> bool {
         let is_alone = self.best.voters.iter().flatten().map(|(id, _)| *id).eq([self.best.replica]);
         is_alone && self.best.ownership.service == Service::Held && !self.best.leads
@@ -244,7 +261,7 @@ impl<'a> Shard<'a> {
         self.pieces.iter().all(|piece| *piece == self.descriptor.range)
     }
 
-    /// Whether its descriptor is final, as far as its own log goes.
+    /// Whether the shard's descriptor is final, as far as its own log is concerned.
     pub fn is_settled(&self) -> bool {
         self.has_majority
             && self.best.is_settled

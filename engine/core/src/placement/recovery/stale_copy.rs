@@ -1,10 +1,20 @@
-//! [`StaleCopy`]: rows of a split's child that a replica of the parent still has, and that a forced quorum would drop.
+//! [`StaleCopy`] describes rows of a split's child that a replica of the parent still has, and that forcing a
+//! quorum would destroy. If all replicas of the child are lost, these may be the last copy, so the recovery
+//! *salvages* them first.
 //!
-//! A forced quorum removes all replicas but the best one. That one applies the splits in its log, but a child may not
-//! come of them: the node may have destroyed it before, be no member of it, or know of a lost shard that has taken it
-//! in. The best one goes, too, if the forced quorum of its left neighbour applies a merge that it has missed.
-//! A replica that has restarted knows none of its log to be committed, so the whole log is looked at.
-//! A voter of the child that has no state may keep such rows, too, as a spare half.
+//! For example, shard 1 split `a..z` at `m`, and the child is lost. Node 3 was lagging and has not applied the
+//! split, so its replica of shard 1 still has the rows of `m..z`.
+//!
+//! A forced quorum can destroy such rows in three ways:
+//!
+//! - It removes all replicas except the one with the newest log.
+//! - That replica applies the splits in its log, which does not always produce a child. The node may have destroyed
+//!   the child earlier, may not be a member of it, or may know of a lost shard that has absorbed it.
+//! - That replica is itself destroyed if the forced quorum of its left neighbor applies a merge that it has missed.
+//!
+//! A replica that has restarted does not know how much of its log is committed, so the whole log is examined. A
+//! voter of the child that has no state yet may also hold such rows, as a *spare half*
+//! (`shard/src/split/child.rs`).
 
 use bytes::Bytes;
 use floe_raft::Index;
@@ -18,15 +28,17 @@ pub(super) struct StaleCopy<'a> {
     shard_start: Bytes,
     pub report: &'a ReplicaReport,
     pub range: KeyRange,
-    /// The replica has these keys up to this entry, and under this range epoch then.
+    /// The replica has these keys up to and including this log entry. `range_epoch` is its range epoch at that
+    /// point.
     pub through: Index,
     pub range_epoch: u64,
-    /// The next entry gives them to a child.
+    /// Whether the next entry splits these keys off into a child.
     pub is_split_off: bool,
 }
 
 impl<'a> StaleCopy<'a> {
-    /// What each split in a replica's log gives away, and what is left at `through`. O(splits + merges).
+    /// Simulates a replica's log up to `through`. Returns the range that each split gives away, followed by the
+    /// range that remains. Takes O(splits + merges) time.
     pub fn all_of(node: u64, report: &'a ReplicaReport, applied: &Descriptor, through: Index) -> Vec<Self> {
         let (shard, range, range_epoch) = (applied.shard.0, applied.range.clone(), applied.epoch.range);
         let (mut all, mut rest) = (
@@ -42,6 +54,7 @@ impl<'a> StaleCopy<'a> {
                 is_split_off: false,
             },
         );
+
         let mut absorbs = report.absorbs.iter().filter(|it| it.index <= through).peekable();
         for split in report.splits.iter().filter(|it| it.index <= through) {
             while let Some(absorb) = absorbs.next_if(|it| it.index < split.index) {
@@ -60,12 +73,13 @@ impl<'a> StaleCopy<'a> {
                 rest.range_epoch = split.range_epoch + 1;
             }
         }
+
         absorbs.for_each(|absorb| rest.widen(absorb));
         all.push(rest);
         all
     }
 
-    /// The spare half of a replica without a state.
+    /// The spare half of a replica that has no state.
     pub fn spare_of(node: u64, report: &'a ReplicaReport, half: &Descriptor) -> Option<Self> {
         report.splits.first().filter(|_| report.last.1 == 0).and(Self::all_of(node, report, half, 0).pop())
     }
@@ -76,7 +90,8 @@ impl<'a> StaleCopy<'a> {
         }
     }
 
-    /// Its part in `range`, without the keys of which later merges bring newer rows: these, or those in its own log.
+    /// Restricts the copy to `range`, and removes the leading keys for which a later merge has newer rows. The
+    /// merge may be in `absorbs` or in the replica's own log.
     pub fn within(&self, mut range: KeyRange, absorbs: &[&'a PendingAbsorb]) -> Option<Self> {
         while let Some(absorb) = self.taker_of(&range.start, absorbs) {
             range.start = Some(absorb.end.clone()).filter(|end| range.is_parted_by(end))?;
@@ -84,13 +99,13 @@ impl<'a> StaleCopy<'a> {
         Some(Self { range, ..self.clone() })
     }
 
-    /// A later merge that takes in this key: one of these, or of its own log.
+    /// A later merge that absorbs this key, from `absorbs` or from the replica's own log.
     pub fn taker_of(&self, key: &Bytes, absorbs: &[&'a PendingAbsorb]) -> Option<&'a PendingAbsorb> {
         let mut all = absorbs.iter().copied().chain(&self.report.absorbs);
         all.find(|it| it.epochs.1 > self.range_epoch && takes_in(it, key))
     }
 
-    /// Whether its salvage applies a merge that ends the shard of another stale copy.
+    /// Whether salvaging this copy would apply a merge that destroys the shard of another stale copy.
     pub fn ends_one_of(&self, others: &[Self]) -> bool {
         let mut applied = self.report.absorbs.iter().filter(|it| it.index <= self.through);
         applied.any(|absorb| others.iter().any(|it| takes_in(absorb, &it.shard_start)))

@@ -1,4 +1,5 @@
-//! The registry as builds before splits stored it, behind the magic `floemet1`.
+//! The registry's first format, with the magic `floemet1`. Builds before splits wrote it, and it is only ever read
+//! now.
 
 use super::{Balance, MoveRecord, NodeRecord, Policy, Registry};
 use rkyv::{Archive, Deserialize};

@@ -1,4 +1,5 @@
-//! The rkyv archive behind the two lengths that every body begins with. Only batches have payloads after it.
+//! Encodes and decodes the rkyv archive in a frame's body, which follows the two lengths that every body starts
+//! with. Only batch frames have payloads after the archive.
 
 use super::{CodecError, FRAME_BYTES_MAX, FrameKind, HEADER_LEN, PROLOGUE_LEN, u32_at, write_header};
 use crc_fast::{CrcAlgorithm, Digest};
@@ -8,7 +9,7 @@ use rkyv::rancor::{Error, Panic, ResultExt};
 use rkyv::ser::allocator::ArenaHandle;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Encodes one frame; `None` if it would be over [`FRAME_BYTES_MAX`].
+/// Encodes one frame without payloads. Returns `None` if it would exceed [`FRAME_BYTES_MAX`].
 pub(crate) fn encode_archive(
     kind: FrameKind,
     value: &impl for<'a> Serialize<HighSerializer<Vec<u8>, ArenaHandle<'a>, Panic>>,
@@ -16,7 +17,8 @@ pub(crate) fn encode_archive(
     Some(frame_head(kind, value, 0, 0, |_| {})).filter(|frame| frame.len() - HEADER_LEN <= FRAME_BYTES_MAX)
 }
 
-/// A frame up to its payloads, in a buffer of at least `capacity` bytes. `sum_payloads` adds them to the checksum.
+/// Encodes everything in a frame that precedes its payloads, into a buffer of at least `capacity` bytes.
+/// `sum_payloads` must feed the payloads into the checksum.
 pub(super) fn frame_head(
     kind: FrameKind,
     meta: &impl for<'a> Serialize<HighSerializer<Vec<u8>, ArenaHandle<'a>, Panic>>,
@@ -24,11 +26,13 @@ pub(super) fn frame_head(
     payload_len: u32,
     sum_payloads: impl FnOnce(&mut Digest),
 ) -> Vec<u8> {
+    // Leave room for the header and the lengths, which are known only after serializing.
     let (mut head, meta_at) = (Vec::with_capacity(capacity), HEADER_LEN + PROLOGUE_LEN);
     head.resize(meta_at, 0);
     let mut head = rkyv::api::high::to_bytes_in::<_, Panic>(meta, head).always_ok();
     let meta_len = (head.len() - meta_at) as u32;
     head[HEADER_LEN..meta_at].copy_from_slice([meta_len, payload_len].map(u32::to_le_bytes).as_flattened());
+
     let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
     digest.update(&head[HEADER_LEN..]);
     sum_payloads(&mut digest);
@@ -36,7 +40,7 @@ pub(super) fn frame_head(
     head
 }
 
-/// Decodes a body whose checksum was checked. It must be aligned as the widest number in it.
+/// Decodes a body whose checksum has been verified. It must be aligned for the widest integer in it.
 pub(crate) fn decode_archive<T: Archive>(body: &[u8]) -> Result<T, CodecError>
 where
     T::Archived: for<'a> CheckBytes<HighValidator<'a, Error>> + Deserialize<T, HighDeserializer<Error>>,

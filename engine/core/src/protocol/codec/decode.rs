@@ -1,5 +1,8 @@
-//! Decodes a frame's body into a batch. The body comes from a peer, so everything in it is checked here.
-//! rkyv's part of these checks takes about 94 ns for a message of 100 entries.
+//! Decodes the body of a batch frame. The body comes from a peer, so everything in it is validated here. rkyv's
+//! share of the validation takes about 94 ns for a message with 100 entries.
+//!
+//! This file has the parts that all batches share. `peer` is the entry point for batches between cores, and
+//! `client` for those between a client and a node.
 
 pub(super) mod client;
 pub(super) mod peer;
@@ -21,7 +24,7 @@ use std::time::Duration;
 
 type Result<T> = std::result::Result<T, CodecError>;
 
-/// How far the decoder has read the columns and the payloads.
+/// The decoder's position in each column and in the payloads.
 struct Columns<'a> {
     meta: &'a ArchivedWireBatch,
     body: &'a Bytes,
@@ -32,11 +35,11 @@ struct Columns<'a> {
     version_at: usize,
     place_at: usize,
     member_at: usize,
-    /// Empty vectors for the entries of appends.
+    /// Empty vectors that can be reused for the entries of appends.
     spare: Vec<Vec<Entry>>,
 }
 
-/// Takes the next `count` items of a column, and moves `at` behind them.
+/// Takes the next `count` items of a column, and advances `at` past them.
 fn take<'a, T>(column: &'a [T], at: &mut usize, count: usize) -> Result<&'a [T]> {
     let items = column[*at..].get(..count).ok_or(CodecError::Inconsistent("a column is too short"))?;
     *at += count;
@@ -44,7 +47,7 @@ fn take<'a, T>(column: &'a [T], at: &mut usize, count: usize) -> Result<&'a [T]>
 }
 
 impl<'a> Columns<'a> {
-    /// Checks a body's lengths and its archive.
+    /// Validates a body's lengths and its archive.
     fn of(body: &'a Bytes) -> Result<Self> {
         if body.len() < PROLOGUE_LEN {
             return Err(CodecError::BodyLength { expected: PROLOGUE_LEN, got: body.len() });
@@ -95,9 +98,9 @@ impl<'a> Columns<'a> {
         if all { Ok(()) } else { Err(CodecError::Inconsistent("some columns or payloads are left over")) }
     }
 
-    /// Where the next payload lies in the body.
+    /// Consumes the next payload, and returns its position in the body.
     fn place(&mut self, len: usize) -> Result<Range<usize>> {
-        // `payload_at` is within the body, and `len` below 2^32: neither sum overflows.
+        // `payload_at` is within the body and `len` is below 2^32, so neither sum can overflow.
         let (start, end) = (self.payload_at, self.payload_at + len);
         let next = end.next_multiple_of(8);
         if next > self.body.len() {
@@ -221,7 +224,7 @@ impl<'a> Columns<'a> {
         })
     }
 
-    /// Reads the entries after `prev`. They must be contiguous, with terms that don't go back or exceed the message's.
+    /// Reads the entries that follow `prev`. Their terms must not decrease, and must not exceed the message's term.
     fn entries(&mut self, prev: Mark, count: usize, runs: usize, term: u64) -> Result<Vec<Entry>> {
         let meta = self.meta;
         let mut run_at = self.run_at;
@@ -234,6 +237,9 @@ impl<'a> Columns<'a> {
         if prev.index.checked_add(count as u64).is_none() {
             return Err(CodecError::Inconsistent("an entry's index overflows"));
         }
+
+        // `take` has checked `count` against the received columns, so this allocation is bounded by the frame's
+        // size.
         let mut entries = self.spare.pop().unwrap_or_default();
         entries.reserve_exact(count);
         let mut last = prev.term;
@@ -251,6 +257,7 @@ impl<'a> Columns<'a> {
                 entries.push(Entry { mark, kind, version: versions[at], data });
             }
         }
+
         if entries.len() != count {
             return Err(CodecError::Inconsistent("term runs and entries differ in number"));
         }
@@ -450,7 +457,7 @@ fn consistency_of(consistency: &ArchivedWireConsistency) -> Consistency {
     }
 }
 
-/// `u64::MAX` stands for none.
+/// Decodes a duration in which `u64::MAX` means `None`.
 fn age_of(ns: u64) -> Option<Duration> {
     (ns < u64::MAX).then(|| Duration::from_nanos(ns))
 }

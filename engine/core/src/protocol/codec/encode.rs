@@ -1,7 +1,8 @@
-//! Encodes messages into the parts of a frame.
+//! Encodes messages into batch frames.
 //!
-//! An [`Encoder`] takes one message at a time, and keeps no reference to it. Its rows and columns are archived when the
-//! frame ends. Its payloads are gathered apart, since the length of the metadata before them isn't known until then.
+//! An [`Encoder`] takes one message at a time and does not borrow it, so a core can encode straight from a
+//! replica's log. It collects rows and columns, and archives them when the frame ends. Payloads are collected
+//! separately, because the length of the metadata that precedes them is not known until then.
 
 use super::archive::frame_head;
 use super::wire::*;
@@ -16,11 +17,11 @@ use floe_shard::{Epoch, ShardId};
 use floe_wal::Gather;
 use std::time::Duration;
 
-/// Encodes a batch, normally as one frame. A batch over [`FRAME_BYTES_MAX`] becomes several frames, back to back and in
-/// order. A single message over that bound is left out, with an error in the node's output.
+/// Encodes a batch, normally as one frame. A batch that exceeds [`FRAME_BYTES_MAX`] becomes several consecutive
+/// frames. A single message that exceeds it is dropped, and an error is logged.
 ///
-/// Entries of an append must be contiguous from `prev.index + 1`, with terms that don't go back and
-/// don't exceed the message's: the receiver refuses anything else.
+/// The entries of an append must be contiguous from `prev.index + 1`, and their terms must neither decrease nor
+/// exceed the message's term. The receiver rejects any other terms.
 pub fn encode(batch: &PeerBatch) -> OutFrame {
     let rows = batch.messages.len();
     let mut encoder = Encoder { payloads: Gather::expecting(rows * ROW_BYTES), ..Encoder::default() };
@@ -29,28 +30,29 @@ pub fn encode(batch: &PeerBatch) -> OutFrame {
     encoder.finish()
 }
 
-/// [`encode`] as a core does it for a peer of this build.
+/// Like [`encode`], but in the newest format, as a core encodes for a peer of the same build.
 pub fn encode_for_peer(batch: &PeerBatch) -> OutFrame {
     let mut encoder = Encoder::default().for_version(super::PROTOCOL_VERSION);
     encoder.push_batch(batch);
     encoder.finish()
 }
 
-/// Bytes of a frame's body that its messages and heartbeats may take.
+/// The space in a frame's body that is available for messages and heartbeats.
 const ROOM_BYTES: usize = FRAME_BYTES_MAX - PROLOGUE_LEN - ROOT_BYTES;
-/// After a frame with more metadata than this, an encoder gives back the memory of its columns.
+/// After a frame with more metadata than this, an encoder frees its columns instead of reusing them.
 const KEPT_BYTES_MAX: usize = 128 << 10;
 const BEAT_BYTES: usize = 120;
 const BEAT_ROW_BYTES: usize = 64;
-/// The most metadata that an entry takes: kind, version, length and a term run of its own, rounded up for alignment.
+/// The maximum metadata of one entry: its kind, version and length and a term run of its own, rounded up for
+/// alignment.
 const ENTRY_BYTES: usize = 24;
 const ITEM_BYTES: usize = 32;
-/// A run of short rows takes a long one itself. So only a frame with so many rows begins one.
+/// A run of short rows costs one full-size row itself, so a run is started only once the frame has this many rows.
 const LONG_ROWS_FIRST: usize = 8;
-/// A frame's first run has room for so many.
+/// The initial capacity of a frame's first run of short rows.
 const SHORT_ROWS_EXPECTED: usize = 128;
 
-/// An upper bound of a message's encoded bytes.
+/// An upper bound on a message's encoded size.
 fn message_bytes(message: &PeerMessage) -> usize {
     let payload = |len: usize| len + ITEM_BYTES;
     let descriptor = |d: &Descriptor| {
@@ -98,29 +100,29 @@ fn padded(len: usize) -> usize {
     len.next_multiple_of(8)
 }
 
-/// Converts a length that `make_room` has bounded.
+/// Converts a length to `u32`. `make_room` has already bounded it.
 fn narrow(len: usize) -> u32 {
     u32::try_from(len).expect("bounded by FRAME_BYTES_MAX when the frame was planned")
 }
 
-/// Frames in the making. It can be reused, and then allocates only what leaves with a frame.
+/// Builds frames incrementally. When it is reused, it allocates only the buffers that are sent with a frame.
 #[derive(Default)]
 pub struct Encoder {
     /// The metadata and the payloads of the open frame.
     meta: WireBatch,
     payloads: Gather,
-    /// An upper bound of the bytes that they take.
+    /// An upper bound on their size.
     planned_bytes: usize,
-    /// The frames that were full.
+    /// The frames that have already been completed.
     ended: OutFrame,
-    /// The receiver knows [`ShortRow`]s.
+    /// Whether the receiver understands [`ShortRow`]s.
     may_shorten: bool,
-    /// How many the open frame has.
+    /// The number of short rows in the open frame.
     short_rows: usize,
 }
 
 impl Encoder {
-    /// Makes it encode for a receiver with this protocol version. By default, every version can read its frames.
+    /// Encodes for a receiver with this protocol version. By default, every version can read the frames.
     pub(crate) fn for_version(self, version: u16) -> Self {
         Self { may_shorten: version >= PROTOCOL_0_4, ..self }
     }
@@ -130,7 +132,7 @@ impl Encoder {
         self.planned_bytes == 0 && self.ended.parts.is_empty()
     }
 
-    /// Adds a batch. Only one batch before each [`Encoder::finish`] may have heartbeats or answers to them.
+    /// Adds a batch. At most one batch before each [`Encoder::finish`] may contain heartbeats or responses to them.
     pub(crate) fn push_batch(&mut self, batch: &PeerBatch) {
         if let Some(beat) = &batch.beat
             && self.make_room(BEAT_BYTES + (beat.groups.len() + beat.quiet.len()) * BEAT_ROW_BYTES)
@@ -153,7 +155,7 @@ impl Encoder {
         }
     }
 
-    /// Adds an append. The receiver can't tell that its entries were borrowed.
+    /// Adds an append whose entries are borrowed from the log. It is encoded exactly like any other append.
     pub(crate) fn push_append(&mut self, shard: ShardId, epoch: Epoch, append: LentAppend<'_>) {
         let LentAppend { from, to, term, prev, commit, held_by_all, entries, stamp, .. } = append;
         if self.make_room(ROW_BYTES + ITEM_BYTES + entries_bytes(entries)) {
@@ -162,6 +164,7 @@ impl Encoder {
         }
     }
 
+    /// Adds a row, in its short form if possible. Consecutive short rows share one full-size row.
     #[inline]
     fn push_row(&mut self, row: WireMessage) {
         let rows = &mut self.meta.messages;
@@ -178,13 +181,14 @@ impl Encoder {
         self.planned_bytes += ROW_BYTES;
     }
 
-    /// Returns all that was added, as one frame or several. The encoder is empty then.
+    /// Returns everything that was added, as one or more frames, and leaves the encoder empty.
     pub(crate) fn finish(&mut self) -> OutFrame {
         self.end_frame();
         std::mem::take(&mut self.ended)
     }
 
-    /// Ends the open frame if so many more bytes don't fit. Returns whether they fit into any frame.
+    /// Reserves space for `bytes`, and first ends the open frame if they do not fit. Returns `false` if they are
+    /// too large for any frame.
     fn make_room(&mut self, bytes: usize) -> bool {
         if bytes > ROOM_BYTES {
             tracing::error!(bytes, "a message over the frame limit is not sent");
@@ -207,6 +211,7 @@ impl Encoder {
         let head = frame_head(FrameKind::Batch, meta, capacity, payload_len, |digest| {
             self.payloads.for_each_slice(|slice| digest.update(slice))
         });
+
         match head.len() > KEPT_BYTES_MAX {
             true => self.meta = WireBatch::default(),
             false => self.meta.clear(),
@@ -215,6 +220,7 @@ impl Encoder {
         (self.planned_bytes, self.short_rows) = (0, 0);
     }
 
+    /// Adds a payload. A large one is shared instead of being copied.
     #[inline]
     fn shared(&mut self, bytes: &Bytes) {
         self.meta.lens.push(narrow(bytes.len()));
@@ -453,8 +459,8 @@ impl Encoder {
             Refusal::ViewGone => WireAnswer::ViewGone,
             Refusal::BadChange { reason } => self.with_text(reason, WireAnswer::BadChange),
             other => {
-                // A later version of the shard crate has added this refusal. Like every refusal, it says that the
-                // request had no effect.
+                // `Refusal` is non-exhaustive, and this variant has no encoding. `Unavailable` is a safe
+                // substitute, because every refusal means that the request had no effect.
                 tracing::error!(?other, "a refusal without an encoding is sent as 'unavailable'");
                 self.with_text("refused for a reason that this version can't send", WireAnswer::Unavailable)
             }
@@ -506,7 +512,7 @@ pub(super) fn wire_consistency(consistency: Consistency) -> WireConsistency {
     }
 }
 
-/// The duration in nanoseconds, but at most `u64::MAX - 1` (584 years), since `u64::MAX` has a meaning of its own.
+/// The duration in nanoseconds, capped at `u64::MAX - 1` (584 years) because `u64::MAX` has a special meaning.
 fn narrow_duration(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).map_or(u64::MAX - 1, |ns| ns.min(u64::MAX - 1))
 }

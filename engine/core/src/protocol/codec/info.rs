@@ -1,57 +1,60 @@
-//! What a client and a node tell each other beside requests and answers: frames of kind 1.
+//! Info frames (kind 1), in which a client asks a node for the shard map or for its status. The types of the
+//! responses are also part of the public API.
 //!
-//! The map and the status must fit into one frame here. From protocol 6 on, clients ask for them in pages
+//! Here the whole map or status must fit into one frame. From protocol 6 on, clients fetch them in pages instead
 //! (`control/listing.rs`).
 
 use super::{CodecError, FrameKind, decode_archive, encode_archive};
 use floe_shard::Descriptor;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// One message about the node itself. A client asks, a node tells.
+/// A client's request about the node itself, or the node's response.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Info {
-    /// Client: who is in the cluster, and which shard is where?
+    /// Asks for the cluster's members and the shard map.
     AskMap {
-        /// The version of the map that the client has; 0 = none.
+        /// The version of the map that the client has, or 0 if it has none.
         known: u64,
     },
-    /// Client: what is your status?
+    /// Asks for the node's status.
     AskStatus,
-    /// Client: a node has lost its data directory; accept it with a new one.
+    /// Reports that another node has lost its data directory, and should be accepted with a new one.
     ForgetStore {
         /// The node.
         node: u64,
     },
-    /// Node: the answer to `AskMap`.
+    /// The response to `AskMap`.
     Map(MapInfo),
-    /// Node: the answer to `AskStatus`.
+    /// The response to `AskStatus`.
     Status(NodeStatus),
-    /// Node: the answer to `ForgetStore`.
+    /// The response to `ForgetStore`.
     Forgotten {
-        /// Why the old directory id is kept; empty if it was forgotten.
+        /// Why the old directory id was kept. It is empty if the id was forgotten.
         refusal: String,
     },
 }
 
-/// The cluster as one node knows it.
+/// The cluster's nodes and shards, as known to one node.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapInfo {
-    /// Ids of all nodes.
+    /// The numbers of all nodes.
     pub nodes: Vec<u64>,
-    /// Their addresses; parallel to `nodes`.
+    /// Their addresses, in the same order as `nodes`.
     pub addresses: Vec<String>,
-    /// Changes when the shards change; never 0.
+    /// A hash of the shards' ids and range epochs, which changes when shards split or merge. It is never 0.
     pub version: u64,
-    /// Descriptors of all shards, encoded, in order of their keys; none if the client knows this version.
+    /// The encoded descriptors of all shards, in key order. The list is empty if the client already has this
+    /// version.
     pub shards: Vec<Vec<u8>>,
-    /// The leading node of each shard, in order of the shards' keys; 0 = unknown.
+    /// The node that leads each shard, in key order, or 0 if the leader is unknown.
     pub leaders: Vec<u64>,
-    /// How many replicas each shard should have.
+    /// The number of replicas that each shard should have.
     pub replication: u32,
 }
 
 impl MapInfo {
-    /// The version of a map with these shards: equal on nodes whose maps have the same ranges, and never 0.
+    /// Computes the version of a map with these shards. It is equal on nodes that know the same ranges, and is
+    /// never 0.
     #[doc(hidden)]
     pub fn version_of<'a>(shards: impl Iterator<Item = &'a Descriptor>) -> u64 {
         let numbers = shards.flat_map(|descriptor| [descriptor.shard.0, descriptor.epoch.range]);
@@ -61,72 +64,74 @@ impl MapInfo {
     }
 }
 
-/// The status of a node, with its cores and replicas.
+/// The status of a node, including its cores and replicas.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// Its id.
+    /// The node's number.
     pub node: u64,
-    /// How often it was started.
+    /// The node's boot epoch, which increases with every start.
     pub boot_epoch: u64,
-    /// Milliseconds since it was started.
+    /// The time since the node started, in milliseconds.
     pub uptime_ms: u64,
-    /// Its cores, in order.
+    /// The status of each core, indexed by core.
     pub cores: Vec<CoreStatus>,
-    /// Its replicas, in order of shard.
+    /// The status of each replica, ordered by shard id.
     pub shards: Vec<ReplicaStatus>,
 }
 
-/// The status of one core. Counts are since the node's start.
+/// The status of one core. Counters start at 0 when the node starts.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct CoreStatus {
-    /// Whether the core runs. It doesn't while it starts, nor after its disk or its log has failed.
+    /// Whether the core is running. It is `false` during startup, and after its disk or its write-ahead log (WAL)
+    /// has failed.
     pub runs: bool,
-    /// Bytes of its log's segment files.
+    /// The total size of its WAL segment files, in bytes.
     pub log_disk_bytes: u64,
-    /// Bytes that wait for their write to the log.
+    /// The number of bytes that are waiting to be written to the WAL.
     pub log_queued_bytes: u64,
-    /// Requests under way.
+    /// The number of requests in flight.
     pub requests_pending: u64,
-    /// Requests taken in from this node's clients.
+    /// The number of requests received from this node's clients.
     pub requests: u64,
-    /// Requests refused because a bound was reached.
+    /// The number of requests that were rejected because a limit was reached.
     pub busy: u64,
-    /// Elections that its replicas began.
+    /// The number of elections that its replicas have started.
     pub elections: u64,
 }
 
 /// The status of one replica.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaStatus {
-    /// The shard.
+    /// The shard's id.
     pub shard: u64,
-    /// The core that owns it on this node.
+    /// The core that owns the replica on this node.
     pub core: u16,
     /// The replica's id.
     pub replica: u64,
-    /// Its term.
+    /// The replica's current Raft term.
     pub term: u64,
-    /// The leading node, as seen from here; 0 = unknown.
+    /// The node that this replica believes to be the leader, or 0 if it knows none.
     pub leader: u64,
-    /// Whether this replica leads.
+    /// Whether this replica is the leader.
     pub is_leader: bool,
-    /// Highest index known to be committed.
+    /// The highest log index that the replica knows to be committed.
     pub commit: u64,
-    /// Index of the last entry applied.
+    /// The index of the last applied entry.
     pub applied: u64,
-    /// Index of the last entry of the log.
+    /// The index of the last entry in its Raft log.
     pub last: u64,
-    /// Index up to which the state is flushed to disk.
+    /// The log index up to which its state has been flushed to disk.
     pub flushed: u64,
-    /// Bytes of log in memory.
+    /// The size of its Raft log in memory, in bytes.
     pub log_bytes: u64,
-    /// Size of the state, roughly, in bytes.
+    /// The approximate size of its state, in bytes.
     pub size_bytes: u64,
-    /// Why the replica takes no part in its group, or doesn't apply committed entries; empty if it does both.
+    /// Why the replica is not taking part in its Raft group, or is not applying committed entries. It is empty for
+    /// a healthy replica.
     pub fault: String,
-    /// Nodes of the shard's voters, by the last membership change that was applied here.
+    /// The nodes of the shard's voters, according to the last membership change that this replica has applied.
     pub voters: Vec<u64>,
-    /// Nodes of its other members: learners, and replicas that are being added or removed.
+    /// The nodes of the shard's other members: learners, and replicas that are being added or removed.
     pub others: Vec<u64>,
 }
 
@@ -138,15 +143,15 @@ pin! {
     ArchivedReplicaStatus = 120, 8;
 }
 
-/// Encodes one frame; `None` if it would be over [`FRAME_BYTES_MAX`](super::FRAME_BYTES_MAX).
+/// Encodes one frame. Returns `None` if it would exceed [`FRAME_BYTES_MAX`](super::FRAME_BYTES_MAX).
 pub fn encode_info(info: &Info) -> Option<Vec<u8>> {
     encode_archive(FrameKind::Info, info)
 }
 
-/// Decodes a body whose checksum was checked, aligned to 8.
+/// Decodes a body whose checksum has been verified. It must be aligned to 8 bytes.
 ///
 /// # Errors
-/// Names what is wrong; the connection it came from should be closed.
+/// The body is invalid, and its connection should be closed.
 pub fn decode_info(body: &[u8]) -> Result<Info, CodecError> {
     decode_archive(body)
 }

@@ -1,7 +1,8 @@
-//! Cuts long frames between cores into pieces, so that other frames can travel between them.
+//! Cuts long frames between cores into pieces, so that heartbeats and votes can be sent between them instead of
+//! waiting behind a whole frame.
 //!
-//! A piece has a header of its own, of kind 2, whose payload length says how many bytes follow. Put together, the bytes
-//! of the pieces are frames again. A piece has no checksum of its bytes, since the frame inside has one.
+//! A piece has its own header, of kind 2, whose payload length says how many bytes follow. Concatenating these
+//! bytes gives the original frames. They have no checksum of their own, because the frame inside has one.
 
 use super::{
     CodecError, FLAGS_MUST, FRAME_BYTES_MAX, FrameHead, HEADER_LEN, KIND_PIECE, parse_header, u32_at,
@@ -12,24 +13,24 @@ use bytes::{Bytes, BytesMut};
 
 /// The first protocol version with pieces.
 pub const PIECES_VERSION: u16 = 2;
-/// The most bytes that a piece carries. At 100 Mbit/s they take 5 ms.
+/// The maximum size of a piece. At 100 Mbit/s it takes 5 ms to send.
 pub const PIECE_BYTES: usize = 64 << 10;
 
 const _: () = assert!(PIECE_BYTES < FRAME_BYTES_MAX, "its length stands where a payload's does");
 
-/// A header between two cores, after it was checked.
+/// A validated header on a connection between two cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerHead {
     /// The header of a whole frame.
     Frame(FrameHead),
-    /// The header of a piece. It says how many bytes of the cut frame follow: at least one.
+    /// The header of a piece, with the number of bytes that follow. It is at least 1.
     Piece(usize),
 }
 
-/// Checks a header of a frame between cores, or of a piece of one, as [`parse_header`].
+/// Like [`parse_header`], but also accepts the header of a piece.
 ///
 /// # Errors
-/// Names what is wrong with the header. Nothing has been allocated then.
+/// The header is invalid. Nothing has been allocated at that point.
 pub fn parse_peer_header(header: &[u8; HEADER_LEN]) -> Result<PeerHead, CodecError> {
     match parse_header(header) {
         Err(CodecError::Kind(KIND_PIECE)) if header[7] & FLAGS_MUST == 0 => match u32_at(header, 12) as usize
@@ -41,7 +42,7 @@ pub fn parse_peer_header(header: &[u8; HEADER_LEN]) -> Result<PeerHead, CodecErr
     }
 }
 
-/// Cuts a frame, or several back to back, into pieces. Returns the parts of each piece.
+/// Cuts a frame, or several consecutive frames, into pieces without copying. Returns the buffers of each piece.
 pub fn cut(frame: OutFrame) -> Vec<Vec<Bytes>> {
     let mut left = frame.len();
     let mut parts = frame.parts.into_iter();

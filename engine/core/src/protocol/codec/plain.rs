@@ -1,8 +1,8 @@
-//! Plain requests and answers: gets, writes, and their usual answers. They make up most frames between a client and a
-//! node.
+//! The fast path for *plain* messages: gets, writes and their successful responses. These make up most of the
+//! traffic between clients and nodes.
 //!
-//! On the wire they are rows of a batch like any other. In memory they take a third of a
-//! [`PeerMessage`](floe_shard::peer::PeerMessage), and their keys and commands need no buffer of their own.
+//! On the wire they are ordinary rows of a batch. In memory they take a third of the space of a
+//! [`PeerMessage`](floe_shard::peer::PeerMessage), and their keys and commands need no separate allocation.
 
 use super::archive::frame_head;
 use super::encode::wire_consistency;
@@ -13,12 +13,13 @@ use floe_raft::Nanos;
 use floe_shard::ShardId;
 use floe_shard::request::{Answer, Consistency, Query, Request, Versioned};
 
-/// A frame ends when it has this many bytes.
+/// A frame is closed once it reaches this size.
 const FRAME_BYTES: usize = 1 << 20;
-/// The most room that is reserved for a frame's payloads before they are there.
+/// The maximum space that is reserved in advance for a frame's payloads.
 const RESERVED_BYTES_MAX: usize = 128 << 10;
 
-/// A get without its key, or a write without its command. Those bytes are the request's payload.
+/// A get without its key, or a write without its command. Those bytes are passed separately, as the request's
+/// payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlainRequest {
     Get { shard: ShardId, range_epoch: u64, consistency: Consistency },
@@ -31,7 +32,7 @@ impl PlainRequest {
         shard
     }
 
-    /// The whole request.
+    /// Combines the request with its payload.
     pub fn with(self, payload: Bytes) -> Request {
         match self {
             Self::Get { shard, range_epoch, consistency } => {
@@ -47,7 +48,7 @@ impl PlainRequest {
     }
 }
 
-/// The answer to a plain request that has succeeded.
+/// The response to a successful plain request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlainAnswer {
     Written { version: u64 },
@@ -63,22 +64,22 @@ impl From<PlainAnswer> for Answer {
     }
 }
 
-/// Encodes plain requests or answers into frames, one by one. It copies each payload once, so payloads must be shorter
-/// than [`COPY_BYTES_MAX`].
+/// Encodes plain requests or responses into frames, one at a time. It copies every payload, so payloads must be
+/// shorter than [`COPY_BYTES_MAX`].
 #[derive(Default)]
 pub struct PlainFrames {
-    /// The parts of the frames that are complete.
+    /// The buffers of the completed frames.
     parts: Vec<Bytes>,
     /// The rows of the open frame, and the lengths of their payloads.
     rows: Vec<WireMessage>,
     lens: Vec<u32>,
     payloads: Vec<u8>,
-    /// Messages in all frames.
+    /// The number of messages in all frames.
     len: usize,
 }
 
 impl PlainFrames {
-    /// How many messages there are.
+    /// The number of messages added.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -87,7 +88,7 @@ impl PlainFrames {
         self.len == 0
     }
 
-    /// Makes room for more messages, whose payloads have about `bytes` each.
+    /// Reserves space for this many more messages, with payloads of about `bytes` each.
     pub fn reserve(&mut self, messages: usize, bytes: usize) {
         let messages = messages.min(FRAME_BYTES / ROW_BYTES);
         self.rows.reserve(messages);
@@ -108,12 +109,12 @@ impl PlainFrames {
         self.push(WireMessage::Request { id, origin: 0, remaining_ns, request }, Some(payload));
     }
 
-    /// Adds the answer to a write.
+    /// Adds the response to a write.
     pub fn written(&mut self, id: u64, version: u64) {
         self.push(WireMessage::Answer { id, answer: WireAnswer::Written { version } }, None);
     }
 
-    /// Adds the answer to a get.
+    /// Adds the response to a get.
     pub fn value(&mut self, id: u64, found: Option<&Versioned>) {
         let answer = found.map_or(WireAnswer::NoValue, |found| WireAnswer::Value { version: found.version });
         self.push(WireMessage::Answer { id, answer }, found.map(|found| &found.value[..]));
@@ -134,7 +135,7 @@ impl PlainFrames {
         }
     }
 
-    /// The parts of all frames, to be written back to back.
+    /// Returns the buffers of all frames, to be written back to back.
     pub fn finish(mut self) -> Vec<Bytes> {
         self.end_frame();
         self.parts

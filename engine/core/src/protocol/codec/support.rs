@@ -1,5 +1,6 @@
-//! Heartbeats between cores and their answers: frames of kind 4, each one rkyv archive. The archived layouts are part
-//! of protocol 6.
+//! Encodes the heartbeats between cores and their responses, with which cores promise each other *support* (store
+//! liveness; see `shard/src/leadership/support.rs`). Each frame has kind 4 and contains one rkyv archive. The
+//! archived layouts are part of protocol 6.
 
 use super::{CodecError, FrameKind, OutFrame, decode_archive, encode_archive};
 use floe_raft::ReplicaId;
@@ -21,7 +22,7 @@ struct WireSupport {
 struct WireHeartbeat {
     sent_at: u64,
     asks: bool,
-    /// This and the next lie in what was padding in protocol 6, whose nodes ignore them, and write 0.
+    /// This and the next field occupy what was padding in protocol 6, whose nodes ignore them and write 0.
     fitness: u8,
     shares_nothing: bool,
     pause_ns: u32,
@@ -64,10 +65,10 @@ pub fn encode_support(message: &SupportMessage) -> OutFrame {
     OutFrame { parts: vec![frame.into()] }
 }
 
-/// Decodes a body whose checksum was checked.
+/// Decodes a body whose checksum has been verified.
 ///
 /// # Errors
-/// Names what is wrong; the connection that it came from should be closed.
+/// The body is invalid, and its connection should be closed.
 pub fn decode_support(body: &[u8]) -> Result<SupportMessage, CodecError> {
     let wire: WireSupport = decode_archive(body)?;
     let replica = |id| ReplicaId::new(id).ok_or(CodecError::Inconsistent("a release names replica 0"));

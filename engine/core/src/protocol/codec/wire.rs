@@ -1,7 +1,10 @@
-//! The archived metadata of a frame: rows of fixed size, and columns shared by all rows of a batch.
+//! The archived metadata of a batch frame: one fixed-size row per message, and columns that all rows share.
 //!
-//! A row says how many items of a column it takes; columns are consumed from the front, in the order of the messages,
-//! and must be used up exactly. Numbers of small enums travel as `u8`. The decoder refuses a replica id of 0.
+//! Variable-length data goes into the columns, and a row only says how many items it takes from each. For example,
+//! an append of three entries takes three items each from `entry_kinds`, `entry_versions` and `lens`. Columns are
+//! consumed from the front in the order of the messages, and must be used up exactly.
+//!
+//! Small enums are encoded as `u8`. The decoder rejects a replica id of 0.
 
 use rkyv::{Archive, Serialize};
 
@@ -11,26 +14,26 @@ pub(super) struct WireBatch {
     pub(super) beat: Option<WireBeat>,
     pub(super) beat_reply: Option<WireBeatReply>,
     pub(super) messages: Vec<WireMessage>,
-    /// Lengths of all payloads, in order.
+    /// The lengths of all payloads, in order.
     pub(super) lens: Vec<u32>,
-    /// Terms of entries as runs; parallel to `run_counts`.
+    /// The terms of entries, run-length encoded together with `run_counts`.
     pub(super) run_terms: Vec<u64>,
     pub(super) run_counts: Vec<u32>,
     /// The kinds of all entries; parallel to `entry_versions`.
     pub(super) entry_kinds: Vec<u8>,
     pub(super) entry_versions: Vec<u8>,
-    /// Versions of the rows of scans.
+    /// The versions of the rows in scan responses.
     pub(super) row_versions: Vec<u64>,
     /// The replicas of descriptors: three parallel columns.
     pub(super) place_replicas: Vec<u64>,
     pub(super) place_nodes: Vec<u64>,
     pub(super) place_roles: Vec<u8>,
-    /// Replica ids of memberships.
+    /// The replica ids in memberships, and the contents of membership changes.
     pub(super) members: Vec<u64>,
 }
 
 impl WireBatch {
-    /// Empties it. The columns that appends and requests use keep their memory.
+    /// Empties the batch. The columns that appends and requests use keep their allocations.
     pub(super) fn clear(&mut self) {
         fn emptied<T>(column: &mut Vec<T>) -> Vec<T> {
             column.clear();
@@ -48,7 +51,7 @@ impl WireBatch {
     }
 }
 
-/// A heartbeat, one column per field of its rows.
+/// The Raft heartbeats of many groups, with one column per field.
 #[derive(Archive, Serialize, Default)]
 pub(super) struct WireBeat {
     pub(super) boot_epoch: u64,
@@ -63,7 +66,7 @@ pub(super) struct WireBeat {
     pub(super) quiet: WireQuiet,
 }
 
-/// Groups that go quiet, one column per field of their rows.
+/// The groups that become quiescent, with one column per field.
 #[derive(Archive, Serialize, Default)]
 pub(super) struct WireQuiet {
     pub(super) shards: Vec<u64>,
@@ -74,7 +77,7 @@ pub(super) struct WireQuiet {
     pub(super) last_indices: Vec<u64>,
 }
 
-/// Answers to heartbeats, one column per field of their rows.
+/// The responses to Raft heartbeats, with one column per field.
 #[derive(Archive, Serialize, Default)]
 pub(super) struct WireBeatReply {
     pub(super) boot_epoch: u64,
@@ -127,13 +130,14 @@ pub(super) enum WireMessage {
     ShortRows(Vec<ShortRow>),
 }
 
-/// An append or an acknowledgement whose numbers are small; from protocol 7 on. Among thousands of groups each put
-/// takes four such messages, and their long rows would be most of the traffic.
+/// A compact row for an append or an acknowledgement whose numbers are small, from protocol 7 on. With thousands of
+/// groups, puts are rarely batched and each needs four such messages, so full-size rows would make up most of the
+/// traffic.
 #[derive(Archive, Serialize)]
 pub(super) struct ShortRow {
     /// An append's `prev.index`, or an acknowledgement's `matched`.
     pub(super) index: u64,
-    /// A time of the leader's: `sent_at_ns` or `echo_ns`.
+    /// A timestamp from the leader's clock: `sent_at_ns` or `echo_ns`.
     pub(super) leader_ns: u64,
     /// The follower's stamp, or its echo.
     pub(super) stamp: u64,
@@ -148,7 +152,7 @@ pub(super) struct ShortRow {
 
 #[derive(Archive, Serialize)]
 pub(super) enum ShortBody {
-    /// `prev` and all entries are of the row's term. `commit` and `held_by_all` count from the row's index.
+    /// `prev` and all entries have the row's term. `commit` and `held_by_all` are relative to the row's index.
     Append {
         entries: u16,
         commit: i32,
@@ -160,7 +164,7 @@ pub(super) enum ShortBody {
 }
 
 impl ShortRow {
-    /// The short form of a row, if it has one.
+    /// Converts a row to the short form, if its values fit.
     #[inline]
     pub(super) fn of(row: &WireMessage) -> Option<Self> {
         let WireMessage::Raft { route, epoch_range, epoch_membership, term, ref body } = *row else {
@@ -269,13 +273,13 @@ pub(super) enum WireBody {
 pub(super) enum WireConsistency {
     Linearizable,
     LinearizableLocal,
-    /// `u64::MAX` = of any age.
+    /// `u64::MAX` allows any staleness.
     Stale {
         max_ns: u64,
     },
 }
 
-/// A view that a node holds; all 0 = none.
+/// A view that a node holds. All zeros mean no view.
 #[derive(Archive, Serialize)]
 pub(super) struct WireView {
     pub(super) node: u64,
@@ -305,13 +309,13 @@ pub(super) enum WireRequest {
         shard: u64,
         to: u64,
     },
-    /// Takes two numbers per change from `members`: the node, and what it is to be.
+    /// Takes two numbers per change from `members`: the node and its new role.
     ChangeMembers {
         shard: u64,
         changes: u32,
         force: bool,
     },
-    /// A query of a program's own state machine; from protocol 6 on. Takes two payloads: the key and the query.
+    /// A query of a custom state machine, from protocol 6 on. Takes two payloads: the key and the query.
     Query {
         shard: u64,
         range_epoch: u64,
@@ -364,18 +368,18 @@ pub(super) enum WireAnswer {
         reason: u8,
     },
     BadChange,
-    /// `u64::MAX` = nothing is known.
+    /// `u64::MAX` means that the staleness is unknown.
     TooStale {
         age_ns: u64,
     },
     ViewGone,
-    /// Only the answer to a command of version 2.
+    /// Only sent in response to a command of version 2.
     Forgotten {
         horizon: u64,
     },
-    /// Only over TLS.
+    /// Only sent over TLS.
     Denied,
-    /// This and the next one pass only between nodes of a cluster with transactions.
+    /// This and the next variant are only sent between the nodes of a cluster with transactions.
     Locked {
         leader: Option<u64>,
     },
@@ -412,7 +416,7 @@ pin! {
     ArchivedWireDescriptor = 40, 8;
 }
 
-/// Bytes that a row of each kind takes at most; for the sender's estimate of a frame's size.
+/// The size of a row of any kind. The sender uses it to estimate a frame's size.
 pub(super) const ROW_BYTES: usize = size_of::<ArchivedWireMessage>();
-/// Bytes of the root, for the same estimate.
+/// The size of the archive's root, for the same estimate.
 pub(super) const ROOT_BYTES: usize = size_of::<ArchivedWireBatch>();

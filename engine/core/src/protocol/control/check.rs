@@ -1,64 +1,65 @@
-//! The messages that compare replicas. Their archived layouts are part of protocol 7. `client/check.rs` draws their
-//! order.
+//! The messages of a consistency check, in which all replicas of a shard compute a checksum of their rows at the
+//! same log entry. `client/check.rs` shows the sequence. The archived layouts are part of protocol 7.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Shards in one check.
+/// The maximum number of shards in one check.
 pub const SHARDS_MAX: usize = 64;
 
-/// A step of a check. Each may be repeated.
+/// A step of a check. Each step is safe to repeat.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum CheckStep {
-    /// The node is to keep the states of these shards when it applies the check's entries.
+    /// Tells the node to retain the states of these shards when it applies the check's log entries.
     Begin(Vec<u64>),
-    /// It is to propose those entries, where it leads and none has come yet.
+    /// Tells the node to propose those entries in the shards that it leads, unless it has already applied them.
     Propose,
-    /// It is to read about so many more bytes of the states.
+    /// Tells the node to checksum about this many more bytes of the retained states.
     Sum(u64),
-    /// The check is over, with these verdicts on the node's replicas.
+    /// Ends the check, with a verdict for each of the node's replicas.
     End(Vec<(u64, Verdict)>),
 }
 
-/// What a check has found of one replica. The texts are for the operator.
+/// The result of a check for one replica. The texts are for the operator.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It is one of a majority that agrees.
+    /// The replica belongs to a majority that agrees.
     Agrees,
-    /// It differs from a majority, and is to be replaced.
+    /// The replica differs from a majority, and must be replaced.
     Replace(String),
-    /// It differs from others, and stays.
+    /// The replica differs from others, but is not replaced.
     Differs(String),
 }
 
-/// How far a node is with a check.
+/// A node's progress in a check.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckReply {
-    /// Bytes that this step has read.
+    /// The number of bytes read in this step.
     pub bytes: u64,
-    /// The replicas that are done.
+    /// The replicas whose checksums are complete.
     pub sums: Vec<ReplicaSum>,
 }
 
-/// What a replica holds at the entry of a check.
+/// A replica's contents at the log entry of a check.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaSum {
     /// The shard.
     pub shard: u64,
     /// The entry's index.
     pub index: u64,
-    /// The nodes of the shard's voters there.
+    /// The nodes of the shard's voters at that entry.
     pub voters: Vec<u64>,
     /// The rows.
     pub contents: Contents,
 }
 
-/// A replica's rows, in short.
+/// A summary of a replica's rows.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Contents {
-    /// Their number, and a CRC-64 of the state hash and of each key, version and value.
+    /// The number of rows, and a CRC-64 over the state hash and every key, version and value.
     Rows(u64, u64),
-    /// They are corrupt, for this reason.
+    /// The rows are corrupt, for this reason.
     Unreadable(String),
-    /// They can't be compared: the state machine has no views of rows, or reading them failed with an I/O error.
+    /// The rows cannot be compared, because the state machine does not expose them or reading them failed with an
+    /// I/O error.
     Opaque,
 }

@@ -1,4 +1,4 @@
-//! [`DriverKind`]: what a node tells of its driver. The archived layout is part of the protocol.
+//! [`DriverKind`] names a node's I/O driver. Its archived layout is part of the protocol.
 
 use rkyv::{Archive, Deserialize, Serialize};
 use std::fmt;
@@ -9,13 +9,13 @@ use std::fmt;
 pub enum DriverKind {
     /// One io_uring per core. A single system call submits a batch of I/O and waits for completions.
     Ring,
-    /// A glommio executor per core. A build without the feature `glommio` uses [`DriverKind::Ring`] instead.
+    /// One glommio executor per core. A build without the `glommio` feature uses [`DriverKind::Ring`] instead.
     Glommio,
-    /// An epoll set per core, and threads that write the log. It needs no io_uring.
+    /// One epoll set per core, with separate threads that write the WAL. It works without io_uring.
     Epoll,
 }
 
-/// The name in the setting `driver`.
+/// Formats the driver's name as it is written in the `driver` setting.
 impl fmt::Display for DriverKind {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.pad(match self {

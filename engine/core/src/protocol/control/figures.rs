@@ -1,20 +1,21 @@
-//! What a node tells `floe status` and `floe-bench` of its load. The archived layouts are part of protocol 7.
+//! The counters and load that a node reports to `floe status` and `floe-bench`. The archived layouts are part of
+//! protocol 7.
 
 use floe_raft::Nanos;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// A node's counts since its start, and the recent load of its cores.
+/// A node's counters since it started, and the recent load of its cores.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeFigures {
     pub boot_epoch: u64,
-    /// The cores' metrics, by their names.
+    /// The cores' metrics, by name.
     pub counters: Vec<(String, u64)>,
-    /// Of the whole process.
+    /// The CPU time of the whole process.
     pub cpu_ns: Nanos,
     pub resident_bytes: u64,
-    /// How often a write of the log took how long.
+    /// A histogram of WAL write latencies, as pairs of latency and count.
     pub log_writes: Vec<(Nanos, u64)>,
-    /// With a longer round trip, a lease ends before the next answer renews it.
+    /// The longest round trip with which a lease is still renewed before it expires.
     pub round_trip_ns_max: Nanos,
     pub cores: Vec<CoreLoad>,
 }
@@ -25,16 +26,16 @@ impl NodeFigures {
     }
 }
 
-/// What a core has measured in the last few seconds.
+/// A core's load over the last few seconds.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct CoreLoad {
-    /// The share of the time that its turns took.
+    /// The percentage of time that the core spent in turns.
     pub busy_percent: u8,
-    /// Commands and reads that its replicas have taken.
+    /// The rate of commands and reads on its replicas.
     pub requests_per_second: u64,
-    /// The mean time of a log write; `None` if there were too few to tell.
+    /// The mean latency of a WAL write, or `None` if there were too few writes.
     pub log_write_ns: Option<Nanos>,
-    /// The shortest round trip of a heartbeat to each peer core, by that core's node.
+    /// The shortest heartbeat round trip to each peer core, with that core's node.
     pub round_trips: Vec<(u64, Nanos)>,
     /// The busiest shards that it leads, with their requests per second.
     pub hot_shards: Vec<(u64, u64)>,

@@ -1,12 +1,12 @@
-//! What a client looks up at a node, from protocol 6 on: members, ranges, leaders and the node's status. No message
-//! here grows with the number of shards.
+//! The lookups with which a client learns about members, ranges, leaders and a node's status, from protocol 6 on.
+//! Responses are paged, so no message grows with the number of shards.
 //!
-//! | lookup | listing | when a client asks |
+//! | lookup | response | when a client sends it |
 //! |---|---|---|
-//! | `Members` | `Members`, and again unasked at each change | on a new connection, and with each heartbeat |
-//! | `Ranges` | one page | when a call's key lies in a gap of its map |
+//! | `Members` | `Members`, which the node also pushes at each change | on a new connection, and with each heartbeat |
+//! | `Ranges` | one page | when a key falls into a gap in the client's map |
 //! | `Leaders` | `Leaders` | as its heartbeat, for the shards that it has used |
-//! | `Status` | pages of one status, all at once | for `ask_status` |
+//! | `Status` | all pages of one status | for `ask_status` |
 
 use super::ControlMessage;
 use crate::protocol::codec::NodeStatus;
@@ -15,35 +15,37 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// A page ends with the entry that brings it to this many bytes.
 pub const PAGE_BYTES: usize = 256 << 10;
-/// Most shards in a [`Lookup::Leaders`].
+/// The maximum number of shards in a [`Lookup::Leaders`].
 pub const LEADERS_MAX: usize = 4096;
 
 /// What a client asks for.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
-    /// Which nodes are there?
+    /// Asks for the cluster's nodes.
     Members,
-    /// Which shards lie between `start` and `end`? The page begins with the shard of the key `from` and goes up. With
-    /// the room that is left it goes down. Without `from` it goes down from `end`.
+    /// Asks for the shards between `start` and `end`. The page begins with the shard that owns the key `from` and
+    /// extends upwards. If there is room left, it also extends downwards. Without `from`, it extends downwards from
+    /// `end`.
     Ranges { start: Vec<u8>, end: Vec<u8>, from: Option<Vec<u8>> },
-    /// Who leads these shards, and have they split? Each id comes with the range epoch that the client knows.
+    /// Asks who leads these shards, and whether they have split. Each id comes with the range epoch that the client
+    /// knows.
     Leaders(Vec<(u64, u64)>),
-    /// How does the node stand?
+    /// Asks for the node's status.
     Status,
 }
 
-/// What a node replies.
+/// A node's response to a lookup.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Listing {
     Members(Members),
-    /// Neighbouring shards or gaps, in order of their keys.
+    /// Adjacent shards or gaps, in key order.
     Ranges(Page),
-    /// Each shard's id with its leading node; 0 = unknown. And a page of those that have split.
+    /// Each shard's id with its leader, or 0 if that is unknown, and a page of the shards that have split.
     Leaders {
         leaders: Vec<(u64, u64)>,
         split: Page,
     },
-    /// The node's status with the next of its replicas.
+    /// The node's status, with the next page of its replicas.
     Status {
         page: NodeStatus,
         is_last: bool,
@@ -53,35 +55,35 @@ pub enum Listing {
 /// The nodes of a cluster, as one of them knows them.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    /// The version of that node's copy of the registry; 0 = it has none, or doesn't tell.
+    /// The version of that node's copy of the registry, or 0 if it has none or does not report it.
     pub version: u64,
-    /// Ids and addresses.
+    /// The number and address of each node.
     pub nodes: Vec<(u64, String)>,
     /// How many replicas each shard should have.
     pub replication: u32,
 }
 
-/// Some shards.
+/// A page of shards.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// Each one's encoded descriptor, and its leading node; 0 = unknown.
+    /// Each shard's encoded descriptor with its leader, or 0 if that is unknown.
     pub shards: Vec<(Vec<u8>, u64)>,
 }
 
 impl Lookup {
-    /// Asks for the shards from the one of `key` upwards.
+    /// Asks for the shard that owns `key` and the shards after it.
     pub fn ranges_from(key: &[u8]) -> Self {
         Self::Ranges { start: key.to_vec(), end: Vec::new(), from: Some(key.to_vec()) }
     }
 
-    /// Encodes one frame; `None` if it would be too long.
+    /// Encodes one frame. Returns `None` if it would be too long.
     pub fn encode(self) -> Option<Vec<u8>> {
         ControlMessage::Lookup(self).encode()
     }
 }
 
 impl Listing {
-    /// Encodes one frame; `None` if it would be too long.
+    /// Encodes one frame. Returns `None` if it would be too long.
     pub fn encode(self) -> Option<Vec<u8>> {
         ControlMessage::Listing(self).encode()
     }
@@ -96,7 +98,8 @@ impl Page {
     }
 }
 
-/// The keys that neighbouring shards have together. `None` if there are no shards, or if they aren't neighbours.
+/// The key range that a list of adjacent shards covers. Returns `None` if the list is empty or the shards are not
+/// adjacent.
 pub fn span_of(shards: &[Descriptor]) -> Option<KeyRange> {
     let joins =
         |pair: &[Descriptor]| !pair[0].range.end.is_empty() && pair[0].range.end == pair[1].range.start;

@@ -1,5 +1,5 @@
-//! What a node tells of its certificate and its CA file. The archived layouts are part of the protocol. The fields are
-//! those of `floe::TlsStatus` and `floe::TrustStatus`.
+//! The wire form of a node's certificate and CA status. The fields correspond to those of `floe::TlsStatus` and
+//! `floe::TrustStatus`. The archived layouts are part of the protocol.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ pub struct CertificateInfo {
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrustInfo {
-    /// The issuer and the length of each list of revoked certificates.
+    /// The issuer and the number of entries of each certificate revocation list.
     pub lists: Vec<(String, u64)>,
     pub ca_name: String,
     pub ca_valid: Option<(i64, i64)>,

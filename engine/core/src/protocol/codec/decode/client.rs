@@ -1,5 +1,5 @@
-//! Decodes a batch between a client and a node. It is checked as any other, but its plain requests and answers
-//! (`codec/plain.rs`) stay small.
+//! Decodes a batch between a client and a node. It is validated like any other batch, but gets, writes and their
+//! responses are decoded into their compact form (`codec/plain.rs`).
 
 use super::{Columns, Result, consistency_of, take};
 use crate::protocol::codec::plain::{PlainAnswer, PlainRequest};
@@ -11,19 +11,19 @@ use floe_shard::peer::PeerMessage;
 use floe_shard::request::Versioned;
 use std::ops::Range;
 
-/// A batch from a client or for one. It should hold only requests or only answers; the receiver checks that.
+/// A batch from or to a client. It should contain only requests or only responses, which the receiver must check.
 pub struct ClientBatch {
     /// The frame's body.
     pub body: Bytes,
     pub messages: Vec<ClientMessage>,
-    /// Whether it has a heartbeat of groups or the answer to one, as only cores send them.
+    /// Whether it contains Raft heartbeats or responses to them, which only cores may send.
     pub has_heartbeat: bool,
 }
 
 /// A message of a [`ClientBatch`].
 #[derive(Debug)]
 pub enum ClientMessage {
-    /// A plain request. Its payload lies at this place in the body.
+    /// A plain request. `payload` is the position of its key or command in the body.
     Request {
         id: u64,
         remaining_ns: Nanos,
@@ -38,7 +38,7 @@ pub enum ClientMessage {
 }
 
 impl ClientMessage {
-    /// The message, unless it is a plain request.
+    /// Converts to a full message. Returns `None` for a plain request, whose payload is still in the body.
     pub fn into_message(self) -> Option<PeerMessage> {
         match self {
             Self::Request { .. } => None,
@@ -48,10 +48,10 @@ impl ClientMessage {
     }
 }
 
-/// Decodes a body whose checksum was checked.
+/// Decodes a body whose checksum has been verified.
 ///
 /// # Errors
-/// Names the first thing that is wrong; the connection it came from should be closed.
+/// The body is invalid, and its connection should be closed.
 pub fn decode_client_batch(body: Bytes) -> Result<ClientBatch> {
     let mut columns = Columns::of(&body)?;
     let meta = columns.meta;
@@ -99,7 +99,8 @@ impl Columns<'_> {
     }
 }
 
-/// No request to the meta shard is plain: up to protocol 5, control requests travel as such.
+/// Returns the plain form of a request, if it has one. Requests to the meta shard never do, because up to protocol
+/// 5 they encode control requests.
 fn plain_request(request: &ArchivedWireRequest) -> Option<PlainRequest> {
     let request = match request {
         ArchivedWireRequest::Write { shard } => PlainRequest::Write { shard: ShardId(shard.to_native()) },

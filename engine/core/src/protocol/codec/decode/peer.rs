@@ -1,4 +1,4 @@
-//! Decodes a batch between cores, with what only they send: short rows, and the heartbeats of groups.
+//! Decodes a batch between cores, including the parts that only cores send: short rows and Raft heartbeats.
 
 use super::{Columns, Result, replica};
 use crate::protocol::codec::CodecError;
@@ -8,19 +8,19 @@ use floe_raft::{Body, Entry, FollowerStamp, LeaderStamp, Mark, Message};
 use floe_shard::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
 use floe_shard::{Epoch, ShardId};
 
-/// A decoder keeps memory for so many messages, and for so many entries of each.
+/// A decoder reuses allocations for up to this many messages, and up to this many entries per message.
 const KEPT_MESSAGES_MAX: usize = 512;
 const KEPT_ENTRIES_MAX: usize = 8;
 
-/// Decodes a body whose checksum was checked. Payloads are slices of `body`, aligned to 8.
+/// Decodes a body whose checksum has been verified. Payloads are 8-byte-aligned slices of `body`.
 ///
 /// # Errors
-/// Names the first thing that is wrong; the connection it came from should be closed.
+/// The body is invalid, and its connection should be closed.
 pub fn decode(body: Bytes) -> Result<PeerBatch> {
     Decoder::default().decode(&body)
 }
 
-/// Decodes into the vectors of earlier batches, so that a short append needs no allocation.
+/// Reuses the vectors of earlier batches, so that decoding a short append needs no allocation.
 #[derive(Default)]
 pub(crate) struct Decoder {
     messages: Vec<PeerMessage>,
@@ -53,7 +53,7 @@ impl Decoder {
         })
     }
 
-    /// Takes back a batch that was handled.
+    /// Takes back a processed batch in order to reuse its vectors.
     pub(crate) fn recycle(&mut self, PeerBatch { mut messages, .. }: PeerBatch) {
         for message in &mut messages {
             if let PeerMessage::Raft { message: Message { body: Body::Append { entries, .. }, .. }, .. } =
