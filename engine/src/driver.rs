@@ -1,20 +1,25 @@
-//! Drivers carry inputs to a core and its effects into the world.
+//! Drivers: the event loops that perform all I/O for a core.
 //!
-//! | driver | sockets | the log's writes |
+//! A core's `Worker` is a pure function from inputs to effects. Its driver owns the core's thread, waits for
+//! sockets, disk completions and callers, steps the worker, and carries out the resulting effects.
+//!
+//! | driver | sockets | WAL writes |
 //! |---|---|---|
-//! | [`ring`] | one system call submits a turn's work and waits for what comes next | the same call |
-//! | `epoll` | a send at once, a receive when the socket is ready | a thread for each write in flight |
-//! | `glommio` | two tasks per connection | a task per write |
+//! | [`ring`] | One io_uring system call submits a turn's work and waits for the next event. | part of the same call |
+//! | `epoll` | Sends immediately, and receives when the socket is ready. | one thread per write in flight |
+//! | `glommio` | Runs two tasks per connection. | one task per write |
 //!
-//! The first two share the loop of `proactor`. `choice` says which driver a node gets. The simulator has its own, in
-//! the tests' crate.
+//! The first two share the event loop in `proactor`, and `choice` selects a node's driver. The simulator has its
+//! own driver in `tests/sim`. All three real drivers share these modules:
 //!
-//! All three share a core's worker and its ways in and out (`core_host`), its connections (`links`) with their two
-//! directions (`send_queue`, `assembler`), blocking file calls (`background`), the table of callers that wait
-//! (`requests`), and the probe for direct writes (`direct`).
+//! - `core_host` runs the worker and handles its mailbox, with `backlog` and `pacer` to batch writes.
+//! - `requests` tracks the callers that are waiting for a response.
+//! - `links` holds the peer connections, with `send_queue` for outgoing and `assembler` for incoming frames.
+//! - `background` runs blocking file calls on other threads, and `zeros` preallocates WAL segments.
+//! - `direct` tests whether the file system supports direct I/O.
 //!
-//! Invariant: when a core's thread has ended, however it did, every caller has been answered and nothing touches
-//! the disk for this core any more. A panic on it aborts the process.
+//! Invariant: once a core's thread has ended, for whatever reason, every caller has received a response and nothing
+//! accesses the disk on that core's behalf. A panic on a core's thread aborts the process.
 
 mod assembler;
 mod background;
@@ -56,54 +61,56 @@ use std::task::Waker;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Makes a core's worker, on the core's thread.
+/// Creates a core's worker. It is called on the core's thread.
 pub type WorkerFactory = Box<dyn FnOnce(&mut Effects, Nanos) -> Box<dyn Hosted> + Send>;
 
-/// Everything that one core needs.
+/// Everything that is needed to start one core.
 pub struct CoreSetup {
-    /// Makes the core's worker.
+    /// Creates the core's worker.
     pub worker: WorkerFactory,
     /// The core's node and number.
     pub me: CoreAddr,
     /// How many cores this node has.
     pub cores: u16,
-    /// The node's data directory; made if it doesn't exist.
+    /// The node's data directory. It is created if it does not exist.
     pub data_dir: PathBuf,
     /// The core's mailbox.
     pub mailbox: Arc<Mailbox>,
     /// The mailboxes of all cores of the node, in order.
     pub siblings: Vec<Arc<Mailbox>>,
-    /// The other nodes and their addresses. The core connects to those with higher ids; the others connect to it.
+    /// The other nodes and their addresses. The core dials those with higher ids, and the others dial it.
     pub peers: Vec<(NodeId, String)>,
-    /// Who this node is, for hellos; set before [`crate::mailbox::Control::Connect`] is posted.
+    /// This node's identity in connection hellos. It must be set before [`crate::mailbox::Control::Connect`] is
+    /// posted.
     pub identity: Arc<OnceLock<HelloIdentity>>,
-    /// The directory ids of the peers.
+    /// The record of the peers' data directory ids.
     pub stores: Arc<PeerStores>,
-    /// The node's threads that connect to peers.
+    /// The node's threads for dialing peers.
     pub dial_pool: Arc<DialPool>,
-    /// The node's TLS, if it has any.
+    /// The node's TLS credentials, if it uses TLS.
     pub keyring: Option<Arc<Keyring>>,
-    /// Where events go, with the core's number.
+    /// The channel for the core's events, each of which is tagged with the core's number.
     pub events: Sender<(u16, Event)>,
-    /// The core's metrics, where dropped frames are counted.
+    /// The core's metrics, which include the count of dropped frames.
     pub metrics: Arc<CoreMetrics>,
-    /// The CPU to run on.
+    /// The CPU to pin the core's thread to, if any.
     pub pin: Option<usize>,
-    /// How long to poll before going to sleep; `None` = not at all. Polling for 100 us shortens a wake-up from 25-55 us
-    /// to 5 us, but keeps a CPU busy.
+    /// How long to busy-poll before sleeping, or `None` to sleep immediately. Polling for 100 us reduces the
+    /// wake-up latency from 25-55 us to 5 us, but keeps a CPU busy.
     pub spin_before_park: Option<Duration>,
-    /// Bytes of registered I/O memory; `None` = by the limit of locked memory.
+    /// The bytes of registered I/O memory for the glommio driver. `None` derives it from the locked memory limit.
     pub io_memory: Option<usize>,
-    /// Bound of bytes that wait for one peer; frames beyond it are dropped and counted.
+    /// The maximum bytes queued for one peer. Frames beyond this limit are dropped and counted.
     pub send_queue_bytes_max: usize,
-    /// Bound of callers that wait for answers; beyond it they get `Busy(Requests)`.
+    /// The maximum number of requests that wait for a response. Further requests get `Busy(Requests)`.
     pub requests_max: usize,
 }
 
-/// Starts a core on a thread of its own, named `floe-n{node}-c{core}`.
+/// Starts a core on its own thread, named `floe-n{node}-c{core}`.
 ///
 /// # Errors
-/// If io_uring can't be used, memory can't be locked, or a thread can't be started. The error says what to change.
+/// Fails if io_uring is unavailable, memory cannot be locked, or a thread cannot be started. The error says what to
+/// change.
 pub fn spawn(driver: impl Into<DriverKind>, setup: CoreSetup) -> io::Result<JoinHandle<()>> {
     match choose(Some(driver.into())).map_err(io::Error::other)? {
         DriverKind::Epoll => epoll::spawn(setup),
@@ -113,7 +120,8 @@ pub fn spawn(driver: impl Into<DriverKind>, setup: CoreSetup) -> io::Result<Join
     }
 }
 
-/// Starts a core's thread, which calls `prepare` and then `run`. Returns when `prepare` is done.
+/// Starts a core's thread, which calls `prepare` and then `run`. Returns once `prepare` has finished, with its
+/// error if it failed.
 fn launch<R>(
     setup: CoreSetup,
     prepare: impl FnOnce(&CoreSetup) -> io::Result<R> + Send + 'static,
@@ -124,7 +132,7 @@ fn launch<R>(
     let thread =
         std::thread::Builder::new().name(setup.thread_name()).spawn(move || match prepare(&setup) {
             Ok(runtime) => {
-                // The other end waits right below.
+                // This cannot fail, because the receiver is waiting below.
                 let _ = started.send(Ok(()));
                 abort_on_panic(setup.me, move || run(runtime, setup, background));
             }
@@ -136,11 +144,11 @@ fn launch<R>(
     Ok(thread)
 }
 
-/// Runs a core. If it panics, the process ends, because state that broke an invariant must not be used any further.
-/// Everybody who waits has been told by then.
+/// Runs a core and aborts the process if it panics, because state that has violated an invariant must not be used
+/// any further. Unwinding has already answered all waiting callers by then.
 fn abort_on_panic(me: CoreAddr, run: impl FnOnce()) {
     if std::panic::catch_unwind(AssertUnwindSafe(run)).is_err() {
-        // `eprintln!` would panic on a full disk, and the process would go on.
+        // `eprintln!` would panic on a full disk, which would skip the abort.
         _ = writeln!(
             io::stderr(),
             "floe: core {me} panicked (see above); its state is not used further: the process aborts"
@@ -156,16 +164,16 @@ impl CoreSetup {
     }
 }
 
-/// Refuses what comes in after the core's end.
+/// A guard that closes the mailbox when the core ends, and rejects the requests that are still in it.
 struct CloseMailbox(Arc<Mailbox>);
 
 impl Drop for CloseMailbox {
     fn drop(&mut self) {
         self.0.close();
         self.0.refuse_posts();
-        // Drops sockets that were handed over too late.
+        // Close any sockets that were handed over too late.
         self.0.drop_controls();
-        // Replaces the core's waker, because what it wakes ends with the thread.
+        // Replace the core's waker, because its target does not outlive the thread.
         self.0.sleep(Waker::noop());
     }
 }

@@ -1,21 +1,24 @@
-//! Mutual TLS 1.3, by rustls: who is at the other end of a connection, and what it may do.
+//! Mutual TLS 1.3 with rustls, which authenticates the other end of a connection and determines its permissions.
 //!
-//! A [`Keyring`] holds a process's own certificate and the CAs that it trusts, and reloads their files when they
-//! change. It makes a [`Cipher`] for each connection. The other end's [`Certificate`] names a node by its number, or a
-//! client with its [`Role`]. The node where a request comes in checks the role, before the request has any effect.
-//! Nodes trust each other, so forwarded requests carry no identity.
+//! A [`Keyring`] holds a process's own certificate and its trusted CAs, and reloads their files when they change.
+//! It creates a [`Cipher`] for each connection. The other end's [`Certificate`] identifies either a node, by its
+//! id, or a client with a [`Role`]. The node that receives a client's request checks the role before the request
+//! has any effect. Nodes trust each other, so forwarded requests carry no identity.
 //!
-//! TLS lies below the frames, so neither a core's worker nor the simulator knows of it. A cipher turns bytes into
-//! records and back, and never touches a socket. The handshake runs on the thread that exchanges hellos, never on a
-//! core. The core or client poller then gets the socket and the cipher, and encrypts and decrypts in its own turn, so
-//! all drivers keep their system calls. Kernel TLS would save a copy, but many kernels lack it.
+//! TLS sits below the frame layer, so neither a core's worker nor the simulator knows about it. A cipher converts
+//! between plaintext and TLS records, and never touches a socket. The handshake runs on the thread that exchanges
+//! hellos, never on a core. The core or client poller then receives the socket together with the cipher, and
+//! encrypts and decrypts during its own turn, so every driver makes the same system calls as without TLS. Kernel
+//! TLS would save a copy, but many kernels lack it.
 //!
-//! The cryptography is AWS-LC's, because it zeroes the keys that it frees.
+//! The cryptographic provider is AWS-LC, because it zeroes keys when it frees them.
 //!
-//! Invariants:
-//! - No session is resumed, so every connection has shown a certificate.
-//! - A cipher works only while the CA file in use accepts the certificate of its other end.
-//! - A key's file and its decoded bytes are zeroed as soon as the library has the key. No error quotes a file.
+//! # Invariants
+//!
+//! - Sessions are never resumed, so every connection has presented a certificate.
+//! - A cipher works only while the current CA file accepts the other end's certificate.
+//! - The contents of a key file and its decoded bytes are zeroed as soon as the library has the key. No error
+//!   quotes a file's contents.
 
 pub(crate) mod ca_file;
 mod certificate;
@@ -38,12 +41,12 @@ pub use status::{RevocationList, TlsStatus, TrustStatus};
 
 use std::path::PathBuf;
 
-/// The DNS name that every node's certificate has, and no client's. Nodes are known by their numbers, since their
-/// addresses may change.
+/// The DNS name in every node's certificate, which no client's certificate has. Nodes are identified by their ids
+/// instead of host names, because their addresses may change.
 pub(crate) const NODE_NAME: &str = "floe-node";
 
-/// The PEM files of one end of mutual TLS. `floe cert` makes them. They may be replaced while they are in use: a node
-/// or a client notices that within a second.
+/// The PEM files that a node or a client uses for mutual TLS. `floe cert` creates them. They may be replaced while
+/// in use, and a node or a client picks up the change within a second.
 ///
 /// ```no_run
 /// use floe::{Client, Tls};
@@ -55,22 +58,22 @@ pub(crate) const NODE_NAME: &str = "floe-node";
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tls {
-    /// The certificates of the CAs that are trusted, and their lists of revoked certificates.
+    /// The certificates of the trusted CAs, and their certificate revocation lists.
     pub ca: PathBuf,
-    /// This end's certificate, followed by those of intermediate CAs.
+    /// This end's certificate, followed by those of any intermediate CAs.
     pub cert: PathBuf,
-    /// This end's private key, without a password.
+    /// This end's private key, which must not be protected by a password.
     pub key: PathBuf,
 }
 
 impl Tls {
-    /// Names the three files. They are read when a node opens or a client connects.
+    /// Specifies the three files. They are not read until a node opens or a client connects.
     pub fn new(ca: impl Into<PathBuf>, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         Self { ca: ca.into(), cert: cert.into(), key: key.into() }
     }
 }
 
-/// Why files can't be used for TLS, or why a connection over TLS is refused. The text says what to do.
+/// Why TLS files cannot be used, or why a TLS connection was rejected. The message says what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct TlsError(pub(crate) String);

@@ -1,19 +1,37 @@
-//! How cores of different nodes come to be connected. `protocol/hello.rs` has what they first exchange.
+//! Establishes the connections between cores of different nodes, and accepts those of remote clients.
 //!
-//! One TCP connection per core pair. The node with the lower id connects ([`Dialer`]), the other one
-//! accepts ([`Acceptor`]); both exchange hellos with blocking calls on threads of their own, under a time
-//! limit, and hand the socket to its core ([`crate::mailbox::Control::Accepted`]). Only cores that can own
-//! the same shard are connected. A node of an older release with another number of cores gets the full mesh.
+//! Each pair of cores has one TCP connection, and only cores that can own the same shard are connected. A node of
+//! an older release with a different number of cores gets a full mesh. The node with the lower id dials
+//! ([`Dialer`]) and the other accepts ([`Acceptor`]). Both exchange *hellos* (`protocol/hello.rs`) with blocking
+//! calls on dedicated threads, under a timeout, and then hand the socket to its core
+//! ([`crate::mailbox::Control::Accepted`]). A client's connection goes to the `gateway` instead.
 //!
-//! With TLS a handshake comes first, and everything else travels in its records (`channel.rs`). One port takes both TLS
-//! and plain text, told apart by the first byte. The node in a hello must be the one that the sender's certificate
-//! names. Clients never fall back to plain text. Where `tls.required` is off, a node accepts plain text, and sends it
-//! to a node that doesn't answer its handshake. Changing that setting takes a restart, which also ends the last plain
-//! connections.
+//! For example, core 0 of node 1 connects to core 0 of node 2 like this:
 //!
-//! Invariants: nothing that a stranger sends makes a parser panic, or allocate more than a record of TLS and a chain of
-//! certificates; a stranger holds a place for [`HELLO_TIMEOUT`] per step at the most, and keeps nobody out
-//! (`handshakes.rs`).
+//! ```text
+//! node 1 (dialer)                         node 2 (acceptor)
+//! TLS handshake, if configured    <--->
+//! hello                           ---->
+//!                                 <----   GoOn
+//! postscript (rest of the hello)  ---->   checks certificate, cluster, version and data directory
+//!                                 <----   Accepted, with its own hello
+//! checks and records node 2
+//! "last word": Accepted           ---->   records node 1
+//! socket goes to the core                 socket goes to the core
+//! ```
+//!
+//! With TLS, everything after the handshake is sent in TLS records (`channel.rs`). One port accepts both TLS and
+//! plaintext, which differ in their first byte. The node id in a hello must match the sender's certificate. Clients
+//! never fall back to plaintext. If `tls.required` is off, a node accepts plaintext, and also uses it to dial a
+//! node that does not answer the handshake. Changing that setting requires a restart, which also closes the
+//! remaining plaintext connections.
+//!
+//! # Invariants
+//!
+//! - No input from an unauthenticated sender can make a parser panic, or allocate more than one TLS record and one
+//!   certificate chain.
+//! - An unauthenticated sender holds a slot for at most [`HELLO_TIMEOUT`] per step, and cannot lock others out
+//!   (`handshakes.rs`).
 
 mod acceptor;
 mod addresses;
@@ -43,13 +61,13 @@ use floe_shard::CoreAddr;
 use std::io;
 use std::time::Duration;
 
-/// For how long a handshake, a hello or a reply is waited for, as a whole.
+/// The total time allowed for one TLS handshake, hello or reply.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The stack of a thread that exchanges hellos. Handshakes of TLS run on it.
+/// The stack size of a thread that exchanges hellos. It has to be large enough for a TLS handshake.
 const STACK_BYTES: usize = 512 << 10;
 
-/// The connection that a hello came in on, for the core that it is meant for.
+/// Converts a channel into a connection for a core. `hello` is the peer's hello.
 fn peer_socket(hello: &Hello, channel: Channel) -> io::Result<PeerSocket> {
     let (socket, cipher) = channel.hand_over()?;
     let peer = CoreAddr { node: hello.node, core: hello.core };

@@ -1,10 +1,12 @@
-//! Puts frames together from pieces as a socket gives them.
+//! Reassembles frames from the byte stream of a peer connection.
 //!
-//! Small frames come through one buffer, many with one receive. Each body is copied into memory of its own, so that a
-//! few bytes that are kept for long don't keep all other frames of the buffer. The missing rest of a big body is
-//! received right into its place, unless it comes in records of TLS.
+//! The driver borrows a buffer with `Assembler::lend`, receives into it, and returns it with
+//! `Assembler::take_back`. Small frames pass through one shared buffer, so a single receive can deliver many. Each
+//! body is copied into its own allocation, so that a few long-lived bytes do not pin the whole buffer. The
+//! remainder of a large body is received directly into its final allocation, unless the connection uses TLS.
 //!
-//! Long frames arrive cut, and others come between their pieces (`send_queue.rs`): two frames are under way at most.
+//! The sender cuts long frames into pieces and may send whole frames between them (`send_queue.rs`). At most two
+//! frames are therefore incomplete at any time: one that is cut and one that is not.
 
 use crate::session::frames::FrameError;
 use crate::tls::Cipher;
@@ -13,40 +15,41 @@ use floe_core::protocol::codec;
 use floe_core::protocol::codec::{CodecError, FrameHead, FrameKind, HEADER_LEN, PIECE_BYTES, PeerHead};
 use rkyv::util::AlignedVec;
 
-/// Bytes of the shared buffer. A missing rest of a body that is at least as long is received right into its place.
+/// The size of the shared buffer. If at least this much of a body is missing, it is received directly instead.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Where received bytes are to go: `buffer[from..]`.
+/// The buffer for one receive. Bytes are written to `buffer[from..]`.
 pub(super) struct Landing {
     pub(super) buffer: AlignedVec,
     pub(super) from: usize,
-    /// The bytes are part of a body, so nothing can be done before all of them are there.
+    /// Whether the buffer is a frame's body. If so, the driver may wait until it is full, because nothing can be
+    /// processed earlier.
     pub(super) whole: bool,
 }
 
-/// What was received of the frames under way.
+/// The receive state of one connection: its incomplete frames and its buffer.
 pub(super) struct Assembler {
     plain: Partial,
     cut: Partial,
-    /// Bytes that are missing of the current piece of `cut`. Nothing else comes before them.
+    /// The bytes still missing from the current piece of `cut`. They come before anything else in the stream.
     piece_left: usize,
-    /// Empty while it is lent.
+    /// The shared receive buffer. It is empty while it is lent out.
     buffer: AlignedVec,
     cipher: Option<Cipher>,
 }
 
-/// What was received of one frame.
+/// A partly received frame.
 #[derive(Default)]
 struct Partial {
     header: [u8; HEADER_LEN],
     header_have: usize,
-    /// Present once the header is complete and was checked.
+    /// Present once the header is complete and has been verified.
     body: Option<Body>,
 }
 
 struct Body {
     head: FrameHead,
-    /// Empty while it is lent.
+    /// Empty while it is lent out.
     bytes: AlignedVec,
 }
 
@@ -57,7 +60,7 @@ impl Body {
 }
 
 impl Partial {
-    /// Takes bytes of the header. Returns whether it is complete.
+    /// Consumes header bytes. Returns whether the header is complete.
     fn fill_header(&mut self, bytes: &mut &[u8]) -> bool {
         let (taken, rest) = bytes.split_at((HEADER_LEN - self.header_have).min(bytes.len()));
         self.header[self.header_have..][..taken.len()].copy_from_slice(taken);
@@ -66,12 +69,12 @@ impl Partial {
         self.header_have == 0
     }
 
-    /// Allocates the body. The header was checked, so a damaged length allocates nothing.
+    /// Allocates the body. The header has been verified, so a corrupt length cannot cause an allocation.
     fn begin_body(&mut self, head: FrameHead) {
         self.body = Some(Body { head, bytes: AlignedVec::with_capacity(head.body_len()) });
     }
 
-    /// Takes bytes of the body, if one is under way. Returns whether one was.
+    /// Consumes body bytes. Returns false if no body is being received.
     fn fill_body(
         &mut self,
         bytes: &mut &[u8],
@@ -101,7 +104,7 @@ impl Assembler {
         Self { plain: Partial::default(), cut: Partial::default(), piece_left: 0, buffer, cipher }
     }
 
-    /// The frame that the next bytes belong to, and how many of them at the most.
+    /// Returns the frame that the next bytes belong to, and the most that may be received directly into it.
     fn current(&mut self) -> (&mut Partial, usize) {
         match self.piece_left {
             0 => (&mut self.plain, PIECE_BYTES),
@@ -109,7 +112,7 @@ impl Assembler {
         }
     }
 
-    /// Memory for what comes next; to be brought back with [`Assembler::take_back`].
+    /// Lends a buffer for the next receive. It must be returned with [`Assembler::take_back`].
     pub(super) fn lend(&mut self) -> Landing {
         let is_plain = self.cipher.is_none();
         let (frame, most) = self.current();
@@ -125,10 +128,10 @@ impl Assembler {
         Landing { buffer: std::mem::take(&mut self.buffer), from: 0, whole: false }
     }
 
-    /// Takes lent memory back with `got` more bytes in it; hands each frame that is complete now to `each`.
+    /// Takes back a lent buffer into which `got` bytes were received, and passes each completed frame to `each`.
     ///
     /// # Errors
-    /// If the bytes are no frame. Nothing that follows can be understood then.
+    /// Fails if the bytes are not a valid frame. The rest of the stream cannot be parsed after that.
     pub(super) fn take_back(
         &mut self,
         landing: Landing,
@@ -144,7 +147,8 @@ impl Assembler {
             self.buffer = buffer;
             return result;
         }
-        // What is missing is asked for again.
+
+        // The bytes went directly into a body. Trim it to what arrived, and the next `lend` asks for the rest.
         buffer.resize(from + got, 0);
         let (frame, _) = self.current();
         frame.body.as_mut().expect("its memory was lent").bytes = buffer;
@@ -201,7 +205,7 @@ mod tests {
         codec::encode(&PeerBatch { messages: vec![chunk], ..PeerBatch::default() })
     }
 
-    /// Gives the stream in pieces of at most `piece` bytes; returns the bodies.
+    /// Feeds the stream in pieces of at most `piece` bytes, and returns the bodies.
     fn assemble(mut stream: &[u8], piece: usize) -> Result<Vec<Bytes>, CodecError> {
         let mut assembler = Assembler::new(None);
         let mut bodies = Vec::new();
@@ -219,7 +223,7 @@ mod tests {
         Ok(bodies)
     }
 
-    /// What leaves a queue into which the frames were put.
+    /// Returns the bytes that a send queue outputs for these frames.
     fn sent(frames: &[OutFrame], cuts: bool) -> Vec<u8> {
         let mut queue = SendQueue::new(usize::MAX, cuts, None);
         frames.iter().for_each(|frame| assert!(queue.push(frame.clone(), false)));

@@ -1,11 +1,11 @@
-//! Blocking file calls on a few threads, for everything but the direct writes of the log.
+//! Runs a core's blocking file calls on background threads. This covers all disk access except direct WAL writes.
 //!
-//! What may take long has threads of its own, so that nothing waits behind it: a flush, which keeps to a rate, must
-//! hold up neither a reader nor the log's next segment. What is written is synced piece by piece: tens of megabytes
-//! at once would fill the disk's queue, and the log's writes would wait behind them.
+//! Each kind of slow call has its own threads, to avoid head-of-line blocking. For example, a rate-limited flush
+//! must delay neither a read nor the creation of the next WAL segment. Large files are synced piece by piece,
+//! because tens of megabytes at once would fill the disk's queue and delay WAL writes.
 //!
-//! Calls of one core run in any order. When [`Background`] is dropped, what was handed in is still done: nothing
-//! touches the disk on behalf of a core whose thread has ended.
+//! Calls may complete in any order. Dropping [`Background`] waits for all submitted calls, so nothing accesses the
+//! disk on behalf of a core whose thread has ended.
 
 use super::zeros::{self, LogWrites};
 use crate::files;
@@ -26,23 +26,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Bytes that are written at a time.
+/// The number of bytes that are written between two syncs.
 const PIECE: usize = 1 << 20;
-/// This much of a snapshot for a follower stays in the page cache. The file is usually removed before the kernel writes
-/// it back.
+/// This much of a snapshot for a follower is left in the page cache. The file is usually deleted before the kernel
+/// writes it back.
 const CACHED_BYTES: i64 = 64 << 20;
 
-/// Pause before a write of the log is retried on a full disk.
+/// The delay before a WAL write is retried on a full disk.
 pub(super) const FULL_PAUSE: Duration = Duration::from_millis(100);
 
-/// How a call has changed a file's name, for a driver that keeps files open.
+/// A completed rename, which a driver needs to know about because it caches open files by name.
 pub(super) struct NameChange {
     from: DiskPath,
     to: DiskPath,
 }
 
 impl NameChange {
-    /// Keeps an open file under its new name, and closes the one that had this name.
+    /// Moves the cached file to its new name, and closes the file that previously had that name.
     pub(super) fn apply<F>(self, open: &mut BTreeMap<DiskPath, F>) {
         open.remove(&self.to);
         if let Some(file) = open.remove(&self.from) {
@@ -51,41 +51,42 @@ impl NameChange {
     }
 }
 
-/// A call that came back.
+/// A completed call.
 pub(super) struct Done {
     pub(super) op: OpId,
     pub(super) change: Option<NameChange>,
     pub(super) result: DiskResult,
 }
 
-/// The threads of one core.
+/// The background threads of one core.
 pub(super) struct Background {
     /// One per [`Kind`].
     pools: [Arc<Pool>; Kind::ALL.len()],
     shared: Arc<Shared>,
 }
 
-/// What a core shares with its threads.
+/// The state that a core shares with its background threads.
 struct Shared {
     disk: Disk,
     done: SegQueue<Done>,
     mailbox: Arc<Mailbox>,
 }
 
-/// A kind of calls that has threads of its own.
+/// A class of calls that has its own thread pool.
 #[derive(Clone, Copy)]
 enum Kind {
-    /// Names, and reads of files.
+    /// Directory operations and file reads.
     File,
-    /// New segments of the log.
+    /// Creating WAL segments.
     Create,
-    /// Writes of a log that aren't direct. A write that waits for free space must not hold up the calls that free some.
+    /// Buffered WAL writes. They are separate so that a write that waits for free space cannot block the calls that
+    /// free it.
     Write,
-    /// Removals: the space of a long file may take a while to be given back.
+    /// Deleting files, which can take a while for large ones.
     Remove,
-    /// Flushes, and snapshots of states in memory.
+    /// Flushes, and snapshots of in-memory state.
     Save,
-    /// Whole snapshots for followers, and those from leaders.
+    /// Writing whole snapshots for followers, and staging those from leaders.
     Long,
     /// A state machine's reads.
     Read,
@@ -110,23 +111,23 @@ impl Kind {
     fn threads(self) -> usize {
         match self {
             Self::File | Self::Create | Self::Write | Self::Remove | Self::Long => 1,
-            // One flush at a time is what leaves the disk to the log.
+            // Running one flush at a time leaves disk bandwidth for the WAL.
             Self::Save => 1,
-            // Each has one read at the disk. They start only while others wait.
+            // Each thread has one read in flight. Additional threads start only while reads are queued.
             Self::Read => 16,
         }
     }
 }
 
 impl Background {
-    /// Results wake the core through its mailbox.
+    /// Creates the thread pools. Completed calls wake the core through its mailbox.
     pub(super) fn new(name: &str, root: &Path, mailbox: &Arc<Mailbox>) -> Self {
         let pools = Kind::ALL.map(|kind| Pool::new(format!("{name}-io{}", kind as u8), kind.threads()));
         let disk = Disk { root: root.to_owned(), ..Disk::default() };
         Self { pools, shared: Arc::new(Shared { disk, done: SegQueue::new(), mailbox: Arc::clone(mailbox) }) }
     }
 
-    /// Notes what a turn writes to the log, whoever carries the calls out.
+    /// Records the size of a turn's WAL writes, including direct ones, in order to pace segment preallocation.
     pub(super) fn note_writes(&self, calls: &[(OpId, DiskCall)]) {
         for (_, call) in calls {
             if let DiskCall::Write { data, .. } = call {
@@ -135,7 +136,7 @@ impl Background {
         }
     }
 
-    /// Hands a call in.
+    /// Submits a call.
     pub(super) fn start_call(&self, op: OpId, call: DiskCall) {
         let shared = Arc::clone(&self.shared);
         self.pools[Kind::of(&call) as usize].run_anyway(move || {
@@ -149,12 +150,12 @@ impl Background {
         });
     }
 
-    /// Next call that came back.
+    /// Returns the next completed call.
     pub(super) fn take_done(&self) -> Option<Done> {
         self.shared.done.pop()
     }
 
-    /// Whether something came back.
+    /// Whether any call has completed.
     pub(super) fn has_done(&self) -> bool {
         !self.shared.done.is_empty()
     }
@@ -167,7 +168,7 @@ impl Drop for Background {
     }
 }
 
-/// A call that panics (a recipe, say) leaves its core waiting for ever: the process must not go on.
+/// Aborts the process if a call panics, for example in a `Recipe`, because its core would otherwise wait forever.
 struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {
@@ -179,7 +180,7 @@ impl Drop for AbortOnPanic {
     }
 }
 
-/// The kind of an error that the system gave.
+/// Classifies an operating system error.
 pub(super) fn error_kind(error: &io::Error) -> DiskErrorKind {
     match error.raw_os_error() {
         Some(libc::ENOSPC | libc::EDQUOT) => DiskErrorKind::Full,
@@ -189,13 +190,13 @@ pub(super) fn error_kind(error: &io::Error) -> DiskErrorKind {
     }
 }
 
-/// An error that names the operation and the file.
+/// Builds an error whose message names the operation and the file.
 pub(super) fn disk_error(what: &str, path: &Path, error: &io::Error) -> DiskError {
     let remedy = open_files::note(error);
     DiskError { kind: error_kind(error), message: format!("{what} {}: {error}{remedy}", path.display()) }
 }
 
-/// Makes a directory and what is missing above it; each one made is synced into its parent.
+/// Creates a directory and its missing ancestors, and syncs the parent of each one.
 pub(super) fn make_dirs(dir: &Path) -> Result<(), DiskError> {
     let mut missing = Vec::new();
     let mut at = dir;
@@ -209,7 +210,8 @@ pub(super) fn make_dirs(dir: &Path) -> Result<(), DiskError> {
     for dir in missing.into_iter().rev() {
         match fs::create_dir(dir) {
             Ok(()) => {}
-            // Another core was faster; the sync below is then needed all the same.
+            // Another core created it first. It may not have synced the parent yet, so the sync below is still
+            // needed.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
             Err(error) => return Err(disk_error("creating directory", dir, &error)),
         }
@@ -226,9 +228,9 @@ fn sync_dir(dir: &Path) -> Result<(), DiskError> {
 #[derive(Default)]
 struct Disk {
     root: PathBuf,
-    /// What the core's log writes. New segments are made at that pace.
+    /// Statistics of the core's WAL writes, which pace the preallocation of new segments.
     log_writes: LogWrites,
-    /// The core has ended: nobody waits for a descriptor or for free space any more.
+    /// Set when the core has ended, so that calls stop waiting for a file descriptor or for free space.
     is_over: AtomicBool,
 }
 
@@ -237,12 +239,12 @@ impl Disk {
         self.root.join(&**path)
     }
 
-    /// Waits for a file descriptor if none is left.
+    /// Runs `attempt`, and retries while the process is out of file descriptors.
     fn patiently<T>(&self, attempt: impl FnMut() -> Result<T, DiskError>) -> Result<T, DiskError> {
         open_files::patiently(|| self.is_over.load(Ordering::Relaxed), attempt)
     }
 
-    /// Retries until the disk has free space. A copy-on-write file system needs some for an overwrite, too.
+    /// Retries while the disk is full. A copy-on-write file system needs free space even for an overwrite.
     fn with_room(&self, mut attempt: impl FnMut() -> Result<(), DiskError>) -> Result<(), DiskError> {
         loop {
             match attempt() {
@@ -305,7 +307,8 @@ pub(super) fn remove(path: &Path) -> Result<(), DiskError> {
     files::if_found(fs::remove_file(path)).map(drop).map_err(|error| disk_error("removing", path, &error))
 }
 
-/// Writes through the page cache, for file systems without O_DIRECT and for a core that found no file descriptor.
+/// Writes through the page cache and syncs. Used if the file system lacks O_DIRECT or the core could not get a file
+/// descriptor.
 fn write(path: &Path, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
     let file = OpenOptions::new().write(true).open(path);
     let written = file.and_then(|file| {
@@ -334,10 +337,11 @@ fn save(path: &Path, file: File, data: Box<dyn Dump>, is_passing: bool) -> Resul
     write().map_err(|error: io::Error| disk_error("saving", path, &error))
 }
 
-/// A file that is synced after each piece except the last one.
+/// A file writer that syncs after each piece except the last.
 struct Synced {
     file: File,
-    /// The file needn't outlast the process. Its pieces only go to the disk so that they don't all go at once.
+    /// Whether the file is temporary and does not have to be durable. Its pieces are then written back only so that
+    /// they do not all reach the disk at once.
     is_passing: bool,
     unsynced: usize,
     len: u64,
@@ -370,7 +374,7 @@ mod tests {
     use floe_wal::disk::OpOwner;
     use std::sync::mpsc::{Receiver, channel};
 
-    /// Saved only when the other end says so.
+    /// A snapshot whose save blocks until the test releases it.
     struct Waits(Receiver<()>);
 
     impl Dump for Waits {
@@ -407,7 +411,7 @@ mod tests {
         let job = Box::new(|| Ok(JobDone::Done));
         background.start_call(op(11), DiskCall::Run { job, is_long: false });
         assert_eq!(next_done(&background), Some((11, Ok(DiskDone::Ran(JobDone::Done)))));
-        // The others don't wait for the first one, which takes long.
+        // The other calls do not wait for the first, slow one.
         let mut in_turns: Vec<_> = (0..).zip(goes_on).collect();
         in_turns.rotate_left(1);
         for (number, goes_on) in in_turns {
@@ -426,7 +430,7 @@ mod tests {
         let mut tries = 0;
         let written = disk.with_room(|| {
             tries += 1;
-            // The last time the core isn't there any more.
+            // In the last round, the core has already ended.
             disk.is_over.store(tries == 3, Ordering::Relaxed);
             write(&disk.path(&"full".into()), 0, b"block")
         });

@@ -1,20 +1,21 @@
-//! Writes of a burst that wait outside the worker until the writes before them are done.
+//! Holds back the writes of a burst until the writes ahead of them have completed.
 //!
-//! A leader proposes much faster than its followers take. Tens of thousands of writes at once would queue up in the
-//! connections, and a follower would hear nothing of some of its groups for longer than an election timeout. So a burst
-//! enters the replicas a few thousand writes at a time.
+//! A leader can propose much faster than its followers can accept entries. Tens of thousands of simultaneous writes
+//! would queue up in the connections, and a follower would hear nothing from some of its Raft groups for longer
+//! than an election timeout. A burst is therefore passed to the worker a few thousand writes at a time, in order.
 
 use crate::mailbox::load_shedder::BACKLOG_BYTES_MAX;
 use floe_core::seam::Input;
 use std::collections::VecDeque;
 
-/// The queue of admitted writes that the worker hasn't been given yet.
+/// The queue of admitted writes that have not been passed to the worker yet.
 #[derive(Default)]
 pub(super) struct Backlog {
-    /// From old to new, each with its bytes.
+    /// The writes and their sizes, oldest first.
     writes: VecDeque<(Input, usize)>,
     bytes: usize,
-    /// Writes that may still go to the worker in this turn. It is 0 while any wait.
+    /// How many more writes may go to the worker in this turn. It is 0 while any are queued, so new writes cannot
+    /// overtake them.
     room: usize,
 }
 
@@ -27,7 +28,7 @@ impl Backlog {
         self.bytes >= BACKLOG_BYTES_MAX
     }
 
-    /// The worker takes `room` writes in this turn. Those that wait go first.
+    /// Allows the worker `room` writes in this turn, and passes it the queued ones first.
     pub(super) fn release(&mut self, room: usize, inputs: &mut Vec<Input>) {
         let count = room.min(self.writes.len());
         for (write, bytes) in self.writes.drain(..count) {
@@ -37,7 +38,7 @@ impl Backlog {
         self.room = room - count;
     }
 
-    /// Passes a new write on, or keeps it.
+    /// Passes a new write to the worker if there is room, and otherwise queues it.
     pub(super) fn pass(&mut self, write: Input, bytes: usize, inputs: &mut Vec<Input>) {
         if self.room > 0 {
             self.room -= 1;

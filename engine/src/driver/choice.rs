@@ -1,18 +1,18 @@
 //! Chooses a node's driver.
 //!
-//! `Driver` is a released enum and has no variant for epoll. So `Driver::Ring` means the ring where io_uring is
-//! allowed, and epoll elsewhere. The setting `driver` names a `DriverKind`, and a node that names one never falls back
+//! `Driver` is a released enum without a variant for epoll, so `Driver::Ring` means io_uring where that is allowed
+//! and epoll elsewhere. The `driver` setting names a `DriverKind` instead, and a node that sets it never falls back
 //! to epoll.
 
 use super::probe::{self, Need, ProbeError};
 use crate::config::DriverKind;
 use std::sync::Once;
 
-/// The driver for a node whose settings name this one, or none. Says so once per process if the node gets another one
-/// than it would like.
+/// Returns the driver for a node whose settings name this driver, or none. If the node does not get its preferred
+/// driver, a warning is logged once per process.
 ///
 /// # Errors
-/// The named driver needs io_uring, which can't be used.
+/// Fails if the named driver needs io_uring and that is unavailable.
 pub(crate) fn choose(named: Option<DriverKind>) -> Result<DriverKind, ProbeError> {
     static SAID: Once = Once::new();
     let (driver, remark) = decide(named, cfg!(feature = "glommio"), probe::check)?;

@@ -1,9 +1,14 @@
-//! The part that the drivers of real nodes share: a core's worker, and all that goes in and out of it except files and
-//! sockets.
+//! [`CoreHost`]: the part of a core that all real drivers share. It owns the worker and handles all of its inputs
+//! and effects except files and sockets.
 //!
-//! A driver's loop is: put what its runtime brings into `inputs`; [`CoreHost::collect`]; [`CoreHost::turn`]; send
-//! `effects.sends` and start `effects.disk`; [`CoreHost::carry_out`]; unless [`CoreHost::must_go_on`],
-//! [`CoreHost::rest`] and sleep.
+//! One iteration of a driver's loop has these steps:
+//!
+//! 1. Append completed I/O to `inputs`.
+//! 2. Call [`CoreHost::collect`], which drains the mailbox and applies admission control.
+//! 3. Call [`CoreHost::turn`], which steps the worker.
+//! 4. Send the frames in `effects.sends` and start the calls in `effects.disk`.
+//! 5. Call [`CoreHost::carry_out`], which delivers responses, events and messages to other cores.
+//! 6. Unless [`CoreHost::must_go_on`] is true, call [`CoreHost::rest`] and sleep.
 
 use super::background::{Background, NameChange};
 use super::backlog::Backlog;
@@ -28,37 +33,37 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 
-/// Replicas whose status is collected in one turn.
+/// The maximum number of replicas whose status is collected in one turn.
 const STATUSES_MAX: usize = 512;
 
-/// What came in that only the driver can deal with.
+/// The collected inputs that the driver itself has to handle.
 #[derive(Default)]
 pub(super) struct Collected {
-    /// Names of files that have changed.
+    /// Completed renames.
     pub(super) names: Vec<NameChange>,
-    /// Connections whose hellos were exchanged.
+    /// New peer connections whose hellos have been exchanged.
     pub(super) accepted: Vec<PeerSocket>,
-    /// Remote clients. If the driver leaves them here, they get a thread of their own.
+    /// A poller for remote clients. If the driver does not take it, it gets its own thread.
     pub(super) clients: Option<PollerLoan>,
-    /// All connections with peers are to be closed.
+    /// Whether all peer connections must be closed.
     pub(super) leaves_peers: bool,
 }
 
-/// A core's worker with its mailbox, waiting callers and admission control, as every real driver runs it.
+/// A core's worker, together with its mailbox, its waiting callers and admission control.
 pub(super) struct CoreHost {
-    // The first field is dropped first: callers that wait are answered.
+    // This is the first field so that it is dropped first, which answers the waiting callers.
     requests: Requests,
-    /// Until it is there, background tasks wait among the effects.
+    /// Runs the worker's background tasks. Until it is set, they stay in `effects`.
     task_runner: Option<TaskRunner>,
     admission: AdmissionController,
     backlog: Backlog,
     pacer: Pacer,
-    /// Empty between turns.
+    /// A reusable buffer that is empty between turns.
     postings: Vec<Posting>,
     worker: Box<dyn Hosted>,
-    /// Requests taken in one turn.
+    /// The maximum number of requests taken from the mailbox in one turn.
     posts_max: usize,
-    /// Status requests, each with the part of its answer that is ready.
+    /// Pending status requests, each with the part of its response that has been collected.
     asked: VecDeque<(Sender<Vec<ShardStatus>>, Vec<ShardStatus>)>,
     pub(super) inputs: Vec<Input>,
     pub(super) effects: Effects,
@@ -75,14 +80,14 @@ pub(super) struct CoreHost {
     stores: Arc<PeerStores>,
     keyring: Option<Arc<Keyring>>,
     metrics: Arc<CoreMetrics>,
-    /// When the turn under way began.
+    /// When the current turn began.
     turn_began: Option<Nanos>,
-    /// The worker has reported that it has stopped.
+    /// Whether the worker has reported that it has stopped.
     pub(super) stopped: bool,
 }
 
 impl CoreHost {
-    /// Makes the worker; its first effects wait to be carried out.
+    /// Creates the worker. The driver must then carry out its initial effects.
     pub(super) fn new(setup: CoreSetup, background: Background) -> Self {
         let mut effects = Effects::default();
         let worker = (setup.worker)(&mut effects, clock::now());
@@ -115,20 +120,22 @@ impl CoreHost {
         }
     }
 
-    /// Takes everything that waits, but only about `posts_max` requests.
+    /// Turns completed file calls, control messages and up to about `posts_max` requests into inputs for the
+    /// worker.
     pub(super) fn collect(&mut self) -> Collected {
         let mut collected = Collected::default();
         while let Some(done) = self.background.take_done() {
             collected.names.extend(done.change);
             self.inputs.push(Input::Disk { op: done.op, result: done.result });
         }
+
         while let Some(control) = self.mailbox.take_control() {
             match control {
                 Control::Post(post) => self.admit_one(post, None),
                 Control::RunTasks(runner) => self.task_runner = Some(runner),
                 Control::Core { from, message } => self.inputs.push(Input::Core { from, message }),
-                // This connection may have been agreed on before the node learned that it must stay away from its
-                // peers.
+                // This connection may have been accepted before the node learned that it runs on a stale copy of
+                // its data directory and must not talk to its peers.
                 Control::Accepted(_) if self.stores.is_older_copy() => {}
                 Control::Accepted(connection) => collected.accepted.push(connection),
                 Control::Serve(client_poller) => collected.clients = Some(client_poller),
@@ -147,18 +154,20 @@ impl CoreHost {
                     self.inputs.push(Input::Tune(tuning));
                 }
                 Control::Shutdown => {
-                    // A stop finishes the writes that were handed in before it.
+                    // Writes that were submitted before the shutdown are still executed.
                     self.take_requests(clock::now(), usize::MAX);
                     self.backlog.release(usize::MAX, &mut self.inputs);
                     self.inputs.push(Input::Shutdown);
                 }
             }
         }
+
         self.look_at_replicas();
         let now = clock::now();
         if self.mailbox.is_full() {
             self.admission.on_bound_reached(now);
         }
+        // Writes from the backlog go first, so that new writes cannot overtake them.
         self.backlog.release(self.worker_room(), &mut self.inputs);
         self.pace(now);
         if self.mailbox.has_requests_due() {
@@ -169,11 +178,13 @@ impl CoreHost {
         collected
     }
 
-    /// Requests that wait for a lock don't load the core, and mustn't hold others back.
+    /// Returns the number of requests in flight. Those that wait for a lock are excluded, because they do not load
+    /// the core and must not hold back others.
     fn under_way(&self) -> usize {
         self.requests.len().saturating_sub(self.worker.blocked_requests())
     }
 
+    /// Publishes this core's load to the other cores, and decides whether new writes stay in the mailbox.
     fn pace(&mut self, now: Nanos) {
         let in_worker = self.admission.in_worker(self.under_way(), self.backlog.len());
         self.mailbox.in_worker.store(in_worker, Ordering::Relaxed);
@@ -191,23 +202,24 @@ impl CoreHost {
         self.postings = postings;
     }
 
-    /// Goes on with the answer to the oldest status request. Each turn adds a part, so that no heartbeat waits for
-    /// thousands of replicas.
+    /// Continues the response to the oldest status request. Each turn adds only a part, so that heartbeats are not
+    /// delayed by thousands of replicas.
     fn look_at_replicas(&mut self) {
         let Some((reply, mut statuses)) = self.asked.pop_front() else { return };
         let last = statuses.last().map(|status: &ShardStatus| status.shard);
-        // Unless the core runs, the sender is dropped without an answer.
+        // If the core is not running, drop the sender without a response.
         let Some(mut next) = self.worker.statuses_after(last, STATUSES_MAX) else { return };
         let has_more = next.len() == STATUSES_MAX;
         statuses.append(&mut next);
         if has_more {
             self.asked.push_front((reply, statuses));
         } else {
-            // The asker may have stopped waiting.
+            // The requester may have stopped waiting.
             let _ = reply.send(statuses);
         }
     }
 
+    /// Admits as many of a posting's requests as the limits allow, and rejects the rest as busy.
     fn on_posting(&mut self, now: Nanos, posting: Posting) {
         let (offered, is_write) = (posting.count(), posting.is_write());
         let count = if is_write && self.backlog.is_full() { 0 } else { offered.min(self.requests.room()) };
@@ -253,12 +265,12 @@ impl CoreHost {
         }
     }
 
-    /// How many writes the worker may be given in the next turn.
+    /// Returns how many writes the worker may be given in the next turn.
     fn worker_room(&self) -> usize {
         self.admission.worker_room(self.under_way(), self.backlog.len()).min(self.posts_max)
     }
 
-    /// Starts a dialer for every peer with a higher id that has none.
+    /// Starts a dialer for every peer with a higher id that does not have one yet.
     fn start_dialers(&mut self) {
         let Some(own) = self.identity.get() else {
             tracing::error!("told to connect before the node's identity was set");
@@ -286,20 +298,21 @@ impl CoreHost {
         }
     }
 
-    /// A connection works: the worker may send.
+    /// Tells the worker that a connection is established.
     pub(super) fn on_connected(&mut self, peer: CoreAddr, cores: u16, version: u16) {
         tracing::info!(%peer, "connected");
         self.inputs.push(Input::PeerUp { peer, cores, version });
     }
 
-    /// A connection that worked is gone; `dropped` frames didn't fit into its queue.
+    /// Tells the worker that a connection was lost, and redials. `dropped` is the number of frames that did not fit
+    /// into its send queue.
     pub(super) fn on_disconnected(&mut self, peer: CoreAddr, reason: &str, dropped: u64) {
         tracing::info!(%peer, reason, dropped, "disconnected");
         self.inputs.push(Input::PeerDown { peer });
         self.redial(peer);
     }
 
-    /// A new connection can't be used.
+    /// Logs that a new connection could not be set up, and redials.
     pub(super) fn on_unusable(&self, peer: CoreAddr, error: &std::io::Error) {
         tracing::warn!(%peer, %error, "a new connection can't be used");
         self.redial(peer);
@@ -311,7 +324,7 @@ impl CoreHost {
         }
     }
 
-    /// Steps the worker if there is a reason to. Returns whether there was one.
+    /// Steps the worker if it has input, pending work or an expired deadline. Returns whether it did.
     pub(super) fn turn(&mut self) -> bool {
         let now = clock::now();
         self.rest(now);
@@ -325,14 +338,14 @@ impl CoreHost {
         true
     }
 
-    /// Ends the turn under way, if there is one, and notes how long it took.
+    /// Ends the current turn, if there is one, and records its duration.
     pub(super) fn rest(&mut self, now: Nanos) {
         if let Some(began) = self.turn_began.take() {
             self.metrics.turn_lengths.record(now.saturating_sub(began));
         }
     }
 
-    /// Frames were dropped because too much waits for these peers.
+    /// Tells the worker that frames to these peers were dropped because their send queues were full.
     pub(super) fn on_dropped(&mut self, peers: Vec<CoreAddr>) {
         self.metrics.frames_dropped.fetch_add(peers.len() as u64, Ordering::Relaxed);
         self.inputs.extend(peers.into_iter().map(|peer| Input::FrameDropped { peer }));
@@ -356,9 +369,9 @@ impl CoreHost {
         self.metrics.busy.fetch_add(refused, Ordering::Relaxed);
     }
 
-    /// Carries out the effects that need neither file nor socket.
+    /// Carries out the effects that need neither a file nor a socket.
     pub(super) fn carry_out(&mut self) {
-        // The load shedder is adjusted first: a caller may send its next write as soon as it has its answer.
+        // Adjust the load shedder first, because a caller may send its next write as soon as it gets its response.
         let now = clock::now();
         self.adjust_admission(now);
         for (id, answer) in self.effects.answers.drain(..) {
@@ -367,10 +380,12 @@ impl CoreHost {
         for (id, misrouted) in self.effects.misrouted.drain(..) {
             self.requests.reroute(id, misrouted);
         }
+
         self.pace(now);
         if let Some(run) = &self.task_runner {
             self.effects.tasks.drain(..).for_each(&**run);
         }
+
         let from = self.me.core;
         for (core, message) in self.effects.to_cores.drain(..) {
             match self.siblings.get(usize::from(core)) {
@@ -378,6 +393,7 @@ impl CoreHost {
                 None => tracing::error!(core, "a message to a core that doesn't exist"),
             }
         }
+
         for event in self.effects.events.drain(..) {
             self.stopped |= matches!(event, Event::Stopped);
             // The receiver may be gone.
@@ -385,7 +401,7 @@ impl CoreHost {
         }
     }
 
-    /// Whether the next turn must come at once.
+    /// Whether the next turn must start immediately.
     pub(super) fn must_go_on(&self) -> bool {
         self.stopped
             || !self.inputs.is_empty()
@@ -396,12 +412,13 @@ impl CoreHost {
             || self.worker.has_work()
     }
 
-    /// When the worker wants a turn without input; `Nanos::MAX` = never.
+    /// Returns when the core needs a turn even without input, or `Nanos::MAX` for never.
     pub(super) fn deadline(&self) -> Nanos {
         self.worker.deadline().min(self.pacer.deadline())
     }
 
-    /// The worker has stopped: takes no requests any more, makes no new connections.
+    /// Called after the worker has stopped. Stops accepting requests and dialing peers, and rejects the writes in
+    /// the backlog, which are guaranteed not to have been applied.
     pub(super) fn close(&mut self) {
         self.mailbox.close();
         self.dialers.clear();

@@ -1,4 +1,5 @@
-//! Direct writes: the bounds that all drivers keep, and a probe whether a data directory takes such writes.
+//! Direct I/O for the WAL: the limits that all drivers share, and a probe that tests whether the data directory
+//! supports it.
 
 use super::background::{disk_error, remove};
 use floe_wal::disk::{BLOCK, DiskError, DiskErrorKind};
@@ -8,38 +9,39 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// Open files that are kept: the newest, since full segments aren't written to any more. A file that is no longer kept
-/// stays open until its last write ends.
+/// The number of WAL files that are kept open. The newest are kept, because full segments are no longer written. An
+/// evicted file stays open until its last write completes.
 pub(super) const OPEN_MAX: usize = 8;
-/// A write fails after more short writes in a row than this, none of which completes a block.
+/// A write fails after more than this many consecutive short writes that do not complete a block.
 pub(super) const STUCK_MAX: usize = 8;
-/// Bytes of the probe file.
+/// The size of the probe file.
 pub(super) const PROBE_LEN: usize = 2 * BLOCK;
 
-/// What a probe found.
+/// The result of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// Direct writes work.
     Works,
-    /// The file system refuses them.
+    /// The file system rejects direct writes.
     Refused,
-    /// The disk is full, which must not keep a node from starting: its log has spare segments.
+    /// The disk is full, so direct writes are assumed to work. A full disk must not prevent startup, because the
+    /// WAL has spare segments.
     TakenForGranted,
 }
 
 impl Verdict {
-    /// Whether writes are to be direct.
+    /// Whether the WAL should use direct writes.
     pub(super) fn is_direct(self) -> bool {
         self != Self::Refused
     }
 }
 
-/// Where a core's probe file is.
+/// Returns the path of a core's probe file.
 pub(super) fn probe_path(root: &Path, core: u16) -> PathBuf {
     root.join(format!(".probe-c{core}"))
 }
 
-/// Writes the probe file, first in the usual way and then directly. It stays until [`conclude`].
+/// Writes the probe file, first buffered and then with direct I/O. The file stays until [`conclude`] is called.
 pub(super) fn probe(path: &Path) -> Result<Verdict, DiskError> {
     let verdict = match write(path) {
         Ok(()) => Verdict::Works,
@@ -56,7 +58,7 @@ pub(super) fn probe(path: &Path) -> Result<Verdict, DiskError> {
     Ok(verdict)
 }
 
-/// Whether the error says that direct writes don't work here.
+/// Whether the error means that the file system does not support direct writes.
 pub(super) fn is_refusal(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP))
 }
@@ -69,13 +71,13 @@ fn write(path: &Path) -> io::Result<()> {
     file.write_all_at(&block, 0)
 }
 
-/// Opens an existing file for direct writes that are durable when they return. O_DSYNC makes them so in far less time
-/// than a sync after each write.
+/// Opens an existing file for direct writes that are durable when they return. O_DSYNC is much faster than a
+/// separate sync after each write.
 pub(super) fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).custom_flags(libc::O_DIRECT | libc::O_DSYNC).open(path)
 }
 
-/// Removes the probe file, and warns if writes will be slow.
+/// Deletes the probe file, and logs a warning if writes will be slow.
 pub(super) fn conclude(root: &Path, path: &Path, is_direct: bool) -> Result<(), DiskError> {
     remove(path)?;
     if !is_direct {

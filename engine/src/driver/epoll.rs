@@ -1,8 +1,9 @@
-//! The proactor for machines that forbid io_uring: epoll says which sockets are ready, and threads write the log.
+//! The proactor for systems that forbid io_uring. It uses epoll for sockets, and threads for WAL writes.
 //!
-//! A send is tried at once, and waits only if the socket takes nothing. All else waits until its descriptor is ready.
-//! The set is level-triggered. A connection starts its next receive before the core enters again, so the set changes
-//! only when a connection comes, goes or is full.
+//! A send is attempted immediately, and waits for readiness only if the socket accepts nothing. All other
+//! operations wait until their descriptor is ready. The epoll set is level-triggered and is updated lazily. Because
+//! a connection starts its next receive before the core waits again, the set changes only when a connection opens,
+//! closes or fills its send buffer.
 
 use super::CoreSetup;
 use super::proactor::{self, Completion, DiskWrite, Proactor, Work};
@@ -22,9 +23,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// The token of the writers' bell. All other tokens are the numbers of their descriptors.
+/// The token of the eventfd that the writer threads signal. All other tokens are descriptor numbers.
 const WRITTEN: u64 = u64::MAX;
-/// The unit of epoll's time limit.
+/// The resolution of epoll's timeout.
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// Starts a core; see [`super::spawn`].
@@ -36,11 +37,11 @@ pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
     })
 }
 
-/// The proactor on epoll: the descriptors that operations wait for, and the threads that write the log.
+/// The epoll proactor: the descriptors that operations are waiting for, and the threads that write the WAL.
 struct Poller {
     set: Epoll,
     watched: BTreeMap<u64, Watched>,
-    /// Tokens whose operations have changed since the set was brought up to date.
+    /// The tokens whose operations have changed since the epoll set was last updated.
     changed: Vec<u64>,
     completed: Vec<Completion>,
     in_flight: usize,
@@ -48,17 +49,17 @@ struct Poller {
     written: Arc<Written>,
 }
 
-/// A descriptor with the operations that wait for it.
+/// A descriptor and the operations that are waiting for it.
 struct Watched {
-    /// Keeps the descriptor open until it has left the set.
+    /// Keeps the descriptor open until it has been removed from the epoll set.
     descriptor: Box<dyn AsFd>,
     reads: Option<Work>,
     sends: Option<Work>,
-    /// What the set waits for; `None` = the descriptor isn't in it.
+    /// The interest that is registered with epoll, or `None` if the descriptor is not in the set.
     in_set: Option<Interest>,
 }
 
-/// Writes of the log that have come back.
+/// Completed WAL writes, and the eventfd that announces them.
 struct Written {
     writes: SegQueue<(DiskWrite, io::Result<usize>)>,
     bell: Bell,
@@ -88,7 +89,7 @@ impl Poller {
         });
     }
 
-    /// Makes the set wait for what the operations need.
+    /// Updates the epoll set to match the pending operations.
     fn update_set(&mut self) -> io::Result<()> {
         for token in self.changed.drain(..) {
             let Some(watched) = self.watched.get_mut(&token) else { continue };
@@ -110,6 +111,8 @@ impl Poller {
 
     fn on_ready(&mut self, ready: &poll::Ready) {
         if ready.token == WRITTEN {
+            // Reset the eventfd before draining the queue, so that a write that completes in between signals it
+            // again.
             self.written.bell.silence();
             while let Some((write, result)) = self.written.writes.pop() {
                 self.completed.push(Completion { work: Work::Write(write), result, more: false });
@@ -147,7 +150,8 @@ impl Proactor for Poller {
     fn enter(&mut self, pause: Option<Duration>) -> io::Result<()> {
         self.update_set()?;
         let mut pause = pause.filter(|_| self.completed.is_empty()).unwrap_or_default();
-        // A longer pause ends up to a millisecond early, and the core enters again for the rest.
+        // epoll's timeout is in whole milliseconds, so a shorter wait polls the epoll descriptor itself. A longer
+        // wait ends up to a millisecond early, and the core then waits again for the remainder.
         if !pause.is_zero() && pause < MILLISECOND {
             poll::wait([(self.set.as_fd(), Interest::READ)], std::mem::take(&mut pause))?;
         }
@@ -171,7 +175,7 @@ impl Drop for Poller {
     }
 }
 
-/// Completes an operation whose descriptor should be ready. Returns the operation if it has to wait.
+/// Tries an operation without blocking. Returns the operation if it has to wait for its descriptor.
 fn attempt(mut work: Work, completed: &mut Vec<Completion>) -> Option<Work> {
     let result = match &mut work {
         Work::Wake { bell, count } => rustix::io::read(bell, &mut count[..]).map_err(io::Error::from),

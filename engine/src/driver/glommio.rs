@@ -1,25 +1,33 @@
-//! The glommio driver: one thread with one executor per core. Only this file and those below `driver/glommio/` import
-//! glommio.
+//! The glommio driver, which runs one glommio executor per core. Only this file and those in `driver/glommio/`
+//! import glommio.
 //!
-//! The dependency is the crate `glommio-ng`, because the C code in glommio 0.9 doesn't compile against glibc 2.43. It
-//! is one person's release of the community's fork, so its version is pinned and it is behind a cargo feature.
+//! A core's worker runs in a single task (`core_loop`). Next to it run a reader and a writer task per connection
+//! (`net`), one task per WAL write in flight (`files`), and the ticker that is described below.
 //!
-//! Everything of a core runs in one task, the `core_loop`; beside it there are a reader and a writer per
-//! connection (`net`), a task per write in flight (`files`) and the ticker.
+//! The dependency is the `glommio-ng` crate, because the C code in glommio 0.9 does not compile against glibc 2.43.
+//! It is one person's release of the community fork, so its version is pinned and the driver is behind a cargo
+//! feature.
 //!
-//! Facts about glommio that this rests on, measured with 0.9 or read in its source:
-//! - An executor parks with runnable tasks if its preempt timer fires between two certain instructions. That happens
-//!   when it loses its processor there for as long as the timer runs. The *ticker*, a task that sleeps 2 ms in a loop,
-//!   bounds that stall; no executor may run without it. Before its first turn the ticker bounds nothing, so the timer
-//!   is long. Nothing here needs a short one, because the core's loop parks after every turn.
-//! - While tasks keep yielding, or sleep for 0 or 1 ns, I/O is not polled. So the core's loop really parks after every
-//!   turn: until something happens, or for 1 us if something already waits.
-//! - An executor was seen asleep for good with work to do, its ticker included. So a thread outside of it *nudges* the
-//!   core regularly.
-//! - The first file opened with O_DIRECT must have data: glommio probes at offset 0 and caches
-//!   the answer per device.
-//! - Its listener sets SO_REUSEPORT, so two nodes could share a port in silence, and its `connect` resolves names on
-//!   the core's thread. So `transport` makes connections on threads of its own, and a core adopts their sockets.
+//! # Workarounds
+//!
+//! The driver works around the following behavior of glommio 0.9. Do not remove a workaround without checking that
+//! its reason no longer applies.
+//!
+//! - **A ticker task sleeps in a loop**, for 2 ms at a time, or 20 ms when the core is idle. An executor can park
+//!   with runnable tasks if its preempt timer fires in a window of two instructions, which happens when the thread
+//!   is descheduled there for the length of the timer. The ticker bounds that stall, so no executor may run without
+//!   it.
+//! - **The preempt timer is long** (50 ms). This makes the same stall unlikely at startup, before the ticker has
+//!   first run. A short timer is not needed, because the core's loop parks after every turn.
+//! - **The core's loop parks after every turn**, for 1 us if work is already waiting. glommio does not poll for I/O
+//!   while tasks merely yield, or sleep for 0 or 1 ns.
+//! - **A separate thread wakes the core every 20 ms.** An executor can stay asleep indefinitely although it has
+//!   runnable tasks, including the ticker, so the wake-up has to come from outside.
+//! - **The first file that is opened with O_DIRECT is a probe file with data.** glommio probes the first such file
+//!   at offset 0 and caches the result per device, so that file must not be empty.
+//! - **Connections are established by `transport`, on separate threads, and the core adopts their sockets.**
+//!   glommio's listener sets SO_REUSEPORT, which would let two nodes share a port unnoticed, and its `connect`
+//!   resolves names on the core's thread.
 
 mod core_loop;
 mod files;
@@ -40,17 +48,16 @@ use std::task::Poll;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-/// Shorter timers make the stall described above likelier: with 500 us cores were seen hanging at their start.
+/// Shorter timers make the stall described above more likely. At 500 us, cores can hang at startup.
 const PREEMPT_TIMER: Duration = Duration::from_millis(50);
-/// With less locked memory than this glommio refuses to start.
+/// glommio refuses to start with a lower limit on locked memory.
 const LOCKED_MEMORY_MIN: u64 = 512 << 10;
 const IO_MEMORY_MIN: u64 = 64 << 10;
 const IO_MEMORY_MAX: u64 = 4 << 20;
-/// Rings per executor; each registers the I/O memory.
+/// The number of rings per executor. Each of them registers the I/O memory.
 const RINGS: u64 = 3;
 
-/// A core is woken from outside this often: an executor was seen asleep for good, its own ticker included, with work
-/// to do.
+/// How often a core is woken from outside its executor, which can otherwise stay asleep with runnable tasks.
 const NUDGE_EVERY: Duration = Duration::from_millis(20);
 
 /// Starts a core; see [`super::spawn`].
@@ -67,7 +74,7 @@ pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
     )
 }
 
-/// Starts the thread that wakes the core from outside. It ends when the result is dropped.
+/// Starts the thread that periodically wakes the core. The thread exits when the returned sender is dropped.
 fn start_nudger(setup: &CoreSetup) -> io::Result<Sender<()>> {
     let ((nudger, dropped), mailbox) = (channel(), Arc::clone(&setup.mailbox));
     thread::Builder::new().name(format!("{}-nudge", setup.thread_name())).spawn(move || {
@@ -78,7 +85,8 @@ fn start_nudger(setup: &CoreSetup) -> io::Result<Sender<()>> {
     Ok(nudger)
 }
 
-/// Bytes of I/O memory: what the setup asks for, or else a fair part of what the process may lock.
+/// Returns the size of the registered I/O memory: the configured value, or else this core's share of half the
+/// locked memory limit.
 fn io_memory(setup: &CoreSetup) -> io::Result<usize> {
     let limit = sys::locked_memory_max();
     if limit < LOCKED_MEMORY_MIN {
@@ -112,21 +120,21 @@ fn run(executor: LocalExecutor, setup: CoreSetup, background: Background) {
     let (me, events) = (setup.me, setup.events.clone());
     let mailbox = Arc::clone(&setup.mailbox);
     executor.run(async move {
-        // This is dropped after the core's loop, and then refuses the mailbox's last posts.
+        // This guard is dropped after the core's loop, and then rejects the last requests in the mailbox.
         let _closing = CloseMailbox(Arc::clone(&mailbox));
         be_watched(&mailbox).await;
         match core_loop::CoreLoop::new(setup, background).await {
             Ok(pump) => pump.run().await,
             Err(error) => {
-                // Nobody listens any more if the node is being torn down.
+                // The receiver may be gone if the node is shutting down.
                 let _ = events.send((me.core, Event::Failed(Failure::Disk(error.message))));
             }
         }
     });
 }
 
-/// Tells the mailbox whom to nudge, before anything is waited for: a core was seen hanging at its start
-/// without having used any processor time.
+/// Registers this task's waker with the mailbox. This has to happen before the first wait, because an executor can
+/// already stall at startup and the nudging thread needs a waker to wake it.
 async fn be_watched(mailbox: &Mailbox) {
     poll_fn(|context| {
         mailbox.sleep(context.waker());

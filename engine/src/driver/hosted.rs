@@ -1,23 +1,24 @@
-//! [`Hosted`]: what a driver runs. That is a core's [`Worker`], or a test's script.
+//! [`Hosted`]: the interface between a driver and what it runs, which is a core's [`Worker`] or a test script.
 
 use floe_core::seam::{Effects, Input};
 use floe_core::worker::Worker;
 use floe_raft::Nanos;
 use floe_shard::{ShardId, ShardStatus};
 
-/// A function from inputs to effects.
+/// A state machine that turns inputs into effects, without doing I/O itself.
 pub trait Hosted {
-    /// Makes one turn.
+    /// Runs one turn, which consumes `inputs` and appends to `effects`.
     fn step(&mut self, now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects);
-    /// When a turn is wanted without input.
+    /// Returns when a turn is needed even without input.
     fn deadline(&self) -> Nanos;
-    /// Whether another turn would do something at once.
+    /// Whether another turn would make progress immediately.
     fn has_work(&self) -> bool;
-    /// How many requests wait for a lock.
+    /// Returns how many requests are waiting for a lock.
     fn blocked_requests(&self) -> usize {
         0
     }
-    /// The statuses of so many replicas after this one; `None` if the core doesn't run.
+    /// Returns the statuses of up to the given number of replicas after the given shard, or `None` if the core is
+    /// not running.
     fn statuses_after(&self, _: Option<ShardId>, _count: usize) -> Option<Vec<ShardStatus>> {
         None
     }

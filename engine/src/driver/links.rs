@@ -1,4 +1,5 @@
-//! A core's connections with the cores of other nodes. A driver brings its own kind of connection, a [`Link`].
+//! The table of a core's connections to cores on other nodes. It queues the worker's frames, and tells the worker
+//! when a peer connects, disconnects or falls behind. Each driver supplies its own connection type, a [`Link`].
 
 use super::assembler::Assembler;
 use super::core_host::CoreHost;
@@ -14,14 +15,14 @@ use std::os::fd::{AsFd, OwnedFd};
 
 /// A live connection. Dropping it closes its socket.
 pub(super) trait Link {
-    /// Takes a frame. Returns false if the queue is full and the frame was dropped.
+    /// Queues a frame. Returns false if the queue is full and the frame was dropped.
     fn queue(&mut self, frame: OutFrame, is_urgent: bool) -> bool;
 
-    /// Bytes that wait to be sent or are being sent.
+    /// Returns the bytes that are queued or being sent.
     fn queued_bytes(&self) -> usize;
 }
 
-/// Names a connection in news that may come when it has been replaced.
+/// Identifies one connection, so that a late completion cannot be attributed to the connection that replaced it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ConnectionId {
     pub(super) peer: CoreAddr,
@@ -29,7 +30,8 @@ pub(super) struct ConnectionId {
     number: u64,
 }
 
-/// What a driver makes a [`Link`] of: a socket after the hellos, and its two directions.
+/// The parts from which a driver builds a [`Link`]: a socket whose hellos are complete, and its send and receive
+/// state.
 pub(super) struct Opened {
     pub(super) id: ConnectionId,
     pub(super) socket: OwnedFd,
@@ -47,9 +49,9 @@ pub(super) struct Links<L> {
 struct Entry<L> {
     id: ConnectionId,
     link: L,
-    /// Frames that didn't fit into the queue.
+    /// The number of frames that did not fit into the queue.
     dropped: u64,
-    /// The length of the queue that the worker knows.
+    /// The queue size that was last reported to the worker.
     told_bytes: usize,
 }
 
@@ -58,7 +60,8 @@ impl<L: Link> Links<L> {
         Self { open: BTreeMap::new(), made: 0, send_queue_bytes_max }
     }
 
-    /// Takes new connections in, and tells the worker of long queues. With `leaves_peers` it closes all afterwards.
+    /// Adds new connections and reports changed queue sizes to the worker. If `leaves_peers` is set, then closes
+    /// all connections.
     pub(super) fn update(
         &mut self,
         host: &mut CoreHost,
@@ -67,7 +70,8 @@ impl<L: Link> Links<L> {
         mut make: impl FnMut(Opened) -> io::Result<L>,
     ) {
         for PeerSocket { socket, cipher, peer, cores, version } in accepted {
-            // If there is an old connection, it is dead without anybody having noticed, or the peer has restarted.
+            // An existing connection to this peer has either died unnoticed or belongs to the peer's previous
+            // process.
             self.disconnect(host, peer, "replaced by a new connection");
             self.made += 1;
             let id = ConnectionId { peer, number: self.made };
@@ -81,18 +85,21 @@ impl<L: Link> Links<L> {
                 Err(error) => host.on_unusable(peer, &error),
             }
         }
+
         for (&peer, entry) in &mut self.open {
+            // Round down to whole MiB, so that only significant changes are reported.
             let bytes = entry.link.queued_bytes() >> 20 << 20;
             if std::mem::replace(&mut entry.told_bytes, bytes) != bytes {
                 host.inputs.insert(0, Input::SendQueue { peer, bytes });
             }
         }
+
         while leaves_peers && let Some(&peer) = self.open.keys().next() {
             self.disconnect(host, peer, "this node runs on an older copy");
         }
     }
 
-    /// Queues a turn's frames.
+    /// Queues a turn's frames. Frames for peers without a connection are discarded.
     pub(super) fn queue_frames(&mut self, host: &mut CoreHost) {
         let Effects { urgent_sends, sends, .. } = &mut host.effects;
         let mut dropped = Vec::new();
@@ -111,7 +118,7 @@ impl<L: Link> Links<L> {
         host.on_dropped(dropped);
     }
 
-    /// Closes the connections that a turn has given up.
+    /// Closes the connections that the worker asked to close.
     pub(super) fn close_unwanted(&mut self, host: &mut CoreHost) {
         for (peer, reason) in std::mem::take(&mut host.effects.disconnects) {
             tracing::warn!(%peer, %reason, "disconnecting");
@@ -119,7 +126,7 @@ impl<L: Link> Links<L> {
         }
     }
 
-    /// Closes a connection that has ended, unless it is gone.
+    /// Closes a connection that has failed, unless it was already closed or replaced.
     pub(super) fn on_ended(&mut self, host: &mut CoreHost, id: ConnectionId, reason: &str) {
         if self.get(id).is_some() {
             self.disconnect(host, id.peer, reason);
@@ -132,7 +139,7 @@ impl<L: Link> Links<L> {
         }
     }
 
-    /// The connection, unless it is gone.
+    /// Returns the connection, unless it was closed or replaced.
     pub(super) fn get(&mut self, id: ConnectionId) -> Option<&mut L> {
         self.open.get_mut(&id.peer).filter(|entry| entry.id == id).map(|entry| &mut entry.link)
     }
@@ -141,12 +148,12 @@ impl<L: Link> Links<L> {
         self.open.values_mut().map(|entry| &mut entry.link)
     }
 
-    /// Whether something waits to be sent or is being sent.
+    /// Whether any bytes are queued or being sent.
     pub(super) fn have_queue(&self) -> bool {
         self.open.values().any(|entry| entry.link.queued_bytes() > 0)
     }
 
-    /// Closes all connections, and tells nobody.
+    /// Closes all connections without notifying the worker.
     pub(super) fn clear(&mut self) {
         self.open.clear();
     }

@@ -1,32 +1,36 @@
-//! Lets writes gather in the mailbox while a core is busy with earlier ones.
+//! Batches writes by leaving them in the mailbox while the core is busy with earlier ones.
 //!
-//! Much of a write's cost is paid per batch: the frames for the peers, the log's write, and a turn of each replica. A
-//! core that takes writes as soon as they come makes many small batches, although under load they only queue up behind
-//! the earlier ones. So new writes wait until they are as many as those under way, and their callers don't wake the
-//! core meanwhile.
+//! Much of a write's cost is paid per batch: the frames to the peers, the WAL write, and a turn of each replica. A
+//! core that took writes as soon as they arrived would form many small batches, although under load they would only
+//! queue behind earlier ones. New writes are therefore held back until they match the number already in flight, and
+//! their callers do not wake the core in the meantime.
 //!
-//! A node's load is divided among its cores, so each of many has few writes. If the node has many, such a core takes
-//! no new ones until its last batch is done.
+//! For example, with 500 writes in flight and 100 in the mailbox, the core leaves those 100 where they are. It
+//! takes them when the two numbers meet, say at 300 each, or when `write_wait_ns_max` has passed since it last took
+//! requests.
 //!
-//! Under a light load nothing waits. Reads, heartbeats and votes never do. To wait only for the log's write in flight
-//! gains nothing: the appends of other leaders keep the log busy anyway.
+//! On a node with many cores, each core may have few writes even though the node is busy. In that case a core takes
+//! no new writes until its previous batch has completed.
+//!
+//! Under a light load nothing waits, and reads, heartbeats and votes never do. Waiting only for the WAL write in
+//! flight would gain nothing, because appends from other leaders keep the WAL busy anyway.
 
 use floe_raft::Nanos;
 
-/// With no more writes than this under way, the time of each matters more than the size of a batch.
+/// With at most this many writes in flight, latency matters more than batch size.
 const UNPACED_MAX: usize = 64;
 
-/// How often a core adds up the writes of its node.
+/// How often a core sums up the writes of the node's other cores.
 const COUNT_EVERY_NS: Nanos = 1_000_000;
 
-/// Decides whether a core's writes wait.
+/// Decides whether a core leaves new writes in its mailbox.
 pub(super) struct Pacer {
     /// See [`CoreTuning::write_wait_ns_max`](floe_core::tuning::CoreTuning::write_wait_ns_max).
     pub(super) wait_ns_max: Nanos,
     /// When the core last took requests.
     taken_at: Nanos,
     waits: bool,
-    /// The writes under way at the other cores, and when to count them again.
+    /// The number of writes in flight or queued at the other cores. It is refreshed at `count_at`.
     elsewhere: usize,
     count_at: Nanos,
 }
@@ -36,7 +40,7 @@ impl Pacer {
         Self { wait_ns_max, taken_at: 0, waits: false, elsewhere: 0, count_at: 0 }
     }
 
-    /// Decides whether writes wait, given how many the worker has and how many are in the mailbox.
+    /// Returns whether new writes should wait, given how many are in the worker and how many are in the mailbox.
     pub(super) fn decide(&mut self, now: Nanos, in_worker: usize, in_mailbox: usize) -> bool {
         let is_one_of_many = self.elsewhere > UNPACED_MAX && in_worker > 0 && in_mailbox <= UNPACED_MAX;
         self.waits = (in_worker > in_mailbox.max(UNPACED_MAX) || is_one_of_many)
@@ -54,7 +58,7 @@ impl Pacer {
         self.taken_at = now;
     }
 
-    /// When the core must decide again at the latest; `Nanos::MAX` = writes wake it.
+    /// Returns the latest time at which the core must decide again, or `Nanos::MAX` if new writes will wake it.
     pub(super) fn deadline(&self) -> Nanos {
         if self.waits { self.taken_at + self.wait_ns_max } else { Nanos::MAX }
     }

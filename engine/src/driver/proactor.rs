@@ -1,11 +1,13 @@
-//! The loop of the drivers that have no executor. A core starts operations at a [`Proactor`], and takes their
-//! completions. There are two of those: a bare io_uring (`ring`), and epoll with threads (`epoll`).
+//! The event loop of the drivers that use no async executor. A core submits operations to a [`Proactor`] and
+//! collects their completions. There are two implementations: plain io_uring (`ring`), and epoll with threads
+//! (`epoll`).
 //!
-//! The core's thread waits for nothing else. Other threads wake it through an eventfd, once per sleep and not per item.
-//! What is started is either completed or in flight, so a core needs no watchdog.
+//! The core's thread blocks only in the proactor. Other threads wake it through an eventfd, once per sleep instead
+//! of once per item. Every submitted operation is either in flight or completed, so no watchdog is needed.
 //!
-//! Memory and descriptor of an operation belong to the proactor meanwhile. `connection` makes frames of a socket's
-//! bytes, and `files` writes the log. Other file calls block on the threads of `background`.
+//! While an operation is in flight, the proactor owns its buffer and its descriptor. `core_loop` is the loop
+//! itself, `connection` converts between frames and socket operations, and `files` writes the WAL. All other file
+//! calls run on the threads of `background`.
 
 mod connection;
 mod core_loop;
@@ -32,35 +34,35 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Carries out a core's operations without making it wait.
+/// A completion-based I/O interface, which performs a core's operations without blocking it.
 pub(super) trait Proactor {
-    /// Takes an operation over. It begins with the next [`Proactor::enter`] at the latest.
+    /// Takes ownership of an operation. It starts no later than the next [`Proactor::enter`].
     fn start(&mut self, work: Work);
 
-    /// Begins what was started. With a pause, waits until something completes, but no longer than that.
+    /// Submits the pending operations. If `pause` is given, waits up to that long for a completion.
     ///
     /// # Errors
-    /// Only if the proactor can't be used any more.
+    /// Fails only if the proactor has become unusable.
     fn enter(&mut self, pause: Option<Duration>) -> io::Result<()>;
 
-    /// Moves what has completed to the end of `into`.
+    /// Appends the completed operations to `into`.
     fn take_completed(&mut self, into: &mut Vec<Completion>);
 
-    /// Operations that have not come back.
+    /// Returns the number of operations whose completions have not been taken yet.
     fn in_flight(&self) -> usize;
 }
 
-/// One operation with all that it needs. Sockets are in blocking mode.
+/// One operation, with the buffers and descriptors that it needs. Sockets are in blocking mode.
 pub(super) enum Work {
-    /// Waits until the bell rings, and silences it by reading its count.
+    /// Waits until the eventfd (`Bell`) is signaled, and resets it by reading its count.
     Wake { bell: Arc<Bell>, count: AlignedVec<8> },
-    /// Waits until a client poller has something to do.
+    /// Waits until a client poller has work.
     Clients(Arc<PollerHandle>),
-    /// Receives at least one byte. `wait` says that the socket is empty, as far as is known.
+    /// Receives at least one byte. `wait` is a hint that the socket is probably empty.
     Receive { of: ConnectionId, socket: Rc<OwnedFd>, landing: Landing, wait: bool },
-    /// Sends of the parts, back to back, what the socket takes at once, and at least one byte.
+    /// Sends as much of the concatenated parts as the socket accepts at once, and at least one byte.
     Send { of: ConnectionId, socket: Rc<OwnedFd>, parts: Vec<Bytes> },
-    /// Writes what is left of a write of the log.
+    /// Writes the remainder of a WAL write.
     Write(DiskWrite),
 }
 
@@ -72,12 +74,12 @@ impl Work {
     }
 }
 
-/// An operation that is over.
+/// A completed operation.
 pub(super) struct Completion {
     pub(super) work: Work,
-    /// Bytes moved.
+    /// The number of bytes transferred, or the error.
     pub(super) result: io::Result<usize>,
-    /// After a receive: whether more is known to be in the socket.
+    /// After a receive, whether the socket is known to hold more data.
     pub(super) more: bool,
 }
 
@@ -105,9 +107,9 @@ fn run(proactor: impl Proactor, setup: CoreSetup, background: Background) {
         Err(error) => Some(error.message),
     };
     if let Some(reason) = failure {
-        // The worker may have said why before.
+        // The worker may already have recorded a reason, which takes precedence.
         let _ = metrics.failure.set(reason.clone());
-        // Nobody listens any more if the node is being torn down.
+        // The receiver may be gone if the node is shutting down.
         let _ = events.send((core, Event::Failed(Failure::Disk(reason))));
     }
 }

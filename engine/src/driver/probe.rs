@@ -1,4 +1,4 @@
-//! Whether this process may use io_uring: found out at start, so that the error says what to change.
+//! Checks at startup whether this process may use io_uring, so that the error can say what to change.
 
 use crate::config::Driver;
 use io_uring::{IoUring, Probe, opcode};
@@ -8,10 +8,10 @@ pub use crate::error::ProbeError;
 
 const DISABLED: &str = "/proc/sys/kernel/io_uring_disabled";
 
-/// An operation that a driver needs: its number and what it is for.
+/// An io_uring operation that a driver needs: its opcode and a description for error messages.
 pub type Need = (u8, &'static str);
 
-/// What the glommio driver needs.
+/// The operations that the glommio driver needs.
 pub const FOR_GLOMMIO: &[Need] = &[
     (opcode::Read::CODE, "reads"),
     (opcode::WriteFixed::CODE, "writes from registered buffers"),
@@ -21,7 +21,7 @@ pub const FOR_GLOMMIO: &[Need] = &[
     (opcode::AsyncCancel::CODE, "cancellation"),
 ];
 
-/// What the ring driver needs.
+/// The operations that the ring driver needs.
 pub const FOR_RING: &[Need] = &[
     (opcode::Read::CODE, "reads"),
     (opcode::Write::CODE, "writes"),
@@ -30,7 +30,7 @@ pub const FOR_RING: &[Need] = &[
     (opcode::SendMsg::CODE, "sending to sockets"),
 ];
 
-/// Operations of io_uring that a driver needs.
+/// Returns the io_uring operations that a driver needs.
 pub fn needs(driver: Driver) -> &'static [Need] {
     match driver {
         Driver::Ring => FOR_RING,
@@ -38,10 +38,10 @@ pub fn needs(driver: Driver) -> &'static [Need] {
     }
 }
 
-/// Sets a small ring up and looks for the operations that are needed.
+/// Sets up a small ring and checks that it supports the given operations.
 ///
 /// # Errors
-/// Says what forbids it, and what to change.
+/// Fails if io_uring is unavailable or lacks an operation. The error says why, and what to change.
 pub fn check(needs: &[Need]) -> Result<(), ProbeError> {
     let ring = IoUring::new(4).map_err(|error| explain(&error, disabled()))?;
     let mut probe = Probe::new();
@@ -55,7 +55,7 @@ pub fn check(needs: &[Need]) -> Result<(), ProbeError> {
     }
 }
 
-/// The sysctl's value; `None` if the kernel has none.
+/// Returns the value of the `kernel.io_uring_disabled` sysctl, or `None` if the kernel does not have it.
 fn disabled() -> Option<u8> {
     std::fs::read_to_string(DISABLED).ok()?.trim().parse().ok()
 }
@@ -74,12 +74,12 @@ fn explain(error: &io::Error, disabled: Option<u8>) -> ProbeError {
 pub(super) mod tests {
     use super::*;
 
-    /// For a test that needs io_uring: whether it can't run here. If so, the reason is printed.
+    /// Whether a test that needs io_uring has to be skipped. If so, prints the reason.
     pub fn is_skipped() -> bool {
         use std::io::Write;
         let Err(refusal) = check(FOR_RING) else { return false };
         let test = std::thread::current();
-        // `eprintln!` of a test that passes would be hidden.
+        // The test harness would hide the output of `eprintln!` in a passing test.
         let _ = writeln!(
             io::stderr(),
             "{}: skipped what needs io_uring: {refusal}",

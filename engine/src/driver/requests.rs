@@ -1,4 +1,11 @@
-//! Callers that wait for an answer of their core. Requests that came in together share one entry, with a bit for each.
+//! The table of requests that are waiting for a response from a core. It assigns their ids and routes each response
+//! to its caller.
+//!
+//! Requests that arrived together share one entry, which has one bit per request. An id has this layout:
+//!
+//! ```text
+//! the entry's round (32 bits) | the entry's index | the request's offset in its group (OFFSET_BITS)
+//! ```
 
 use crate::mailbox::load_shedder::Arrival;
 use crate::mailbox::writes::WRITES_MAX;
@@ -8,30 +15,32 @@ use floe_core::seam::Misrouted;
 use floe_shard::request::{RequestId, UnknownReason};
 use std::sync::Arc;
 
-/// The low bits of an id count the requests of a group.
+/// The low bits of an id are the request's offset within its group.
 const OFFSET_BITS: u32 = WRITES_MAX.ilog2();
-/// The bits above them name the group's entry. The upper half of the id is the entry's round.
+/// The remaining bits of the lower half are the index of the group's entry.
 const ENTRIES_MAX: usize = 1 << (u32::BITS - OFFSET_BITS);
 
-/// Requests whose answers go to consecutive places of one recipient.
+/// Requests whose responses go to consecutive positions of one recipient, starting at `first`.
 pub(super) struct Group {
     pub(super) recipient: Arc<dyn Recipient>,
     pub(super) first: u32,
     pub(super) changes_something: bool,
-    /// That of the first request. `None` = it has passed by admission control, and only the worker bounds it.
+    /// The arrival of the first request, or `None` if the group bypassed admission control and only the worker
+    /// limits it.
     pub(super) arrival: Option<Arrival>,
 }
 
 #[derive(Default)]
 struct Entry {
-    /// Part of the id, so that a second answer to an old request can't reach a new one.
+    /// A generation counter that is part of the id, so that a duplicate response to an old request cannot reach a
+    /// new one.
     round: u32,
-    /// A bit for each request without an answer.
+    /// One bit for each request that has no response yet.
     waiting: u64,
     group: Option<Group>,
 }
 
-/// The callers of one core. When it is dropped, on a panic too, everybody who still waits is answered.
+/// The waiting requests of one core. Dropping it, even during a panic, answers all of them.
 pub(super) struct Requests {
     entries: Vec<Entry>,
     free: Vec<usize>,
@@ -59,7 +68,7 @@ impl Requests {
         (0..count as u64).map(move |offset| RequestId(first + offset))
     }
 
-    /// The entry of a request that waits, its group, and the request's offset in that.
+    /// Returns the entry index, the group and the offset of a request that is still waiting.
     fn find(&self, RequestId(id): RequestId) -> Option<(usize, &Group, u32)> {
         let (at, offset) = ((id as u32 >> OFFSET_BITS) as usize, id as u32 % WRITES_MAX as u32);
         let entry = self.entries.get(at)?;
@@ -67,17 +76,17 @@ impl Requests {
         Some((at, entry.group.as_ref().filter(|_| waits)?, offset))
     }
 
-    /// How a request that waits came in.
+    /// Returns the admission record of a waiting request.
     pub(super) fn arrival(&self, id: RequestId) -> Option<Arrival> {
         self.find(id).and_then(|(_, group, offset)| Some(group.arrival?.behind(offset)))
     }
 
-    /// Answers a request. An answer to one that was answered is dropped.
+    /// Delivers a request's response. A second response to the same request is dropped.
     pub(super) fn answer(&mut self, id: RequestId, answer: Reply) {
         self.end(id, |recipient, place| recipient.receive(place, answer));
     }
 
-    /// Hands a request back to its caller.
+    /// Returns a misrouted request to its caller.
     pub(super) fn reroute(&mut self, id: RequestId, misrouted: Misrouted) {
         self.end(id, |recipient, place| Arc::clone(recipient).reroute(place, misrouted));
     }
@@ -96,12 +105,12 @@ impl Requests {
         }
     }
 
-    /// How many more may wait.
+    /// Returns how many more requests may be added.
     pub(super) fn room(&self) -> usize {
         self.len_max - self.len
     }
 
-    /// How many wait.
+    /// Returns how many admitted requests are waiting.
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -111,6 +120,7 @@ impl Drop for Requests {
     fn drop(&mut self) {
         for Entry { waiting, group, .. } in self.entries.drain(..) {
             let Some(group) = group else { continue };
+            // A write may already be in the Raft log, so its outcome is unknown. A read can simply be rejected.
             let answer = match group.changes_something {
                 true => Reply::Unknown(UnknownReason::ShuttingDown),
                 false => Reply::Refused(core_stopped()),

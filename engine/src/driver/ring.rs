@@ -1,9 +1,10 @@
-//! The proactor on a bare io_uring. A turn's sends, receives, log writes and the wait for what comes next are one
-//! system call. The kernel's threads submit the log's writes, because ext4 may make the submitter wait for its journal.
+//! The proactor on plain io_uring. A single system call submits a turn's sends, receives and WAL writes, and waits
+//! for the next event. WAL writes are passed to the kernel's worker threads, because ext4 may block the submitter
+//! on its journal.
 //!
-//! Invariant: memory and descriptor of an operation belong to the operation from `Proactor::start` on, and come
-//! back with its completion. Nobody else can reach them meanwhile. A ring that is dropped with operations in
-//! flight leaks what belongs to them.
+//! Invariant: from `Proactor::start` until its completion, an operation owns its buffers and its descriptor, and
+//! nothing else can access them. If a ring is dropped with operations in flight, it leaks their resources, because
+//! the kernel may still use them.
 
 #![allow(unsafe_code)]
 
@@ -17,9 +18,9 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Operations submitted with one call; more wait for the next.
+/// The size of the submission queue. Further operations wait for the next call.
 const ENTRIES: u32 = 256;
-/// `IORING_RECVSEND_POLL_FIRST`: nothing is expected in the socket, so wait before the first try.
+/// `IORING_RECVSEND_POLL_FIRST`: the socket is expected to be empty, so poll it before the first attempt.
 const POLL_FIRST: u16 = 1;
 
 /// Starts a core; see [`super::spawn`].
@@ -36,7 +37,7 @@ struct Place {
     message: Box<Message>,
 }
 
-/// The kernel's description of the parts of a send.
+/// The `msghdr` and `iovec` array of a send, which must stay in place while the kernel uses them.
 struct Message {
     slots: Vec<libc::iovec>,
     header: libc::msghdr,
@@ -53,26 +54,26 @@ impl Default for Message {
 /// The proactor on io_uring: a ring, and the operations in flight on it.
 pub(super) struct Uring {
     ring: IoUring,
-    /// The operations in flight; an operation's place is its number for the kernel.
+    /// The operations in flight. An operation's index is its `user_data`.
     places: Vec<Place>,
     free: Vec<usize>,
-    /// Places of operations that the kernel doesn't know yet.
+    /// The indexes of the operations that are not in the submission queue yet.
     unsubmitted: VecDeque<usize>,
-    /// Whether the kernel takes hints on receiving, which Linux has since 5.19. Assumed if it has deferred task work,
-    /// which came with 6.1.
+    /// Whether the kernel supports hints for receives, which Linux has done since 5.19. This is assumed if it
+    /// supports deferred task work, which was added in 6.1.
     takes_hints: bool,
-    /// From Linux 6.15 on, a wait needn't count as iowait.
+    /// On Linux 6.15 and later, these flags keep the wait from being accounted as iowait.
     wait_flags: EnterFlags,
 }
 
-/// How completions reach the thread, by what its kernel can do.
+/// How the kernel delivers completions to the thread. Newer kernels offer cheaper ways.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Level {
-    /// Linux 6.1: only when the thread asks.
+    /// Only when the thread asks for them (Linux 6.1).
     Deferred,
-    /// Linux 5.19: when it is in the kernel anyway.
+    /// When the thread enters the kernel anyway (Linux 5.19).
     Cooperative,
-    /// By interrupting it.
+    /// By interrupting the thread.
     Plain,
 }
 
@@ -90,7 +91,7 @@ impl Level {
 }
 
 impl Uring {
-    /// Makes a ring for the calling thread alone, at the first [`Level`] that the kernel offers.
+    /// Creates a ring for use by the calling thread only, at the best [`Level`] that the kernel supports.
     pub(super) fn new() -> io::Result<Self> {
         let mut refused = None;
         for level in [Level::Deferred, Level::Cooperative, Level::Plain] {
@@ -117,9 +118,9 @@ impl Uring {
             let Place { work, message } = &mut self.places[at];
             let work = work.as_mut().expect("a place is freed only by a completion");
             let entry = describe(work, message, self.takes_hints).user_data(at as u64);
-            // SAFETY: what the entry points to is owned by `places[at]` and lies on the heap, so it stays where it
-            // is until the completion is taken, or for ever if the ring is dropped before. The descriptor is
-            // open for as long.
+            // SAFETY: The memory that the entry points to is on the heap and is owned by `places[at]`, so it stays
+            // in place until the completion is taken, or forever if the ring is dropped first. The descriptor stays
+            // open for just as long.
             unsafe { queue.push(&entry) }.expect("the queue was not full");
         }
     }
@@ -141,6 +142,7 @@ impl Proactor for Uring {
 
     fn enter(&mut self, pause: Option<Duration>) -> io::Result<()> {
         self.fill_queue();
+        // Do not sleep while operations are still waiting for room in the submission queue.
         let pause = pause.filter(|_| self.unsubmitted.is_empty());
         let submitter = self.ring.submitter();
         let result = match pause {
@@ -154,7 +156,8 @@ impl Proactor for Uring {
             }
         };
         match result.map_err(|error| (error.raw_os_error(), error)) {
-            // The time is over, a signal came, or completions must be taken first. The next call submits what is left.
+            // The timeout expired, a signal arrived, or completions must be taken first. The next call submits the
+            // rest.
             Ok(_) | Err((Some(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN), _)) => Ok(()),
             Err((_, error)) => Err(error),
         }
@@ -179,13 +182,14 @@ impl Drop for Uring {
         let left = self.in_flight();
         if left > 0 {
             tracing::error!(left, "a ring is closed with operations in flight; their memory is not freed");
-            // The kernel may still write to it, and cancels only after the descriptor is closed.
+            // The kernel may still write to these buffers, because it cancels only after the ring's descriptor is
+            // closed.
             std::mem::forget(std::mem::take(&mut self.places));
         }
     }
 }
 
-/// The kernel's form of an operation.
+/// Builds the submission queue entry for an operation.
 fn describe(work: &mut Work, message: &mut Message, takes_hints: bool) -> squeue::Entry {
     match work {
         Work::Wake { bell, count } => {
@@ -217,9 +221,9 @@ fn describe(work: &mut Work, message: &mut Message, takes_hints: bool) -> squeue
         }
         Work::Write(write) => {
             let (offset, rest) = write.rest();
-            // A thread of the kernel submits the write, because ext4 may make the submitter wait for its journal: to
-            // set the file's time, or to change extents. It does so in spite of RWF_NOWAIT, and for as long as the disk
-            // stalls. The detour adds 6 us to a synced write of 130 us. (Measured with ext4 on virtio.)
+            // `ASYNC` makes a kernel thread submit the write. Otherwise ext4 may block the core on its journal, to
+            // update the file's timestamp or extents. It does so despite RWF_NOWAIT, and for as long as the disk
+            // stalls. The detour adds 6 us to a 130 us synced write (measured with ext4 on virtio).
             opcode::Write::new(Fd(write.file().as_raw_fd()), rest.as_ptr(), len(rest.len()))
                 .offset(offset)
                 .build()
@@ -239,7 +243,7 @@ mod tests {
     use floe_os::sys::poll::Bell;
     use std::sync::Arc;
 
-    /// A core with work never waits in the ring; what has completed must reach it all the same.
+    /// A busy core never waits in the ring, but must still receive its completions.
     #[test]
     fn completions_reach_a_core_that_never_waits() {
         if probe::tests::is_skipped() {

@@ -1,12 +1,17 @@
-//! What waits to be sent on one connection, in two lines: urgent frames overtake all others.
+//! The send queue of one connection. It has two priorities, so that urgent frames overtake all others.
 //!
-//! At 100 Mbit/s a value of 4 MiB is on its way for longer than an election timeout, and heartbeats that came after it
-//! would cost its leader the leadership. So heartbeats and votes travel in urgent frames, long frames are cut into
-//! pieces with urgent frames between them, and the kernel holds at most 128 KiB of unsent bytes
-//! ([`sys::watch_connection`](floe_os::sys::watch_connection)).
+//! At 100 Mbit/s, sending a 4 MiB value takes longer than an election timeout, so heartbeats queued behind it would
+//! cost the leader its leadership. Three measures prevent this head-of-line blocking. Heartbeats and votes are sent
+//! as urgent frames. Long frames are cut into pieces, between which urgent frames can be sent. The kernel is
+//! allowed to buffer at most 128 KiB of unsent data ([`sys::watch_connection`](floe_os::sys::watch_connection)).
 //!
-//! With TLS, bytes are encrypted only when they are next to leave, 64 KiB at a time, because records can't be
-//! reordered.
+//! For example, if a heartbeat is queued while the second piece of a long frame is partly sent, the stream is:
+//!
+//! ```text
+//! piece 1 | piece 2 | heartbeat | piece 3 | ...
+//! ```
+//!
+//! TLS records cannot be reordered, so bytes are encrypted only when they are about to be sent, 64 KiB at a time.
 
 use crate::tls::Cipher;
 use bytes::{Buf, Bytes};
@@ -15,14 +20,14 @@ use floe_core::protocol::codec::PIECE_BYTES;
 use floe_core::seam::OutFrame;
 use std::collections::VecDeque;
 
-/// Parts that are looked at for one call of the cipher.
+/// The maximum number of parts that are offered to one call of the cipher.
 const SEALED_PARTS_MAX: usize = 256;
 
-/// A part of a frame, or of a piece of one.
+/// One buffer of a frame or of a piece.
 struct Part {
     bytes: Bytes,
     is_urgent: bool,
-    /// The frame or piece ends with this part, so a part of the other line may follow.
+    /// Whether this part ends its frame or piece, so that a part from the other queue may follow.
     is_last: bool,
 }
 
@@ -31,20 +36,20 @@ struct Part {
 pub(super) struct SendQueue {
     urgent: VecDeque<Part>,
     others: VecDeque<Part>,
-    /// The first of `others` is the rest of a frame or piece that was sent in part: nothing may come before it.
+    /// Whether `others` starts with the rest of a partly sent frame or piece, which nothing may overtake.
     is_midway: bool,
-    /// Parts that are being sent, in order.
+    /// The parts that are being sent, in order.
     lent: VecDeque<Part>,
-    /// Bytes of urgent frames that wait or are being sent.
+    /// The bytes of urgent frames that are queued or being sent.
     urgent_bytes: usize,
-    /// Bytes of all other frames that wait or are being sent.
+    /// The bytes of all other frames that are queued or being sent.
     other_bytes: usize,
-    /// The bound of either line.
+    /// The size limit, which applies to each of the two queues separately.
     bytes_max: usize,
-    /// The peer understands pieces. Else an urgent frame waits for the end of a long one.
+    /// Whether the peer understands pieces. If not, an urgent frame has to wait for the end of a long one.
     cuts: bool,
     cipher: Option<Cipher>,
-    /// Records that the socket has yet to take. What they hold counts as sent for the lines.
+    /// TLS records that the socket has not accepted yet. For the two queues, their contents count as sent.
     sealed: Bytes,
 }
 
@@ -53,8 +58,8 @@ impl SendQueue {
         Self { bytes_max, cuts, cipher, ..Self::default() }
     }
 
-    /// Queues a frame; false if it would exceed the bound of its line. Urgent frames aren't cut, because the pieces of
-    /// two frames couldn't be told apart.
+    /// Queues a frame. Returns false if it would exceed its queue's limit, although an empty queue accepts any
+    /// frame. Urgent frames are never cut, because the receiver could not tell the pieces of two frames apart.
     pub(super) fn push(&mut self, frame: OutFrame, is_urgent: bool) -> bool {
         let waiting = *self.bytes_of(is_urgent);
         if waiting > 0 && waiting + frame.len() > self.bytes_max {
@@ -82,8 +87,9 @@ impl SendQueue {
         }
     }
 
-    /// The parts to send next, `most` of them at the most. [`SendQueue::on_sent`] follows. If the cipher lets nothing
-    /// pass any more there are none, and a send of nothing ends the connection.
+    /// Returns up to `most` parts to send next. The caller must then call [`SendQueue::on_sent`]. If the peer is no
+    /// longer trusted, the cipher fails and no parts are returned, and the resulting empty send closes the
+    /// connection.
     pub(super) fn lend(&mut self, most: usize) -> impl Iterator<Item = Bytes> {
         match self.cipher.clone() {
             None => self.pick(most),
@@ -103,9 +109,10 @@ impl SendQueue {
         self.advance(taken);
     }
 
-    /// Lends the next parts of the lines.
+    /// Moves the next parts from the two queues to `lent`.
     fn pick(&mut self, most: usize) {
         assert!(self.lent.is_empty(), "one send at a time");
+        // Finish a partly sent frame or piece before anything else.
         let mut is_midway = self.is_midway;
         while is_midway && self.lent.len() < most {
             let part = self.others.pop_front().expect("a piece ends with its last part");
@@ -118,12 +125,12 @@ impl SendQueue {
         }
     }
 
-    /// `sent` bytes of the lent parts have left.
+    /// Records that `sent` bytes of the lent parts have been sent.
     pub(super) fn on_sent(&mut self, sent: usize) {
         if self.cipher.is_some() { self.sealed.advance(sent) } else { self.advance(sent) }
     }
 
-    /// Drops the first bytes of the lent parts, and puts the others back into their lines.
+    /// Drops the first `sent` bytes of the lent parts, and returns the rest to their queues.
     fn advance(&mut self, mut sent: usize) {
         while sent > 0 {
             let part = self.lent.front_mut().expect("no more is sent than was lent");
@@ -131,24 +138,26 @@ impl SendQueue {
             part.bytes.advance(gone);
             sent -= gone;
             let (is_urgent, is_gone) = (part.is_urgent, part.bytes.is_empty());
+            // A partly sent urgent frame needs no flag, because it stays at the front of the queue that goes first.
             self.is_midway = !(is_urgent || is_gone && part.is_last);
             if is_gone {
                 self.lent.pop_front();
             }
             *self.bytes_of(is_urgent) -= gone;
         }
+        // Requeue the unsent parts, so that urgent frames that arrived in the meantime can overtake them.
         while let Some(part) = self.lent.pop_back() {
             let line = if part.is_urgent { &mut self.urgent } else { &mut self.others };
             line.push_front(part);
         }
     }
 
-    /// Whether nothing waits and nothing is being sent.
+    /// Whether nothing is queued or being sent.
     pub(super) fn is_empty(&self) -> bool {
         self.bytes() == 0
     }
 
-    /// Bytes that wait or are being sent.
+    /// Returns the bytes that are queued or being sent.
     pub(super) fn bytes(&self) -> usize {
         self.urgent_bytes + self.other_bytes + self.sealed.len()
     }
@@ -163,7 +172,7 @@ mod tests {
         OutFrame { parts: vec![Bytes::from(head), Bytes::from(rest)] }
     }
 
-    /// Sends so many bytes, `most` parts at a time.
+    /// Sends the given number of bytes, `most` parts at a time.
     fn send(queue: &mut SendQueue, mut count: usize, most: usize) -> String {
         let mut stream = Vec::new();
         while count > 0 && !queue.is_empty() {
@@ -186,7 +195,7 @@ mod tests {
                 assert!(queue.push(frame("one,"), false) && queue.push(frame("two,"), false));
                 send(&mut queue, sent_before, most);
                 assert!(queue.push(frame("NOW,"), true));
-                // One that comes while others are being sent, of which nothing gets away.
+                // A frame that is queued during a send that makes no progress.
                 let _ = queue.lend(most);
                 assert!(queue.push(frame("TOO,"), true));
                 queue.on_sent(0);

@@ -1,12 +1,14 @@
-//! Fills a new segment with zeros, at the pace of the log that is going to use it.
+//! Preallocates a new WAL segment by filling it with zeros, paced by the WAL that will use it.
 //!
-//! A synced write of the log waits for all bytes that the disk took before it. So zeros go out in small pieces, and
-//! only [`LEAD`] times as fast as the log is written. That is fast enough under any load: a segment is at most twice as
-//! long as the one before it, which is still empty when the filling begins. While the log writes nothing, the zeros go
-//! out without a pause. That includes a log that waits for this very segment.
+//! Writing to zeroed blocks saves each WAL sync an update of the file's extents. For large writes, that saving is
+//! smaller than the cost of writing everything twice, so a WAL with large writes only reserves the space for its
+//! segments.
 //!
-//! Zeros spare each of the log's syncs a change of the file's extents. For large writes that is less than it costs to
-//! write everything twice. So the segments of a log with large writes are only reserved.
+//! A synced WAL write has to wait for all bytes that the disk accepted before it. The zeros are therefore written
+//! in small pieces, and only [`LEAD`] times as fast as the WAL is written. That is fast enough under any load,
+//! because a segment is at most twice as large as the previous one, which is still empty when the filling starts.
+//! While the WAL is not writing, the zeros are written without pauses. This includes the case in which the WAL is
+//! waiting for this very segment.
 
 use super::direct;
 use floe_os::sys;
@@ -19,28 +21,30 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Bytes of zeros for each byte that the log writes.
+/// The number of zeros written for each byte that the WAL writes.
 const LEAD: u64 = 3;
-/// The smallest piece. It lasts for 21 of the log's smallest writes, so most puts of a lone caller meet no piece.
+/// The smallest piece. It corresponds to 21 minimum-size WAL writes, so most puts of a single caller do not wait
+/// for a piece.
 const PIECE_MIN: u64 = 256 << 10;
-/// A piece is worth at least this many of the log's writes. Each piece costs a system call and an interrupt.
+/// A piece is at least this many times as large as a WAL write, because each piece costs a system call and an
+/// interrupt.
 const PIECE_WRITES: u64 = 8;
 /// The largest piece. Pieces grow when the filling falls behind.
 const PIECE_MAX: u64 = 1 << 20;
-/// The pause after which the log's progress is looked at again.
+/// How long to sleep before checking the WAL's progress again.
 const PAUSE: Duration = Duration::from_millis(4);
-/// A log that wrote nothing during this many pauses is in nobody's way.
+/// After this many pauses without a write, the WAL counts as idle and pacing stops.
 const IDLE_PAUSES: u32 = 2;
 
-/// Writes of this mean size count as large. Zeros gained 9 % with writes of 32 KiB, and lost 36 % with 1 MiB. (Measured
-/// with ext4 on virtio.)
+/// Writes of at least this mean size count as large. Zeroing gains 9 % with 32 KiB writes and loses 36 % with 1 MiB
+/// writes (measured with ext4 on virtio).
 const LARGE_WRITE: u64 = 96 << 10;
 
-/// What a core's log writes. Only that core changes it.
+/// Statistics of a core's WAL writes. Only that core updates them.
 #[derive(Default)]
 pub(super) struct LogWrites {
     bytes: AtomicU64,
-    /// The mean size of the last writes.
+    /// A moving average of the write size.
     mean_bytes: AtomicU64,
 }
 
@@ -48,7 +52,7 @@ impl LogWrites {
     pub(super) fn note(&self, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let mean = self.mean_bytes.load(Ordering::Relaxed);
-        // One huge write among small ones doesn't tip the mean.
+        // Cap the sample, so that one huge write among small ones does not dominate the average.
         self.mean_bytes.store((mean * 15 + bytes.min(4 * LARGE_WRITE)) / 16, Ordering::Relaxed);
     }
 
@@ -59,11 +63,11 @@ impl LogWrites {
 
 /// Decides when the next piece is due.
 struct Pace {
-    /// Bytes that the log had written at the last look.
+    /// The total that the WAL had written at the last check.
     log_bytes: u64,
-    /// Bytes of zeros that are due.
+    /// The number of zeros that are due.
     owed: u64,
-    /// Pauses since the log last wrote.
+    /// The number of pauses since the WAL last wrote.
     pauses: u32,
 }
 
@@ -72,29 +76,31 @@ impl Pace {
         Self { log_bytes, owed: 0, pauses: if log_bytes == 0 { IDLE_PAUSES } else { 0 } }
     }
 
-    /// How many bytes of the spare segment to zero next, paced by the log's writes; `None` = pause. `log_bytes` is the
-    /// total of those writes, and `write_bytes` their recent size.
+    /// Returns how many zeros to write next, or `None` to pause. `log_bytes` is the total that the WAL has written,
+    /// and `write_bytes` is the recent size of its writes.
     fn next(&mut self, log_bytes: u64, write_bytes: u64) -> Option<u64> {
         if log_bytes > self.log_bytes {
             self.owed += (log_bytes - self.log_bytes) * LEAD;
             (self.log_bytes, self.pauses) = (log_bytes, 0);
         }
+
         let least = (PIECE_WRITES * write_bytes / PIECE_MIN * PIECE_MIN).clamp(PIECE_MIN, PIECE_MAX);
         if self.owed >= least {
             let piece = (self.owed / 4 / PIECE_MIN * PIECE_MIN).clamp(least, PIECE_MAX);
             self.owed -= piece;
             return Some(piece);
         }
+
         self.pauses = self.pauses.saturating_add(1);
         let idle = u64::from(self.pauses.saturating_sub(IDLE_PAUSES));
         (idle > 0).then(|| (idle * PIECE_MIN).min(PIECE_MAX))
     }
 }
 
-/// Makes an empty file read as `len` zeros, with disk space allocated for all of them.
+/// Extends an empty file to `len` zeros, with disk space allocated for all of them.
 ///
-/// The zeros go past the page cache where the file system can: they would be copied there for nothing, and the log's
-/// direct writes would have to drop them from it again. What goes through the cache is synced piece by piece.
+/// Direct I/O is used where the file system supports it, because copying the zeros into the page cache is useless,
+/// and the WAL's direct writes would have to evict them again. Buffered zeros are synced piece by piece.
 pub(super) fn fill(path: &Path, len: u64, log: &LogWrites) -> io::Result<()> {
     let mut zeros = AlignedVec::<BLOCK>::new();
     zeros.resize(PIECE_MAX.min(len) as usize, 0);
@@ -104,9 +110,10 @@ pub(super) fn fill(path: &Path, len: u64, log: &LogWrites) -> io::Result<()> {
         Err(error) if direct::is_refusal(&error) => (options.open(path)?, false),
         opened => (opened?, true),
     };
+
     let (mut at, mut pace) = (0, Pace::new(log.bytes.load(Ordering::Relaxed)));
     while at < len {
-        // If the file system can't reserve space, or has none, the writes below go on or say so.
+        // If the space cannot be reserved, continue with zeros, which either works or reports the actual error.
         if log.are_large() && sys::reserve(&file, len).is_ok() {
             break;
         }
@@ -117,7 +124,7 @@ pub(super) fn fill(path: &Path, len: u64, log: &LogWrites) -> io::Result<()> {
         };
         let piece = &zeros[..due.min(len - at) as usize];
         match file.write_all_at(piece, at) {
-            // The file system opens files for direct writes, but doesn't take them.
+            // The file system allows opening with O_DIRECT, but rejects the writes.
             Err(error) if at == 0 && is_direct && direct::is_refusal(&error) => {
                 (file, is_direct) = (options.open(path)?, false);
             }
@@ -139,8 +146,8 @@ mod tests {
 
     const SEGMENT: u64 = 64 << 20;
 
-    /// Fills a segment beside a log that writes `per_pause` bytes in each pause, in four writes. Returns how much the
-    /// log wrote meanwhile, the number of pauses, and the largest piece.
+    /// Fills a segment while a WAL writes `per_pause` bytes during each pause, in four writes. Returns how much the
+    /// WAL wrote in that time, the number of pauses, and the largest piece.
     fn fill_beside(per_pause: u64) -> (u64, u32, u64) {
         let (mut pace, mut log, mut pauses, mut zeros, mut largest) = (Pace::new(1), 1, 0, 0, 0);
         while zeros < SEGMENT {

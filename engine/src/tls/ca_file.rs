@@ -1,9 +1,10 @@
-//! [`CaFile`]: the CAs and the lists of revoked certificates that one file holds.
+//! [`CaFile`]: the CA certificates and certificate revocation lists (CRLs) in one file.
 //!
-//! Revocation lists are kept in the CA file, so no setting has to be in place before the first revocation.
+//! CRLs are stored in the CA file, so the first revocation needs no change of settings.
 //!
-//! rustls finds a list by its issuer's name, takes the first one, and never checks whether a trusted CA is itself
-//! revoked. So a list could be loaded and have no effect. Such a file is either made to work here, or refused.
+//! rustls finds a CRL by its issuer's name, uses the first match, and never checks whether a trusted CA is itself
+//! revoked. A CRL could therefore be loaded and silently have no effect. This module prevents that, either by
+//! applying the CRL itself or by rejecting the file.
 
 use super::TlsError;
 use super::pem::{self, Pem};
@@ -15,11 +16,11 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::revocation_list::CertificateRevocationList;
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
-/// What a file of CAs holds, checked so that each of its lists takes effect.
+/// The contents of a CA file, validated so that each of its CRLs takes effect.
 pub(crate) struct CaFile {
-    /// The CAs that are trusted.
+    /// The trusted CAs.
     pub trusted: Vec<CertificateDer<'static>>,
-    /// The CAs that a list in the same file revokes, and the CAs below them.
+    /// The CAs that a CRL in the same file revokes, and their subordinate CAs.
     pub revoked: Vec<CertificateDer<'static>>,
     pub lists: Vec<CertificateRevocationListDer<'static>>,
     summaries: Vec<RevocationList>,
@@ -32,7 +33,8 @@ impl CaFile {
         Self::new(certificates, file.all(pem::REVOKED)?).map_err(|why| file.fault(why))
     }
 
-    /// The error is the rest of a sentence about the file.
+    /// Validates the contents of a CA file. The error is a sentence fragment that is meant to follow the file's
+    /// name.
     pub(crate) fn new(
         certificates: Vec<CertificateDer<'static>>,
         lists: Vec<CertificateRevocationListDer<'static>>,
@@ -42,6 +44,8 @@ impl CaFile {
         let cas = cas.map_err(|_| "has a damaged certificate")?;
         let parsed: Result<Vec<_>, _> = lists.iter().map(|it| parse_x509_crl(it).map(|it| it.1)).collect();
         let parsed = parsed.map_err(|_| "has a damaged list of revoked certificates")?;
+
+        // rustls would ignore a second CRL from the same issuer, so reject it.
         for (at, list) in parsed.iter().enumerate() {
             check_issuer(list, &cas)?;
             if parsed[..at].iter().any(|other| other.issuer().as_raw() == list.issuer().as_raw()) {
@@ -51,11 +55,14 @@ impl CaFile {
                 ));
             }
         }
+
         let summary = |list: &CertificateRevocationList<'_>| RevocationList {
             issuer: list.issuer().to_string(),
             count: list.iter_revoked_certificates().count() as u64,
         };
         let summaries = parsed.iter().map(summary).collect();
+
+        // rustls does not check trust anchors for revocation, so revoked CAs are removed here.
         let (mut trusted, mut revoked) = (Vec::new(), Vec::new());
         for (bytes, is_revoked) in certificates.iter().zip(find_revoked(&cas, &parsed)) {
             if is_revoked { &mut revoked } else { &mut trusted }.push(bytes.clone());
@@ -66,12 +73,12 @@ impl CaFile {
         Ok(Self { trusted, revoked, lists, summaries })
     }
 
-    /// The file's lists, and the CA that ends first among those above the certificate with this chain.
+    /// Summarizes the file's CRLs, and finds the CA that expires first among the issuers of `chain`.
     pub(super) fn status(&self, chain: &[CertificateDer<'_>]) -> TrustStatus {
         let (chain, trusted) = (parse_all(chain), parse_all(&self.trusted));
         let mut above = Vec::from_iter(chain.iter().skip(1));
         let mut below = chain.first();
-        // Bounded, since a root is its own issuer.
+        // Walk up the issuers. The loop needs a bound, because a root is its own issuer.
         for _ in 0..chain.len() + trusted.len() {
             let Some(name) = below.map(|it| it.issuer().as_raw()) else { break };
             let issuers = trusted.iter().chain(&chain).filter(|ca| ca.subject().as_raw() == name);
@@ -89,10 +96,11 @@ impl CaFile {
 }
 
 impl RevocationList {
-    /// Reads the lists of a file with certificates. The file is checked as a node checks its CA file.
+    /// Reads the revocation lists from a file of certificates. The file is validated in the same way as a node's CA
+    /// file.
     ///
     /// # Errors
-    /// The file can't be read, or one of its lists would have no effect.
+    /// Fails if the file cannot be read, or if one of its lists would have no effect.
     pub fn read(path: &Path) -> Result<Vec<Self>, TlsError> {
         Ok(CaFile::read(&Pem::read("certificate", path)?)?.summaries)
     }
@@ -102,15 +110,15 @@ fn parse_all<'a>(all: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a>> {
     all.iter().filter_map(|it| Some(parse_x509_certificate(it).ok()?.1)).collect()
 }
 
-/// Whether a CA's key has signed a list, whatever name the list bears.
+/// Whether a CRL was signed with this CA's key, regardless of the issuer name in the CRL.
 fn has_signed(ca: &X509Certificate<'_>, list: &CertificateRevocationList<'_>) -> bool {
     let (key, signed) = (&ca.public_key().subject_public_key.data, list.tbs_cert_list.as_ref());
     let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms.all;
     algorithms.iter().any(|it| it.verify_signature(key, signed, &list.signature_value.data).is_ok())
 }
 
-/// Fails unless a list's name and signature agree. Its CA may be absent: an intermediate one comes with its
-/// certificates.
+/// Fails unless a CRL's issuer name and signature refer to the same CA. That CA may be absent from the file,
+/// because an intermediate CA can be presented in a peer's chain.
 fn check_issuer(list: &CertificateRevocationList<'_>, cas: &[X509Certificate<'_>]) -> Result<(), String> {
     let name = list.issuer();
     let named = Vec::from_iter(cas.iter().filter(|ca| ca.subject().as_raw() == name.as_raw()));
@@ -138,7 +146,8 @@ fn check_issuer(list: &CertificateRevocationList<'_>, cas: &[X509Certificate<'_>
     Ok(())
 }
 
-/// For each CA, whether a list names it, or it lies below such a CA.
+/// Returns for each CA whether it is revoked, either directly by a CRL or because all of its issuers in the file
+/// are.
 fn find_revoked(cas: &[X509Certificate<'_>], lists: &[CertificateRevocationList<'_>]) -> Vec<bool> {
     let is_listed = |ca: &X509Certificate<'_>| {
         let of_issuer = lists.iter().filter(|list| list.issuer().as_raw() == ca.issuer().as_raw());

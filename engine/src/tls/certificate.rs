@@ -1,12 +1,13 @@
-//! What Floe reads from a certificate. Whether it is genuine is for rustls to say.
+//! Extracts the holder's identity from an X.509 certificate. Verifying the certificate is left to rustls.
 //!
-//! | holder | common name | organisational unit |
+//! | holder | common name | organizational unit |
 //! |---|---|---|
 //! | node 3 | `node-3` | `node` |
 //! | a client | any | its [`Role`](super::Role), or none |
 //!
-//! A certificate names a node by its number and not by its host, because addresses change and nodes may share a host.
-//! So a node that joins asks for the number in its certificate, and the placement driver gives it that one or none.
+//! A certificate identifies a node by its id instead of its host, because addresses change and several nodes may
+//! share a host. A joining node therefore requests the id in its certificate, and the placement driver either
+//! grants that id or rejects the node.
 
 use super::TlsError;
 use super::pem::Pem;
@@ -15,10 +16,10 @@ use std::fmt;
 use std::path::Path;
 use x509_parser::x509::AttributeTypeAndValue;
 
-/// The organisational unit of all nodes.
+/// The organizational unit of every node's certificate.
 pub(crate) const NODE_UNIT: &str = "node";
 
-/// Whose certificate it is.
+/// The identity that a certificate was issued to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Holder {
     /// A node.
@@ -27,7 +28,7 @@ pub enum Holder {
     Client {
         /// Its common name.
         name: String,
-        /// Its organisational units, between commas. They may be no role at all.
+        /// Its organizational units, separated by commas. They are not necessarily a valid role.
         role: Option<String>,
     },
     /// A CA, with its common name.
@@ -35,7 +36,7 @@ pub enum Holder {
 }
 
 impl Holder {
-    /// The common name and the organisational unit.
+    /// Returns the common name and the organizational unit.
     #[cfg(feature = "cli")]
     pub(crate) fn subject(&self) -> (String, Option<&str>) {
         match self {
@@ -59,19 +60,20 @@ impl fmt::Display for Holder {
 /// The fields of an X.509 certificate that Floe uses: its holder, serial number and expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// Whose it is.
+    /// Whom the certificate was issued to.
     pub holder: Holder,
     /// Its serial number, in hexadecimal.
     pub serial: String,
-    /// Its last second, since 1970.
+    /// The last second of its validity, in seconds since the Unix epoch.
     pub expires_at: i64,
 }
 
 impl Certificate {
-    /// Reads the certificates of a file; there is at least one.
+    /// Reads all certificates from a PEM file. The result is never empty. The certificates are parsed but not
+    /// verified.
     ///
     /// # Errors
-    /// The file can't be read, or holds something else.
+    /// Fails if the file cannot be read, contains no certificate, or contains one that cannot be parsed.
     pub fn read(path: &Path) -> Result<Vec<Self>, TlsError> {
         let file = Pem::read("certificate", path)?;
         let parse =
@@ -106,7 +108,7 @@ fn texts<'a>(parts: impl Iterator<Item = &'a AttributeTypeAndValue<'a>>) -> Resu
         .collect()
 }
 
-/// Seconds since 1970 as `2031-05-17 09:30 UTC`.
+/// Formats seconds since the Unix epoch, for example as `2031-05-17 09:30 UTC`.
 pub fn date(seconds: i64) -> String {
     time::OffsetDateTime::from_unix_timestamp(seconds).map_or_else(
         |_| format!("second {seconds}"),

@@ -1,4 +1,5 @@
-//! [`Cipher`]: the TLS of one connection, without its socket.
+//! [`Cipher`]: the TLS state of one connection. It encrypts and decrypts bytes, and leaves all socket I/O to its
+//! caller.
 
 use super::{TlsError, reasons};
 use bytes::Bytes;
@@ -9,23 +10,24 @@ use std::fmt;
 use std::io::{BufRead, IoSlice, Write};
 use std::sync::{Arc, Weak};
 
-/// Bytes that are sealed at a time. Nothing can overtake them any more, and the other direction waits for them: at
-/// 100 Mbit/s they take 5 ms to send.
+/// The maximum number of bytes that are encrypted at once. Urgent frames cannot overtake encrypted bytes, and the
+/// other direction waits while they are encrypted. At 100 Mbit/s, this many take 5 ms to send.
 const SEALED_BYTES_MAX: usize = 64 << 10;
-/// What the headers and tags of their records take, and more.
+/// An upper bound on the headers and authentication tags of the resulting records.
 const OVERHEAD_BYTES: usize = 256;
 
-/// Seals what is sent and opens what is received. Each direction holds a clone.
+/// Encrypts (*seals*) outgoing bytes and decrypts (*opens*) incoming ones. Each direction of a connection holds a
+/// clone.
 #[derive(Clone)]
 pub struct Cipher(Arc<Mutex<State>>);
 
 struct State {
     tls: Connection,
-    /// Why the other end isn't trusted any more.
+    /// Why the other end is no longer trusted.
     barred: Option<TlsError>,
 }
 
-/// A cipher that may be gone with its connection.
+/// A weak reference to a cipher, which does not outlive its connection.
 pub(super) struct WeakCipher(Weak<Mutex<State>>);
 
 impl Cipher {
@@ -34,8 +36,8 @@ impl Cipher {
         Self(Arc::new(Mutex::new(State { tls, barred: None })))
     }
 
-    /// Seals the first bytes of `parts`. Returns how many it took, and the records. These must be sent whole, and
-    /// before any that are sealed later.
+    /// Encrypts a prefix of `parts`, of at most 64 KiB. Returns the number of bytes consumed and the TLS records,
+    /// which must be sent completely and before any later ones. Fails if the other end is no longer trusted.
     pub fn seal<'a>(&self, parts: impl Iterator<Item = &'a [u8]>) -> Result<(usize, Bytes), TlsError> {
         let mut room = SEALED_BYTES_MAX;
         let slices = Vec::from_iter(parts.map_while(|part| {
@@ -50,7 +52,8 @@ impl Cipher {
         Ok((taken, state.records(taken)))
     }
 
-    /// Takes bytes from the socket, and hands what their complete records hold to `each`.
+    /// Decrypts bytes from the socket, and passes the plaintext of each complete record to `each`. Fails on a TLS
+    /// error, if the other end is no longer trusted, or if `each` fails.
     pub fn open<E: From<TlsError>>(
         &self,
         mut received: &[u8],
@@ -73,7 +76,7 @@ impl Cipher {
         Ok(())
     }
 
-    /// The records that TLS itself has to send: the next step of the handshake, or why that has failed.
+    /// Returns the records that TLS itself needs to send, such as the next handshake message or an alert.
     pub(crate) fn own_records(&self) -> Bytes {
         self.0.lock().records(0)
     }
@@ -82,18 +85,19 @@ impl Cipher {
         self.0.lock().tls.is_handshaking()
     }
 
-    /// The other end's certificates, and whether that end has accepted the connection.
+    /// Returns the other end's certificate chain, and whether that end is the TLS server.
     pub(super) fn other_end(&self) -> (Vec<CertificateDer<'static>>, bool) {
         let tls = &self.0.lock().tls;
         (tls.peer_certificates().unwrap_or_default().to_vec(), matches!(tls, Connection::Client(_)))
     }
 
-    /// Lets nothing pass from now on. The connection ends with its next bytes in either direction.
+    /// Makes all further encryption and decryption fail, which closes the connection on its next traffic in either
+    /// direction.
     pub(super) fn bar(&self, why: TlsError) {
         self.0.lock().barred = Some(why);
     }
 
-    /// Fails if the other end isn't trusted any more.
+    /// Fails if the other end is no longer trusted.
     pub(crate) fn check(&self) -> Result<(), TlsError> {
         self.0.lock().check()
     }

@@ -1,8 +1,12 @@
-//! [`Keyring`]: the certificate and the CAs of a node or a client, as their files have them now.
+//! [`Keyring`]: the current certificate, key and trusted CAs of a node or a client, which are reloaded when their
+//! files change.
 //!
-//! Files that can't be used change nothing: a new certificate may have come before its key. A new CA file counts for
-//! the connections that exist, too. A certificate that merely expires ends none, since its holder has mostly renewed it
-//! by then, and a broken connection leaves the outcome of writes unknown.
+//! If the new files are unusable, the previous ones stay in effect, because during a rotation the new certificate
+//! may appear before its key.
+//!
+//! A new CA file also applies to existing connections, so a revocation cuts them off. Expiry alone does not close a
+//! connection, because the holder has usually renewed its certificate by then, and a broken connection leaves the
+//! outcome of writes unknown.
 
 use super::cipher::WeakCipher;
 use super::loaded::{Loaded, node_name};
@@ -17,12 +21,13 @@ use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
-/// How often a node's log says that its certificate expires soon, in seconds.
+/// How often a node logs that its certificate expires soon, in seconds.
 const REMIND_EVERY_S: i64 = 24 * 3600;
-/// Clients without a role that a node's log names.
+/// The maximum number of clients without a role that a node warns about.
 const ROLELESS_MAX: usize = 100;
 
-/// The certificate, key and trusted CAs of a node or a client. It makes and checks the cipher of each connection.
+/// The certificate, key and trusted CAs of a node or a client. It creates and validates the cipher of each
+/// connection.
 pub struct Keyring {
     files: Tls,
     /// `None` for a client.
@@ -34,20 +39,20 @@ pub struct Keyring {
 
 struct State {
     loaded: Loaded,
-    /// How the files were just before they were loaded.
+    /// The files' metadata from just before they were loaded, so that a change during loading is noticed later.
     stamps: Stamps,
-    /// Why the files, as they are now, aren't in use.
+    /// Why the current files on disk are not in use.
     unusable: Option<TlsError>,
-    /// Why other ends refuse this node's certificate, as far as its own CA file tells.
+    /// Why peers reject this node's certificate, judging by the node's own CA file.
     refused: Option<TlsError>,
-    /// The connections, each with the time of its handshake.
+    /// The established connections, each with the time of its handshake.
     admitted: Vec<(WeakCipher, UnixTime)>,
     remind_at_s: i64,
-    /// The clients that the log has named as admins by default.
+    /// The clients for which a warning was logged that they are admins by default.
     roleless: BTreeSet<String>,
 }
 
-/// Of each file: inode, length, and the time of its last change.
+/// The inode number, length and change time of each file.
 type Stamps = [Option<(u64, u64, i64, i64)>; 3];
 
 fn stamps_of(files: &Tls) -> Stamps {
@@ -56,7 +61,8 @@ fn stamps_of(files: &Tls) -> Stamps {
 }
 
 impl Keyring {
-    /// A client's keyring. Only the nodes judge its certificate: their CA may be another one than the client's.
+    /// Creates a client's keyring. Its own certificate is not verified here, because the nodes may trust a
+    /// different CA than the client does.
     pub(crate) fn of_client(files: &Tls) -> Result<Self, TlsError> {
         let (stamps, loaded) = (stamps_of(files), Loaded::read(files)?);
         let state = State {
@@ -72,7 +78,7 @@ impl Keyring {
         Ok(Self { files, node: None, is_required: true, default_role: Role::default(), state })
     }
 
-    /// A node's keyring. Fails if the node's peers wouldn't take its certificate.
+    /// Creates a node's keyring. Fails if peers with the same CA file would reject its certificate.
     pub(crate) fn of_node(files: &Tls, is_required: bool, default_role: Role) -> Result<Self, TlsError> {
         let mut keyring = Self { is_required, default_role, ..Self::of_client(files)? };
         let holder = keyring.state.get_mut().loaded.own.holder.clone();
@@ -89,12 +95,12 @@ impl Keyring {
         TlsError(format!("the certificate {} {what}", self.files.cert.display()))
     }
 
-    /// The node that the certificate names; `None` for a client.
+    /// Returns the node that the certificate identifies, or `None` for a client.
     pub(crate) fn node(&self) -> Option<NodeId> {
         self.node
     }
 
-    /// Fails unless the certificate is of this node.
+    /// Fails if the certificate belongs to a different node.
     pub(crate) fn check_node(&self, node: NodeId) -> Result<(), TlsError> {
         match self.node.filter(|&named| named != node) {
             Some(NodeId(named)) => Err(self.about_own(format!(
@@ -105,17 +111,17 @@ impl Keyring {
         }
     }
 
-    /// Whether plain text is refused, in both directions.
+    /// Whether plaintext connections are rejected, in both directions.
     pub(crate) fn is_required(&self) -> bool {
         self.is_required
     }
 
-    /// The role of clients whose certificates name none.
+    /// Returns the role of clients whose certificates do not specify one.
     pub(crate) fn default_role(&self) -> &Role {
         &self.default_role
     }
 
-    /// The cipher of a connection that this end makes. [`Keyring::admit`] follows the handshake.
+    /// Creates the cipher for an outgoing connection. Call [`Keyring::admit`] after the handshake.
     pub(crate) fn dialing(&self) -> Result<Cipher, TlsError> {
         self.refresh();
         let config = self.state.lock().loaded.dialing.clone();
@@ -124,24 +130,26 @@ impl Keyring {
         Ok(Cipher::new(tls.into()))
     }
 
-    /// The cipher of a connection that has come in. [`Keyring::admit`] follows the handshake.
+    /// Creates the cipher for an incoming connection. Call [`Keyring::admit`] after the handshake.
     pub(crate) fn accepting(&self) -> Result<Cipher, TlsError> {
         let config = self.state.lock().loaded.accepting.clone();
         Ok(Cipher::new(ServerConnection::new(config).map_err(|error| reasons::of_connection(&error))?.into()))
     }
 
-    /// What a server needs to show this node's certificate to clients that have none.
+    /// Returns a server configuration that presents this node's certificate and does not require one from clients.
     pub fn accepting_anybody(&self) -> Arc<ServerConfig> {
         self.state.lock().loaded.accepting_anybody.clone()
     }
 
-    /// Tells who is at the other end after a handshake. The connection is judged anew whenever the files change.
+    /// Returns the other end's certificate after a handshake, and registers the connection to be verified again
+    /// whenever the files change.
     pub(crate) fn admit(&self, cipher: &Cipher) -> Result<Certificate, TlsError> {
         let ((chain, accepts), now, mut state) = (cipher.other_end(), UnixTime::now(), self.state.lock());
-        // The files may have changed during the handshake.
+        // Verify again, because the files may have changed during the handshake.
         state.loaded.trust.check(&chain, accepts, now).map_err(|error| reasons::of_connection(&error))?;
         state.admitted.retain(|(cipher, _)| !cipher.is_gone());
         state.admitted.push((cipher.downgrade(), now));
+
         let certificate = Certificate::parse(&chain[0])?;
         if let Holder::Client { name, role: None } = &certificate.holder
             && self.default_role.allows(Right::Admin, &KeyRange::all())
@@ -156,7 +164,7 @@ impl Keyring {
         Ok(certificate)
     }
 
-    /// Loads the files again if one has changed. Waits for the disk.
+    /// Reloads the files if any has changed. Blocks on disk I/O.
     pub(crate) fn refresh(&self) {
         let mut state = self.state.lock();
         let stamps = stamps_of(&self.files);
@@ -172,7 +180,7 @@ impl Keyring {
         }
     }
 
-    /// Logs that the node's certificate or its CA is near its end.
+    /// Logs a warning if the node's certificate or its CA expires soon.
     fn maybe_remind(&self, state: &mut State) {
         let status = state.status(self.is_required);
         if status.expires_soon() {
@@ -194,12 +202,15 @@ impl Keyring {
     fn reload(&self, state: &mut State, stamps: Stamps) -> Result<(), TlsError> {
         let loaded = Loaded::read(&self.files)?;
         state.refused = self.judge_own(&loaded, &state.loaded)?;
+
+        // Verify each connection as of its handshake, so that revocation closes it but expiry does not.
         state.admitted.retain(|(cipher, at)| {
             let Some(cipher) = cipher.upgrade() else { return false };
             let (chain, accepts) = cipher.other_end();
             let checked = loaded.trust.check(&chain, accepts, *at);
             checked.map_err(|error| cipher.bar(reasons::of_connection(&error))).is_ok()
         });
+
         let Certificate { serial, expires_at, .. } = &loaded.own;
         let lists = Vec::from_iter(loaded.trust_status.lists.iter().map(ToString::to_string)).join("; ");
         tracing::info!(serial, expires = date(*expires_at), %lists, "the files for TLS were loaded again");
@@ -207,8 +218,9 @@ impl Keyring {
         Ok(())
     }
 
-    /// Fails if new files would cut this node off by mistake. A CA file is taken although the certificate in use has
-    /// expired or is revoked by it, because it may revoke others, too. The result says so then.
+    /// Fails if the new files would cut this node off by mistake. A new CA file is accepted even if the unchanged
+    /// certificate has expired or is revoked by it, because the file may revoke others too. In that case the reason
+    /// is returned as `Some`.
     fn judge_own(&self, new: &Loaded, old: &Loaded) -> Result<Option<TlsError>, TlsError> {
         let Some(node) = self.node else { return Ok(None) };
         if new.own.holder != Holder::Node(node) {
@@ -225,7 +237,7 @@ impl Keyring {
         if is_over && new.chain == old.chain { Ok(Some(said)) } else { Err(said) }
     }
 
-    /// This end's TLS status, without its clients.
+    /// Returns this end's TLS status, without the count of plaintext clients.
     pub(crate) fn status(&self) -> TlsStatus {
         self.state.lock().status(self.is_required)
     }
@@ -247,7 +259,7 @@ impl State {
     }
 }
 
-/// A node both accepts and dials.
+/// Verifies a node's own certificate as both a server and a client certificate, because nodes accept and dial.
 fn check_own(loaded: &Loaded) -> Result<(), rustls::Error> {
     [true, false]
         .into_iter()

@@ -1,4 +1,4 @@
-//! [`Loaded`]: what the three files held at one time, made ready for rustls.
+//! [`Loaded`]: one version of the CA, certificate and key files, converted into rustls configurations.
 
 use super::ca_file::CaFile;
 use super::pem::Pem;
@@ -17,25 +17,25 @@ const VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13
 
 /// The rustls configurations built from one version of the CA, certificate and key files.
 pub(super) struct Loaded {
-    /// This end's certificate. It counts as expired when the first one of its chain is.
+    /// This end's certificate. Its expiry is set to the earliest expiry in its chain.
     pub own: Certificate,
     pub chain: Vec<CertificateDer<'static>>,
     pub trust: Trust,
     pub trust_status: TrustStatus,
     pub dialing: Arc<ClientConfig>,
     pub accepting: Arc<ServerConfig>,
-    /// As `accepting`, but the other end needs no certificate.
+    /// Like `accepting`, but does not require a client certificate.
     pub accepting_anybody: Arc<ServerConfig>,
 }
 
-/// What the CA file says.
+/// The certificate verifiers that are built from the CA file.
 pub(super) struct Trust {
     of_dialers: Arc<dyn ClientCertVerifier>,
     of_acceptors: Arc<WebPkiServerVerifier>,
     revoked_cas: Vec<CertificateDer<'static>>,
 }
 
-/// The name that an end which dials asks for.
+/// Returns the server name that a dialing end expects.
 pub(super) fn node_name() -> ServerName<'static> {
     ServerName::try_from(NODE_NAME).expect("it is a DNS name")
 }
@@ -122,7 +122,8 @@ impl Trust {
         })
     }
 
-    /// Checks a chain as a handshake at that time would: of an end that `accepts`, or of one that dials.
+    /// Verifies a chain as a handshake at time `at` would. It is a server's chain if `accepts` is set, and
+    /// otherwise a client's.
     pub fn check(
         &self,
         chain: &[CertificateDer<'_>],
@@ -134,7 +135,9 @@ impl Trust {
             true => self.of_acceptors.verify_server_cert(own, between, &node_name(), &[], at).map(drop),
             false => self.of_dialers.verify_client_cert(own, between, at).map(drop),
         };
-        // A certificate of a revoked CA is called revoked, also if it comes without that CA's certificate.
+        // Retry with the revoked CAs as intermediates, so that a certificate from one of them is reported as
+        // revoked even if its chain omits that CA. The retry only improves the error and never turns it into
+        // success.
         verify(between).map_err(|error| match self.revoked_cas.is_empty() {
             true => error,
             false => verify(&[between, &self.revoked_cas].concat()).err().unwrap_or(error),

@@ -1,5 +1,8 @@
-//! Reads PEM files. The libraries' parsers leave copies of a key in freed memory, and quote lines in their errors. Here
-//! every buffer has its final size from the start, and is zeroed when it is dropped.
+//! A PEM parser that is safe for private keys.
+//!
+//! The parsers in the available libraries leave copies of a key in freed memory and quote input lines in their
+//! errors. Here, every buffer is allocated at its final size, so it is never reallocated, and is zeroed when it is
+//! dropped.
 
 use super::TlsError;
 use base64ct::{Base64, Encoding};
@@ -16,25 +19,27 @@ pub(crate) const KEY: &str = "PRIVATE KEY";
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
 const DASHES: &str = "-----";
-/// Tools write lines of 64 or 76 characters. Words of comments are shorter.
+/// The shortest word that is treated as a line of Base64. Tools write lines of 64 or 76 characters, and words in
+/// comments are shorter.
 const BASE64_LINE_MIN: usize = 40;
-/// Enough for some hundred thousand revoked certificates.
+/// Enough for a few hundred thousand revoked certificates.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// A file's text.
+/// The contents of a PEM file.
 pub(crate) struct Pem<'a> {
     path: &'a Path,
     bytes: Zeroizing<Vec<u8>>,
 }
 
 impl<'a> Pem<'a> {
-    /// Reads a file. `what` it is goes into errors.
+    /// Reads a file. `what` describes it in error messages.
     pub(crate) fn read(what: &str, path: &'a Path) -> Result<Self, TlsError> {
+        // If the PEM text was passed in place of a path, the usual error would print it, including any key.
         if path.to_string_lossy().contains(DASHES) && !path.exists() {
             return Err(TlsError(format!("the {what} must be given as the name of a file, not as its text")));
         }
         let fail = |error| TlsError(format!("can't read the {what} {}: {error}", path.display()));
-        // A pipe would block, and couldn't be read a second time.
+        // Reject pipes, which would block and could not be read again on a reload.
         let about = std::fs::metadata(path).map_err(fail)?;
         if !about.is_file() || about.len() > FILE_BYTES_MAX {
             return Err(fail(std::io::Error::other("it must be a plain file of 16 MiB at most")));
@@ -44,12 +49,12 @@ impl<'a> Pem<'a> {
         Ok(Self { path, bytes })
     }
 
-    /// An error about this file.
+    /// Builds an error about this file.
     pub(crate) fn fault(&self, what: impl std::fmt::Display) -> TlsError {
         TlsError(format!("{} {what}", self.path.display()))
     }
 
-    /// The label and the text of each section. Whatever stands between sections is skipped.
+    /// Returns the label and body of each section. Text between sections is ignored.
     fn sections(&self) -> Result<Vec<(&str, &str)>, TlsError> {
         let mut sections = Vec::new();
         for text in self.bytes.utf8_chunks().flat_map(|chunk| chunk.valid().split(BEGIN).skip(1)) {
@@ -62,8 +67,8 @@ impl<'a> Pem<'a> {
         Ok(sections)
     }
 
-    /// Fails if the file has something that may be a list of revoked certificates, in a form that isn't read. Comments
-    /// between sections are fine.
+    /// Fails if the file contains something that may be a revocation list in a form that would be ignored. Comments
+    /// between sections are allowed.
     pub(crate) fn check_no_list_is_skipped(&self) -> Result<(), TlsError> {
         let refuse = |what: &str| {
             Err(self.fault(format!(
@@ -71,22 +76,24 @@ impl<'a> Pem<'a> {
                  \"{BEGIN}{REVOKED}{DASHES}\" on: `openssl crl -inform DER` converts one"
             )))
         };
-        // DER has such bytes as its tags of integers and object identifiers.
+        // DER uses such bytes as the tags of integers and object identifiers.
         if self.bytes.iter().any(|&byte| byte < b'\t') {
             return refuse("binary data such as DER");
         }
+
         let is_other_list =
             |label: &str| label != REVOKED && ["CRL", "PKCS", "CMS"].iter().any(|it| label.contains(it));
         if self.sections()?.iter().any(|(label, _)| is_other_list(label)) {
             return refuse("a section for lists or bundles with another label");
         }
+
         let between = self.bytes.utf8_chunks().flat_map(|chunk| {
             let mut parts = chunk.valid().split(BEGIN);
             parts.next().into_iter().chain(parts.filter_map(|part| Some(part.split_once(END)?.1)))
         });
         let mut words =
             between.flat_map(|text| text.split(|c: char| !c.is_ascii_alphanumeric() && !"+/".contains(c)));
-        // So begins the Base64 of DER, and that of a whole PEM file.
+        // These are the prefixes of Base64-encoded DER and of a Base64-encoded PEM file.
         if words
             .any(|word| word.len() >= BASE64_LINE_MIN && (word.starts_with("MI") || word.starts_with("LS0t")))
         {
@@ -103,19 +110,19 @@ impl<'a> Pem<'a> {
         Ok(bytes)
     }
 
-    /// What the sections with this label hold. It must be nothing secret.
+    /// Decodes all sections with this label. The results are not zeroed, so they must not be secret.
     pub(crate) fn all<T: From<Vec<u8>>>(&self, label: &str) -> Result<Vec<T>, TlsError> {
         let bodies = self.sections()?.into_iter().filter(|section| section.0 == label);
         bodies.map(|(_, body)| Ok(self.decode(body)?.to_vec().into())).collect()
     }
 
-    /// The certificates, of which there is at least one.
+    /// Returns the certificates, and fails if there are none.
     pub(crate) fn certificates<T: From<Vec<u8>>>(&self) -> Result<Vec<T>, TlsError> {
         let all = Some(self.all(CERTIFICATE)?).filter(|all| !all.is_empty());
         all.ok_or_else(|| self.fault("has no certificate: it needs PEM, as `floe cert` writes it"))
     }
 
-    /// Lends the first private key.
+    /// Calls `take` with the first private key, and zeroes the decoded bytes afterwards.
     pub(crate) fn with_key<T>(&self, take: impl FnOnce(&PrivateKeyDer<'_>) -> T) -> Result<T, TlsError> {
         let key = self.sections()?.into_iter().find(|(label, _)| label.ends_with(KEY));
         let (label, body) =
@@ -130,7 +137,7 @@ impl<'a> Pem<'a> {
     }
 }
 
-/// One section as text.
+/// Encodes one PEM section.
 #[cfg(feature = "cli")]
 pub(crate) fn section(label: &str, bytes: &[u8]) -> Zeroizing<String> {
     let mut text = Zeroizing::new(String::with_capacity(2 * (bytes.len() + label.len()) + 64));

@@ -1,9 +1,9 @@
-//! The errors of rustls, as sentences that say whose fault it is and what to do.
+//! Translates rustls errors into messages that say which end is at fault and what to do.
 
 use super::{NODE_NAME, TlsError, date};
 use rustls::{AlertDescription as Alert, CertificateError, Error};
 
-/// Why a connection has ended.
+/// Explains why a connection failed.
 pub(super) fn of_connection(error: &Error) -> TlsError {
     TlsError(match error {
         Error::InvalidCertificate(_) | Error::InvalidCertRevocationList(_) => {
@@ -27,7 +27,7 @@ pub(super) fn of_connection(error: &Error) -> TlsError {
     })
 }
 
-/// What is wrong with a certificate, as the rest of a sentence about it.
+/// Explains what is wrong with a certificate, as a fragment that follows "the certificate".
 pub(super) fn of_certificate(error: &Error) -> String {
     let Error::InvalidCertificate(error) = error else { return format!("can't be checked: {error}") };
     match error {

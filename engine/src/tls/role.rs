@@ -1,18 +1,22 @@
-//! [`Role`]: what a client may do, as its certificate's organisational unit says it: `read:orders/,write:carts/`.
+//! [`Role`]: a client's permissions, which are stored in the organizational unit of its certificate.
+//!
+//! For example, `read:orders/,write:carts/` allows reading the keys that start with `orders/`, and reading and
+//! writing those that start with `carts/`.
 
 use floe_core::key_text;
 use floe_shard::KeyRange;
 use std::fmt;
 use std::str::FromStr;
 
-/// Each right includes those before it. A write includes a read because conditions and sums show what a row holds.
+/// A level of access. Each right includes the ones before it. Write includes read, because conditions and counter
+/// results reveal a row's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Right {
     /// Gets and scans.
     Read,
     /// Puts, deletes, batches and commands.
     Write,
-    /// Splits. On all keys, everything that changes the cluster or a node.
+    /// Splits. When granted on all keys, also every operation that changes the cluster or a node.
     Admin,
 }
 
@@ -26,7 +30,7 @@ impl fmt::Display for Right {
     }
 }
 
-/// Rights, each on all keys or on those with a prefix. The default has none.
+/// A set of rights, each granted on all keys or on a key prefix. The default role has no rights.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Role {
     grants: Vec<(Right, KeyRange)>,
@@ -34,17 +38,17 @@ pub struct Role {
 }
 
 impl Role {
-    /// The ranges on which the role has a right.
+    /// Returns the ranges on which the role has `right` or a higher one.
     fn ranges(&self, right: Right) -> impl Iterator<Item = &KeyRange> {
         self.grants.iter().filter(move |grant| grant.0 >= right).map(|grant| &grant.1)
     }
 
-    /// Whether the role has a right on a key.
+    /// Whether the role has `right` on this key.
     pub fn allows_key(&self, right: Right, key: &[u8]) -> bool {
         self.ranges(right).any(|range| range.contains(key))
     }
 
-    /// Whether a range lies within one prefix on which the role has a right.
+    /// Whether the role has `right` on the whole range. The range must lie within a single granted prefix.
     pub fn allows(&self, right: Right, keys: &KeyRange) -> bool {
         self.ranges(right).any(|range| range.contains(&keys.start) && range.covers(keys))
     }

@@ -1,12 +1,13 @@
-//! [`TlsStatus`]: what a node tells of its certificate.
+//! [`TlsStatus`]: what a node reports about its certificate and its CA file.
 
 use floe_core::protocol::control::{CertificateInfo, TrustInfo};
 use floe_os::clock::wall_s;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Seconds before its end from which a certificate is worth a warning.
+/// How many seconds before its expiry a certificate triggers a warning.
 const SOON_S: i64 = 14 * 24 * 3600;
-/// A CA is worth a warning in this last part of its lifetime. Replacing it takes far longer than a renewal.
+/// A CA triggers a warning in the last `1 / CA_LAST_PART` of its lifetime, because replacing it takes far longer
+/// than renewing a certificate.
 const CA_LAST_PART: i64 = 10;
 
 /// The state of a node's TLS: its certificate, its CA and its revocation lists.
@@ -15,15 +16,15 @@ const CA_LAST_PART: i64 = 10;
 pub struct TlsStatus {
     /// The serial number of the certificate in use, in hexadecimal.
     pub serial: String,
-    /// When that certificate expires, in seconds since 1970.
+    /// When that certificate expires, in seconds since the Unix epoch.
     pub expires_at: i64,
-    /// Whether the node refuses plain text: `tls.required`.
+    /// Whether the node rejects plaintext connections (`tls.required`).
     pub is_required: bool,
-    /// Clients that are connected in plain text.
+    /// The number of clients that are connected without TLS.
     pub plain_clients: u64,
-    /// Why new connections refuse the certificate: it has expired, or was revoked.
+    /// Why new connections reject the certificate, if it has expired or was revoked.
     pub refused: Option<String>,
-    /// Why the changed TLS files can't be used. The node goes on with the previous ones.
+    /// Why the changed TLS files cannot be used. The node continues with the previous ones.
     pub unusable: Option<String>,
     /// A summary of the CA file in use. It is empty for a node of an older release.
     #[rkyv(with = rkyv::with::Skip)]
@@ -34,26 +35,26 @@ pub struct TlsStatus {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TrustStatus {
-    /// The file's lists of revoked certificates.
+    /// The certificate revocation lists in the file.
     pub lists: Vec<RevocationList>,
-    /// The subject of the CA that expires first among those above the node's certificate.
+    /// The subject of the CA that expires first among the issuers of the node's certificate.
     pub ca_name: String,
-    /// The start and the end of that CA's validity, in seconds since 1970.
+    /// The start and end of that CA's validity, in seconds since the Unix epoch.
     pub ca_valid: Option<(i64, i64)>,
 }
 
-/// One list of revoked certificates.
+/// A summary of one certificate revocation list.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RevocationList {
-    /// The subject of the CA that has issued the list.
+    /// The subject of the CA that issued the list.
     pub issuer: String,
     /// The number of certificates that it revokes.
     pub count: u64,
 }
 
 impl TrustStatus {
-    /// When the CA expires, in seconds since 1970.
+    /// Returns when the CA expires, in seconds since the Unix epoch.
     pub fn ca_expires_at(&self) -> Option<i64> {
         self.ca_valid.map(|(_, until)| until)
     }

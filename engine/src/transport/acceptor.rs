@@ -1,4 +1,5 @@
-//! The accepting side: one listening port and one thread per node, and a short-lived thread per hello.
+//! The accepting side of connections. A node has one listening port and one accept thread, and starts a short-lived
+//! thread for each incoming hello. The accept thread also reloads the TLS files.
 
 use super::channel::{Channel, ChannelError};
 use super::handshakes::{PendingHandshakes, SEATS, Seat};
@@ -23,11 +24,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How often the files for TLS are looked at.
+/// How often the TLS files are checked for changes.
 const REFRESH_EVERY: Duration = Duration::from_millis(500);
 const STOP_POLL: Duration = Duration::from_millis(100);
 
-/// Accepts connections for all cores of a node. Stops when dropped.
+/// Accepts connections for all cores of a node. It stops when it is dropped.
 pub struct Acceptor {
     shared: Arc<AcceptorState>,
     address: SocketAddr,
@@ -46,13 +47,18 @@ struct AcceptorState {
 }
 
 impl Acceptor {
-    /// Starts accepting. `own` is this node, `known` are the nodes that may connect, `mailboxes` those of this node's
-    /// cores, in order; `gateway` serves clients, without it they are refused; `stores` has the peers' directory ids;
-    /// `keyring` is its TLS. `listener` must not have been bound with SO_REUSEPORT (std's never is), or two nodes could
-    /// share a port without noticing.
+    /// Starts accepting connections.
+    ///
+    /// - `listener` must not be bound with SO_REUSEPORT, which std never sets, because two nodes could then share a
+    ///   port unnoticed.
+    /// - `own` identifies this node, and `known` lists the nodes that may connect in addition to those in the
+    ///   registry.
+    /// - `mailboxes` are those of this node's cores, in order.
+    /// - `gateway` serves clients. Without it, they are rejected.
+    /// - `stores` records the peers' data directory ids, and `keyring` holds the TLS credentials.
     ///
     /// # Errors
-    /// If the thread can't be started.
+    /// Fails if the listener cannot be configured or the thread cannot be started.
     pub fn start(
         listener: TcpListener,
         own: HelloIdentity,
@@ -79,19 +85,21 @@ impl Acceptor {
             let shared = Arc::clone(&shared);
             move || {
                 accept_loop(&listener, &shared);
-                // To close it isn't enough: a process that is being started has a copy of it for a moment.
+                // Closing is not enough, because a child process that is being spawned briefly holds a copy of the
+                // descriptor.
                 sys::shutdown(listener.as_fd());
             }
         })?;
         Ok(Self { shared, address, thread: Some(thread) })
     }
 
-    /// Stops accepting; returns when its thread has ended. Hellos under way may still reach their cores.
+    /// Stops accepting, and waits for the accept thread to exit. Connections whose hellos are in progress may still
+    /// reach their cores.
     pub fn stop(self) {
         drop(self);
     }
 
-    /// Where it listens: the port that was chosen, if port 0 was asked for.
+    /// Returns the listening address, with the actual port if port 0 was requested.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -128,7 +136,7 @@ fn accept_loop(listener: &TcpListener, shared: &Arc<AcceptorState>) {
             Ok((socket, from)) => maybe_greet(Arc::new(socket), from, shared),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => {
-                // The connection stays in the backlog, so don't spin.
+                // The connection stays in the listen backlog, so sleep instead of spinning.
                 if open_files::note(&error).is_empty() {
                     tracing::warn!(%error, "accepting a connection");
                 }
@@ -138,7 +146,7 @@ fn accept_loop(listener: &TcpListener, shared: &Arc<AcceptorState>) {
     }
 }
 
-/// Gives the connection a thread for its hello, unless too many have one already.
+/// Starts a thread for the connection's hello, unless too many handshakes are pending.
 fn maybe_greet(socket: Arc<TcpStream>, from: SocketAddr, shared: &Arc<AcceptorState>) {
     let Some(seat) = shared.handshakes.enter(&socket, from.ip()) else {
         return tracing::warn!(%from, "connection closed: {SEATS} others wait for the answer to their hello");
@@ -147,8 +155,8 @@ fn maybe_greet(socket: Arc<TcpStream>, from: SocketAddr, shared: &Arc<AcceptorSt
         let shared = Arc::clone(shared);
         move || match greet(socket, &seat, &shared) {
             Ok(()) => {}
-            // A command that ended early, a probe that only looks whether somebody listens, or a pending handshake that
-            // was evicted.
+            // An early close is not worth a warning. It comes from a command that exited early, a port check, or
+            // the eviction of a pending handshake.
             Err(Failure::Channel(ChannelError::Io(error)))
                 if error.kind() == io::ErrorKind::UnexpectedEof => {}
             Err(reason) => tracing::warn!(%from, %reason, "connection closed"),
@@ -159,7 +167,7 @@ fn maybe_greet(socket: Arc<TcpStream>, from: SocketAddr, shared: &Arc<AcceptorSt
     }
 }
 
-/// Why a connection isn't taken.
+/// Why a connection was not accepted.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error(transparent)]
@@ -170,7 +178,7 @@ enum Failure {
     Refused(String),
 }
 
-/// Exchanges hellos. A core's connection goes to the core that it asks for, a client's to the gateway.
+/// Exchanges hellos. Hands a peer's connection to the core that it asks for, and a client's to the gateway.
 fn greet(socket: Arc<TcpStream>, seat: &Seat, shared: &AcceptorState) -> Result<(), Failure> {
     let mut channel = Channel::new(socket).map_err(ChannelError::Io)?;
     let holder = shared.maybe_shake_hands(&mut channel)?;
@@ -179,38 +187,44 @@ fn greet(socket: Arc<TcpStream>, seat: &Seat, shared: &AcceptorState) -> Result<
         channel.write(&HelloReply::GoOn.encode())?;
         hello = hello.with_postscript(&channel.read(HELLO_TIMEOUT)?)?;
     }
+
     seat.keep();
-    // Who the sender is comes first: a hello that is judged may have lasting effects.
+    // Authenticate the sender first, because evaluating a hello can have lasting effects.
     let permit = shared.permit(&hello, holder).map_err(|text| (hello.code_for_tls(), text));
     let (own, permit) = match permit.and_then(|permit| Ok((shared.judge(&hello)?, permit))) {
         Ok(taken) => taken,
         Err((code, text)) => {
             shared.maybe_leave_peers();
-            // The log gets the reason even if the other end is gone.
+            // Ignore a write error, so that the reason is logged even if the other end is gone.
             let _ = channel.write(&HelloReply::Refused { code, text: text.clone() }.encode());
             let Hello { node, core, kind, .. } = hello;
             return Err(Failure::Refused(format!("{node} core {core} ({kind:?}) refused: {text}")));
         }
     };
+
     channel.write(&HelloReply::Accepted(own).encode())?;
     if own.has_last_word(&hello) {
         shared.hear_last_word(&hello, &mut channel).map_err(Failure::Refused)?;
     }
+
     if hello.kind == HelloKind::Client {
         let served = shared.gateway.as_ref().map(|gateway| gateway.serve(channel, &hello, permit));
         return served.unwrap_or(Ok(())).map_err(Failure::Refused);
     }
+
+    // `judge_directories` withheld the boot epoch only to hear the last word, so there is no connection.
     if own.boot_epoch != shared.own.boot_epoch {
         return Err(Failure::Refused(format!("{} knows of a start that this node doesn't", hello.node)));
     }
     let connection = super::peer_socket(&hello, channel).map_err(ChannelError::Io)?;
+    // The peer must be recorded durably before the core can exchange any message with it.
     shared.stores.note(&hello).map_err(|(_, text)| Failure::Refused(text))?;
     shared.mailboxes[usize::from(hello.target_core)].control(Control::Accepted(connection));
     Ok(())
 }
 
 impl AcceptorState {
-    /// Runs the handshake if the other end begins one. Returns whom its certificate names.
+    /// Runs the TLS handshake if the other end starts one, and returns the holder of its certificate.
     fn maybe_shake_hands(&self, channel: &mut Channel) -> Result<Option<Holder>, Failure> {
         if !channel.begins_with_tls().map_err(ChannelError::Io)? {
             return Ok(None);
@@ -229,7 +243,8 @@ impl AcceptorState {
         Ok(Some(shaken?.holder))
     }
 
-    /// What the sender of a hello may do, by its certificate; `None` = anything, since it needs none.
+    /// Returns the sender's permissions according to its certificate. `None` means unrestricted, because no
+    /// certificate is required.
     fn permit(&self, hello: &Hello, holder: Option<Holder>) -> Result<Option<Permit>, String> {
         let Some(keyring) = &self.keyring else { return Ok(None) };
         match holder {
@@ -246,7 +261,8 @@ impl AcceptorState {
         }
     }
 
-    /// This node's hello if the sender is accepted, or else why it isn't.
+    /// Validates a hello. Returns this node's hello if the sender is accepted, and otherwise the reason for
+    /// rejecting it.
     fn judge(&self, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
         let refuse = |code, text: String| Err((code, text));
         let own = Hello { origin: self.stores.origin(), ..self.own.hello(hello.target_core, hello.core) };
@@ -266,6 +282,7 @@ impl AcceptorState {
                 format!("{} speaks protocol versions {min} to {max}", own.node),
             );
         }
+
         self.stores.check_not_lost()?;
         if is_client {
             let admitted = match &self.gateway {
@@ -274,6 +291,8 @@ impl AcceptorState {
             };
             return admitted.map(|()| Hello { recovered_at: self.stores.recovered_at(), ..own });
         }
+
+        // The remaining checks apply only to peers.
         hello.check_meant_for(&own)?;
         if hello.node == own.node {
             return refuse(
@@ -305,11 +324,13 @@ impl AcceptorState {
         self.judge_directories(self.stores.introduce(own, hello.node), hello)
     }
 
-    /// The last part of [`Self::judge`].
+    /// The last part of [`Self::judge`], which compares what the two nodes know about each other's data
+    /// directories.
     ///
-    /// An older build doesn't say whom it means. A start that it knows, and this node doesn't, may then be that of the
-    /// node which had this address before. So this node claims no boot epoch, and leaves the verdict to the last word:
-    /// that is "an older copy" if this node was meant, and "another node" if not. There is no connection either way.
+    /// A hello from an older build does not name its target. If it reports a boot that this node does not know of,
+    /// that boot may belong to a node that had this address before, so it does not prove that this node's directory
+    /// is stale. This node then claims no boot epoch and lets the dialer decide in its last word. That says "an
+    /// older copy" if this node was the target, and "another node" if not. No connection results in either case.
     fn judge_directories(&self, own: Hello, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
         if hello.target != own.node && self.stores.would_give_up(&own, hello) {
             return Ok(Hello { boot_epoch: 0, ..own });
@@ -318,7 +339,7 @@ impl AcceptorState {
         Ok(own)
     }
 
-    /// Reads what the other end says to this node's hello.
+    /// Reads the dialer's *last word*, which accepts or rejects this node's hello.
     fn hear_last_word(&self, hello: &Hello, channel: &mut Channel) -> Result<(), String> {
         let bytes = channel.read(HELLO_TIMEOUT).map_err(|e| format!("reading the last word: {e}"))?;
         match HelloReply::parse(&bytes).map_err(|e| e.to_string())? {
@@ -332,7 +353,7 @@ impl AcceptorState {
         }
     }
 
-    /// Closes all connections with peers if this node runs on an older copy of its directory.
+    /// Closes all peer connections if this node runs on a stale copy of its data directory.
     fn maybe_leave_peers(&self) {
         if self.stores.is_older_copy() {
             self.mailboxes.iter().for_each(|mailbox| mailbox.control(Control::LeavePeers));

@@ -1,7 +1,7 @@
-//! Tries all addresses that a name stands for, in the manner of Happy Eyeballs.
+//! Connects to a name that resolves to several addresses, in the manner of Happy Eyeballs.
 //!
-//! The kernel takes connections for a process that hangs. So an attempt counts only when its hello is answered. The
-//! next address is tried as soon as an attempt has failed, or has had its head start.
+//! The next address is tried as soon as an attempt has failed or has had a 250 ms head start. An attempt succeeds
+//! only when its hello is answered, because the kernel also accepts connections for a process that is hung.
 
 use super::{DialError, RefusalCode, STACK_BYTES};
 use std::io::{self, ErrorKind};
@@ -11,7 +11,8 @@ use std::time::Duration;
 
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// The result of the first attempt that succeeds, or else the error that says most. Each attempt must end by itself.
+/// Returns the result of the first attempt that succeeds, or else the most informative error. Attempts are not
+/// cancelled, so each must time out on its own.
 pub(super) fn try_all<T: Send + 'static>(
     name: impl ToSocketAddrs,
     attempt: impl Fn(SocketAddr) -> Result<T, DialError> + Clone + Send + 'static,
@@ -26,7 +27,7 @@ pub(super) fn try_all<T: Send + 'static>(
     for address in addresses {
         let (attempt, report) = (attempt.clone(), report.clone());
         let thread = std::thread::Builder::new().name("floe-dial".into()).stack_size(STACK_BYTES);
-        // A connection that comes too late is closed.
+        // If another attempt has already won, the send fails and this connection is closed.
         let started = thread.spawn(move || drop(report.send(attempt(address))));
         started.map_err(|error| DialError::Io("starting a thread", error))?;
         if let Some(connected) = outcomes.recv_timeout(HEAD_START).ok().and_then(&mut take) {
@@ -40,7 +41,8 @@ pub(super) fn try_all<T: Send + 'static>(
     })
 }
 
-/// The refusal of the node that was meant says more than that of a stranger, and that says more than silence.
+/// Ranks errors by how informative they are. A rejection by the intended node beats one by the wrong node, which
+/// beats no answer.
 fn weight(error: &DialError) -> u8 {
     use RefusalCode::{Misfit, OwnNode, WrongCluster};
     match error {

@@ -1,7 +1,8 @@
-//! [`Channel`]: a connection before its first frame. Its calls block, each under a time limit.
+//! [`Channel`]: a connection during its TLS handshake and hellos, before the first frame. All calls block, with a
+//! timeout.
 //!
-//! Nothing is read ahead, with TLS not even a part of the next record. So whatever follows the hellos is still in the
-//! socket when a core or a client poller begins to wait for it.
+//! A channel never reads ahead, not even into the next TLS record. Whatever follows the hellos is therefore still
+//! in the socket when a core or a client poller starts waiting for it.
 
 use super::HELLO_TIMEOUT;
 use crate::tls::{Certificate, Cipher, Keyring, TlsError};
@@ -10,14 +11,14 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The first byte of a TLS handshake. No hello begins with it.
+/// The first byte of a TLS handshake. No hello starts with it.
 const HANDSHAKE: u8 = 22;
-/// Kind, version, and the length of what follows.
+/// The size of a TLS record header, which holds the type, the version and the length.
 const RECORD_HEAD_LEN: usize = 5;
-/// How long the other end gets to read why it is refused.
+/// How long the other end is given to read why it was rejected.
 const LINGER: Duration = Duration::from_millis(500);
 
-/// Why a channel can't go on.
+/// Why a channel has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ChannelError {
     #[error(transparent)]
@@ -30,10 +31,10 @@ pub(crate) enum ChannelError {
 
 /// A blocking connection, with or without TLS, on which the handshake and the hellos are exchanged.
 pub(crate) struct Channel {
-    /// Shared with the pending handshakes, which may shut it down.
+    /// Shared with `PendingHandshakes`, which may shut the socket down to evict it.
     socket: Arc<TcpStream>,
     cipher: Option<Cipher>,
-    /// What records have held and nobody has asked for yet.
+    /// Decrypted bytes that have not been read yet.
     opened: Vec<u8>,
 }
 
@@ -45,15 +46,15 @@ impl Channel {
         Ok(Self { socket, cipher: None, opened: Vec::new() })
     }
 
-    /// Waits for the first byte, and leaves it in the socket.
+    /// Waits for the first byte and returns whether it starts a TLS handshake. The byte stays in the socket.
     pub(super) fn begins_with_tls(&self) -> io::Result<bool> {
         let mut first = [0];
         self.wait(Instant::now() + HELLO_TIMEOUT, |socket| socket.peek(&mut first))?;
         Ok(first == [HANDSHAKE])
     }
 
-    /// Runs the handshake, and returns the other end's certificate. An end that dials hears only with its next read
-    /// whether its own one was taken.
+    /// Runs the TLS handshake and returns the other end's certificate. The dialing end learns only from its next
+    /// read whether its own certificate was accepted.
     pub(super) fn shake_hands(
         &mut self,
         keyring: &Keyring,
@@ -63,6 +64,7 @@ impl Channel {
         self.cipher = Some(cipher.clone());
         (&*self.socket).write_all(&cipher.own_records())?;
         while cipher.is_handshaking() {
+            // Write even if the read failed, so that the other end receives the alert.
             let read = self.read_record(&cipher, until);
             let written = (&*self.socket).write_all(&cipher.own_records());
             read?;
@@ -83,7 +85,7 @@ impl Channel {
         })
     }
 
-    /// Reads exactly `N` bytes within `limit`, however slowly they trickle in.
+    /// Reads exactly `N` bytes. `limit` applies to the whole read, however slowly the bytes arrive.
     pub(super) fn read<const N: usize>(&mut self, limit: Duration) -> Result<[u8; N], ChannelError> {
         let (until, mut bytes) = (Instant::now() + limit, [0; N]);
         let Some(cipher) = self.cipher.clone() else {
@@ -104,7 +106,7 @@ impl Channel {
         Ok(())
     }
 
-    /// Calls `read` until it brings bytes.
+    /// Calls `read` until it returns data or the deadline passes.
     fn wait(
         &self,
         until: Instant,
@@ -134,8 +136,8 @@ impl Channel {
         Ok(())
     }
 
-    /// Waits a moment for the other end to close. To close with bytes unread would reset the connection, and the
-    /// other end might never read why it was refused.
+    /// Waits briefly for the other end to close. Closing with unread data would reset the connection, and the other
+    /// end might never see why it was rejected.
     pub(super) fn linger(&self) {
         let (until, mut unread) = (Instant::now() + LINGER, [0; 4096]);
         if self.socket.shutdown(Shutdown::Write).is_ok() {
@@ -143,7 +145,7 @@ impl Channel {
         }
     }
 
-    /// Prepares the connection for frames: takes off the time limits.
+    /// Removes the timeouts and returns the socket and cipher, ready for frames.
     pub(crate) fn hand_over(self) -> io::Result<(TcpStream, Option<Cipher>)> {
         if !self.opened.is_empty() {
             return Err(io::Error::other("a record has more in it than a hello"));

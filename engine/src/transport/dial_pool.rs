@@ -1,7 +1,8 @@
-//! [`DialPool`]: the few threads that make all of a node's connections with peers, and when each is tried.
+//! [`DialPool`]: the small thread pool that dials all of a node's peers, with exponential backoff.
 //!
-//! An attempt on a node that hangs takes seconds. So a peer gets one attempt at a time until it has answered, and peers
-//! take turns. One thread stays while any core has a [`Dialer`], so a connection never depends on a new thread.
+//! An attempt to reach a hung node takes seconds. To keep such a node from occupying every thread, a peer gets only
+//! one attempt at a time until it has answered, and peers take turns. One thread stays alive while any core has a
+//! [`Dialer`], so reconnecting never depends on being able to start a thread.
 
 use super::dialer::{Complaints, DialError, DialSetup};
 use super::{RefusalCode, STACK_BYTES};
@@ -18,20 +19,20 @@ use std::time::{Duration, Instant};
 const THREADS_MAX: usize = 8;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Pause between attempts of a node that is kept out until it is started with another directory. It goes on trying, so
-/// that its peers' logs go on saying why.
+/// The delay between attempts of a node that is excluded until it is restarted with a different data directory. It
+/// keeps trying so that its peers keep logging the reason.
 const BACKOFF_EXCLUDED: Duration = Duration::from_secs(30);
-/// After a connection that lived for this long the back-off begins with the shortest one again.
+/// The backoff is reset after a connection has lasted this long.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// The connections that one node has to make.
+/// The outgoing connections that a node has to establish, and the threads that dial them.
 #[derive(Default)]
 pub struct DialPool {
     state: Mutex<State>,
     changed: Condvar,
 }
 
-/// Keeps one core connected to those cores of one peer node that it needs, until this is dropped.
+/// Keeps one core connected to the cores that it needs on one peer, until this is dropped.
 pub struct Dialer {
     pool: Arc<DialPool>,
     peer: NodeId,
@@ -43,15 +44,15 @@ struct State {
     peers: BTreeMap<NodeId, Peer>,
     dialers: u64,
     threads: usize,
-    /// Threads that make no attempt.
+    /// The number of threads that are not making an attempt.
     free: usize,
 }
 
 #[derive(Default)]
 struct Peer {
-    /// By a dialer's number, and the peer's core.
+    /// The connections wanted to this peer, keyed by the dialer's number and the peer's core.
     targets: BTreeMap<TargetId, Target>,
-    /// When the targets are due that are neither connected nor being tried.
+    /// The time of the next attempt for each target that is neither connected nor being dialed.
     due: BTreeMap<TargetId, Instant>,
     under_way: usize,
     has_answered: bool,
@@ -68,10 +69,10 @@ struct Target {
 }
 
 impl DialPool {
-    /// Begins to connect a core to a peer.
+    /// Starts connecting a core to a peer.
     ///
     /// # Errors
-    /// The first thread can't be started.
+    /// Fails if the pool's first thread cannot be started.
     pub fn dial(self: &Arc<Self>, setup: DialSetup) -> io::Result<Dialer> {
         let mut state = self.state.lock();
         if state.threads == 0 {
@@ -98,12 +99,15 @@ impl DialPool {
         let mut state = self.state.lock();
         loop {
             let now = Instant::now();
+            // Among the attempts that are due, prefer peers that have answered, and then the one tried least
+            // recently.
             let next = state.peers.iter().filter_map(|(node, peer)| {
                 let (id, due) = peer.next()?;
                 Some((due.max(now), !peer.has_answered, peer.tried_at, *node, id))
             });
             match next.min() {
                 Some((due, .., node, id)) if due == now => self.attempt(node, id, &mut state),
+                // Exit if another thread is free or nothing is left to dial.
                 _ if state.free > 1 || state.peers.values().all(|peer| peer.targets.is_empty()) => break,
                 Some((due, ..)) => _ = self.changed.wait_until(&mut state, due),
                 None => self.changed.wait(&mut state),
@@ -116,7 +120,7 @@ impl DialPool {
         let setup = state.peers.entry(node).or_default().begin(id);
         state.free -= 1;
         if state.free == 0 && state.threads < THREADS_MAX {
-            // Without it the other attempts only wait longer.
+            // If this fails, the other attempts merely wait longer.
             _ = self.add_thread(state);
         }
         let result = MutexGuard::unlocked(state, || setup.connect(id.1));
@@ -166,11 +170,12 @@ impl Peer {
                     self.targets.remove(&id);
                 }
                 self.complaints = Complaints::default();
+                // The reply reveals how many cores the peer has, and therefore which other connections are needed.
                 (0..cores)
                     .filter(|other| is_needed(*other))
                     .for_each(|other| self.want((number, other), setup));
             }
-            // The peer has fewer cores. Core 0 exists, and tells how many.
+            // The peer has fewer cores. Dial core 0, which always exists, to learn how many.
             Err(DialError::Refused(RefusalCode::NoSuchCore, _)) if core != 0 => {
                 self.targets.remove(&id);
                 self.want((number, 0), setup);
@@ -187,7 +192,7 @@ impl Peer {
 }
 
 impl Target {
-    /// After a random part of the back-off, at least half of it. The back-off then doubles.
+    /// Returns the time of the next attempt, after a random 50 to 100 % of the backoff, and doubles the backoff.
     fn next_try(&mut self) -> Instant {
         if self.connected_at.take().is_some_and(|at| at.elapsed() >= STABLE_AFTER) {
             self.backoff = BACKOFF_MIN;
@@ -199,15 +204,15 @@ impl Target {
 }
 
 impl Dialer {
-    /// A dialer with a pool of its own.
+    /// Starts a dialer with its own pool.
     ///
     /// # Errors
-    /// As [`DialPool::dial`].
+    /// The same as for [`DialPool::dial`].
     pub fn start(setup: DialSetup) -> io::Result<Self> {
         Arc::<DialPool>::default().dial(setup)
     }
 
-    /// The connection to this core of the peer is gone: make a new one.
+    /// Reports that the connection to this core of the peer was lost, and schedules a new attempt.
     pub fn lost(&self, core: u16) {
         self.change(|peer| {
             let id = (self.number, core);

@@ -1,4 +1,5 @@
-//! The connecting side of one connection. It blocks, so it never runs on a core: see `dial_pool.rs`.
+//! The dialing side of one connection: TCP connect, TLS handshake and hellos. These calls block, so they never run
+//! on a core (see `dial_pool.rs`).
 
 use super::channel::{Channel, ChannelError};
 use super::{HELLO_TIMEOUT, Hello, HelloIdentity, HelloReply, PeerStores, RefusalCode, addresses};
@@ -13,38 +14,39 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a peer may be away before that is worth a warning: nodes start and stop one after the other.
+/// How long a peer may be unreachable before a warning is logged, because nodes normally start and stop at
+/// different times.
 const AWAY_AFTER: Duration = Duration::from_secs(5);
 
-/// What a dialer needs to know.
+/// The parameters for connecting one core to one peer.
 pub struct DialSetup {
     /// The node to connect to.
     pub peer: NodeId,
-    /// Its address, a name or number with a port; resolved at every attempt.
+    /// The peer's host name or IP address, with a port. It is resolved again for every attempt.
     pub address: String,
-    /// The core that the connections are for.
+    /// The local core that the connections are for.
     pub core: u16,
-    /// Who this node is.
+    /// This node's identity.
     pub own: HelloIdentity,
-    /// The directory ids of the node's peers.
+    /// The record of the peers' data directory ids.
     pub stores: Arc<PeerStores>,
-    /// The node's TLS, if it has any.
+    /// The node's TLS credentials, if it uses TLS.
     pub keyring: Option<Arc<Keyring>>,
-    /// The core's mailbox, where sockets go.
+    /// The core's mailbox, which receives the connected sockets.
     pub mailbox: Arc<Mailbox>,
 }
 
-/// What the log is told of attempts that fail.
+/// Decides which failed attempts are logged.
 #[derive(Default)]
 pub(super) struct Complaints {
-    /// Since when all attempts have failed.
+    /// When the current series of failures began.
     since: Option<Instant>,
-    /// What was said last, so that it is said once.
+    /// The last message that was logged, so that it is not repeated.
     said: String,
 }
 
 impl Complaints {
-    /// What the log is to be told of this error.
+    /// Returns the message to log for this error, if any.
     pub(super) fn add(&mut self, error: &DialError, now: Instant) -> Option<&str> {
         let since = *self.since.get_or_insert(now);
         if matches!(error, DialError::Io(..)) && now < since + AWAY_AFTER {
@@ -59,25 +61,25 @@ impl Complaints {
     }
 }
 
-/// Why an attempt failed.
+/// Why a connection attempt failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// What was tried, and the system's error.
+    /// An I/O error, with the step that failed.
     #[error("{0}: {1}")]
     Io(&'static str, io::Error),
-    /// The other end refuses, and why.
+    /// The other end rejected the connection, for the given reason.
     #[error("refused ({0:?}): {1}")]
     Refused(RefusalCode, String),
-    /// Something else answers than was expected.
+    /// The other end is not the expected node, or its reply is not acceptable.
     #[error("{0}")]
     Wrong(String),
-    /// One end doesn't take the other's certificate, or has no TLS.
+    /// One end rejected the other's certificate, or does not support TLS.
     #[error("{prefix}{0}", prefix = Self::TLS)]
     Tls(String),
 }
 
 impl DialError {
-    /// How the text of [`DialError::Tls`] begins.
+    /// The prefix of the message of [`DialError::Tls`].
     pub(crate) const TLS: &str = "TLS: ";
 
     fn during(what: &'static str) -> impl Fn(ChannelError) -> Self {
@@ -89,7 +91,7 @@ impl DialError {
 }
 
 impl DialSetup {
-    /// Exchanges hellos, checks that the right peer has answered, and tells it the verdict.
+    /// Exchanges hellos with a core of the peer, checks that the right node answered, and tells it the result.
     pub(super) fn connect(&self, core: u16) -> Result<PeerSocket, DialError> {
         let Self { peer, ref address, ref stores, .. } = *self;
         stores.check_not_lost().map_err(|(_, why)| DialError::Wrong(why))?;
@@ -98,6 +100,7 @@ impl DialSetup {
         if let Err(DialError::Refused(code, text)) = &connected {
             stores.refused(peer, *code, text);
         }
+
         let taken = connected.and_then(|(channel, hello)| {
             let verdict = self.check(&own, &hello).and_then(|()| stores.note(&hello));
             if own.has_last_word(&hello) {
@@ -110,6 +113,8 @@ impl DialSetup {
             verdict.map_err(|(_, text)| DialError::Wrong(text))?;
             super::peer_socket(&hello, channel).map_err(|error| DialError::Io("socket", error))
         });
+
+        // The exchange may have revealed that this node runs on a stale copy of its data directory.
         if stores.is_older_copy() {
             self.mailbox.control(Control::LeavePeers);
         }
@@ -139,7 +144,7 @@ impl DialSetup {
     }
 }
 
-/// Connects and says hello. Returns the channel and the other end's hello, if that accepts.
+/// Connects and sends a hello. If it is accepted, returns the channel and the other end's hello.
 pub(crate) fn connect(
     address: &str,
     own: &Hello,
@@ -172,7 +177,7 @@ fn greet(address: SocketAddr, own: &Hello, keyring: Option<&Keyring>) -> Result<
     }
 }
 
-/// Sends a part of a hello, and waits for the reply.
+/// Sends one part of a hello and waits for the reply.
 fn say(channel: &mut Channel, part: &[u8]) -> Result<HelloReply, DialError> {
     channel.write(part).map_err(DialError::during("sending a hello"))?;
     let bytes =
@@ -180,12 +185,13 @@ fn say(channel: &mut Channel, part: &[u8]) -> Result<HelloReply, DialError> {
     HelloReply::parse(&bytes).map_err(|error| DialError::Wrong(error.to_string()))
 }
 
-/// Connects and shakes hands. Returns whom the other end's certificate names, unless it has no TLS and needs none.
+/// Connects and runs the TLS handshake, and returns the holder of the other end's certificate. If the other end has
+/// no TLS and TLS is not required, reconnects in plaintext and returns no holder.
 fn open_with_tls(address: SocketAddr, keyring: &Keyring) -> Result<(Channel, Option<Holder>), DialError> {
     let mut channel = open(address)?;
     let shaken =
         keyring.dialing().map_err(ChannelError::Tls).and_then(|cipher| channel.shake_hands(keyring, cipher));
-    // An older build just closes the connection.
+    // An older build responds to a handshake by closing the connection.
     let is_closed =
         |error: &io::Error| matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset);
     match shaken {

@@ -1,14 +1,17 @@
-//! A node's side of its remote clients: who may come, and where each is served. No client has a thread of its own.
+//! The gateway, which is a node's server for remote clients. It admits their connections and assigns each to a
+//! poller. No client has its own thread.
 //!
-//! Clients that come for rows are spread over the cores' client pollers (`session/client_poller.rs`). All others are
-//! served by the front poller, which has a thread, so that `floe status` is answered while a core hangs. A client may
-//! ask any node for anything: its requests go the way of a local caller's (`gateway/requests.rs`). Anything but
-//! requests and questions ends its session, and is named in the log. Over TLS, the client's certificate says what it
-//! may ask for (`gateway/permit.rs`). A get whose row is in memory is answered in the turn that reads it
-//! (`gateway/gets.rs`).
+//! Clients that connect in order to access rows are distributed over the cores' client pollers
+//! (`session/client_poller.rs`). All others are served by the *front poller*, which has its own thread, so that
+//! `floe status` works even if a core hangs.
 //!
-//! A node has [`crate::Config::clients_max`] sessions, and a few spare ones for those who look after the cluster. These
-//! may ask for the status and may change members, but get no rows.
+//! A client may send any request to any node, and the request then takes the same path as a local caller's
+//! (`gateway/requests.rs`). A get whose row is in memory is answered in the turn that reads it from the socket
+//! (`gateway/gets.rs`). Over TLS, the client's certificate determines what it may request (`gateway/permit.rs`).
+//! Any message other than a request or a question about the node closes the session and is logged.
+//!
+//! A node accepts [`crate::Config::clients_max`] sessions, plus a few *spare* ones so that operators can still
+//! connect when it is full. A spare session may request the status and change members, but cannot access rows.
 
 mod cluster;
 mod control;
@@ -46,20 +49,20 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Sessions beyond the bound. When all are taken, a newcomer gets the place of the one that has been silent for
-/// longest.
+/// The number of sessions allowed beyond the limit. When all are in use, a new one evicts the one that has been
+/// silent the longest.
 const SPARE_SESSIONS: usize = 8;
-/// Threads per core for what would take a core too long: lookups, and the gets that don't fit into its turn.
+/// Threads per core for work that would take a core too long: lookups, and the gets that do not fit into its turn.
 const HELPERS_PER_CORE: usize = 4;
-/// Threads for questions about the node.
+/// The number of threads that answer questions about the node.
 const CLERKS: usize = 4;
-/// How long the last answers may take at shutdown.
+/// How long shutdown waits for the last responses to be sent.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
-/// How long clients have to go by themselves. Those of an older build don't.
+/// How long shutdown waits for clients to disconnect voluntarily. Clients of older builds do not.
 const LEAVE_LIMIT: Duration = Duration::from_secs(1);
 const CLOSE_POLL: Duration = Duration::from_millis(5);
 
-/// All sessions of a node.
+/// The server for a node's remote clients, which owns all their sessions.
 pub struct Gateway {
     node: NodeId,
     boot_epoch: u64,
@@ -69,47 +72,48 @@ pub struct Gateway {
     metrics: Vec<Arc<CoreMetrics>>,
     tuner: Arc<Tuner>,
     keyring: Option<Arc<Keyring>>,
-    /// Whether commands are batches, whose keys can be read here.
+    /// Whether commands are batches of a built-in store, whose keys the gateway can inspect.
     takes_batches: bool,
     sessions: Mutex<Sessions>,
-    /// Threads for work that never waits, but takes time.
+    /// Threads for work that takes time but never blocks.
     helpers: Arc<Pool>,
-    /// Threads that answer questions about the node.
+    /// Threads that answer questions about the node, which may block.
     clerks: Arc<Pool>,
-    /// Threads that read rows for checks.
+    /// Threads that read rows for consistency checks.
     checkers: Arc<Pool>,
 }
 
-/// The clients that are connected.
+/// The connected clients.
 #[derive(Default)]
 struct Sessions {
-    /// Those that may have rows.
+    /// The sessions that may access rows.
     full: BTreeMap<u64, Arc<Session>>,
     spare: BTreeMap<u64, Arc<Session>>,
-    /// Those that have been sent the whole map, as clients up to protocol 5 are. They get each new one.
+    /// The sessions that were sent the whole shard map, as clients up to protocol 5 are. They receive every new
+    /// map.
     mapped: BTreeSet<u64>,
-    /// Those that have looked the members up. They are told of each change.
+    /// The sessions that have looked up the members. They are notified of every change.
     subscribed: BTreeSet<u64>,
-    /// The client pollers that were needed so far, by their cores; `None` = the front client poller.
+    /// The client pollers created so far, by core. `None` is the front poller.
     pollers: BTreeMap<Option<usize>, Arc<PollerHandle>>,
     opened: u64,
     next_core: usize,
     is_closed: bool,
 }
 
-/// A session as its client poller holds it. Dropping it counts the session out.
+/// The gateway's state for one client, owned by the client's poller. Dropping it unregisters the session.
 struct Visit {
     gateway: Arc<Gateway>,
     session: Arc<Session>,
     is_spare: bool,
     follows: Follows,
     release: ClusterVersion,
-    /// `None` = the client has come without TLS, and may do anything.
+    /// The client's permissions. `None` means that it connected without TLS and is unrestricted.
     permit: Option<Permit>,
 }
 
 impl Visit {
-    /// Whether the session may ask for rows. A spare one may as soon as the node is below its bound.
+    /// Whether the session may access rows. A spare session is promoted as soon as the node is below its limit.
     fn may_have_rows(&mut self) -> bool {
         if self.is_spare
             && let mut sessions = self.gateway.sessions.lock()
@@ -169,10 +173,11 @@ impl Gateway {
         sessions.full.values().chain(sessions.spare.values()).cloned().collect()
     }
 
-    /// Whether a client may connect. A client that hasn't said that it comes for rows always may.
+    /// Checks whether a client may connect. The session limit applies only to clients that declare that they will
+    /// access rows.
     ///
     /// # Errors
-    /// There are too many clients, or the client is too old for a map of this size.
+    /// Fails if there are too many clients, or if the client is too old for a shard map of this size.
     pub(crate) fn admit(&self, hello: &Hello) -> Result<(), (RefusalCode, String)> {
         if !hello.has_control_frames() && !self.map_fits_a_frame() {
             return Err((RefusalCode::Version, listing::UPGRADE.into()));
@@ -189,10 +194,10 @@ impl Gateway {
         )
     }
 
-    /// Has a client served after the hellos, until it goes.
+    /// Hands a client to a poller after the hellos. The poller serves it until it disconnects.
     ///
     /// # Errors
-    /// Why it isn't served.
+    /// Returns the reason if the client cannot be served.
     pub(crate) fn serve(
         self: &Arc<Self>,
         channel: Channel,
@@ -202,20 +207,23 @@ impl Gateway {
         let io = |error: io::Error| format!("{error}{}", open_files::note(&error));
         let (socket, cipher) = channel.hand_over().map_err(io)?;
         sys::watch_connection(socket.as_fd()).and_then(|()| socket.set_nonblocking(true)).map_err(io)?;
+
         let mut sessions = self.sessions.lock();
         let is_spare = sessions.full.len() >= self.tuner.clients_max();
         if sessions.is_closed {
             return Ok(());
         }
-        // Several may have been let in at the same moment.
+        // Check the limit again, because several clients may have passed `admit` at the same time.
         if is_spare && hello.for_rows {
             return Err(self.too_many());
         }
+
         let poller_handle = self.poller_for(&mut sessions, hello).map_err(io)?;
         let spare = || sessions.spare.values().filter(|other| !other.is_closed());
         if is_spare && spare().count() >= SPARE_SESSIONS {
             spare().min_by_key(|other| other.heard_at()).into_iter().for_each(|silent| silent.close());
         }
+
         sessions.opened += 1;
         let session = Session::new(
             sessions.opened,
@@ -227,6 +235,7 @@ impl Gateway {
         let list = if is_spare { &mut sessions.spare } else { &mut sessions.full };
         list.insert(session.number, Arc::clone(&session));
         drop(sessions);
+
         let mut visit = Visit {
             gateway: Arc::clone(self),
             session: Arc::clone(&session),
@@ -238,7 +247,7 @@ impl Gateway {
         poller_handle.enter(session, Box::new(move |frame, began| visit.on_frame(frame, began))).map_err(io)
     }
 
-    /// The poller that serves the next client. A poller is made for its first client.
+    /// Returns the poller for a new client, and creates it if this is its first client.
     fn poller_for(&self, sessions: &mut Sessions, hello: &Hello) -> io::Result<Arc<PollerHandle>> {
         let mailboxes = &self.shared.mailboxes;
         let core = hello.for_rows.then(|| sessions.next_core % mailboxes.len());
@@ -251,14 +260,16 @@ impl Gateway {
         let (poller_handle, client_poller) = PollerHandle::open()?;
         match core {
             Some(core) => mailboxes[core].control(Control::Serve(client_poller)),
+            // A poller that no core takes gets its own thread when it is dropped.
             None => drop(client_poller),
         }
         sessions.pollers.insert(core, Arc::clone(&poller_handle));
         Ok(poller_handle)
     }
 
-    /// Sends what clients are still owed and ends all sessions. The cores must have ended: no write is under way, and
-    /// what still comes is refused. Clients are told so and go by themselves; the connections of all others are closed.
+    /// Sends the outstanding responses and ends all sessions. The cores must have stopped, so that no write is in
+    /// flight and new requests are rejected. Clients are asked to disconnect, and the connections of those that do
+    /// not are closed.
     pub(crate) fn close(&self) {
         self.sessions.lock().is_closed = true;
         self.all_sessions().iter().for_each(|session| session.say_farewell());
@@ -279,10 +290,10 @@ impl Gateway {
         }
     }
 
-    /// The frame that replies to a client's question. May wait for the cores or the disk.
+    /// Returns the frame that answers a client's question. May block on the cores or the disk.
     ///
     /// # Errors
-    /// Why the client's connection is to be closed.
+    /// Returns the reason if the client's connection must be closed.
     fn reply_to(&self, question: Info) -> Result<Option<Vec<u8>>, &'static str> {
         Ok(match question {
             Info::AskMap { known } => Some(self.map_frame(known).ok_or(listing::UPGRADE)?),
@@ -295,10 +306,12 @@ impl Gateway {
         })
     }
 
-    /// Lets a node that has lost its data directory come with another one, as soon as nothing here depends on what it
-    /// has promised. That is so when all replicas here have applied the change that takes it out of their shard. From
-    /// then on no candidate here takes its vote. Its own replicas, founded anew, win no votes either: all other logs
-    /// hold that change, and end after theirs.
+    /// Allows a node that has lost its data directory to return with a new one, provided that nothing here depends
+    /// on its earlier promises.
+    ///
+    /// That is the case once all replicas here have applied the membership change that removes the node from their
+    /// shard. From then on, no candidate here counts its vote. Its own newly bootstrapped replicas cannot win votes
+    /// either, because all other logs contain that change and are therefore more up to date.
     fn forget_store(&self, node: NodeId) -> Result<(), String> {
         let status = self.status();
         if let Some(core) = status.cores.iter().position(|core| !core.runs) {

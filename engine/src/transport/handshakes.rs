@@ -1,8 +1,9 @@
-//! [`PendingHandshakes`]: the connections that have come in and are yet to be taken or refused. Each has a thread, so
-//! they are bounded.
+//! [`PendingHandshakes`]: the incoming connections that have not been accepted or rejected yet. Each occupies a
+//! thread, so their number is limited.
 //!
-//! Connections that never finish their hello must not keep others out. So when all slots are taken, a new connection
-//! evicts an unfinished one: the oldest of those from the address that has the most slots.
+//! Connections that never finish their hello must not lock others out. When all slots are taken, a new connection
+//! therefore evicts an unfinished one. The victim is the oldest connection from the address that holds the most
+//! slots.
 
 use parking_lot::{Condvar, Mutex};
 use std::cmp::Reverse;
@@ -12,14 +13,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub(super) const SEATS: usize = 64;
-/// A connection keeps its slot for at least this long, so that the connections of a burst don't evict each other. New
-/// ones wait in the kernel meanwhile.
+/// A connection keeps its slot for at least this long, so that the connections of a burst do not evict each other.
+/// New ones wait in the listen backlog meanwhile.
 const GRACE: Duration = Duration::from_millis(50);
 
-/// The bounded set of incoming connections whose hello isn't settled yet.
+/// The bounded set of incoming connections whose hellos are in progress.
 #[derive(Default)]
 pub(super) struct PendingHandshakes {
-    /// By the number of their arrival.
+    /// The connections, in order of arrival.
     guests: Mutex<BTreeMap<u64, Guest>>,
     left: Condvar,
 }
@@ -27,7 +28,7 @@ pub(super) struct PendingHandshakes {
 struct Guest {
     from: IpAddr,
     since: Instant,
-    /// `None` once the connection has sent its hello, or was evicted.
+    /// The socket, for evicting the connection. It is `None` once the connection has sent its hello or was evicted.
     stranger: Option<Arc<TcpStream>>,
 }
 
@@ -38,7 +39,7 @@ pub(super) struct Seat {
 }
 
 impl PendingHandshakes {
-    /// Gives a new connection a slot; `None` if none gets free within a moment.
+    /// Assigns a slot to a new connection. Returns `None` if none becomes free within a short time.
     pub(super) fn enter(self: &Arc<Self>, socket: &Arc<TcpStream>, from: IpAddr) -> Option<Seat> {
         let mut guests = self.guests.lock();
         let is_full = |guests: &mut BTreeMap<u64, Guest>| guests.len() >= SEATS;
@@ -49,10 +50,12 @@ impl PendingHandshakes {
             if self.left.wait_while_until(&mut guests, is_full, due).timed_out()
                 && let Some(stranger) = guests.get_mut(&number).and_then(|guest| guest.stranger.take())
             {
-                // Its thread ends at once. An error means that the connection is gone already.
+                // The shutdown makes the victim's thread exit and free its slot. An error means that the connection
+                // is already closed.
                 let _ = stranger.shutdown(Shutdown::Both);
             }
         }
+
         self.left.wait_while_for(&mut guests, is_full, 10 * GRACE);
         if is_full(&mut guests) {
             return None;
@@ -72,7 +75,7 @@ fn least_welcome(guests: &BTreeMap<u64, Guest>) -> Option<u64> {
 }
 
 impl Seat {
-    /// The connection has sent its hello, and can't be evicted any more.
+    /// Protects the connection from eviction, once it has sent its hello.
     pub(super) fn keep(&self) {
         self.handshakes.guests.lock().entry(self.number).and_modify(|guest| guest.stranger = None);
     }

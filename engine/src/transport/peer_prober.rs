@@ -1,5 +1,8 @@
-//! Asks peers why they don't connect. Of two nodes the one with the lower id connects. If it doesn't know this node,
-//! because their lists of members differ, neither would ever hear of the other.
+//! Asks peers that have not connected for the reason.
+//!
+//! Of two nodes, the one with the lower id dials. If that node does not know this one, because their member lists
+//! differ, neither would ever hear from the other. The prober therefore dials such peers itself and logs their
+//! rejection.
 
 use super::dialer::connect;
 use super::{DialError, HelloIdentity, PeerStores, RefusalCode, STACK_BYTES};
@@ -10,20 +13,20 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-/// By then every running peer that knows this node has connected.
+/// By this time, every running peer that knows this node has connected.
 const FIRST_AFTER: Duration = Duration::from_secs(3);
 const AGAIN_AFTER: Duration = Duration::from_secs(30);
 
-/// Its thread ends soon after this is dropped.
+/// A handle to the prober's thread, which exits soon after this is dropped.
 pub struct PeerProber {
     _stop: Sender<()>,
 }
 
 impl PeerProber {
-    /// Starts the thread; `peers` are all other nodes.
+    /// Starts the prober's thread. `peers` are all other nodes, of which only those with lower ids are probed.
     ///
     /// # Errors
-    /// If the thread can't be started.
+    /// Fails if the thread cannot be started.
     pub fn start(
         own: HelloIdentity,
         mut peers: Vec<(NodeId, String)>,
@@ -40,7 +43,7 @@ impl PeerProber {
     }
 }
 
-/// Asks until every peer has connected, or the node stops.
+/// Probes until every peer has connected or the node stops.
 fn run(
     own: &HelloIdentity,
     peers: &[(NodeId, String)],

@@ -1,20 +1,26 @@
-//! The [`PeerIncarnations`] of a node on its disk: which directory id each peer has, which of its starts is known here,
-//! and this node's own starts.
+//! Persists a node's [`PeerIncarnations`]: the data directory id and latest known boot of each peer, and the node's
+//! own boots.
 //!
-//! One small file beside `node.floe`, replaced atomically when there is news: once per start of this node and once per
-//! start of each peer, whatever the number of cores and connections. Only hellos need it, and their threads may wait
-//! for a disk, so it isn't on the core's side of the seam. The file is needed beside the registry's copy,
-//! `cluster.floe`: it has a peer's start before the connection counts, and the registry only a moment later.
+//! Raft is safe only if a node never forgets its votes and log entries. This record lets peers reject a node that
+//! returns with a different data directory, or with a stale copy of its own (an *older copy*), for example after a
+//! restore from a disk snapshot.
 //!
-//! A node that has lost its data directory for good is taken out of all shards first. Then the list is made to forget
-//! it ([`PeerStores::forget`]), and the next directory id that the node comes with is noted.
+//! The record is one small file, `peers.floe`, next to `node.floe`. It is replaced atomically once per boot of this
+//! node and once per boot of each peer, regardless of the number of cores and connections. Only the threads that
+//! exchange hellos need it, and they may block on the disk, so it is kept outside the cores. The copy of the
+//! registry in `cluster.floe` is not a substitute, because it learns of a peer's boot only shortly after the
+//! connection is in use.
 //!
-//! The registry decides who may connect, too. Node numbers are given in order, and the lower one connects. So the copy
-//! of the registry with which a node joins has all nodes that will ever connect to it. Before a node refuses a peer by
-//! its copy, it asks for a newer one.
+//! A node that has permanently lost its data directory is first removed from all shards. The record is then told to
+//! forget it ([`PeerStores::forget`]), and accepts the next directory id that the node presents.
 //!
-//! Invariant: a peer is connected only once its directory id and its start are noted durably. If the disk is full, the
-//! directory id is enough: nodes must still connect then, or nothing could ever be deleted.
+//! The registry also decides who may connect. Node ids are assigned in increasing order and the lower id dials, so
+//! the copy of the registry that a node joins with contains every node that will ever dial it. Before a node
+//! rejects a peer based on its copy, it asks for a newer one.
+//!
+//! Invariant: a peer is connected only after its directory id and its boot are recorded durably. If the disk is
+//! full, a known directory id is enough, because nodes must still be able to connect or no data could ever be
+//! deleted.
 
 use super::{Hello, RefusalCode};
 use crate::files;
@@ -36,34 +42,35 @@ const FILE: &str = "peers.floe";
 /// How long a hello waits for a newer copy of the registry.
 const NEWS_LIMIT: Duration = Duration::from_millis(300);
 
-/// The directory ids and starts of a node's peers, kept durable.
+/// The durable record of the data directory ids and boots of a node's peers.
 #[derive(Debug)]
 pub struct PeerStores {
     dir: PathBuf,
-    /// What the file says.
+    /// The contents of the file.
     incarnations: Mutex<PeerIncarnations>,
-    /// Whether this node runs on an older copy. Cores' threads read it here, because they never wait for a disk.
+    /// Whether this node runs on a stale copy of its directory. It is duplicated here so that cores can read it
+    /// without waiting for a lock that is held during disk I/O.
     is_older_copy: AtomicBool,
-    /// The peer incarnations as they were opened, if they had that verdict already.
+    /// The record as it was read at startup, if it already marked this directory as stale.
     barred: Option<PeerIncarnations>,
-    /// The node has stopped: the directory may be another process's.
+    /// Set when the node has stopped, because another process may own the directory from then on.
     is_closed: AtomicBool,
-    /// The number of this process's start.
+    /// A random number that identifies this process's boot.
     start: u32,
-    /// Peers that refuse this node, and what they said.
+    /// The peers that reject this node, with their reasons.
     refusals: Mutex<BTreeMap<NodeId, String>>,
-    /// Peers that this process was connected with.
+    /// The peers that this process has been connected to.
     met: Mutex<BTreeSet<NodeId>>,
-    /// Has the node's copy of the registry.
+    /// Provides the node's copy of the registry.
     cluster_state: Option<Arc<ClusterState>>,
 }
 
 impl PeerStores {
-    /// Opens the list in the data directory `dir`. A damaged one is made anew: the registry has each node's directory
-    /// id and boot epoch, too, and the peers have their own lists.
+    /// Opens the record in the data directory `dir`. A corrupt file is recreated, because the registry also has
+    /// each node's directory id and boot epoch, and the peers have their own records.
     ///
     /// # Errors
-    /// The file can't be read, or a later release wrote it: a sentence that says why and what to do.
+    /// Fails if the file cannot be read or was written by a later release. The message says why and what to do.
     pub fn open(dir: &Path) -> Result<Self, String> {
         let incarnations = match fs::read(dir.join(FILE)) {
             Ok(bytes) if !is_sealed(MAGIC, &bytes) => {
@@ -86,7 +93,7 @@ impl PeerStores {
             barred: incarnations.is_older_copy().then(|| incarnations.clone()),
             incarnations: Mutex::new(incarnations),
             is_closed: AtomicBool::new(false),
-            // A new hasher differs from all before, also in other processes.
+            // Each `RandomState` is seeded differently, including across processes.
             start: (RandomState::new().hash_one(dir) as u32).max(1),
             refusals: Mutex::default(),
             met: Mutex::default(),
@@ -94,10 +101,10 @@ impl PeerStores {
         })
     }
 
-    /// Lets the registry decide who may connect, too.
+    /// Makes the registry part of the decision about who may connect.
     ///
-    /// A list that has this node among its peers is another node's, and is made anew. By its starts this node would
-    /// take itself for an older copy.
+    /// A record that lists this node as a peer belongs to another node, and is recreated. Its boots would otherwise
+    /// make this node conclude that its own directory is stale.
     pub(crate) fn with_cluster_state(mut self, cluster_state: Arc<ClusterState>) -> Self {
         if self.incarnations.get_mut().knows_store_of(NodeId(cluster_state.setup.node_info.node)) {
             tracing::warn!("{FILE} is another node's, so it is made anew");
@@ -107,10 +114,11 @@ impl PeerStores {
         Self { cluster_state: Some(cluster_state), ..self }
     }
 
-    /// Drops an earlier build's verdict that the directory `dir` is an older copy. Returns whether there was one.
+    /// Clears an earlier build's conclusion that the directory `dir` is a stale copy. Returns whether there was
+    /// one.
     ///
     /// # Errors
-    /// As [`PeerStores::open`], or the file can't be written.
+    /// Fails like [`PeerStores::open`], or if the file cannot be written.
     pub(crate) fn recheck(dir: &Path) -> Result<bool, String> {
         let mut incarnations = Self::open(dir)?.incarnations.into_inner();
         let was_barred = incarnations.recheck();
@@ -121,29 +129,29 @@ impl PeerStores {
         Ok(was_barred)
     }
 
-    /// The identity of this node's cluster; 0 = it isn't known yet.
+    /// Returns the identity of this node's cluster, or 0 if it is not known yet.
     pub(super) fn origin(&self) -> u128 {
         self.cluster_state.as_ref().map_or(0, |cluster_state| cluster_state.origin())
     }
 
-    /// When the last recovery began that this node knows of; 0 = there was none.
+    /// Returns when the last recovery that this node knows of began, or 0 if there was none.
     pub(super) fn recovered_at(&self) -> u64 {
         self.cluster_state.as_ref().map_or(0, |cluster_state| cluster_state.losses().recovered_at)
     }
 
-    /// A node that knows that it is lost has neither peers nor clients.
+    /// Fails if this node knows that it was declared lost. Such a node accepts neither peers nor clients.
     pub(super) fn check_not_lost(&self) -> Result<(), Objection> {
         let why = self.cluster_state.as_ref().and_then(|cluster_state| cluster_state.why_lost());
         why.map_or(Ok(()), |why| Err((RefusalCode::NotReady, why)))
     }
 
-    /// Whether the registry has a node.
+    /// Whether the registry contains a node.
     pub(super) fn is_registered(&self, node: NodeId) -> bool {
         self.record_of(node, |record| record.is_some()).is_some()
     }
 
-    /// What the registry says of a node. If that isn't welcome, the copy may be old: the placement driver is asked for
-    /// a newer one first, and gets a moment to answer.
+    /// Returns a node's record in the registry. If `is_welcome` rejects it, the local copy may be outdated, so this
+    /// first asks the placement driver for a newer one and waits briefly.
     fn record_of(
         &self,
         node: NodeId,
@@ -163,8 +171,8 @@ impl PeerStores {
         cluster_state.record_of(node)
     }
 
-    /// This node's hello to `peer`, with the starts that this node knows. Waits for the disk at the first one of a
-    /// process.
+    /// Completes this node's hello to `peer` with the boots that this node knows of. The first call in a process
+    /// blocks while it records this boot on disk.
     pub fn introduce(&self, hello: Hello, peer: NodeId) -> Hello {
         let hello = Hello { origin: self.origin(), target: peer, ..hello };
         let mut incarnations = self.incarnations.lock();
@@ -179,18 +187,20 @@ impl PeerStores {
         incarnations.introduce(hello, peer)
     }
 
-    /// Whether [`PeerStores::judge`] would newly find that this node runs on an older copy.
+    /// Whether [`PeerStores::judge`] would newly conclude that this node runs on a stale copy.
     pub(super) fn would_give_up(&self, own: &Hello, peer: &Hello) -> bool {
         let incarnations = self.incarnations.lock();
         !incarnations.is_older_copy()
             && matches!(incarnations.judge(own, peer), Err((RefusalCode::OwnOlderCopy, _)))
     }
 
-    /// Whether there may be a connection with the node whose hello is `peer`; `own` is this node's hello. **Must:** the
-    /// peer means this node, or has answered it.
+    /// Checks whether this node may connect with the node that sent the hello `peer`. `own` is this node's hello.
+    ///
+    /// The caller must ensure that the peer's hello is addressed to this node or is a reply to it, because the
+    /// check can permanently mark this node's directory as stale.
     ///
     /// # Errors
-    /// Why not.
+    /// Returns the reason if the connection is not allowed.
     pub fn judge(&self, own: &Hello, peer: &Hello) -> Result<(), Objection> {
         if let Some(cluster_state) = &self.cluster_state {
             cluster_state.check_takes(peer.release()).map_err(|why| (RefusalCode::Version, why))?;
@@ -204,10 +214,10 @@ impl PeerStores {
         verdict.and_then(|()| judge(self.record_of(peer.node, |record| judge(record).is_ok()).as_ref()))
     }
 
-    /// Notes a peer that is about to be connected. Waits for the disk if that is news.
+    /// Records a peer that is about to be connected. Blocks on disk I/O if that changes the record.
     ///
     /// # Errors
-    /// Why there can't be a connection.
+    /// Fails if the record cannot be written, in which case the peer must not be connected.
     pub fn note(&self, peer: &Hello) -> Result<(), Objection> {
         self.refusals.lock().remove(&peer.node);
         self.met.lock().insert(peer.node);
@@ -215,6 +225,7 @@ impl PeerStores {
             cluster_state.on_hello(peer.node, peer.release());
             cluster_state.on_start_of(peer.node, peer.boot_epoch);
         }
+
         let mut incarnations = self.incarnations.lock();
         let mut next = incarnations.clone();
         next.note(peer);
@@ -233,12 +244,12 @@ impl PeerStores {
         }
     }
 
-    /// Whether this process was connected with a peer.
+    /// Whether this process has been connected to a peer.
     pub fn has_met(&self, peer: NodeId) -> bool {
         self.met.lock().contains(&peer)
     }
 
-    /// A peer refuses this node.
+    /// Records that a peer has rejected this node.
     pub fn refused(&self, by: NodeId, code: RefusalCode, text: &str) {
         match code {
             RefusalCode::OlderCopy => self.give_up(text),
@@ -249,7 +260,8 @@ impl PeerStores {
         }
     }
 
-    /// Why `own`, which is this node, is kept out, and what to do; `None` if it isn't.
+    /// Explains why this node, whose id is `own`, is excluded from the cluster and what to do. Returns `None` if it
+    /// is not.
     pub fn exclusion(&self, own: NodeId) -> Option<String> {
         if let Err((_, why)) = self.check_not_lost() {
             return Some(why);
@@ -260,12 +272,12 @@ impl PeerStores {
         self.refusals.lock().values().next().cloned()
     }
 
-    /// Whether this node is known to run on an older copy of its directory: it has no peers then.
+    /// Whether this node is known to run on a stale copy of its data directory. Such a node connects to no peers.
     pub fn is_older_copy(&self) -> bool {
         self.is_older_copy.load(Ordering::Relaxed)
     }
 
-    /// This node runs on an older copy of its directory. Once it knows, it must never forget that.
+    /// Marks this node's directory as a stale copy. The mark is persisted, because the node must never forget it.
     fn give_up(&self, text: &str) {
         if !self.is_older_copy.swap(true, Ordering::Relaxed) {
             tracing::error!("{text}");
@@ -282,11 +294,11 @@ impl PeerStores {
         }
     }
 
-    /// Lets `node` come with another directory id, and notes the next one that it comes with. **Must:** only if nothing
-    /// here depends on what it has promised with the old directory.
+    /// Allows `node` to return with a different data directory, and records the next directory id that it presents.
+    /// The caller must ensure that nothing here depends on promises that the node made with its old directory.
     ///
     /// # Errors
-    /// The disk's; nothing is changed then.
+    /// Fails if the record cannot be written, in which case nothing changes.
     pub fn forget(&self, node: NodeId) -> io::Result<()> {
         let mut incarnations = self.incarnations.lock();
         let mut next = incarnations.clone();
@@ -294,9 +306,10 @@ impl PeerStores {
         if next == *incarnations { Ok(()) } else { self.replace(&mut incarnations, next) }
     }
 
-    /// The node has stopped. Threads that still exchange hellos change nothing from now on: what they were told was
-    /// meant for this process.
+    /// Called when the node has stopped. Threads that are still exchanging hellos can no longer change the file,
+    /// because what they learned applies only to this process.
     pub fn close(&self) {
+        // Taking the lock waits for a write that is in progress.
         let _writes = self.incarnations.lock();
         self.is_closed.store(true, Ordering::Relaxed);
     }
@@ -320,7 +333,7 @@ mod tests {
         HelloIdentity { cluster: 1, node: NodeId(node), store_uuid, boot_epoch: 1, cores: 1 }.hello(0, 0)
     }
 
-    /// Judges a peer, and notes it if nothing speaks against it.
+    /// Checks a peer, and records it if it is accepted.
     fn take(stores: &PeerStores, node: u64, store: u128) -> Option<RefusalCode> {
         let peer = hello(node, store);
         stores.judge(&hello(9, 900), &peer).and_then(|()| stores.note(&peer)).err().map(|(code, _)| code)
@@ -382,7 +395,7 @@ mod tests {
         assert!(dir.path().join(FILE).exists(), "another start is");
     }
 
-    /// Version 1 of the file, with node 1 and its directory id 100, and node 2 and its directory id 200.
+    /// Version 1 of the file, in which node 1 has directory id 100 and node 2 has directory id 200.
     const VERSION_1: &str = "464c4f455045455201000000020000000100000000000000640000000000000000000000000000000200\
                              000000000000c80000000000000000000000000000002bc21b3a";
 

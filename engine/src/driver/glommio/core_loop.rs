@@ -1,4 +1,5 @@
-//! The one task in which a core works: take what waits, step the worker once, carry out its effects, park.
+//! The task that runs a core on glommio. Each iteration collects inputs, steps the worker once, carries out its
+//! effects, and parks.
 
 use super::super::background::Background;
 use super::super::core_host::CoreHost;
@@ -19,17 +20,17 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-/// The shortest sleep during which I/O is polled for sure.
+/// The shortest sleep during which glommio is guaranteed to poll for I/O.
 const MOMENT: Duration = Duration::from_micros(1);
 const TICK: Duration = Duration::from_millis(2);
 const TICK_IDLE: Duration = Duration::from_millis(20);
-/// Ticks without any input after which they get rarer.
+/// After this many ticks without activity, the ticker slows down to `TICK_IDLE`.
 const TICKS_UNTIL_IDLE: u32 = 50;
-/// Ticks for which a stopping core waits for its last frames to be sent.
+/// How many ticks a stopping core waits for its last frames and WAL writes.
 const FLUSH_TURNS: u32 = 100;
 
 pub(super) struct CoreLoop {
-    // The first field is dropped first: callers that wait are answered.
+    // This is the first field so that it is dropped first, which answers the waiting callers.
     host: CoreHost,
     inbox: Rc<Inbox>,
     ticker: Task<()>,
@@ -38,7 +39,7 @@ pub(super) struct CoreLoop {
 }
 
 impl CoreLoop {
-    /// Prepares the disk, then makes the worker.
+    /// Probes the data directory and then creates the worker.
     pub(super) async fn new(setup: CoreSetup, background: Background) -> Result<Self, DiskError> {
         let inbox = Rc::<Inbox>::default();
         let ticker = spawn_local(tick(Rc::clone(&inbox)));
@@ -61,6 +62,7 @@ impl CoreLoop {
                 self.inbox.active.set(true);
                 self.carry_out();
             }
+            // Sleep even if there is more work, because glommio polls for I/O only while the executor is parked.
             if !self.inbox.is_empty() || self.host.must_go_on() {
                 sleep(MOMENT).await;
             } else {
@@ -82,7 +84,8 @@ impl CoreLoop {
         self.links.update(&mut self.host, collected.accepted, collected.leaves_peers, start);
     }
 
-    /// Frames go first, so that followers write while this core's own disk does.
+    /// Carries out a turn's effects. Frames are sent first, so that the followers' WAL writes overlap with this
+    /// core's.
     fn carry_out(&mut self) {
         let host = &mut self.host;
         self.links.queue_frames(host);
@@ -93,7 +96,7 @@ impl CoreLoop {
         host.carry_out();
     }
 
-    /// Sleeps until something comes in or the worker's deadline.
+    /// Sleeps until there is input or the worker's deadline is reached.
     async fn park(&mut self) {
         let now = clock::now();
         self.host.rest(now);
@@ -101,7 +104,8 @@ impl CoreLoop {
         let CoreHost { mailbox, background, .. } = &self.host;
         poll_fn(|context| {
             self.inbox.sleep(context.waker());
-            // The mailbox must know that the core sleeps before the last look for work: what comes later wakes it.
+            // Register the waker before the final check for work, so that anything that arrives later wakes the
+            // core.
             if !self.inbox.is_empty() || !mailbox.sleep(context.waker()) || background.has_done() {
                 return Poll::Ready(());
             }
@@ -114,7 +118,7 @@ impl CoreLoop {
         mailbox.awake();
     }
 
-    /// The worker has stopped: sends what is left, closes everything.
+    /// Sends the remaining frames and closes everything, after the worker has stopped.
     async fn finish(mut self) {
         self.host.mailbox.close();
         for _ in 0..FLUSH_TURNS {
@@ -127,7 +131,7 @@ impl CoreLoop {
         self.links.clear();
         self.files.close().await;
         self.ticker.cancel().await;
-        // Cancelled tasks let go of their sockets when they are next scheduled.
+        // Cancelled tasks release their sockets only when they are next scheduled.
         sleep(MOMENT).await;
     }
 }
@@ -158,7 +162,7 @@ fn start_call(files: &Rc<Files>, background: &Background, inbox: &Rc<Inbox>, op:
     }
 }
 
-/// Bounds for how long the executor can sleep with work to do.
+/// The ticker, which bounds how long the executor can stay parked with runnable tasks.
 async fn tick(inbox: Rc<Inbox>) {
     let mut quiet = 0;
     loop {

@@ -1,4 +1,5 @@
-//! Writes of the log: O_DIRECT and O_DSYNC through the ring, several in flight; and the files kept open for them.
+//! WAL writes on glommio, and the cache of open WAL files. Writes use O_DIRECT and O_DSYNC, and several can be in
+//! flight.
 
 use super::super::background::{FULL_PAUSE, NameChange, disk_error, make_dirs};
 use super::super::direct::{self, OPEN_MAX, PROBE_LEN, STUCK_MAX, Verdict};
@@ -13,19 +14,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// The files of one core.
+/// The open WAL files of one core.
 pub(super) struct Files {
     root: PathBuf,
     open: RefCell<BTreeMap<DiskPath, Rc<DmaFile>>>,
-    /// Writes in flight.
+    /// The number of writes in flight.
     pub(super) writing: Cell<usize>,
-    /// Whether the file system takes O_DIRECT; otherwise the background writes.
+    /// Whether the file system supports O_DIRECT. If not, a background thread performs the writes.
     pub(super) direct: bool,
 }
 
 impl Files {
-    /// Finds out how the data directory can be written to; makes it if it doesn't exist. Writes a small
-    /// file for that, because the first O_DIRECT file that glommio opens must not be empty.
+    /// Creates the data directory if necessary, and probes it for direct I/O. The probe file also ensures that the
+    /// first O_DIRECT file that glommio opens is not empty.
     pub(super) async fn new(root: PathBuf, core: u16) -> Result<Self, DiskError> {
         make_dirs(&root)?;
         let path = direct::probe_path(&root, core);
@@ -34,7 +35,7 @@ impl Files {
         Ok(Self { root, open: RefCell::default(), writing: Cell::new(0), direct })
     }
 
-    /// Writes aligned blocks into an existing file; durable when it returns.
+    /// Writes aligned blocks to an existing file. They are durable when this returns.
     pub(super) async fn write(&self, path: DiskPath, offset: u64, data: Box<dyn Recipe>) -> DiskResult {
         let absolute = self.root.join(&*path);
         let file = self.file(&path, &absolute).await?;
@@ -45,12 +46,14 @@ impl Files {
         Ok(DiskDone::Done)
     }
 
-    /// The file, opened if it isn't. Two writes may open the same file at once: the later one's is kept.
+    /// Returns the cached file or opens it. If two writes open the same file concurrently, the later handle is
+    /// cached.
     async fn file(&self, path: &DiskPath, absolute: &Path) -> Result<Rc<DmaFile>, DiskError> {
         let known = self.open.borrow().get(path).cloned();
         if let Some(file) = known {
             return Ok(file);
         }
+        // If the process is out of file descriptors, wait and retry instead of failing the write.
         let file = loop {
             let lacked = open_files::lacked_here();
             match open(absolute).await {
@@ -66,18 +69,18 @@ impl Files {
         Ok(file)
     }
 
-    /// Closes a file that will be removed. Closed after its removal, it would hold this thread up until its space is
-    /// given back.
+    /// Closes a file that is about to be deleted. Closing it after the deletion would block this thread while its
+    /// space is freed.
     pub(super) fn close_one(&self, path: &DiskPath) {
         self.open.borrow_mut().remove(path);
     }
 
-    /// Follows a rename that has been done.
+    /// Updates the cache after a rename.
     pub(super) fn on_name_change(&self, change: NameChange) {
         change.apply(&mut self.open.borrow_mut());
     }
 
-    /// Closes what is kept open.
+    /// Closes all cached files.
     pub(super) async fn close(&self) {
         let open = std::mem::take(&mut *self.open.borrow_mut());
         for (path, file) in open {
@@ -88,7 +91,7 @@ impl Files {
     }
 }
 
-/// Whether direct writes work here, through glommio too.
+/// Whether direct writes work at this path, both through plain system calls and through glommio.
 async fn probe(path: &Path) -> Result<bool, DiskError> {
     match direct::probe(path)? {
         Verdict::Works => match try_ring_write(path).await {
@@ -117,7 +120,7 @@ async fn open(path: &Path) -> Result<DmaFile, DiskError> {
     opened.map_err(|error| ring_error("opening", path, &error))
 }
 
-/// Writes may come back short: goes on from the last whole block.
+/// Writes the whole buffer. After a short write, it continues from the last complete block.
 async fn write_whole(file: &DmaFile, path: &Path, buffer: DmaBuffer, offset: u64) -> Result<(), DiskError> {
     let what = || format!("writing at {offset} of");
     let mut buffer = Rc::new(buffer);
@@ -126,7 +129,7 @@ async fn write_whole(file: &DmaFile, path: &Path, buffer: DmaBuffer, offset: u64
     loop {
         let wrote = file.write_rc_at(Rc::clone(&buffer), offset).await;
         let wrote = match wrote.map_err(|error| ring_error(&what(), path, &error)) {
-            // A copy-on-write file system needs free space for an overwrite, too.
+            // A copy-on-write file system needs free space even for an overwrite.
             Err(error) if error.kind == DiskErrorKind::Full => {
                 sleep(FULL_PAUSE).await;
                 continue;

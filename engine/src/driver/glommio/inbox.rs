@@ -1,21 +1,21 @@
-//! Where tasks of one core leave what the core's loop is to take, and how they wake it.
+//! The queue through which a core's I/O tasks pass inputs to its main loop and wake it.
 
 use super::super::links::ConnectionId;
 use floe_core::seam::Input;
 use std::cell::{Cell, RefCell};
 use std::task::Waker;
 
-/// Shared by the tasks of one executor; borrowed only for a moment each.
+/// Shared by the tasks of one executor. No borrow is held across an await.
 #[derive(Default)]
 pub(super) struct Inbox {
     inputs: RefCell<Vec<Input>>,
     ended: RefCell<Vec<EndedConnection>>,
     waker: Cell<Option<Waker>>,
-    /// Whether the core's loop took anything since the ticker last looked.
+    /// Whether the core has run a turn since the ticker last checked.
     pub(super) active: Cell<bool>,
 }
 
-/// A connection that doesn't work any more.
+/// A connection that has failed or was closed.
 pub(super) struct EndedConnection {
     pub(super) id: ConnectionId,
     pub(super) reason: String,
@@ -32,7 +32,7 @@ impl Inbox {
         wake(&self.waker);
     }
 
-    /// Moves everything that waits to the end of `inputs`.
+    /// Appends all queued inputs to `inputs`.
     pub(super) fn take(&self, inputs: &mut Vec<Input>) {
         inputs.append(&mut self.inputs.borrow_mut());
     }
@@ -45,13 +45,13 @@ impl Inbox {
         self.inputs.borrow().is_empty() && self.ended.borrow().is_empty()
     }
 
-    /// The core's loop sleeps: the next push wakes it.
+    /// Registers the waker of the core's loop, which the next push wakes.
     pub(super) fn sleep(&self, waker: &Waker) {
         self.waker.set(Some(waker.clone()));
     }
 }
 
-/// Wakes the task that has left its waker in this cell, if one has.
+/// Wakes the task whose waker is in this cell, if there is one.
 pub(super) fn wake(waker: &Cell<Option<Waker>>) {
     if let Some(waker) = waker.take() {
         waker.wake();

@@ -1,8 +1,9 @@
-//! The connections of one core: a reader and a writer task each.
+//! Peer connections on glommio, each with a reader task and a writer task.
 //!
-//! Frames for a peer are sent from the core's loop itself when nothing is queued; what the socket doesn't take waits
-//! in a queue with a bound, for the writer. Bytes that came in and that the core's loop hasn't taken yet are
-//! bounded too: the reader stops reading. A connection that ends, for whatever reason, is reported once.
+//! If nothing is queued, the core's loop sends a frame directly. Whatever the socket does not accept waits in a
+//! bounded queue for the writer task. Received frames that the core's loop has not taken yet are bounded too,
+//! because the reader stops reading at a limit. The end of a connection is reported exactly once, whatever its
+//! cause.
 
 use super::super::assembler::Assembler;
 use super::super::links::{self, ConnectionId, Opened};
@@ -23,7 +24,8 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// Bytes of frames that wait for the core's loop, per connection; one frame is always admitted.
+/// The limit on received frames that wait for the core's loop, in bytes per connection. One frame is always
+/// admitted.
 const INBOUND_BYTES_MAX: usize = 1 << 20;
 
 /// A live connection. Dropping it cancels its tasks and closes the socket.
@@ -32,10 +34,10 @@ pub(super) struct Connection {
     _tasks: [Task<()>; 2],
 }
 
-/// What the core's loop and the tasks of a connection share.
+/// The state that the core's loop shares with a connection's tasks.
 struct Link {
     id: ConnectionId,
-    /// A second descriptor of the socket, for calls that glommio doesn't have.
+    /// A duplicate of the socket's descriptor, for system calls that glommio does not offer.
     socket: OwnedFd,
     stream: RefCell<TcpStream>,
     inbox: Rc<Inbox>,
@@ -47,7 +49,7 @@ struct Link {
 }
 
 impl Connection {
-    /// Takes over a socket.
+    /// Adopts a socket and starts its tasks.
     pub(super) fn start(opened: Opened, inbox: Rc<Inbox>) -> io::Result<Self> {
         let Opened { id, socket, queue, assembler } = opened;
         let stream: TcpStream = sys::adopt(socket.try_clone()?);
@@ -67,7 +69,7 @@ impl Connection {
         Ok(Self { link, _tasks: tasks })
     }
 
-    /// The core's loop has taken everything that came in.
+    /// Called when the core's loop has taken all received frames. Resumes the reader if it had paused.
     pub(super) fn on_taken(&self) {
         if self.link.inbound_bytes.replace(0) >= INBOUND_BYTES_MAX {
             wake(&self.link.reader);
@@ -76,7 +78,7 @@ impl Connection {
 }
 
 impl links::Link for Connection {
-    /// Sends the frame at once if it can.
+    /// Queues the frame, and sends it immediately if the writer task is idle.
     fn queue(&mut self, frame: OutFrame, is_urgent: bool) -> bool {
         let link = &self.link;
         let is_writing = !link.queue.borrow().is_empty();
@@ -116,7 +118,7 @@ impl Link {
         }
     }
 
-    /// Sends as much of the queue as the socket takes.
+    /// Sends as much of the queue as the socket accepts.
     fn send_now(&self) -> io::Result<()> {
         let mut queue = self.queue.borrow_mut();
         while !queue.is_empty() {
@@ -130,7 +132,7 @@ impl Link {
         Ok(())
     }
 
-    /// Waits until the socket takes bytes again, and sends some of `part`.
+    /// Waits until the socket is writable, and sends some of `part`.
     async fn send_first(&self, part: &Bytes) -> io::Result<usize> {
         poll_fn(|context| Pin::new(&mut *self.stream.borrow_mut()).poll_write(context, part)).await
     }
@@ -139,7 +141,8 @@ impl Link {
         poll_fn(|context| Pin::new(&mut *self.stream.borrow_mut()).poll_read(context, buffer)).await
     }
 
-    /// Waits until `is_due` holds or the connection has ended. The task leaves its waker in `waker` meanwhile.
+    /// Waits until `is_due` returns true or the connection has ended. The task's waker is stored in `waker`
+    /// meanwhile.
     async fn until(&self, waker: &Cell<Option<Waker>>, is_due: impl Fn() -> bool) {
         poll_fn(|context| {
             if is_due() || self.ended.get() {
@@ -170,7 +173,7 @@ async fn write(link: Rc<Link>) {
     }
 }
 
-/// Why reading ends.
+/// Why a connection's reader stopped.
 #[derive(Debug, thiserror::Error)]
 enum ReadError {
     #[error("closed by the peer")]
@@ -183,7 +186,7 @@ enum ReadError {
 
 async fn read(link: Rc<Link>, mut assembler: Assembler) {
     loop {
-        // Waits until the core's loop has taken enough of what came in.
+        // Apply backpressure until the core's loop has taken the earlier frames.
         link.until(&link.reader, || link.inbound_bytes.get() < INBOUND_BYTES_MAX).await;
         let result = read_some(&link, &mut assembler).await;
         if link.ended.get() {
@@ -198,7 +201,7 @@ async fn read(link: Rc<Link>, mut assembler: Assembler) {
     }
 }
 
-/// Takes what the socket has; hands the frames that are complete to the core's loop.
+/// Receives once, and passes the completed frames to the core's loop.
 async fn read_some(link: &Link, assembler: &mut Assembler) -> Result<(), ReadError> {
     let mut landing = assembler.lend();
     let got = link.receive(&mut landing.buffer[landing.from..]).await?;
@@ -211,6 +214,7 @@ async fn read_some(link: &Link, assembler: &mut Assembler) -> Result<(), ReadErr
         link.inbound_bytes.set(link.inbound_bytes.get() + body.len());
         link.inbox.push(Input::of_frame(link.id.peer, kind, body));
     })?;
+    // No frame was completed, so tell the worker that data is still arriving from this peer.
     if is_midway {
         link.inbox.push(Input::Arriving { from: link.id.peer });
     }

@@ -1,8 +1,10 @@
-//! One connection: what waits to be sent, what was received in part. One receive and at most one send are in
-//! flight; a send is over when the socket takes no more, so that what is urgent can go next.
+//! One peer connection on a proactor: its send queue and its partly received frames.
 //!
-//! What has come in and was not handed to the worker yet is bounded by construction: one receive per connection
-//! completes between two turns, and a turn takes all there is.
+//! One receive and at most one send are in flight. A send completes as soon as the socket accepts no more, so that
+//! urgent frames can go next.
+//!
+//! Received data that the worker has not seen is bounded by construction, because only one receive per connection
+//! completes between two turns, and each turn consumes all input.
 
 use super::super::assembler::{Assembler, Landing};
 use super::super::links::{ConnectionId, Link, Opened};
@@ -17,17 +19,18 @@ use std::net::TcpStream;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 
-/// A live connection. Dropping it ends what is in flight, and with that the socket.
+/// A live connection. Dropping it shuts the socket down, which ends the operations in flight and so releases the
+/// socket.
 pub(super) struct Connection {
     id: ConnectionId,
     socket: Rc<OwnedFd>,
     assembler: Assembler,
     queue: SendQueue,
-    /// The buffer for the parts of a send; `None` while one is in flight.
+    /// The reusable list of parts for a send. It is `None` while a send is in flight.
     parts: Option<Vec<Bytes>>,
 }
 
-/// Why a connection can't go on.
+/// Why a connection has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectionError {
     #[error("closed by the other end")]
@@ -41,12 +44,12 @@ pub(super) enum ConnectionError {
 }
 
 impl Connection {
-    /// Takes over a socket, and begins to receive.
+    /// Adopts a socket and starts receiving.
     pub(super) fn start(opened: Opened, proactor: &mut impl Proactor) -> io::Result<Self> {
         let Opened { id, socket, queue, assembler } = opened;
         let stream = TcpStream::from(socket);
         stream.set_nodelay(true)?;
-        // A ring answers for a socket that doesn't block with EAGAIN instead of waiting.
+        // For a non-blocking socket, io_uring returns EAGAIN instead of waiting.
         stream.set_nonblocking(false)?;
         let mut connection =
             Self { id, socket: Rc::new(stream.into()), assembler, queue, parts: Some(Vec::new()) };
@@ -54,7 +57,7 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Sends what waits, unless something is being sent.
+    /// Starts sending the queued frames, unless a send is already in flight.
     pub(super) fn send(&mut self, proactor: &mut impl Proactor) {
         if self.queue.is_empty() {
             return;
@@ -65,7 +68,7 @@ impl Connection {
         }
     }
 
-    /// A send is over. It may have sent only some of its bytes.
+    /// Handles a completed send, which may have sent only some of its bytes.
     pub(super) fn on_sent(
         &mut self,
         mut parts: Vec<Bytes>,
@@ -83,13 +86,13 @@ impl Connection {
         Ok(())
     }
 
-    /// Receives bytes right into their place. `wait` says that the socket is empty, as far as is known.
+    /// Starts a receive into the assembler's buffer. `wait` is a hint that the socket is probably empty.
     pub(super) fn receive(&mut self, proactor: &mut impl Proactor, wait: bool) {
         let (socket, landing) = (Rc::clone(&self.socket), self.assembler.lend());
         proactor.start(Work::Receive { of: self.id, socket, landing, wait });
     }
 
-    /// Bytes have come in: hands each frame that is complete to `each`.
+    /// Handles a completed receive, and passes each completed frame to `each`.
     pub(super) fn on_received(
         &mut self,
         landing: Landing,

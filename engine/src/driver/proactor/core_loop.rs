@@ -1,4 +1,5 @@
-//! A core's loop: take what waits, step the worker once, start what it wants, enter the proactor.
+//! A core's event loop on a proactor. Each iteration collects inputs, steps the worker once, starts the I/O that it
+//! requests, and enters the proactor to submit that I/O and wait.
 
 use super::super::assembler::Landing;
 use super::super::background::Background;
@@ -18,14 +19,14 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-/// For how long a stopping core waits for its last frames to be sent and writes to end.
+/// How long a stopping core waits for its last frames and WAL writes.
 const FLUSH_LIMIT: Duration = Duration::from_millis(200);
-/// For how long it then waits for operations in flight to come back. All of them have been told to end.
+/// How long it then waits for the remaining operations to complete, after all of them have been told to end.
 const DRAIN_LIMIT: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(2);
 
 pub(super) struct CoreLoop<P> {
-    // The first field is dropped first: callers that wait are answered.
+    // This is the first field so that it is dropped first, which answers the waiting callers.
     host: CoreHost,
     clients: Option<PollerLoan>,
     links: Links<Connection>,
@@ -33,12 +34,12 @@ pub(super) struct CoreLoop<P> {
     files: Files,
     waker: Waker,
     proactor: P,
-    /// Empty between turns.
+    /// A reusable buffer that is empty between turns.
     completed: Vec<Completion>,
 }
 
 impl<P: Proactor> CoreLoop<P> {
-    /// Prepares the disk, then makes the worker.
+    /// Probes the data directory and then creates the worker.
     pub(super) fn new(mut proactor: P, setup: CoreSetup, background: Background) -> Result<Self, DiskError> {
         let files = Files::new(setup.data_dir.clone(), setup.me.core)?;
         let bell = Bell::new().map(Arc::new).map_err(|error| DiskError {
@@ -92,7 +93,8 @@ impl<P: Proactor> CoreLoop<P> {
         }
     }
 
-    /// Frames go first, so that followers write while this core's own disk does.
+    /// Carries out a turn's effects. Frames are sent first, so that the followers' WAL writes overlap with this
+    /// core's.
     fn carry_out(&mut self) {
         self.links.queue_frames(&mut self.host);
         self.links.all().for_each(|connection| connection.send(&mut self.proactor));
@@ -105,8 +107,8 @@ impl<P: Proactor> CoreLoop<P> {
         self.host.carry_out();
     }
 
-    /// Submits what was started, and sleeps if there is nothing to do: until something comes in or the worker's
-    /// deadline.
+    /// Submits the pending operations. If there is no work, also sleeps until there is input or a deadline is
+    /// reached.
     fn enter(&mut self) -> io::Result<()> {
         if self.host.must_go_on() {
             return self.proactor.enter(None);
@@ -114,7 +116,9 @@ impl<P: Proactor> CoreLoop<P> {
         if !self.spin.is_zero() && self.spin()? {
             return Ok(());
         }
-        // The mailbox must know that the core sleeps before the last look for work: what comes later rings the bell.
+
+        // Register the waker before the final check for work, so that anything that arrives later signals the
+        // eventfd.
         let rest = self.host.mailbox.sleep(&self.waker) && !self.host.background.has_done();
         let now = clock::now();
         self.host.rest(now);
@@ -124,7 +128,7 @@ impl<P: Proactor> CoreLoop<P> {
         result
     }
 
-    /// Looks for work without sleeping; true if there is some.
+    /// Busy-polls for up to `spin`. Returns true if work has arrived.
     fn spin(&mut self) -> io::Result<bool> {
         let now = clock::now();
         self.host.rest(now);
@@ -143,7 +147,7 @@ impl<P: Proactor> CoreLoop<P> {
         }
     }
 
-    /// Takes what the proactor has brought.
+    /// Handles the completed operations, and restarts those that recur.
     fn reap(&mut self) {
         let mut completed = std::mem::take(&mut self.completed);
         self.proactor.take_completed(&mut completed);
@@ -179,6 +183,7 @@ impl<P: Proactor> CoreLoop<P> {
             let before = inputs.len();
             let each = &mut |kind, body| inputs.push(Input::of_frame(from, kind, body));
             connection.on_received(landing, result, each)?;
+            // No frame was completed, so tell the worker that data is still arriving from this peer.
             if inputs.len() == before {
                 inputs.push(Input::Arriving { from });
             }
@@ -187,7 +192,7 @@ impl<P: Proactor> CoreLoop<P> {
         });
     }
 
-    /// Goes on with a connection, unless it is gone; ends it if it can't go on.
+    /// Calls `go_on` with a connection, unless it was closed or replaced. Closes the connection if that fails.
     fn on_connection(
         &mut self,
         of: ConnectionId,
@@ -202,11 +207,14 @@ impl<P: Proactor> CoreLoop<P> {
         }
     }
 
-    /// The worker has stopped: sends what is left, closes everything, waits for what is in flight.
+    /// Shuts down after the worker has stopped: sends the remaining frames, closes everything, and waits for the
+    /// operations in flight.
     fn finish(mut self) -> io::Result<()> {
         self.host.close();
         let is_flushed = |core: &Self| core.files.writing() == 0 && !core.links.have_queue();
         self.wait_for(FLUSH_LIMIT, is_flushed)?;
+
+        // Make every remaining operation complete, by shutting down the sockets and signaling the eventfds.
         self.links.clear();
         self.waker.wake_by_ref();
         self.at_poller(|client_poller| client_poller.poller_handle.ring());
@@ -223,7 +231,7 @@ impl<P: Proactor> CoreLoop<P> {
     }
 }
 
-/// How long to sleep for a deadline.
+/// Returns how long to sleep until a deadline.
 fn until(deadline: Nanos, now: Nanos) -> Duration {
     match deadline {
         Nanos::MAX => Duration::MAX,

@@ -1,7 +1,8 @@
-//! Writes of the log: direct, durable when they complete, several in flight; and the files kept open for them.
+//! WAL writes on a proactor, and the cache of open WAL files. Writes use direct I/O and are durable when they
+//! complete, and several can be in flight.
 //!
-//! A copy-on-write file system needs free space for an overwrite, too. A write that finds none is retried until it
-//! succeeds. To the core it looks like a slow write.
+//! A copy-on-write file system needs free space even for an overwrite. A write that finds the disk full is retried
+//! until it succeeds, so to the worker it looks like a slow write.
 
 use super::super::background::{Background, FULL_PAUSE, NameChange, disk_error, error_kind, make_dirs};
 use super::super::direct::{self, OPEN_MAX, STUCK_MAX};
@@ -19,53 +20,53 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Buffers kept for the next writes: fresh ones cost a page fault per block.
+/// The number of buffers kept for reuse, because a fresh buffer costs a page fault per block.
 const SPARE_MAX: usize = 8;
-/// Bigger buffers are not kept.
+/// Larger buffers are not kept.
 const SPARE_BYTES_MAX: usize = 1 << 20;
 
-/// A write in flight.
+/// A WAL write in flight.
 pub(in super::super) struct DiskWrite {
     op: OpId,
     path: DiskPath,
     file: Arc<File>,
     offset: u64,
     buffer: AlignedVec<BLOCK>,
-    /// Whole blocks of the buffer that are written.
+    /// The bytes written so far, in whole blocks.
     done: usize,
     stuck: usize,
 }
 
 impl DiskWrite {
-    /// The file.
+    /// Returns the file to write to.
     pub(in super::super) fn file(&self) -> &File {
         &self.file
     }
 
-    /// Where to go on, and with what.
+    /// Returns the file offset and the bytes that remain to be written.
     pub(in super::super) fn rest(&self) -> (u64, &[u8]) {
         (self.offset + self.done as u64, &self.buffer[self.done..])
     }
 }
 
-/// The files of one core.
+/// The open WAL files and pending WAL writes of one core.
 #[derive(Default)]
 pub(super) struct Files {
     root: PathBuf,
     open: BTreeMap<DiskPath, Arc<File>>,
     spare: Vec<AlignedVec<BLOCK>>,
     writing: usize,
-    /// Writes that found the disk full, and when they are tried again.
+    /// Writes that found the disk full. They are retried at `again_at`.
     waiting: Vec<DiskWrite>,
     again_at: Nanos,
-    /// A full disk was logged since the last successful write.
+    /// Whether a full disk has been logged since the last successful write.
     said_full: bool,
-    /// Whether the file system takes O_DIRECT; otherwise the background writes.
+    /// Whether the file system supports O_DIRECT. If not, a background thread performs the writes.
     direct: bool,
 }
 
 impl Files {
-    /// Finds out how the data directory can be written to; makes it if it doesn't exist.
+    /// Creates the data directory if necessary, and probes it for direct I/O.
     pub(super) fn new(root: PathBuf, core: u16) -> Result<Self, DiskError> {
         make_dirs(&root)?;
         let path = direct::probe_path(&root, core);
@@ -74,10 +75,10 @@ impl Files {
         Ok(Self { root, direct, ..Self::default() })
     }
 
-    /// Starts a disk call: a direct write at the proactor, and any other call on a background thread.
+    /// Starts a disk call. Direct writes go to the proactor, and all other calls to a background thread.
     ///
     /// # Errors
-    /// If the file of a write can't be opened; the call is over then.
+    /// Fails if the file for a write cannot be opened. The error is then the call's result.
     pub(super) fn start_call(
         &mut self,
         proactor: &mut impl Proactor,
@@ -100,8 +101,8 @@ impl Files {
         Ok(())
     }
 
-    /// Starts to write aligned blocks into an existing file. Returns false, and begins nothing, if no file descriptor
-    /// is left.
+    /// Starts writing aligned blocks to an existing file. Returns false, without starting anything, if the process
+    /// is out of file descriptors.
     fn write(
         &mut self,
         proactor: &mut impl Proactor,
@@ -123,7 +124,8 @@ impl Files {
         Ok(true)
     }
 
-    /// A write came back. It is over, or goes on from its last whole block: writes may be short.
+    /// Handles a completed write, and returns its result if it is final. After a short write, it continues from the
+    /// last complete block.
     pub(super) fn on_written(
         &mut self,
         proactor: &mut impl Proactor,
@@ -145,6 +147,7 @@ impl Files {
             }
             Err(error) => return Some(self.fail(&write, &error)),
         };
+
         let blocks = wrote / BLOCK * BLOCK;
         write.done += blocks;
         if write.done == write.buffer.len() {
@@ -155,6 +158,7 @@ impl Files {
             }
             return Some((write.op, Ok(DiskDone::Done)));
         }
+
         write.stuck = if blocks == 0 { write.stuck + 1 } else { 0 };
         if write.stuck > STUCK_MAX {
             let error = io::Error::new(io::ErrorKind::WriteZero, "the device takes no more bytes");
@@ -164,14 +168,14 @@ impl Files {
         None
     }
 
-    /// Starts the writes that found the disk full again, if it is time.
+    /// Retries the writes that found the disk full, once their delay has passed.
     pub(super) fn try_again(&mut self, proactor: &mut impl Proactor) {
         if !self.waiting.is_empty() && clock::now() >= self.again_at {
             self.waiting.drain(..).for_each(|write| proactor.start(Work::Write(write)));
         }
     }
 
-    /// When [`Self::try_again`] has something to do; `Nanos::MAX` = nothing waits.
+    /// Returns when [`Self::try_again`] has work, or `Nanos::MAX` if no write is waiting.
     pub(super) fn deadline(&self) -> Nanos {
         if self.waiting.is_empty() { Nanos::MAX } else { self.again_at }
     }
@@ -182,7 +186,8 @@ impl Files {
         (write.op, Err(disk_error(&what, &self.root.join(&*write.path), error)))
     }
 
-    /// The file, opened if it isn't. A log's files were made by this process: opening one reads no disk.
+    /// Returns the cached file or opens it. This process created the WAL's files, so opening one needs no disk
+    /// read.
     fn file(&mut self, path: &DiskPath) -> Result<Arc<File>, DiskError> {
         if let Some(file) = self.open.get(path) {
             return Ok(Arc::clone(file));
@@ -197,12 +202,12 @@ impl Files {
         Ok(file)
     }
 
-    /// Follows a rename that has been done.
+    /// Updates the cache after a rename.
     pub(super) fn on_name_change(&mut self, change: NameChange) {
         change.apply(&mut self.open);
     }
 
-    /// Writes in flight.
+    /// Returns the number of writes in flight.
     pub(super) fn writing(&self) -> usize {
         self.writing
     }

@@ -1,4 +1,4 @@
-//! The ring driver's way to the disk without a core, for benchmarks of the log alone.
+//! The ring driver's disk I/O without a core, for benchmarking the WAL in isolation.
 
 use super::super::background::Background;
 use super::super::ring::Uring;
@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-/// The longest wait of a turn, so that the log's timers fire.
+/// The longest that a turn waits, so that the WAL's timers still fire.
 const TICK: Duration = Duration::from_millis(5);
 
-/// Carries out a log's disk calls as a core does: writes go through the ring, other calls to background threads.
+/// Performs a WAL's disk calls as a core does: writes go through io_uring, and other calls to background threads.
 pub struct LogDisk {
     background: Background,
     files: Files,
@@ -29,7 +29,7 @@ impl LogDisk {
     /// Opens the data directory `dir`.
     ///
     /// # Errors
-    /// If the directory can't be written to, or io_uring can't be used.
+    /// Fails if the directory is not writable or io_uring is unavailable.
     pub fn open(dir: &Path) -> io::Result<Self> {
         let files = Files::new(dir.into(), 0).map_err(|error| io::Error::other(error.message))?;
         let (mailbox, bell, mut ring) = (Arc::new(Mailbox::new(1)), Arc::new(Bell::new()?), Uring::new()?);
@@ -43,10 +43,10 @@ impl LogDisk {
         })
     }
 
-    /// Starts all `calls`, waits briefly for any call to end, and returns the results so far.
+    /// Starts all `calls`, waits briefly for any call to complete, and returns the results that are ready.
     ///
     /// # Errors
-    /// If the ring can't be used any more.
+    /// Fails if the ring has become unusable.
     pub fn turn(&mut self, calls: &mut DiskCalls) -> io::Result<Vec<(OpId, DiskResult)>> {
         let (mut completed, mut results) = (Vec::new(), Vec::new());
         self.background.note_writes(calls);

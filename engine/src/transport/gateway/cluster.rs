@@ -1,4 +1,5 @@
-//! What a node says about its cluster by itself, and what it asks the placement driver on a client's behalf.
+//! The gateway's cluster-level duties: notifying clients of membership changes, answering the cluster requests that
+//! a node handles itself, and evicting a node through the placement driver on a client's behalf.
 
 use super::{Gateway, Permit, Sessions};
 use crate::dispatch::change;
@@ -14,13 +15,13 @@ use floe_shard::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long the meta shard gets to let go of an evicted node: less than the client waits.
+/// How long to wait for the meta shard to remove an evicted node. It is shorter than the client's timeout.
 const EVICT_LIMIT_NS: Nanos = 2_500_000_000;
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 impl Gateway {
-    /// Tells the cores and the remote clients that the cluster has other nodes. An idle client asks for nothing,
-    /// and might otherwise be left with nodes that are gone.
+    /// Notifies the cores and the remote clients that the cluster's members have changed. An idle client sends no
+    /// requests, so it might otherwise end up knowing only nodes that are gone.
     pub(crate) fn announce(&self, members: &BTreeMap<NodeId, String>) {
         for mailbox in self.shared.mailboxes.iter().filter(|mailbox| !mailbox.is_closed()) {
             mailbox.control(Control::Peers(members.clone().into_iter().collect()));
@@ -29,12 +30,13 @@ impl Gateway {
         self.announce_map();
     }
 
-    /// Sends the whole map to the clients that don't look ranges up. If it has outgrown a frame, they keep theirs.
+    /// Sends the whole shard map to the clients that do not look up ranges. If it no longer fits in a frame, they
+    /// keep their old map.
     pub(crate) fn announce_map(&self) {
         self.tell(|sessions| &sessions.mapped, || self.map_frame(0));
     }
 
-    /// Sends some sessions a frame that they haven't asked for. It is made only if there are any.
+    /// Pushes an unsolicited frame to the selected sessions. The frame is built only if there are any.
     fn tell(&self, whom: fn(&Sessions) -> &BTreeSet<u64>, frame: impl FnOnce() -> Option<Vec<u8>>) {
         let numbers = whom(&self.sessions.lock()).clone();
         let Some(frame) = (!numbers.is_empty()).then(frame).flatten() else { return };
@@ -46,13 +48,13 @@ impl Gateway {
         }
     }
 
-    /// Answers a client's question that isn't to reach the placement driver. `sender` is the node that its certificate
-    /// names.
+    /// Answers a meta request that must not reach the placement driver, and returns `None` for all others. `sender`
+    /// is the node that the client's certificate identifies, if any.
     pub(super) fn intercept(&self, meta_request: &MetaRequest, sender: Option<NodeId>) -> Option<MetaResult> {
         let cluster_state = &self.shared.cluster_state;
         match meta_request {
             MetaRequest::Swap(node_infos, copy) => {
-                // A node that was drained may hear so, but isn't believed any more.
+                // A node that was drained gets a reply that tells it so, but its information is no longer trusted.
                 if sender.is_none_or(|node| !cluster_state.is_gone(node)) {
                     cluster_state.see(node_infos.clone(), copy.clone());
                 }
@@ -71,7 +73,8 @@ impl Gateway {
         }
     }
 
-    /// Takes the list of a member or an administrator, and tells anybody this node's.
+    /// Exchanges lists of lost nodes. Anybody gets this node's list, but only that of a member or an administrator
+    /// is accepted.
     pub(super) fn compare_losses(&self, losses: Losses, permit: Option<&Permit>) -> Losses {
         let cluster_state = &self.shared.cluster_state;
         let is_member = |node| !cluster_state.is_gone(node);
@@ -81,13 +84,13 @@ impl Gateway {
         cluster_state.losses()
     }
 
-    /// Ends the sessions of a node that is lost.
+    /// Closes all client sessions, after this node has learned that it was declared lost.
     pub(crate) fn dismiss_clients(&self) {
         self.all_sessions().iter().for_each(|session| session.close());
     }
 
-    /// Frees a node's number in the registry, if there is one. Waits until the node has left the meta shard, too.
-    /// While the meta shard is away, the number is freed in this node's copy alone.
+    /// Frees a node's id in the registry, if there is a registry, and waits until the node has also left the meta
+    /// shard. While the meta shard is unavailable, the id is freed only in this node's copy.
     pub(super) fn free_number(&self, node: NodeId) -> Result<(), String> {
         let cluster_state = &self.shared.cluster_state;
         if cluster_state.record_of(node).is_none() {
@@ -117,13 +120,13 @@ impl Gateway {
         }
     }
 
-    /// The members that this node isn't connected to, and for how long.
+    /// Returns the members that this node is not connected to, each with how long it has been absent.
     pub(super) fn absent(&self) -> Vec<(u64, Duration)> {
         let away = |since| Duration::from_nanos(clock::now().saturating_sub(since));
         self.shared.cluster_state.pins().absent.iter().map(|(node, &since)| (node.0, away(since))).collect()
     }
 
-    /// Why the registry gives this node no replicas.
+    /// Explains why the registry assigns no replicas to this node, if that is the case.
     pub(super) fn cluster_notice(&self) -> Option<Notice> {
         let (cluster_state, node) = (&self.shared.cluster_state, self.node.0);
         let is_newcomer = !cluster_state.setup.founding.members.contains(&self.node)

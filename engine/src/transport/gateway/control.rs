@@ -1,4 +1,5 @@
-//! A client's control requests: who may ask, and who replies. This code runs at a client poller, so it never waits.
+//! Authorizes and dispatches a client's control requests. This code runs on a client poller, so it must never
+//! block.
 
 use super::requests::REMAINING_MAX_NS;
 use super::{Gateway, Permit, Visit};
@@ -14,7 +15,7 @@ use floe_raft::Nanos;
 use std::sync::Arc;
 
 impl Visit {
-    /// Serves a control frame of `bytes`.
+    /// Handles a control frame whose size is `bytes`.
     pub(super) fn on_control(&mut self, message: ControlMessage, bytes: usize) -> Result<(), String> {
         let (id, remaining_ns, request) = match message {
             ControlMessage::Request { id, remaining_ns, request } => (id, remaining_ns, request),
@@ -48,7 +49,8 @@ impl Visit {
         Ok(())
     }
 
-    /// Replies at once, or passes the request on to the placement driver.
+    /// Checks the client's permissions, and then replies immediately or passes the request to a checker thread or
+    /// the placement driver. `done` receives the reply.
     pub(super) fn serve(
         &self,
         request: ControlRequest,
@@ -64,6 +66,7 @@ impl Visit {
         {
             return done(Err(ControlError::Refused(why)));
         }
+
         let reply = match request {
             ControlRequest::Notice => Ok(ControlReply::Notice(gateway.notice())),
             ControlRequest::Tls => Ok(ControlReply::Tls(gateway.tls_status().map(TlsStatus::into_info))),
@@ -117,7 +120,7 @@ impl Visit {
 
 const FOR_CORES: &str = "only the core of another node may ask this";
 
-/// Says what a certificate lacks for a request.
+/// Checks that a client may make a request. The error says which permission is missing.
 fn check(permit: &Permit, request: &ControlRequest) -> Result<(), String> {
     match request {
         ControlRequest::Notice
@@ -129,7 +132,7 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), String> {
         | ControlRequest::LockedKeys
         | ControlRequest::ContendedKeys
         | ControlRequest::Figures => Ok(()),
-        // A node scrubs the shards that it leads.
+        // A node may run checks, because it scrubs the shards that it leads.
         ControlRequest::Check(..) if permit.node().is_some() => Ok(()),
         ControlRequest::Check(..)
         | ControlRequest::Compact(_)
@@ -140,7 +143,7 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), String> {
     }
 }
 
-/// The most contended keys that the role may read.
+/// Returns the most contended keys among those that the client may read.
 fn contended_keys(gateway: &Gateway, permit: Option<&Permit>) -> Vec<ContendedKey> {
     const NAMED_MAX: usize = 10;
     let mut keys = Vec::from_iter(gateway.metrics.iter().flat_map(|core| core.contended_keys.lock().clone()));

@@ -1,11 +1,14 @@
-//! The gets of a client's frame. Those that find their rows in memory are answered by the thread that has read the
-//! frame, usually a core. The others are posted one by one, to the node's readers or to the shard's core.
+//! The fast path for the gets in a client's frame.
 //!
-//! A core reads for a short time in each turn. The gets that are left then go to a helper thread together. Posting them
-//! one by one would take the core longer than reading them.
+//! Gets whose rows are in memory are answered by the thread that read the frame, which is usually a core. The
+//! others are posted individually, to the node's reader threads or to the shard's core.
 //!
-//! Gets of one shard share a view and a reading of the clock. All calls of a frame began before the frame was read. So
-//! a view that is right at some moment after that is right for each of them.
+//! A core spends only a limited time on gets in each turn. Any that remain are passed to a helper thread together,
+//! because posting them individually would take the core longer than reading them.
+//!
+//! Gets for the same shard share one view and one clock reading. This is linearizable because every request in a
+//! frame was issued before the frame was read, so a view that is current at any later moment is valid for all of
+//! them.
 
 use super::requests::{Follows, Plain, Taken};
 use super::{Gateway, Visit};
@@ -19,21 +22,22 @@ use floe_shard::ShardId;
 use floe_shard::request::Versioned;
 use std::sync::Arc;
 
-/// How long a thread reads before other work is due: a core in one turn, a helper for one frame.
+/// How long a thread serves gets before it yields to other work. This applies to a core per turn, and to a helper
+/// per frame.
 const TURN_NS: Nanos = 1_000_000;
-/// Gets between two looks at the clock.
+/// The number of gets between two clock readings.
 const GETS_PER_LOOK: usize = 16;
-/// Views that are at hand at once. Each shard has one place among them, by its id.
+/// The size of a direct-mapped cache of views, which is indexed by shard id.
 const VIEWS_MAX: usize = 64;
 
-/// Gets that their session has counted in.
+/// Gets that their session has admitted.
 struct Gets {
     left: std::vec::IntoIter<Plain>,
-    /// The frame's body, which has their keys.
+    /// The frame's body, which contains their keys.
     body: Bytes,
 }
 
-/// A shard's view, and a time after it was taken.
+/// A shard's view, and a clock reading from after it was loaded.
 struct Loaded {
     shard: ShardId,
     open: Arc<Open>,
@@ -41,7 +45,8 @@ struct Loaded {
 }
 
 impl Gets {
-    /// Reads until the clock shows `until`. Returns what was found without a wait. `on_miss` gets the others.
+    /// Serves gets until the clock reaches `until`. Returns the results that were available without blocking, and
+    /// passes the other gets to `on_miss`.
     fn read(
         &mut self,
         cells: &ReadCells,
@@ -61,6 +66,8 @@ impl Gets {
                 };
                 let (loaded, key) =
                     (&mut views[shard.0 as usize % VIEWS_MAX], &self.body[get.payload.clone()]);
+                // Read the clock after loading the view, so that the lease is checked at a time when the view was
+                // already held.
                 if loaded.as_ref().is_none_or(|loaded| loaded.shard != shard) {
                     *loaded = cells.load(shard, consistency).map(|open| Loaded { shard, open, at: clock() });
                 }
@@ -81,8 +88,8 @@ impl Gets {
 }
 
 impl Visit {
-    /// Counts gets in and serves them, in a turn that began at `began`. Their keys lie in `body`. The caller sends the
-    /// answers.
+    /// Admits and serves gets during a turn that started at `began`. Their keys are in `body`. The caller sends the
+    /// responses.
     pub(super) fn serve_gets(&self, mut all: Vec<Plain>, body: Bytes, began: Nanos) -> Result<(), String> {
         self.session.begin_all(&mut all, |get| get.ticket);
         if all.is_empty() {
@@ -93,7 +100,7 @@ impl Visit {
 }
 
 impl Gateway {
-    /// Reads for one turn, and leaves the rest to a helper.
+    /// Serves gets for one turn, and passes the rest to a helper thread.
     fn read(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -123,7 +130,7 @@ mod tests {
     use crate::{Config, Engine};
     use floe_shard::request::Consistency;
 
-    /// Gets of one-byte keys, each at the shard that is named beside it.
+    /// Gets of one-byte keys, each addressed to the shard that is given with it.
     fn gets(all: &[(u8, u64, Nanos)]) -> Gets {
         let get = |(at, &(_, shard, deadline)): (usize, &(u8, u64, Nanos))| Plain {
             ticket: Ticket::of_plain(at as u64, b"k", true),
@@ -151,7 +158,7 @@ mod tests {
                 client.get_blocking([key]).unwrap();
             }
         }
-        // Each reading of the clock takes a nanosecond.
+        // Each clock reading advances the time by a nanosecond.
         let read = |gets: &mut Gets, until| {
             let (mut now, mut missed) = (0, Vec::new());
             let clock = || {

@@ -1,5 +1,5 @@
-//! What a node tells clients of its members, ranges, leaders and replicas. Clients of protocol 6 get it in pages
-//! (`control/listing.rs`). Older ones get it whole, as long as it fits into a frame.
+//! Answers clients' lookups of members, ranges, leaders and replica status. Clients of protocol 6 receive the
+//! results in pages (`control/listing.rs`). Older clients receive them whole, provided that they fit in a frame.
 
 use super::{Gateway, Visit};
 use crate::dispatch::RequestSink;
@@ -9,17 +9,17 @@ use floe_shard::{Descriptor, KeyRange, ShardId};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// What a client up to protocol 5 is told if the map doesn't fit into a frame.
+/// The error for a client up to protocol 5 if the shard map does not fit in a frame.
 pub(super) const UPGRADE: &str = "the cluster's shard map is too large for this client: upgrade the client";
-/// What such a client is told in place of a node's replicas.
+/// The message that such a client gets instead of a node's replicas, if they do not fit.
 const UPGRADE_FOR_STATUS: &str = "the node has too many replicas for this client to show: upgrade the client";
-/// What a shard takes in a frame besides its descriptor: pointer, length and leader.
+/// The bytes that a shard takes in a frame in addition to its descriptor, for a pointer, a length and the leader.
 const ENTRY_BYTES: usize = 16;
-/// What a map's frame may need for all but its shards.
+/// The space that a map frame reserves for everything but its shards.
 const MEMBERS_BYTES_MAX: usize = 256 << 10;
 
 impl Visit {
-    /// Serves a lookup. What takes time or may wait is left to a thread.
+    /// Handles a lookup. Anything that is slow or may block runs on a pool thread.
     pub(super) fn on_lookup(&self, lookup: Lookup) -> Result<(), String> {
         self.session.begin_question()?;
         let (gateway, session) = (Arc::clone(&self.gateway), Arc::clone(&self.session));
@@ -57,20 +57,21 @@ impl Gateway {
         }
     }
 
-    /// The node that leads a shard; 0 = that isn't known here.
+    /// Returns the node that leads a shard, or 0 if this node does not know.
     fn leader_of(&self, shard: ShardId) -> u64 {
         let core = self.metrics.get(usize::from(shard.core(self.shared.cores)));
         core.and_then(|core| *core.leaders.lock().get(&shard)?).map_or(0, |node| node.0)
     }
 
-    /// The leader of a shard with a replica here. For any other shard, the node that its requests are forwarded to.
+    /// Returns the shard's leader if this node has a replica of it, and otherwise the node to which its requests
+    /// are forwarded. Returns 0 if that is unknown.
     fn best_node_for(&self, shard: ShardId) -> u64 {
         let Some(core) = self.metrics.get(usize::from(shard.core(self.shared.cores))) else { return 0 };
         let leader = core.leaders.lock().get(&shard).copied();
         leader.unwrap_or_else(|| core.forwards_to.lock().get(&shard).copied()).map_or(0, |node| node.0)
     }
 
-    /// Takes shards while the page has `room`.
+    /// Encodes shards, each with its leader, until the page's `room` is used up.
     fn fill<'a>(
         &self,
         room: &mut usize,
@@ -87,11 +88,12 @@ impl Gateway {
         taken
     }
 
-    /// The reply to [`Lookup::Ranges`].
+    /// Builds the reply to [`Lookup::Ranges`].
     fn ranges(&self, within: &KeyRange, from: Option<Vec<u8>>) -> Page {
         let (map, mut room) = (self.routing_table().map(), PAGE_BYTES);
         let first = from.map_or_else(|| map.last_below(&within.end), |key| map.locate(&key));
         let Some(first) = first else { return Page::default() };
+        // Fill the page upwards from the first shard, and use any remaining room for the shards below it.
         let above = KeyRange { start: first.range.start.clone(), end: within.end.clone() };
         let mut shards = VecDeque::from(self.fill(&mut room, map.covering(&above)));
         let next_below = |shard: &&Descriptor| {
@@ -102,7 +104,7 @@ impl Gateway {
         Page { shards: shards.into() }
     }
 
-    /// The reply to [`Lookup::Leaders`].
+    /// Builds the reply to [`Lookup::Leaders`].
     fn leaders(&self, shards: &[(u64, u64)]) -> Listing {
         let (map, mut room) = (self.routing_table().map(), PAGE_BYTES);
         let newer = |&(shard, epoch): &(u64, u64)| {
@@ -116,14 +118,14 @@ impl Gateway {
         }
     }
 
-    /// Whether the whole map fits into a frame. O(what fits).
+    /// Whether the whole shard map fits in a frame. This stops at the first shard that does not fit.
     pub(super) fn map_fits_a_frame(&self) -> bool {
         let take = |room: usize, shard: &Descriptor| room.checked_sub(shard.encode().len() + ENTRY_BYTES);
         self.routing_table().map().iter().try_fold(FRAME_BYTES_MAX - MEMBERS_BYTES_MAX, take).is_some()
     }
 
-    /// The reply to [`Info::AskMap`]. If the map has outgrown a frame, a client that has a `known` one is left with
-    /// that: this node reroutes its gets and batches. Any other client gets `None`.
+    /// Builds the reply to [`Info::AskMap`]. If the map no longer fits in a frame, a client that has a `known` map
+    /// keeps it, and this node reroutes its gets and batches. For any other client the result is `None`.
     pub(super) fn map_frame(&self, known: u64) -> Option<Vec<u8>> {
         let (map, Members { nodes, replication, .. }) = (self.routing_table().map(), self.members());
         let (nodes, addresses) = nodes.into_iter().unzip();
@@ -140,7 +142,7 @@ impl Gateway {
     }
 }
 
-/// The reply to [`Lookup::Status`]: one frame for each page.
+/// Builds the reply to [`Lookup::Status`], with one frame per page.
 fn status_pages(mut status: NodeStatus) -> Option<Vec<u8>> {
     let (mut replicas, mut frames) = (std::mem::take(&mut status.shards).into_iter(), Vec::new());
     loop {
@@ -161,8 +163,8 @@ fn status_pages(mut status: NodeStatus) -> Option<Vec<u8>> {
     }
 }
 
-/// The reply to [`Info::AskStatus`]. If the replicas don't fit, one is sent whose fault says so, because clients of all
-/// versions show faults.
+/// Builds the reply to [`Info::AskStatus`]. If the replicas do not fit, it contains a single replica whose fault
+/// says so, because clients of all versions display faults.
 pub(super) fn status_frame(status: NodeStatus) -> Option<Vec<u8>> {
     let first =
         status.shards.first().map(|it| ReplicaStatus { fault: UPGRADE_FOR_STATUS.into(), ..it.clone() });

@@ -1,17 +1,18 @@
-//! [`Permit`]: what a session over TLS may ask for. The node where a request comes in decides; cores never see roles.
+//! [`Permit`]: authorization for a session over TLS. The node that receives a request makes the decision, so the
+//! workers on the cores never see roles.
 //!
-//! | request | needs |
+//! | request | requires |
 //! |---|---|
-//! | the map, the status of a node or of the cluster | any certificate |
+//! | the shard map, or the status of a node or the cluster | any certificate |
 //! | get, scan | `read` on its keys |
 //! | release of a scan's view, which reads no key | any certificate |
 //! | batch | `write` on the keys of all its conditions and effects |
-//! | command of a custom machine, whose keys can't be read here | `write` on its whole shard |
-//! | query of a custom machine | `read` on its whole shard |
-//! | transaction, batch across shards | `read` on its reads and conditions, `write` on its effects |
+//! | command of a custom state machine, whose keys are opaque | `write` on its whole shard |
+//! | query of a custom state machine | `read` on its whole shard |
+//! | transaction, or batch across shards | `read` on its reads and conditions, and `write` on its effects |
 //! | snapshot | `read` on its ranges |
 //! | split | `admin` on its keys |
-//! | join, swap of registries | a node's certificate, which is good for nothing else here |
+//! | join, or exchange of registries | a node's certificate, which grants no rights on keys |
 //! | anything else | `admin` on all keys |
 
 use super::Gateway;
@@ -28,20 +29,21 @@ use floe_shard::request::{Query, Refusal};
 use floe_shard::transaction::{Part, Span};
 use floe_shard::{CommandHead, KeyRange, LeaderRequest, NodeId, Route, ShardId, with_batch};
 
-/// Bytes of a key that a refusal quotes.
+/// The maximum number of bytes of a key that an error message quotes.
 const QUOTED_BYTES_MAX: usize = 64;
 
-/// The rights of one session: the holder of its certificate, and that holder's role.
+/// The permissions of one session: the holder of its certificate, and that holder's role.
 pub(crate) struct Permit {
     holder: Holder,
     role: Role,
 }
 
 impl Permit {
-    /// The permit that a certificate gives.
+    /// Derives the permissions from a certificate.
     ///
     /// # Errors
-    /// It gives none: its organisational unit is no role, or it is a client's without any right.
+    /// Fails if the certificate's organizational unit is not a valid role, or if it is not a node's and grants no
+    /// rights.
     pub(crate) fn new(holder: Holder, default_role: &Role) -> Result<Self, String> {
         let role = match &holder {
             Holder::Node(_) => return Ok(Self { holder, role: Role::default() }),
@@ -57,12 +59,12 @@ impl Permit {
         Ok(Self { holder, role })
     }
 
-    /// The node whose certificate it is.
+    /// Returns the node that holds the certificate, or `None` for a client.
     pub(super) fn node(&self) -> Option<NodeId> {
         if let Holder::Node(node) = self.holder { Some(node) } else { None }
     }
 
-    /// Says what is missing for an op.
+    /// Checks that the session may run an op. The error says which permission is missing.
     pub(super) fn check(&self, request: &Op, gateway: &Gateway) -> Result<(), Refusal> {
         let table = gateway.routing_table();
         let checked = match request {
@@ -70,12 +72,14 @@ impl Permit {
                 self.check_range(Right::Read, &self.range_of(*route, Right::Read, table)?)
             }
             Op::Read { query: Query::Get { key }, .. } => self.check_key(Right::Read, key),
+            // A scan of an empty range with a view only releases that view.
             Op::Read { query: Query::Scan { start, end, view: Some(_), .. }, .. }
                 if start == end && !end.is_empty() =>
             {
                 Ok(())
             }
-            // A held view may reach beyond the shard that the request names, so that shard's end is no bound.
+            // Check the scan's own bounds without clipping them to the shard, because a held view may extend beyond
+            // it.
             Op::Read { query: Query::Scan { start, end, .. }, .. } => {
                 self.check_range(Right::Read, &KeyRange { start: start.clone(), end: end.clone() })
             }
@@ -97,7 +101,7 @@ impl Permit {
                 LeaderRequest::Size(start, end) => {
                     self.check_span(Right::Read, &Span::Range(start[..].into(), end[..].into()))
                 }
-                // These name a random id, which only its owner knows. So does the release of a snapshot.
+                // These carry a random id that only its owner knows, as does the release of a snapshot below.
                 LeaderRequest::Validate { .. }
                 | LeaderRequest::Release { .. }
                 | LeaderRequest::Leave(_)
@@ -114,7 +118,7 @@ impl Permit {
         checked.map_err(denied)
     }
 
-    /// [`Permit::check`] for a plain request with its key or command.
+    /// Like [`Permit::check`], for a plain get or write with its key or command.
     pub(super) fn check_plain(
         &self,
         request: PlainRequest,
@@ -129,7 +133,8 @@ impl Permit {
         }
     }
 
-    /// With `takes_batches` the keys of commands can be read.
+    /// Checks a write. If `takes_batches` is set, the command's keys are checked individually. Otherwise the client
+    /// needs `write` on the whole shard.
     fn check_write(
         &self,
         shard: ShardId,
@@ -149,13 +154,15 @@ impl Permit {
         })
     }
 
-    /// A range that has all keys that a request with this route can touch. The shard refuses an older range epoch.
-    /// Under one that isn't known here it may have grown by a merge, so the client has to ask again.
+    /// Returns a range that contains every key that a request with this route can touch.
+    ///
+    /// The known range is safe for the known range epoch, and for older ones because the shard rejects those. Under
+    /// a newer epoch the shard may have grown through a merge, so the client has to retry.
     fn range_of(&self, route: Route, right: Right, table: &RoutingTable) -> Result<KeyRange, Refusal> {
         let Route { shard, range_epoch } = route;
         let map = table.map();
         match map.get(shard).or_else(|| map.successor(shard)) {
-            // The keys that the client means may have gone to another shard, which its role covers.
+            // The client's keys may have moved to another shard that its role does cover, so let it reroute.
             Some(known) if known.epoch.range > range_epoch && !self.role.allows(right, &known.range) => {
                 Err(Refusal::WrongEpoch { descriptor: Box::new(known.clone()) })
             }
@@ -173,7 +180,7 @@ impl Permit {
         batch.changes.iter().try_for_each(|it| self.check_span(Right::Write, &it.span().cloned()))
     }
 
-    /// Whether the status may name this key.
+    /// Whether status output may reveal this key to the client.
     pub(super) fn may_see(&self, key: &[u8]) -> bool {
         self.role.allows_key(Right::Read, key)
     }
@@ -185,7 +192,7 @@ impl Permit {
         }
     }
 
-    /// Says what is missing for a meta request.
+    /// Checks that the session may make a meta request.
     pub(super) fn check_meta(&self, request: &MetaRequest) -> Result<(), String> {
         match request {
             MetaRequest::Status
@@ -238,7 +245,7 @@ impl Permit {
         })
     }
 
-    /// Says what is missing to change the cluster or a node.
+    /// Checks that the session may change the cluster or a node.
     pub(super) fn check_admin(&self) -> Result<(), String> {
         self.check_range(Right::Admin, &KeyRange::all())
     }

@@ -1,7 +1,8 @@
-//! What a client's frames mean. This code runs at a client poller, mostly on a core's thread, so it never waits.
+//! Dispatches the frames of a remote client. This code runs on a client poller, usually on a core's thread, so it
+//! must never block.
 //!
-//! A frame's gets are served together (`gets.rs`), and so are its short writes (`writes.rs`). Any other request is
-//! posted by itself. Requests that change something reach their core in the order in which they came.
+//! A frame's gets are served together (`gets.rs`), and so are its short writes (`writes.rs`). Every other request
+//! is posted individually. Requests that change state reach their core in the order in which they arrived.
 
 use super::{Gateway, Visit};
 use crate::dispatch;
@@ -28,10 +29,11 @@ use floe_shard::{LeaderRequest, Request, ShardId, ViewId};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-/// No client waits longer; a later deadline would let forgotten requests stay.
+/// The cap on a request's timeout. No client waits longer, and a later deadline would let abandoned requests
+/// linger.
 pub(super) const REMAINING_MAX_NS: Nanos = 3_600_000_000_000;
 
-/// The changes of ranges that a client's release can follow.
+/// Which changes to shard ranges a client's release can follow. `Merges` includes splits.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Follows {
     Nothing,
@@ -49,7 +51,7 @@ impl Follows {
     }
 }
 
-/// A request that its session has counted in.
+/// A request that its session has admitted.
 pub(super) struct Taken {
     pub(super) ticket: Ticket,
     pub(super) request: Op,
@@ -57,17 +59,17 @@ pub(super) struct Taken {
     pub(super) follows: Follows,
 }
 
-/// A get or a short write that the client may ask for.
+/// A get or a short write that has passed authorization.
 pub(super) struct Plain {
     pub(super) ticket: Ticket,
     pub(super) deadline: Nanos,
     pub(super) request: PlainRequest,
-    /// Where its key or command lies in the frame's body.
+    /// The position of its key or command in the frame's body.
     pub(super) payload: Range<usize>,
 }
 
 impl Visit {
-    /// Serves a frame. The client poller's turn began at `began`.
+    /// Handles a frame. `began` is the start of the client poller's current turn.
     pub(super) fn on_frame(&mut self, frame: Frame, began: Nanos) -> Result<(), String> {
         match frame {
             Frame::Batch(batch) => self.on_batch(batch, began),
@@ -80,7 +82,8 @@ impl Visit {
         if let Info::AskMap { known } = &mut question
             && self.follows == Follows::Nothing
         {
-            // An older client takes it for a fault if the shards are left out and it has got another map meanwhile.
+            // Always send the shards to an older client, which treats their omission as an error if it has received
+            // another map in the meantime.
             *known = 0;
         }
         self.session.begin_question()?;
@@ -90,7 +93,7 @@ impl Visit {
             self.session.reply(encode_info(&Info::Forgotten { refusal }));
             return Ok(());
         }
-        // Clients take the map for a sign of life, so it doesn't wait behind questions that wait for a core.
+        // Clients use the map as a liveness check, so it must not queue behind questions that wait for a core.
         let is_quick = matches!(question, Info::AskMap { .. });
         let pool = if is_quick { &self.gateway.helpers } else { &self.gateway.clerks };
         let (gateway, session) = (Arc::clone(&self.gateway), Arc::clone(&self.session));
@@ -114,6 +117,7 @@ impl Visit {
         if has_heartbeat {
             return Err("a client sent a heartbeat, as only nodes do".into());
         }
+
         let (now, count, mut gets, mut writes) = (clock::now(), messages.len(), Vec::new(), Vec::new());
         let deadline_of = |remaining_ns: Nanos| now + remaining_ns.min(REMAINING_MAX_NS);
         for message in messages {
@@ -144,16 +148,18 @@ impl Visit {
                     _ => return Err("a client sent a message of a replica".into()),
                 },
             };
+            // Post the short writes collected so far, so that this request cannot overtake them.
             if !matches!(request, Request::Read { .. }) {
                 self.post_writes(&mut writes, &body, now);
             }
             self.on_request(id, request, deadline_of(remaining_ns));
         }
+
         self.post_writes(&mut writes, &body, now);
         self.serve_gets(gets, body, began)
     }
 
-    /// Serves an op by itself.
+    /// Admits and posts a single op.
     pub(super) fn on_op(&mut self, id: u64, op: Op, deadline: Nanos) {
         let lane = op.lane();
         match self.take(id, op, deadline) {
@@ -162,7 +168,7 @@ impl Visit {
         }
     }
 
-    /// Serves a request of a batch. An older client's control requests come there, too.
+    /// Handles one request of a batch frame. Older clients also send their control requests this way.
     fn on_request(&mut self, id: u64, request: Request, deadline: Nanos) {
         let Some(control) = v5::decode_request(&request) else {
             return self.on_op(id, request.into(), deadline);
@@ -177,7 +183,7 @@ impl Visit {
         }
     }
 
-    /// Refuses a plain request that the client may not make.
+    /// Rejects a plain request that the client is not allowed to make.
     fn check_plain(&mut self, request: PlainRequest, payload: &[u8]) -> Result<(), Refusal> {
         if let PlainRequest::Write { .. } = request {
             refuse_step(payload)?;
@@ -196,9 +202,10 @@ impl Visit {
         }
     }
 
-    /// Counts a request in, unless it is answered at once.
+    /// Validates and admits a request, or returns why it is rejected.
     fn take(&mut self, id: u64, mut request: Op, deadline: Nanos) -> Result<Taken, Refusal> {
         use LeaderRequest::{Leave, RaiseVersions, Read, ReadMany, Release, Renew, Size, Validate};
+        // Reject the requests that only nodes may send.
         match &request {
             Op::Write { command, .. } => refuse_step(command)?,
             Op::Leader(_, it) if matches!(&**it, LeaderRequest::Changes(it) if it.patience().is_some()) => {}
@@ -222,6 +229,7 @@ impl Visit {
             }
             _ => {}
         }
+
         if let Some(permit) = &self.permit {
             permit.check(&request, &self.gateway)?;
         }
@@ -230,6 +238,7 @@ impl Visit {
         } else {
             self.check_rows()?;
         }
+
         if let Op::Read { query: Query::Scan { bytes_max, .. }, .. } = &mut request {
             *bytes_max = (*bytes_max).min(PAGE_BYTES_MAX);
         }
@@ -248,7 +257,8 @@ impl RequestSink for Gateway {
     }
 }
 
-/// What a client is told of a route that couldn't be mended here.
+/// Translates a routing error that this node could not resolve into a reply that the client's release understands.
+/// Other replies pass through unchanged.
 pub(super) fn unmended(answer: Reply, follows: Follows, gateway: &Weak<Gateway>) -> Reply {
     const UPGRADE: &str = "a shard has split, and this client is too old to follow: connect again, or use a release with protocol 4";
     const MERGED: &str = "shards have merged, and this client is too old to follow: connect again, or use a release with protocol 6";
@@ -263,7 +273,7 @@ pub(super) fn unmended(answer: Reply, follows: Follows, gateway: &Weak<Gateway>)
         {
             Refusal::BadCommand { reason: UPGRADE.into() }
         }
-        // The client finds the boundary by itself once it has a descriptor that ends there.
+        // The client finds the boundary itself once it has a descriptor that ends there.
         Reply::Refused(Refusal::SpansShards { boundary }) => {
             let lower = gateway
                 .upgrade()
@@ -277,7 +287,7 @@ pub(super) fn unmended(answer: Reply, follows: Follows, gateway: &Weak<Gateway>)
 }
 
 impl Gateway {
-    /// Releases a scan's view. If its node can't be told, the view expires by its age.
+    /// Releases a scan's view. If the node that holds it is unreachable, the view expires eventually.
     fn release(&self, shard: ShardId, range_epoch: u64, view: ViewId) {
         if view.node == self.node {
             return self.shared.cells.views.let_go(view);
@@ -289,7 +299,7 @@ impl Gateway {
         );
     }
 
-    /// Hands one request to a core, or to the node's readers.
+    /// Passes one request to a core or to the node's reader threads.
     pub(super) fn post(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -302,6 +312,7 @@ impl Gateway {
             Op::Query { route, .. } => Some(route.range_epoch),
             _ => None,
         };
+
         let done = move |answer| {
             let answer = unmended(answer, follows, &gateway);
             let Some(range_epoch) = read_at else { return asker.finish(ticket, answer) };
@@ -309,13 +320,17 @@ impl Gateway {
                 Reply::Rows { rest: Rest::Held(view), .. } if !is_later_page => Some(view),
                 _ => None,
             };
-            // The client can't release a view that it never hears of.
+            // If the response is not delivered, release its new view here, because the client will never learn of
+            // it.
             if !asker.finish_read(ticket, answer)
                 && let (Some(view), Some(gateway)) = (new_view, gateway.upgrade())
             {
                 gateway.release(shard, range_epoch, view);
             }
         };
+
+        // If the gateway can see the request's keys, it reroutes the request itself when the shard's range has
+        // changed.
         let shows_keys = match &request {
             Op::Read { query: Query::Get { .. }, .. } => true,
             Op::Write { .. } => self.takes_batches,

@@ -1,4 +1,4 @@
-//! A node's status: that of its cores and replicas, and the faults of the node itself.
+//! Assembles a node's status from its cores, its replicas and any node-level faults.
 
 use super::Gateway;
 use crate::mailbox::{Control, Mailbox};
@@ -20,7 +20,7 @@ use std::time::Duration;
 const STATUS_LIMIT: Duration = Duration::from_secs(2);
 
 impl Gateway {
-    /// What the node's operator should know: why its peers keep it out, or what it has no replicas for.
+    /// Returns a notice for the operator, such as why the node's peers exclude it or why it has no replicas.
     pub(crate) fn notice(&self) -> Option<Notice> {
         let said = |why| format!("node {} takes no part: {why}", self.node.0);
         let kept_out = self.stores.exclusion(self.node).map(|why| Notice::new(true, said(why)));
@@ -46,7 +46,7 @@ impl Gateway {
         }
     }
 
-    /// The node's TLS status, if it has TLS.
+    /// Returns the node's TLS status, if it uses TLS.
     pub(crate) fn tls_status(&self) -> Option<TlsStatus> {
         let status = self.keyring.as_ref()?.status();
         let sessions = self.sessions.lock();
@@ -54,7 +54,8 @@ impl Gateway {
         Some(TlsStatus { plain_clients: plain.count() as u64, ..status })
     }
 
-    /// The node's status. A core that doesn't answer in time counts as one that doesn't run.
+    /// Returns the node's status. Blocks until the cores respond, and reports a core that does not respond in time
+    /// as not running.
     pub(crate) fn status(&self) -> NodeStatus {
         let ask = |mailbox: &Arc<Mailbox>| {
             let (reply, replied) = channel();
@@ -69,16 +70,18 @@ impl Gateway {
             let statuses = replied.into_iter().flatten().filter(|status| status.shard != ShardId::META);
             shards.extend(statuses.map(|status| replica_status(core, status)));
         }
+
         shards.sort_by_key(|shard| shard.shard);
         for replica in shards.iter_mut().filter(|replica| replica.fault.is_empty()) {
             replica.fault = self.shared.cells.checks.difference(ShardId(replica.shard)).unwrap_or_default();
         }
+
         let lacking = || {
             open_files::are_lacking()
                 .then(|| "the node waits for file descriptors: raise its limit of open files".into())
         };
         let disk = || self.metrics.first().and_then(|core| disk_fault(core));
-        // The node's fault is told as one of its replicas, because clients of all versions show those.
+        // Report a node-level fault on each healthy replica, because clients of all versions display those.
         if let Some(why) = self.stores.exclusion(self.node).or_else(disk).or_else(lacking) {
             let sound = shards.iter_mut().filter(|shard| shard.fault.is_empty());
             sound.for_each(|shard| shard.fault.clone_from(&why));
@@ -98,7 +101,7 @@ fn resident_bytes() -> Option<u64> {
     Some(status.split_once("VmRSS:")?.1.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
-/// What a full disk keeps a node's replicas from.
+/// Describes which writes the node rejects because its disk is full.
 fn disk_fault(core: &CoreMetrics) -> Option<String> {
     let left = core.disk_free_bytes.load(Ordering::Relaxed) >> 20;
     match core.disk_full.load(Ordering::Relaxed) {

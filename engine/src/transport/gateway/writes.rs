@@ -1,4 +1,5 @@
-//! The short writes of a client's frame. They go to each core in groups, and share one recipient for their answers.
+//! The fast path for the short writes in a client's frame. They are posted to each core in groups, and share one
+//! recipient for their responses.
 
 use super::requests::{Follows, Plain, unmended};
 use super::{Gateway, Visit};
@@ -11,7 +12,7 @@ use floe_core::seam::Misrouted;
 use floe_raft::Nanos;
 use std::sync::{Arc, Weak};
 
-/// Gives a session the answers to its writes. A write's place is that of its ticket.
+/// Delivers the responses to a frame's writes to its session. A write's `place` is the index of its ticket.
 struct Tickets {
     tickets: Vec<Ticket>,
     session: Arc<Session>,
@@ -24,7 +25,8 @@ impl Recipient for Tickets {
         self.session.finish(self.tickets[place as usize], unmended(answer, self.follows, &self.gateway));
     }
 
-    /// Only the client knows the key of a custom machine's command.
+    /// Reroutes a batch here. A custom state machine's command is returned to the client, which alone knows its
+    /// key.
     fn reroute(self: Arc<Self>, place: u32, misrouted: Misrouted) {
         match self.gateway.upgrade().filter(|gateway| gateway.takes_batches) {
             Some(gateway) => gateway.resume(misrouted, Box::new(move |answer| self.receive(place, answer))),
@@ -34,8 +36,8 @@ impl Recipient for Tickets {
 }
 
 impl Visit {
-    /// Counts writes in and posts them, each core's in their order. Their commands lie in `body`. `all` is empty
-    /// afterwards.
+    /// Admits writes and posts them to their cores, preserving their order per core. Their commands are in `body`.
+    /// Leaves `all` empty.
     pub(super) fn post_writes(&self, all: &mut Vec<Plain>, body: &[u8], now: Nanos) {
         self.session.begin_all(all, |write| write.ticket);
         if all.is_empty() {
@@ -43,6 +45,7 @@ impl Visit {
         }
         let node = &self.gateway.shared;
         let core_of = |write: &Plain| usize::from(write.request.shard().core(node.cores));
+        // The sort is stable, so the writes for each core keep their order.
         if node.cores > 1 {
             all.sort_by_cached_key(core_of);
         }
@@ -52,6 +55,7 @@ impl Visit {
             gateway: Arc::downgrade(&self.gateway),
             follows: self.follows,
         });
+
         let mut place = 0;
         while let Some(first) = all.get(place) {
             let (core, mut group) =
