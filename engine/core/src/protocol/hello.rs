@@ -137,7 +137,7 @@ pub enum RefusalCode {
     WrongCluster = 1,
     /// No protocol version in common.
     Version = 2,
-    /// The acceptor doesn't know the sender's node id.
+    /// The acceptor does not know the sender's node id, or that node has been drained or declared lost.
     UnknownNode = 3,
     /// The sender claims the acceptor's own node id.
     OwnNode = 4,
