@@ -1,4 +1,5 @@
-//! rkyv archives as plain bytes, which may lie at any address.
+//! Helpers for rkyv archives that are stored in plain byte buffers. rkyv needs aligned memory, but these bytes may
+//! be at any address, so they are copied before they are read.
 
 use bytes::Bytes;
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
@@ -10,10 +11,10 @@ use rkyv::util::{Align, AlignedVec};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::ops::Deref;
 
-/// The archives of most steps of transactions are no longer.
+/// Archives up to this size are aligned on the stack. That covers most transaction steps.
 pub(crate) const SHORT_BYTES: usize = 256;
 
-/// The magic, and then the value's archive.
+/// Returns `magic` followed by the value's archive.
 pub fn pack_behind(
     magic: &[u8],
     value: &impl for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Panic>>,
@@ -21,7 +22,8 @@ pub fn pack_behind(
     [magic, &rkyv::to_bytes::<Panic>(value).always_ok()].concat().into()
 }
 
-/// Validates and reads an archive. `None` = the magic is another, or the archive is damaged.
+/// Validates and decodes an archive that follows `magic`. Returns `None` if the magic differs or the archive is
+/// corrupt.
 pub fn unpack_behind<T: Archive>(magic: &[u8], bytes: &[u8]) -> Option<T>
 where
     T::Archived: for<'a> CheckBytes<HighValidator<'a, Failure>> + Deserialize<T, HighDeserializer<Failure>>,
@@ -29,7 +31,7 @@ where
     rkyv::from_bytes::<T, Failure>(&Aligned::copy_of(bytes.strip_prefix(magic)?)).ok()
 }
 
-/// An archive at an address where it can be read. A short one takes no allocation.
+/// An aligned copy of an archive. A short one needs no allocation.
 #[allow(clippy::large_enum_variant, reason = "it lives on the stack")]
 pub(crate) enum Aligned {
     Short(Align<[u8; SHORT_BYTES]>, usize),
@@ -61,7 +63,7 @@ impl Deref for Aligned {
     }
 }
 
-/// Decodes a part of an archive.
+/// Deserializes part of an archive into an owned value.
 pub(crate) fn owned<T: Archive<Archived: Deserialize<T, LowDeserializer<Panic>>>>(
     archived: &T::Archived,
 ) -> T {

@@ -1,4 +1,7 @@
-//! The log entry at which a shard's replicas are compared. It changes no state. It is of kind `Admin`, version 5.
+//! The log entry of a consistency check.
+//!
+//! Every replica that applies the entry reports its state at that index, so that the engine can compare the
+//! replicas. The entry changes no state. It has kind `Admin` and version 5.
 //!
 //! ```text
 //! kind 0 u8 | the check's id u128, little-endian
@@ -24,9 +27,10 @@ pub struct CheckedState {
     pub index: Index,
     /// The nodes of the shard's voters.
     pub voters: Vec<NodeId>,
-    /// The state hash of a built-in store, and 0 of other machines: theirs may take as long as a snapshot.
+    /// The state hash of a built-in store. It is 0 for other machines, whose hash may take as long to compute as a
+    /// snapshot.
     pub hash: u64,
-    /// `None` if the machine has no views of rows.
+    /// A view of the rows, or `None` if the machine has no views or no rows.
     pub rows: Option<StateView>,
 }
 
@@ -35,7 +39,7 @@ pub(crate) fn encode(check: u128) -> Bytes {
 }
 
 impl CheckedState {
-    /// The state of a replica that has just applied `entry`, if that is a check's.
+    /// The state of a replica that has just applied `entry`, or `None` if the entry is not a check.
     pub(crate) fn at(entry: &Entry, replica: &Replica) -> Option<Self> {
         let is_one = entry.kind == EntryKind::Admin && entry.version == CHECK_VERSION;
         let id = entry.data.strip_prefix(&[KIND]).filter(|_| is_one)?;

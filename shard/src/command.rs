@@ -1,15 +1,20 @@
-//! Commands of the built-in state machine: a batch of conditions and effects, atomic in one shard.
+//! The commands of the built-in stores. A command is a batch of conditions and effects that is applied atomically
+//! in one shard.
 //!
 //! ```text
 //!  0  range epoch u64, little-endian: the descriptor by which the caller chose the shard
 //!  8  rkyv archive of `Command`, its root at the end; 8-aligned if the whole is
 //! ```
-//! The first eight bytes are in front of *every* state machine's payload; the rest is the state machine's. A batch is
-//! encoded once ([`encode`]), copying each key and value once. From then on every replica reads it in place, validated.
-//! `archive` has its layout, `plain` a short way for one put or delete, and `data` what may be a key or a value.
 //!
-//! Version 2 has a longer head for exactly-once writes (`head`), and additions (`batch`). Version 3 has the steps of
-//! a commit across shards (`transaction/step.rs`).
+//! The first eight bytes precede the payload of *every* state machine, and the rest belongs to the machine. A batch
+//! is encoded once ([`encode`]), which copies each key and value once. From then on, every replica validates it and
+//! reads it in place.
+//!
+//! `archive` defines the layout, `plain` is a fast path for a single put or delete, and `data` defines which types
+//! can be keys and values.
+//!
+//! Version 2 adds a longer header for exactly-once writes (`head`), and additions to counters (`batch`). Versions 3
+//! and 4 carry the steps of a commit across shards (`transaction/step.rs`).
 
 mod archive;
 mod batch;
@@ -32,64 +37,66 @@ use rkyv::api::high::to_bytes_in;
 use rkyv::rancor::Failure;
 use rkyv::util::AlignedVec;
 
-/// Version byte of entries of kind `Command` that need nothing newer: see [`CommandHead::version_of`].
+/// The version of `Command` entries that use no newer feature. See [`CommandHead::version_of`].
 pub const COMMAND_VERSION: u8 = 1;
-/// Bytes in front of a state machine's payload.
+/// The size of the basic header that precedes a state machine's payload.
 pub const COMMAND_HEAD_BYTES: usize = 8;
-/// Longest key.
+/// The maximum length of a key.
 pub const KEY_BYTES_MAX: usize = 16 << 10;
-/// Longest value.
+/// The maximum length of a value.
 pub const VALUE_BYTES_MAX: usize = 8 << 20;
-/// Largest command, its head included.
+/// The maximum size of a command, including its header.
 pub const BATCH_BYTES_MAX: usize = 16 << 20;
-/// Bytes of a batch besides its items: the head, the root of the archive, and room for padding.
+/// The size of a batch without its items: the header, the root of the archive, and room for padding.
 pub(crate) const FIXED_BYTES: usize = COMMAND_HEAD_BYTES + size_of::<CommandView>() + 16;
 
 const _: () = assert!(COMMAND_HEAD_BYTES.is_multiple_of(8), "the archive behind it stays aligned");
 const _: () = assert!(BATCH_BYTES_MAX + 4096 < floe_raft::ENTRY_BYTES_MAX, "a follower takes any command");
 const _: () = assert!(VALUE_BYTES_MAX + KEY_BYTES_MAX < BATCH_BYTES_MAX, "one largest put fits");
 
-/// Why a batch is not a command. Nothing was sent anywhere.
+/// The reason why a batch is not a valid command. Nothing was sent or written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CommandError {
-    /// A key without bytes.
+    /// A key is empty.
     #[error("a key needs at least one byte")]
     EmptyKey,
-    /// A key longer than [`KEY_BYTES_MAX`]; its length.
+    /// A key of this length is longer than [`KEY_BYTES_MAX`].
     #[error("a key of {0} bytes; at most {KEY_BYTES_MAX}")]
     KeyTooLong(usize),
-    /// A value longer than [`VALUE_BYTES_MAX`]; its length.
+    /// A value of this length is longer than [`VALUE_BYTES_MAX`].
     #[error("a value of {0} bytes; at most {VALUE_BYTES_MAX}")]
     ValueTooLong(usize),
-    /// A batch larger than [`BATCH_BYTES_MAX`]; its size.
+    /// A batch of this size is larger than [`BATCH_BYTES_MAX`].
     #[error("a batch of {0} bytes; at most {BATCH_BYTES_MAX}")]
     BatchTooLarge(usize),
-    /// A batch with neither conditions nor effects.
+    /// The batch has neither conditions nor effects.
     #[error("a batch without conditions and effects")]
     EmptyBatch,
-    /// A range delete whose end isn't above its start.
+    /// The end of a range delete is not above its start.
     #[error("a range delete whose end is not above its start")]
     EmptyRange,
     /// The bytes are not an archived command.
     #[error("the bytes are not a command")]
     Malformed,
-    /// A batch with more than [`ADDITIONS_MAX`] additions; their number.
+    /// The batch has this many additions, which is more than [`ADDITIONS_MAX`].
     #[error("a batch with {0} additions; at most {ADDITIONS_MAX}")]
     TooManyAdditions(usize),
-    /// A transaction, or a batch across shards, of more than 4 MiB; its size.
+    /// A transaction, or a batch across shards, has this size, which is more than 16 MiB.
     #[error("a transaction of {0} bytes; at most {TRANSACTION_BYTES_MAX}")]
     TransactionTooLarge(usize),
-    /// A transaction, or a batch across shards, with more than 256 range deletes; their number.
+    /// A transaction, or a batch across shards, has this many range deletes, which is more than 256.
     #[error("a transaction with {0} range deletes; at most {RANGE_DELETES_MAX}")]
     TooManyRangeDeletes(usize),
-    /// A range delete without an end, in a transaction or in a batch across shards.
+    /// A range delete in a transaction, or in a batch across shards, has no end.
     #[error("a range delete in a transaction needs an end")]
     EndlessRange,
 }
 
-/// A batch being built. [`Data`] says what may be a key or a value. They are reference-counted; those that are handed
-/// over are copied once, by [`encode`].
+/// A builder for an atomic batch of conditions and writes.
+///
+/// The writes take effect in order, and only if all conditions hold. [`Data`] lists the types that can be keys and
+/// values. Owned arguments are kept by reference count, and are copied only once, by [`encode`].
 ///
 /// ```
 /// use floe_shard::WriteBatch;
@@ -102,9 +109,9 @@ pub enum CommandError {
 pub struct WriteBatch {
     conditions: Vec<OwnedCondition>,
     effects: Vec<OwnedEffect>,
-    /// Which effects are additions.
+    /// The indexes of the effects that are additions.
     additions: Vec<u32>,
-    /// Encoded bytes of all conditions and effects.
+    /// The encoded size of all conditions and effects.
     item_bytes: usize,
 }
 
@@ -133,11 +140,12 @@ impl WriteBatch {
         self.push_effect(OwnedEffect::Put(key.into_bytes(), value.into_bytes()))
     }
 
-    /// Adds to a counter: a key whose value is an `i64` in decimal, such as `-17`. A key that doesn't exist counts as
+    /// Adds to a counter, which is a key whose value is an `i64` in decimal, such as `-17`. A missing key counts as
     /// 0.
     ///
-    /// If the value is anything else, or the sum overflows, the batch changes nothing. The addition then counts as a
-    /// condition that failed. Additions are numbered on behind the batch's conditions.
+    /// If the value is anything else, or the sum overflows, the batch changes nothing, and the addition is reported
+    /// as a failed condition. Additions are numbered after the batch's conditions. For example, in a batch with two
+    /// conditions, the first addition is condition 2.
     pub fn add<K>(&mut self, key: impl Data<K>, amount: i64) -> &mut Self {
         self.additions.push(self.effects.len() as u32);
         self.put(key, &amount.to_le_bytes())
@@ -148,23 +156,25 @@ impl WriteBatch {
         self.push_effect(OwnedEffect::Delete(key.into_bytes()))
     }
 
-    /// Removes every key from `start`, inclusive, to `end`, exclusive; an empty `end` is the shard's end.
-    /// Both must lie in one shard. A split moves a shard's end; `Client::delete_range` deletes across shards.
+    /// Removes every key from `start` (inclusive) to `end` (exclusive). An empty `end` means the end of the shard.
+    ///
+    /// Both bounds must be in the same shard, and a split can move a shard's end. Use `Client::delete_range` to
+    /// delete across shards.
     pub fn delete_range<S, E>(&mut self, start: impl Data<S>, end: impl Data<E>) -> &mut Self {
         self.push_effect(OwnedEffect::DeleteRange(start.into_bytes(), end.into_bytes()))
     }
 
-    /// Takes effect only if `key` has exactly this value.
+    /// Makes the batch take effect only if `key` has exactly this value.
     pub fn if_equals<K, V>(&mut self, key: impl Data<K>, value: impl Data<V>) -> &mut Self {
         self.push_condition(OwnedCondition::Equals(key.into_bytes(), value.into_bytes()))
     }
 
-    /// Takes effect only if `key` doesn't exist.
+    /// Makes the batch take effect only if `key` does not exist.
     pub fn if_absent<K>(&mut self, key: impl Data<K>) -> &mut Self {
         self.push_condition(OwnedCondition::Absent(key.into_bytes()))
     }
 
-    /// Takes effect only if the last write of `key` has this `version`.
+    /// Makes the batch take effect only if `key` exists and its last write has this `version`.
     pub fn if_version<K>(&mut self, key: impl Data<K>, version: u64) -> &mut Self {
         self.push_condition(OwnedCondition::Version(key.into_bytes(), version))
     }
@@ -191,25 +201,25 @@ impl WriteBatch {
         self
     }
 
-    /// The size that counts against [`BATCH_BYTES_MAX`]: a batch of at most that size isn't too large. It takes
-    /// constant time.
+    /// The size that counts against [`BATCH_BYTES_MAX`]. A batch within that limit is never rejected as too large.
+    /// This takes constant time.
     ///
-    /// An effect counts its key and value and 20 bytes, a condition its key and value and 24 bytes.
+    /// An effect counts as its key and value plus 20 bytes, and a condition as its key and value plus 24 bytes.
     pub fn size_bytes(&self) -> usize {
         FIXED_BYTES + self.item_bytes + batch::list_bytes(self.additions.len())
     }
 
-    /// Whether it has neither conditions nor effects.
+    /// Whether the batch has neither conditions nor effects.
     pub fn is_empty(&self) -> bool {
         self.conditions.is_empty() && self.effects.is_empty()
     }
 
-    /// Any key of the batch; with it the caller finds the shard. `None` if the batch is empty.
+    /// One of the batch's keys, for looking up its shard. Returns `None` if the batch is empty.
     pub fn first_key(&self) -> Option<&Bytes> {
         self.keys().next()
     }
 
-    /// Every key that the batch names, a range delete by its start.
+    /// All keys in the batch. A range delete contributes its start key.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let conditions = self.conditions.iter().map(|condition| match condition {
             OwnedCondition::Equals(key, _)
@@ -222,7 +232,7 @@ impl WriteBatch {
         conditions.chain(effects)
     }
 
-    /// The ends of its range deletes; those that end with their shard have none.
+    /// The end keys of the batch's range deletes, except those that extend to the end of the shard.
     pub fn range_ends(&self) -> impl Iterator<Item = &Bytes> {
         self.effects.iter().filter_map(|effect| match effect {
             OwnedEffect::DeleteRange(_, end) if !end.is_empty() => Some(end),
@@ -271,10 +281,10 @@ impl OwnedEffect {
     }
 }
 
-/// Encodes a batch for the shard whose descriptor has this range version.
+/// Encodes a batch as a command for the shard whose descriptor has this range epoch.
 ///
 /// # Errors
-/// Names the limit that the batch breaks.
+/// The batch is empty, or violates a limit.
 pub fn encode(batch: &WriteBatch, range_epoch: u64) -> Result<Bytes, CommandError> {
     let conditions: Vec<_> = batch.conditions.iter().map(OwnedCondition::borrow).collect();
     let effects: Vec<_> = batch.effects.iter().map(OwnedEffect::borrow).collect();
@@ -286,20 +296,20 @@ pub fn encode(batch: &WriteBatch, range_epoch: u64) -> Result<Bytes, CommandErro
     }
 }
 
-/// Encodes one put without a [`WriteBatch`].
+/// Encodes a single put without building a [`WriteBatch`].
 ///
 /// # Errors
-/// Names the limit that key or value break.
+/// The key is empty, or the key or the value is too long.
 pub fn encode_put(range_epoch: u64, key: &[u8], value: &[u8]) -> Result<Bytes, CommandError> {
     let mut command = Vec::new();
     append_put(&mut command, range_epoch, key, value)?;
     Ok(command.into())
 }
 
-/// Encodes one delete without a [`WriteBatch`].
+/// Encodes a single delete without building a [`WriteBatch`].
 ///
 /// # Errors
-/// Names the limit that the key breaks.
+/// The key is empty or too long.
 pub fn encode_delete(range_epoch: u64, key: &[u8]) -> Result<Bytes, CommandError> {
     let mut command = Vec::new();
     append_delete(&mut command, range_epoch, key)?;
@@ -324,7 +334,7 @@ pub(crate) fn encode_command(
     Ok(Bytes::from_owner(buffer))
 }
 
-/// Checks every limit; an upper bound of the encoded length, so that it is allocated once.
+/// Checks all limits. Returns an upper bound on the encoded length, so that the buffer is allocated only once.
 fn checked_len(command: &Command<'_>) -> Result<usize, CommandError> {
     if command.conditions.is_empty() && command.effects.is_empty() {
         return Err(CommandError::EmptyBatch);
@@ -365,7 +375,7 @@ pub(crate) fn check_pair(key: &[u8], value: &[u8]) -> Result<usize, CommandError
     Ok(check_key(key)? + value.len())
 }
 
-/// An empty start is allowed: the first shard begins there.
+/// Checks the bounds of a range delete. An empty start is allowed, because the first shard begins there.
 pub(crate) fn check_bounds(start: &[u8], end: &[u8]) -> Result<usize, CommandError> {
     for bound in [start, end] {
         if bound.len() > KEY_BYTES_MAX {
@@ -375,17 +385,17 @@ pub(crate) fn check_bounds(start: &[u8], end: &[u8]) -> Result<usize, CommandErr
     if !end.is_empty() && end <= start { Err(CommandError::EmptyRange) } else { Ok(start.len() + end.len()) }
 }
 
-/// The range epoch and the state machine's payload of an entry of kind `Command`; `None` if it is too
-/// short to be one.
+/// Splits a `Command` entry into its range epoch and the state machine's payload. Returns `None` if it is too
+/// short.
 pub fn split_head(command: &[u8]) -> Option<(u64, &[u8])> {
     CommandHead::split(command).map(|(head, payload)| (head.range_epoch, payload))
 }
 
-/// Validates a payload (a command without its head) and gives a view of it. Reads it in place if
-/// it is 8-aligned, else from one copy.
+/// Validates a payload, which is a command without its header, and passes a view of it to `read`. The payload is
+/// read in place if it is aligned to 8 bytes, and is copied once otherwise.
 ///
 /// # Errors
-/// [`CommandError::Malformed`] for bytes that are no archived command.
+/// [`CommandError::Malformed`] if the bytes are not an archived command.
 pub fn with_command<T>(payload: &[u8], read: impl FnOnce(&CommandView) -> T) -> Result<T, CommandError> {
     if payload.as_ptr().addr().is_multiple_of(align_of::<ConditionView>()) {
         return access(payload).map(read);
@@ -399,10 +409,10 @@ fn access(payload: &[u8]) -> Result<&CommandView, CommandError> {
     rkyv::access::<CommandView, Failure>(payload).map_err(|_| CommandError::Malformed)
 }
 
-/// Checks the limits of a command that came from a caller: what [`encode`] guarantees of its own.
+/// Checks the limits of a command that was received from a caller. Commands from [`encode`] always pass.
 ///
 /// # Errors
-/// Names the limit that it breaks.
+/// The limit that the command violates.
 pub fn check_limits(command: &CommandView) -> Result<(), CommandError> {
     if command.conditions.is_empty() && command.effects.is_empty() {
         return Err(CommandError::EmptyBatch);
@@ -451,14 +461,14 @@ mod tests {
         }
     }
 
-    /// Replicas of different builds read each other's commands, and those that lie in the log.
+    /// Replicas of different builds read each other's commands, and commands in old logs.
     #[test]
     fn a_command_has_the_bytes_that_it_always_had() {
         let mut batch = WriteBatch::new();
         batch.if_equals("k", "v").if_absent("n").if_version("w", 9);
         batch.put("a", "one").delete("b").delete_range("c", "d");
         let bytes = encode(&batch, 5).unwrap();
-        // A slice is its offset from here, negative, and its length; both of 4 bytes.
+        // A slice is a negative offset from its own position and a length, of 4 bytes each.
         let parts: [&[u8]; 9] = [
             b"\x05\0\0\0\0\0\0\0kvnw\0\0\0\0",
             b"\0\0\0\0\xF4\xFF\xFF\xFF\x01\0\0\0\xED\xFF\xFF\xFF\x01\0\0\0\0\0\0\0",

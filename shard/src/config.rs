@@ -1,50 +1,58 @@
-//! Settings of one core's replicas.
+//! The settings of one core's replicas. The engine derives them from the node's configuration.
 
 use floe_raft::{ConfigError, Nanos};
 
-/// Most bytes that a follower may ask for in one pull of a snapshot.
+/// The maximum size of one chunk that a follower may pull from a snapshot.
 #[doc(alias = "SNAPSHOT_PULL_BYTES_MAX")]
 pub const DUMP_PULL_BYTES_MAX: u32 = 4 << 20;
 
-/// The size from which on a shard is worth saving, unless `flush_log_bytes` says otherwise.
+/// The default size at which a shard is worth saving.
 const FLUSH_BYTES: usize = 4 << 20;
 
-/// Settings of one core's [`crate::MultiRaft`].
+/// The settings of one core's [`crate::MultiRaft`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardConfig {
-    /// Settings of every group.
+    /// The settings of every Raft group.
     pub raft: floe_raft::Config,
-    /// Cores of this node.
+    /// The number of cores of this node.
     pub cores: u16,
-    /// A shard is saved when this much was applied since its last snapshot, or half of its state's size, if
-    /// that is more (big states aren't saved all the time), but never more than `log_bytes_max`.
-    /// Default 4 MiB.
+    /// A shard saves a snapshot when it has applied this many bytes since its last one. The default is 4 MiB.
     ///
-    /// 0 = by need: a machine with files is flushed by the memory that this frees, and each replica at a size of its
-    /// own, from 4 MiB on. Other bounds then take this one for 4 MiB.
+    /// The threshold rises to half the size of the state if that is larger, so that large states are not saved
+    /// constantly. It never exceeds `log_bytes_max`.
+    ///
+    /// With 0, shards are saved on demand. A machine with files is then flushed according to the memory that a
+    /// flush would free, and each replica has its own threshold of at least 4 MiB. The limits that are derived from
+    /// this setting then assume 4 MiB.
     pub flush_log_bytes: usize,
-    /// A shard whose log in memory takes more than this, and more than half of its state, drops what is saved, even
-    /// if a follower still needs it. That follower gets the snapshot. Default 32 MiB.
+    /// When a shard's in-memory log exceeds both this size and half the size of its state, the shard drops the
+    /// entries that a snapshot covers, even if a follower still needs them. That follower gets a snapshot instead.
+    /// The default is 32 MiB.
     pub log_bytes_max: usize,
-    /// What the logs in memory of all shards of this core may take together. It is a part of the node's budget: see
-    /// `snapshot/log_budget.rs`. At least twice `flush_log_bytes`. Default 256 MiB.
+    /// The limit on the in-memory logs of all shards of this core together. It is the core's share of the node's
+    /// budget (see `snapshot/log_budget.rs`), and must be at least twice `flush_log_bytes`. The default is 256 MiB.
     pub core_log_bytes_max: usize,
-    /// Bytes of one chunk of a transfer; a multiple of 4096, at most [`DUMP_PULL_BYTES_MAX`]. Default 1 MiB.
+    /// The size of one chunk of a snapshot transfer. It must be a multiple of 4096, and at most
+    /// [`DUMP_PULL_BYTES_MAX`]. The default is 1 MiB.
     pub dump_chunk_bytes: u32,
-    /// Snapshots that are saved at the same time. One more may be for followers, if a machine with files makes it.
-    /// Default 2.
+    /// The number of snapshots that are saved concurrently. A machine with files may save one more for followers.
+    /// The default is 2.
     pub dumps_in_flight: usize,
-    /// A group in which nothing was written or read for so long goes quiet; `Nanos::MAX` = never. Between cores that
-    /// support each other it is the time within which idle groups are settled, and 1 s at most. Default 1 s.
+    /// A group becomes quiescent after this long without reads or writes, or never if it is `Nanos::MAX`. The
+    /// default is 1 s.
+    ///
+    /// Between cores that support each other, it is instead the time within which idle groups finish their
+    /// remaining work, and is capped at 1 s.
     pub quiet_after_ns: Nanos,
-    /// Bytes of proposals that one replica may put into one turn; one is always admitted. Default 1 MiB.
+    /// The bytes of proposals that one replica may add in one turn. The first proposal is always admitted. The
+    /// default is 1 MiB.
     pub turn_bytes_max: usize,
-    /// Bytes of committed entries after which a turn of the core ends, so that heartbeats aren't late where many
-    /// replicas have much to apply. A turn goes beyond by one replica's part at the most
-    /// ([`floe_raft::Config::apply_bytes_max`]). Default 1 MiB.
+    /// A turn of the core ends after applying this many bytes, so that heartbeats are not delayed when many
+    /// replicas have a lot to apply. A turn can exceed this by one replica's limit
+    /// ([`floe_raft::Config::apply_bytes_max`]). The default is 1 MiB.
     pub turn_apply_bytes_max: usize,
-    /// Campaigns that may begin in one turn. As many may be under way at a time, not counting those that reach no
-    /// majority. Default 64.
+    /// The number of campaigns that may start in one turn. It also limits the campaigns in progress, not counting
+    /// those that cannot reach a majority. The default is 64.
     pub campaigns_per_turn_max: usize,
 }
 
@@ -66,14 +74,18 @@ impl Default for ShardConfig {
     }
 }
 
-/// Bounds on batches by count, beside those by bytes in [`ShardConfig`]. [`crate::MultiRaft::tune`] takes them.
+/// Limits on the number of items in a batch, which complement the byte limits in [`ShardConfig`]. Set them with
+/// [`crate::MultiRaft::tune`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BatchLimits {
-    /// Entries in one append message; above 0. Default 65,536.
+    /// The most entries in one append message. It must be above 0. The default is 65,536.
     pub append_entries_max: u32,
-    /// Replicas that one turn steps; above 0. Where thousands have something to do, as after the start of a node, the
-    /// core sends heartbeats and reads messages between these turns. Default 512, which take a millisecond or two.
+    /// The most replicas that one turn steps. It must be above 0. The default is 512, which take a millisecond or
+    /// two.
+    ///
+    /// When thousands of replicas have work, as after a restart, this lets the core send heartbeats and read
+    /// messages between turns.
     pub turn_replicas_max: usize,
 }
 
@@ -83,18 +95,18 @@ impl Default for BatchLimits {
     }
 }
 
-/// For how long, and up to which size, session tables keep the outcomes of exactly-once writes.
-/// [`crate::MultiRaft::limit_sessions`] takes them. Sizes are those of [`crate::Results::memory_bytes`].
+/// Limits on how long, and in how much memory, session tables keep the results of exactly-once writes. Set them
+/// with [`crate::MultiRaft::limit_sessions`]. Sizes are measured by [`crate::Results::memory_bytes`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SessionLimits {
-    /// A client session is kept for at least this long after its last write to the shard. Default 60 s.
+    /// A client session is kept for at least this long after its last write to the shard. The default is 60 s.
     pub expire_after_ns: Nanos,
-    /// The bound of the table of each shard that is led here; more than 32 MiB count as that much. New writes are
-    /// refused from three quarters of it on. Default 8 MiB.
+    /// The size limit for the table of each shard that this core leads, capped at 32 MiB. New writes are rejected
+    /// from three quarters of it on. The default is 8 MiB.
     pub shard_bytes_max: usize,
-    /// When the tables of all replicas of the core take this much, its leaders refuse writes that would only add to
-    /// them. Default 64 MiB.
+    /// When the tables of all replicas of the core reach this size, its leaders reject writes that would only add
+    /// to them. The default is 64 MiB.
     pub core_bytes_max: usize,
 }
 
@@ -105,16 +117,16 @@ impl Default for SessionLimits {
 }
 
 impl ShardConfig {
-    /// The least size at which a shard is saved under this `flush_log_bytes`.
+    /// The smallest size at which a shard is saved with this `flush_log_bytes`.
     #[doc(hidden)]
     pub fn flush_bytes_min(flush_log_bytes: usize) -> usize {
         if flush_log_bytes == 0 { FLUSH_BYTES } else { flush_log_bytes }
     }
 
-    /// Checks every bound.
+    /// Checks that all settings are within their limits.
     ///
     /// # Errors
-    /// Names the first field that breaks its bound.
+    /// The first field that is not, and the reason.
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.raft.validate()?;
         let fail = |field, reason: String| Err(ConfigError { field, reason });

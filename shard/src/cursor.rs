@@ -1,7 +1,7 @@
-//! Reads little-endian numbers and byte strings from bytes that may be anything. Never panics and
-//! never allocates what a length field claims.
+//! A reader for little-endian numbers and byte strings in untrusted input. It never panics, and never allocates
+//! memory based on a length field.
 
-/// What is left of the bytes. Every method returns `None` when they end too early.
+/// The unread part of the input. Every read returns `None` if the input is too short.
 pub(crate) struct Cursor<'a> {
     rest: &'a [u8],
 }
@@ -35,7 +35,7 @@ impl<'a> Cursor<'a> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// A length that was written as `u32`.
+    /// Reads a length that was written as a `u32`.
     pub(crate) fn len32(&mut self) -> Option<usize> {
         self.u32().map(|len| len as usize)
     }

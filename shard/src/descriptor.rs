@@ -1,8 +1,10 @@
-//! A shard's descriptor: its range, its epoch and its members. Replicated with the shard; the
-//! shard's own copy is the truth, every other copy is a hint.
+//! A shard's descriptor, which holds its key range, its epochs and its members.
 //!
-//! - `codec`: a descriptor as bytes, in log records, snapshots and frames;
-//! - `shard_map`: which shard owns which key, as a caller knows it.
+//! The descriptor is part of the shard's replicated state, and changes only through its log. The shard's own copy
+//! is authoritative. Every other copy, for example in a client's `ShardMap`, is only a hint.
+//!
+//! - `codec` encodes a descriptor for WAL records, snapshots and frames.
+//! - `shard_map` is a caller's cache of which shard owns which key.
 
 mod codec;
 mod shard_map;
@@ -15,23 +17,25 @@ use bytes::Bytes;
 use floe_raft::{Membership, ReplicaId};
 use std::sync::Arc;
 
-/// A range of keys: from `start`, inclusive, to `end`, exclusive. If `end` is empty, there is no upper bound. Keys
-/// are never empty, so with an empty `start` there is no lower one.
+/// A range of keys from `start` (inclusive) to `end` (exclusive).
+///
+/// An empty `end` means that there is no upper bound. Keys are never empty, so an empty `start` means that there is
+/// no lower bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
-    /// First key of the range.
+    /// The first key of the range.
     pub start: Bytes,
-    /// First key after the range; empty = unbounded.
+    /// The first key after the range, or empty if there is no upper bound.
     pub end: Bytes,
 }
 
 impl KeyRange {
-    /// Every key.
+    /// The range of all keys.
     pub const fn all() -> Self {
         Self { start: Bytes::new(), end: Bytes::new() }
     }
 
-    /// All keys that begin with `start`.
+    /// The range of all keys that begin with `start`.
     pub fn prefix(start: Bytes) -> Self {
         let mut end = start.to_vec();
         while end.pop_if(|last| *last == 0xFF).is_some() {}
@@ -39,17 +43,18 @@ impl KeyRange {
         Self { start, end: end.into() }
     }
 
-    /// Whether `key` lies in the range.
+    /// Whether `key` is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
     }
 
-    /// Whether all of `other` lies in the range.
+    /// Whether all of `other` is in the range.
     pub fn covers(&self, other: &Self) -> bool {
         self.start <= other.start && (self.end.is_empty() || !other.end.is_empty() && other.end <= self.end)
     }
 
-    /// The part of `start..end` that lies in the range, if any does. An empty `end`, or `None`, is no upper bound.
+    /// The intersection of `start..end` with this range, or `None` if it is empty. An empty `end`, or `None` in the
+    /// result, means no upper bound.
     #[doc(hidden)]
     pub fn clip<'a>(&'a self, start: &'a [u8], end: &'a [u8]) -> Option<(&'a [u8], Option<&'a [u8]>)> {
         let low = start.max(&self.start[..]);
@@ -57,30 +62,30 @@ impl KeyRange {
         high.is_none_or(|high| low < high).then_some((low, high))
     }
 
-    /// Whether a boundary at `key` would leave a part of the range on each side.
+    /// Whether a split at `key` would leave part of the range on each side.
     pub fn is_parted_by(&self, key: &[u8]) -> bool {
         self.contains(key) && self.start != key
     }
 }
 
-/// How a replica takes part.
+/// A replica's role in its Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum ReplicaRole {
-    /// Votes.
+    /// A voter.
     Voter = 0,
-    /// Receives the log, doesn't vote.
+    /// A learner, which receives the log but does not vote.
     Learner = 1,
-    /// Votes in the incoming half of a joint configuration alone, then is a voter.
+    /// Votes only in the incoming half of a joint configuration, and then becomes a voter.
     Incoming = 2,
-    /// Votes in the outgoing half of a joint configuration alone, then is gone.
+    /// Votes only in the outgoing half of a joint configuration, and is then removed.
     Outgoing = 3,
-    /// Votes in the outgoing half of a joint configuration alone, then is a learner.
+    /// Votes only in the outgoing half of a joint configuration, and then becomes a learner.
     Demoted = 4,
 }
 
 impl ReplicaRole {
-    /// The role with this number; `None` if this version doesn't know it.
+    /// Decodes a role. Returns `None` if this release does not know the number.
     pub const fn from_u8(role: u8) -> Option<Self> {
         match role {
             0 => Some(Self::Voter),
@@ -92,7 +97,7 @@ impl ReplicaRole {
         }
     }
 
-    /// The role of `id`, which takes part in `membership`.
+    /// The role of `id`, which must be a member of `membership`.
     fn in_membership(membership: &Membership, id: ReplicaId) -> Self {
         let votes = membership.voters.contains(&id);
         let voted = membership.voters_outgoing.contains(&id);
@@ -106,31 +111,32 @@ impl ReplicaRole {
     }
 }
 
-/// Where one replica lives.
+/// One member of a shard: a replica, its node and its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplicaPlace {
     /// The replica.
     pub replica: ReplicaId,
     /// Its node.
     pub node: NodeId,
-    /// How it takes part.
+    /// Its role.
     pub role: ReplicaRole,
 }
 
-/// A shard's range, epoch and members.
+/// A shard's key range, epochs and members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Descriptor {
-    /// Its id.
+    /// The shard's id.
     pub shard: ShardId,
-    /// The keys it owns.
+    /// The keys that it owns.
     pub range: KeyRange,
-    /// Versions of range and membership.
+    /// The versions of its range and of its membership.
     pub epoch: Epoch,
-    /// Its replicas, in order of id. Shards with the same share them.
+    /// Its replicas, in order of id. Shards with the same replicas can share this list.
     pub replicas: Arc<[ReplicaPlace]>,
     /// The id that the next replica gets.
     pub next_replica_id: u64,
-    /// In shard 1, the membership epoch under which the meta shard was born; 0 before that.
+    /// In shard 1, the membership epoch at which the meta shard was bootstrapped. It is 0 before that, and in other
+    /// shards.
     pub feature_level: u32,
 }
 
@@ -140,12 +146,12 @@ impl Descriptor {
         Route { shard: self.shard, range_epoch: self.epoch.range }
     }
 
-    /// Whether it is a newer descriptor of the same shard, with the same members.
+    /// Whether this is a newer descriptor of the same shard with the same members.
     pub(crate) fn may_replace(&self, old: &Self) -> bool {
         self.shard == old.shard && self.epoch.is_newer_than(old.epoch) && self.replicas == old.replicas
     }
 
-    /// Whether the shard has split, or was split off.
+    /// Whether the shard has left its initial range epoch, for example because it has split or was split off.
     pub(crate) fn has_split(&self) -> bool {
         self.epoch.range > 1
     }
@@ -160,7 +166,8 @@ impl Descriptor {
         self.replicas.iter().find(|place| place.replica == replica).map(|place| place.node)
     }
 
-    /// Whether `replica` was a member and is none any more: ids are given out in order.
+    /// Whether `replica` was a member and has been removed. Ids are assigned in order, so that is any absent id
+    /// below the next one.
     pub fn has_removed(&self, replica: ReplicaId) -> bool {
         replica.get() < self.next_replica_id && self.node_of(replica).is_none()
     }
@@ -170,7 +177,7 @@ impl Descriptor {
         self.replicas.iter().any(|place| !matches!(place.role, ReplicaRole::Voter | ReplicaRole::Learner))
     }
 
-    /// Raft's view of the members. A joint configuration is always one that its leader leaves by itself.
+    /// The membership as Raft sees it. A joint configuration always has `auto_leave` set.
     pub fn membership(&self) -> Membership {
         use ReplicaRole::{Demoted, Incoming, Learner, Outgoing, Voter};
         let ids = |roles: &[ReplicaRole]| {
@@ -187,8 +194,10 @@ impl Descriptor {
         }
     }
 
-    /// The descriptor with these members, under the next membership version. `newcomers` says where those live that
-    /// are not in it yet. `None` = that isn't known of all of them, or a descriptor can't say such a membership.
+    /// The descriptor with this membership, at the next membership epoch. `newcomers` gives the nodes of the
+    /// members that this descriptor does not list.
+    ///
+    /// Returns `None` if the node of some member is unknown, or if a descriptor cannot represent the membership.
     pub fn with_membership(
         &self,
         membership: &Membership,

@@ -1,17 +1,19 @@
-//! One shard's copy on this core: its Raft group, its state machine, and what waits for either.
+//! One replica: its Raft group, its state machine, and the requests that are waiting for either.
 //!
-//! - `replica`: the copy itself, and how it applies an entry;
-//! - `requests`: what it does with callers' requests; `refusals`: how it says no;
-//! - `system_state`: its sessions, locks and ownership;
-//! - `proposals`, `reads`: which request waits for which entry, and which read for which index;
-//! - `members`: who belongs to the shard, and how that changes; `routes`: where they are reached;
-//! - `work`: what a replica has under way, of which an idle one has nothing; `context`: what that may use of it;
-//! - `detach`: when an entry that stays in the log gets memory of its own;
-//! - `interner`: what replicas of one core have in common and hold once.
+//! - `replica` defines `Replica`, and applies log entries.
+//! - `requests` validates, proposes and answers requests, and `refusals` builds the rejections.
+//! - `proposals` matches writes to log entries, and `reads` matches reads to read indexes.
+//! - `preread` checks that a sole voter will be able to apply a command before it proposes it.
+//! - `system_state` holds the replicated sessions, locks and ownership.
+//! - `members` changes the membership, and `routes` says where the members can be reached.
+//! - `work` holds everything that is in progress, which an idle replica does not allocate. `context` is what that
+//!   work may borrow from the replica.
+//! - `detach` copies long-lived entries out of shared buffers.
+//! - `interner` deduplicates values that many replicas of a core have in common.
 //!
-//! The core's `Table` owns the replicas. Nothing here knows of another replica.
+//! The core's `Table` owns the replicas. Code in this module never looks at another replica of the core.
 //!
-//! Invariant: flushed <= applied <= min(commit, own durable index).
+//! Invariant: `flushed <= applied <= min(commit, own durable index)`.
 
 mod context;
 mod detach;

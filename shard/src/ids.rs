@@ -1,6 +1,6 @@
 //! Ids of nodes, shards and cores, and the epoch of a shard's descriptor.
 
-/// A shard, and the range epoch by which a caller has chosen it.
+/// The destination of a request: a shard, and the range epoch of the descriptor that the caller used to choose it.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Route {
@@ -8,15 +8,16 @@ pub struct Route {
     pub range_epoch: u64,
 }
 
-/// One process with one data directory. Chosen by the operator, unique in the cluster, never 0.
+/// Identifies a node, which is one process with one data directory. The operator chooses the number. It must be
+/// unique in the cluster, and is never 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
-/// One key range = one Raft group. Shard 0 is the meta shard.
+/// Identifies a shard, which is one key range replicated by one Raft group. Shard 0 is the meta shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u64);
 
-/// One core of one node: the end of a connection.
+/// The address of one core of one node. Connections between nodes run from core to core.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CoreAddr {
     /// The node.
@@ -25,18 +26,18 @@ pub struct CoreAddr {
     pub core: u16,
 }
 
-/// Version of a shard's descriptor. Data commands are checked against `range` only, so that a
-/// membership change fails no write.
+/// The version of a shard's descriptor, like a region epoch in TiKV. Reads and writes are checked against `range`
+/// only, so that a membership change does not make them fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Epoch {
-    /// Raised by every split and merge.
+    /// Incremented whenever the range may have changed, for example by a split or a merge.
     pub range: u64,
-    /// Raised by every membership change.
+    /// Incremented by every membership change.
     pub membership: u64,
 }
 
 impl Epoch {
-    /// Neither part of an epoch ever falls.
+    /// Whether this epoch is later than `other`. Neither part of an epoch ever decreases.
     pub(crate) fn is_newer_than(self, other: Self) -> bool {
         self != other && self.range >= other.range && self.membership >= other.membership
     }
@@ -47,11 +48,13 @@ floe_raft::show!(ShardId, |it| "s{}", it.0);
 floe_raft::show!(CoreAddr, |it| "n{}/c{}", it.node.0, it.core);
 
 impl ShardId {
-    /// The shard that holds the cluster's nodes, moves and settings. It owns none of the users' keys.
+    /// The meta shard, which stores the cluster's nodes, moves and settings. It owns no user keys.
     pub const META: Self = Self(0);
 
-    /// The core that owns this shard on a node with `cores` cores. Frozen: both ends of a connection
-    /// and the recovery after a restart compute it.
+    /// Returns the core that owns this shard on a node with `cores` cores.
+    ///
+    /// This function must never change, because both ends of a connection compute it, and so does a node that
+    /// restarts.
     ///
     /// # Panics
     /// If `cores` is 0.
@@ -61,9 +64,12 @@ impl ShardId {
     }
 }
 
-/// Whether two cores, each with its node's number of cores, can own the same shard.
+/// Whether two cores can own replicas of the same shard. Each argument is a core's number and the core count of its
+/// node.
 #[doc(hidden)]
 pub fn may_share_shards((one, mut divisor): (u16, u16), (other, mut rest): (u16, u16)) -> bool {
+    // Both nodes take the same hash modulo their core count. A hash with both remainders exists exactly if the
+    // remainders are congruent modulo the greatest common divisor of the counts, which this loop computes.
     while rest > 0 {
         (divisor, rest) = (rest, divisor % rest);
     }

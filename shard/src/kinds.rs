@@ -1,12 +1,15 @@
-//! The kinds of state machines, and how their snapshots are told apart.
+//! The names and snapshot magic numbers of the built-in state machines.
+//!
+//! They let a node tell a directory that belongs to another kind of state machine from a corrupt one, and explain
+//! the difference to the operator.
 
 use crate::machine::{MEMORY_DUMP_MAGIC, MEMORY_KIND};
 
 /// The durable store's `StateMachine::kind_name`.
 pub const LSM_KIND: &str = "floe/lsm";
-/// The first bytes of its checkpoint.
+/// The first bytes of a checkpoint of the durable store.
 pub const CHECKPOINT_MAGIC: &[u8; 8] = b"FLOELSM3";
-/// The first bytes of its snapshot.
+/// The first bytes of a snapshot of the durable store.
 pub const LSM_SNAPSHOT_MAGIC: &[u8; 8] = b"FLOELSM2";
 
 /// Whether a kind of state machine is one of Floe's own stores.
@@ -14,8 +17,8 @@ pub fn is_built_in(kind: &str) -> bool {
     [MEMORY_KIND, LSM_KIND].contains(&kind)
 }
 
-/// Why a machine of the kind `is` can't restore an intact snapshot. `None` = the snapshot is of that kind, so a file
-/// that it names must be damaged.
+/// Explains why a state machine of the kind `is` cannot restore a snapshot whose checksum is valid. Returns `None`
+/// if the snapshot is of that kind, in which case a file that it refers to must be corrupt.
 pub fn unreadable(body: &[u8], is: &str) -> Option<String> {
     let kinds =
         [(MEMORY_DUMP_MAGIC, MEMORY_KIND), (LSM_SNAPSHOT_MAGIC, LSM_KIND), (CHECKPOINT_MAGIC, LSM_KIND)];
@@ -30,7 +33,7 @@ pub fn unreadable(body: &[u8], is: &str) -> Option<String> {
     }
 }
 
-/// The message for a machine of the kind `is` on a directory of the kind `was`, with what to do.
+/// The error message for opening a directory of the kind `was` with a state machine of the kind `is`.
 pub fn refusal(was: &str, is: &str) -> String {
     format!(
         "this directory holds the state of {}, and was opened with {}. Open it with the store that it belongs to, or \

@@ -1,7 +1,10 @@
-//! What a shard's leader is asked besides reads and writes: by transactions, snapshots, watches, merges and restores.
-//! All but `Propose` may be repeated. Their archived layouts are part of the protocol, so a new variant comes last.
+//! Requests to a shard's leader other than plain reads and writes.
+//!
+//! Transactions, snapshots across shards, watches, merges and restores send these through
+//! `MultiRaft::submit_to_leader`. All of them except `Propose` are safe to retry. Their rkyv layouts are part of
+//! the wire protocol, so new variants must be added at the end.
 
-// The derive makes types for the variants' fields without carrying the docs over.
+// The derive generates types for the variants' fields, and does not copy the doc comments to them.
 #![allow(missing_docs)]
 
 use crate::changes::{ChangesReply, ChangesRequest};
@@ -17,49 +20,52 @@ use bytes::Bytes;
 use floe_raft::{Bug, EntryKind, Nanos};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Versions are raised no further, so that they never overflow.
+/// The highest floor that `RaiseVersions` accepts, so that versions cannot overflow.
 const VERSION_FLOOR_MAX: u64 = 1 << 62;
 
-/// A request to a shard's leader. `reader` is a random number that names a transaction.
+/// A request to a shard's leader. `reader` is a random number that identifies a transaction.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum LeaderRequest {
-    /// What release 0.3 has for `ReadMany`. `lock` is the one that it knows of.
+    /// The form of `ReadMany` in release 0.3. `lock` is the optimistic lock that the reader already holds.
     Read { reader: u128, lock: Option<Token>, span: Span, limit: u32, reverse: bool },
-    /// Is all that was read under this lock still true?
+    /// Checks that nothing that was read under this optimistic lock has changed.
     Validate { reader: u128, lock: Token },
-    /// Drops an optimistic lock.
+    /// Releases an optimistic lock.
     Release { reader: u128 },
     /// Succeeds if the shard has a leader that can serve.
     Ping,
-    /// Holds the writers of these spans back, for `limit_ns` at most, and takes a view.
+    /// Blocks writes to these spans for at most `limit_ns`, and takes a view.
     Pause { spans: Vec<Span>, limit_ns: Nanos, snapshot: u128, is_for_backup: bool },
-    /// Ends a pause. If the pause was unbroken and `keeps_view`, the node holds its view from now on.
+    /// Ends a pause. If the pause was never interrupted and `keeps_view` is set, the node retains the view.
     Resume { pause: Token, keeps_view: bool },
-    /// Is proposed as a log entry.
+    /// A cleanup step of a transaction, which the leader proposes as a log entry.
     Cleanup(Cleanup),
     /// A step of a merge.
     Merge(MergeRequest),
-    /// Versions are to go on above this one. Only [`LeaderReply::Done`] says that they do. Otherwise an entry is
-    /// proposed, and the asker asks again: a split may have come before that entry.
+    /// Ensures that all later versions are above this one. Only [`LeaderReply::Done`] confirms that. In any other
+    /// case the leader proposes an entry and the caller must ask again, because a split may have come before that
+    /// entry.
     RaiseVersions(u64),
-    /// Estimates the shard's rows from the first key, inclusive, to the second, exclusive; empty = without an end.
+    /// Estimates the size of the rows from the first key (inclusive) to the second (exclusive). An empty second key
+    /// means no upper bound.
     Size(Vec<u8>, Vec<u8>),
     /// Reads keys or a page, and adds them to the reader's optimistic lock.
     ReadMany(Box<Reads>),
-    /// Waits until a commit has its turn.
+    /// Waits until a commit is at the front of the queue for its keys.
     Claim(Claim),
-    /// A write of a call that is in line. It never waits.
+    /// A write of a call that holds a place in the queue. It never waits.
     Propose(Ticket, Bytes),
-    /// Drops a call's claims.
+    /// Releases a call's claims, which are its places in the queue.
     Leave(Ticket),
-    /// Keeps a call's claims while it reads in other shards.
+    /// Keeps a call's claims alive while it reads from other shards.
     Renew(Ticket),
-    /// Of a watch, or of expiry. If the shard has to begin recording first, it is merely done, and is asked again.
+    /// A request of a watch or of TTL expiry. If the shard must start recording changes first, the response is only
+    /// `Done`, and the caller asks again.
     Changes(ChangesRequest),
 }
 
 impl LeaderRequest {
-    /// Whether the leader has to confirm its term first.
+    /// Whether the leader must confirm its leadership first, as for a linearizable read.
     pub(crate) fn needs_confirming(&self) -> bool {
         match self {
             Self::Validate { .. } => !Bug::ValidatedByOldLeader.is_planted(),
@@ -82,7 +88,7 @@ impl LeaderRequest {
         }
     }
 
-    /// Whether releases before 0.4.0 don't know it.
+    /// Whether the request was introduced in release 0.4.0, so that older nodes do not understand it.
     pub fn is_of_0_4(&self) -> bool {
         matches!(
             self,
@@ -98,12 +104,12 @@ impl LeaderRequest {
         )
     }
 
-    /// Whether it waits for locks and claims.
+    /// Whether the request may wait for locks and claims.
     pub(crate) fn may_wait(&self) -> bool {
         matches!(self, Self::Read { .. } | Self::ReadMany(_) | Self::Claim(_))
     }
 
-    /// The ticket whose claims it renews.
+    /// The ticket whose claims the request renews.
     pub fn ticket(&self) -> Option<Ticket> {
         match self {
             Self::ReadMany(reads) => reads.ticket,
@@ -114,7 +120,7 @@ impl LeaderRequest {
         }
     }
 
-    /// Whether it frees a lock, a pause or frozen keys. No backpressure refuses it then.
+    /// Whether the request releases a lock, a pause or frozen keys. Such requests are exempt from backpressure.
     pub fn frees(&self) -> bool {
         matches!(
             self,
@@ -127,34 +133,34 @@ impl LeaderRequest {
     }
 }
 
-/// The reply to a [`LeaderRequest`] that isn't refused.
+/// The response to a [`LeaderRequest`] that was not rejected.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum LeaderReply {
-    /// Yes, or done.
+    /// The request succeeded, or the answer is yes.
     Done,
-    /// The optimistic lock or the pause is gone, or a transaction's reads are outdated.
+    /// The optimistic lock or the pause no longer exists, or a transaction's reads are out of date.
     Broken,
-    /// To a read.
+    /// The response to `Read`.
     Page(Page),
-    /// To a pause: the view is taken.
+    /// The response to `Pause`, once the view has been taken.
     Paused(Token),
-    /// An estimate.
+    /// The response to `Size`.
     Size { bytes: u64, rows: u64 },
-    /// To `ReadMany`.
+    /// The response to `ReadMany`.
     Pages(Pages),
-    /// To a claim: nothing is in its way.
+    /// The response to `Claim`: nothing blocks the commit any longer.
     Turn { highest_ticket: u64 },
-    /// The request has waited for a while, and keeps its place if it comes again.
+    /// The request has waited for a while. It keeps its place in the queue if the caller repeats it.
     AskAgain,
-    /// To `Changes`.
+    /// The response to `Changes`.
     Changes(Box<ChangesReply>),
 }
 
-// Release 0.3 reads both within larger archives.
+// Release 0.3 reads both types as parts of larger archives, so their sizes must not change.
 const _: () = assert!(size_of::<ArchivedLeaderRequest>() == 96 && size_of::<ArchivedLeaderReply>() == 56);
 
 impl LeaderReply {
-    /// What its pages count for in byte budgets.
+    /// The size of the rows in this response, for byte budgets.
     pub fn row_bytes(&self) -> usize {
         match self {
             Self::Changes(reply) => reply.found.size(),
@@ -166,7 +172,8 @@ impl LeaderReply {
 }
 
 impl Replica {
-    /// Serves a request that has passed the range epoch and the locks. Its reply follows as an event.
+    /// Serves a request that has passed the checks of the range epoch and the locks. The reply follows as an
+    /// `Event`, or as an answer if the request is proposed.
     pub(crate) fn serve_as_leader(
         &mut self,
         now: Nanos,

@@ -1,69 +1,92 @@
-//! All replicas of one core as one pure state machine: [`MultiRaft`].
+//! The multi-Raft layer of Floe: all replicas of one core, as one deterministic state machine ([`MultiRaft`]).
 //!
-//! A *shard* is one key range and one Raft group; a *replica* is its copy on one node; a *core* owns some
-//! of its node's replicas. This crate ties the groups of one core together and to their state machines.
-//! It does no I/O, reads no clock and starts no thread: inputs are method calls with `now`, outputs
-//! are plain data in [`Output`], which the core's worker carries out.
+//! A *shard* is a key range that is replicated by one Raft group, like a region in TiKV or a range in CockroachDB.
+//! A *replica* is the shard's copy on one node. A node is divided into *cores*, which are threads that each own
+//! some of the node's replicas. This crate connects the Raft groups of one core to their state machines, and
+//! batches their log writes and messages.
+//!
+//! The crate does no I/O, reads no clock and starts no thread. Inputs are method calls that take the current time
+//! as `now`. Outputs are plain data in [`Output`], which the caller (the core's *worker*, in the engine) carries
+//! out. That is why a simulator can run this code unchanged.
+//!
+//! # Vocabulary
+//!
+//! | term | meaning |
+//! |---|---|
+//! | turn | one iteration of the core's event loop; also the step that one replica takes in it |
+//! | mark | a position in a Raft log: a term and an index |
+//! | descriptor | a shard's key range, members and epochs |
+//! | machine | a shard's state machine, which stores its rows |
+//! | dump | a snapshot; released names keep this word |
+//! | job | work that may block on the disk, and therefore runs on a background thread |
+//! | support | a promise between two cores on which leases rest, similar to store liveness in CockroachDB |
 //!
 //! # Who owns what
 //!
-//! A `MultiRaft` has little state of its own. It passes each input to the owners that it concerns:
+//! A `MultiRaft` has little state of its own. It passes each input to the components that it concerns:
 //!
 //! | owner | module | its state |
 //! |---|---|---|
-//! | `Table` | `table` | the replicas, their ready queue and timers; the time and the settings |
-//! | `Outbox` | `outbox` | what leaves with the next turn; open requests and background jobs |
-//! | `Leadership` | `leadership` | heartbeats between cores, elections, and the balance of leaders |
-//! | `Snapshots` | `snapshot` | `Schedule`, `Sender`, `Receiver`, and the `LogBudget` for logs in memory |
-//! | `Repairs` | `repair` | damaged replicas, until snapshots have replaced them |
+//! | `Table` | `table` | the replicas, their ready queue and timers; the current time and the settings |
+//! | `Outbox` | `outbox` | the output of the next turn; open requests and background jobs |
+//! | `Leadership` | `leadership` | heartbeats between cores, elections, and leader balancing |
+//! | `Snapshots` | `snapshot` | `Schedule`, `Sender`, `Receiver`, and the `LogBudget` for Raft logs in memory |
+//! | `Repairs` | `repair` | corrupt replicas, until snapshots have replaced them |
 //! | `Splits` | `split` | unfinished splits, and the `Finder` of split keys |
-//! | `Placement` | `placement` | tombstones; changes of members, and moves |
-//! | `Sessions` | `sessions` | the memory and the expiry of session tables, for exactly-once writes |
-//! | `Watch` | `transaction` | the memory of locks, and the age of prepared parts and commit records |
+//! | `Placement` | `placement` | tombstones, membership changes and moves |
+//! | `Sessions` | `sessions` | memory accounting and expiry of the session tables for exactly-once writes |
+//! | `Watch` | `transaction` | memory accounting of locks, and the age of prepared parts and commit records |
+//! | `Recorders` | `changes` | the budget for the change buffers that watches read, and the timers of their polls |
 //!
-//! The last seven borrow the table and the outbox for a call, and hold no reference to each other. What one of them has
-//! under way for a single replica lies in that `Replica` (`group`), and takes memory only while it lasts.
-//! There it has an owner with private fields: `Participant` for locks, `Outgoing` and `Incoming` for snapshots, and
-//! `Merge`. `ownership` has merges and recoveries.
+//! All but the first two borrow the table and the outbox for the duration of a call, and hold no reference to each
+//! other. Work in progress for a single replica is stored in that `Replica` (module `group`), and takes memory only
+//! while it lasts. It has an owner with private fields there, too: `Participant` for locks, `Outgoing` and
+//! `Incoming` for snapshot transfers, and `Merge`. Merges and recoveries are in `ownership`.
 //!
-//! `released` converts requests, refusals, jobs and saved states to the forms that earlier programs and the wire know.
-//! `status` has what a core reports of its replicas. The other modules are the types that the crate shares with its
-//! callers: requests, commands, state machines, descriptors, messages, output and settings. They know nothing of the
-//! owners.
+//! `released` converts requests, refusals, jobs and saved states to the forms that the released API and the wire
+//! protocol use. `status` defines what a core reports about its replicas. The remaining modules define the types
+//! that the crate shares with its callers: requests, commands, state machines, descriptors, messages, output and
+//! settings.
 //!
 //! # A turn
 //!
-//! The worker hands in everything that is there ([`MultiRaft::receive`], [`MultiRaft::submit`],
-//! [`MultiRaft::persisted`], [`MultiRaft::tick`], ...) and then calls [`MultiRaft::collect`] once: each replica
-//! that was touched is stepped once, all their log records form one group commit, and all their messages
-//! to one core one [`PeerBatch`]. Nothing else batches, and no timer is needed for it.
+//! The caller first passes in all pending input ([`MultiRaft::receive`], [`MultiRaft::submit`],
+//! [`MultiRaft::persisted`], [`MultiRaft::tick`] and so on), and then calls [`MultiRaft::collect`] once. That call
+//! steps each affected replica once. The log records of all replicas form one group commit, and all messages for
+//! one peer core form one [`PeerBatch`]. Batches grow with the load, so no batching timer is needed.
 //!
-//! # The way of a write
+//! Floe's own worker calls hidden variants of these methods: `submit_write` and its siblings, `receive_in_place`,
+//! and `collect_into`, which lends the entries to an encoder instead of cloning them. The public methods are thin
+//! wrappers around those.
 //!
-//! 1. The caller finds the shard in a [`ShardMap`] and encodes the command ([`encode`], [`encode_put`]), with
-//!    the range epoch it went by.
-//! 2. [`MultiRaft::submit`] on the leader checks epoch, limits and range, so that what is in a log can be
-//!    applied, and proposes. `group/proposals.rs` keeps which request waits for which mark.
-//! 3. [`MultiRaft::collect`] hands out the entries for the WAL and, at the same time, the appends for
-//!    the followers; those acknowledge when [`MultiRaft::persisted`] has told them that it is durable.
-//! 4. Committed, and durable here, it is applied: range epoch, range, conditions, effects, in this order.
-//!    Only then is the caller answered: [`Answer::Written`] with the keys' new version.
+//! # The write path
 //!
-//! # The way of a read
+//! 1. The caller looks up the shard in a [`ShardMap`] and encodes the command ([`encode`], [`encode_put`]) together
+//!    with the range epoch from that map.
+//! 2. On the leader, [`MultiRaft::submit`] checks the epoch, the limits and the range, so that only valid commands
+//!    reach the log, and proposes the command. `group/proposals.rs` remembers which request waits for which entry.
+//! 3. [`MultiRaft::collect`] returns the entries for the WAL and, at the same time, the appends for the followers.
+//!    A follower acknowledges once [`MultiRaft::persisted`] has told it that its copy is durable.
+//! 4. When the entry is committed and locally durable, the replica applies it. It checks the range epoch, the range
+//!    and the conditions, in this order, and then performs the effects. Only then does the caller get
+//!    [`Answer::Written`] with the new version of the keys.
 //!
-//! A leader with a lease answers at once. Otherwise all reads that come in between two turns share one ReadIndex round
-//! (thesis §6.4): `group/reads.rs`. Its heartbeats leave with the turn's [`PeerBatch`]; the reads are served once the
-//! index is confirmed and applied. A follower or learner asks its leader for the index, once for all of them
-//! ([`Consistency::LinearizableLocal`]). Stale reads are served at once, on any replica.
+//! # The read path
+//!
+//! A leader that holds a lease responds immediately. Otherwise all reads that arrive between two turns share one
+//! ReadIndex round (§6.4 of the Raft thesis; see `group/reads.rs`). The round's heartbeats are sent with the turn's
+//! [`PeerBatch`], and the reads are served once the index is confirmed and applied. For
+//! [`Consistency::LinearizableLocal`], a follower or learner asks its leader for the index, again once for all
+//! waiting reads. Any replica serves a stale read immediately if it knows that its state is fresh enough.
 //!
 //! # Invariants
 //!
-//! - A replica says nothing before its first record is durable, and nothing of a vote or an entry
-//!   before that is.
-//! - Flushed <= applied <= min(commit, own durable index).
-//! - A request is answered once; `Refused` means that it surely has no effect, `Unknown` that
-//!   nobody here can tell.
-//! - The same inputs give the same outputs.
+//! - A replica sends no message before its first log record is durable. It sends a vote or acknowledges an entry
+//!   only after that vote or entry is durable.
+//! - For each replica, `flushed <= applied <= min(commit, own durable index)`.
+//! - Each request is answered once. `Refused` guarantees that the request has no effect, and `Unknown` means that
+//!   this core cannot tell.
+//! - The same inputs produce the same outputs.
 
 #![forbid(unsafe_code)]
 

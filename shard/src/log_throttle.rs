@@ -1,4 +1,4 @@
-//! [`LogThrottle`]: keeps an error that repeats from flooding the log output.
+//! [`LogThrottle`] keeps a repeating error from flooding the log output.
 
 use floe_raft::Nanos;
 

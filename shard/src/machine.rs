@@ -1,16 +1,19 @@
-//! What holds a shard's rows: the trait that a replicated state machine implements, and the machine in memory.
+//! The interface of a shard's state machine, and the in-memory implementation of it.
 //!
-//! - `state_machine`: [`StateMachine`] and what it hands out: [`Dump`], [`Stage`], [`Job`], [`View`];
-//! - `state_view`: a state that readers hold;
-//! - `memory_store`, `memory_view`: the built-in machine, an ordered map in memory, and how it is read;
-//! - `row_tree`, `stored_key`: the map and its keys, which machines with files of their own use, too;
-//! - `fetched`: what a command's conditions look at, for machines whose rows may lie on a disk.
+//! - `state_machine` defines [`StateMachine`] and the things that it returns: [`Dump`], [`Stage`], [`Job`] and
+//!   [`View`].
+//! - `state_view` pairs a view with its key range, for readers.
+//! - `memory_store` and `memory_view` are the built-in in-memory store and its read path.
+//! - `row_tree` and `stored_key` are its ordered map and key type, which the durable store's memtables use as well.
+//! - `fetched` loads the rows that a command's conditions need, for machines that keep rows on disk.
+//! - `export` lets a follower copy a machine's files, and `upkeep` has the types for size estimates and manual
+//!   compactions.
 //!
-//! Each replica owns one machine and calls it on the core; a driver runs its jobs and writes its snapshots on threads
-//! of their own. This module knows neither Raft groups nor cores.
+//! Each replica owns one machine and calls it on the core's thread. The driver runs the machine's jobs and writes
+//! its snapshots on background threads. This module knows nothing about Raft groups or cores.
 //!
-//! Invariants: a state is a function of the commands applied so far; nothing that is called on the core waits for a
-//! disk.
+//! There are two invariants. The state is a function of the commands applied so far, and no method that is called
+//! on the core blocks on the disk.
 
 mod export;
 mod fetched;

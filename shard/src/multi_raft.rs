@@ -1,15 +1,14 @@
-//! [`MultiRaft`]: puts the owners of a core's state together. The head of the crate names them.
+//! [`MultiRaft`] is the facade that ties the components of a core together. The crate documentation lists them.
 //!
-//! No owner changes another one's state. Where an event concerns several, the code here calls them in
-//! turn, and lends each the [`Table`] and the [`Outbox`].
+//! No component changes the state of another. When an event concerns several of them, the code here calls them one
+//! after another, and lends each the [`Table`] and the [`Outbox`].
 //!
-//! - This file: peers, time, and finished disk work.
-//! - `submit`, `receive`: requests of callers, and messages of peers.
-//! - `turn`: steps each queued replica once.
-//! - `replicas`: creates and destroys replicas.
-//! - `ownership`: merges and recoveries.
-//! - `repair`: damaged replicas.
-//! - `calls`: calls that are only passed on.
+//! - This file handles peer connections, time, and completed disk work.
+//! - `submit` takes requests from callers, and `receive` takes messages from peers.
+//! - `turn` steps each queued replica once.
+//! - `replicas` creates and destroys replicas.
+//! - `ownership` has the calls for merges and recoveries, and `repair` those for corrupt replicas.
+//! - `calls` has the methods that only delegate to one component.
 
 mod calls;
 mod ownership;
@@ -42,8 +41,10 @@ use std::sync::Arc;
 use submit::Admission;
 use turn::Turn;
 
-/// All replicas of one core. Every method is a step of a pure state machine; `now` is monotonic and never goes
-/// back (an older one counts as the newest seen).
+/// All replicas of one core, as a deterministic state machine without I/O.
+///
+/// The `now` argument of the methods is a monotonic time in nanoseconds. If a call passes an earlier time than a
+/// previous call, the latest time seen so far is used.
 pub struct MultiRaft {
     table: Table,
     outbox: Outbox,
@@ -60,11 +61,13 @@ pub struct MultiRaft {
 }
 
 impl MultiRaft {
-    /// A core without replicas. `boot_epoch` is higher than that of every earlier boot of this node;
-    /// `seed` feeds the randomized election timeouts.
+    /// Creates a core without replicas.
+    ///
+    /// `boot_epoch` must be higher than that of every earlier start of this node. `seed` randomizes the election
+    /// timeouts.
     ///
     /// # Panics
-    /// If `config` isn't valid or `me` is no core of this node.
+    /// If `config` is not valid, or `me` is not one of this node's cores.
     pub fn new(me: CoreAddr, config: ShardConfig, boot_epoch: u64, seed: u64) -> Self {
         config.validate().unwrap_or_else(|error| panic!("{me}: {error}"));
         Self {
@@ -83,17 +86,20 @@ impl MultiRaft {
         }
     }
 
-    /// Replaces the settings. Promises that were given go on binding, and longer ones also need
-    /// [`MultiRaft::allow_promises`]. Quiet groups stay quiet. O(shards of this core).
+    /// Replaces the settings at runtime. It takes O(shards of this core).
+    ///
+    /// Lease promises that were already given remain binding. Longer promises also need a call to
+    /// [`MultiRaft::allow_promises`]. Quiescent groups stay quiescent.
     ///
     /// # Panics
-    /// If the settings aren't valid, or change `cores` or `dump_chunk_bytes`.
+    /// If the settings are not valid, or if they change `cores` or `dump_chunk_bytes`.
     pub fn tune(&mut self, now: Nanos, config: ShardConfig, limits: BatchLimits) {
         let me = self.leadership.peers.me();
         config.validate().unwrap_or_else(|error| panic!("{me}: {error}"));
         assert!(limits.append_entries_max > 0 && limits.turn_replicas_max > 0, "{me}: {limits:?}");
         let fixed = |config: &ShardConfig| (config.cores, config.dump_chunk_bytes);
         assert_eq!(fixed(&config), fixed(self.table.config()), "{me}: routes and transfers rest on these");
+
         if (&config, limits) != (self.table.config(), self.table.limits()) {
             let now = self.advance_clock(now);
             self.leadership.advance_heartbeat(now.saturating_add(config.raft.heartbeat_interval_ns));
@@ -103,7 +109,7 @@ impl MultiRaft {
 
     // --- peers
 
-    /// A node is connected. Its number of cores says on which of them a replica lives.
+    /// Reports that a node is connected. Its number of cores determines which core hosts each of its replicas.
     pub fn peer_up(&mut self, now: Nanos, node: NodeId, cores: u16) {
         let now = self.advance_clock(now);
         self.leadership.on_peer_up(now, node, cores);
@@ -114,13 +120,13 @@ impl MultiRaft {
         }
     }
 
-    /// The connection to one core of a node is gone. O(shards of this core).
+    /// Reports that the connection to one core of a node was lost. It takes O(shards of this core).
     pub fn peer_down(&mut self, now: Nanos, peer: CoreAddr) {
         self.advance_clock(now);
         for slot in 0..self.table.slot_count() {
             let (replica, raft) = (&self.table[slot], &self.table[slot].raft);
             let lags = |id| raft.is_leader() && !raft.is_quiet() && raft.matched(id) < raft.last_mark().index;
-            // Only what is in flight can be lost.
+            // Only messages in flight can have been lost, so idle groups do not need to be woken.
             if let Some(id) = replica.routes.member_at(peer).filter(|&id| lags(id) || replica.has_business())
             {
                 self.table[slot].raft.report_unreachable(id);
@@ -128,13 +134,14 @@ impl MultiRaft {
                 self.table.touch(slot);
             }
         }
+
         self.leadership.on_peer_down(peer);
         self.table.drop_routes_to(peer);
     }
 
     // --- time
 
-    /// Fires everything that is due.
+    /// Runs all timers that are due. Call it no later than `deadline` says.
     pub fn tick(&mut self, now: Nanos) {
         let now = self.advance_clock(now);
         self.leadership.fire_timers(&mut self.table);
@@ -148,7 +155,7 @@ impl MultiRaft {
         self.recorders.tick(&mut self.table);
     }
 
-    /// An interval has passed. A core that has given up leading does no more than send its heartbeats.
+    /// The periodic work of each heartbeat interval. A core whose WAL is stuck only sends its heartbeats.
     fn heartbeat(&mut self) {
         self.leadership.sample_fitness(self.fitness(), &self.table);
         self.leadership.heartbeat(&mut self.table, &mut self.outbox);
@@ -156,9 +163,13 @@ impl MultiRaft {
         if self.leadership.is_wedged() {
             return;
         }
+
         let Self { table, outbox, leadership, snapshots, placement, .. } = self;
         placement.ask_members(table, outbox);
         leadership.place_leaders(table);
+
+        // Replicas with slow work in progress have no timers of their own. They are checked here instead, and stay
+        // on the list for as long as the work lasts.
         for slot in table.take_watched() {
             snapshots.check_transfers(slot, table, outbox);
             table[slot].check_hand_over(outbox);
@@ -172,13 +183,14 @@ impl MultiRaft {
                 table.watch(slot);
             }
         }
+
         leadership.check_apply_stalls(table);
         snapshots.log_budget.relieve(&mut snapshots.schedule, table, outbox);
         table.shrink();
         self.update_backpressure();
     }
 
-    /// When [`MultiRaft::tick`] is to be called at the latest.
+    /// The latest time at which [`MultiRaft::tick`] must be called.
     pub fn deadline(&self) -> Nanos {
         if self.leadership.may_hold_election(self.table.config()) {
             return self.table.now();
@@ -191,8 +203,10 @@ impl MultiRaft {
             .min(self.leadership.deadline(&self.table))
     }
 
-    /// Takes the time, and returns the newest seen. If the core had no turn for a while, what its peers sent meanwhile
-    /// is read in its next turns. Until then their silence means nothing.
+    /// Advances the clock, and returns the latest time seen so far.
+    ///
+    /// If the core itself has not run for a while, messages from its peers may still be waiting to be read. Their
+    /// silence is therefore ignored for one more heartbeat interval.
     fn advance_clock(&mut self, now: Nanos) -> Nanos {
         let patience = self.table.config().raft.heartbeat_interval_ns;
         if now.saturating_sub(self.table.now()) > patience {
@@ -204,7 +218,7 @@ impl MultiRaft {
 
     // --- the disk
 
-    /// These writes, and everything before them, are durable.
+    /// Reports that these writes, and all earlier ones, are durable.
     pub fn persisted(&mut self, tokens: &[PersistToken]) {
         for (at, &PersistToken { shard, write }) in tokens.iter().enumerate() {
             self.table.prefetch(at == 0, false, |ahead| Some(tokens.get(at + ahead)?.shard));
@@ -222,13 +236,15 @@ impl MultiRaft {
         if replica.incoming.is_committed_by(write) {
             self.finish_install(slot);
         } else if replica.raft.owes_only_ack() && !replica.work.is_there() {
+            // This is the common case on a follower, and the acknowledgement can be sent without a full turn.
             return self.turn.owe_ack(slot);
         }
         self.touch_if_ready(slot);
     }
 
+    /// Runs the actions that were waiting for one of this crate's own records, as opposed to Raft's, to be durable.
     fn own_persisted(&mut self, slot: usize, write: WriteId) {
-        // These numbers have 32 bits, and wrap round.
+        // These ids are 32-bit counters that wrap around, so compare them by their signed difference.
         let is_durable = |own: WriteId| write.0.wrapping_sub(own.0) as i32 >= 0;
         while let Some((_, what)) = self.table[slot].work.own_writes.pop_front_if(|(own, _)| is_durable(*own))
         {
@@ -248,11 +264,11 @@ impl MultiRaft {
     fn finish_install(&mut self, slot: usize) {
         finish_install(slot, &mut self.table, &mut self.outbox);
         self.repairs.on_installed(slot, &self.leadership.peers, &mut self.table, &mut self.outbox);
-        // A replica that was created empty may campaign from now on, even if the snapshot is from before a split.
+        // A replica that was created empty now has a state and may campaign, even if the snapshot predates a split.
         self.leadership.maybe_let_lead(slot, &mut self.table);
     }
 
-    /// A snapshot was saved durably, and has this length in bytes; or it couldn't be saved.
+    /// Reports the result of a `DumpSave`: the file's length in bytes once it is durable, or the error.
     #[doc(alias = "snapshot_saved")]
     pub fn dump_saved(
         &mut self,
@@ -263,9 +279,10 @@ impl MultiRaft {
     ) {
         let Self { table, outbox, snapshots, .. } = self;
         let Some(slot) = table.slot_of(shard, replica) else {
-            // The replica was destroyed meanwhile: nothing will ever name its snapshot.
+            // The replica was destroyed in the meantime, so no record will ever refer to its snapshot.
             return outbox.remove_snapshot(shard, replica, generation);
         };
+
         if table[slot].save.is_saving(generation) {
             snapshots.schedule.on_saved(slot, ok.as_ref().ok().copied(), table, outbox);
             if ok.is_err() {
@@ -273,23 +290,33 @@ impl MultiRaft {
             } else if table[slot].machine.strain() > 0
                 && table[slot].machine.pressure() > crate::Pressure::None
             {
-                // Writers wait, so the next flush doesn't wait for the worker's regular look.
+                // Writers are being throttled, so start the next flush now instead of at the worker's next periodic
+                // check.
                 snapshots.schedule.want_largest_unflushed(table);
             }
             split::advance_order(slot, self.placement.awaits_meta(&table[slot]), table);
         } else {
+            // The replica is not saving its own state under this number, so the snapshot came from a leader.
             snapshots.receiver.on_saved(table.now(), &mut table[slot], generation, ok.is_ok(), outbox);
         }
         table.touch(slot);
     }
 
-    /// A job of [`crate::Output::jobs`] or [`crate::Output::stagings`] is done, or has failed. A read that failed is
-    /// refused, a transfer is given up, and what a command needs is asked for again a second later.
+    /// Reports the result of a job from [`crate::Output::jobs`] or [`crate::Output::stagings`].
+    ///
+    /// If the job failed, a read is rejected, a snapshot transfer is aborted, and a fetch for a committed command
+    /// is retried one second later.
+    ///
+    /// # Panics
+    /// If `token` does not belong to a job in progress.
     pub fn job_done(&mut self, token: u64, done: Result<JobDone, String>) {
         let Self { table, outbox, .. } = self;
+        // The job may have hit a corrupt file. Look for that first, so that the code below sees the replica's new
+        // status.
         if done.is_err() {
             self.repairs.examine_all(&self.leadership.peers, table, outbox);
         }
+
         match outbox.finish_job(token) {
             Waiter::Command(shard, replica) => {
                 let again_at = table.now().saturating_add(RETRY_AFTER_NS);
@@ -333,7 +360,8 @@ impl MultiRaft {
                 self.splits.finder.on_job(shard, token, done.map(|_| key.get()?.clone()), table)
             }
             Waiter::Merge(shard, snapshot) => {
-                // If the job has met a bad file, this replica is already transferring its leadership.
+                // If the job hit a bad file, this replica is already transferring its leadership, and the next
+                // leader can try again.
                 let may_retry = table.get(shard).is_some_and(|replica| replica.defers_to_others());
                 let kind = if may_retry { io::ErrorKind::Interrupted } else { io::ErrorKind::Other };
                 snapshot.get_or_init(|| Err(io::Error::new(kind, done.err().unwrap_or_default())));

@@ -1,7 +1,10 @@
-//! [`Outbox`]: what a core wants done between two turns, and who waits for the outcome.
+//! [`Outbox`] collects the output that a core produces between two turns, and remembers who waits for each result.
 //!
-//! A *job* is work of a state machine that may have to wait for the disk. The core never waits for one. A command that
-//! needs a job holds up its own shard alone.
+//! Every component adds messages, answers and disk work here, and the end of the turn moves them into the `Output`.
+//!
+//! A *job* is work of a state machine that may block on the disk. It runs on a background thread, and the core
+//! never waits for it. A command that needs a job therefore delays only its own shard. Each job has a token, under
+//! which the outbox keeps a `Waiter` that says what to do with the result.
 
 mod callers;
 mod read_budget;
@@ -28,54 +31,54 @@ use floe_raft::ReplicaId;
 use read_budget::ReadBudget;
 use std::collections::BTreeMap;
 
-/// Refused messages of one turn that are reported one by one.
+/// The most invalid messages that one turn reports individually.
 const REFUSED_TOLD_MAX: usize = 4;
 
-/// What a turn has for the core's worker besides its [`Output`], which is released and can't grow.
+/// Output of a turn in addition to [`Output`]. That struct is part of the released API and cannot get new fields.
 pub enum Event {
-    /// A request to the leader has its reply. Refusals, and the results of cleanups, come as answers instead.
+    /// The reply to a `LeaderRequest`. Refusals and the results of cleanups are delivered as answers instead.
     Reply(RequestId, LeaderReply),
-    /// The state is to be held, and the reply to this `Resume` is to name it.
+    /// The worker must retain this view, and identify it in the reply to the `Resume` request.
     Resumed(RequestId, Box<Resumed>),
-    /// For the node's coordinator.
+    /// An unfinished transaction that the node's coordinator has to recover.
     Recover(Recovery),
-    /// A frozen shard is to be sent to its left neighbour.
+    /// A frozen shard whose state must be sent to its left neighbour.
     Frozen(Box<Frozen>),
-    /// A replica has applied the entry of a check.
+    /// A replica has applied the entry of a consistency check.
     Checked(Box<CheckedState>),
-    /// This shard's follower on that core lacks entries which it had acknowledged.
+    /// This shard's follower on that core has lost entries that it had acknowledged.
     EntriesLost(ShardId, CoreAddr),
 }
 
-/// Who waits for a job.
+/// What is waiting for a job's result.
 pub(crate) enum Waiter {
-    /// A replica can't apply its next command before.
+    /// A replica that cannot apply its next command until the job has fetched its rows.
     Command(ShardId, ReplicaId),
     /// A replica holds this request's command until the job has read its rows.
     Preread(ShardId, ReplicaId, RequestId),
-    /// A caller has asked this. `state` is what the job reads, if a scan can go on in it.
+    /// A get or a scan. `state` is the view that the job reads, if the scan can continue in it.
     Read { id: RequestId, query: Query, state: Option<StateView> },
-    /// A caller has asked a query of the machine's own.
+    /// A custom query of the state machine.
     Query(RequestId),
-    /// A transaction has asked this shard for a page.
+    /// A transaction's read of a page from this shard.
     Page(ShardId, Box<PageUnderWay>),
-    /// A replica receives a snapshot, and the job stages a chunk of it.
+    /// A replica that is receiving a snapshot. The job stages one chunk of it.
     Chunk(ShardId, ReplicaId),
     /// The job reads a chunk of this shard's files for a follower.
     FileRead(ShardId),
     /// The job looks for the key at which this shard should split.
     SplitKey(ShardId, JobResult<Option<Bytes>>),
-    /// The job writes this shard's state for a merge.
+    /// The job serializes this shard's state for a merge.
     Merge(ShardId, Awaited),
-    /// A caller has asked for the bytes and the rows of a range.
+    /// A request for the size of a range, in bytes and rows.
     Size(RequestId, JobResult<(u64, u64)>),
-    /// A watch or a sweep has asked for a page, which is of this version.
+    /// A page for a watch or an expiry sweep, which is read at this version.
     Rows(RequestId, u64, JobResult<Page>),
     /// The job only frees memory.
     Nobody,
 }
 
-/// The beginning of the next turn's [`Output`], the open requests, and the jobs under way.
+/// The pending output of the next turn ([`Output`]), the open requests, and the jobs in progress.
 #[derive(Default)]
 pub(crate) struct Outbox {
     sends: Vec<(CoreAddr, PeerMessage)>,
@@ -83,18 +86,18 @@ pub(crate) struct Outbox {
     jobs: BTreeMap<u64, Waiter>,
     last_job: u64,
     last_number: u64,
-    /// A request with a reply in here is open until the worker takes that.
+    /// A request whose reply is in here stays open until the worker takes the event.
     pub(crate) events: Vec<Event>,
-    /// Requests of transactions that have found an earlier read changed.
+    /// The number of transaction requests that found an earlier read invalidated.
     pub(crate) conflicts: u64,
     pub(crate) contention: Contention,
-    /// The cluster's identity; 0 = it isn't known yet.
+    /// The cluster's identity, or 0 if it is not known yet.
     pub(crate) origin: u128,
-    /// Polls that have found a gap.
+    /// The number of watch polls that found a gap.
     pub(crate) gaps: u64,
-    /// What snapshots for followers and from leaders may take of the disk; `None` = any amount.
+    /// The disk space available for snapshots to or from other nodes. `None` means unlimited.
     pub(crate) disk_room: Option<u64>,
-    /// The last shard whose snapshot was too large for that, and its size.
+    /// The last shard whose snapshot exceeded `disk_room`, and the snapshot's size.
     pub(crate) out_of_room: Option<(ShardId, u64)>,
     pub(crate) callers: Callers,
     pub(crate) read_budget: ReadBudget,
@@ -102,7 +105,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    /// Drops the message if there is no route.
+    /// Queues a message, or drops it if there is no route.
     pub(crate) fn send(&mut self, route: Option<CoreAddr>, message: PeerMessage) {
         self.sends.extend(route.map(|to| (to, message)));
     }
@@ -141,13 +144,13 @@ impl Outbox {
         self.reply(id, LeaderReply::Broken);
     }
 
-    /// A number that this core has never given before.
+    /// Returns a number that is unique on this core.
     pub(crate) fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
     }
 
-    /// Whether the disk has room for a snapshot. If not, the operator is told.
+    /// Whether the disk has room for a snapshot. If not, the shard is recorded for a warning to the operator.
     pub(crate) fn has_room_for(&mut self, shard: ShardId, bytes: u64) -> bool {
         let has_room = self.disk_room.is_none_or(|room| bytes <= room);
         self.out_of_room = if has_room { self.out_of_room } else { Some((shard, bytes)) };
@@ -170,7 +173,7 @@ impl Outbox {
         self.next.creates.push(descriptor);
     }
 
-    /// Counts a message that no working peer sends. The first few of each turn are reported.
+    /// Counts a message that no correct peer would send. The first few of each turn are reported.
     pub(crate) fn refuse(&mut self, refused: RefusedMessage) {
         self.stats.messages_refused += 1;
         if self.next.refused.len() < REFUSED_TOLD_MAX {
@@ -178,7 +181,7 @@ impl Outbox {
         }
     }
 
-    /// Returns the job's token.
+    /// Queues a job and returns its token. A read job may have to wait for a free place in the read budget.
     pub(crate) fn start_job(&mut self, waiter: Waiter, job: Job) -> u64 {
         self.last_job += 1;
         let job = (self.last_job, job);
@@ -193,6 +196,7 @@ impl Outbox {
         self.last_job
     }
 
+    /// Returns what was waiting for a finished job, and starts a queued read job if this one has freed a place.
     pub(crate) fn finish_job(&mut self, token: u64) -> Waiter {
         let waiter = self.jobs.remove(&token).unwrap_or_else(|| panic!("job {token} was never asked for"));
         if let Waiter::Read { .. } | Waiter::Query(_) | Waiter::Page(..) | Waiter::Rows(..) = waiter {

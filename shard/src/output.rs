@@ -1,4 +1,6 @@
-//! What one turn of a core's replicas wants done, as plain data in buffers that the worker reuses.
+//! The output of one turn of a core: WAL records, messages, answers and background work.
+//!
+//! It is plain data, in buffers that the worker reuses. `Output` says in which order the worker must carry it out.
 
 use crate::descriptor::Descriptor;
 use crate::ids::{CoreAddr, NodeId, ShardId};
@@ -10,19 +12,19 @@ use floe_raft::{Entry, HardState, Mark, Nonsense, ReplicaId, WriteId};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A record for the core's log. All records of one turn, in this order, form one group commit.
+/// A record for the core's WAL. All records of one turn form one group commit, and must be written in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogWrite {
-    /// Replaces the durable log's suffix from the first entry on.
+    /// Appends entries to a shard's Raft log, replacing any existing entries from the first index on.
     Entries {
         /// The shard.
         shard: ShardId,
         /// Its replica here.
         replica: ReplicaId,
-        /// Entries without a gap.
+        /// Consecutive entries.
         entries: Vec<Entry>,
     },
-    /// Term, vote and a commit hint.
+    /// Raft's term and vote, and a hint of the commit index.
     HardState {
         /// The shard.
         shard: ShardId,
@@ -31,7 +33,7 @@ pub enum LogWrite {
         /// The state.
         state: HardState,
     },
-    /// A snapshot at `flushed` is durable: the log up to it is no longer needed.
+    /// Records that a snapshot at `flushed` is durable, so the Raft log up to that entry is no longer needed.
     TruncatePrefix {
         /// The shard.
         shard: ShardId,
@@ -42,8 +44,8 @@ pub enum LogWrite {
         /// The snapshot's number.
         generation: u64,
     },
-    /// A leader's snapshot, which is saved as `generation`, takes the place of the state. This record is the commit
-    /// point of a transfer.
+    /// Replaces the state with a leader's snapshot, which is saved as `generation`. This record is the commit point
+    /// of a snapshot transfer.
     SnapshotInstall {
         /// The shard.
         shard: ShardId,
@@ -51,44 +53,46 @@ pub enum LogWrite {
         replica: ReplicaId,
         /// The last entry that the snapshot covers.
         mark: Mark,
-        /// The snapshot's number here.
+        /// The snapshot's number on this node.
         generation: u64,
-        /// Encoded descriptor in force there.
+        /// The encoded descriptor at `mark`.
         descriptor: Bytes,
-        /// Whether entries after `mark` stay.
+        /// Whether the entries after `mark` are kept.
         keep_suffix: bool,
     },
-    /// The replica here is destroyed for good, with its log. Only higher ones may come.
+    /// Destroys the replica and its log permanently. Only replicas with higher ids may be created here later.
     Tombstone {
         /// The shard.
         shard: ShardId,
-        /// The lowest replica that may come; above the one destroyed.
+        /// The lowest replica id that may still be created. It is above that of the destroyed replica.
         lowest_replica: u64,
     },
-    /// All that is durable of one shard: for a new replica, or copied forward to free old segments.
+    /// The complete durable state of one replica. It is written for a new replica, and to free old WAL segments by
+    /// copying a replica's records forward.
     Reset(Box<ShardState>),
 }
 
-/// Everything durable of one shard, apart from the snapshot that it names.
+/// Everything that is durable about one replica, except for the snapshot file that it refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardState {
     /// The shard.
     pub shard: ShardId,
     /// Its replica here.
     pub replica: ReplicaId,
-    /// Raised each time the shard moves to another stream; the highest wins.
+    /// Incremented each time the shard moves to another core's WAL stream. At startup, the copy with the highest
+    /// wins.
     pub home_epoch: u64,
     /// Encoded descriptor as of `flushed`.
     pub descriptor: Bytes,
-    /// Term, vote, commit hint.
+    /// Raft's term and vote, and a hint of the commit index.
     pub hard_state: HardState,
-    /// The log starts after it; the snapshot `generation` holds the state up to it.
+    /// The last entry that the snapshot `generation` covers. The log starts after it.
     pub flushed: Mark,
-    /// The snapshot's number; 0 = the state at `flushed` is empty.
+    /// The snapshot's number, or 0 if there is none because the state at `flushed` is empty.
     pub generation: u64,
     /// The log after `flushed`.
     pub entries: Vec<Entry>,
-    /// Lowest ReplicaId still accepted for this shard on this node.
+    /// The lowest replica id that is still accepted for this shard on this node.
     pub lowest_replica: u64,
 }
 
@@ -109,35 +113,36 @@ impl ShardState {
     }
 }
 
-/// Names a write that a replica waits for.
+/// Identifies a WAL write that a replica is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PersistToken {
     /// The shard.
     pub shard: ShardId,
-    /// Its replica's own number.
+    /// The replica's number for the write.
     pub write: WriteId,
 }
 
-/// A snapshot to be saved as a file, in the background.
+/// A request to save a snapshot as a file, on a background thread.
 #[doc(alias = "SnapshotSave")]
 pub struct DumpSave {
     /// The shard.
     pub shard: ShardId,
     /// Its replica here.
     pub replica: ReplicaId,
-    /// The snapshot's number: with shard and replica it names the file.
+    /// The snapshot's number. Together with the shard and the replica, it identifies the file.
     pub generation: u64,
     /// The whole file's content, checksums included.
     pub data: Box<dyn Dump>,
-    /// The snapshot is as long as the whole state of a machine with files. Nothing else should wait for it.
+    /// Whether the snapshot is made for a follower, and may be as large as the whole state of a machine with files.
+    /// Other work should not queue behind it.
     pub is_long: bool,
 }
 
-/// A chunk of a saved snapshot to be read.
+/// A request to read a chunk of a saved snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(alias = "SnapshotRead")]
 pub struct DumpRead {
-    /// The caller's number for it.
+    /// The token to pass back with the result.
     pub token: u64,
     /// The shard.
     pub shard: ShardId,
@@ -145,13 +150,13 @@ pub struct DumpRead {
     pub replica: ReplicaId,
     /// The snapshot's number.
     pub generation: u64,
-    /// From where, a multiple of 4096.
+    /// The offset in the file, a multiple of 4096.
     pub offset: u64,
-    /// How much.
+    /// The number of bytes to read.
     pub len: u32,
 }
 
-/// A snapshot whose file is to be removed.
+/// A request to remove a snapshot's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(alias = "SnapshotRemove")]
 pub struct DumpRemove {
@@ -163,15 +168,15 @@ pub struct DumpRemove {
     pub generation: u64,
 }
 
-/// What is wrong with a message that no working node sends.
+/// What is wrong with a message that no correct node would send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fault {
-    /// No working replica says this.
+    /// The message failed Raft's validation.
     Nonsense(Nonsense),
-    /// It speaks for a replica that the shard's descriptor places on this other node.
+    /// The sender speaks for a replica that the shard's descriptor places on another node.
     ForeignReplica {
-        /// Where the replica is.
+        /// The node that hosts the replica.
         node: NodeId,
     },
 }
@@ -185,51 +190,58 @@ impl fmt::Display for Fault {
     }
 }
 
-/// A peer's message that no working replica sends; it changed nothing.
+/// A peer's message that was rejected as invalid. It had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RefusedMessage {
-    /// Who sent it.
+    /// The sender.
     pub peer: CoreAddr,
     /// The shard.
     pub shard: ShardId,
-    /// The replica in whose name.
+    /// The replica that the message claims to be from.
     pub from: ReplicaId,
     /// What is wrong with it.
     pub why: Fault,
 }
 
-/// One turn's output. The worker, in this order: appends `writes` to the WAL; remembers `persists` and
-/// `sends_after` until everything appended so far is durable; sends `sends`; does the rest.
+/// The output of one turn.
+///
+/// The worker must proceed in this order:
+///
+/// 1. Append `writes` to the WAL.
+/// 2. Keep `persists` and `sends_after` until everything appended so far is durable.
+/// 3. Send `sends`.
+/// 4. Handle the remaining fields.
 #[derive(Default)]
 pub struct Output {
-    /// For the WAL.
+    /// Records to append to the WAL.
     pub writes: Vec<LogWrite>,
-    /// To report with [`crate::MultiRaft::persisted`] once `writes` are durable.
+    /// Tokens to pass to [`crate::MultiRaft::persisted`] once `writes` are durable.
     pub persists: Vec<PersistToken>,
-    /// To send now.
+    /// Messages to send immediately.
     pub sends: BTreeMap<CoreAddr, PeerBatch>,
-    /// To send once everything appended to the WAL so far is durable.
+    /// Messages to send once everything appended to the WAL so far is durable.
     pub sends_after: Vec<(CoreAddr, PeerMessage)>,
-    /// For the callers.
+    /// Answers for the callers.
     pub answers: Vec<(RequestId, Answer)>,
-    /// Shards whose leader, as this core sees it, is another now, or unknown.
+    /// Shards whose leader has changed as far as this core knows, with the new leader's node if there is one.
     pub leaders: Vec<(ShardId, Option<NodeId>)>,
-    /// To save; report with [`crate::MultiRaft::dump_saved`].
+    /// Snapshots to save. Report each result with [`crate::MultiRaft::dump_saved`].
     pub dump_saves: Vec<DumpSave>,
-    /// To read; report with [`crate::MultiRaft::dump_read`].
+    /// Snapshot chunks to read. Report each result with [`crate::MultiRaft::dump_read`].
     pub dump_reads: Vec<DumpRead>,
-    /// To run in the background; report each with [`crate::MultiRaft::job_done`].
+    /// Jobs to run in the background, with their tokens. Report each result with [`crate::MultiRaft::job_done`].
     pub jobs: Vec<(u64, Job)>,
-    /// Jobs that stage chunks of leaders' snapshots; report them like the others. They may take long, and no read
-    /// should wait for them.
+    /// Jobs that stage chunks of incoming snapshots. Report them like other jobs. They can take long, so reads
+    /// should not queue behind them.
     pub stagings: Vec<(u64, Job)>,
-    /// To remove; no report.
+    /// Snapshot files to remove. No report is needed.
     pub dump_removes: Vec<DumpRemove>,
-    /// Replicas that are to be created, because their leaders have ordered it: see [`crate::MultiRaft::create`].
+    /// Replicas that their leaders have ordered this core to create. See [`crate::MultiRaft::create`].
     pub creates: Vec<Descriptor>,
-    /// Shards that had a turn. What readers may read of them without the core ([`crate::MultiRaft::readable`]) may
-    /// have changed. To be looked at before anything of this output leaves.
+    /// Shards that had a turn, so that [`crate::MultiRaft::readable`] may have changed for them. The worker must
+    /// publish those changes before it sends any message or answer of this output.
     pub turned: Vec<ShardId>,
-    /// Messages to be told to an operator. This is a sample; [`Stats::messages_refused`](crate::Stats) counts all.
+    /// Invalid messages to report to the operator. This is only a sample; [`Stats::messages_refused`](crate::Stats)
+    /// counts all of them.
     pub refused: Vec<RefusedMessage>,
 }

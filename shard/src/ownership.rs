@@ -1,12 +1,19 @@
-//! How keys get another owner, other than by a split: two shards merge, or one is recovered without its majority.
+//! Merges and recoveries, the two ways other than a split in which keys change their owner.
 //!
-//! - `entry`: their log entries; `replica`: how a replica proposes and applies them;
-//! - `merge`: what the leaders of two neighbours do;
-//! - `recovery`: what a survivor reports, and what it is ordered to do.
+//! A merge makes a shard absorb its right neighbour. A recovery forces a new quorum on a shard that has permanently
+//! lost its majority.
 //!
-//! Invariant: each change of a range raises its range epoch above all under which any of its keys was owned before. So
-//! of two applied descriptors that hold one key, the one with the higher range epoch is right. A replica whose first
-//! key belongs to another shard by that rule is *superseded*, and destroys itself.
+//! - `entry` defines their log entries, and `replica` proposes and applies them.
+//! - `merge` is the protocol between the leaders of two neighbours.
+//! - `recovery` defines what a surviving replica reports, and the orders that it carries out.
+//!
+//! Invariant: every change of a range raises its range epoch above all epochs under which any of its keys was owned
+//! before. So if two applied descriptors contain the same key, the one with the higher range epoch is correct. A
+//! replica whose first key belongs to another shard by this rule is *superseded*, and destroys itself.
+//!
+//! For example, shard 3 owns `[a, m)` at epoch 4, and shard 5 has frozen `[m, z)` at epoch 7. After the merge,
+//! shard 3 owns `[a, z)` at epoch 8. Any replica of shard 5 that sees this descriptor knows that its shard no
+//! longer exists.
 
 mod entry;
 mod merge;
@@ -28,22 +35,23 @@ pub use recovery::{ForcedQuorum, PendingAbsorb, PendingSplit, RecoveryOrder, Rep
 /// Whether a shard serves its keys.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Service {
-    /// It does.
+    /// The shard serves requests.
     #[default]
     Serving,
-    /// It waits for its left neighbour to take it in.
+    /// The shard serves nothing, and waits for its left neighbour to absorb it.
     Frozen,
-    /// It waits for a recovery to say which keys it has.
+    /// The shard serves nothing, and waits for a recovery to decide which keys it owns.
     Held,
 }
 
-/// What merges and recoveries add to a shard's replicated state.
+/// The part of a shard's replicated state that merges and recoveries use.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ownership {
-    /// A write's version is its log index plus this.
+    /// A write's version is its log index plus this offset.
     pub version_offset: u64,
-    /// The shard takes in no neighbour that froze under this range epoch or a lower one. Such a one was taken in
-    /// before, and a split has made the same boundary again. 0 = no merge or recovery has touched the shard's keys.
+    /// The shard absorbs only a neighbour that froze at a higher range epoch than this. A neighbour with a lower or
+    /// equal epoch was absorbed before, and a later split has recreated the same boundary. It is 0 if no merge or
+    /// recovery has touched the shard's keys.
     pub end_epoch: u64,
     /// Whether the shard serves.
     pub service: Service,
@@ -52,7 +60,7 @@ pub struct Ownership {
 impl Ownership {
     pub(crate) const FIRST: Self = Self { version_offset: 0, end_epoch: 0, service: Service::Serving };
 
-    /// The entries after `index` get versions above `version`.
+    /// Ensures that the entries after `index` get versions above `version`.
     pub fn raise_versions(&mut self, index: Index, version: u64) {
         self.version_offset = self.version_offset.max(version.saturating_sub(index));
     }
@@ -62,7 +70,7 @@ impl Ownership {
         self.service == Service::Serving
     }
 
-    /// An entry's mark as the machine gets it: with the version of its writes in place of its index.
+    /// An entry's mark as the state machine sees it, with the version of its writes in place of its index.
     #[inline]
     pub(crate) fn versioned(&self, at: Mark) -> Mark {
         Mark::new(at.term, at.index + self.version_offset)
@@ -70,7 +78,7 @@ impl Ownership {
 }
 
 impl Descriptor {
-    /// The descriptor once the shard has taken its frozen neighbour in.
+    /// The descriptor of this shard after it has absorbed its frozen right neighbour.
     #[doc(hidden)]
     #[must_use]
     pub fn merged_with(&self, right: &Self) -> Self {
@@ -80,9 +88,12 @@ impl Descriptor {
         merged
     }
 
-    /// Whether this descriptor, which some replica has applied, shows that the other shard is over.
+    /// Whether this descriptor proves that the other shard no longer exists. It must be one that some replica has
+    /// applied.
     #[doc(hidden)]
     pub fn supersedes(&self, other: &Self) -> bool {
+        // A shard keeps its first key for life, so a newer owner of that key has replaced it. The meta shard has a
+        // key space of its own.
         self.shard != other.shard
             && self.shard.min(other.shard) != ShardId::META
             && self.epoch.range > other.epoch.range

@@ -1,4 +1,8 @@
-//! What the cores of two nodes say to each other: the content of one frame per peer and turn.
+//! The messages between the cores of two nodes.
+//!
+//! Everything that one core sends to another in one turn forms a `PeerBatch`, which is one frame on the wire. The
+//! heartbeats of all groups are coalesced into one `Beat`. These types are part of the released API and of the
+//! protocol.
 
 use crate::descriptor::Descriptor;
 use crate::ids::{Epoch, NodeId, ShardId};
@@ -6,18 +10,18 @@ use crate::request::{Answer, Request};
 use bytes::Bytes;
 use floe_raft::{FollowerStamp, LeaderStamp, Mark, Message, ReplicaId, Term};
 
-/// Instead of the asker's number in an answer: the answer is one to every request that has none yet, and to all that
-/// come later. Nodes say so before they close a connection.
+/// A special request id in an answer. The answer then applies to every unanswered request on the connection, and to
+/// all later ones. Nodes send it before they close a connection.
 pub const ALL_OTHERS: u64 = u64::MAX;
 
-/// Everything that one core has for another in one turn. On the wire it is one frame.
+/// Everything that one core sends to another in one turn. It is one frame on the wire.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerBatch {
-    /// Heartbeats of all groups that need one, and the sign that this core is alive.
+    /// The coalesced heartbeats of all groups that need one. It also shows that the sending core is alive.
     pub beat: Option<Beat>,
-    /// Answers to heartbeats.
+    /// The responses to heartbeats.
     pub beat_reply: Option<BeatReply>,
-    /// Everything else, in order.
+    /// All other messages, in order.
     pub messages: Vec<PeerMessage>,
 }
 
@@ -27,8 +31,10 @@ impl PeerBatch {
         self.beat.is_none() && self.beat_reply.is_none() && self.messages.is_empty()
     }
 
-    /// Takes out heartbeats and messages of elections. Leaderships depend on them, so they mustn't wait behind
-    /// long messages. A [`GroupQuiet`] stays in its place, because a message that it overtook would wake the group.
+    /// Removes the heartbeats and election messages, and returns them as a batch of their own. Leaderships depend
+    /// on them, so they must not queue behind long messages.
+    ///
+    /// A [`GroupQuiet`] stays in this batch, because any message that it overtook would wake the group again.
     pub fn take_urgent(&mut self) -> Self {
         let mut beat = self.beat.take();
         if let Some(heartbeat) = beat.as_mut().filter(|it| !it.quiet.is_empty()) {
@@ -44,27 +50,28 @@ impl PeerBatch {
     }
 }
 
-/// One heartbeat per core pair and interval, whatever the number of groups.
+/// A coalesced heartbeat. There is one per pair of cores and interval, regardless of the number of groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[doc(alias = "Heartbeat")]
 pub struct Beat {
-    /// Boot epoch of the sending node.
+    /// The boot epoch of the sending node.
     pub boot_epoch: u64,
-    /// A row for each group that needs one. It has a ReadIndex round that waits, or it is active and sent no append
-    /// to that peer in the last interval.
+    /// One entry for each group that needs a heartbeat, because it has a pending ReadIndex round, or because it is
+    /// active and has sent no append to this peer in the last interval.
     pub groups: Vec<GroupBeat>,
-    /// Groups that go quiet. From then on heartbeats without them are their leaders' sign of life.
+    /// The groups that are becoming quiescent. From then on, any heartbeat of this core shows that their leaders
+    /// are alive.
     pub quiet: Vec<GroupQuiet>,
 }
 
 impl Beat {
-    /// A heartbeat without rows.
+    /// A heartbeat without any groups.
     pub fn of(boot_epoch: u64) -> Self {
         Self { boot_epoch, groups: Vec::new(), quiet: Vec::new() }
     }
 }
 
-/// A leader tells one follower that the group goes quiet ([`floe_raft::Body::Quiesce`]).
+/// A leader's notice to one follower that the group is becoming quiescent ([`floe_raft::Body::Quiesce`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupQuiet {
     /// The group.
@@ -75,7 +82,7 @@ pub struct GroupQuiet {
     pub to: ReplicaId,
     /// The leader's term.
     pub term: Term,
-    /// The leader's last mark, committed.
+    /// The last entry of the leader's log, which is committed.
     pub last: Mark,
 }
 
@@ -91,25 +98,25 @@ pub struct GroupBeat {
     pub to: ReplicaId,
     /// The leader's term.
     pub term: Term,
-    /// Commit index, capped at what is known to match.
+    /// The commit index, capped at the follower's match index.
     pub commit: u64,
-    /// Newest ReadIndex round that waits; 0 = none.
+    /// The newest pending ReadIndex round, or 0 if there is none.
     pub read_round: u64,
-    /// Lease and stale-read stamps.
+    /// Timestamps for leases and stale reads.
     pub stamp: LeaderStamp,
 }
 
-/// Answers to the groups of one or several heartbeats.
+/// The responses for the groups of one or more heartbeats.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[doc(alias = "HeartbeatReply")]
 pub struct BeatReply {
-    /// Boot epoch of the answering node.
+    /// The boot epoch of the responding node.
     pub boot_epoch: u64,
-    /// One row per group that was in the heartbeat.
+    /// One entry for each group that was in the heartbeat.
     pub groups: Vec<GroupBeatReply>,
 }
 
-/// A follower's answer ([`floe_raft::Body::HeartbeatReply`]).
+/// A follower's response to a heartbeat ([`floe_raft::Body::HeartbeatReply`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(alias = "GroupHeartbeatReply")]
 pub struct GroupBeatReply {
@@ -121,25 +128,25 @@ pub struct GroupBeatReply {
     pub to: ReplicaId,
     /// The follower's term.
     pub term: Term,
-    /// `read_round` of the heartbeat.
+    /// The `read_round` of the heartbeat.
     pub read_round: u64,
-    /// Lease and stale-read stamps.
+    /// Timestamps for leases and stale reads.
     pub stamp: FollowerStamp,
 }
 
 /// One message between cores of two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerMessage {
-    /// A message of one group (never a heartbeat or its reply: those travel in [`Beat`] and [`BeatReply`]).
+    /// A Raft message of one group. Heartbeats and their replies travel in [`Beat`] and [`BeatReply`] instead.
     Raft {
         /// The group.
         shard: ShardId,
-        /// Epoch of the sender's descriptor.
+        /// The epoch of the sender's descriptor.
         epoch: Epoch,
         /// The message.
         message: Message,
     },
-    /// Leader to follower: your next entry is no longer in my log; pull this snapshot.
+    /// A leader offers a snapshot to a follower whose next entry is no longer in the leader's log.
     #[doc(alias = "SnapshotOffer")]
     DumpOffer {
         /// The group.
@@ -150,15 +157,17 @@ pub enum PeerMessage {
         to: ReplicaId,
         /// The leader's term.
         term: Term,
-        /// Which snapshot of the leader's.
+        /// The leader's number for the snapshot.
         generation: u64,
         /// The last entry that it covers.
         mark: Mark,
         /// Its length in bytes.
         len: u64,
     },
-    /// Follower to leader: send me this chunk of the snapshot. With `len` 0: I am still at it; or, if `offset` is the
-    /// snapshot's length, I have it. If the snapshot lists files, offsets from 2^40 on lie in these.
+    /// A follower requests a chunk of the snapshot.
+    ///
+    /// A `len` of 0 is a keepalive. If `offset` is also the snapshot's length, it means that the follower has the
+    /// snapshot. If the snapshot is a manifest, offsets from 2^40 on refer to the files that it lists.
     #[doc(alias = "SnapshotPull")]
     DumpPull {
         /// The group.
@@ -167,15 +176,15 @@ pub enum PeerMessage {
         from: ReplicaId,
         /// The leader.
         to: ReplicaId,
-        /// Which snapshot.
+        /// The leader's number for the snapshot.
         generation: u64,
-        /// From where.
+        /// The offset of the chunk.
         offset: u64,
-        /// How much.
+        /// The length of the chunk.
         len: u32,
     },
-    /// Leader to follower: a chunk of the snapshot. If `data` is empty, the snapshot is gone, and the follower has to
-    /// wait for a new offer.
+    /// A leader sends a chunk of the snapshot. Empty `data` means that the snapshot no longer exists, and the
+    /// follower has to wait for a new offer.
     #[doc(alias = "SnapshotChunk")]
     DumpChunk {
         /// The group.
@@ -184,18 +193,18 @@ pub enum PeerMessage {
         from: ReplicaId,
         /// The follower.
         to: ReplicaId,
-        /// Which snapshot.
+        /// The leader's number for the snapshot.
         generation: u64,
-        /// From where.
+        /// The offset of the chunk.
         offset: u64,
         /// The bytes.
         data: Bytes,
     },
-    /// Leader to the node of a replica: these are the shard's members, as committed and applied. If `to` is a learner
-    /// among them and doesn't exist, it is to be created. If `to` is not among them, it is to be destroyed.
+    /// A leader tells a node the shard's committed and applied membership. If `to` is a learner in it and does not
+    /// exist, the node creates it. If `to` has been removed from it, the node destroys it.
     ///
-    /// A replica that may have been removed sends its own descriptor, with its own id as `from` and `to`. It gets a
-    /// newer one that doesn't name it, if there is one.
+    /// A replica that may have been removed sends its own descriptor, with its own id as both `from` and `to`. If
+    /// the receiver has a newer descriptor without that replica, it sends that back.
     Placement {
         /// The group.
         shard: ShardId,
@@ -206,22 +215,22 @@ pub enum PeerMessage {
         /// The shard's descriptor.
         descriptor: Box<Descriptor>,
     },
-    /// A client's request, forwarded to the node that leads.
+    /// A client's request, forwarded to the leader's node.
     Request {
-        /// The sender's number for it.
+        /// The sender's id for the request.
         id: u64,
-        /// The node where it came in.
+        /// The node that first received the request.
         origin: NodeId,
-        /// Nanoseconds left until its deadline.
+        /// The nanoseconds left until its deadline.
         remaining_ns: u64,
-        /// What is asked.
+        /// The request.
         request: Request,
     },
     /// The answer to a forwarded request.
     Answer {
-        /// The asker's number, or [`ALL_OTHERS`].
+        /// The id of the request, or [`ALL_OTHERS`].
         id: u64,
-        /// What came of it.
+        /// The outcome.
         answer: Answer,
     },
 }

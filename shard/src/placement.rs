@@ -1,13 +1,15 @@
-//! [`Placement`]: which replicas belong on this core, and how leaders change that.
+//! [`Placement`] decides which replicas may exist on this core, and carries out membership changes on leaders.
 //!
-//! `group/members.rs` says how a shard's members change. A leader tells other nodes what that means for them: it
-//! *orders* it ([`PeerMessage::Placement`]). An order creates learners only, since what a voter has promised can't be
-//! made anew from nothing. The one exception is a voter that has never existed (`split/child.rs`).
+//! `group/members.rs` describes how a shard's membership changes. After a change is applied, the leader *orders*
+//! other nodes to create or destroy their replicas ([`PeerMessage::Placement`]). An order creates only learners,
+//! because an empty replica cannot keep the promises that a voter has made. The one exception is a voter that has
+//! never existed (see `split/child.rs`).
 //!
-//! - `moves`: how a leader replaces one replica by another;
-//! - `meta_birth`: how the shard that plans moves is founded.
+//! - `moves` replaces one replica with another.
+//! - `meta_birth` bootstraps the meta shard, whose leader plans the moves.
 //!
-//! Invariant: a replica that was destroyed here never comes back. Its *tombstone* keeps the lowest id that may come.
+//! Invariant: a replica that was destroyed here never comes back. Its *tombstone* records the lowest replica id
+//! that may still be created.
 
 mod meta_birth;
 mod moves;
@@ -28,20 +30,21 @@ use crate::table::{Lap, Table};
 use floe_raft::ReplicaId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Times that a restored replica asks whether it is a member, if it may have been removed.
+/// How many times a restored replica asks whether it is still a member, if it may have been removed.
 const MEMBERSHIP_ASKS: u8 = 32;
 
 /// A core's tombstones, and its replicas that may have been removed.
 pub(crate) struct Placement {
     me: CoreAddr,
-    /// The lowest replica that may still come, for each shard whose replica here was destroyed.
+    /// For each shard whose replica here was destroyed, the lowest replica id that may still be created.
     tombstones: BTreeMap<ShardId, u64>,
     /// Shards whose replicas were destroyed since the worker last asked.
     destroyed: BTreeSet<ShardId>,
-    /// Slots of [unled](Replica::is_unled) replicas, and how often each still asks the other members.
+    /// The slots of [leaderless](Replica::is_unled) replicas, and how many more times each will ask the other
+    /// members.
     unled: BTreeMap<usize, u8>,
     unled_lap: Lap,
-    /// The meta shard is known to have committed something.
+    /// Whether the meta shard is known to have committed an entry.
     is_meta_alive: bool,
 }
 
@@ -64,7 +67,8 @@ impl Placement {
         self.tombstones.contains_key(&shard)
     }
 
-    /// The replica that `descriptor` wants on this core, unless the shard has one here, or that one was destroyed.
+    /// The replica that `descriptor` places on this core, if it may be created. It may not if the shard already has
+    /// a replica here, or if a tombstone forbids it.
     pub(crate) fn creatable(&self, descriptor: &Descriptor, table: &Table) -> Option<ReplicaPlace> {
         let (shard, place) = (descriptor.shard, descriptor.replica_on(self.me.node)?);
         let is_home = shard.core(table.config().cores) == self.me.core;
@@ -72,7 +76,8 @@ impl Placement {
         (is_home && table.slot(shard).is_none() && may_come).then_some(*place)
     }
 
-    /// A creatable replica is created. Its own records name the lowest id from now on.
+    /// Drops the tombstone of a shard that gets a new replica. From now on, that replica's own records hold the
+    /// lowest id.
     pub(crate) fn on_created(&mut self, shard: ShardId) {
         self.tombstones.remove(&shard);
     }
@@ -81,7 +86,8 @@ impl Placement {
         self.unled.extend(replica.is_unled().then_some((slot, MEMBERSHIP_ASKS)));
     }
 
-    /// The replica campaigns, or has got a request. If it is unled, it asks the other members once more.
+    /// Called when the replica campaigns or gets a request. If it may have been removed, it asks the other members
+    /// once more.
     pub(crate) fn on_needs_leader(&mut self, slot: usize, replica: &Replica) {
         if replica.is_unled() {
             self.unled.entry(slot).or_insert(1);
@@ -101,7 +107,8 @@ impl Placement {
         std::mem::take(&mut self.destroyed)
     }
 
-    /// Once per heartbeat: replicas that may have been removed show their descriptors to the other members.
+    /// Makes the replicas that may have been removed send their descriptors to the other members. It is called once
+    /// per heartbeat interval.
     pub(crate) fn ask_members(&mut self, table: &Table, outbox: &mut Outbox) {
         for slot in self.unled_lap.next(|from| self.unled.range(from..).map(|(&slot, _)| slot)) {
             let (Some(left), replica) = (self.unled.remove(&slot), &table[slot]) else { continue };
@@ -114,7 +121,8 @@ impl Placement {
         }
     }
 
-    /// Proposes a change of the members. If it isn't known yet which voters are alive, the change waits until it is.
+    /// Proposes a membership change. If that is not possible yet, for example because it is unknown which voters
+    /// are alive, the change is retried at each heartbeat.
     pub(crate) fn ask_change(
         &self,
         slot: usize,
@@ -125,12 +133,16 @@ impl Placement {
         if replica.work.asked_change.is_some() {
             return Err(Refusal::Busy(BusyReason::MemberChange));
         }
+
+        // The members must not change while another shard is being created from them, or while a recovery holds the
+        // shard.
         let founds_a_shard = replica.raft.is_leader()
             && (self.awaits_meta(replica)
                 || replica.is_splitting()
                 || replica.system.ownership.service == Service::Held);
         let is_too_early = founds_a_shard || matches!(replica.change_members(now, &asked)?, Asked::TooEarly);
-        // A move looks at the descriptor anew before each try.
+        // A step of a move is not stored, because the move derives it from the descriptor again before each
+        // attempt.
         if is_too_early && asked.id.is_some() {
             replica.work.asked_change = Some(asked);
             table.watch(slot);
@@ -138,7 +150,7 @@ impl Placement {
         Ok(())
     }
 
-    /// Once per heartbeat: retries the replica's waiting change, and advances its move.
+    /// Retries the replica's waiting change, and advances its move. It is called once per heartbeat interval.
     pub(crate) fn check_changes(&self, slot: usize, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
         if let Some(asked @ AskedChange { id: Some(id), .. }) = table[slot].work.asked_change.take() {
             match self.ask_change(slot, asked, table) {
@@ -156,18 +168,20 @@ impl Replica {
         PeerMessage::Placement { shard: self.shard, from: self.id, to, descriptor }
     }
 
+    /// Sends the replica's descriptor to all members that can be reached.
     pub(crate) fn show_descriptor(&self, outbox: &mut Outbox) {
         self.routes.iter().for_each(|&(_, addr)| outbox.send(Some(addr), self.placement(self.id)));
     }
 
-    /// Tells `from` that it was removed, if it was. It has asked for votes, or whether it is a member.
+    /// Tells `from` that it was removed, if it was. It has asked for votes, or asked whether it is still a member.
     pub(crate) fn tell_removed(&self, addr: CoreAddr, from: ReplicaId, outbox: &mut Outbox) {
         if self.descriptor.has_removed(from) {
             outbox.send(Some(addr), self.placement(from));
         }
     }
 
-    /// For each leader that a list serves: orders what its descriptor asks of other nodes.
+    /// Sends a leader's orders: to create the replicas that have never responded, and to destroy the removed ones.
+    /// It is called whenever the leader's work list is served.
     pub(crate) fn order_placements(&mut self, peers: &Peers, outbox: &mut Outbox) {
         for &ReplicaPlace { replica, role, .. } in &*self.descriptor.replicas {
             if (role == ReplicaRole::Learner || self.descriptor.has_split()) && self.raft.is_unheard(replica)
@@ -175,6 +189,7 @@ impl Replica {
                 outbox.send(self.routes.to(replica), self.placement(replica));
             }
         }
+
         for at in 0..self.work.farewells.len() {
             if let Some(addr) = peers.route(self.work.farewells[at].node, self.shard) {
                 outbox.send(Some(addr), self.placement(self.work.farewells[at].replica));
@@ -186,8 +201,8 @@ impl Replica {
         }
     }
 
-    /// Whether a removed replica that can be reached is still to be told. The leader stays on a list for that,
-    /// or nobody would tell a replica that has no timer.
+    /// Whether a reachable removed replica still has to be notified. The leader stays on a work list until then,
+    /// because a replica without a timer would never find out otherwise.
     pub(crate) fn owes_farewell(&self, peers: &Peers) -> bool {
         self.work.farewells.iter().any(|gone| peers.route(gone.node, self.shard).is_some())
     }

@@ -1,4 +1,5 @@
-//! The wrong logic of planted bugs. `raft/src/planted.rs` lists them.
+//! The deliberately wrong logic of planted bugs, which check that the simulator finds such bugs.
+//! `raft/src/planted.rs` lists them.
 
 use crate::QueryResult;
 use crate::group::Replica;
@@ -6,7 +7,7 @@ use crate::split::SavedState;
 use crate::table::Table;
 use floe_raft::Mark;
 
-/// Leaves a row out of a page.
+/// Omits a row from a page.
 pub(crate) fn skip_row(found: &mut QueryResult, key: &[u8]) {
     if let QueryResult::Rows(rows, _) = found {
         rows.retain(|row| row.key != key);
@@ -19,7 +20,7 @@ pub(crate) fn older_mark(replica: &Replica) -> Mark {
     replica.raft.term_at(before).map_or(replica.applied, |term| Mark::new(term, before))
 }
 
-/// Puts a split child's machine in the place of a running replica's. Hands the child back if there is none.
+/// Replaces a running replica's machine with that of a split child. Returns the child if there is no such replica.
 pub(crate) fn replace(child: SavedState, table: &mut Table) -> Option<SavedState> {
     let Some(slot) = table.running(child.descriptor.shard) else { return Some(child) };
     table[slot].machine = child.machine.into_inner().expect("nobody has locked it");

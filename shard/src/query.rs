@@ -1,52 +1,51 @@
-//! What a read asks of a shard's state, and the rows that it finds.
+//! The types of a read: a get or scan of one shard, and the rows that it returns.
 
 use crate::ids::NodeId;
 use bytes::Bytes;
 
-/// A view of a shard's state that a node holds for the further pages of a scan: see
-/// [`Rest::Held`](crate::Rest::Held).
+/// Identifies a view that a node retains for the remaining pages of a scan. See [`Rest::Held`](crate::Rest::Held).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ViewId {
-    /// The node.
+    /// The node that holds the view.
     pub node: NodeId,
-    /// Its number there, not used by another boot; above 0.
+    /// The view's number on that node. It is above 0, and is not reused after a restart.
     pub number: u64,
 }
 
 /// A read of one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
-    /// One key.
+    /// Reads one key.
     Get {
         /// The key.
         key: Bytes,
     },
-    /// A range of keys, one consistent view of the shard.
+    /// Reads a range of keys from one consistent view of the shard.
     Scan {
-        /// First key, inclusive.
+        /// The first key, inclusive.
         start: Bytes,
-        /// First key after the range; empty = to the shard's end.
+        /// The first key after the range. If it is empty, the scan extends to the end of the shard.
         end: Bytes,
-        /// At most so many rows; 0 = no limit.
+        /// The maximum number of rows, or 0 for no limit.
         limit: u32,
-        /// At most so many bytes of keys and values; one row is always admitted. An odd number says that the last row
-        /// of a page may be a resume marker: see [`Row::place`].
+        /// The maximum size of the keys and values. The first row is returned whatever its size. An odd number
+        /// signals that the last row of a page may be a resume marker (see [`Row::place`]).
         bytes_max: u32,
-        /// From the end of the range towards its start.
+        /// Whether to scan from the end of the range towards its start.
         reverse: bool,
-        /// The state that its earlier pages were read from; `None` = this is the first page of this shard.
+        /// The view that the earlier pages were read from, or `None` for the first page of this shard.
         view: Option<ViewId>,
     },
 }
 
 impl Query {
-    /// Whether the client understands [resume markers](Row::place). Older clients don't, and ask for pages of an even
-    /// number of bytes. Each of their pages, except the last one, has at least one row.
+    /// Whether the client understands [resume markers](Row::place). Older clients do not, and always request an
+    /// even `bytes_max`. Each of their pages except the last has at least one real row.
     pub fn takes_places(&self) -> bool {
         matches!(self, Self::Scan { bytes_max, .. } if bytes_max % 2 == 1)
     }
 
-    /// Whether a scan wants more after a page of these rows, if the range goes on.
+    /// Whether the scan's row limit allows more rows after this page.
     pub(crate) fn goes_on_after(&self, rows: &[Row]) -> bool {
         let rows = rows.len() - usize::from(rows.last().is_some_and(Row::is_place));
         matches!(self, Self::Scan { limit, .. } if *limit == 0 || rows < *limit as usize)
@@ -56,7 +55,7 @@ impl Query {
 /// A value and the version of its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Versioned {
-    /// Version of the key's last write. It rises with each write, and a condition can name it.
+    /// The version of the key's last write. It increases with each write, and a condition can check it.
     pub version: u64,
     /// The value.
     pub value: Bytes,
@@ -71,19 +70,21 @@ pub struct Row {
     pub value: Versioned,
 }
 
-/// The version of a resume marker. No log gets so long.
+/// The version that identifies a resume marker. No real version gets this high.
 const PLACE: u64 = u64::MAX;
 
 impl Row {
-    /// A resume marker. It is no real row: it ends a page that met too many deleted rows, and `key` is the last key
-    /// that the page has looked at. Only the last row of a page can be one, and only if more rows may follow and
-    /// [`Query::takes_places`].
+    /// Creates a resume marker, which ends a page that has skipped too many deleted rows. It is not a real row:
+    /// `key` is the last key that the page examined.
+    ///
+    /// Only the last row of a page can be a marker, and only if more rows may follow and [`Query::takes_places`] is
+    /// true.
     #[doc(alias = "resume marker")]
     pub fn place(key: Bytes) -> Self {
         Self { key, value: Versioned { version: PLACE, value: Bytes::new() } }
     }
 
-    /// Whether it is a [resume marker](Row::place).
+    /// Whether this is a [resume marker](Row::place).
     pub fn is_place(&self) -> bool {
         self.value.version == PLACE && self.value.value.is_empty()
     }

@@ -1,30 +1,39 @@
-//! [`Repairs`]: a replica whose state is *damaged* is replaced by a snapshot, in place. Its term, vote and log stay, so
-//! it goes on voting and acknowledging, and the shard's members don't change.
+//! [`Repairs`] replaces the state of a corrupt (*damaged*) replica with a snapshot from the leader, in place.
+//!
+//! The replica keeps its term, its vote and its log. It therefore continues to vote and acknowledge, and the
+//! shard's membership does not change.
 //!
 //! ```text
-//! damaged replica                                  leader
-//!   hands its leadership over, serves no reads
-//!   stops applying, Request {applied}       ->       makes a snapshot at `applied` or later
-//!                                           <-       a transfer, as in `snapshot.rs`
+//! corrupt replica                              leader
+//!   transfers its leadership, serves no reads
+//!   stops applying, Request {applied}      ->  makes a snapshot at `applied` or later
+//!                                          <-  a transfer, as in `snapshot.rs`
 //!   installs it, even if its log is ahead
-//!                                           <-       or Decline: it is damaged itself. The replica applies again
+//!                                          <-  or Decline, if the leader is corrupt, too
+//!   after a Decline, resumes applying
 //! ```
 //!
-//! A replica is the *last resort* if it finds no sound leader and nobody to hand over to. It then leads and serves what
-//! it can, unless its state is *lost*: missing, or known to be wrong.
+//! For example, a follower finds a bad block when it has applied index 900. It stops applying, so that the leader's
+//! snapshot cannot be behind it, but keeps appending. The leader sends a snapshot at index 950. The follower
+//! installs it, keeps its entries after 950, and applies them.
 //!
-//! A replica whose files fail with I/O errors also gives up leading and serving reads, under the same rules. But its
-//! state is intact, so it keeps applying, asks for no snapshot, and returns to normal when the errors clear.
+//! A replica is the *last resort* if it finds no healthy leader and nobody to transfer the leadership to. It then
+//! leads and serves what it can, unless its state is *lost*, which means missing or known to be wrong.
 //!
-//! Damage isn't noted on the disk. After a restart it is found again.
+//! A replica whose files fail with I/O errors also gives up leading and serving reads, under the same rules. But
+//! its state is intact, so it keeps applying, asks for no snapshot, and returns to normal when the errors clear.
+//!
+//! Corruption is not recorded on disk. After a restart it is simply detected again.
 //!
 //! Invariants:
-//! - A repair never takes `applied` back.
-//! - A lost state is never read, applied to, or sent. Its replica never campaigns: without its snapshot it may not know
-//!   the shard's members.
-//! - A replica that awaits its repair doesn't become the only voter, since the others would then destroy their states.
-//!   A leader that knows of the damage rejects such a change. Otherwise the replica ignores it until it is repaired.
-//! - The old files go only when the record of the new snapshot is durable.
+//!
+//! - A repair never moves `applied` backwards.
+//! - A lost state is never read, applied to, or sent. Its replica never campaigns, because without its snapshot it
+//!   may not know the shard's members.
+//! - A replica that is waiting for a repair does not become the only voter, because the others would then destroy
+//!   their states. A leader that knows of the corruption rejects such a change. Otherwise the replica ignores the
+//!   change until it is repaired.
+//! - The old files are deleted only when the WAL record of the new snapshot is durable.
 
 use crate::leadership::{Peers, Successor, successors};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,18 +47,19 @@ use crate::outbox::Outbox;
 use crate::request::{Answer, Refusal};
 use crate::table::Table;
 
-/// Election timeouts without a leader, after which a damaged replica is the last resort.
+/// A corrupt replica becomes the last resort after this many election timeouts without a leader.
 const UNLED_TIMEOUTS: u64 = 3;
-/// Election timeouts for which a replica isn't asked again that couldn't help.
+/// A replica that could not help is not asked again for this many election timeouts.
 const UNABLE_TIMEOUTS: u64 = 20;
-/// Election timeouts for which a replica counts as damaged after a request. It repeats that once per timeout.
+/// The sender of a repair request counts as corrupt for this many election timeouts. It repeats the request once
+/// per timeout.
 const REQUEST_VALID_TIMEOUTS: u64 = 3;
-/// I/O errors that last this long make the whole core leave leading to others.
+/// I/O errors that last this long make the whole core give up its leaderships.
 const PERSISTENT_AFTER_NS: Nanos = 3_000_000_000;
-/// The replicas that wait for a repair may fill this part of the core's memory for logs.
+/// The replicas that wait for a repair may together use the core's log memory divided by this.
 const LOG_PART: usize = 8;
 
-/// What one replica says to another about a repair. Its archive is part of protocol 7.
+/// A message between two replicas about a repair. Its rkyv layout is part of protocol version 7.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RepairMessage {
     pub(crate) shard: u64,
@@ -60,54 +70,54 @@ pub struct RepairMessage {
 
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RepairBody {
-    /// The sender is damaged, and needs a snapshot at this index or a later one.
+    /// The sender is corrupt, and needs a snapshot at this index or later.
     Request(Index),
-    /// The sender has no such snapshot to give.
+    /// The sender cannot provide such a snapshot.
     Decline,
 }
 
 impl RepairMessage {
-    /// The answer of a receiver that can't help.
+    /// The response of a receiver that cannot help.
     #[must_use]
     pub fn declined(self) -> Self {
         Self { shard: self.shard, from: self.to, to: self.from, body: RepairBody::Decline }
     }
 }
 
-/// What repairs ask of a core's worker.
+/// Events and messages of repairs, for the core's worker.
 pub enum RepairEvent {
-    /// The shard's replica is damaged, for this reason.
+    /// The shard's replica was found to be corrupt, for this reason.
     Found(ShardId, String),
-    /// It was replaced.
+    /// The replica's state has been replaced.
     Repaired(ShardId),
     /// The files of the shard's replica have begun to fail with this I/O error.
     IoErrorsBegan(ShardId, String),
-    /// They work again.
+    /// The files work again.
     IoErrorsCleared(ShardId),
-    /// For [`crate::MultiRaft::receive_repair`] on that core.
+    /// Deliver this message to [`crate::MultiRaft::receive_repair`] on that core.
     Send(CoreAddr, RepairMessage),
 }
 
-/// How badly a replica is impaired, the mildest first.
+/// How badly a replica is impaired, from mildest to worst.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Severity {
     /// Its files fail with I/O errors, but are not known to be corrupt.
     #[default]
     IoErrors,
-    /// Parts of its state can't be read.
+    /// Parts of its state cannot be read.
     Corrupt,
     /// Its state is missing, or known to be wrong.
     Lost,
 }
 
-/// What is wrong with a replica, and how far its repair is.
+/// What is wrong with a replica, and the progress of its repair.
 #[derive(Default)]
 pub(crate) struct Damage {
     reason: String,
     severity: Severity,
     found_at: Nanos,
     is_last_resort: bool,
-    /// It applies nothing, so that the leader's snapshot won't be behind it.
+    /// The replica has stopped applying, so that the leader's snapshot will not be behind it.
     awaits_snapshot: bool,
     /// When it last knew of a leader.
     led_at: Nanos,
@@ -115,17 +125,17 @@ pub(crate) struct Damage {
     ask_at: Nanos,
     /// Until when other replicas count as unable to lead or to send a snapshot.
     unable: BTreeMap<ReplicaId, Nanos>,
-    /// Until when voters aren't offered the leadership again.
+    /// The voters that were offered the leadership, and when they may be offered it again.
     offered: BTreeMap<ReplicaId, Nanos>,
 }
 
-/// The replicas of one core that are damaged or have I/O errors.
+/// The replicas of one core that are corrupt or have I/O errors.
 #[derive(Default)]
 pub(crate) struct Repairs {
     slots: BTreeSet<usize>,
-    /// The replicas that know of damaged members.
+    /// The replicas that know of corrupt members.
     asked_slots: BTreeSet<usize>,
-    /// [`crate::StateMachine::damage_count`] when all machines were last asked.
+    /// The value of [`crate::StateMachine::damage_count`] when all machines were last examined.
     count_seen: u64,
     pub(crate) events: Vec<RepairEvent>,
 }
@@ -141,7 +151,7 @@ impl Repairs {
         all.any(|it| it.severity == Severity::IoErrors && table.now() >= it.found_at + PERSISTENT_AFTER_NS)
     }
 
-    /// The replica is impaired. The first reason stays, except that corruption replaces an I/O error.
+    /// Records that a replica is impaired. The first reason is kept, except that corruption replaces an I/O error.
     pub(crate) fn note(
         &mut self,
         slot: usize,
@@ -160,17 +170,19 @@ impl Repairs {
         } else if is_new {
             self.events.push(RepairEvent::IoErrorsBegan(replica.shard, reason.clone()));
         }
+
         let new = || Box::new(Damage { found_at: now, led_at: now, ..Damage::default() });
         let damage = replica.work.damage.get_or_insert_with(new);
         damage.severity = damage.severity.max(severity);
         if is_new || is_first_damage {
             damage.reason = reason;
         }
+
         self.advance(slot, peers, table, outbox);
         table.touch(slot);
     }
 
-    /// Asks one replica's machine for damage and I/O errors.
+    /// Checks one replica's machine for corruption and I/O errors.
     pub(crate) fn examine(&mut self, slot: usize, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
         if let Some(reason) = table[slot].machine.damage() {
             self.note(slot, reason, Severity::Corrupt, peers, table, outbox);
@@ -197,7 +209,7 @@ impl Repairs {
         table.touch(slot);
     }
 
-    /// Asks all machines, if one of the node's has found damage since the last call.
+    /// Checks all machines, if any machine of the node has reported a change since the last call.
     pub(crate) fn examine_all(&mut self, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
         let first = table.range(..).find(|(_, replica)| replica.shard != ShardId::META);
         let count = first.map_or(0, |(_, replica)| replica.machine.damage_count());
@@ -208,8 +220,11 @@ impl Repairs {
         }
     }
 
-    /// A split child that can't take over its parent's damaged files begins with a lost state. Its first record names
-    /// the snapshot that has failed, so a restart finds it lost, too. An only copy keeps trying.
+    /// Handles a snapshot that failed because of corruption.
+    ///
+    /// A split child that cannot take over its parent's corrupt files starts with a lost state. Its first record
+    /// refers to the failed snapshot, so that a restart also finds the state lost. A sole voter keeps retrying
+    /// instead, because nobody could repair it.
     pub(crate) fn on_save_failed(
         &mut self,
         slot: usize,
@@ -229,7 +244,7 @@ impl Repairs {
         self.note(slot, reason, severity, peers, table, outbox);
     }
 
-    /// Takes the next step of each repair. O(damaged replicas).
+    /// Advances every repair. It takes O(impaired replicas).
     pub(crate) fn advance_all(&mut self, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
         self.slots.clone().into_iter().for_each(|slot| self.advance(slot, peers, table, outbox));
         let now = table.now();
@@ -240,6 +255,8 @@ impl Repairs {
         });
     }
 
+    /// Advances one repair: decides whether the replica may lead, transfers its leadership, and asks for a
+    /// snapshot.
     fn advance(&mut self, slot: usize, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
         let able = successors(slot, peers, table);
         let (now, (replica, config)) = (table.now(), table.with_config(slot));
@@ -250,6 +267,9 @@ impl Repairs {
         if replica.summary(now, &config.raft, None).knows_leader {
             damage.led_at = now;
         }
+
+        // An impaired replica campaigns only if the shard needs it. One that already leads continues until it has
+        // found a successor.
         let is_unled = now - damage.led_at >= timeout.saturating_mul(UNLED_TIMEOUTS);
         let is_needed = is_unled || replica.other_voters().next().is_none();
         let needs_repair = damage.severity > Severity::IoErrors;
@@ -261,6 +281,9 @@ impl Repairs {
             true => !damage.maybe_abdicate(now, timeout, &able, replica),
             false => is_unled,
         };
+
+        // Only corruption needs a snapshot, and only a healthy leader can send one. Reads would wait for entries
+        // that are no longer applied, so they are sent elsewhere.
         let source = damage.source_of_repair(replica).filter(|_| needs_repair && !is_unled);
         damage.awaits_snapshot = source.is_some();
         if let Some((leader, core)) = source {
@@ -274,6 +297,7 @@ impl Repairs {
                 self.events.push(RepairEvent::Send(core, message));
             }
         }
+
         let has_changed =
             replica.raft.has_ready() || before != (replica.raft.deadline(), damage.awaits_snapshot);
         replica.work.damage = Some(damage);
@@ -282,7 +306,7 @@ impl Repairs {
         }
     }
 
-    /// Returns whether the sender is to get a snapshot.
+    /// Handles a repair message. Returns whether the sender should be sent a snapshot.
     pub(crate) fn on_message(
         &mut self,
         slot: usize,
@@ -296,12 +320,15 @@ impl Repairs {
         if !replica.raft.membership().contains(from) && replica.raft.leader() != Some(from) {
             return false;
         }
+
+        // The sender is either corrupt or has declined, so it cannot help this replica.
         if let Some(damage) = &mut replica.work.damage {
             damage.unable.insert(from, unable_until(now, timeout));
         }
+
         let RepairBody::Request(applied) = message.body else { return false };
-        // No message says that a repair is done, so the sender counts as damaged until well after its next request is
-        // due. That takes much longer if this one is declined.
+        // No message announces the end of a repair, so the sender counts as corrupt until well after its next
+        // request is due. That request comes much later if this one is declined.
         let timeouts = if replica.is_damaged() { 2 * UNABLE_TIMEOUTS } else { REQUEST_VALID_TIMEOUTS };
         replica.work.damaged_members.insert(from, now.saturating_add(timeout.saturating_mul(timeouts)));
         self.asked_slots.insert(slot);
@@ -309,12 +336,13 @@ impl Repairs {
             self.events.push(RepairEvent::Send(core, message.declined()));
             return false;
         }
+
         // Until a split is finished, followers get the state before it.
         let sendable = replica.work.splitting.as_ref().map_or(replica.applied, |it| it.before.mark);
         replica.is_leading() && sendable.index >= applied
     }
 
-    /// A leader's snapshot has replaced the replica's state, durably.
+    /// Ends the repair once a leader's snapshot has durably replaced the replica's state.
     pub(crate) fn on_installed(
         &mut self,
         slot: usize,
@@ -326,13 +354,13 @@ impl Repairs {
         self.examine(slot, peers, table, outbox);
     }
 
-    /// The replica was destroyed.
+    /// Forgets a replica that was destroyed.
     pub(crate) fn forget(&mut self, slot: usize) {
         self.slots.remove(&slot);
         self.asked_slots.remove(&slot);
     }
 
-    /// Whether the replica applies nothing, and holds all the log that it may.
+    /// Whether the replica is waiting for a repair, and its unapplied log has reached its share of memory.
     pub(crate) fn is_log_full(&self, slot: usize, table: &Table) -> bool {
         let share = || table.config().core_log_bytes_max / LOG_PART / self.slots.len().max(1);
         table[slot].awaits_repair() && table[slot].raft.log_bytes() >= share()
@@ -344,7 +372,7 @@ fn unable_until(now: Nanos, election_timeout: Nanos) -> Nanos {
 }
 
 impl Damage {
-    /// Offers the leadership to the next voter that may be sound. Returns false if none is left.
+    /// Offers the leadership to the next voter that may be healthy. Returns false if none is left.
     fn maybe_abdicate(
         &mut self,
         now: Nanos,
@@ -361,7 +389,8 @@ impl Damage {
         replica.raft.transfer_leadership(now, to).is_ok()
     }
 
-    /// The leader to ask for a snapshot. A former leader first applies what its callers wait for, if it can.
+    /// The leader to ask for a snapshot. A former leader first applies the entries that its callers are waiting
+    /// for, if it can.
     fn source_of_repair(&self, replica: &Replica) -> Option<(ReplicaId, CoreAddr)> {
         let is_stuck = matches!(replica.work.fetching, Some(Fetching::Failed { .. }));
         let owes_answers = replica.proposals.len() > 0 && self.severity != Severity::Lost && !is_stuck;
@@ -371,7 +400,7 @@ impl Damage {
 }
 
 impl Replica {
-    /// Whether its state is corrupt or lost. I/O errors don't count.
+    /// Whether its state is corrupt or lost. I/O errors do not count.
     #[inline]
     pub(crate) fn is_damaged(&self) -> bool {
         self.work.damage.as_ref().is_some_and(|damage| damage.severity > Severity::IoErrors)
@@ -382,13 +411,13 @@ impl Replica {
         self.work.damage.as_ref().is_some_and(|damage| damage.severity == Severity::Lost)
     }
 
-    /// Whether it is damaged or has I/O errors, and leaves reads to other replicas.
+    /// Whether it is corrupt or has I/O errors, and leaves reads to other replicas.
     #[inline]
     pub(crate) fn defers_to_others(&self) -> bool {
         self.work.damage.as_ref().is_some_and(|damage| !damage.is_last_resort)
     }
 
-    /// Whether it applies nothing until a snapshot has replaced its state.
+    /// Whether it has stopped applying until a snapshot replaces its state.
     #[inline]
     pub(crate) fn awaits_repair(&self) -> bool {
         self.work
@@ -397,7 +426,8 @@ impl Replica {
             .is_some_and(|damage| damage.severity == Severity::Lost || damage.awaits_snapshot)
     }
 
-    /// Whether the message is an append that makes it the only voter. That can't be committed without it.
+    /// Whether the message is an append with an uncommitted change that would make this replica the only voter.
+    /// Such a change cannot be committed without it.
     #[cold]
     pub(crate) fn is_left_alone_by(&self, body: &Body) -> bool {
         let Body::Append { entries, commit, .. } = body else { return false };
@@ -405,7 +435,7 @@ impl Replica {
         changes.filter_map(|it| Membership::decode(&it.data)).any(|(next, _)| next.voters == [self.id])
     }
 
-    /// Rejects a change of members that removes voters and leaves only damaged ones.
+    /// Rejects a membership change that removes voters and leaves only corrupt ones.
     pub(crate) fn check_keeps_healthy_voter(&self, changes: &[Change], force: bool) -> Result<(), Refusal> {
         let before = &self.raft.membership().voters;
         let mut after = BTreeSet::from_iter(before.iter().copied());
@@ -415,6 +445,7 @@ impl Replica {
                 Change::AddLearner(id) | Change::Remove(id) => after.remove(id),
             };
         }
+
         let is_damaged = |id: &ReplicaId| {
             if *id == self.id { self.is_damaged() } else { self.work.damaged_members.contains_key(id) }
         };
@@ -422,11 +453,13 @@ impl Replica {
         if removed.is_empty() || after.is_empty() || !after.iter().all(is_damaged) {
             return Ok(());
         }
-        // A damaged leader keeps serving what it can, so it may drop voters that are no better off. A damaged follower
-        // may never be able to lead, which not even `force` can change.
+
+        // A corrupt leader keeps serving what it can, so it may remove voters that are no better off. A corrupt
+        // follower may never be able to lead, and not even `force` can change that.
         if after.contains(&self.id) && (force || removed.iter().all(is_damaged)) {
             return Ok(());
         }
+
         let nodes = after.iter().filter_map(|&id| self.descriptor.node_of(id));
         let nodes = Vec::from_iter(nodes.map(|node| format!("node {}", node.0))).join(", ");
         let reason = format!(
@@ -435,7 +468,7 @@ impl Replica {
         Err(Refusal::BadChange { reason })
     }
 
-    /// What operators are told of its damage.
+    /// Describes the replica's impairment for operators.
     pub(crate) fn damage_report(&self) -> Option<String> {
         let damage = self.work.damage.as_ref()?;
         if damage.severity == Severity::IoErrors {
@@ -454,7 +487,7 @@ impl Replica {
         Some(format!("the replica is damaged: {}; {outlook}", damage.reason))
     }
 
-    /// The refusal of a request that its damage keeps it from serving.
+    /// The refusal for a request that the replica cannot serve because it is impaired.
     pub(crate) fn damage_refusal(&self) -> Refusal {
         match self.defers_to_others() {
             true => Refusal::AskAnother { shard: self.shard },

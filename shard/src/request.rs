@@ -1,7 +1,9 @@
-//! [`Request`] and [`Answer`]: what a core is asked, and what it answers. Both cross the wire when a request is
-//! forwarded.
+//! The request and response types of a core: [`Request`], [`Answer`], and the reasons for a failure.
 //!
-//! A new field of an answer also has to be written and read by the wire codec.
+//! A failed request is either `Refused`, which guarantees that it had no effect, or `Unknown`, which means that it
+//! may or may not take effect.
+//!
+//! Requests and answers cross the wire when they are forwarded, so a new field must be added to the codec, too.
 
 use crate::command::VALUE_BYTES_MAX;
 use crate::descriptor::Descriptor;
@@ -15,34 +17,39 @@ use std::time::Duration;
 pub use crate::query::{Query, Row, Versioned, ViewId};
 pub use crate::released::Request;
 
-/// Names one request in flight at one core.
+/// Identifies one request in flight on one core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
 /// How fresh a read must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// Sees every write that was acknowledged before the read began. The default.
+    /// The read sees every write that was acknowledged before it began. This is the default.
     #[default]
     Linearizable,
-    /// As `Linearizable`, but read from the replica on this node: a follower or learner asks the leader only how far
-    /// it must have applied, once for all reads of a turn, waits until it has, and reads its own state.
+    /// Like `Linearizable`, but served by the replica on this node (a follower read).
+    ///
+    /// A follower or learner asks the leader only for a read index, once for all reads of a turn. It waits until it
+    /// has applied that index, and then reads its own state.
     LinearizableLocal,
-    /// From the replica on this node, without asking anybody if it can: sees every write that was acknowledged `max`
-    /// before the read began, and may miss later ones. A replica that doesn't know that it is fresh enough asks the
-    /// leader, as for `LinearizableLocal`; without an answer within an election timeout the read is refused as
-    /// [`Refusal::TooStale`]. [`Consistency::ANY_AGE`] takes whatever there is.
+    /// A bounded-staleness read from the replica on this node. It sees every write that was acknowledged at least
+    /// `max` before the read began, and may miss later ones.
+    ///
+    /// A replica that knows it is fresh enough responds without contacting any other. Otherwise it asks the leader,
+    /// as for `LinearizableLocal`. If the leader does not respond within an election timeout, the read is rejected
+    /// with [`Refusal::TooStale`]. [`Consistency::ANY_AGE`] accepts a state of any age.
     Stale {
-        /// How old what is read may be.
+        /// The maximum staleness.
         max: Duration,
     },
 }
 
 impl Consistency {
-    /// Whatever the replica on this node has applied, however old.
+    /// Reads whatever the replica on this node has applied, however old it is.
     pub const ANY_AGE: Self = Self::Stale { max: Duration::MAX };
 
-    /// Whether a state of this age, at most, is fresh enough; `None` = its age isn't known.
+    /// Whether a state that is at most `age_ns` old may be read without asking the leader. `None` means that the
+    /// age is unknown.
     pub fn allows(self, age_ns: Option<Nanos>) -> bool {
         let Self::Stale { max } = self else { return false };
         max == Duration::MAX || age_ns.is_some_and(|age| Duration::from_nanos(age) <= max)
@@ -54,15 +61,15 @@ impl Consistency {
     }
 }
 
-/// Most changes of members in one request.
+/// The maximum number of membership changes in one request.
 pub const MEMBER_CHANGES_MAX: usize = 16;
 
-/// A change of one node's replica of a shard.
+/// A change to one node's replica of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberChange {
     /// The node.
     pub node: NodeId,
-    /// The kind of replica that it has from now on.
+    /// The kind of replica that the node should have.
     pub to: Seat,
 }
 
@@ -70,16 +77,16 @@ pub struct MemberChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Seat {
-    /// No replica: the one there is removed, and its data destroyed.
+    /// No replica. An existing one is removed, and its data is destroyed.
     Vacant = 0,
-    /// A replica that gets the log and doesn't vote: a new one, or a voter that is demoted.
+    /// A replica that receives the log but does not vote. It is either new, or a demoted voter.
     Learner = 1,
-    /// A replica that votes: a learner that is promoted. A newcomer joins as a learner first.
+    /// A replica that votes. A new replica must join as a learner first, and is then promoted.
     Voter = 2,
 }
 
 impl Seat {
-    /// The one with this number; `None` if this version doesn't know it.
+    /// Decodes a seat. Returns `None` if this release does not know the number.
     pub const fn from_u8(seat: u8) -> Option<Self> {
         match seat {
             0 => Some(Self::Vacant),
@@ -91,8 +98,8 @@ impl Seat {
 }
 
 impl Answer {
-    /// Bytes that a read has brought, or of a write's reply. Other answers count as 0: they are small, and no more than
-    /// there are requests.
+    /// The size of a read's result or of a write's reply. Other answers count as 0, because they are small and
+    /// their number is limited by that of the requests.
     #[inline]
     pub(crate) fn row_bytes(&self) -> usize {
         match self {
@@ -106,7 +113,8 @@ impl Answer {
 }
 
 impl Query {
-    /// Whether rows lie in the range, in the order asked for, and at least one is there if more may follow.
+    /// Validates the response to a scan. The rows must be within the range and in the requested order, and there
+    /// must be at least one if more may follow.
     #[doc(hidden)]
     pub fn accepts(&self, rows: &[Row], rest: &Rest) -> bool {
         let Self::Scan { ref start, ref end, reverse, .. } = *self else { return false };
@@ -118,21 +126,23 @@ impl Query {
     }
 }
 
-/// What follows after a page of a scan.
+/// What follows a page of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rest {
-    /// Nothing: these were the last rows of the range in this shard.
+    /// These were the last rows of the range in this shard.
     Nothing,
-    /// More rows may follow: the limit of rows ended the page, or the state machine has no views.
+    /// More rows may follow. Either the row limit ended the page, or the state machine has no views.
     More,
-    /// More rows follow in this state. Only within the node that has read it, which holds it and says `Held`.
+    /// More rows follow in this state. This variant never leaves the node, which retains the state and responds
+    /// with `Held` instead.
     In(StateView),
-    /// More rows follow in this view, which is held for a while. A scan that names it goes on in the same state.
+    /// More rows follow in this view, which the node retains for a while. A scan that passes the id continues in
+    /// the same state.
     Held(ViewId),
 }
 
 impl StateView {
-    /// The answer to a query. A scan that goes on does so in this state.
+    /// Runs a query on this state. If a scan has more pages, the answer lets it continue in the same state.
     ///
     /// # Errors
     /// As for [`crate::View::read`].
@@ -142,7 +152,7 @@ impl StateView {
 }
 
 impl QueryResult {
-    /// The answer to a query of a machine's own.
+    /// Converts the result of a custom query into its answer, and enforces the size limit.
     pub(crate) fn into_own_answer(self) -> Answer {
         match self {
             Self::Value(Some(Versioned { value, .. })) if value.len() > VALUE_BYTES_MAX => {
@@ -155,7 +165,8 @@ impl QueryResult {
         }
     }
 
-    /// The answer to the query. `state` is what it was read from, if a scan can go on in it.
+    /// Converts the result of `query` into its answer. `state` returns the view that was read, and is called only
+    /// if the scan has more pages.
     pub fn into_answer(self, query: &Query, state: impl FnOnce() -> Option<StateView>) -> Answer {
         match self {
             Self::Value(value) => Answer::Value(value),
@@ -171,41 +182,43 @@ impl QueryResult {
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The command was applied and all of its conditions held; its index is the new version of every
-    /// key that it wrote.
+    /// All conditions of the command held, and it was applied.
     Written {
-        /// The command's version. That is its log index, until a merge or a recovery raises the versions.
+        /// The new version of every key that the command wrote. It equals the log index until a merge, a recovery
+        /// or a restore raises the shard's versions.
         version: u64,
     },
-    /// A condition of the command didn't hold: it changed nothing.
+    /// A condition of the command did not hold, so the command changed nothing.
     ConditionFailed {
-        /// Which condition, counted from 0.
+        /// The index of the condition, counted from 0.
         condition: u32,
     },
-    /// A get's value, or a state machine's answer to a query of its own. Also the version and the reply of a command
-    /// that was written and [wants a reply](crate::CommandHead); if that reply is too long, the answer is `Written`.
+    /// The value of a get, or a state machine's answer to a custom query.
+    ///
+    /// It also carries the version and the reply of an applied command that [wants a reply](crate::CommandHead). If
+    /// that reply is too long, the answer is `Written` instead.
     Value(Option<Versioned>),
     /// A scan's rows.
     Rows {
-        /// In the order asked for.
+        /// The rows, in the requested order.
         rows: Vec<Row>,
-        /// What follows.
+        /// Whether and how the scan continues.
         rest: Rest,
     },
-    /// A leadership transfer or a change of members was done.
+    /// A leadership transfer or a membership change succeeded.
     Done,
-    /// The request surely had no effect.
+    /// The request is guaranteed to have had no effect.
     Refused(Refusal),
-    /// It isn't known whether the command has been, or will be, applied.
+    /// The command may or may not have been applied, and may still be applied later.
     Unknown(UnknownReason),
 }
 
-/// Most bytes of a command's reply. A node can't refuse a write after it has applied it, so only this limit bounds the
-/// replies that wait for a slow client.
+/// The maximum size of a command's reply. A node cannot reject a write after applying it, so only this limit bounds
+/// the replies that queue up for a slow client.
 pub(crate) const REPLY_BYTES_MAX: usize = 8 << 10;
 
 impl Answer {
-    /// The answer to a command, without its reply if that is over [`REPLY_BYTES_MAX`].
+    /// Drops a command's reply from the answer if it exceeds [`REPLY_BYTES_MAX`].
     pub(crate) fn without_long_reply(self) -> Self {
         match self {
             Self::Value(Some(Versioned { version, value })) if value.len() > REPLY_BYTES_MAX => {
@@ -216,92 +229,97 @@ impl Answer {
     }
 }
 
-/// Why a request surely had no effect.
+/// The reason why a request was rejected. A rejected request is guaranteed to have had no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// A bound is reached; which one. Try again later, slower.
+    /// A resource limit was reached. Retry later, at a lower rate.
     Busy(BusyReason),
-    /// This node doesn't lead the shard; the node that does, if known.
+    /// This node is not the shard's leader.
     NotLeader {
-        /// A hint.
+        /// The leader's node, if known. This is only a hint.
         leader: Option<NodeId>,
     },
-    /// The caller's descriptor is stale; the current one.
+    /// The caller's descriptor is out of date. Update the shard map and retry.
     WrongEpoch {
-        /// The shard's descriptor now.
+        /// The shard's current descriptor.
         descriptor: Box<Descriptor>,
     },
-    /// A key lies outside of the shard's range; the shard's descriptor.
+    /// A key is outside the shard's range.
     OutOfRange {
-        /// The shard's descriptor now.
+        /// The shard's current descriptor.
         descriptor: Box<Descriptor>,
     },
     /// This node has no replica of the shard.
     NoSuchShard {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
     },
-    /// The bytes are not a command, or one over a limit; or the request asks for what can't be. It won't ever be taken.
+    /// The command is malformed or exceeds a limit, or the request is impossible. A retry will not succeed.
     BadCommand {
-        /// What is wrong with them.
+        /// What is wrong with the request.
         reason: String,
     },
-    /// Another command took its place in the log after a change of leader.
+    /// Another entry replaced the command in the log after a change of leader. It is safe to retry.
     Overwritten,
-    /// The deadline passed before anything was begun.
+    /// The deadline passed before the request was started.
     DeadlinePassed,
-    /// The node is shutting down or its core is fenced.
+    /// The request cannot be served here, for example because the node is shutting down, its core is fenced, or the
+    /// replica is corrupt.
     Unavailable {
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// The shard has no replica on the node that should lead it.
+    /// The shard has no suitable replica on the node that a leadership transfer or a membership change refers to.
     NotAMember {
         /// That node.
         node: NodeId,
     },
-    /// The replica may be older than the read allows, and no leader told it more.
+    /// The replica may be staler than the read allows, and could not get a read index from a leader.
     TooStale {
-        /// How old it is at most; `None` = nothing is known.
+        /// An upper bound on the replica's staleness, or `None` if it is unknown.
         age: Option<Duration>,
     },
-    /// The view that the scan goes on in isn't held any more, or its node is gone.
+    /// The view that the scan was reading has been released, or its node is unreachable.
     ViewGone,
-    /// The change isn't one that the shard's members can make now; they may later.
+    /// The membership change is not possible now, but may be later.
     BadChange {
-        /// What is wrong with it.
+        /// What prevents the change.
         reason: String,
     },
-    /// The shard doesn't know any more whether an earlier copy of this write was executed.
+    /// The shard no longer knows whether an earlier attempt of this exactly-once write was applied.
     Forgotten {
-        /// The shard knows that of all writes with a higher [number](crate::Stamp::number).
+        /// The shard still knows that for all writes with a higher [number](crate::Stamp::number).
         horizon: u64,
     },
-    /// A split has parted the batch's keys. Only the process that has rerouted the batch says this.
+    /// A split has put the batch's keys into different shards. Only the process that rerouted the batch returns
+    /// this.
     SpansShards {
-        /// First key of the second shard.
+        /// The first key of the second shard.
         boundary: Bytes,
     },
-    /// The client's certificate doesn't allow the request. Only the node where it came in says this.
+    /// The client's certificate does not permit the request. Only the node that first received the request returns
+    /// this.
     Denied {
-        /// What is missing.
+        /// The missing permission.
         reason: String,
     },
-    /// A transaction has locked a key, or a snapshot has paused it. No plain call gets to see this.
+    /// A transaction has locked a key, or a snapshot has paused writes to it. Plain calls never see this.
     Locked {
-        /// Where a read can wait for the lock, if a follower has refused it.
+        /// If a follower rejected a read, the leader's node, where the read can wait for the lock.
         leader: Option<NodeId>,
     },
-    /// The transaction can't commit any more, because a shard has asked for its fate. No plain call gets to see this.
+    /// The transaction can no longer commit, because a shard has already asked for its outcome. Plain calls never
+    /// see this.
     Aborted,
-    /// The replica here leaves the request to the others: it is damaged, has no state yet, or doesn't catch up.
+    /// This replica leaves the request to the others, because it is corrupt, has no state yet, or is not catching
+    /// up.
     #[doc(hidden)]
     AskAnother { shard: ShardId },
-    /// The shard can't take this step of a merge now.
+    /// The shard cannot take this step of a merge now.
     #[doc(hidden)]
     Merging,
-    /// The cluster doesn't take this kind of request yet. No other node would.
+    /// The cluster does not accept this kind of request yet, so trying another node will not help.
     #[doc(hidden)]
     Disabled { reason: String },
     /// The node in the caller's own process has stopped.
@@ -309,7 +327,7 @@ pub enum Refusal {
     Stopped,
 }
 
-/// Which bound made a request be refused.
+/// The resource limit that caused a request to be rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum BusyReason {
@@ -317,24 +335,25 @@ pub enum BusyReason {
     Requests = 0,
     /// The shard has too many uncommitted bytes.
     UncommittedBytes = 1,
-    /// The log's disk is full.
+    /// The WAL's disk is full.
     DiskFull = 2,
-    /// Leadership of the shard is being handed over.
+    /// A leadership transfer of the shard is in progress.
     Transfer = 3,
-    /// The connection to the leader is full.
+    /// The send queue of the connection to the leader is full.
     Transport = 4,
-    /// An earlier change of the shard's members, or the leader's first entry, isn't committed yet.
+    /// An earlier membership change, or the new leader's first entry, is not committed yet.
     MemberChange = 5,
-    /// Memory for what isn't flushed yet is used up. Machines flush as fast as the disk takes it.
+    /// The memory for unflushed data is exhausted. State machines are flushing as fast as the disk allows.
     WriteBuffer = 6,
-    /// Too many scans that take more than a page are under way.
+    /// Too many scans of more than one page are in progress.
     Views = 7,
-    /// Memory for the logs of this core's shards is used up: they are saved as fast as the disk takes them.
-    /// An exactly-once write also gets this when the memory for results is used up, until sessions expire. So
-    /// does a transaction when the memory for locks is.
+    /// The memory for the Raft logs of this core is exhausted. Shards are being saved as fast as the disk allows.
+    ///
+    /// An exactly-once write also gets this when the memory for session results is exhausted, until sessions
+    /// expire. A transaction gets it when the memory for locks is exhausted.
     LogMemory = 8,
-    /// The log takes four times the disk space that it should (`wal.bytes_max`). Shards are saved meanwhile, so that
-    /// it can be cut.
+    /// The WAL takes more than four times its target size (`wal.bytes_max`). Shards are being saved so that it can
+    /// be truncated.
     LogSpace = 9,
 }
 
@@ -355,19 +374,19 @@ impl fmt::Display for BusyReason {
     }
 }
 
-/// Why an outcome isn't known.
+/// The reason why the outcome of a command is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum UnknownReason {
-    /// The deadline passed while the command was under way.
+    /// The deadline passed while the command was in flight.
     DeadlinePassed = 0,
-    /// The connection to the node that executes it broke.
+    /// The connection to the node executing the command was lost.
     Disconnected = 1,
-    /// The replica that was asked lost its leadership with the command in its log.
+    /// The replica lost its leadership while the command was in its log.
     LeadershipLost = 2,
-    /// The node shut down with the command under way.
+    /// The node shut down while the command was in flight.
     ShuttingDown = 3,
-    /// The node that executes it answered with something that is no answer to it.
+    /// The node executing the command sent a response that does not match the request.
     BadAnswer = 4,
 }
 

@@ -1,18 +1,33 @@
-//! [`SessionTable`]: the results of exactly-once writes, so that a repeated write gets its first result.
+//! [`SessionTable`] stores the results of exactly-once writes, so that a retry gets the result of the first
+//! attempt.
 //!
-//! The table is a part of a shard's replicated state. Snapshots hold it, and both shards of a split keep all of it. It
-//! has one session for each exactly-once client that writes to the shard.
+//! This is the client session technique from §6.3 of the Raft thesis. The table is part of a shard's replicated
+//! state: snapshots contain it, and both shards of a split keep all of it. It has one session for each exactly-once
+//! client that writes to the shard.
 //!
-//! A session ends when an [`Expiry`] in the log says so. That entry also sets the table's bound, at which new writes
-//! are refused. Before its first `Expiry` a table follows the rules of older releases: nothing expires, nothing is
-//! refused, and beyond 64 KiB the session with the lowest numbers is dropped.
+//! Each write carries a `Stamp` with its session, its number, and the lowest number that the client is still
+//! waiting for. For example, a client sends write 7, and the response is lost. The retry has the same stamp, so the
+//! table returns the stored result instead of applying the write again. When write 8 arrives with a lowest open
+//! number of 8, the result of write 7 is dropped. A delayed copy of write 7 is then rejected as `Forgotten`.
 //!
-//! Only "written" and "condition failed" are kept. That is why an addition fails as a condition. Sessions end by a log
-//! index and never by a time, so all replicas refuse the same writes. An ended session raises the horizon, so none of
-//! its writes is executed again.
+//! Only the results "written" and "condition failed" are stored, which is why a failed addition is reported as a
+//! failed condition.
 //!
-//! Invariant: of a write that was executed, the table has the result, or the write's number is below its session's
-//! lowest open one, or it isn't above the *horizon*. Clocks make the numbers, but they never decide what is executed.
+//! # Expiry
+//!
+//! A session ends when an [`Expiry`] entry in the log says so. The entry refers to a log index and never to a time,
+//! so all replicas reject the same writes. It also sets the table's size limit, at which new writes are rejected.
+//! An ended session raises the table's *horizon* to its highest write number, so that none of its writes is applied
+//! again.
+//!
+//! Before its first `Expiry`, a table follows the rules of older releases. Nothing expires and no write is rejected
+//! for lack of space. Beyond 64 KiB, the session with the lowest numbers is dropped.
+//!
+//! Invariant: for every write that was applied, the table has its result, or its number is below its session's
+//! lowest open number, or its number is at or below the horizon. Clients derive the numbers from their clocks, but
+//! no clock ever decides whether a write is applied twice.
+//!
+//! # Encoding
 //!
 //! ```text
 //! before an Expiry:  horizon u64 | sessions                                      nothing if the table is empty
@@ -41,11 +56,11 @@ use crate::cursor::Cursor;
 use crate::request::{Answer, REPLY_BYTES_MAX, Refusal};
 use session::{Noted, Session, Size};
 
-/// Most bytes of the encoded sessions before the first [`Expiry`].
+/// The most bytes that the encoded sessions may take before the first [`Expiry`].
 const UNEXPIRING_BYTES_MAX: usize = 64 << 10;
-/// The highest bound that an [`Expiry`] can set.
+/// The highest size limit that an [`Expiry`] can set.
 pub(crate) const BOUND_MAX: u32 = 32 << 20;
-/// No encoded table is longer. The last write that was let in may have gone beyond the bound.
+/// The most bytes of an encoded table. The last admitted write may have exceeded the limit.
 pub(crate) const SESSIONS_BYTES_MAX: usize = BOUND_MAX as usize + REPLY_BYTES_MAX + 1024;
 pub(crate) const HEAD_BYTES: usize = 36;
 
@@ -55,38 +70,42 @@ pub(crate) struct SessionTable {
     sessions: BTreeMap<u128, Session>,
     horizon: u64,
     size: Size,
-    /// The bound on [`SessionTable::memory_bytes`]; 0 before the first [`Expiry`].
+    /// The limit on [`SessionTable::memory_bytes`], or 0 before the first [`Expiry`].
     bound: u32,
 }
 
 impl SessionTable {
     pub(crate) const EMPTY: Self = Self { sessions: BTreeMap::new(), horizon: 0, size: Size::ZERO, bound: 0 };
 
-    /// The result of an earlier copy of the write.
+    /// The stored result of an earlier attempt of the write.
     pub(crate) fn get(&self, stamp: Stamp) -> Option<Answer> {
         self.sessions.get(&stamp.handle)?.get(stamp.number)
     }
 
-    /// The answer to a write that isn't to be executed, because an earlier copy was, or may have been.
+    /// Returns the answer for a write that must not be applied, because an earlier attempt was applied or may have
+    /// been.
     pub(crate) fn recall(&self, stamp: Stamp) -> Option<Answer> {
         let horizon = self.horizon_of(stamp.handle);
         self.get(stamp)
             .or((stamp.number <= horizon).then_some(Answer::Refused(Refusal::Forgotten { horizon })))
     }
 
-    /// No write of this session is executed up to this number.
+    /// Writes of this session up to this number are no longer applied.
     fn horizon_of(&self, handle: u128) -> u64 {
         match self.sessions.get(&handle) {
-            // The session began above the horizon, so the end of other sessions doesn't concern it.
+            // The session started above the horizon of that time, so the end of other sessions does not affect it.
             Some(session) if self.expires() => session.lowest_open.saturating_sub(1),
             Some(session) => session.lowest_open.saturating_sub(1).max(self.horizon),
             None => self.horizon,
         }
     }
 
-    /// Takes in the table of a frozen neighbour, at `index`. Neither shard's writes are executed again. O(sessions).
+    /// Merges in the table of a frozen neighbour at `index`, so that no write of either shard is applied again. It
+    /// takes O(sessions).
     pub(crate) fn absorb(&mut self, index: Index, mut other: Self) {
         let used_at = if self.expires() || other.expires() { index } else { 0 };
+        // A session that is missing from one table may have ended there, so that table's horizon has to apply to
+        // it.
         for handle in BTreeSet::from_iter(self.sessions.keys().chain(other.sessions.keys()).copied()) {
             let lowest_open = self.horizon_of(handle).max(other.horizon_of(handle)).saturating_add(1);
             let session = self.sessions.entry(handle).or_insert_with(|| {
@@ -98,7 +117,10 @@ impl SessionTable {
                 self.size += session.insert(noted);
             }
         }
+
         (self.horizon, self.bound) = (self.horizon.max(other.horizon), self.bound.max(other.bound));
+
+        // The combined table may exceed what can be encoded, so end the oldest sessions until it fits.
         let oldest_first =
             BTreeSet::from_iter(self.sessions.iter().map(|(handle, it)| (it.newest(), *handle)));
         for (_, handle) in oldest_first {
@@ -110,7 +132,8 @@ impl SessionTable {
         }
     }
 
-    /// Whether there is room for the write's result. If not, drops the results that its client no longer waits for.
+    /// Whether there is room for the write's result. If not, this drops the results that its client no longer waits
+    /// for.
     pub(crate) fn admit(&mut self, stamp: Stamp) -> bool {
         let has_room = self.has_room(stamp);
         if !has_room && let Some(session) = self.sessions.get_mut(&stamp.handle) {
@@ -119,7 +142,8 @@ impl SessionTable {
         has_room
     }
 
-    /// New writes get three quarters of the bound. The rest is for those that let results be dropped.
+    /// New writes may fill three quarters of the limit. The rest is reserved for writes that allow results to be
+    /// dropped, so that a full table can drain.
     pub(crate) fn has_room(&self, stamp: Stamp) -> bool {
         let (bytes, bound) = (self.memory_bytes(), self.bound as usize);
         let answered = || self.sessions[&stamp.handle].answered(stamp.lowest_open).memory_bytes();
@@ -128,14 +152,14 @@ impl SessionTable {
             || self.is_relieved_by(stamp) && bytes - answered() < bound
     }
 
-    /// Whether the write lets results be dropped, at once or when it is done: the results of the writes that have
-    /// overtaken it can't be dropped before.
+    /// Whether the write allows results to be dropped, either immediately or once it has completed. The results of
+    /// writes that have overtaken it cannot be dropped before then.
     pub(crate) fn is_relieved_by(&self, stamp: Stamp) -> bool {
         let session = self.sessions.get(&stamp.handle);
         session.is_some_and(|it| it.is_late(stamp.number) || it.answered(stamp.lowest_open) != Size::ZERO)
     }
 
-    /// Notes the answer to the admitted write at `index`, unless it is a refusal.
+    /// Stores the answer to the admitted write at `index`, unless it is a refusal.
     pub(crate) fn note_at(&mut self, index: Index, stamp: Stamp, answer: &Answer) {
         let expires = self.expires();
         let Some(noted) = Noted::of(stamp.number, answer, expires) else { return };
@@ -146,6 +170,7 @@ impl SessionTable {
         session.used_at = if expires { index } else { 0 };
         self.size += session.insert(noted);
         self.size -= session.advance(stamp.lowest_open);
+
         while !expires
             && self.size.unexpiring_bytes() > UNEXPIRING_BYTES_MAX
             && let Some((&handle, _)) = self.sessions.iter().min_by_key(|(_, session)| session.newest())
@@ -154,21 +179,24 @@ impl SessionTable {
         }
     }
 
-    /// Applies the [`Expiry`] at `index`. O(sessions).
+    /// Applies the [`Expiry`] at `index`. It takes O(sessions).
     pub(crate) fn expire(&mut self, index: Index, expiry: Expiry) {
+        // The first expiry converts the table. From now on `horizon_of` ignores the horizon for existing sessions,
+        // so each of them takes over its current value.
         if !self.expires() {
             for session in self.sessions.values_mut() {
                 session.used_at = index;
                 session.lowest_open = session.lowest_open.max(self.horizon.saturating_add(1));
             }
         }
+
         self.bound = expiry.bound;
         let unused = self.sessions.iter().filter(|(_, session)| session.used_at <= expiry.through);
         for handle in Vec::from_iter(unused.map(|(handle, _)| *handle)) {
             self.end_session(handle);
         }
         if self.sessions.is_empty() {
-            // An emptied tree keeps its root.
+            // An emptied `BTreeMap` keeps its root node, so replace it to free that memory.
             self.sessions = BTreeMap::new();
         }
     }
@@ -180,17 +208,18 @@ impl SessionTable {
         self.horizon = self.horizon.max(session.newest());
     }
 
-    /// Whether the table has had its first [`Expiry`].
+    /// Whether the table has applied its first [`Expiry`].
     pub(crate) fn expires(&self) -> bool {
         self.bound > 0
     }
 
-    /// About what the sessions take in memory; 0 if there is none. It is equal on all replicas at one mark.
+    /// The approximate memory use of the sessions, or 0 if there are none. It is equal on all replicas at the same
+    /// entry.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.size.memory_bytes()
     }
 
-    /// A cheap summary, equal on all replicas at one mark; 0 for an empty table.
+    /// A cheap hash that is equal on all replicas at the same entry. It is 0 for an empty table.
     pub(crate) fn summary(&self) -> u64 {
         self.horizon.rotate_left(20) ^ self.size.unexpiring_bytes() as u64 ^ (u64::from(self.bound) << 32)
     }
@@ -209,7 +238,7 @@ impl SessionTable {
         }
     }
 
-    /// Whether an encoded table has had its first [`Expiry`].
+    /// Whether an encoded table has applied its first [`Expiry`].
     pub(crate) fn is_expiring(encoded: &[u8]) -> bool {
         encoded.get(HEAD_BYTES - 4..HEAD_BYTES) == Some(&[0xFF; 4])
     }
@@ -224,6 +253,7 @@ impl SessionTable {
         if bytes.len() > if table.expires() { SESSIONS_BYTES_MAX } else { 8 + UNEXPIRING_BYTES_MAX } {
             return None;
         }
+
         while !cursor.is_empty() {
             let handle = u128::from_le_bytes(cursor.array()?);
             let session = Session::decode(table.expires(), &mut cursor)?;

@@ -1,13 +1,18 @@
-//! What a core does about its replicas' session tables: it counts their memory, refuses
-//! writes when that is used up, and proposes the entries that end sessions.
+//! Manages the session tables of a core's replicas. It accounts for their memory, rejects writes when that is
+//! exhausted, and proposes the entries that end sessions.
 //!
-//! Only a replica with sessions is watched. It notes the time and its applied index. When `expire_after_ns` has passed,
-//! it proposes an [`Expiry`] through that index if it leads, and notes both anew. So a session lasts for at least that
-//! time after its last write, whoever leads. Under one leader it lasts for about twice that time at the most.
-//! The entry names an index and never a time, and it carries the table's bound. So all replicas decide alike.
+//! Only replicas that have sessions are tracked. For each one, the core records the time and the applied index.
+//! After `expire_after_ns`, the replica proposes an [`Expiry`] through that index if it is the leader, and both
+//! values are recorded again.
 //!
-//! Older releases stop at an `Expiry`. So a shard gets its first one only when the core was told that all nodes know
-//! it. From then on the table says so itself, and a leader that can't ask all nodes goes on.
+//! For example, with 60 s, a replica that had applied index 500 at 12:00:00 ends the sessions last used up to index
+//! 500 at 12:01:00. A session therefore lasts at least that long after its last write, whoever leads, and at most
+//! about twice as long under a single leader. The entry contains an index and the table's size limit, but no time,
+//! so all replicas make the same decisions.
+//!
+//! A replica of an older release stops at an `Expiry`. A shard therefore gets its first one only after the core was
+//! told that all nodes understand it. From then on the table itself records that fact, so a leader that cannot
+//! reach all nodes can continue to expire sessions.
 
 use crate::command::Stamp;
 use crate::config::SessionLimits;
@@ -18,22 +23,22 @@ use crate::table::Table;
 use floe_raft::{EntryKind, Index, Nanos};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// After a restart all tables are due at once. So many are looked at, and then there is a pause.
+/// After a restart all tables are due at once, so the core processes this many and then pauses.
 const LOOKS_AT_ONCE: usize = 64;
 const PAUSE_NS: Nanos = 50_000_000;
 
-/// The session tables of a core that aren't empty.
+/// Tracks the non-empty session tables of a core.
 #[derive(Default)]
 pub(crate) struct Sessions {
     limits: SessionLimits,
-    /// All nodes of the cluster know [`Expiry`].
+    /// Whether all nodes of the cluster understand [`Expiry`].
     is_expiry_known: bool,
     /// By slot.
     usage: BTreeMap<usize, Usage>,
-    /// `since` and slot of each table.
+    /// The `since` time and the slot of each table, oldest first.
     queue: BTreeSet<(Nanos, usize)>,
     paused_until: Nanos,
-    /// The sum over all tables.
+    /// The total memory of all tables.
     bytes: usize,
 }
 
@@ -57,7 +62,7 @@ impl Sessions {
         self.bytes
     }
 
-    /// The replica's session table may have changed.
+    /// Updates the accounting after the replica's session table may have changed.
     pub(crate) fn count(&mut self, slot: usize, table: &Table) {
         let Replica { system, applied, .. } = &table[slot];
         if !system.is_there() {
@@ -83,7 +88,7 @@ impl Sessions {
         self.queue.first().map_or(Nanos::MAX, due_at).max(self.paused_until)
     }
 
-    /// Has the leaders whose time has come propose an [`Expiry`].
+    /// Proposes an [`Expiry`] on each leader that is due.
     pub(crate) fn expire(&mut self, table: &mut Table) {
         for _ in 0..LOOKS_AT_ONCE {
             let Some(&(_, slot)) = self.queue.first().filter(|_| self.deadline() <= table.now()) else {
@@ -93,26 +98,30 @@ impl Sessions {
             self.forget(slot);
             self.count(slot, table);
             if table[slot].is_leading() && self.may_expire(&table[slot]) {
-                // If it is refused, the next one ends these sessions, too.
+                // If the proposal is rejected, the next expiry ends these sessions as well.
                 _ = self.propose_expiry(slot, through, table);
             }
         }
         self.paused_until = table.now().saturating_add(PAUSE_NS);
     }
 
-    /// Lets a leader take an exactly-once write. The shard's first [`Expiry`] goes ahead of it.
+    /// Decides whether a leader may propose an exactly-once write. If the shard has had no [`Expiry`] yet, this
+    /// proposes one ahead of the write.
     ///
-    /// The session table checks the write again when it is applied, since writes in the log don't count yet.
+    /// The session table checks the write again when it is applied, because this check does not count the writes
+    /// that are still in the log.
     pub(crate) fn admit(&self, slot: usize, stamp: Stamp, table: &mut Table) -> Result<(), Refusal> {
         let replica = &table[slot];
         if !self.may_expire(replica) {
             return Ok(());
         }
+
         let sessions = &replica.system.sessions;
         let is_full = self.bytes >= self.limits.core_bytes_max || !sessions.has_room(stamp);
         if is_full && !sessions.is_relieved_by(stamp) {
             return Err(Refusal::Busy(BusyReason::LogMemory));
         }
+
         if sessions.expires() || replica.has_unapplied(EXPIRY_VERSION) {
             return Ok(());
         }

@@ -1,30 +1,32 @@
-//! [`Sink`]: where a turn puts its log records and its messages.
+//! [`Sink`] receives the log records and messages of a turn.
 //!
-//! The engine only encodes the entries of a turn: once for the log, and once for each follower. So the turn lends them
-//! while it steps their replica. They are in the processor's cache then, and nothing can have dropped them from the
-//! log. No entry is cloned, and no run of entries needs a vector.
+//! All that the engine does with a turn's entries is to encode them, once for the WAL and once for each follower.
+//! The turn therefore lends them to the sink while it steps their replica. At that point they are in the CPU cache,
+//! and cannot have been dropped from the log. No entry is cloned, and no vector is allocated for a range of
+//! entries.
 //!
-//! There is one way through a turn. [`MultiRaft::collect`](crate::MultiRaft::collect) takes it with a sink that clones.
+//! [`MultiRaft::collect`](crate::MultiRaft::collect) runs the same code, with a sink that clones.
 
 use crate::ids::{CoreAddr, Epoch, ShardId};
 use crate::output::LogWrite;
 use crate::peer::PeerMessage;
 use floe_raft::{Entries, LentAppend, ReplicaId};
 
-/// Takes what would go into `Output::writes` and into the messages of `Output::sends`, in the same order.
+/// Receives what would otherwise go into `Output::writes` and the messages of `Output::sends`, in the same order.
 pub trait Sink {
-    /// Appends a record to the core's log.
+    /// Appends a record to the core's WAL.
     fn write(&mut self, write: LogWrite);
 
     /// Appends a [`LogWrite::Entries`]. There is at least one entry.
     fn write_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>);
 
-    /// Says that a record of this shard may follow soon. `depth` counts the pointers to follow: first 1, then 2.
+    /// Hints that a record of this shard may follow soon. `depth` is the number of pointers to follow, first 1 and
+    /// then 2.
     fn prefetch(&self, _shard: ShardId, _depth: u8) {}
 
     /// Sends a message.
     fn send(&mut self, peer: CoreAddr, message: PeerMessage);
 
-    /// Sends a [`PeerMessage::Raft`] with an append.
+    /// Sends a [`PeerMessage::Raft`] that contains an append.
     fn send_append(&mut self, peer: CoreAddr, shard: ShardId, epoch: Epoch, append: LentAppend<'_>);
 }

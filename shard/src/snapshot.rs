@@ -1,42 +1,50 @@
-//! [`Snapshots`]: a shard's state as of one mark, in one file. The log is the only journal, and a snapshot lets it be
-//! cut. A follower whose next entry is gone gets a snapshot instead.
+//! [`Snapshots`] saves, sends and receives snapshots, and truncates the Raft logs.
 //!
-//! - `schedule`: when a shard is saved, and how many at a time; `saved`: what becomes of the file;
-//! - `log_cut`: how the log becomes shorter then;
-//! - `log_budget`: what the logs in memory of all shards of a core may take, and which is saved or cut first;
-//! - `sender`, `receiver`: the two sides of a transfer; `download`: the chunks that a follower pulls;
-//! - `file_reads`, `file_pulls`: both sides' parts in a transfer of files;
-//! - `file`: the format of a snapshot's file.
+//! A snapshot is a file with a shard's state at one log entry. The Raft log is the only journal, so it can be
+//! truncated only after a snapshot is durable. A follower whose next entry has been truncated gets a snapshot
+//! instead.
+//!
+//! - `schedule` decides when a shard is saved and how many are saved at a time. `saved` handles the finished file.
+//! - `log_cut` truncates the log afterwards.
+//! - `log_budget` limits the memory of all logs of a core, and decides which shard to save or truncate first.
+//! - `sender` and `receiver` are the two sides of a transfer, and `download` assembles the chunks on the follower.
+//! - `file_reads` and `file_pulls` are the two sides of a transfer of a machine's files.
+//! - `file` defines the format of a snapshot file.
 //!
 //! # A transfer
 //!
+//! The follower pulls the chunks, so it controls the pace and its own memory use. A snapshot's *generation* is its
+//! number on one replica.
+//!
 //! ```text
-//! leader                                    follower
-//!   DumpOffer {generation, mark, len}  ->     accepts it if it has a place free
-//!                                      <-     else DumpPull {offset: 0, len: 0}: later. Each heartbeat offers it again
-//!                                      <-     DumpPull {offset, len}, a few in flight
-//!   reads the file, DumpChunk          ->     joins the chunks in memory, or stages each in the machine's files
-//!                                      <-     DumpPull {offset: 0, len: 0}: still at it (each heartbeat)
-//!                                             checks the whole, and saves it under a generation of its own
-//!                                             InstallSnapshot into its own Raft, restore,
-//!                                             SnapshotInstall record durable: the commit point
-//!                                      <-     DumpPull {offset: len, len: 0}: I have it
+//! leader                                   follower
+//!   DumpOffer {generation, mark, len}  ->  accepts if it has a free download slot
+//!                                      <-  otherwise DumpPull {offset: 0, len: 0}, meaning "later";
+//!                                          the leader repeats the offer at each heartbeat
+//!                                      <-  DumpPull {offset, len}, a few in flight
+//!   reads the file, DumpChunk          ->  collects the chunks in memory, or stages them in its files
+//!                                      <-  DumpPull {offset: 0, len: 0} at each heartbeat: "still busy"
+//!                                          verifies the checksum, saves under its own generation
+//!                                          steps InstallSnapshot into its own Raft, restores the machine
+//!                                          SnapshotInstall record is durable: the commit point
+//!                                      <-  DumpPull {offset: len, len: 0}: "done"
 //!   report_snapshot(delivered)
 //! ```
 //!
-//! Either side gives up after [`PATIENCE`] election timeouts of silence; the leader's Raft then asks again. An empty
-//! chunk says that the snapshot is gone.
+//! Either side gives up after [`PATIENCE`] election timeouts of silence, and the leader's Raft then asks for a new
+//! transfer. An empty chunk means that the snapshot no longer exists.
 //!
-//! If the machine [exports](crate::StateMachine::export) its files, the snapshot is only their manifest. Before it
-//! saves anything, the follower then pulls what it lacks of the files: the high bits of `offset` say of which one. The
-//! leader offers the same manifest again after a break.
+//! If the machine [exports](crate::StateMachine::export) its files, the snapshot is only a manifest of them. The
+//! follower then pulls the parts of the files that it lacks before it saves the snapshot. The high bits of `offset`
+//! select the file. After an interruption the leader offers the same manifest again, so that the transfer can
+//! resume.
 //!
 //! # Invariants
 //!
-//! - A snapshot is the shard's base as soon as a durable record names it.
-//! - A snapshot's file is removed only when no record names it and no follower is sent it.
-//! - A shard saves one snapshot at a time. Own and received ones share one counter, and none is begun while a received
-//!   one has its generation. So what is installed is always the newest.
+//! - A snapshot becomes the shard's base as soon as a durable WAL record refers to it.
+//! - A snapshot's file is removed only when no record refers to it and it is not being sent to a follower.
+//! - A shard saves one snapshot at a time. Its own and received snapshots share one counter, and it starts none
+//!   while a received one has been assigned a generation. An installed snapshot is therefore always the newest.
 
 mod download;
 mod file;
@@ -67,17 +75,18 @@ use receiver::{Offer, Receiver};
 use schedule::Schedule;
 use sender::{Chunk, Sender};
 
-/// Where a chunk of a transfer begins.
+/// The position of a chunk: in the snapshot itself, or in one of the files that its manifest lists.
 #[derive(Clone, Copy)]
 pub(crate) enum Place {
     Snapshot(u64),
     File(FilePlace),
 }
 
-/// Silence, in election timeouts, after which a transfer is given up.
+/// A transfer is aborted after this many election timeouts of silence.
 const PATIENCE: u64 = 4;
 
-/// The four owners of a core's snapshots and logs. Its methods are the events that concern more than one of them.
+/// The four components that manage a core's snapshots and logs. The methods here handle the events that concern
+/// more than one of them.
 pub(crate) struct Snapshots {
     pub(crate) schedule: Schedule,
     pub(crate) sender: Sender,
@@ -91,7 +100,7 @@ impl Snapshots {
         Self { schedule: Schedule::default(), sender: Sender::default(), receiver, log_budget }
     }
 
-    /// Takes a message of a transfer.
+    /// Dispatches a message of a snapshot transfer.
     pub(crate) fn on_message(
         &mut self,
         slot: usize,
@@ -125,7 +134,8 @@ impl Snapshots {
         }
     }
 
-    /// Raft asks for a snapshot for a follower. One is made, unless the newest will do.
+    /// Starts a transfer that Raft has requested for a follower. It makes a new snapshot unless an existing one is
+    /// usable.
     pub(crate) fn begin_transfer(
         &mut self,
         slot: usize,
@@ -142,7 +152,8 @@ impl Snapshots {
         }
     }
 
-    /// A damaged follower asks for a snapshot. It gets a new one, since it has applied what the newest holds.
+    /// Starts a transfer to a corrupt follower. It always gets a new snapshot, because it has already applied what
+    /// the existing one holds.
     pub(crate) fn begin_repair(&mut self, slot: usize, to: ReplicaId, table: &mut Table) {
         if table[slot].work.outgoing.add_waiting(to, true) {
             table.watch(slot);
@@ -150,14 +161,14 @@ impl Snapshots {
         }
     }
 
-    /// Once per heartbeat: gives up transfers that are silent, and keeps alive those that take long.
+    /// Aborts silent transfers, and keeps slow ones alive. It is called once per heartbeat interval.
     pub(crate) fn check_transfers(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
         let silent_since = table.now().saturating_sub(PATIENCE * table.config().raft.election_timeout_max_ns);
         with_outgoing(slot, table, outbox, |it, leader| it.check(silent_since, leader));
         self.receiver.check(&mut table[slot], silent_since, outbox);
     }
 
-    /// The connection to `peer` is gone, and with it what was under way.
+    /// Aborts the transfers to and from `peer`, whose connection was lost.
     pub(crate) fn on_unreachable(
         &mut self,
         slot: usize,
@@ -169,7 +180,7 @@ impl Snapshots {
         self.receiver.on_unreachable(&mut table[slot], peer, outbox);
     }
 
-    /// The replica is about to be destroyed.
+    /// Aborts all snapshot work of a replica that is about to be destroyed.
     pub(crate) fn on_leaving(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
         end_transfers(slot, table, outbox);
         self.receiver.abort(&mut table[slot], outbox);

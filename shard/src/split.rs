@@ -1,23 +1,28 @@
-//! [`Splits`]: a shard, the *parent*, keeps the keys below some key, and a new shard, the *child*, gets the others.
+//! [`Splits`] divides a shard at a key. The *parent* keeps the keys below it, and a new shard, the *child*, gets
+//! the rest.
+//!
+//! A split is an entry in the parent's log. Each node applies it to its own replica, so no rows cross the network.
 //!
 //! ```text
 //! leader:        Preflush ........ own flush is done: Split
 //! each replica:     flushes                             applies: sends the child's state to its core
 //! child's core:                                            first snapshot, first record; election; applies an entry
-//! each replica:                                         names no snapshot until .................... Finished
+//! each replica:                                         does not truncate its log until ............ Finished
 //! ```
 //!
-//! - `finder`: where a shard should split that is too large or too busy;
-//! - `order`: the entries, and when a leader proposes them;
-//! - `parent`: what the parent's replica does;
-//! - `child`: how the child's replica comes to be.
+//! - `finder` chooses the split key of a shard that is too large or too busy.
+//! - `order` defines the log entries, and decides when the leader proposes them.
+//! - `parent` applies the split to the parent's replica.
+//! - `child` creates the child's replica.
 //!
-//! The child has the parent's members and replica ids, and its log goes on behind the `Split`, so versions go on
-//! rising without a base in the descriptor. Both get the next range epoch.
+//! For example, shard 3 owns `[a, z)` at range epoch 1, and applies a split at `m` as entry 100. It keeps `[a, m)`,
+//! and the child gets `[m, z)`, both at epoch 2. The child has the parent's members and replica ids. Its log starts
+//! at index 101, so the versions of its keys continue to increase without an offset in the descriptor.
 //!
-//! Invariants: a split is *finished* on a node when the child's replica there has applied an entry, or was destroyed.
-//! A majority holds the child's state then. Until that, a restart replays the `Split`, no follower gets past it by a
-//! snapshot, and the parent's members stay as they are.
+//! A split is *finished* on a node when the child's replica there has applied an entry, or has been destroyed. By
+//! then a majority holds the child's state. Until then the parent's log is the only durable source of the child, so
+//! three invariants hold: a restart replays the `Split`, no follower skips the `Split` by way of a snapshot, and
+//! the parent's members do not change.
 
 mod child;
 mod finder;
@@ -38,43 +43,44 @@ pub use order::Split;
 pub(crate) use order::{SPLIT_VERSION, SplitOrder, advance_order, cancel_order};
 pub(crate) use parent::{SavedState, Splitting};
 
-/// What shows the keys of a request, for the sample of a shard's load.
+/// The part of a request that reveals its keys, for sampling a shard's load.
 pub(crate) enum Touched<'a> {
     Command(&'a [u8]),
     Read(&'a [u8]),
     NoKey,
 }
 
-/// What splits ask of a core's worker.
+/// Work that a split needs from the core's worker.
 pub enum SplitEvent {
-    /// A range has changed: maps are to learn this descriptor.
+    /// A range has changed. The worker should add this descriptor to its routing maps.
     Range(Descriptor),
-    /// A split child's state, for [`crate::MultiRaft::adopt`] on the child's core, once that has read its log.
+    /// A split child's state. Pass it to [`crate::MultiRaft::adopt`] on the child's core, once that core has
+    /// replayed its WAL.
     Half(Box<Half>),
-    /// For [`crate::MultiRaft::finish_split`] on the parent's core.
+    /// A split has finished on this node. Call [`crate::MultiRaft::finish_split`] on the parent's core.
     Finished {
         /// The shard that has split.
         parent: ShardId,
         /// The shard that was split off.
         child: ShardId,
     },
-    /// A shard has a voter on this node that doesn't exist: see [`crate::MultiRaft::create_missed`].
+    /// A shard should have a voter on this node, but it does not exist. See [`crate::MultiRaft::create_missed`].
     Missed {
-        /// The descriptor that names the voter.
+        /// The descriptor that lists the voter.
         descriptor: Descriptor,
-        /// Whether the shard's leader says so.
+        /// Whether this information is an order from the shard's leader.
         is_ordered: bool,
     },
 }
 
-/// What a core has under way with splits.
+/// The splits in progress on one core.
 #[derive(Default)]
 pub(crate) struct Splits {
     events: Vec<SplitEvent>,
-    /// For each child here whose split isn't finished: its parent, and the index of the `Split`.
+    /// For each child on this core whose split is not finished: its parent, and the index of the `Split` entry.
     awaited: BTreeMap<ShardId, (ShardId, Index)>,
     spares: BTreeMap<ShardId, child::Spare>,
-    /// The replica that has its turn has applied a `Preflush`.
+    /// The replica that is taking its turn has applied a `Preflush`.
     is_to_flush: bool,
     pub(crate) finder: finder::Finder,
 }
@@ -84,28 +90,29 @@ impl Splits {
         std::mem::take(&mut self.events)
     }
 
-    /// The replica has had its turn. Returns whether it is to flush ahead of a split.
+    /// Called after a replica's turn. Returns whether the replica should flush in preparation for a split.
     pub(crate) fn after_turn(&mut self, replica: &Replica) -> bool {
         self.on_progress(replica.shard, replica.applied.index);
         std::mem::take(&mut self.is_to_flush)
     }
 
-    /// Whether the shard is a child whose split isn't finished here.
+    /// Whether the shard is a child whose split has not finished here.
     pub(crate) fn is_new_child(&self, shard: ShardId) -> bool {
         self.awaited.contains_key(&shard)
     }
 
-    /// A descriptor is in force here.
+    /// Announces an applied descriptor to the routing maps, unless the shard still has its initial range.
     pub(crate) fn on_descriptor(&mut self, descriptor: &Descriptor) {
         self.events.extend(descriptor.has_split().then(|| SplitEvent::Range(descriptor.clone())));
     }
 
-    /// Another replica counts on a voter here that doesn't exist.
+    /// Reports that another replica expects a voter here that does not exist.
     pub(crate) fn on_missed(&mut self, descriptor: Descriptor, is_ordered: bool) {
         self.events.extend(descriptor.has_split().then_some(SplitEvent::Missed { descriptor, is_ordered }));
     }
 
-    /// The shard's replica here has applied this much; `Index::MAX` = it was destroyed.
+    /// Finishes a split once the child has applied an entry of its own. `applied` is `Index::MAX` if the child's
+    /// replica was destroyed.
     pub(crate) fn on_progress(&mut self, child: ShardId, applied: Index) {
         if let Some(&(parent, _)) = self.awaited.get(&child).filter(|(_, split)| applied > *split) {
             self.awaited.remove(&child);

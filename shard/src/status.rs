@@ -1,4 +1,5 @@
-//! What a core reports of its replicas: to operators, to the placement driver, and to readers on other threads.
+//! The status that a core reports about its replicas to operators, to the placement driver, and to readers on other
+//! threads.
 
 use crate::descriptor::{Descriptor, ReplicaPlace};
 use crate::group::Replica;
@@ -6,33 +7,33 @@ use crate::ids::{Epoch, NodeId, ShardId};
 use floe_raft::{Config, Index, LATE_MAX, Lease, Mark, Nanos, ReplicaId, Term};
 use std::sync::Arc;
 
-/// Counts of what a core has done since it started.
+/// Counters of what a core has done since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Commands that entered a log here.
+    /// Commands that were proposed here.
     pub proposals: u64,
-    /// Own proposals that were committed and applied here.
+    /// Proposals from this core that were committed and applied.
     pub commits: u64,
     /// Entries applied, of all kinds.
     pub applied: u64,
-    /// Campaigns begun here: because an election timer ran out, or with a head start.
+    /// Campaigns started here, either by an election timeout or ahead of it.
     pub campaigns: u64,
-    /// Elections won here, without the meta shard's.
+    /// Elections won here, except those of the meta shard.
     pub elections: u64,
-    /// Elections begun here because the leader handed over.
+    /// Elections started here by a leadership transfer.
     pub hand_overs: u64,
     /// Reads served.
     pub reads: u64,
-    /// ReadIndex rounds asked for.
+    /// ReadIndex rounds started.
     pub read_rounds: u64,
-    /// Snapshots installed that came from a leader.
+    /// Snapshots from leaders that were installed.
     pub installs: u64,
-    /// Received snapshots that were not what their leader had offered.
+    /// Received snapshots that were corrupt or did not match their offer.
     #[doc(alias = "bad_snapshots")]
     pub bad_dumps: u64,
-    /// Flushes that machines put off: their files waited for something else.
+    /// Flushes that had to be postponed, because the machine's files were waiting for something else.
     pub flushes_postponed: u64,
-    /// Messages of peers that no working replica sends.
+    /// Messages from peers that were rejected as invalid.
     pub messages_refused: u64,
 }
 
@@ -41,43 +42,44 @@ pub struct Stats {
 pub struct ShardStatus {
     /// The shard.
     pub shard: ShardId,
-    /// Its replica here.
+    /// Its replica on this core.
     pub replica: ReplicaId,
-    /// Epoch of its descriptor.
+    /// The epoch of its descriptor.
     pub epoch: Epoch,
-    /// The shard's members, as in the descriptor that was applied here last.
+    /// The shard's members, according to the applied descriptor.
     pub members: Arc<[ReplicaPlace]>,
     /// Its term.
     pub term: Term,
-    /// Who leads, if known.
+    /// The leader, if known.
     pub leader: Option<ReplicaId>,
     /// The leader's node.
     pub leader_node: Option<NodeId>,
     /// Whether this replica leads.
     pub is_leader: bool,
-    /// Highest index known to be committed.
+    /// The highest index known to be committed.
     pub commit: Index,
-    /// The last entry that is applied.
+    /// The last applied entry.
     pub applied: Mark,
-    /// End of the log.
+    /// The last entry in the log.
     pub last: Mark,
-    /// First index of the log in memory.
+    /// The first index of the in-memory log.
     pub first: Index,
-    /// Mark of the newest snapshot.
+    /// The last entry that the newest snapshot covers.
     pub flushed: Mark,
-    /// Its number; 0 = there is none.
+    /// That snapshot's number, or 0 if there is none.
     pub generation: u64,
-    /// Bytes of log in memory.
+    /// The size of the in-memory log in bytes.
     pub log_bytes: usize,
-    /// Size of the state, roughly.
+    /// The approximate size of the state in bytes.
     pub size_bytes: u64,
-    /// Proposals and reads without an answer.
+    /// The number of unanswered writes and reads.
     pub waiting: usize,
-    /// Why the replica takes no part, or applies nothing although entries are committed; `None` = all is well.
+    /// Why the replica is impaired, has stopped, or does not apply committed entries. It is `None` for a healthy
+    /// replica.
     pub fault: Option<String>,
 }
 
-/// A replica summary: what those who plan moves and splits need to know.
+/// A summary of a replica, with what the placement driver needs to plan moves and splits.
 #[doc(alias = "ReplicaSummary")]
 pub struct Glance<'a> {
     /// The descriptor that the replica has applied.
@@ -86,35 +88,35 @@ pub struct Glance<'a> {
     pub leads_in: Option<Term>,
     /// Whether the replica knows who leads.
     pub knows_leader: bool,
-    /// The size of its state, if it leads.
+    /// The size of its state if it leads, and 0 otherwise.
     pub bytes: u64,
-    /// How much of the state it has sent to the newcomer of a move.
+    /// The percentage of the state that it has sent to the new replica of a move.
     pub percent: u8,
     /// The key at which the shard should split, if it leads and is too large or too busy.
     pub split_at: Option<&'a [u8]>,
 }
 
-/// How a replica's newest view may be read.
+/// The conditions under which other threads may read a replica's newest view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Readable {
-    /// A linearizable read may use the view while this lease runs; `None` = never.
+    /// A linearizable read may use the view while this lease is valid. With `None`, it may not.
     pub lease: Option<Lease>,
-    /// The view holds everything that had been acknowledged at this time; 0 = nothing is known.
+    /// The view contains every write that had been acknowledged at this time. It is 0 if that is unknown.
     pub fresh_at: Nanos,
-    /// Range version of the descriptor that is in force.
+    /// The range epoch of the applied descriptor.
     pub range_epoch: u64,
-    /// The view holds the entries up to here.
+    /// The view contains the entries up to this index.
     pub applied: Index,
 }
 
-/// What a lease rests on: see [`crate::MultiRaft::lease_supports`].
+/// The supports that a lease rests on. See [`crate::MultiRaft::lease_supports`].
 #[non_exhaustive]
 pub struct LeaseSupports<I> {
     /// The term in which the replica leads.
     pub term: Term,
-    /// How many of the supports must run.
+    /// The number of these supports that must be active.
     pub needed: usize,
-    /// One for each confirmed voter.
+    /// One support for each confirmed voter.
     pub supports: I,
 }
 
@@ -150,10 +152,11 @@ impl Replica {
         split_at: Option<&'a [u8]>,
     ) -> Glance<'a> {
         let raft = &self.raft;
-        // Only a campaign makes Raft forget a silent leader, and a learner makes none.
+        // Raft forgets a silent leader only when it campaigns, which a learner never does.
         let is_long_ago = |at| now.saturating_sub(at) > LATE_MAX * config.election_timeout_max_ns;
         let is_forsaken =
             !raft.is_quiet() && !raft.is_supporting() && raft.leader_heard_at().is_some_and(is_long_ago);
+
         let newcomer = self.work.moving.and_then(|order| self.descriptor.replica_on(order.to?));
         let percent =
             |id| if raft.matched(id) > 0 { Some(100) } else { self.work.outgoing.percent_sent_to(id) };

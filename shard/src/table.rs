@@ -1,11 +1,12 @@
-//! [`Table`]: the replicas of one core, and the order in which they get their turns.
+//! [`Table`] owns the replicas of one core, and schedules their turns.
 //!
-//! A replica lives in a *slot*, a small number by which all other modules name it. A destroyed replica stays in its
-//! slot, inert, until a new one takes that over. So a stale slot in some queue is harmless. The table also has what all
-//! replicas share: the time, the settings, and the backpressure that their Raft groups obey.
+//! Each replica is stored in a *slot*, a small index by which all other modules refer to it. A destroyed replica
+//! stays in its slot, inert, until a new one reuses the slot, so a stale slot in some queue is harmless. The table
+//! also holds what all replicas share: the current time, the settings, and the backpressure flags for their Raft
+//! groups.
 //!
-//! Invariant: whatever may give a replica something to do also queues it and arms its timer ([`Table::touch`]). A turn
-//! of the core looks at no other replica.
+//! Invariant: whatever may give a replica work must also queue it and arm its timer ([`Table::touch`]). A turn of
+//! the core steps only the queued replicas, which is why idle replicas cost no CPU time.
 
 mod lap;
 mod planted;
@@ -31,10 +32,10 @@ use std::ops::{Index, IndexMut, RangeBounds};
 use std::sync::Arc;
 use timers::Timers;
 
-/// Replicas that [`Table::take_changed`] adds to those that have changed.
+/// The number of unchanged replicas that [`Table::take_changed`] adds to the changed ones.
 const UNCHANGED_PER_LOOK: usize = 1024;
 
-/// The replicas of one core. `table[slot]` is one of them.
+/// The replicas of one core, indexed by slot.
 #[derive(Default)]
 pub(crate) struct Table {
     now: Nanos,
@@ -43,13 +44,14 @@ pub(crate) struct Table {
     /// All replicas share this copy of `config.raft`.
     raft_config: Arc<floe_raft::Config>,
     seed: u64,
-    /// For how long replicas may promise leaders not to help elect anyone else. That much is durable.
+    /// How long replicas may promise leaders not to help elect anyone else. The node has durably recorded this
+    /// duration.
     promise_allowed_ns: Nanos,
-    /// For how long promises of an earlier boot may bind.
+    /// How long the promises from before a restart may still be binding.
     promise_owed_ns: Nanos,
-    /// Followers take no commands.
+    /// Whether followers reject commands.
     is_full: bool,
-    /// Leaders send less to followers that lag.
+    /// Whether leaders send less to lagging followers.
     is_pressed: bool,
 
     slots: Slots,
@@ -57,11 +59,11 @@ pub(crate) struct Table {
     replicas: Vec<Box<Replica>>,
     /// Slots whose replicas are destroyed.
     free: Vec<usize>,
-    /// How many replicas are [`Lifecycle::Booting`].
+    /// The number of replicas that are [`Lifecycle::Booting`].
     booting: usize,
-    /// At least the cores to which a replica has a route.
+    /// A superset of the cores to which any replica has a route.
     partners: BTreeSet<CoreAddr>,
-    /// Routes have changed since those were counted.
+    /// Whether routes have changed since `partners` was computed.
     has_stale_partners: bool,
     has_new_partner: bool,
     interner: Interner,
@@ -69,11 +71,11 @@ pub(crate) struct Table {
     queue: ReadyQueue,
     timers: Timers,
     watched: BTreeSet<usize>,
-    /// Replicas that take no commands, because they hold too much memory.
+    /// Replicas that reject commands because they hold too much memory.
     throttled: BTreeSet<usize>,
     /// One bit for each slot whose replica's summary may have changed.
     changed: Vec<u64>,
-    /// The last slot that was reported without a change.
+    /// The last slot that was reported in rotation.
     unchanged_at: usize,
 }
 
@@ -121,7 +123,7 @@ impl Table {
             let raft = &mut self.replicas[slot].raft;
             raft.set_config(self.now, Arc::clone(&self.raft_config));
             raft.set_append_entries_max(limits.append_entries_max);
-            // The replica's turn also tells readers of a lease that has become shorter.
+            // The turn also tells readers on other threads if the lease has become shorter.
             self.touch(slot);
         }
     }
@@ -139,7 +141,7 @@ impl Table {
         self.replicas.iter_mut().for_each(|replica| replica.raft.allow_promises(ns));
     }
 
-    /// [`Raft::set_full`] for all replicas, present and future. O(replicas) if that is a change.
+    /// Calls [`Raft::set_full`] on all current and future replicas. A change takes O(replicas).
     pub(crate) fn set_full(&mut self, is_full: bool) {
         if std::mem::replace(&mut self.is_full, is_full) != is_full {
             for (slot, replica) in self.replicas.iter_mut().enumerate() {
@@ -151,7 +153,7 @@ impl Table {
         }
     }
 
-    /// Says whether one replica takes no commands, whatever the others do.
+    /// Makes one replica reject or accept commands, independently of the others.
     pub(crate) fn set_throttled(&mut self, slot: usize, is_throttled: bool) {
         _ = if is_throttled { self.throttled.insert(slot) } else { self.throttled.remove(&slot) };
         self.replicas[slot].raft.set_full(self.is_full || is_throttled);
@@ -170,7 +172,7 @@ impl Table {
         self.throttled.clone()
     }
 
-    /// The same for [`Raft::set_pressed`].
+    /// Calls [`Raft::set_pressed`] on all current and future replicas.
     pub(crate) fn set_pressed(&mut self, is_pressed: bool) {
         if std::mem::replace(&mut self.is_pressed, is_pressed) != is_pressed {
             for (_, slot) in self.slots.range(..) {
@@ -182,12 +184,12 @@ impl Table {
 
     // --- finding replicas
 
-    /// How many replicas are here.
+    /// The number of replicas.
     pub(crate) fn len(&self) -> usize {
         self.replicas.len() - self.free.len()
     }
 
-    /// How many slots there are, free ones included.
+    /// The number of slots, including free ones.
     pub(crate) fn slot_count(&self) -> usize {
         self.replicas.len()
     }
@@ -196,17 +198,17 @@ impl Table {
         self.slots.get(shard)
     }
 
-    /// The slot of this very replica; `None` = it was destroyed.
+    /// The slot of exactly this replica, or `None` if it was destroyed.
     pub(crate) fn slot_of(&self, shard: ShardId, replica: ReplicaId) -> Option<usize> {
         self.slot(shard).filter(|&slot| self[slot].id == replica)
     }
 
-    /// The slot of a replica that takes part.
+    /// The slot of the shard's replica, if that is running.
     pub(crate) fn running(&self, shard: ShardId) -> Option<usize> {
         self.slot(shard).filter(|&slot| self[slot].takes_part())
     }
 
-    /// The slot of a replica that leads, and serves this range epoch.
+    /// The slot of the shard's replica, if that is the leader and serves this range epoch.
     pub(crate) fn leading(&self, shard: ShardId, range_epoch: u64) -> Option<usize> {
         self.slot(shard).filter(|&slot| self[slot].is_leading() && self[slot].serves(range_epoch))
     }
@@ -215,7 +217,7 @@ impl Table {
         self.slot(shard).map(|slot| &self[slot])
     }
 
-    /// The replicas of these shards with their slots, in order of shard.
+    /// The replicas of these shards with their slots, in order of shard id.
     pub(crate) fn range(&self, shards: impl RangeBounds<ShardId>) -> impl Iterator<Item = (usize, &Replica)> {
         self.slots.range(shards).map(|(_, slot)| (slot, &self[slot]))
     }
@@ -228,9 +230,9 @@ impl Table {
         (&mut self.replicas[slot], &self.config)
     }
 
-    // --- replicas come and go
+    // --- adding and removing replicas
 
-    /// Builds a replica, and returns its slot. A restored one keeps the promises of an earlier boot.
+    /// Builds a replica and returns its slot. A restored replica keeps the lease promises from before the restart.
     pub(crate) fn insert(
         &mut self,
         mut state: ShardState,
@@ -241,6 +243,7 @@ impl Table {
         let shard = state.shard;
         assert!(descriptor.shard == shard, "{shard} with the descriptor of {}", descriptor.shard);
         assert!(self.slot(shard).is_none(), "{shard} is here already");
+
         let restored = Restored {
             hard_state: state.hard_state,
             snapshot: state.flushed,
@@ -257,6 +260,7 @@ impl Table {
         }
         raft.set_full(self.is_full);
         raft.set_pressed(self.is_pressed);
+
         let replica = Box::new(Replica::new(&state, descriptor, raft, machine));
         let slot = self.free.pop().unwrap_or(self.replicas.len());
         match self.replicas.get_mut(slot) {
@@ -267,7 +271,7 @@ impl Table {
         slot
     }
 
-    /// The replica waits for its first record to be durable.
+    /// Marks the replica as waiting for its first record to become durable.
     pub(crate) fn begin_boot(&mut self, slot: usize) {
         self[slot].lifecycle = Lifecycle::Booting;
         self.booting += 1;
@@ -292,7 +296,7 @@ impl Table {
         self.free.push(slot);
     }
 
-    /// To be called when the replica's members, or the cores that can be reached, have changed.
+    /// Recomputes the replica's routes. Call it when its members or the set of connected cores have changed.
     pub(crate) fn refresh_routes(&mut self, slot: usize, peers: &Peers) {
         self.replicas[slot].refresh_routes(peers);
         self.interner.share(&mut self.replicas[slot]);
@@ -302,12 +306,12 @@ impl Table {
         self.has_stale_partners = true;
     }
 
-    /// The cores with which this one shares a group, if a new one is among them.
+    /// The cores with which this one shares a group, if any of them is new since the last call.
     pub(crate) fn take_new_partners(&mut self) -> Option<&BTreeSet<CoreAddr>> {
         std::mem::take(&mut self.has_new_partner).then_some(&self.partners)
     }
 
-    /// The cores with which this one shares a group. O(replicas) if routes have changed.
+    /// The cores with which this one shares a group. It takes O(replicas) if routes have changed.
     pub(crate) fn count_partners(&mut self) -> &BTreeSet<CoreAddr> {
         if std::mem::take(&mut self.has_stale_partners) {
             let mut partners = BTreeSet::new();
@@ -327,7 +331,7 @@ impl Table {
 
     // --- turns and timers
 
-    /// The replica may have something to do, and its deadline may have moved.
+    /// Queues the replica for a turn and arms its timer, because it may have work and its deadline may have moved.
     pub(crate) fn touch(&mut self, slot: usize) {
         self.enqueue(slot);
         self.arm(slot);
@@ -346,22 +350,22 @@ impl Table {
         &self.queue
     }
 
-    /// The replica whose turn has come.
+    /// Takes the next replica from the ready queue.
     pub(crate) fn pop_ready(&mut self) -> Option<usize> {
         self.queue.pop().inspect(|&slot| self.note_changed(slot))
     }
 
-    /// No replica's timer runs out before this.
+    /// A lower bound on the deadlines of all replicas.
     pub(crate) fn deadline(&self) -> Nanos {
         self.timers.next()
     }
 
-    /// The next replica whose timer may have run out. It has none then, until it is armed again.
+    /// Takes the next replica whose timer may have expired. It has no timer until it is armed again.
     pub(crate) fn pop_timer(&mut self) -> Option<usize> {
         self.timers.pop_due(self.now)
     }
 
-    /// The replica has slow work under way, which the next heartbeat checks: see [`Replica::needs_watching`].
+    /// Has the next heartbeat check the replica's slow work in progress. See [`Replica::needs_watching`].
     pub(crate) fn watch(&mut self, slot: usize) {
         self.watched.insert(slot);
     }
@@ -370,7 +374,7 @@ impl Table {
         std::mem::take(&mut self.watched)
     }
 
-    /// The replica's summary may have changed. O(1).
+    /// Records that the replica's summary may have changed. It takes O(1).
     pub(crate) fn note_changed(&mut self, slot: usize) {
         if slot / 64 >= self.changed.len() {
             self.changed.resize(slot / 64 + 1, 0);
@@ -378,7 +382,7 @@ impl Table {
         self.changed[slot / 64] |= 1 << (slot % 64);
     }
 
-    /// The shards that were noted since the last call, and the next [`UNCHANGED_PER_LOOK`] in rotation.
+    /// The shards that were marked as changed since the last call, and the next [`UNCHANGED_PER_LOOK`] in rotation.
     pub(crate) fn take_changed(&mut self) -> Vec<ShardId> {
         for _ in 0..UNCHANGED_PER_LOOK.min(self.replicas.len()) {
             self.unchanged_at = (self.unchanged_at + 1) % self.replicas.len();
@@ -390,7 +394,7 @@ impl Table {
         slots.map(|slot| self[slot].shard).collect()
     }
 
-    /// Gives back memory that a burst has left unused.
+    /// Frees memory that a burst has left unused.
     pub(crate) fn shrink(&mut self) {
         self.queue.shrink();
         self.timers.shrink();

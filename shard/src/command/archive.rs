@@ -1,14 +1,14 @@
-//! The archived layout of a command: what is in the log, on the wire, and read in place.
+//! The rkyv layout of a command. The same bytes are stored in the log, sent over the wire, and read in place.
 //!
-//! Keys and values are borrowed while encoding, so that their bytes are copied once.
+//! Keys and values are borrowed during encoding, so that their bytes are copied only once.
 
-// The derive makes types for the variants' fields without carrying the docs over; every field here has its own.
+// The derive generates types for the variants' fields, and does not copy the doc comments to them.
 #![allow(missing_docs)]
 
 use rkyv::with::InlineAsBox;
 use rkyv::{Archive, Serialize};
 
-/// What must hold for a batch to take effect.
+/// A condition that must hold for a batch to take effect.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub enum Condition<'a> {
     /// The key has exactly this value.
@@ -20,7 +20,7 @@ pub enum Condition<'a> {
         #[rkyv(with = InlineAsBox)]
         value: &'a [u8],
     },
-    /// The key doesn't exist.
+    /// The key does not exist.
     Absent {
         /// The key.
         #[rkyv(with = InlineAsBox)]
@@ -36,7 +36,7 @@ pub enum Condition<'a> {
     },
 }
 
-/// What a batch does. Effects take place in order.
+/// One write of a batch. Effects are applied in order.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub enum Effect<'a> {
     /// Sets a key's value.
@@ -44,11 +44,11 @@ pub enum Effect<'a> {
         /// The key.
         #[rkyv(with = InlineAsBox)]
         key: &'a [u8],
-        /// Its value from now on.
+        /// The new value.
         #[rkyv(with = InlineAsBox)]
         value: &'a [u8],
     },
-    /// Removes a key, if it is there.
+    /// Removes a key if it exists.
     Delete {
         /// The key.
         #[rkyv(with = InlineAsBox)]
@@ -56,22 +56,22 @@ pub enum Effect<'a> {
     },
     /// Removes every key from `start`, inclusive, to `end`, exclusive.
     DeleteRange {
-        /// First key.
+        /// The first key.
         #[rkyv(with = InlineAsBox)]
         start: &'a [u8],
-        /// First key after the range; empty = to the shard's end.
+        /// The first key after the range. If it is empty, the range extends to the end of the shard.
         #[rkyv(with = InlineAsBox)]
         end: &'a [u8],
     },
 }
 
-/// A command as it is archived.
+/// A command in the form that is serialized.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub struct Command<'a> {
-    /// All must hold, or nothing takes effect.
+    /// All conditions must hold, or nothing takes effect.
     #[rkyv(with = InlineAsBox)]
     pub conditions: &'a [Condition<'a>],
-    /// In order.
+    /// The effects, in order.
     #[rkyv(with = InlineAsBox)]
     pub effects: &'a [Effect<'a>],
 }
@@ -83,9 +83,10 @@ pub type ConditionView = ArchivedCondition<'static>;
 /// An effect read in place.
 pub type EffectView = ArchivedEffect<'static>;
 
-// The archived layout is the wire and log format: a change here is a new COMMAND_VERSION.
+// The archived layout is the wire and log format, so any change here needs a new command version.
 const _: () = assert!(size_of::<CommandView>() == 16 && align_of::<CommandView>() == 4);
 const _: () = assert!(size_of::<EffectView>() == 20 && align_of::<EffectView>() == 4);
 const _: () = assert!(size_of::<ConditionView>() == 24 && align_of::<ConditionView>() == 8);
-// A program that embeds Floe could choose other bytes for its own archives, which would then hold for these, too.
+// An application that embeds Floe could enable rkyv features that change the format, and they would apply to these
+// archives, too. This fails to compile in that case.
 const _: fn(rkyv::primitive::ArchivedU32) -> rkyv::rend::u32_le = |number| number;

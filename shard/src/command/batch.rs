@@ -1,7 +1,8 @@
-//! [`Batch`]: a command with its additions, as the built-in stores evaluate it.
+//! [`Batch`] is a command together with its additions to counters, in the form that the built-in stores evaluate.
 //!
-//! In the archive an addition is a put whose value is the amount, an i64. A list behind the archive says which puts
-//! these are. No archive ends with its last four bytes, so a reader that knows no additions refuses the command.
+//! In the archive, an addition is a put whose value is the amount as an `i64`. A list after the archive identifies
+//! those puts. No valid archive ends with the list's last four bytes, so a release that does not know additions
+//! rejects the command instead of misreading it.
 //!
 //! ```text
 //! archive | indexes among the effects, ascending, u32 each | their count u32 | 0xFFFFFFFF
@@ -17,19 +18,19 @@ use super::{CommandError, CommandView, ConditionView, EffectView, with_command};
 use crate::descriptor::KeyRange;
 use crate::query::Versioned;
 
-/// Most additions in one batch.
+/// The maximum number of additions in one batch.
 pub const ADDITIONS_MAX: usize = 1024;
 const MARKER: [u8; 4] = [0xFF; 4];
 
 /// A command of the built-in stores, read in place.
 pub struct Batch<'a> {
-    /// Its conditions and effects. [`Sums::value`] says what a put writes.
+    /// The conditions and effects. Use [`Sums::value`] to get the value that a put writes.
     pub command: &'a CommandView,
     places: &'a [[u8; 4]],
 }
 
 impl Batch<'_> {
-    /// Whether it only puts and deletes single keys, so that it needs none of the rows that are there.
+    /// Whether the batch only puts and deletes single keys, so that it does not need to read any existing row.
     #[doc(hidden)]
     pub fn is_blind(&self) -> bool {
         let is_range = |effect: &EffectView| matches!(effect, EffectView::DeleteRange { .. });
@@ -39,12 +40,12 @@ impl Batch<'_> {
     }
 }
 
-/// The results of a batch's additions: each one's index among the effects, its sum, and that sum in decimal.
+/// The results of a batch's additions. Each has its index among the effects, its sum, and that sum in decimal.
 #[derive(Clone, Debug, Default)]
 pub struct Sums(Vec<(usize, i64, String)>);
 
 impl Sums {
-    /// The value that the put at this index writes.
+    /// The value that the put at index `place` writes: the sum if it is an addition, and `archived` otherwise.
     #[inline]
     pub fn value<'a>(&'a self, place: usize, archived: &'a [u8]) -> &'a [u8] {
         self.0.binary_search_by_key(&place, |sum| sum.0).map_or(archived, |at| self.0[at].2.as_bytes())
@@ -54,13 +55,13 @@ impl Sums {
         self.0.is_empty()
     }
 
-    /// The sums for the caller, each a little-endian i64.
+    /// The reply for the caller, which has each sum as a little-endian `i64`.
     pub fn reply(&self) -> Bytes {
         self.0.iter().flat_map(|sum| sum.1.to_le_bytes()).collect()
     }
 }
 
-/// What follows the archive of a batch with additions at these indexes.
+/// Encodes the list that follows the archive of a batch with additions at these indexes.
 pub(super) fn list_of(places: &[u32]) -> Vec<u8> {
     places
         .iter()
@@ -70,7 +71,7 @@ pub(super) fn list_of(places: &[u32]) -> Vec<u8> {
         .collect()
 }
 
-/// The length of [`list_of`] so many additions. A batch without additions has no list.
+/// The length of [`list_of`] for this many additions. A batch without additions has no list.
 pub(super) fn list_bytes(additions: usize) -> usize {
     if additions == 0 { 0 } else { 4 * additions + 4 + MARKER.len() }
 }
@@ -83,10 +84,10 @@ fn split_list(payload: &[u8]) -> Option<(&[u8], &[[u8; 4]])> {
     Some((archive, places.as_chunks().0))
 }
 
-/// [`with_command`] for payloads that may have additions.
+/// Like [`with_command`], for payloads that may contain additions.
 ///
 /// # Errors
-/// As [`with_command`].
+/// As for [`with_command`].
 pub fn with_batch<T>(payload: &[u8], read: impl FnOnce(&Batch<'_>) -> T) -> Result<T, CommandError> {
     let (archive, places) = split_list(payload).ok_or(CommandError::Malformed)?;
     with_command(archive, |command| {
@@ -98,7 +99,7 @@ pub fn with_batch<T>(payload: &[u8], read: impl FnOnce(&Batch<'_>) -> T) -> Resu
 }
 
 impl Batch<'_> {
-    /// Index, key and amount of each addition.
+    /// The index, key and amount of each addition.
     fn additions(&self) -> impl Iterator<Item = (usize, &[u8], i64)> {
         self.places.iter().filter_map(|place| {
             let place = u32::from_le_bytes(*place) as usize;
@@ -107,7 +108,7 @@ impl Batch<'_> {
         })
     }
 
-    /// Visits what the batch has written. `sums` is the machine's reply to it.
+    /// Visits the writes of a batch that was applied. `sums` is the machine's reply to it.
     pub(crate) fn visit_writes(&self, sums: &[u8], mut visit: impl FnMut(Written<'_>)) {
         let mut sums = self.additions().zip(sums.as_chunks().0).peekable();
         for (place, effect) in self.command.effects.iter().enumerate() {
@@ -136,10 +137,10 @@ impl Batch<'_> {
         conditions.chain(self.additions().map(|(_, key, _)| key))
     }
 
-    /// The smallest range that has everything that the batch touches. It has no end if the batch deletes up to its
-    /// shard's end.
+    /// The smallest range that contains everything that the batch touches. It is unbounded above if the batch
+    /// deletes to the end of its shard.
     pub fn span(&self) -> KeyRange {
-        // An end is a key, and whether that is included.
+        // An end is a pair of a key and whether that key is included.
         let effects = self.command.effects.iter().map(|effect| match effect {
             EffectView::Put { key, .. } | EffectView::Delete { key } => (key.get(), (key.get(), true)),
             EffectView::DeleteRange { start, end } => (start.get(), (end.get(), false)),
@@ -155,10 +156,11 @@ impl Batch<'_> {
         }
     }
 
-    /// Checks the conditions and computes the additions. `rows` are those of [`Batch::keys_read`].
+    /// Checks the conditions and computes the additions. `rows` must yield the current row for each of
+    /// [`Batch::keys_read`].
     ///
     /// # Errors
-    /// The number of the condition that fails. An addition fails as one more condition, after the batch's own.
+    /// The index of the first condition that fails. Additions are numbered after the batch's own conditions.
     pub fn judge(&self, mut rows: impl Iterator<Item = Option<Versioned>>) -> Result<Sums, u32> {
         let conditions = &self.command.conditions;
         match conditions.iter().zip(&mut rows).position(|(condition, row)| !holds(condition, row)) {
@@ -168,13 +170,16 @@ impl Batch<'_> {
         }
     }
 
-    /// Each addition sees the effects before it. A counter's row is parsed once, however often it is added to.
+    /// Computes the additions, each of which sees the effects before it. A counter's row is parsed only once,
+    /// however often it is added to.
     fn sum_up(&self, rows: impl Iterator<Item = Option<Versioned>>) -> Result<Sums, usize> {
-        // A counter that is deleted is taken out, so that no later range passes it again.
+        // `None` marks a value that is not a number. A deleted counter is removed from the map, so that later range
+        // deletes do not visit it again.
         let mut counters: BTreeMap<&[u8], Option<i64>> = BTreeMap::new();
         for ((_, key, _), row) in self.additions().zip(rows) {
             counters.entry(key).or_insert_with(|| row.map_or(Some(0), |row| number(&row.value)));
         }
+
         let keys = BTreeSet::from_iter(counters.keys().copied());
         let (mut sums, mut additions) = (Vec::new(), self.additions().peekable());
         for (place, effect) in self.command.effects.iter().enumerate() {
@@ -204,7 +209,7 @@ impl Batch<'_> {
     }
 }
 
-/// What a counter holds; `None` if the value is no counter.
+/// Parses a counter. Returns `None` if the value is not an `i64` in decimal.
 #[doc(hidden)]
 pub fn number(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()

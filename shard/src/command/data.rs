@@ -1,14 +1,17 @@
-//! Which arguments may be a key or a value of what is kept until it is sent: [`Data`].
+//! [`Data`] defines which argument types can be used as the keys and values of a batch, which keeps them until it
+//! is sent.
 
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-/// A key or a value: `&x` of a `Vec<u8>`, `String`, array, slice or [`Bytes`]; or one of them that is handed over and
-/// not copied: a `Vec<u8>`, a `String`, [`Bytes`], or whatever else becomes `Bytes`.
+/// A key or a value.
 ///
-/// `Form` is how it is taken, and always inferred: `Bytes` as a whole, or `u8` by `u8` out of something that was
-/// borrowed.
+/// It can be borrowed, as `&x` where `x` is a `Vec<u8>`, a `String`, an array, a slice or [`Bytes`]. It can also be
+/// passed by value without a copy, as a `Vec<u8>`, a `String`, [`Bytes`], or any other type that converts into
+/// `Bytes`.
+///
+/// `Form` is always inferred. It is `Bytes` for an argument that is passed by value, and `u8` for a borrowed one.
 ///
 /// ```
 /// let (name, id) = (String::from("ice"), 7_u64);
@@ -25,7 +28,7 @@ use std::sync::Arc;
     label = "neither `&x` of something that holds bytes, nor `Bytes`, a `Vec<u8>` or a `String`"
 )]
 pub trait Data<Form> {
-    /// The bytes; copied if they were borrowed.
+    /// Returns the bytes, and copies them if they were borrowed.
     fn into_bytes(self) -> Bytes;
 }
 
@@ -41,8 +44,8 @@ impl<T: Holder> Data<u8> for &T {
     }
 }
 
-/// What holds bytes. A list, not all that is `AsRef<[u8]>`: for a caller's own type of which a reference becomes
-/// `Bytes`, too, it couldn't be told which way is meant.
+/// The types that can be borrowed as `Data`. This is an explicit list instead of all `AsRef<[u8]>` types, because
+/// `Form` would be ambiguous for a caller's type whose reference also converts into `Bytes`.
 trait Holder: AsRef<[u8]> {
     fn to_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self.as_ref())

@@ -1,11 +1,13 @@
-//! The head in front of a state machine's payload. Numbers are little-endian.
+//! The header that precedes a state machine's payload in a command. Numbers are little-endian.
 //!
 //! ```text
 //! 0  u64: bits 0 to 60 the range epoch | 61: a transaction's step | 62: the caller wants a reply | 63: a stamp follows
 //! 8  stamp: handle u128 | number u64 | lowest open number u64
 //! ```
-//! A step has version 3, and another command with one of these bits version 2. All others have version 1, which every
-//! release applies. In a step, bit 60 is no part of the range epoch: it says that the step has version 4.
+//!
+//! The flags determine the entry's version. A transaction step has version 3, and any other command with one of the
+//! flags has version 2. All others have version 1, which every release can apply. In a step, bit 60 is not part of
+//! the range epoch, but marks the step as version 4.
 
 use bytes::Bytes;
 
@@ -17,33 +19,33 @@ const IS_STEP: u64 = 1 << 61;
 const WANTS_REPLY: u64 = 1 << 62;
 const STAMPED: u64 = 1 << 63;
 
-/// Identifies an exactly-once write. All copies of the write have the same stamp.
+/// Identifies an exactly-once write. All attempts of the write have the same stamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
     /// The random id of the client session that sends the write.
     pub handle: u128,
-    /// Rises with each write of the session, and keeps up with the client's clock.
+    /// A number that increases with each write of the session, and keeps up with the client's clock.
     pub number: u64,
-    /// The session waits for no write with a lower number.
+    /// The session is no longer waiting for any write with a lower number.
     pub lowest_open: u64,
 }
 
-/// The head of a command.
+/// The header of a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CommandHead {
-    /// The caller has chosen the shard by a descriptor with this range epoch.
+    /// The range epoch of the descriptor that the caller used to choose the shard.
     pub range_epoch: u64,
-    /// Whether the answer is to carry [`StateMachine::reply`](crate::StateMachine::reply).
+    /// Whether the answer should carry [`StateMachine::reply`](crate::StateMachine::reply).
     pub wants_reply: bool,
-    /// Only exactly-once writes have one.
+    /// The stamp, if this is an exactly-once write.
     pub stamp: Option<Stamp>,
 }
 
 impl CommandHead {
-    /// The newest version of commands.
+    /// The newest command version that this release can apply.
     pub const VERSION_MAX: u8 = 4;
 
-    /// A command's head and its payload; `None` if it is too short.
+    /// Splits a command into its header and its payload. Returns `None` if it is too short.
     #[inline]
     pub fn split(command: &[u8]) -> Option<(Self, &[u8])> {
         let mut cursor = Cursor::new(command);
@@ -58,12 +60,12 @@ impl CommandHead {
         Some((head, cursor.rest()))
     }
 
-    /// The command with this head and that payload.
+    /// Builds a command from this header and a payload.
     pub fn join(self, payload: &[u8]) -> Bytes {
         self.join_under(self.word(), payload)
     }
 
-    /// [`CommandHead::join`] for a step of a transaction.
+    /// Like [`CommandHead::join`], for a transaction step.
     pub(crate) fn join_step(self, is_newer: bool, archive: &[u8]) -> Bytes {
         self.join_under(self.word() | IS_STEP | if is_newer { IS_NEWER_STEP } else { 0 }, archive)
     }
@@ -83,7 +85,7 @@ impl CommandHead {
         self.range_epoch | if self.wants_reply { WANTS_REPLY } else { 0 } | self.stamp.map_or(0, |_| STAMPED)
     }
 
-    /// The version that a replica must know to apply a command.
+    /// The version that a replica must understand in order to apply the command.
     pub fn version_of(command: &[u8]) -> u8 {
         match Cursor::new(command).u64().unwrap_or(0) {
             0..IS_STEP => super::COMMAND_VERSION,

@@ -1,23 +1,27 @@
-//! Plain commands: one put or one delete, without conditions. Most commands are plain, and their archives differ only
-//! in two lengths. So they are written without rkyv's serializer, with the same bytes, and read without its
-//! validator. Whatever isn't exactly such an archive is left to the validator.
+//! A fast path for *plain* commands, which are a single put or delete without conditions.
+//!
+//! Most commands are plain, and the structure of their archives depends only on two lengths. They are therefore
+//! written without rkyv's serializer, producing identical bytes, and read without its validator. Anything that is
+//! not exactly such an archive falls back to the validator.
 //!
 //! ```text
 //! key | value | zeros up to a multiple of 4 | effect: tag u32, key, value | root: conditions, effects
 //! ```
 //!
-//! Key, value, conditions and effects are slices. A slice is its offset from where the slice itself lies, an i32, and
-//! its length, a u32. A delete has zeros in the place of the value's slice.
+//! The key, the value, the conditions and the effects are slices. A slice is encoded as an `i32` offset relative to
+//! its own position, and a `u32` length. A delete has zeros in place of the value's slice.
 
 use super::{COMMAND_HEAD_BYTES, CommandError, CommandView, EffectView, check_key, check_pair};
 
-/// The effect and the root.
+/// The size of the effect and the root.
 const TAIL_BYTES: usize = size_of::<EffectView>() + size_of::<CommandView>();
 const PUT: u32 = 0;
 const DELETE: u32 = 1;
 
-/// The key and the value of a payload that is a plain command within the limits; the value of a delete is `None`. The
-/// payload need not be aligned. `None` = it is anything else: [`with_batch`](super::with_batch) tells what.
+/// Returns the key and the value of a plain command that is within the limits. The value of a delete is `None`. The
+/// payload does not need to be aligned.
+///
+/// Returns `None` for any other payload, which [`with_batch`](super::with_batch) then has to decode.
 #[doc(hidden)]
 #[inline]
 pub fn as_plain(payload: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
@@ -26,6 +30,7 @@ pub fn as_plain(payload: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
     let (key_len, value_len) = (word(2), (word(0) == PUT).then(|| word(4)));
     let (key, rest) = data.split_at_checked(key_len as usize)?;
     let (value, padding) = rest.split_at_checked(value_len.unwrap_or(0) as usize)?;
+    // Rebuilding the tail from the two lengths and comparing it checks every offset and tag at once.
     let is_plain = check_pair(key, value).is_ok()
         && padding.len() < 4
         && data.len().is_multiple_of(4)
@@ -33,11 +38,11 @@ pub fn as_plain(payload: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
     is_plain.then_some((key, value_len.map(|_| value)))
 }
 
-/// Appends the bytes that [`encode_put`](super::encode_put) makes. Readers copy a command that doesn't begin at a
-/// multiple of 8 in memory.
+/// Appends the same bytes that [`encode_put`](super::encode_put) returns. Readers have to copy a command that is
+/// not aligned to 8 bytes in memory.
 ///
 /// # Errors
-/// Names the limit that key or value break. `out` is unchanged then.
+/// The key is empty, or the key or the value is too long. `out` is then unchanged.
 #[doc(hidden)]
 #[inline]
 pub fn append_put(out: &mut Vec<u8>, range_epoch: u64, key: &[u8], value: &[u8]) -> Result<(), CommandError> {
@@ -46,10 +51,10 @@ pub fn append_put(out: &mut Vec<u8>, range_epoch: u64, key: &[u8], value: &[u8])
     Ok(())
 }
 
-/// [`append_put`] for the bytes of [`encode_delete`](super::encode_delete).
+/// Like [`append_put`], for the bytes of [`encode_delete`](super::encode_delete).
 ///
 /// # Errors
-/// Names the limit that the key breaks. `out` is unchanged then.
+/// The key is empty or too long. `out` is then unchanged.
 #[doc(hidden)]
 #[inline]
 pub fn append_delete(out: &mut Vec<u8>, range_epoch: u64, key: &[u8]) -> Result<(), CommandError> {
@@ -72,7 +77,8 @@ fn append(out: &mut Vec<u8>, range_epoch: u64, key: &[u8], value: Option<&[u8]>)
     out.extend_from_slice(tail(key.len() as u32, value.map(|value| value.len() as u32)).as_flattened());
 }
 
-/// The effect and the root of a put with these lengths, or of a delete. The lengths are within the limits.
+/// Encodes the effect and the root of a put with these lengths, or of a delete. The lengths must be within the
+/// limits.
 #[inline]
 fn tail(key_len: u32, value_len: Option<u32>) -> [[u8; 4]; TAIL_BYTES / 4] {
     let tail_at = (key_len + value_len.unwrap_or(0)).next_multiple_of(4);
@@ -104,7 +110,7 @@ mod tests {
         }
     }
 
-    /// What [`as_plain`] should find, by the full validation.
+    /// The result that [`as_plain`] should return, computed with the full validation.
     fn validated(payload: &[u8]) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
         let only_row = with_batch(payload, |batch| {
             check_limits(batch.command).ok().filter(|()| batch.keys_read().count() == 0)?;

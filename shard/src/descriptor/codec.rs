@@ -1,4 +1,4 @@
-//! A descriptor as bytes: in WAL records, snapshots and frames.
+//! The encoding of a descriptor in WAL records, snapshots and frames.
 //!
 //! ```text
 //!  0  version u8 = 1
@@ -7,8 +7,9 @@
 //! 37  start_len u32 | end_len u32 | replica_count u32
 //! 49  start | end | replica_count x { replica u64, node u64, role u8 }
 //! ```
-//! All numbers little-endian, no padding, nothing after the last replica. Replicas are in order of id, and
-//! form a membership that can be ([`floe_raft::Membership::broken_rule`]).
+//!
+//! All numbers are little-endian. There is no padding, and nothing follows the last replica. The replicas are in
+//! order of id, and must form a valid membership ([`floe_raft::Membership::broken_rule`]).
 
 use super::{Descriptor, KeyRange, ReplicaPlace, ReplicaRole};
 use crate::cursor::Cursor;
@@ -20,20 +21,20 @@ const VERSION: u8 = 1;
 const HEAD_BYTES: usize = 49;
 const REPLICA_BYTES: usize = 17;
 
-/// Bytes that are not a descriptor of a version known here.
+/// The reason why some bytes cannot be decoded as a descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadDescriptor {
-    /// Another version of the encoding.
+    /// The encoding has a version that this release does not know.
     #[error("descriptor encoding {0} is not known here")]
     Version(u8),
-    /// They end too early, or go on after the end, or hold an impossible value.
+    /// The bytes are truncated, have trailing data, or contain an invalid value.
     #[error("not a shard descriptor")]
     Malformed,
 }
 
 impl Descriptor {
-    /// The descriptor as bytes.
+    /// Encodes the descriptor.
     pub fn encode(&self) -> Bytes {
         let range = &self.range;
         let len = HEAD_BYTES + range.start.len() + range.end.len() + self.replicas.len() * REPLICA_BYTES;
@@ -57,10 +58,10 @@ impl Descriptor {
         Bytes::from(out)
     }
 
-    /// The descriptor that `bytes` encode. Copies what it keeps.
+    /// Decodes a descriptor. The result does not borrow from `bytes`.
     ///
     /// # Errors
-    /// Any bytes that [`Descriptor::encode`] didn't write.
+    /// The bytes are not the output of [`Descriptor::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, BadDescriptor> {
         let mut cursor = Cursor::new(bytes);
         match cursor.u8() {

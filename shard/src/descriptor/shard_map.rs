@@ -1,7 +1,12 @@
-//! [`ShardMap`]: which shard owns which key. A map is a hint. Every request carries the epoch by which its shard was
-//! chosen, and an outdated one gets the new descriptor back, with which [`ShardMap::update`] corrects the map.
+//! [`ShardMap`] is a caller's cache of which shard owns which key.
 //!
-//! Of two descriptors that hold one key, the one with the higher range epoch stays ([`ShardMap::learn`]).
+//! A map is only a hint. Every request carries the range epoch that was used to choose its shard. A request with an
+//! outdated epoch is rejected with the current descriptor, and [`ShardMap::update`] corrects the map with that.
+//!
+//! If two descriptors contain the same key, the one with the higher range epoch wins ([`ShardMap::learn`]). For
+//! example, a map has shard 3 with `[a, z)` at epoch 1, and learns that it has `[a, m)` at epoch 2. The rest, `[m,
+//! z)`, becomes a *gap* that still points to shard 3, at epoch 0. The gap is replaced when the map learns the
+//! descriptor of the child.
 
 mod tree;
 
@@ -13,23 +18,24 @@ use floe_raft::ReplicaId;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Descriptors in order of their start key. A clone takes O(1): it shares with the original what neither changes.
+/// The descriptors of the shards, ordered by start key. Cloning takes O(1), because the clone shares all unchanged
+/// parts with the original.
 #[derive(Clone, Default)]
 pub struct ShardMap {
-    /// Each under the [`head`] of its start.
+    /// The descriptors, indexed by the [`head`] of their start key.
     shards: Tree<Descriptor>,
-    /// Each under its shard's id.
+    /// The start key of each shard, indexed by shard id.
     starts: Tree<Start>,
     len: usize,
     gaps: usize,
 }
 
-/// The lowest start that a shard has had in the map.
+/// The lowest start key that a shard has had in the map.
 #[derive(Clone)]
 struct Start {
     shard: ShardId,
     key: Bytes,
-    /// Another shard has taken that key.
+    /// Another shard now owns that key, so this shard no longer exists.
     is_over: bool,
 }
 
@@ -40,7 +46,7 @@ impl Item for Descriptor {
 }
 
 impl Item for Start {
-    /// The id alone orders them.
+    /// The id alone determines the order.
     fn key(&self) -> &Bytes {
         static NONE: Bytes = Bytes::new();
         &NONE
@@ -65,7 +71,7 @@ fn is_gap(descriptor: &Descriptor) -> bool {
     descriptor.epoch.range == 0
 }
 
-/// The first eight bytes, padded with zeros: where two differ they order as the keys do.
+/// The first eight bytes of a key, padded with zeros. Two different heads sort like their keys.
 fn head(key: &[u8]) -> u64 {
     let mut head = [0; 8];
     let len = key.len().min(head.len());
@@ -74,7 +80,7 @@ fn head(key: &[u8]) -> u64 {
 }
 
 impl ShardMap {
-    /// A map of these shards.
+    /// Builds a map of these shards.
     pub fn new(mut shards: Vec<Descriptor>) -> Self {
         shards.sort_by(|a, b| a.range.start.cmp(&b.range.start));
         let starts = BTreeMap::from_iter(shards.iter().rev().map(|it| (it.shard, it.range.start.clone())));
@@ -88,18 +94,18 @@ impl ShardMap {
         }
     }
 
-    /// The shard that owns `key`, as far as the map knows. O(log shards).
+    /// The shard that owns `key`, as far as the map knows. It takes O(log shards).
     pub fn locate(&self, key: &[u8]) -> Option<&Descriptor> {
         self.last_from(key).filter(|shard| shard.range.end.is_empty() || *key < shard.range.end)
     }
 
-    /// The last shard that begins at `key` or below it.
+    /// The last shard that starts at or below `key`.
     #[doc(hidden)]
     pub fn last_from(&self, key: &[u8]) -> Option<&Descriptor> {
         self.shards.last_before(head(key), |start| start <= key)
     }
 
-    /// The last shard that begins below `end`. If `end` is empty, that is the last one of all. O(log shards).
+    /// The last shard that starts below `end`, or the very last shard if `end` is empty. It takes O(log shards).
     pub fn last_below(&self, end: &[u8]) -> Option<&Descriptor> {
         match end {
             [] => self.shards.last_before(u64::MAX, |_| true),
@@ -107,7 +113,7 @@ impl ShardMap {
         }
     }
 
-    /// The shards that hold a part of `range`, in order of their keys.
+    /// The shards that overlap `range`, in key order.
     pub fn covering(&self, range: &KeyRange) -> impl Iterator<Item = &Descriptor> {
         let KeyRange { start, end } = range.clone();
         let shards = self.shards.iter_from(head(&start), |other| *other <= start);
@@ -116,16 +122,17 @@ impl ShardMap {
         shards.skip_while(ends_before).take_while(begins_within)
     }
 
-    /// The shard with this id. O(log shards).
+    /// The shard with this id. It takes O(log shards).
     pub fn get(&self, shard: ShardId) -> Option<&Descriptor> {
         let has_id = |known: &&Descriptor| known.shard == shard;
-        // A split leaves each shard its start. Only descriptors that contradict each other need the search.
+        // A shard keeps its start key in a split. The linear search is needed only if descriptors contradict each
+        // other.
         self.last_from(&self.start_of(shard).filter(|it| !it.is_over)?.key)
             .filter(has_id)
             .or_else(|| self.iter().find(has_id))
     }
 
-    /// The shard that has the first key of one that is known to be over.
+    /// If `shard` is known to no longer exist, returns the shard that now owns its first key.
     #[doc(hidden)]
     pub fn successor(&self, shard: ShardId) -> Option<&Descriptor> {
         self.locate(&self.start_of(shard).filter(|it| it.is_over)?.key).filter(|owner| !is_gap(owner))
@@ -135,8 +142,10 @@ impl ShardMap {
         self.starts.last_before(shard.0, |_| true).filter(|it| it.shard == shard)
     }
 
-    /// Takes in a descriptor unless a newer one of that shard is known. Returns whether it did. O(log shards), unless
-    /// it moves a shard's start or gives two shards the same one.
+    /// Stores a descriptor unless the map has the same or a newer one for that shard, and returns whether it did.
+    ///
+    /// It takes O(log shards), except that the map is rebuilt if a shard's start key changes or two shards get the
+    /// same one.
     pub fn update(&mut self, descriptor: Descriptor) -> bool {
         let (known, start) = (self.get(descriptor.shard), &descriptor.range.start);
         if known.is_some_and(|known| !descriptor.epoch.is_newer_than(known.epoch)) {
@@ -155,7 +164,7 @@ impl ShardMap {
         true
     }
 
-    /// Adds a descriptor, in place of one with the same start.
+    /// Adds a descriptor, replacing any with the same start key.
     fn put(&mut self, descriptor: Descriptor) {
         let (shard, start) = (descriptor.shard, &descriptor.range.start);
         if self
@@ -171,7 +180,7 @@ impl ShardMap {
         }
     }
 
-    /// Whether [`ShardMap::learn`] would take the descriptor: the map has only older owners for its keys.
+    /// Whether [`ShardMap::learn`] would accept the descriptor, because the map has only older owners for its keys.
     pub fn lacks(&self, descriptor: &Descriptor) -> bool {
         let Descriptor { shard, range, epoch, .. } = descriptor;
         let is_older = |known: &Descriptor| known.epoch.range < epoch.range;
@@ -181,11 +190,11 @@ impl ShardMap {
             && self.covering(range).all(is_older)
     }
 
-    /// Takes in a descriptor that some replica has applied, if the map lacks it. Returns whether it did.
-    /// O(log shards) for each entry that it overlaps, also while clones exist.
+    /// Stores a descriptor if the map lacks it, and returns whether it did. It must be one that some replica has
+    /// applied. This takes O(log shards) for each entry that it overlaps, even while clones exist.
     ///
-    /// The map goes on covering every key. What is left of a former owner's range becomes a *gap*: it keeps that
-    /// owner's id, under range epoch 0, which no shard serves.
+    /// The map continues to cover every key. What remains of a former owner's range becomes a *gap*, which keeps
+    /// that owner's id with range epoch 0. No shard serves that epoch.
     pub fn learn(&mut self, descriptor: &Descriptor) -> bool {
         if !self.lacks(descriptor) {
             return false;
@@ -217,30 +226,32 @@ impl ShardMap {
         true
     }
 
-    /// Whether the owner of some keys isn't known: see [`ShardMap::learn`].
+    /// Whether the owner of some keys is unknown. See [`ShardMap::learn`].
     pub fn has_gaps(&self) -> bool {
         self.gaps > 0
     }
 
-    /// Every shard, in order of its keys.
+    /// All shards, in key order.
     pub fn iter(&self) -> impl Iterator<Item = &Descriptor> {
         self.shards.iter_from(0, |_| false)
     }
 
-    /// How many shards it knows.
+    /// The number of entries, including gaps.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether it knows none.
+    /// Whether the map has no entries.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 }
 
-/// A static, uniform split of the whole key space by the first two bytes of keys, or by three for more than 65,536
-/// shards: shards 1 to `shards`, each with `replication` replicas 1, 2, ... Replica 1, which gets a head start at the
-/// first election, is on the next node for each next shard, so leaders spread.
+/// Returns the descriptors of a new cluster, which divide the key space evenly.
+///
+/// The boundaries have two bytes, or three if there are more than 65,536 shards. The shards are numbered from 1 to
+/// `shards`, and each has `replication` replicas that are numbered from 1. Replica 1 gets a head start in the first
+/// election, and rotates over the nodes, so that the leaders are spread evenly.
 ///
 /// # Panics
 /// If there are no nodes or no shards, more than 2^24 shards, or fewer nodes than replicas.
@@ -251,7 +262,7 @@ pub fn pre_split(nodes: &[NodeId], shards: u32, replication: usize) -> Vec<Descr
         "{replication} replicas on {} nodes: each needs its own",
         nodes.len()
     );
-    // Each start of a node works its first shards out again, so the bounds for a given number must never change.
+    // A node recomputes its initial shards at every start, so the boundaries for a given count must never change.
     let len = if shards <= 1 << 16 { 2 } else { 3 };
     let bound = |shard: u32| match shard {
         0 => Bytes::new(),

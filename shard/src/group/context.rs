@@ -1,5 +1,7 @@
-//! [`Context`]: what a replica lends to one of the owners in its [`Work`], for one call. An owner can't reach the other
-//! owners, and changes neither the log nor the descriptor. It returns what the replica has to do.
+//! [`Context`] is what a replica lends to one of the components in its [`Work`] for the duration of a call.
+//!
+//! Through it, a component cannot reach the other components, and cannot change the log or the descriptor. It
+//! returns what the replica has to do instead.
 
 use super::work::Work;
 use super::{Replica, SystemState};
@@ -47,7 +49,7 @@ impl<'a> Context<'a> {
         )
     }
 
-    /// The state of a machine that takes transactions.
+    /// A view of the current state. The machine must support transactions.
     pub(crate) fn view(&self) -> StateView {
         let view = self.machine.view().expect("a machine with transactions has views");
         StateView { view, range: self.descriptor.range.clone() }

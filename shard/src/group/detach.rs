@@ -1,30 +1,32 @@
-//! Entries that stay in the log get memory of their own.
+//! Copies long-lived log entries out of shared buffers, which is called *detaching* them.
 //!
-//! A payload is a slice of a buffer that it shares with other shards' entries: of a frame on a follower, and of the
-//! callers' commands on a leader. An entry that stays in memory would keep all of that buffer. It stays if its shard
-//! keeps its log until the next snapshot, if a follower is slow or dead, or if nobody leads.
+//! An entry's payload is a slice of a buffer that it shares with the entries of other shards: a network frame on a
+//! follower, or a buffer of callers' commands on a leader. One entry that stays in memory would keep that whole
+//! buffer alive. Entries stay if the shard keeps its log until the next snapshot, if a follower is slow or dead, or
+//! if there is no leader.
 //!
-//! A busy shard drops its entries a few turns after it has applied them, so copying each one would be wasted. Applied
-//! entries are *detached* only if they are still there in the replica's first turn of a period, or when it comes to
-//! rest. A shard that is known to keep them detaches them at once (`snapshot/log_cut.rs`). Entries that aren't applied
-//! are detached when their leader is lost. None of this needs a timer or a turn.
+//! A busy shard drops its entries a few turns after applying them, so copying every entry would be wasted work.
+//! Applied entries are therefore detached only if they are still in the log at the replica's first turn in a new
+//! period, or when the replica becomes idle. A shard that is known to keep its entries detaches them immediately
+//! (`snapshot/log_cut.rs`). Unapplied entries are detached when the leader is lost. None of this needs a timer or
+//! an extra turn.
 
 use floe_raft::{Mark, Nanos, Raft};
 
-/// A period has 2^26 ns, about 67 ms.
+/// A period lasts 2^26 ns, or about 67 ms.
 const PERIOD_BITS: u32 = 26;
 
-/// A replica's applied entries that aren't detached yet. It is small enough to add nothing to a replica's size.
+/// Tracks the applied entries that are not detached yet. It is small enough not to increase the size of a replica.
 #[derive(Default)]
 pub(crate) struct Attached {
-    /// How many there are. They are the newest ones, and may have left the log.
+    /// The number of such entries. They are the most recently applied ones, and may already have left the log.
     count: u16,
     /// The low bits of the period of the replica's last turn.
     period: u16,
 }
 
 impl Attached {
-    /// One more entry is applied.
+    /// Counts one more applied entry.
     #[inline]
     pub(super) fn add(&mut self, applied: Mark, raft: &mut Raft) {
         self.count += 1;
@@ -33,7 +35,8 @@ impl Attached {
         }
     }
 
-    /// A turn begins, and the entries that can be dropped are gone.
+    /// Detaches the entries if a new period has begun. Call it at the start of a turn, after dropping the entries
+    /// that are no longer needed.
     pub(crate) fn detach_once_per_period(&mut self, now: Nanos, applied: Mark, raft: &mut Raft) {
         let period = (now >> PERIOD_BITS) as u16;
         if std::mem::replace(&mut self.period, period) != period {

@@ -1,7 +1,7 @@
-//! What the replicas of one core have in common is held once. Most shards of a core have the same members in the same
-//! places, and a copy for each would be a good part of what an idle replica costs.
+//! Deduplicates memberships, replica lists and routes among the replicas of one core.
 //!
-//! Sharing changes no value, so nothing depends on who shares with whom.
+//! Most shards of a core have the same members on the same nodes. A private copy of these values would be a large
+//! part of the memory of an idle replica. Interning never changes a value, so it has no effect on behaviour.
 
 use super::replica::Replica;
 use crate::descriptor::ReplicaPlace;
@@ -10,10 +10,11 @@ use floe_raft::{Membership, ReplicaId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// A pool of fewer values is never searched for unused ones.
+/// A pool with fewer values than this is never swept for unused ones.
 const SWEEP_MIN: usize = 64;
 
-/// One of each value that is in use. At most twice as many as are used are held, or [`SWEEP_MIN`].
+/// One copy of each value. A sweep removes the unused ones whenever the pool has doubled since the last sweep and
+/// has at least [`SWEEP_MIN`] values.
 struct Pool<T: ?Sized> {
     held: BTreeSet<Arc<T>>,
     sweep_at: usize,
@@ -26,7 +27,7 @@ impl<T: ?Sized> Default for Pool<T> {
 }
 
 impl<T: ?Sized + Ord> Pool<T> {
-    /// The held value that is equal to `value`; that is `value` itself, if it is the first. O(log values).
+    /// Returns the pooled value that equals `value`, and adds `value` if there is none. It takes O(log values).
     fn one(&mut self, value: &Arc<T>) -> Arc<T> {
         if let Some(one) = self.held.get(&**value) {
             return Arc::clone(one);
@@ -49,7 +50,7 @@ pub(crate) struct Interner {
 }
 
 impl Interner {
-    /// Makes the replica use the held values. To be called when its members, their places or the ways to them may
+    /// Makes the replica use the pooled values. Call it whenever its members, their nodes or the routes to them may
     /// have changed.
     pub(crate) fn share(&mut self, replica: &mut Replica) {
         let membership = self.memberships.one(replica.raft.shared_membership());

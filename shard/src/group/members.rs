@@ -1,21 +1,32 @@
-//! The members of a shard, and how they change.
+//! Membership changes of a shard.
 //!
-//! A change is an entry of the log. It holds Raft's membership and says where newcomers live. When the entry is
-//! *applied*, the descriptor follows, under the next membership version. Only then are other nodes told to create or
-//! destroy replicas: an uncommitted change may be rolled back, and its ids are then given out again.
+//! A change is a log entry that holds Raft's new membership and the nodes of any new replicas. When the entry is
+//! *applied*, the descriptor is updated under the next membership epoch. Only then are other nodes told to create
+//! or destroy replicas, because an uncommitted change may be rolled back, and its replica ids would then be
+//! assigned again.
 //!
-//! - *A newcomer* joins as a learner. With each heartbeat the leader orders the newcomer's node to create it
-//!   ([`crate::PeerMessage::Placement`]), until it answers. A newcomer holds nothing. It lacks even the empty state
-//!   that the founders' log begins after ([`FOUNDED_AT`]), so the first thing that it gets is a snapshot.
-//! - *A removed replica* is told so by whoever leads, a bounded number of times. If it misses that, it asks for votes
-//!   sooner or later, and is told then. A replica that may ask nobody for votes, or only some of the members, shows
-//!   the others its descriptor instead ([`Replica::is_unled`]). Whoever has a newer one without that replica says so.
-//!   If all members that it knows have left, only the placement driver can tell it.
-//!   The replica then destroys itself by a tombstone. That keeps the lowest id that may still come, so no late order
-//!   or message brings the replica back with a blank vote.
+//! # Adding a replica
 //!
-//! **Invariant:** a replica is created only when its shard is founded or split off, or by an order. It is destroyed
-//! only by a descriptor that was applied and doesn't name it.
+//! A new replica (a *newcomer*) joins as a learner. At each heartbeat, the leader orders the newcomer's node to
+//! create it ([`crate::PeerMessage::Placement`]), until it responds. The log of a shard begins after
+//! [`FOUNDED_AT`], and a newcomer lacks even that empty initial state. The first thing that it receives is
+//! therefore always a snapshot.
+//!
+//! # Removing a replica
+//!
+//! A removed replica can learn of its removal in four ways:
+//!
+//! - The leader tells it, a limited number of times.
+//! - If it misses those messages, it eventually asks for votes, and the other members tell it then.
+//! - If its campaigns would reach no members or only some of them, it sends its descriptor to all of them instead
+//!   ([`Replica::is_unled`]). A member with a newer descriptor that excludes the replica replies with that.
+//! - If all the members that it knows have left as well, only the placement driver can tell it.
+//!
+//! The replica then destroys itself and leaves a tombstone. The tombstone records the lowest replica id that may
+//! still be created, so that no late order or message can bring the replica back without the memory of its vote.
+//!
+//! Invariant: a replica is created only when its shard is bootstrapped or split off, or by an order. A membership
+//! change destroys it only through a descriptor that has been applied and does not list it.
 
 use super::replica::Replica;
 use crate::descriptor::ReplicaRole;
@@ -25,43 +36,46 @@ use floe_raft::{
     Change, Entry, Mark, Membership, MembershipChange, Nanos, Planted, Refused, ReplicaId, is_planted,
 };
 
-/// The log of a shard begins after this mark. The founders hold the empty state there, and a newcomer doesn't.
+/// The log of a new shard begins after this mark. The initial members hold the empty state at this mark, whereas a
+/// replica that is added later must receive a snapshot.
 pub const FOUNDED_AT: Mark = Mark::new(0, 1);
-/// Times that a removed replica is told.
+/// How many times a removed replica is notified.
 const FAREWELLS: u8 = 32;
-/// Removed replicas that are remembered. The oldest is forgotten first.
+/// How many removed replicas are remembered. The oldest is forgotten first.
 const FAREWELLS_MAX: usize = 16;
 const NEWCOMER_BYTES: usize = 16;
 
-/// Replicas that a change brings, and where they are to live.
+/// The replicas that a change adds, and their nodes.
 type Newcomers = Vec<(ReplicaId, NodeId)>;
 
-/// A replica that was removed.
+/// A removed replica that still has to be notified.
 pub(crate) struct Farewell {
     pub(crate) replica: ReplicaId,
     pub(crate) node: NodeId,
-    /// Times that it is still to be told.
+    /// The number of notifications left to send.
     pub(crate) left: u8,
 }
 
-/// A change that somebody asks for.
+/// A requested membership change.
 pub(crate) struct AskedChange {
-    /// Who waits for the answer; `None` for a step of a move.
+    /// The request that waits for the answer, or `None` for a step of a move.
     pub(crate) id: Option<RequestId>,
     pub(crate) changes: Vec<MemberChange>,
     pub(crate) force: bool,
-    /// Until then the change waits for its learner to catch up. Its asker may have seen that before the leader.
+    /// Until this time, the change waits for a learner to catch up. The caller may have seen it catch up before the
+    /// leader did.
     pub(crate) patient_until: Nanos,
 }
 
-/// What has become of a change that was asked for.
+/// The outcome of trying to propose a membership change.
 pub(crate) enum Asked {
     Proposed,
-    /// It isn't known yet which of the voters to be are alive and have caught up.
+    /// The leader does not know yet which of the future voters are alive and caught up.
     TooEarly,
 }
 
-/// Encodes where newcomers live, as the context of a membership entry: replica u64, node u64, each.
+/// Encodes the nodes of new replicas as the context of a membership entry. Each takes a `u64` replica id and a
+/// `u64` node id, both little-endian.
 pub(crate) fn encode_newcomers(newcomers: &[(ReplicaId, NodeId)]) -> Vec<u8> {
     newcomers.iter().flat_map(|(id, node)| [id.get().to_le_bytes(), node.0.to_le_bytes()].concat()).collect()
 }
@@ -75,20 +89,22 @@ fn decode_newcomers(bytes: &[u8]) -> Option<Newcomers> {
 }
 
 impl Replica {
-    /// Proposes a change of the members.
+    /// Proposes a membership change. Several changes at once go through a joint configuration.
     pub(crate) fn change_members(&mut self, now: Nanos, asked: &AskedChange) -> Result<Asked, Refusal> {
         self.check_leads()?;
         let is_pending = self.raft.membership_index() > self.applied.index;
         if is_pending && !is_planted(Planted::SecondChangeUncommitted) {
-            // The descriptor is behind, and with it the next replica id.
+            // The descriptor is out of date until that change is applied, and so is the next replica id.
             return Err(Refusal::Busy(BusyReason::MemberChange));
         }
+
         let (changes, newcomers) = self.plan(&asked.changes)?;
         self.check_keeps_healthy_voter(&changes, asked.force)?;
         let step = match changes[..] {
             [change] => MembershipChange::Simple(change),
             _ => MembershipChange::EnterJoint { changes, auto_leave: true },
         };
+
         let context = encode_newcomers(&newcomers);
         match self.raft.propose_membership(now, &step, asked.force, &context) {
             Ok(mark) => {
@@ -101,13 +117,14 @@ impl Replica {
         }
     }
 
-    /// What the changes mean for replicas, and where new ones are to live.
+    /// Translates changes of nodes into Raft's changes of replicas, and assigns ids to the new replicas.
     fn plan(&self, changes: &[MemberChange]) -> Result<(Vec<Change>, Newcomers), Refusal> {
         let bad = |reason: String| Refusal::BadChange { reason };
         let never = |reason: String| Refusal::BadCommand { reason };
         if !(1..=MEMBER_CHANGES_MAX).contains(&changes.len()) {
             return Err(never(format!("{} changes; 1 to {MEMBER_CHANGES_MAX} can be", changes.len())));
         }
+
         let (mut planned, mut newcomers) = (Vec::new(), Vec::new());
         for (at, &MemberChange { node, to }) in changes.iter().enumerate() {
             if changes[..at].iter().any(|earlier| earlier.node == node) {
@@ -119,7 +136,8 @@ impl Replica {
             if let Some(replica) =
                 here.filter(|id| is_learner && to == Seat::Voter && self.raft.is_unheard(*id))
             {
-                // Nobody creates a voter, and until the learner is heard it may not exist.
+                // Orders create only learners. One that has never responded may not exist yet, and could not be
+                // created once it is a voter.
                 return Err(bad(format!("{replica} on node {node} has not been heard of: promote it later")));
             }
             planned.push(match (to, here) {
@@ -138,6 +156,7 @@ impl Replica {
                 (Seat::Vacant, None) => return Err(Refusal::NotAMember { node }),
             });
         }
+
         let touches_voter = |change: &MemberChange| {
             let role = self.descriptor.replica_on(change.node).map(|place| place.role);
             change.to == Seat::Voter || role == Some(ReplicaRole::Voter)
@@ -148,15 +167,16 @@ impl Replica {
         Ok((planned, newcomers))
     }
 
-    /// Replicas that come with changes which are in the log and not applied, and where they live. Without their votes
-    /// there may be no leader to apply anything.
+    /// The replicas that unapplied changes in the log add, and their nodes. They need routes already, because
+    /// without their votes there may be no leader to commit those changes.
     pub(crate) fn newcomers(&self) -> impl Iterator<Item = (ReplicaId, NodeId)> {
         let entries = self.raft.membership_entries(self.applied.index);
         let contexts = entries.filter_map(|entry| Some(Membership::decode(&entry.data)?.1));
         contexts.filter_map(|context| decode_newcomers(&context)).flatten()
     }
 
-    /// A change is applied: the descriptor follows.
+    /// Applies a membership entry to the descriptor, and remembers the removed replicas so that they can be
+    /// notified.
     pub(crate) fn apply_membership(&mut self, entry: &Entry) {
         let next = Membership::decode(&entry.data).and_then(|(membership, context)| {
             self.descriptor.with_membership(&membership, &decode_newcomers(&context)?)
@@ -166,6 +186,7 @@ impl Replica {
             self.break_down(why);
             return;
         };
+
         for place in &*self.descriptor.replicas {
             if next.node_of(place.replica).is_none() {
                 let farewell = Farewell { replica: place.replica, node: place.node, left: FAREWELLS };
@@ -174,14 +195,20 @@ impl Replica {
         }
         let surplus = self.work.farewells.len().saturating_sub(FAREWELLS_MAX);
         self.work.farewells.drain(..surplus);
+
         self.change_descriptor(next);
     }
 
-    /// Whether the replica may have been removed without learning of it. It knows no leader, and its campaigns don't
-    /// reach all members: it has no vote; or there are learners, who aren't asked and may be the only members left;
-    /// or a change in its log, which may never be committed, decides who is asked.
+    /// Whether the replica may have been removed without learning of it.
     ///
-    /// After a split, members may also have to be told that the shard exists: see `split/child.rs`.
+    /// That is the case if it knows no leader and its campaigns do not reach all members. There are three possible
+    /// reasons:
+    ///
+    /// - It is not a voter, and so never campaigns.
+    /// - There are learners, which get no vote requests but may be the only members left.
+    /// - A change in its log, which may never be committed, decides who gets the requests.
+    ///
+    /// After a split, the other members may also have to be told that the shard exists (see `split/child.rs`).
     pub(crate) fn is_unled(&self) -> bool {
         let membership = self.raft.membership();
         let asks_all = membership.is_voter(self.id)
@@ -190,22 +217,24 @@ impl Replica {
         self.raft.leader().is_none() && (!asks_all || self.descriptor.has_split())
     }
 
-    /// Whether no entry in the log is going to change the members.
+    /// Whether the membership is settled, so that no entry in the log will change it.
     pub(crate) fn has_final_members(&self) -> bool {
         self.applied.term == self.raft.term()
             && self.raft.membership_index() <= self.applied.index
             && !self.descriptor.is_joint()
     }
 
-    /// Whether the replica is to be destroyed: the applied descriptor has removed it, and it leads nothing. A
-    /// leader's snapshot may be older than the replica that installs it; such a descriptor doesn't name the replica
-    /// *yet*.
+    /// Whether the replica should be destroyed, because its applied descriptor has removed it and it is not the
+    /// leader.
+    ///
+    /// A leader's snapshot may predate the replica that installs it. Its descriptor does not list that replica
+    /// *yet*, which does not count as a removal.
     pub(crate) fn is_to_leave(&self) -> bool {
         self.takes_part()
             && !self.incoming.is_installing()
             && !self.raft.is_leader()
             && self.descriptor.has_removed(self.id)
-            // A recovery may have made it the only voter later in its log.
+            // A forced quorum later in its log may have made it the only voter.
             && self.raft.membership().voters != [self.id]
     }
 }

@@ -1,18 +1,23 @@
-//! Proposals: which request waits for which mark.
+//! Matches proposals to the log entries that decide their outcome.
 //!
-//! An entry that is *applied* settles proposals:
-//! - The proposal at its index has happened if the marks are equal. If not, it hasn't and never will.
-//! - Proposals of earlier terms at later indexes never will, either. Terms never fall along a log, and every later
-//!   leader's log holds what was committed (paper §5.4.3).
+//! Applying an entry settles two kinds of proposals:
 //!
-//! Nothing else settles a proposal. After a lost leadership its entry may still come back through a later leader's
-//! log and be committed. So one replica may hold several proposals of different terms at one index; at most one of
-//! them comes true.
+//! - A proposal at the same index has succeeded if the terms are equal. Otherwise it was overwritten and will never
+//!   succeed.
+//! - A proposal of an earlier term at a later index will never succeed either. Terms never decrease along a log,
+//!   and the log of every later leader contains all committed entries (§5.4.3 of the Raft paper).
+//!
+//! Losing the leadership does not settle a proposal, because a later leader may still have the entry and commit it.
+//! One replica can therefore hold several proposals of different terms at the same index, of which at most one
+//! succeeds.
+//!
+//! For example, a leader proposes entries 10 and 11 in term 3, and is deposed. If it then applies entry 10 with
+//! term 4, both proposals have definitely failed, and their callers can safely retry.
 
 use crate::request::RequestId;
 use floe_raft::{Index, Mark, Part, Planted, ShortQueue, Term, is_planted};
 
-/// What came of a proposal.
+/// The outcome of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
     /// Its own entry was applied.
@@ -25,7 +30,7 @@ pub(crate) enum Fate {
 #[derive(Default)]
 pub(crate) struct Proposals {
     waiting: ShortQueue<(Mark, RequestId)>,
-    /// No proposal of an earlier term waits any more.
+    /// No proposal of a term before this one is still waiting.
     settled_before: Term,
 }
 
@@ -40,7 +45,7 @@ impl Part for Proposals {
 }
 
 impl Proposals {
-    /// O(1), except for the first proposals after a lost and regained leadership.
+    /// Adds a proposal. It takes O(1), except for the first proposals after the leadership was lost and regained.
     pub(crate) fn push(&mut self, mark: Mark, id: RequestId) {
         let is_overtaken = self.waiting.last().is_some_and(|(last, _)| last.index > mark.index);
         let at = is_overtaken.then(|| self.waiting.partition_point(|(other, _)| other.index <= mark.index));
@@ -50,7 +55,7 @@ impl Proposals {
         }
     }
 
-    /// An entry was applied. Returns the next proposal that this settles; call until `None`.
+    /// Returns the next proposal that the applied entry settles. Call it until it returns `None`.
     pub(crate) fn settle(&mut self, applied: Mark) -> Option<(RequestId, Fate)> {
         let Some((mark, id)) = self.waiting.pop_if(|(mark, _)| mark.index <= applied.index) else {
             return self.settle_older_term(applied.term).map(|id| (id, Fate::Overwritten));
@@ -60,7 +65,8 @@ impl Proposals {
         Some((id, if is_own { Fate::Applied } else { Fate::Overwritten }))
     }
 
-    /// Finds a proposal of an earlier term. Looks through all that wait, once per term.
+    /// Removes one proposal of an earlier term. `settled_before` avoids searching the queue again once none is
+    /// left.
     fn settle_older_term(&mut self, term: Term) -> Option<RequestId> {
         if term <= self.settled_before {
             return None;
@@ -73,8 +79,8 @@ impl Proposals {
         self.waiting.pop_if(|_| true).map(|(_, id)| id)
     }
 
-    /// A leader's snapshot has brought the state to `to`. Returns the next proposal that was passed over; call until
-    /// `None`.
+    /// Returns the next proposal at or below `to`, whose entry a leader's snapshot has skipped. Call it until it
+    /// returns `None`.
     pub(crate) fn skip(&mut self, to: Index) -> Option<RequestId> {
         self.waiting.pop_if(|(mark, _)| mark.index <= to).map(|(_, id)| id)
     }

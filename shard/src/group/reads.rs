@@ -1,8 +1,12 @@
-//! Linearizable reads of one replica (thesis §6.4). All that come in between two turns share one ReadIndex round.
-//! Each read is served once the round's index is applied here.
+//! The linearizable reads of one replica that are waiting for ReadIndex (§6.4 of the Raft thesis).
 //!
-//! A leader proves its index by a round of heartbeats. A follower or learner asks its leader for one, which the
-//! leader proves in the same way. Reads without an answer within an election timeout are turned away.
+//! All reads that arrive between two turns share one round. A leader confirms the round's index with heartbeats to
+//! a quorum. A follower or learner asks its leader for an index, which the leader confirms in the same way. Each
+//! read is served once that index is applied locally. If a round gets no response within an election timeout, its
+//! reads are rejected.
+//!
+//! A read never joins a round that has already started, because that round's index might miss a write that
+//! completed before the read began.
 
 use crate::LeaderRequest;
 use crate::request::{Consistency, Query, RequestId};
@@ -11,10 +15,10 @@ use floe_raft::{Index, Nanos, Raft};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// What a read asks.
+/// The content of a read.
 pub(crate) enum Reading {
     Query(Query),
-    /// A query of the machine's own.
+    /// A custom query of the state machine.
     Own {
         key: Bytes,
         payload: Bytes,
@@ -23,7 +27,7 @@ pub(crate) enum Reading {
 }
 
 impl Reading {
-    /// Whether its answer may be long.
+    /// Whether the result may be large, so that the read needs budget.
     pub(crate) fn brings_rows(&self) -> bool {
         match self {
             Self::Query(_) | Self::Own { .. } => true,
@@ -37,16 +41,16 @@ impl Reading {
     }
 }
 
-/// A read without an answer.
+/// A read that has not been answered yet.
 pub(crate) struct PendingRead {
     pub(crate) id: RequestId,
     pub(crate) reading: Reading,
-    /// The caller has chosen the shard by this epoch. It is checked again when the read is served.
+    /// The range epoch that the caller used to choose the shard. It is checked again when the read is served.
     pub(crate) range_epoch: u64,
     pub(crate) consistency: Consistency,
 }
 
-/// What is known of a round.
+/// The status of a ReadIndex round.
 pub(super) enum Confirmed {
     NotYet,
     At(Index),
@@ -79,20 +83,20 @@ impl Reads {
         self.unasked += 1;
     }
 
-    /// Takes all reads away, unanswered.
+    /// Removes all reads without answering them.
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = PendingRead> {
         self.rounds.clear();
         self.unasked = 0;
         self.reads.drain(..)
     }
 
-    /// Whether reads have come in since the last round.
+    /// Whether reads have arrived since the last round began.
     pub(crate) fn are_unasked(&self) -> bool {
         self.unasked > 0
     }
 
-    /// Begins a round for all reads that came in since the last one. Returns whether it did. If not, nobody is there
-    /// to be asked, or too many ask already, and these reads are turned away.
+    /// Starts a round for all reads that arrived since the last one, and returns whether that succeeded. It fails
+    /// if there is no leader to ask or too many rounds are pending, and these reads are then rejected.
     pub(crate) fn ask(&mut self, raft: &mut Raft, now: Nanos, context_next: &mut u64) -> bool {
         let context = *context_next;
         *context_next += 1;
@@ -103,8 +107,8 @@ impl Reads {
         asked
     }
 
-    /// The next read that can be answered, and whether it may be served: it may not if its round was dropped. Call
-    /// until `None`.
+    /// Returns the next read that can be answered, and whether to serve it. It must be rejected if its round was
+    /// dropped. Call this until it returns `None`.
     pub(crate) fn pop(&mut self, applied: Index) -> Option<(PendingRead, bool)> {
         let round = self.rounds.front_mut()?;
         let may_serve = match round.confirmed {
@@ -124,7 +128,8 @@ impl Reads {
         self.reads.len()
     }
 
-    /// Rounds are few, and the one looked for is nearly always the first that isn't confirmed.
+    /// Records the outcome of a round. A linear search is enough, because there are few rounds, and the one in
+    /// question is nearly always the first unconfirmed one.
     pub(super) fn set(&mut self, context: u64, confirmed: Confirmed) {
         if let Some(round) = self.rounds.iter_mut().find(|round| round.context == context) {
             round.confirmed = confirmed;

@@ -1,4 +1,4 @@
-//! The refusals that a replica makes of its descriptor, so that the caller learns where to try next.
+//! Builds refusals from a replica's descriptor, so that the caller learns where to try next.
 
 use crate::descriptor::Descriptor;
 use crate::request::{BusyReason, Refusal};
@@ -13,11 +13,12 @@ impl Descriptor {
         Refusal::OutOfRange { descriptor: Box::new(self.clone()) }
     }
 
-    /// The refusal that names the leader's node.
+    /// A `NotLeader` refusal with the leader's node as a hint.
     pub(crate) fn not_leader(&self, leader: Option<ReplicaId>) -> Refusal {
         Refusal::NotLeader { leader: leader.and_then(|id| self.node_of(id)) }
     }
 
+    /// Translates an error of the Raft group into the refusal that the caller sees.
     pub(crate) fn refusal(&self, why: Refused) -> Refusal {
         match why {
             Refused::NotLeader { leader } => self.not_leader(leader),

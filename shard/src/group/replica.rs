@@ -1,10 +1,16 @@
-//! [`Replica`]: one shard's copy on this core, with its Raft group and its state machine.
+//! [`Replica`] is one shard's copy on this core, with its Raft group and its state machine.
+//!
+//! The durable form of a replica is its *base*, which is the latest snapshot that the WAL refers to, plus the log
+//! after it. This file maintains the base, writes the replica's own WAL records, and applies committed entries.
+//! `multi_raft/turn.rs` drives it.
 //!
 //! Invariants:
+//!
 //! - `base.flushed <= applied`, by index.
-//! - Raft's log in memory begins at `base.flushed` or before, so that a [`crate::LogWrite::Reset`] can be made. For a
-//!   busy shard that holds only right after a snapshot: see `snapshot/log_cut.rs`.
-//! - The machine's state is the one at `applied`, except in [`Lifecycle::Broken`] and if it is lost (`repair.rs`).
+//! - The in-memory Raft log begins at or before `base.flushed`, so that a [`crate::LogWrite::Reset`] can be built
+//!   from it. For a busy shard this holds only right after a snapshot (see `snapshot/log_cut.rs`).
+//! - The machine holds the state at `applied`, unless the replica is [`Lifecycle::Broken`] or its state is lost
+//!   (see `repair.rs`).
 
 use super::detach::Attached;
 use super::proposals::Proposals;
@@ -34,47 +40,48 @@ use floe_raft::{
 };
 use std::num::NonZeroU64;
 
-/// Ids of writes with this bit are this crate's own. Raft never gets that far.
+/// Marks the ids of writes that come from this crate and not from Raft, whose ids never get this high.
 pub(crate) const OWN_WRITE: u64 = 1 << 63;
 
-/// Campaigns that may begin ahead of time, one per heartbeat. They are enough for the other replicas to come up, and
-/// end within an election timeout.
+/// How many early campaigns a replica may start, one per heartbeat. That gives the other replicas time to come up,
+/// and ends within an election timeout.
 const HEAD_STARTS: u8 = 5;
 
-/// Version byte of entries of kind `Admin` that hold an encoded descriptor.
+/// The version of `Admin` entries that hold an encoded descriptor.
 pub(crate) const ADMIN_VERSION: u8 = 1;
 
 pub(crate) const LACKS_SESSIONS: &str =
     "the state machine has files and lacks `flush_with` and `newer_results`";
 
-/// The stages between a replica's creation and its end. Only a running one hears or says anything.
+/// The stages of a replica's life. Only a running replica sends or receives messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lifecycle {
     /// Its first record is not durable yet.
     Booting,
-    /// It takes part.
+    /// It participates in its Raft group.
     Running,
-    /// It was removed from the shard, and is gone once its tombstone is durable.
+    /// It was removed from the shard, and is destroyed once its tombstone is durable.
     Leaving,
-    /// Its state can't be used any more; [`Work::broken`] says why. A restart recovers what was durable.
+    /// It has stopped because its state is unusable; [`Work::broken`] says why. A restart recovers what was
+    /// durable.
     Broken,
 }
 
-/// What is durable of a replica besides its Raft group.
+/// The snapshot that a replica's log builds on, and the other durable facts that Raft does not track.
 pub(crate) struct Base {
     home_epoch: u64,
-    /// The snapshot `generation` holds the state up to here.
+    /// The last entry that the snapshot `generation` covers.
     pub(crate) flushed: Mark,
-    /// Number of that snapshot; 0 = there is none, because the state at `flushed` is empty.
+    /// The number of that snapshot, or 0 if there is none because the state at `flushed` is empty.
     pub(crate) generation: u64,
-    /// Length of that snapshot. `None` = it isn't known, since an earlier boot saved the snapshot; or the snapshot
-    /// merely names files of this node.
+    /// The snapshot's length, if it can be sent to a follower. It is `None` if the snapshot was saved before a
+    /// restart, or only refers to local files.
     pub(crate) snapshot_len: Option<NonZeroU64>,
-    /// Encoded descriptor as of `flushed`; `None` = the one in force.
+    /// The encoded descriptor at `flushed`, or `None` if it equals the current one.
     descriptor: Option<Box<Bytes>>,
     lowest_replica: u64,
-    /// The next snapshot gets this number, which is above that of every snapshot that a record names. A file that no
-    /// record names may be written over.
+    /// The number for the next snapshot. It is above that of every snapshot that a record refers to. It may repeat
+    /// the number of an unreferenced file, which is safe to overwrite.
     generation_next: u64,
 }
 
@@ -85,73 +92,74 @@ impl Base {
     }
 }
 
-/// What happens when a record of this crate's own is durable.
+/// What to do when one of this crate's own WAL records becomes durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnDurable {
-    /// The replica begins to take part.
+    /// Start running the replica.
     Boot,
-    /// No record names the snapshot with this number any more.
+    /// Remove the snapshot with this number, which no record refers to any longer.
     Remove(u64),
-    /// The replica is gone.
+    /// Destroy the replica.
     Leave,
 }
 
+/// One shard's copy on this core. A core may have many thousands, so rarely used parts are allocated lazily.
 pub(crate) struct Replica {
     pub(crate) shard: ShardId,
     pub(crate) id: ReplicaId,
     pub(crate) raft: Raft,
     pub(crate) machine: Box<dyn StateMachine>,
     pub(crate) system: Lazy<SystemState>,
-    /// The descriptor that is in force at `applied`.
+    /// The descriptor at `applied`.
     pub(crate) descriptor: Descriptor,
-    /// The last entry that is applied.
+    /// The last applied entry.
     pub(crate) applied: Mark,
-    /// A time by which a leader had applied and published that; `MAX` = none is known.
+    /// A time by which the leader had applied and published that entry, or `MAX` if none is known.
     pub(crate) applied_by: Nanos,
-    /// No row was written or deleted above this version.
+    /// No row was written or deleted at a version above this one.
     pub(crate) last_write: u64,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) base: Base,
-    /// It wraps round.
+    /// The id of the next own write. It wraps around.
     own_write_next: u32,
-    /// Proposals whose fate isn't known.
+    /// Proposals whose outcome is not known yet.
     pub(crate) proposals: Lazy<Proposals>,
     /// Bytes proposed since the last turn.
     pub(crate) turn_bytes: u32,
     pub(crate) work: Lazy<Work>,
     pub(crate) routes: Routes,
-    /// It led at its last turn.
+    /// Whether it was the leader at its last turn.
     pub(crate) leads: bool,
-    /// The last term that it has led in this boot; 0 = none.
+    /// The last term in which it led since the node started, or 0.
     pub(crate) led_term: Term,
-    /// Its next turn releases the followers of `led_term`.
+    /// Its next turn must release the followers of `led_term` from their promise not to vote.
     pub(crate) owes_releases: bool,
-    /// Campaigns that may still begin ahead of time: see `leadership/elections.rs`.
+    /// The number of early campaigns that it may still start (see `leadership/elections.rs`).
     pub(crate) head_starts: u8,
-    /// Raft has handed out the committed entries up to here. They are beyond `applied` only while a command waits for
-    /// the disk.
+    /// The last committed entry that Raft has handed out for applying. It is ahead of `applied` while applying is
+    /// blocked, for example by a command that waits for the disk.
     pub(crate) apply_to: Index,
     pub(crate) attached: Attached,
     pub(crate) save: SaveState,
     pub(crate) incoming: Incoming,
 }
 
-/// What came of one entry, before it is known whether somebody waits for it.
+/// The outcome of applying one entry, whether or not a caller is waiting for it.
 pub(crate) enum Applied {
     Command(CommandResult),
     WrongEpoch,
-    /// The command is exactly-once or has a reply, and this is its answer.
+    /// The final answer to a command that is exactly-once or has a reply.
     Answered(Box<Answer>),
-    /// Entries without a result.
+    /// The entry has no result.
     Nothing,
-    /// The command has met a lock, and has no effect. Its request is to wait.
+    /// The command ran into a lock and had no effect. Its request has to wait and be proposed again.
     Locked,
-    /// The entry isn't applied: this job has to read the disk first.
+    /// The entry was not applied, because this job has to read from the disk first.
     Awaits(Job),
 }
 
 impl Replica {
-    /// Raft has taken `state.entries` already.
+    /// Builds a replica. `state.entries` must already have been moved into `raft`.
     pub(crate) fn new(
         state: &ShardState,
         descriptor: Descriptor,
@@ -195,7 +203,7 @@ impl Replica {
         }
     }
 
-    /// Whether something is under way that Raft doesn't know of.
+    /// Whether something is in progress that Raft does not know about.
     pub(crate) fn has_business(&self) -> bool {
         !self.work.held.is_empty()
             || self.work.reads.len() > 0
@@ -204,7 +212,7 @@ impl Replica {
             || self.has_transfer_or_change()
     }
 
-    /// Whether something is under way that each heartbeat has to check.
+    /// Whether something is in progress that must be checked at every heartbeat.
     pub(crate) fn needs_watching(&self) -> bool {
         self.has_transfer_or_change()
             || self.work.split_order.is_some()
@@ -221,7 +229,7 @@ impl Replica {
             || self.work.moving.is_some()
     }
 
-    /// Gives back memory that an idle replica doesn't need.
+    /// Frees the memory that an idle replica does not need.
     pub(crate) fn shrink(&mut self) {
         self.attached.detach(self.applied, &mut self.raft);
         self.proposals.give_back();
@@ -233,12 +241,13 @@ impl Replica {
         self.raft.shrink();
     }
 
+    /// Stops the replica until the node restarts.
     pub(crate) fn break_down(&mut self, why: String) {
         self.lifecycle = Lifecycle::Broken;
         self.work.broken = why;
     }
 
-    /// The replica says nothing more, and writes its tombstone. Its files go once that is durable.
+    /// Stops the replica and writes its tombstone. Its files are deleted once the tombstone is durable.
     pub(crate) fn begin_leave(&mut self) {
         assert!(!self.incoming.is_installing(), "{}: leaves while a snapshot is installed", self.shard);
         (self.lifecycle, self.work.splitting) = (Lifecycle::Leaving, None);
@@ -252,30 +261,30 @@ impl Replica {
         self.lifecycle == Lifecycle::Running
     }
 
-    /// Whether the shard serves a request that was routed by this range epoch.
+    /// Whether the shard serves a request that was routed with this range epoch.
     #[inline]
     pub(crate) fn serves(&self, range_epoch: u64) -> bool {
         range_epoch == self.descriptor.epoch.range && self.system.ownership.is_serving()
     }
 
-    /// Whether it leads at this moment. [`Replica::leads`] follows with its next turn.
+    /// Whether it is the leader right now. [`Replica::leads`] is updated only in its next turn.
     pub(crate) fn is_leading(&self) -> bool {
         self.takes_part() && self.raft.is_leader()
     }
 
-    /// When its timer runs out. A leader has none: the lists look after it.
+    /// When its timer expires. A leader has no timer, because the lists in `leadership/lists.rs` schedule its work.
     pub(crate) fn timer_at(&self) -> Nanos {
         if self.takes_part() && !self.raft.is_leader() { self.raft.deadline() } else { Nanos::MAX }
     }
 
-    /// Whether the replica has a state. A newcomer has none before its first snapshot, so others serve its node's
-    /// readers.
+    /// Whether the replica has a state. A new member has none before its first snapshot, so other replicas serve
+    /// the readers on its node.
     pub(crate) fn is_fed(&self) -> bool {
         self.applied.index > 0
     }
 
-    /// Why the replica has to break down at this entry, if it has. A later release may have written it, and the other
-    /// replicas may then apply it in a way that is unknown here.
+    /// Returns the reason why the replica must stop at this entry, if there is one. For example, a later release
+    /// may have written the entry, and other replicas may apply it in a way that this build does not know.
     #[inline]
     pub(crate) fn obstacle(&self, entry: &Entry) -> Option<String> {
         let Entry { mark, kind, version, data } = entry;
@@ -290,20 +299,22 @@ impl Replica {
                 "entry {mark} ({kind:?}) has version {version}, and this build knows {known}: upgrade this node"
             ));
         }
+
         if *kind == EntryKind::Command && *version >= STEP_VERSION && !self.machine.takes_transactions() {
             return Some(format!("entry {mark} is of a transaction, but this state machine takes none"));
         }
+
         let is_stamped = || CommandHead::split(data).is_some_and(|(head, _)| head.stamp.is_some());
         (*kind == EntryKind::Command && *version > COMMAND_VERSION && is_stamped() && !self.keeps_sessions())
             .then(|| format!("entry {mark} is an exactly-once write, but {LACKS_SESSIONS}"))
     }
 
-    /// Whether the session table outlasts a crash between a flush and its record.
+    /// Whether the session table survives a crash between a flush and the WAL record that refers to it.
     pub(crate) fn keeps_sessions(&self) -> bool {
         !self.machine.has_files() || self.machine.newer_results().is_some()
     }
 
-    /// Whether the log holds an entry of kind `Admin` and of this version that isn't applied.
+    /// Whether the log holds an unapplied `Admin` entry of this version.
     pub(crate) fn has_unapplied(&self, version: u8) -> bool {
         let unapplied = self.raft.slice(self.applied.index + 1..self.raft.last_mark().index + 1);
         unapplied.is_ok_and(|mut entries| {
@@ -311,23 +322,23 @@ impl Replica {
         })
     }
 
-    /// Whether a split is in the log and not applied, or applied and not finished.
+    /// Whether a split is in the log but not applied, or applied but not finished.
     pub(crate) fn is_splitting(&self) -> bool {
         self.work.splitting.is_some() || self.has_unapplied(SPLIT_VERSION)
     }
 
-    /// Whether no entry in the log is going to change the descriptor.
+    /// Whether the descriptor is settled, so that no entry in the log will change it.
     pub(crate) fn has_final_descriptor(&self) -> bool {
         self.has_final_members()
             && ![ADMIN_VERSION, SPLIT_VERSION, OWNERSHIP_VERSION].iter().any(|&it| self.has_unapplied(it))
     }
 
-    /// Whether the replica may be a voter without a state.
+    /// Whether the replica may be a voter that was created without a state (see `split/child.rs`).
     pub(crate) fn has_missed_split(&self) -> bool {
         self.descriptor.has_split() && !self.is_fed()
     }
 
-    /// Everything durable of the shard, as of now, to be written as one record.
+    /// The replica's complete durable state, for writing as one record.
     fn state(&self) -> ShardState {
         assert!(!self.incoming.is_installing(), "{}: no whole state during an install", self.shard);
         let from = self.base.flushed.index + 1;
@@ -351,7 +362,7 @@ impl Replica {
         }
     }
 
-    /// Writes a record of this crate's own with the next turn.
+    /// Queues one of this crate's own WAL records for the next turn. `on_durable` runs once it is durable.
     pub(crate) fn write_own(&mut self, record: LogWrite, on_durable: Option<OnDurable>) {
         self.work.own_records.push(record);
         if let Some(what) = on_durable {
@@ -360,12 +371,12 @@ impl Replica {
         }
     }
 
-    /// Writes all that is durable of the shard anew.
+    /// Rewrites the replica's complete durable state, which makes its earlier WAL records obsolete.
     pub(crate) fn write_reset(&mut self, on_durable: Option<OnDurable>) {
         self.write_own(LogWrite::Reset(Box::new(self.state())), on_durable);
     }
 
-    /// Hands out the records of this crate's own, in the order in which they came up.
+    /// Emits the queued own records in order. One token is enough, because it covers all earlier writes.
     pub(crate) fn take_own_records(&mut self, out: &mut Output, sink: &mut dyn Sink) {
         if !self.work.own_records.is_empty() {
             self.work.own_records.drain(..).for_each(|record| sink.write(record));
@@ -374,7 +385,7 @@ impl Replica {
         }
     }
 
-    /// The members and where they live: those of the applied descriptor, and those who come with changes in the log.
+    /// The members and their nodes: those in the applied descriptor, and those that unapplied changes add.
     pub(crate) fn members(&self) -> impl Iterator<Item = (ReplicaId, NodeId)> {
         let applied = self.descriptor.replicas.iter().map(|place| (place.replica, place.node));
         applied.chain(self.newcomers())
@@ -388,27 +399,28 @@ impl Replica {
         let (me, shard) = (self.id, self.shard);
         let others = self.members().filter(|(replica, _)| *replica != me);
         let routes = others.filter_map(|(replica, node)| Some((replica, peers.route(node, shard)?)));
-        // The descriptor of a lost state may be too old to name the leader.
+        // If the state is lost, the descriptor may be too old to list the leader, so keep the route that was
+        // learned.
         let leader = self.raft.leader().filter(|_| self.is_lost());
         let leader = leader.and_then(|id| Some((id, self.routes.to(id)?)));
         self.routes = Routes { all: routes.collect(), since: self.raft.membership_index() };
         leader.into_iter().for_each(|(id, addr)| self.routes.learn(id, addr, &self.descriptor));
     }
 
-    /// Whether, with this replica, a majority of the voters can be reached.
+    /// Whether a majority of the voters can be reached, counting this replica.
     pub(crate) fn reaches_quorum(&self) -> bool {
         let voters = &self.raft.membership().voters;
         let reached = voters.iter().filter(|&&id| id == self.id || self.routes.to(id).is_some()).count();
         reached > voters.len() / 2
     }
 
-    /// The committed entry that is to be applied next.
+    /// The next committed entry to apply.
     #[inline]
     pub(crate) fn next_entry(&self) -> &Entry {
         entry_after(&self.raft, self.applied, self.shard)
     }
 
-    /// The next entry, of `size` bytes, is applied.
+    /// Records that the next entry, which has `size` bytes, was applied.
     pub(crate) fn note_applied(&mut self, mark: Mark, size: usize) {
         self.applied = mark;
         self.save.unsaved_bytes += size;
@@ -420,8 +432,8 @@ impl Replica {
     /// callers.
     pub(crate) fn on_restored(&mut self, mark: Mark, system: SystemState, descriptor: Descriptor) {
         self.applied = mark;
-        // If this replica led before, it knows since when its old rows were unchanged. That says nothing about the new
-        // rows, and a transaction that believed it could combine them with an older read from another shard.
+        // A former leader knows since when its old rows were unchanged. That says nothing about the new rows, and a
+        // transaction that relied on it could combine them with an older read from another shard.
         if !Bug::AgeOutlastsSnapshot.is_planted() {
             self.applied_by = Nanos::MAX;
         }
@@ -435,7 +447,7 @@ impl Replica {
         self.change_descriptor(descriptor);
     }
 
-    /// Applies an entry that is no command, after [`Replica::note_applied`].
+    /// Applies an entry that is not a command. Call it after [`Replica::note_applied`].
     pub(crate) fn apply_other(&mut self, entry: &Entry) {
         match entry.kind {
             EntryKind::Admin if entry.version <= ADMIN_VERSION => {
@@ -452,13 +464,19 @@ impl Replica {
         }
     }
 
-    /// Applies the next entry, a command, where it lies in the log. It must pass the range epoch, the locks, the
-    /// machine's own check of the range, then its conditions; only then does it take effect.
+    /// Applies the next entry, which is a command, without copying it out of the log.
+    ///
+    /// The command takes effect only if it passes these checks in order: the session table, the range epoch, the
+    /// locks, the machine's own range check, and its conditions. The leader's checks before the proposal are not
+    /// enough, because a split or a lock may have entered the log ahead of the command.
     pub(crate) fn apply_command(&mut self, now: Nanos, outbox: &mut Outbox) -> Applied {
         let entry = entry_after(&self.raft, self.applied, self.shard);
         let Some((head, payload)) = CommandHead::split(&entry.data) else {
             return Applied::Command(CommandResult::Malformed);
         };
+
+        // A retry of an exactly-once write gets its first result. This comes before the epoch check, because the
+        // first copy may have been applied before a split.
         if let Some(answer) = head.stamp.and_then(|stamp| self.system.sessions.recall(stamp)) {
             return Applied::Answered(Box::new(answer));
         }
@@ -466,6 +484,7 @@ impl Replica {
         if is_routed_right && head.stamp.is_some_and(|stamp| !self.system.sessions.admit(stamp)) {
             return Applied::Answered(Box::new(Answer::Refused(Refusal::Busy(BusyReason::LogMemory))));
         }
+
         let (index, at) = (entry.mark.index, self.system.ownership.versioned(entry.mark));
         let version = at.index;
         let is_blocked = || self.system.locks.is_there() && self.system.locks.blocks(payload);
@@ -490,6 +509,9 @@ impl Replica {
             }
             applied
         };
+
+        // Most commands return here without building an answer, because only the proposer needs one. A reply or a
+        // refusal must be read from the machine now, and every replica must record an exactly-once result.
         let answer = match applied {
             Applied::Command(CommandResult::Written) if head.wants_reply => {
                 Answer::Value(Some(Versioned { version, value: self.machine.reply() }))
@@ -507,13 +529,13 @@ impl Replica {
         Applied::Answered(Box::new(answer.without_long_reply()))
     }
 
-    /// Puts another descriptor in force. The base keeps its own.
+    /// Replaces the current descriptor. The base keeps the one that was current at its snapshot.
     pub(crate) fn change_descriptor(&mut self, next: Descriptor) {
         let before = std::mem::replace(&mut self.descriptor, next);
         self.base.descriptor.get_or_insert_with(|| Box::new(before.encode()));
     }
 
-    /// The log goes on from another snapshot. Returns the generation of the one before.
+    /// Makes another snapshot the base. Returns the generation of the previous one.
     pub(crate) fn set_base(
         &mut self,
         generation: u64,
@@ -526,7 +548,7 @@ impl Replica {
         std::mem::replace(&mut self.base.generation, generation)
     }
 
-    /// The answer for whoever proposed the entry with this version.
+    /// Builds the answer for the proposer of the entry with this version.
     pub(crate) fn answer_for(&self, applied: &Applied, version: Index) -> Answer {
         match applied {
             Applied::Command(CommandResult::Written) => Answer::Written { version },

@@ -1,4 +1,11 @@
-//! What one replica does with callers' requests: it checks them, proposes or holds commands, serves reads, and answers.
+//! How one replica handles requests: it validates them, proposes or holds commands, serves reads, and answers.
+//!
+//! A command is *held* if it cannot be proposed yet, for example because the replica has used up its bytes for this
+//! turn, or a merge is about to freeze the shard. Held commands form a FIFO queue, and new commands go behind them,
+//! so that writes keep their order.
+//!
+//! `multi_raft/submit.rs` calls this code when a request arrives, and `multi_raft/turn.rs` when entries are
+//! applied.
 
 use super::proposals::Fate;
 use super::reads::{Confirmed, PendingRead, Reading};
@@ -17,7 +24,7 @@ use floe_raft::{EntryKind, Index, Leadership, Nanos, Planted, Ready, Refused, if
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A command that may have to wait for a later turn.
+/// A command that may have to wait for a later turn, with its request.
 pub(super) type Held = (RequestId, Bytes);
 
 impl Replica {
@@ -25,7 +32,7 @@ impl Replica {
         if self.raft.is_leader() { Ok(()) } else { Err(self.descriptor.not_leader(self.raft.leader())) }
     }
 
-    /// Checks a command's epoch, form, limits and range.
+    /// Validates a command's range epoch, encoding, limits and keys before it is proposed.
     pub(crate) fn check_command(&self, command: &[u8]) -> Result<(), Refusal> {
         let malformed = |reason| Refusal::BadCommand { reason };
         let Some((head, payload)) = CommandHead::split(command) else {
@@ -42,7 +49,7 @@ impl Replica {
             return Err(self.damage_refusal());
         }
         if is_step {
-            // Only nodes send steps, and each replica checks them when it applies them.
+            // Only nodes send transaction steps, and every replica validates them when it applies them.
             return self.check_takes_transactions();
         }
         self.machine.check(payload, &self.descriptor.range).or_else(|bad| match bad {
@@ -52,6 +59,7 @@ impl Replica {
         })
     }
 
+    /// Appends an entry to the Raft log, and records that request `id` waits for its outcome.
     pub(crate) fn propose(
         &mut self,
         now: Nanos,
@@ -65,7 +73,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Proposes a command. If this turn has had enough of this replica, the command is held for a later one.
+    /// Proposes a command, or holds it for a later turn if it cannot be proposed in this one.
     pub(crate) fn propose_or_hold(
         &mut self,
         now: Nanos,
@@ -75,7 +83,8 @@ impl Replica {
         outbox: &mut Outbox,
     ) -> Result<(), Refusal> {
         let fits = self.fits_turn(&command, config.turn_bytes_max) && self.work.held.is_empty();
-        // The placement driver awaits no answer, so it wouldn't learn that a held write was refused later.
+        // Writes to the meta shard are never held. The placement driver waits for no answer, so it would not notice
+        // if a held write were rejected later.
         if self.shard == ShardId::META || fits && !self.start_preread(id, &command, outbox) {
             return self.propose_command(now, (id, command), outbox);
         }
@@ -91,7 +100,7 @@ impl Replica {
         self.work.held.push_back((id, command));
     }
 
-    /// Proposes held commands, as far as this turn takes them.
+    /// Proposes as many held commands as fit into this turn. A replica that no longer leads rejects all of them.
     pub(crate) fn propose_held(&mut self, now: Nanos, bytes_max: usize, outbox: &mut Outbox) {
         while let Some((id, command)) = self.work.held.front()
             && (self.fits_turn(command, bytes_max) || !self.raft.is_leader())
@@ -122,6 +131,7 @@ impl Replica {
         let version = CommandHead::version_of(&command);
         if self.has_transactions() || version > STEP_VERSION {
             self.check_leads()?;
+            // If the command does not pass, the participant has taken it over and will answer or resubmit it.
             if !self.with_participant(now, outbox, |it, cx| it.pass_command(id, &command, cx))? {
                 return Ok(());
             }
@@ -132,7 +142,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Answers the proposals that the entry settles which was just applied.
+    /// Answers the proposals whose outcome is decided by the entry that was just applied.
     #[inline]
     pub(crate) fn settle_proposals(&mut self, applied: &Applied, outbox: &mut Outbox, out: &mut Output) {
         while self.proposals.is_there()
@@ -140,6 +150,7 @@ impl Replica {
         {
             outbox.stats.commits += u64::from(fate == Fate::Applied);
             let answer = match fate {
+                // A lock entered the log ahead of the command, which therefore had no effect. Queue it again.
                 Fate::Applied if matches!(applied, Applied::Locked) => {
                     let entry = self.raft.entry(self.applied.index).expect("it was just applied");
                     self.hold(id, entry.data.clone());
@@ -157,8 +168,10 @@ impl Replica {
         }
     }
 
-    /// A leader's snapshot has replaced the state. Nobody can tell what became of the proposals that it has passed
-    /// over. Those of earlier terms beyond it are overwritten, as after an applied entry.
+    /// Answers proposals after a leader's snapshot has replaced the state.
+    ///
+    /// The outcome of those that the snapshot covers is unknown. Proposals of earlier terms beyond the snapshot
+    /// have been overwritten, just as after an applied entry.
     pub(crate) fn skip_proposals(&mut self, outbox: &mut Outbox, out: &mut Output) {
         while let Some(id) = self.proposals.skip(self.applied.index) {
             outbox.callers.answer(id, Answer::Unknown(UnknownReason::LeadershipLost), out);
@@ -167,7 +180,7 @@ impl Replica {
         self.work.participant.on_restored();
     }
 
-    /// Answers everybody who waits, because the replica is about to be destroyed.
+    /// Answers all waiting requests, because the replica is about to be destroyed.
     pub(crate) fn fail_requests(&mut self, now: Nanos, outbox: &mut Outbox) {
         self.with_participant(now, outbox, Participant::check_term);
         let work = &mut *self.work;
@@ -177,7 +190,8 @@ impl Replica {
             outbox.answer(id, Answer::Refused(Refusal::NotLeader { leader: None }));
         }
         work.held_bytes = 0;
-        // No command behind a freeze has an effect.
+
+        // A command after a `Freeze` entry has no effect, so a frozen shard can reject it definitely.
         let answer = match self.system.ownership.service {
             Service::Frozen => Answer::Refused(self.descriptor.wrong_epoch()),
             _ => Answer::Unknown(UnknownReason::LeadershipLost),
@@ -187,15 +201,16 @@ impl Replica {
         }
     }
 
-    /// How old the applied state is at most; `None` = nothing is known.
+    /// An upper bound on the staleness of the applied state, or `None` if it is unknown.
     pub(crate) fn age_ns(&self, now: Nanos) -> Option<Nanos> {
-        // Nobody else acknowledges anything while the lease runs. A quiet replica's clock may be behind `now`.
+        // While the lease is valid, no other leader can acknowledge a write. This is computed from `now`, because
+        // the clock of a quiescent replica may be behind.
         let leased_to = self.raft.lease().map_or(0, |lease| lease.until.min(now));
         let fresh_at = leased_to.max(self.raft.fresh_at());
         (fresh_at > 0).then(|| now.saturating_sub(fresh_at))
     }
 
-    /// The refusal of a read for which nobody gave an index.
+    /// The refusal for a read that could not obtain a read index.
     pub(crate) fn read_refusal(&self, consistency: Consistency, now: Nanos) -> Refusal {
         match consistency {
             Consistency::Stale { .. } => {
@@ -207,6 +222,8 @@ impl Replica {
         }
     }
 
+    /// Checks that this replica may serve the read now. It runs again after any wait, because the range may have
+    /// changed.
     pub(crate) fn check_read(&self, read: &PendingRead) -> Result<(), Refusal> {
         if self.defers_to_others() || self.is_lost() {
             return Err(self.damage_refusal());
@@ -229,13 +246,14 @@ impl Replica {
         if self.descriptor.range.contains(key) { Ok(()) } else { Err(self.descriptor.out_of_range()) }
     }
 
-    /// Reads the state as it is now. `None` = the answer follows: the read waits for room, a lock or a job, or has a
-    /// reply.
+    /// Serves a read from the current state. Returns `None` if the answer follows later, because the read waits for
+    /// budget, a lock or a job, or because its reply is an `Event`.
     pub(crate) fn serve(&mut self, now: Nanos, read: PendingRead, outbox: &mut Outbox) -> Option<Answer> {
         if !outbox.read_budget.has_room() && read.reading.brings_rows() {
             outbox.read_budget.defer(DeferredRead { shard: self.shard, applied: self.applied.index, read });
             return None;
         }
+
         let passed = match self.check_read(&read) {
             Err(refusal) if !is_planted(Planted::EpochCheckedOnEntry) => Err(refusal),
             _ if matches!(&read.reading, Reading::Leader(request) if request.may_wait()) => {
@@ -249,6 +267,7 @@ impl Replica {
             }
             _ => Ok(read),
         };
+
         let answer = match passed.map(|read| (read.id, read.reading)) {
             Err(refusal) => Answer::Refused(refusal),
             Ok((id, Reading::Leader(request))) => {
@@ -265,7 +284,7 @@ impl Replica {
         Some(answer)
     }
 
-    /// `None` = the read may have to wait for the disk, so a job does it.
+    /// Runs a get or a scan. Returns `None` if it may block on the disk, in which case a job runs it.
     fn read(&self, id: RequestId, query: Query, outbox: &mut Outbox) -> Option<Answer> {
         let range = &self.descriptor.range;
         let Some(job) = self.machine.read_job(&query, range) else {
@@ -276,7 +295,7 @@ impl Replica {
         None
     }
 
-    /// The same for a query of the machine's own.
+    /// Like `read`, for a custom query of the state machine.
     fn query(&self, id: RequestId, key: &Bytes, payload: &Bytes, outbox: &mut Outbox) -> Option<Answer> {
         if let Some(job) = self.machine.query_job(key, payload, &self.descriptor.range) {
             outbox.start_job(Waiter::Query(id), job);
@@ -289,7 +308,7 @@ impl Replica {
         })
     }
 
-    /// Serves the reads whose index is confirmed and applied, and turns away those whose round was dropped.
+    /// Serves the reads whose index is confirmed and applied, and rejects those whose round was dropped.
     pub(crate) fn answer_reads(&mut self, now: Nanos, ready: &Ready, outbox: &mut Outbox, out: &mut Output) {
         ready.reads.iter().for_each(|read| self.work.reads.set(read.context, Confirmed::At(read.index)));
         ready.reads_dropped.iter().for_each(|&context| self.work.reads.set(context, Confirmed::Dropped));
@@ -306,24 +325,25 @@ impl Replica {
         }
     }
 
-    /// Whether reads wait here although another replica leads.
+    /// Whether reads are waiting here although this replica is not the leader.
     pub(crate) fn has_follower_reads(&self) -> bool {
         self.work.reads.len() > 0 && !self.leads
     }
 
-    /// Sends the reads that wait for entries to other replicas, because this one doesn't catch up.
+    /// Redirects the reads that wait for entries to other replicas, because this one is not catching up.
     pub(crate) fn turn_reads_away(&mut self, outbox: &mut Outbox) {
         while let Some((read, _)) = self.work.reads.pop(Index::MAX) {
             outbox.answer(read.id, Answer::Refused(Refusal::AskAnother { shard: self.shard }));
         }
     }
 
-    /// The state as it is now; `None` if the machine has no views.
+    /// A view of the current state, or `None` if the machine has no views.
     pub(crate) fn view(&self) -> Option<StateView> {
         Some(StateView { view: self.machine.view()?, range: self.descriptor.range.clone() })
     }
 
-    /// Begins a leadership transfer that a caller has asked for. The error is an answer that is there at once.
+    /// Starts a leadership transfer that a caller has requested. `Err` carries an answer that is available
+    /// immediately.
     pub(crate) fn hand_over(&mut self, now: Nanos, id: RequestId, to: NodeId) -> Result<(), Answer> {
         self.check_leads().map_err(Answer::Refused)?;
         let not_a_member = || Answer::Refused(Refusal::NotAMember { node: to });
@@ -342,7 +362,7 @@ impl Replica {
         Ok(())
     }
 
-    /// If Raft has given the leadership transfer up, whoever asked for it is refused.
+    /// Rejects the request for a leadership transfer if Raft has given up on the transfer.
     pub(crate) fn check_hand_over(&mut self, outbox: &mut Outbox) {
         let is_given_up = self.raft.is_leader() && self.raft.status().transfer_to.is_none();
         if let Some((id, _)) = self.work.handing_over.take_if(|_| is_given_up) {
@@ -350,11 +370,12 @@ impl Replica {
         }
     }
 
-    /// Reports the new leader, and answers whoever has asked for a transfer.
+    /// Reports the new leader to the worker, and answers any request for a leadership transfer.
     pub(crate) fn on_leader_changed(&mut self, new: Leadership, outbox: &mut Outbox, out: &mut Output) {
         out.leaders.push((self.shard, new.leader.and_then(|leader| self.descriptor.node_of(leader))));
         let Some(leader) = new.leader else {
-            // Without a leader the last entries may wait for long.
+            // Without a leader, the unapplied entries may stay for a long time, so they must not pin shared
+            // buffers.
             return self.raft.detach(self.applied.index + 1..self.raft.last_mark().index + 1);
         };
         self.head_starts = 0;

@@ -1,16 +1,18 @@
-//! [`Routes`]: where the other replicas of a shard can be reached. Those that can't be are missing.
+//! [`Routes`] maps the other replicas of a shard to the cores that host them. Replicas on disconnected nodes have
+//! no entry.
 
 use crate::descriptor::Descriptor;
 use crate::ids::CoreAddr;
 use floe_raft::{Index, ReplicaId};
 use std::sync::Arc;
 
+/// How far the number of routes may exceed the number of members, for senders that the descriptor does not list.
 const STRANGERS_MAX: usize = 16;
 
 #[derive(Default)]
 pub(crate) struct Routes {
     pub(super) all: Arc<[(ReplicaId, CoreAddr)]>,
-    /// They were made for the membership at this index.
+    /// The index of the membership entry for which the routes were computed.
     pub(crate) since: Index,
 }
 
@@ -27,8 +29,8 @@ impl Routes {
         self.all.iter()
     }
 
-    /// A message of another replica came from `addr`. A replica that isn't in the descriptor may lead all the same: the
-    /// entry that makes it a member may not be applied here yet.
+    /// Records that a message of another replica came from `addr`. A replica that is missing from the descriptor
+    /// can still be the leader, because the entry that adds it may not be applied here yet.
     pub(crate) fn learn(&mut self, replica: ReplicaId, addr: CoreAddr, descriptor: &Descriptor) {
         if self.to(replica).is_none() && self.all.len() < descriptor.replicas.len() + STRANGERS_MAX {
             self.all = self.iter().copied().chain([(replica, addr)]).collect();

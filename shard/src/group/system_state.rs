@@ -1,5 +1,7 @@
-//! [`SystemState`]: the replicated state that the state machine knows nothing of. It is saved with the rows, at one
-//! mark. `released/results.rs` encodes it.
+//! [`SystemState`] is the replicated state that the state machine does not see: client sessions, transaction locks,
+//! ownership, and whether changes are recorded for watches.
+//!
+//! It is saved together with the rows, at the same log entry. `released/results.rs` has the encoding.
 
 use crate::changes::Buffer;
 use crate::descriptor::KeyRange;
@@ -13,7 +15,7 @@ pub(crate) struct SystemState {
     pub(crate) sessions: SessionTable,
     pub(crate) locks: Lazy<LockTable>,
     pub(crate) ownership: Ownership,
-    /// Is there while the shard records. Only that is replicated, and the buffer is this replica's own.
+    /// Present while the shard records changes. Only its presence is replicated; the buffer's content is local.
     pub(crate) recording: Option<Box<Buffer>>,
 }
 
@@ -25,13 +27,14 @@ impl SystemState {
         recording: None,
     };
 
-    /// Keeps what belongs to one side of a split. Each side keeps all sessions.
+    /// Keeps what belongs to one side of a split. Both sides keep all sessions, because a result does not say which
+    /// keys its write touched.
     pub(crate) fn narrow(&mut self, range: &KeyRange, ownership: Ownership) {
         (*self.locks, self.ownership) = (self.locks.within(range), ownership);
         self.locks.give_back();
     }
 
-    /// A cheap summary, equal on all replicas at one mark; 0 if it is empty.
+    /// A cheap hash that is equal on all replicas at the same entry. It is 0 for an empty state.
     pub(crate) fn summary(&self) -> u64 {
         u64::from(self.recording.is_some())
             ^ self.sessions.summary()

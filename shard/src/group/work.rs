@@ -1,5 +1,7 @@
-//! [`Work`]: what a replica has under way besides Raft and plain writes. Most replicas have none of it, and keep no
-//! memory for it.
+//! [`Work`] holds everything that a replica has in progress apart from Raft and plain writes.
+//!
+//! Most replicas have none of it most of the time, so it is allocated on first write, and freed when the replica is
+//! idle again. A new field must be added to `is_empty`, or it may be freed while it is still in use.
 
 use super::members::{AskedChange, Farewell};
 use super::reads::Reads;
@@ -17,53 +19,53 @@ use crate::transaction::Participant;
 use floe_raft::{Nanos, Part, ReplicaId, WriteId};
 use std::collections::{BTreeMap, VecDeque};
 
-/// A replica's unfinished business.
+/// A replica's work in progress.
 #[derive(Default)]
 pub(crate) struct Work {
-    /// Records of this crate's own for the next turn, in order.
+    /// WAL records for the next turn that come from this crate and not from Raft, in order.
     pub(crate) own_records: Vec<LogWrite>,
-    /// What waits for such records that are on their way to the disk, oldest first.
+    /// The actions that wait for such records to become durable, oldest first.
     pub(crate) own_writes: VecDeque<(WriteId, OnDurable)>,
-    /// Reads that wait for their index.
+    /// Reads that wait for their read index.
     pub(crate) reads: Reads,
-    /// Commands that wait for a later turn, and their bytes.
+    /// Commands that wait to be proposed in a later turn, and their total size.
     pub(crate) held: VecDeque<Held>,
     pub(super) held_bytes: usize,
     /// The first held command, while a job reads its rows (`preread.rs`).
     pub(super) prereading: Option<RequestId>,
-    /// What the entry after `applied` waits for.
+    /// The fetch that the entry after `applied` is waiting for.
     pub(crate) fetching: Option<Fetching>,
     /// Why the replica is [`super::replica::Lifecycle::Broken`], if it is.
     pub(crate) broken: String,
-    /// What is wrong with its state, until a snapshot has replaced that.
+    /// What is wrong with the replica's state, until a snapshot replaces it.
     pub(crate) damage: Option<Box<Damage>>,
-    /// The members that have asked for a repair, and until when they count as damaged.
+    /// The members that have asked for a repair, and until when they count as corrupt.
     pub(crate) damaged_members: BTreeMap<ReplicaId, Nanos>,
-    /// Who has asked to hand the leadership over, and to whom.
+    /// The request that asked for a leadership transfer, and the transfer's target.
     pub(super) handing_over: Option<(RequestId, ReplicaId)>,
-    /// A change of members that waits for its voters to be heard.
+    /// A membership change that cannot be proposed yet, for example because some voters have not responded.
     pub(crate) asked_change: Option<AskedChange>,
     /// The move that this replica carries out as the leader.
     pub(crate) moving: Option<Move>,
     /// The split that this replica prepares as the leader.
     pub(crate) split_order: Option<Box<SplitOrder>>,
-    /// Splits that the replica has applied, and that aren't finished on this node.
+    /// Splits that the replica has applied, and that have not finished on this node.
     pub(crate) splitting: Option<Box<Splitting>>,
     pub(crate) merge: Merge,
-    /// The replica was split off, and its first snapshot isn't saved yet.
+    /// The replica is a split child whose first snapshot is not saved yet.
     pub(crate) is_unborn: bool,
     pub(crate) outgoing: Outgoing,
-    /// Removed replicas that are still to be told so by whoever leads.
+    /// Removed replicas that this replica has to notify if it is the leader.
     pub(crate) farewells: Vec<Farewell>,
     pub(crate) participant: Participant,
     pub(crate) polls: Option<Box<ParkedPolls>>,
 }
 
-/// The job that brings what a replica's next command needs.
+/// The status of the job that loads the rows for a replica's next command.
 pub(crate) enum Fetching {
-    /// The job with this number is under way.
+    /// The job with this token is running.
     Runs(u64),
-    /// The job has failed. Another one follows at this time.
+    /// The job has failed, and will be retried at `again_at`.
     Failed { why: String, again_at: Nanos },
 }
 

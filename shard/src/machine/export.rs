@@ -1,11 +1,13 @@
-//! [`Export`]: a machine's files, which a follower gets as they are. The leader's snapshot is then only their
-//! *manifest*. The follower's [`Stage`](super::Stage) reads that, and says what it lacks.
+//! [`Export`] lets a follower copy a state machine's files unchanged.
+//!
+//! The leader's snapshot is then only a *manifest* that lists the files. The follower's [`Stage`](super::Stage)
+//! reads the manifest and reports which parts it is missing.
 
 use std::io::{self, Write};
 
 use bytes::Bytes;
 
-/// A place in one of a manifest's files.
+/// A position in one of a manifest's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FilePlace {
     /// The file's position in the manifest.
@@ -14,20 +16,21 @@ pub struct FilePlace {
     pub offset: u64,
 }
 
-/// A state as files. They can be read until this is dropped.
+/// A state in the form of files. The files remain readable until this value is dropped.
 pub trait Export: Send + Sync {
-    /// Takes hold of the files, and lists them. Called once, on a background thread, before the next flush begins.
+    /// Pins the files and writes their list. It is called once, on a background thread, before the next flush
+    /// begins.
     ///
     /// # Errors
-    /// That of `out`, or the files can't be listed.
+    /// Writing to `out` fails, or the files cannot be listed.
     fn write_manifest(&self, out: &mut dyn Write) -> io::Result<()>;
 
-    /// Reads a part of a file, on a background thread.
+    /// Reads part of a file. It is called on a background thread.
     ///
     /// # Errors
-    /// There is no such part, or the file is damaged.
+    /// The part does not exist, or the file is corrupt.
     fn read(&self, place: FilePlace, len: u32) -> Result<Bytes, String>;
 
-    /// How much of all files lies before this place.
+    /// The percentage of all file bytes that come before this position, for progress reports.
     fn percent_before(&self, place: FilePlace) -> u8;
 }

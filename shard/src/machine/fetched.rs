@@ -1,8 +1,9 @@
-//! [`Fetched`]: the rows that a command's conditions look at, for machines whose rows may lie on a disk.
+//! [`Fetched`] holds the rows that a command's conditions need, for machines whose rows may be on disk.
 //!
-//! Invariant: a command waits once. While it waits, a flush may take a row out of memory that was there when it
-//! began. So one job reads the keys of *all* its conditions, and their rows are kept until those are evaluated.
-//! Then they are dropped, because the command's effects, and later ones, change them.
+//! Invariant: a command waits for the disk at most once. While it waits, a flush may evict a row that was in memory
+//! when it started. One job therefore reads the keys of *all* its conditions, and the rows are kept until the
+//! conditions are evaluated. They are dropped afterwards, because the command's effects and later commands make
+//! them stale.
 
 use super::state_machine::{CommandResult, Job, JobDone};
 use super::stored_key::StoredKey;
@@ -11,24 +12,24 @@ use crate::query::Versioned;
 use floe_raft::{Planted, is_planted};
 use std::sync::{Arc, OnceLock};
 
-/// What is known of a key: its row, or that there is none.
+/// A key's row, or `None` if the key does not exist.
 type Row = Option<Versioned>;
 
-/// The rows that were read for the command that waits.
+/// The rows that were read for the waiting command.
 #[derive(Default)]
 pub struct Fetched {
-    /// The keys of its conditions, ascending and each once; none if no command waits.
+    /// The keys of its conditions, sorted and deduplicated. It is empty if no command is waiting.
     wanted: Vec<StoredKey>,
-    /// In the order of `wanted`.
+    /// The rows, in the order of `wanted`.
     found: Arc<OnceLock<Vec<Row>>>,
 }
 
 impl Fetched {
-    /// Evaluates a batch, and returns its sums if it is to be applied now. `in_memory` tells what is known of a key
-    /// without the disk. O(n log n) for n conditions.
+    /// Evaluates a batch's conditions, and returns its sums if it should be applied now. `in_memory` looks up a key
+    /// without the disk, and returns `None` if it cannot tell. This takes O(n log n) for n conditions.
     ///
     /// # Errors
-    /// A condition fails. Or the batch is [`CommandResult::Pending`], and has to wait for [`Fetched::job`].
+    /// A condition fails, or the batch is [`CommandResult::Pending`] and has to wait for [`Fetched::job`].
     pub fn judge(
         &mut self,
         batch: &Batch<'_>,
@@ -42,6 +43,7 @@ impl Fetched {
             in_memory(&key).or_else(fetched)
         };
         let known: Vec<_> = batch.keys_read().map(StoredKey::new).map(value).collect();
+
         if known.iter().any(Option::is_none) {
             let is_wanted = |known: &Option<Row>| known.is_none() || !is_planted(Planted::FetchedPushedOut);
             let wanted = batch.keys_read().zip(&known).filter(|(_, known)| is_wanted(known));
@@ -51,16 +53,18 @@ impl Fetched {
             self.found = Arc::default();
             return Err(CommandResult::Pending);
         }
+
         if !self.wanted.is_empty() && !is_planted(Planted::FetchedOutlivesCommand) {
             *self = Self::default();
         }
         batch.judge(known.into_iter().flatten()).map_err(CommandResult::ConditionFailed)
     }
 
-    /// Reads what the command that was [`CommandResult::Pending`] waits for, as of now.
+    /// Returns the job that loads the rows for the command that was [`CommandResult::Pending`]. `read` must see the
+    /// current state.
     ///
     /// # Panics
-    /// If none waits.
+    /// If no command is waiting.
     pub fn job(&self, read: impl Fn(&StoredKey) -> Result<Row, String> + Send + 'static) -> Job {
         assert!(!self.wanted.is_empty(), "no command waits");
         let (wanted, found) = (self.wanted.clone(), self.found.clone());

@@ -1,7 +1,8 @@
-//! The built-in state machine: an ordered map in memory (`row_tree.rs`), read by `memory_view.rs`.
+//! The built-in in-memory state machine. It is an ordered map (`row_tree.rs`), whose read path is in
+//! `memory_view.rs`.
 //!
-//! Snapshots make it durable. What came after the last snapshot is in the Raft log. Keys and values are copied once,
-//! out of the command, so that a small slice never pins the big buffer that a command arrived in.
+//! Snapshots make it durable, together with the Raft log since the last snapshot. Keys and values are copied out of
+//! each command, so that a small row never pins the large buffer that its command arrived in.
 //!
 //! ```text
 //! body of a dump:
@@ -9,10 +10,11 @@
 //!  8  rows u64
 //! 16  rows x { key_len u32, value_len u32, version u64, key, value }, keys ascending
 //! ```
-//! The snapshot's file has a checksum over these bytes.
 //!
-//! Invariant: `hash` is the wrapping sum of the rows' hashes, and `bytes` that of their sizes. So both cost nothing
-//! to ask for, and the order in which rows came doesn't matter.
+//! The checksum of the snapshot file covers these bytes.
+//!
+//! Invariant: `hash` is the wrapping sum of the rows' hashes, and `bytes` is the sum of their sizes. Both are
+//! therefore available in O(1), and do not depend on the order in which the rows were written.
 
 use super::memory_view::clip;
 use super::row_tree::{RowTree, Slot};
@@ -31,21 +33,22 @@ use floe_raft::{Mark, Planted, if_planted, is_planted, mix};
 use std::io::{self, Write};
 use std::sync::Arc;
 
-/// [`StateMachine::kind_name`] of the memory store.
+/// The [`StateMachine::kind_name`] of the memory store.
 pub const MEMORY_KIND: &str = "floe/memory";
 /// Snapshots of the memory store begin with these bytes.
 pub const MEMORY_DUMP_MAGIC: &[u8; 8] = b"FLOEMEM2";
-/// Memory that a row takes besides its bytes, roughly.
+/// The approximate memory that a row takes in addition to its key and value.
 const ROW_OVERHEAD_BYTES: u64 = 128;
 
-/// An ordered map of keys to versioned values. A clone shares the rows until either is written.
+/// An in-memory state machine that maps keys to versioned values, in key order. Clones share their rows
+/// copy-on-write.
 #[derive(Clone, Default)]
 pub struct MemoryStore {
     rows: RowTree<Slot>,
-    /// Keys and values, without overhead.
+    /// The total size of the keys and values, without overhead.
     bytes: u64,
     hash: u64,
-    /// What the last batch has added up.
+    /// The results of the additions in the last batch.
     sums: Option<Box<Sums>>,
 }
 
@@ -55,12 +58,12 @@ impl MemoryStore {
         Self::default()
     }
 
-    /// Rows in it.
+    /// The number of rows.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Whether it holds nothing.
+    /// Whether the store has no rows.
     pub fn is_empty(&self) -> bool {
         self.rows.len() == 0
     }
@@ -154,7 +157,7 @@ impl StateMachine for MemoryStore {
         Some(Arc::new(self.rows.clone()))
     }
 
-    /// Shares the rows. What is put before the snapshot is written copies what it touches.
+    /// The snapshot shares the rows copy-on-write, so later writes do not change it.
     fn dump(&self) -> Box<dyn Dump> {
         let mut rows = self.rows.clone();
         if_planted!(Planted::DumpLosesRow => self.rows.last().map(|(key, _)| rows.remove(key)));
@@ -184,7 +187,7 @@ impl StateMachine for MemoryStore {
         Some(Box::new(part))
     }
 
-    /// O(rows), to count them anew.
+    /// Takes O(rows), because the size and the hash are recomputed.
     fn shrink(&mut self, range: &KeyRange) {
         let Some((low, high)) = clip(b"", b"", range) else { return };
         self.rows.retain_range(&low, high.as_ref());
@@ -272,10 +275,10 @@ fn write_row(out: &mut dyn Write, key: &StoredKey, slot: &Slot) -> io::Result<()
     out.write_all(&slot.value)
 }
 
-/// [`StateMachine::check`] of every machine whose commands are [`crate::WriteBatch`]es.
+/// An implementation of [`StateMachine::check`] for any machine whose commands are [`crate::WriteBatch`]es.
 ///
 /// # Errors
-/// As there.
+/// The payload is malformed, exceeds a limit, or has a key outside `range`.
 pub fn check_command(payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
     if let Some((key, _)) = as_plain(payload) {
         return if range.contains(key) { Ok(()) } else { Err(BadPayload::OutOfRange) };
@@ -291,14 +294,14 @@ pub fn check_command(payload: &[u8], range: &KeyRange) -> Result<(), BadPayload>
     }
 }
 
-/// [`StateMachine::only_deletes`], for machines whose commands are [`crate::Command`]s.
+/// An implementation of [`StateMachine::only_deletes`] for any machine whose commands are [`crate::Command`]s.
 pub fn only_deletes(payload: &[u8]) -> bool {
     let is_delete =
         |effect: &EffectView| matches!(effect, EffectView::Delete { .. } | EffectView::DeleteRange { .. });
     with_command(payload, |command| command.effects.iter().all(is_delete)).unwrap_or(false)
 }
 
-/// Whether everything that the command touches lies in the range.
+/// Whether everything that the command touches is within the range.
 pub fn is_within(command: &CommandView, range: &KeyRange) -> bool {
     let conditions = command.conditions.iter().all(|condition| match condition {
         ConditionView::Equals { key, .. }
@@ -315,7 +318,8 @@ pub fn is_within(command: &CommandView, range: &KeyRange) -> bool {
     conditions && effects
 }
 
-/// It is mixed, so that the sum over rows has no structure that CRCs would leave in it.
+/// The hash of one row. CRCs are linear, so the result is mixed to keep that structure out of the sum over all
+/// rows.
 fn row_hash(key: &[u8], version: u64, value: &[u8]) -> u64 {
     let crc = |bytes| checksum(CrcAlgorithm::Crc64Nvme, bytes);
     mix(mix(crc(key).wrapping_add(mix(version.wrapping_add(1)))) ^ crc(value))

@@ -1,5 +1,5 @@
-//! How the rows of a memory store are read. A core reads the rows as they are, and callers' threads read a view
-//! of them, with the same code.
+//! The read path of the memory store. The core reads the live rows, and callers' threads read a clone of them, with
+//! the same code.
 
 use super::row_tree::{RowTree, Slot};
 use super::state_machine::{QueryResult, View};
@@ -31,7 +31,7 @@ impl RowTree<Slot> {
         self.get(&StoredKey::new(key)).map(Slot::versioned)
     }
 
-    /// What a query finds, within `range`.
+    /// Runs a query within `range`.
     pub(crate) fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
         match query {
             Query::Get { key } if range.contains(key) => QueryResult::Value(self.find(key)),
@@ -49,7 +49,7 @@ impl RowTree<Slot> {
     }
 }
 
-/// One page: at most `limit` rows and `bytes_max` bytes. One row is always admitted.
+/// Reads one page of at most `limit` rows and `bytes_max` bytes. The first row is returned whatever its size.
 fn scan(
     rows: &RowTree<Slot>,
     low: &StoredKey,
@@ -70,7 +70,7 @@ fn scan(
     QueryResult::Rows(taken, more)
 }
 
-/// [`KeyRange::clip`] in the keys of a [`RowTree`].
+/// Like [`KeyRange::clip`], but returns the keys of a [`RowTree`].
 pub(crate) fn clip(start: &[u8], end: &[u8], range: &KeyRange) -> Option<(StoredKey, Option<StoredKey>)> {
     range.clip(start, end).map(|(low, high)| (StoredKey::new(low), high.map(StoredKey::new)))
 }

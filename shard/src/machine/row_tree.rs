@@ -1,37 +1,40 @@
-//! [`RowTree`]: rows in memory, of a memory store or of a memtable. It is an ordered tree whose copies are views.
+//! [`RowTree`] is a copy-on-write B+ tree that holds the rows of a memory store or a memtable.
 //!
-//! A copy costs one reference. A write copies the nodes on its way from the root that a copy still shares, and
-//! changes the others in place. So a writer without copies pays nothing. A copy costs it at most one path per later
-//! write, and never more than the tree. Nodes that only an old copy holds go with that copy; there is nothing to
-//! collect.
+//! A clone costs one reference count, and serves as a consistent view. A write copies those nodes on its path that
+//! a clone still shares, and updates the others in place. A writer therefore pays nothing while there are no
+//! clones. Each clone costs it at most one path per later write, and never more than the whole tree. Nodes that
+//! only an old clone uses are freed with that clone, so there is no garbage collection.
 //!
-//! Invariants: keys ascend within a node and from child to child; every key of a child is at least the
-//! child's `first` and below the next one's (the first child's has no say); leaves have the same depth; no
-//! node is empty.
+//! Invariants:
+//!
+//! - Keys ascend within a node, and from one child to the next.
+//! - Every key in a child is at least that child's `first`, and below the next child's. The `first` of a node's
+//!   first child is ignored.
+//! - All leaves have the same depth, and no node is empty.
 
 use super::stored_key::StoredKey;
 use bytes::Bytes;
 use std::iter::Peekable;
 use std::sync::Arc;
 
-/// Rows of one leaf. They are few, because all of them are copied when one is written that a view shares.
+/// The most rows in a leaf. It is small because a write to a shared leaf copies all of them.
 const LEAF_MAX: usize = 16;
-/// Children of one inner node.
+/// The most children of an inner node.
 const INNER_MAX: usize = 32;
 
-/// What is stored under a key.
+/// The memory store's value for a key.
 #[derive(Clone, Debug)]
 pub(crate) struct Slot {
     pub(crate) version: u64,
     pub(crate) value: Bytes,
-    /// The row's share of the store's hash.
+    /// The row's contribution to the store's hash.
     pub(crate) hash: u64,
 }
 
-/// An ordered map of keys to slots.
+/// An ordered copy-on-write map from keys to values of type `S`, which are called slots. Cloning takes O(1).
 #[derive(Clone)]
 pub struct RowTree<S> {
-    /// `None` = there are no rows.
+    /// `None` if the tree is empty.
     root: Option<Arc<Node<S>>>,
     len: usize,
 }
@@ -55,17 +58,17 @@ impl<S> Default for RowTree<S> {
 }
 
 impl<S: Clone> RowTree<S> {
-    /// Rows in it.
+    /// The number of rows.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether it has none.
+    /// Whether the tree has no rows.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The slot of a key. O(log n).
+    /// Returns the slot of a key. It takes O(log n).
     pub fn get(&self, key: &StoredKey) -> Option<&S> {
         let mut node = self.root.as_ref()?;
         loop {
@@ -86,16 +89,19 @@ impl<S: Clone> RowTree<S> {
         last
     }
 
-    /// Stores a slot and gives back the one that it replaces. O(log n), and a path's copy if it is shared.
+    /// Stores a slot, and returns the one that it replaces. It takes O(log n), and copies the path if that is
+    /// shared.
     pub fn insert(&mut self, key: StoredKey, slot: S) -> Option<S> {
         let mut old = None;
         self.insert_run(std::iter::once((key, slot)), &mut |_, replaced| old = Some(replaced));
         old
     }
 
-    /// Stores slots, and shows each one that is replaced. Of equal keys the last one counts. Rows that belong
-    /// together share the way to their leaf, so a batch takes a fraction of the time that its rows take one by one,
-    /// least of all if they are sorted.
+    /// Stores several slots, and passes each replaced one to `replaced`. If a key occurs more than once, the last
+    /// slot wins.
+    ///
+    /// Neighbouring rows share the descent to their leaf, so this is much faster than inserting them one by one. It
+    /// is fastest if the rows are already sorted.
     pub fn insert_all(&mut self, mut rows: Vec<(StoredKey, S)>, replaced: &mut dyn FnMut(&StoredKey, S)) {
         if !rows.is_sorted_by(|(one, _), (other, _)| one <= other) {
             // Stable, so that the last of equal keys stays last.
@@ -104,7 +110,7 @@ impl<S: Clone> RowTree<S> {
         self.insert_run(rows.into_iter(), replaced);
     }
 
-    /// Stores rows whose keys ascend, or are equal.
+    /// Stores rows that are sorted by key. Equal keys are allowed.
     fn insert_run(
         &mut self,
         rows: impl Iterator<Item = (StoredKey, S)>,
@@ -114,7 +120,7 @@ impl<S: Clone> RowTree<S> {
         while run.rows.peek().is_some() {
             let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new())));
             if let Some(right) = insert(root, &mut run, None) {
-                // The first child's key has no say.
+                // The root has split. The first child's key is ignored, so any value will do.
                 let left = Child { first: right.first.clone(), node: root.clone() };
                 *root = Arc::new(Node::Inner(vec![left, right]));
             }
@@ -122,8 +128,10 @@ impl<S: Clone> RowTree<S> {
         self.len += run.added;
     }
 
-    /// Removes a key. O(log n), and a path's copy if it is shared and the key is there.
+    /// Removes a key, and returns its slot. It takes O(log n), and copies the path if that is shared and the key
+    /// exists.
     pub fn remove(&mut self, key: &StoredKey) -> Option<S> {
+        // Look first, so that removing a missing key copies no shared node.
         self.get(key)?;
         let root = self.root.as_mut()?;
         let old = remove(root, key);
@@ -137,7 +145,8 @@ impl<S: Clone> RowTree<S> {
         Some(old)
     }
 
-    /// Removes the rows of `low..high` (`None` = to the end), and returns them. O(removed rows * log n).
+    /// Removes and returns the rows in `low..high`, where `None` means no upper bound. It takes O(removed rows *
+    /// log n).
     pub fn remove_range(&mut self, low: &StoredKey, high: Option<&StoredKey>) -> Vec<(StoredKey, S)> {
         let mut keys = Vec::new();
         self.visit(low, high, false, &mut |key, _| {
@@ -148,14 +157,15 @@ impl<S: Clone> RowTree<S> {
         keys.into_iter().map(remove).collect()
     }
 
-    /// Removes all rows but those of `low..high` (`None` = to the end). Copies two paths at most, and counts the
-    /// leaves.
+    /// Removes all rows outside `low..high`, where `None` means no upper bound. It copies at most two paths, but
+    /// visits the remaining leaves to count their rows.
     pub(crate) fn retain_range(&mut self, low: &StoredKey, high: Option<&StoredKey>) {
         self.len = self.root.as_mut().map_or(0, |root| retain(root, low, high));
         self.root.take_if(|_| self.len == 0);
     }
 
-    /// Shows the rows of `low..high` (`None` = to the end) in order, or in reverse, until `see` says false.
+    /// Passes the rows in `low..high` to `see` in ascending or reverse order, until it returns false. A `high` of
+    /// `None` means no upper bound.
     pub fn visit<'a>(
         &'a self,
         low: &StoredKey,
@@ -191,8 +201,8 @@ impl<S: Clone> Node<S> {
         }
     }
 
-    /// Splits off the upper part of a node that is too full. If the new row came last, more may come behind it: then
-    /// the lower part stays full.
+    /// Splits off the upper part of an overfull node. If the new row came last, the keys are probably ascending, so
+    /// the lower part is left full.
     fn split(&mut self, came_last: bool) -> Option<Child<S>> {
         if self.len() <= self.max() {
             return None;
@@ -212,7 +222,8 @@ impl<S: Clone> Node<S> {
     }
 }
 
-/// Makes room for one more. At last a node has room for one above its maximum, not for twice as many.
+/// Reserves room for one more element. The capacity grows only to `max + 1`, where plain doubling would reach twice
+/// the maximum.
 fn make_room<T>(of_node: &mut Vec<T>, max: usize) {
     if of_node.len() == of_node.capacity() {
         of_node.reserve_exact(of_node.len().max(4).min(max + 1 - of_node.len()));
@@ -225,27 +236,29 @@ fn split_off<T>(of_node: &mut Vec<T>, at: usize, max: usize) -> Vec<T> {
     upper
 }
 
-/// Where a key is, or where it belongs. Nodes are searched from their start: the processor then fetches their memory
-/// ahead, while each step of a binary search would wait for its own.
+/// The position of a key, or the position at which it would be inserted. The search is linear, because the CPU then
+/// prefetches the node, whereas each step of a binary search would stall on its own cache miss.
 fn position<S>(rows: &[(StoredKey, S)], key: &StoredKey) -> Result<usize, usize> {
     let at = rows.iter().take_while(|(held, _)| held < key).count();
     if rows.get(at).is_some_and(|(held, _)| held == key) { Ok(at) } else { Err(at) }
 }
 
-/// The child in which `key` belongs.
+/// The index of the child in which `key` belongs.
 fn child_of<S>(children: &[Child<S>], key: &StoredKey) -> usize {
     children[1..].iter().take_while(|child| child.first <= *key).count()
 }
 
-/// Rows on their way into the tree, in order.
+/// The sorted rows that are being inserted.
 struct Run<'a, S, I: Iterator<Item = (StoredKey, S)>> {
     rows: Peekable<I>,
     added: usize,
     replaced: &'a mut dyn FnMut(&StoredKey, S),
 }
 
-/// Stores the next rows of a run, at least one, below `node`, in which all keys are below `end`. Stops at a row that
-/// isn't, and where the node has no more room: the caller takes what that split off, and finds the way anew.
+/// Inserts at least one row of the run into the subtree `node`, whose keys are all below `end`.
+///
+/// It stops at the first row that is not below `end`, or when the node overflows. In that case it returns the part
+/// that was split off, and the caller links it in and descends again.
 fn insert<S: Clone, I: Iterator<Item = (StoredKey, S)>>(
     node: &mut Arc<Node<S>>,
     run: &mut Run<'_, S, I>,
@@ -288,7 +301,7 @@ fn insert<S: Clone, I: Iterator<Item = (StoredKey, S)>>(
     node.split(came_last)
 }
 
-/// Removes a key that is below `node`.
+/// Removes a key that exists in the subtree `node`.
 fn remove<S: Clone>(node: &mut Arc<Node<S>>, key: &StoredKey) -> S {
     match Arc::make_mut(node) {
         Node::Leaf(rows) => {
@@ -308,7 +321,7 @@ fn remove<S: Clone>(node: &mut Arc<Node<S>>, key: &StoredKey) -> S {
     }
 }
 
-/// Returns how many rows are left below `node`.
+/// Keeps only the rows in `low..high` in the subtree `node`, and returns their number.
 fn retain<S: Clone>(node: &mut Arc<Node<S>>, low: &StoredKey, high: Option<&StoredKey>) -> usize {
     match Arc::make_mut(node) {
         Node::Leaf(rows) => rows.retain(|(key, _)| key >= low && high.is_none_or(|high| key < high)),
@@ -324,7 +337,7 @@ fn retain<S: Clone>(node: &mut Arc<Node<S>>, low: &StoredKey, high: Option<&Stor
     node.rows()
 }
 
-/// Joins a child that has become small with a neighbour, if both together fill half a node.
+/// Merges an underfull child with a neighbour, if together they fill at most half a node.
 fn maybe_merge<S: Clone>(children: &mut Vec<Child<S>>, at: usize) {
     let left = at.saturating_sub(1);
     let Some([one, other]) = children.get(left..left + 2) else { return };
@@ -335,7 +348,7 @@ fn maybe_merge<S: Clone>(children: &mut Vec<Child<S>>, at: usize) {
     match (Arc::make_mut(&mut children[left].node), Arc::unwrap_or_clone(node)) {
         (Node::Leaf(rows), Node::Leaf(mut more)) => rows.append(&mut more),
         (Node::Inner(inner), Node::Inner(mut more)) => {
-            // From now on its key has a say.
+            // This child is no longer the first in its node, so its key has to be valid from now on.
             more[0].first = first;
             inner.append(&mut more);
         }
@@ -416,7 +429,7 @@ mod tests {
         let (mut tree, mut model) = (RowTree::<Slot>::default(), BTreeMap::new());
         let mut snapshots = Vec::new();
         for version in 0..40_000 {
-            // It grows to a few thousand rows, shrinks to few, and grows again.
+            // The tree grows to a few thousand rows, shrinks to a few, and grows again.
             let removes = if version / 10_000 % 2 == 0 { 1 } else { 9 };
             let number = random.below(4_000);
             if random.below(10) < removes {
@@ -509,7 +522,7 @@ mod tests {
         assert!(roomiest(root(&tree)) <= LEAF_MAX + 1, "{}", roomiest(root(&tree)));
     }
 
-    /// Nodes, and the depth of every leaf.
+    /// Counts the nodes, and records the depth of every leaf.
     fn shape(node: &Node<Slot>, depth: usize, depths: &mut Vec<usize>) -> usize {
         assert!(node.len() <= node.max(), "{} in a node", node.len());
         match node {

@@ -1,10 +1,13 @@
-//! [`StateMachine`]: what holds a shard's rows. A [`Job`] runs, and a [`Dump`] is written, on threads of their own.
-//! Everything else is called on the core and does no I/O, except for `restore`, which may read the machine's own
-//! files at start.
+//! [`StateMachine`] is the interface between a replica and the store that holds its rows.
 //!
-//! There are two kinds of machines. One keeps its state in memory, and its whole state is saved from time to time.
-//! The other has files of its own ([`StateMachine::has_files`]): it flushes its state into them, and stages the
-//! snapshots that it gets from leaders.
+//! A [`Job`] runs on a background thread, and a [`Dump`] is written on one. All other methods are called on the
+//! core's thread and must not do I/O. The exception is `restore`, which may read the machine's own files at
+//! startup.
+//!
+//! There are two kinds of machines. One keeps its state in memory, and the whole state is saved as a snapshot from
+//! time to time. The other keeps files of its own ([`StateMachine::has_files`]). It flushes its state into them,
+//! and it *stages* the snapshots that it receives, which means writing them into new files before they are
+//! installed.
 
 use super::{Compacting, Estimate, Export, FilePlace};
 use crate::descriptor::{Descriptor, KeyRange};
@@ -16,159 +19,185 @@ use std::fmt;
 use std::io::{self, Write};
 use std::sync::Arc;
 
-/// A shard's state. Everything it does must be a function of the commands applied so far.
+/// The replicated state of one shard. Its behaviour must be a deterministic function of the commands applied so
+/// far.
 ///
-/// This is the full interface. Most programs need only the four methods of `floe::machine::Machine`.
+/// This is the full interface. Most applications need only the four methods of `floe::machine::Machine`.
 pub trait StateMachine: Send {
-    /// Names this kind of machine. A node notes the name in its directory at its first start, and refuses a later
-    /// start with a machine of another name: that would take the directory's state for damaged, or its commands for
-    /// nothing. So the name stays the same for as long as the machine reads what it wrote before. A machine without a
-    /// name may be given one later.
+    /// The name of this kind of machine.
+    ///
+    /// A node records the name in its directory at its first start, and refuses to start later with a machine of
+    /// another name. That machine would treat the stored state as corrupt, or ignore the logged commands. Keep the
+    /// name for as long as the machine can read what it wrote before. A machine without a name may be given one
+    /// later.
     fn kind_name(&self) -> &'static str {
         ""
     }
 
-    /// Checks a command's payload where it enters a node: it must be well-formed, within the limits and within
-    /// `range`. A payload that passes is applied on every replica of the same version.
+    /// Validates a command's payload before it is proposed. It must be well-formed, within the limits and within
+    /// `range`. A payload that passes is applied on every replica that runs the same version.
     ///
     /// # Errors
-    /// Says what is wrong; the caller gets it as `BadCommand` or `OutOfRange`.
+    /// The reason for rejecting the payload. The caller gets it as `BadCommand` or `OutOfRange`.
     fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload>;
 
-    /// Whether the command only deletes. On a disk that is nearly full no other command is taken. `false` also if it
-    /// can't be told.
+    /// Whether the command only deletes. When the disk is nearly full, all other commands are rejected. Return
+    /// `false` if in doubt.
     fn only_deletes(&self, _payload: &[u8]) -> bool {
         false
     }
 
-    /// Applies one committed command. Deterministic; never panics on any payload. [`CommandResult::Pending`] says that
-    /// nothing was changed and the same command is to be applied again once [`StateMachine::fetch`]'s job is done.
+    /// Applies one committed command. It must be deterministic, and must not panic on any payload.
     ///
-    /// `at.index` is the command's version. That is its log index, until a merge or a recovery raises the versions.
+    /// Return [`CommandResult::Pending`], without changing anything, if the command needs data from the disk. The
+    /// same command is then applied again after the job from [`StateMachine::fetch`] has finished.
+    ///
+    /// `at.index` is the command's version. It equals the log index until a merge, a recovery or a restore raises
+    /// the shard's versions.
     fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult;
 
-    /// The job that brings into memory what a `Pending` command needs. Asked for only after there was one. What it
-    /// brings must stay in memory until the command is applied, whatever is flushed or asked for meanwhile: a command
-    /// that is `Pending` again and again holds up its shard. [`StateMachine::restore`] may come before the job is
-    /// done; what it brings is of no use then.
+    /// Returns the job that loads the data for a `Pending` command. It is called only after such a result.
+    ///
+    /// The data must stay in memory until the command is applied, whatever is flushed or read in the meantime,
+    /// because a command that is `Pending` repeatedly blocks its shard. [`StateMachine::restore`] may be called
+    /// before the job has finished, and the data is then obsolete.
     fn fetch(&mut self) -> Job {
         panic!("a machine that answers `Pending` says what it waits for")
     }
 
-    /// Reads the state as it is now, within `range`. Not asked for what `read_job` takes over.
+    /// Runs a get or a scan on the current state, within `range`. It is called only if `read_job` returned `None`.
     fn read(&self, query: &Query, range: &KeyRange) -> QueryResult;
 
-    /// A read that may have to wait for the disk, for a background thread; it sees the state as it is now. `None` =
-    /// `read` answers from memory.
+    /// Returns a job for a read that may block on the disk. The job must see the state as of this call. Return
+    /// `None` if `read` can answer from memory.
     fn read_job(&self, _query: &Query, _range: &KeyRange) -> Option<Job> {
         None
     }
 
-    /// The state as it is now, for readers on any thread. Taken quickly, and unchanged by later commands. `None` =
-    /// there are no views. Then every read goes through the core, and each page of a scan (1 MiB of rows) is a
-    /// view of its own.
+    /// Returns a view of the current state, for readers on any thread. This must be fast, and later commands must
+    /// not change the view.
+    ///
+    /// Return `None` if the machine has no views. Every read then goes through the core, and each page of a scan (1
+    /// MiB of rows) may see a different state.
     fn view(&self) -> Option<Arc<dyn View>> {
         None
     }
 
-    /// [`View::get_now`] of the current state. The durable store takes no view for that.
+    /// [`View::get_now`] on the current state. The durable store does this without creating a view.
     #[doc(hidden)]
     fn row_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
         self.view()?.get_now(key)
     }
 
-    /// The same without the value.
+    /// Like `row_now`, but returns only the version.
     #[doc(hidden)]
     fn version_now(&self, key: &[u8]) -> Option<Option<u64>> {
         Some(self.row_now(key)?.map(|row| row.version))
     }
 
-    /// A snapshot of the whole state, to be written on another thread. Taken quickly, and unchanged by later commands.
+    /// Returns a snapshot of the whole state, which is written on another thread. This must be fast, and later
+    /// commands must not change the snapshot.
     #[doc(alias = "snapshot")]
     fn dump(&self) -> Box<dyn Dump>;
 
-    /// Whether the machine keeps its state in files of its own. Never changes.
+    /// Whether the machine keeps its state in files of its own. The result must never change.
     fn has_files(&self) -> bool {
         false
     }
 
-    /// Flushes the state: [`Dump::write`] makes it durable in the machine's own files, together with `head`, which
-    /// says where it stands. The snapshot merely names these files, for this node. Files that only earlier snapshots
-    /// name may go once this one is about to be written. `None` = not now: the machine is asked again a second later.
-    /// Asked for only if there are files.
+    /// Starts a flush. It is called only if the machine has files.
+    ///
+    /// [`Dump::write`] on the result must make the state durable in the machine's files, together with `head`,
+    /// which identifies the state's log position. The snapshot that it writes only refers to those files, and is
+    /// valid only on this node. Files that only earlier snapshots refer to may be deleted once this snapshot is
+    /// about to be written.
+    ///
+    /// Return `None` to postpone the flush. The machine is asked again one second later.
     fn flush(&mut self, _head: &DumpHead) -> Option<Box<dyn Dump>> {
         panic!("a machine with files flushes into them")
     }
 
-    /// Called before a leader's snapshot arrives. The returned [`Stage`] puts it, chunk by chunk, into files that
-    /// [`StateMachine::restore`] only has to swap in. Asked for only if there are files.
+    /// Prepares for a snapshot from the leader. It is called only if the machine has files.
+    ///
+    /// The returned [`Stage`] writes the snapshot, chunk by chunk, into files that [`StateMachine::restore`] then
+    /// only has to swap in.
     fn stage(&mut self) -> Box<dyn Stage> {
         panic!("a machine with files puts snapshots into them")
     }
 
-    /// Called when the staged snapshot won't be restored. Its files may be deleted, even while they are being written.
+    /// Called when the staged snapshot will not be restored. Its files may be deleted, even while they are being
+    /// written.
     fn unstage(&mut self) {}
 
-    /// Memory that a flush would free, for choosing what to flush. 0 for a machine without files.
+    /// The memory that a flush would free, which is used to choose what to flush. It is 0 for a machine without
+    /// files.
     fn unflushed_bytes(&self) -> u64 {
         0
     }
 
-    /// Whether a flush now would let the machine free much of its files: they hold what was deleted since the last one.
+    /// Whether the files consist mostly of data that was deleted since the last flush, so that a flush would free
+    /// much of their space.
     fn is_mostly_deleted(&self) -> bool {
         false
     }
 
-    /// The snapshot that [`StateMachine::flush`] gave is saved, or couldn't be. The machine frees the memory of what
-    /// its files hold. It can't leave that to the next command: where memory is short, none is taken before.
+    /// Called when the snapshot from [`StateMachine::flush`] has been saved, or has failed.
+    ///
+    /// The machine must now free the memory of the data that is in its files. It cannot leave that to the next
+    /// command, because commands are rejected while memory is short.
     fn flush_ended(&mut self) {}
 
-    /// How full the memory for unflushed data is, on this node as a whole.
+    /// How full the memory for unflushed data is, across the whole node.
     fn pressure(&self) -> Pressure {
         Pressure::None
     }
 
-    /// Replaces the whole state by that of a snapshot. A machine without files gets the state's bytes; one with files
-    /// gets the bytes that name them.
+    /// Replaces the whole state with that of a snapshot. A machine without files gets the serialized state. A
+    /// machine with files gets the bytes that refer to those files.
     ///
     /// # Errors
-    /// The bytes are not a snapshot, or name files that don't hold what they should; the state is then empty.
+    /// The bytes are not a snapshot, or refer to files that do not hold what they should. The state is then empty.
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload>;
 
-    /// Called when the installed snapshot is durable in the log. Older files may now be deleted.
+    /// Called when the WAL record of an installed snapshot is durable. The files of the previous state may now be
+    /// deleted.
     fn installed(&mut self) {}
 
-    /// The head of the state that was found in the machine's files, if that is *ahead* of the snapshot restored from: a
-    /// crash came between a flush and the record that names it. `None` = the state stands where the snapshot says.
+    /// The header of the state in the machine's files, if that state is *ahead* of the restored snapshot. This
+    /// happens after a crash between a flush and the WAL record that refers to it. Return `None` if the state
+    /// matches the snapshot.
     fn newer(&self) -> Option<DumpHead> {
         None
     }
 
-    /// Called when the replica is removed for good. Its files may be deleted.
+    /// Called when the replica is removed permanently. Its files may be deleted.
     fn destroy(&mut self) {}
 
-    /// Rough size of the state in bytes.
+    /// The approximate size of the state in bytes.
     fn size_bytes(&self) -> u64;
 
-    /// A hash of the whole state, equal on every replica at the same mark.
+    /// A hash of the whole state. It must be equal on all replicas that have applied the same entries.
     fn state_hash(&self) -> u64;
 
-    /// Asks the processor for the memory behind the machine's pointers that the next command will need.
+    /// Prefetches the memory that the next command will need into the CPU cache.
     #[doc(hidden)]
     fn prefetch(&mut self) {}
 
-    /// A machine for `shard` with the part of the state that lies in `range`. Later commands to one of the two don't
-    /// change the other. `None` = shards of this kind of machine never split; an empty machine is asked at each start.
+    /// Returns a machine for `shard` that holds the part of the state within `range`. Later commands to either
+    /// machine must not affect the other.
     ///
-    /// A machine with files may let the new one read them until its first flush, which must give it files of its own.
-    /// Nothing that is applied here afterwards is flushed before that. The new machine may be dropped without a flush,
-    /// or be split in turn by a recovery.
+    /// Return `None` if this kind of machine cannot split. The node finds that out at each start by calling this on
+    /// an empty machine.
+    ///
+    /// If the machine has files, the new one may read them until its first flush, which must give it files of its
+    /// own. Nothing that is applied to this machine after the split is flushed before then. The new machine may be
+    /// dropped without a flush, or be split again by a recovery.
     fn split(&self, _shard: ShardId, _range: &KeyRange) -> Option<Box<dyn StateMachine>> {
         None
     }
 
-    /// After a split the shard has only this range. Rows outside of it count for nothing from now on. They must stay in
-    /// the machine's files until the next flush, because a restart before that does the split again.
+    /// Reduces the shard to `range` after a split. Rows outside it must be ignored from now on. They must stay in
+    /// the machine's files until the next flush, because a restart before then repeats the split.
     fn shrink(&mut self, _range: &KeyRange) {}
 
     /// Whether the machine implements [`StateMachine::merge`]. If not, its shards never merge.
@@ -176,126 +205,148 @@ pub trait StateMachine: Send {
         false
     }
 
-    /// The shard gets `range`, which begins at its end. `snapshot` is the [`StateMachine::dump`] of the shard that had
-    /// it: about 8 MiB at most. Whatever a split has left here of that range must be dropped first.
+    /// Adds the rows of the right neighbour, whose `range` begins at this shard's end.
+    ///
+    /// `snapshot` is the neighbour's [`StateMachine::dump`], and has about 8 MiB at most. Any rows that an earlier
+    /// split has left here in that range must be dropped first.
     ///
     /// # Errors
-    /// The bytes are no snapshot. The replica stops.
+    /// The bytes are not a valid snapshot. The replica then stops.
     fn merge(&mut self, _at: Mark, _range: &KeyRange, _snapshot: &Bytes) -> Result<(), BadPayload> {
         Err(BadPayload::Malformed("this node's state machine lacks `merge`: upgrade the program".into()))
     }
 
-    /// The rows as they are now, to find the key at which a large shard splits. `None` = it doesn't split by size.
+    /// Returns a function that visits the current rows, which is used to find the split key of a large shard.
+    /// Return `None` if the shard should not split by size.
     fn rows(&self) -> Option<Rows> {
         None
     }
 
-    /// The smallest range that has all keys of a command, to find the key at which a busy shard splits. `None` = its
-    /// commands don't make it split by load.
+    /// The smallest range that contains all keys of a command, which is used to find the split key of a busy shard.
+    /// Return `None` if commands should not count towards a split by load.
     fn span(&self, _payload: &[u8]) -> Option<KeyRange> {
         None
     }
 
-    /// The reply to the command that was just written, which `Client::execute` returns. A reply over 8 KiB is dropped.
+    /// The reply to the command that was just applied, which `Client::execute` returns. A reply over 8 KiB is
+    /// dropped.
     fn reply(&self) -> Bytes {
         Bytes::new()
     }
 
-    /// [`StateMachine::flush`] that makes `results` durable together with `head`. They are the shard's encoded session
-    /// table: at most 65 KiB, unless the machine [takes more](StateMachine::takes_long_results).
+    /// Like [`StateMachine::flush`], but also makes `results` durable together with `head`.
+    ///
+    /// `results` is the shard's encoded session table. It has at most 65 KiB, unless the machine [accepts
+    /// more](StateMachine::takes_long_results).
     fn flush_with(&mut self, head: &DumpHead, _results: Bytes) -> Option<Box<dyn Dump>> {
         self.flush(head)
     }
 
-    /// Whether [`StateMachine::flush_with`] may be given results up to about `sessions.shard_bytes_max`, and always
-    /// less than 34 MiB. If not, the shard's sessions don't expire, and beyond 64 KiB the one that has been idle
-    /// longest is forgotten. It must be the same on all nodes.
+    /// Whether [`StateMachine::flush_with`] accepts results up to about `sessions.shard_bytes_max`, and always less
+    /// than 34 MiB. The value must be the same on all nodes.
+    ///
+    /// If it is false, the shard's sessions do not expire. Instead, the session that has been idle longest is
+    /// dropped when the table exceeds 64 KiB.
     fn takes_long_results(&self) -> bool {
         !self.has_files()
     }
 
-    /// A cheaper alternative to a flush, asked for when only the log is to be truncated. The snapshot names the
-    /// machine's files as they are, and itself holds what they lack up to `head`. No memory need be freed. After
-    /// [`StateMachine::restore`] from such a snapshot, [`StateMachine::newer`] is `None` unless the files have reached
-    /// `head` since. `None` = the machine is flushed instead.
+    /// A cheaper alternative to a flush, which is requested when the only goal is to truncate the log.
+    ///
+    /// The snapshot refers to the machine's files as they are, and itself contains what they lack up to `head`. No
+    /// memory has to be freed. After [`StateMachine::restore`] from such a snapshot, [`StateMachine::newer`] must
+    /// return `None` unless the files have reached `head` in the meantime.
+    ///
+    /// Return `None` to be flushed instead.
     fn checkpoint(&mut self, _head: &DumpHead) -> Option<Box<dyn Dump>> {
         None
     }
 
-    /// The results that were flushed with [`StateMachine::newer`]; empty if there are none. `None` = the machine
-    /// doesn't keep results. If it has files, its shards then refuse exactly-once writes.
+    /// The results that were flushed with the state that [`StateMachine::newer`] reports, or empty bytes if there
+    /// are none.
+    ///
+    /// Return `None` if the machine does not store results. If it has files, its shards then reject exactly-once
+    /// writes.
     fn newer_results(&self) -> Option<Bytes> {
         None
     }
 
-    /// Answers a read-only query of `Client::query`. `key` lies in `range`. The answer may have up to 8 MiB.
+    /// Answers a read-only query from `Client::query`. `key` is within `range`. The answer may have up to 8 MiB.
     ///
     /// # Errors
-    /// The machine refuses the query, and the caller gets the reason. By default it refuses all.
+    /// The reason for rejecting the query, which the caller gets. The default rejects all queries.
     fn query(&self, _key: &[u8], _payload: &[u8], _range: &KeyRange) -> Result<Bytes, BadPayload> {
         Err(BadPayload::Malformed("the state machine answers no queries".into()))
     }
 
-    /// A query that may have to wait for the disk, for a background thread. The job brings the answer as a
-    /// [`QueryResult::Value`], whose version is ignored. `None` = [`StateMachine::query`] answers from memory.
+    /// Returns a job for a query that may block on the disk. The job must return the answer as a
+    /// [`QueryResult::Value`], whose version is ignored. Return `None` if [`StateMachine::query`] can answer from
+    /// memory.
     fn query_job(&self, _key: &[u8], _payload: &[u8], _range: &KeyRange) -> Option<Job> {
         None
     }
 
-    /// Whether the machine serves gets and scans. If not, they are refused, and `read` is never called.
+    /// Whether the machine serves gets and scans. If not, they are rejected, and `read` is never called.
     fn has_rows(&self) -> bool {
         true
     }
 
-    /// Why the command that was just applied was [`CommandResult::Malformed`]. Its caller gets this text.
+    /// The reason why the command that was just applied was [`CommandResult::Malformed`]. The caller gets this
+    /// text.
     fn refusal(&self) -> Option<String> {
         None
     }
 
-    /// Whether its commands are [`WriteBatch`](crate::WriteBatch)es on its rows, it has views, it splits, and it keeps
-    /// long results. A batch without conditions must never be `Pending`. Only such shards take part in transactions.
+    /// Whether the shard can take part in transactions.
+    ///
+    /// That requires a machine whose commands are [`WriteBatch`](crate::WriteBatch)es on its rows, and which has
+    /// views, can split and accepts long results. A batch without conditions must never be `Pending`.
     #[doc(hidden)]
     fn takes_transactions(&self) -> bool {
         false
     }
 
-    /// The machine is a backup's checkpoint, and gets no commands. It is never to rewrite its files.
+    /// Marks the machine as a backup's checkpoint. It gets no more commands, and must never rewrite its files.
     #[doc(hidden)]
     fn freeze(&mut self) {}
 
-    /// The state at this moment as files, for a follower. `None` = it gets [`StateMachine::dump`].
+    /// Exports the current state as files for a follower. If this returns `None`, the follower gets
+    /// [`StateMachine::dump`] instead.
     #[doc(hidden)]
     fn export(&self) -> Option<Arc<dyn Export>> {
         None
     }
 
-    /// Which of its files was found damaged, and where. A leader's snapshot then replaces the state.
+    /// Describes the corruption that was found in the machine's files, if any. A leader's snapshot then replaces
+    /// the state.
     #[doc(hidden)]
     fn damage(&self) -> Option<String> {
         None
     }
 
-    /// The I/O error that its files currently fail with. Unlike [damage](StateMachine::damage) it can clear, and says
-    /// nothing about the data. After a failed [`StateMachine::restore`] it tells that the files may be intact.
+    /// The I/O error that the machine's files currently fail with. Unlike [corruption](StateMachine::damage), it
+    /// can clear, and says nothing about the data. After a failed [`StateMachine::restore`], it indicates that the
+    /// files may be intact.
     #[doc(hidden)]
     fn io_error(&self) -> Option<String> {
         None
     }
 
-    /// Rises whenever a machine of this node finds [damage](StateMachine::damage), or its
-    /// [I/O errors](StateMachine::io_error) begin or end.
+    /// A counter that increases whenever any machine of this node finds [corruption](StateMachine::damage), or its
+    /// [I/O errors](StateMachine::io_error) begin or end. It saves polling every machine.
     #[doc(hidden)]
     fn damage_count(&self) -> u64 {
         0
     }
 
-    /// A job that checks that the rows which this command depends on can be read. `None` = they can.
+    /// Returns a job that checks that the rows which this command depends on are readable, or `None` if they are
+    /// known to be.
     #[doc(hidden)]
     fn preread(&self, _payload: &[u8]) -> Option<Job> {
         None
     }
 
-    /// Whether a damaged machine can surely apply and flush this command.
+    /// Whether the machine is certain to be able to apply and flush this command although it is corrupt.
     #[doc(hidden)]
     fn takes_despite_damage(&self, _payload: &[u8]) -> bool {
         true
@@ -307,33 +358,34 @@ pub trait StateMachine: Send {
         false
     }
 
-    /// Whether it has about as much unflushed data as any machine of the node.
+    /// Whether the machine has about as much unflushed data as the largest one on the node.
     #[doc(hidden)]
     fn is_among_largest(&self) -> bool {
         true
     }
 
-    /// How much its writers are to be slowed: from 0, not at all, to 255, just before they would be refused.
+    /// How much to throttle the shard's writers, from 0 (not at all) to 255 (just short of rejecting writes).
     #[doc(hidden)]
     fn strain(&self) -> u8 {
         0
     }
 
-    /// Estimates the rows within `range` as they are now.
+    /// Returns a function that estimates the size of the current rows within `range`.
     #[doc(hidden)]
     fn size_of(&self, _range: KeyRange) -> Estimate {
         Box::new(|| Err("the state machine can't estimate the size of a range".into()))
     }
 
-    /// Has its files merged, with all that was applied up to an index. It is called until that is done or has failed.
+    /// Compacts the machine's files, including everything applied up to an index. It is called repeatedly until the
+    /// compaction has finished or failed.
     #[doc(hidden)]
     fn compact(&mut self, _up_to: Index) -> Compacting {
         Compacting::Done
     }
 }
 
-/// Visits keys, in any order, each with its size in bytes. A key may stand for its neighbours, too. Runs on a
-/// background thread, and may wait for the disk.
+/// Visits keys in any order, each with its size in bytes. One key may also account for its neighbours. It runs on a
+/// background thread, and may block on the disk.
 pub type Rows = Box<dyn FnOnce(&mut dyn FnMut(&[u8], u64)) -> Result<(), String> + Send>;
 
 /// How full the memory for unflushed data is.
@@ -341,99 +393,103 @@ pub type Rows = Box<dyn FnOnce(&mut dyn FnMut(&[u8], u64)) -> Result<(), String>
 pub enum Pressure {
     /// There is enough memory.
     None,
-    /// The machines that hold the most are to be flushed.
+    /// The machines with the most unflushed data should be flushed.
     Tight,
-    /// As `Tight`, and commands are refused meanwhile.
+    /// Like `Tight`, and commands are rejected in the meantime.
     Full,
 }
 
-/// Work for a background thread; it may wait for the disk. An error says which file is to blame.
+/// Work for a background thread, which may block on the disk. An error should name the file that caused it.
 pub type Job = Box<dyn FnOnce() -> Result<JobDone, String> + Send>;
 
 /// The result of a [`Job`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobDone {
-    /// The job has done what it was to do: what a command needs is in memory, or a chunk is staged.
+    /// The job succeeded and has no result. For example, a command's rows are in memory, or a chunk is staged.
     Done,
-    /// What a query found.
+    /// The result of a query.
     Read(QueryResult),
-    /// All chunks of a snapshot are staged. These bytes name the files that they were put into.
+    /// All chunks of a snapshot are staged. These bytes refer to the files that hold them.
     Staged(Bytes),
 }
 
-/// A state at one moment, read on any thread.
+/// An immutable state that can be read on any thread.
 ///
-/// [`View::get`] and [`View::read`] may wait for the disk, so a future never calls them. It tries [`View::get_now`] or
-/// [`View::read_now`], and leaves the rest to the node's reader threads. Implement those two for rows that are in
-/// memory: it saves each read the way to another thread and back.
+/// [`View::get`] and [`View::read`] may block on the disk, so a future never calls them. It tries [`View::get_now`]
+/// or [`View::read_now`], and falls back to the node's reader threads. Implement those two methods for rows that
+/// are in memory, because that saves each read a round trip to another thread.
 pub trait View: Send + Sync {
-    /// The value of a key that lies in the shard's range.
+    /// Returns the value of a key within the shard's range.
     ///
     /// # Errors
-    /// A file of the machine's can't be read, or is damaged.
+    /// One of the machine's files cannot be read, or is corrupt.
     fn get(&self, key: &[u8]) -> Result<Option<Versioned>, String>;
 
-    /// What [`StateMachine::read`] would have answered at that moment.
+    /// Returns what [`StateMachine::read`] would have returned when the view was taken.
     ///
     /// # Errors
     /// As for [`View::get`].
     fn read(&self, query: &Query, range: &KeyRange) -> Result<QueryResult, String>;
 
-    /// What [`View::get`] returns, if that takes no wait and succeeds; else `None`. A core may call it, so it must take
-    /// microseconds.
+    /// Like [`View::get`], but returns `None` instead of blocking or failing. It may be called on a core, so it
+    /// must finish within microseconds.
     fn get_now(&self, _key: &[u8]) -> Option<Option<Versioned>> {
         None
     }
 
-    /// What [`View::read`] returns, if that takes no wait and succeeds; else `None`.
+    /// Like [`View::read`], but returns `None` instead of blocking or failing.
     fn read_now(&self, _query: &Query, _range: &KeyRange) -> Option<QueryResult> {
         None
     }
 
-    /// Whether it keeps files or memory that a newer view of the same state would not.
+    /// Whether the view pins files or memory that a newer view of the same state would not.
     fn is_outdated(&self) -> bool {
         false
     }
 
-    /// What its unflushed rows take in memory.
+    /// The memory that the view's unflushed rows use.
     #[doc(hidden)]
     fn buffered_bytes(&self) -> u64 {
         0
     }
 
-    /// The same view without its share of the write buffer, if it has one. Its holder has a budget of its own.
+    /// The same view without its charge against the write buffer, if it has one. It is for holders that have a
+    /// budget of their own.
     #[doc(hidden)]
     fn uncharged(&self) -> Option<Arc<dyn View>> {
         None
     }
 
-    /// Whether one of the files that it reads was found damaged.
+    /// Whether one of the files that the view reads was found to be corrupt.
     #[doc(hidden)]
     fn is_damaged(&self) -> bool {
         false
     }
 }
 
-/// Stages a leader's snapshot: puts it into a machine's own files. One job at a time is under way. If the stage is
-/// dropped, or the machine is told to [`StateMachine::unstage`], before what was staged is restored, nothing is left
-/// of it.
+/// Writes a leader's snapshot into a machine's own files before it is installed.
+///
+/// Only one job runs at a time. If the stage is dropped, or [`StateMachine::unstage`] is called, before the staged
+/// snapshot is restored, nothing of it may be left behind.
 pub trait Stage: Send {
-    /// The job that stages the next chunk of the snapshot's body; cuts lie anywhere. It brings [`JobDone::Done`]. A
-    /// bounded part of what was staged may lie in memory.
+    /// Returns the job that stages the next chunk of the snapshot's body. Chunk boundaries are arbitrary. The job
+    /// must return [`JobDone::Done`]. A bounded amount of staged data may stay in memory.
     fn take(&mut self, part: Bytes) -> Job;
 
-    /// All chunks are staged, and are what was sent. Returns the job that makes them durable, together with `head`.
-    /// It brings [`JobDone::Staged`].
+    /// Called when all chunks are staged and their checksum is verified. Returns the job that makes them durable
+    /// together with `head`. The job must return [`JobDone::Staged`].
     fn finish(&mut self, head: &DumpHead) -> Job;
 
-    /// If the snapshot is a manifest, [`Stage::finish`] brings [`JobDone::Done`] while files are missing. This then
-    /// says once from where on each is missing, and its length. `finish` is called again when they are staged.
+    /// Returns, only once, the position at which the missing part of each file begins, and that file's length.
+    ///
+    /// If the snapshot is a manifest, the job from [`Stage::finish`] returns [`JobDone::Done`] while files are
+    /// missing. `finish` is called again after they have been staged.
     #[doc(hidden)]
     fn take_lacking(&mut self) -> Vec<(FilePlace, u64)> {
         Vec::new()
     }
 
-    /// The job that stages the next chunks of the missing files.
+    /// Returns the job that stages the next chunks of the missing files.
     #[doc(hidden)]
     fn take_file_chunks(&mut self, _chunks: Vec<(FilePlace, Bytes)>) -> Job {
         panic!("a stage that lacks files takes them")
@@ -448,36 +504,37 @@ pub struct DumpHead {
     pub shard: ShardId,
     /// The last log entry that the snapshot includes.
     pub mark: Mark,
-    /// The descriptor in force there.
+    /// The descriptor at that entry.
     pub descriptor: Descriptor,
-    /// The membership in force there.
+    /// The membership at that entry.
     pub membership: Membership,
 }
 
 /// A snapshot: a shard's state as of one log entry, to be written on another thread.
 #[doc(alias = "snapshot")]
 pub trait Dump: Send {
-    /// Makes durable any files that the snapshot names, then writes the snapshot in pieces of any length. Takes
-    /// memory for a few pieces, however large the state is.
+    /// Makes any files that the snapshot refers to durable, and then writes the snapshot to `out` in pieces of any
+    /// length. It should buffer only a few pieces, however large the state is.
     ///
     /// # Errors
-    /// That of `out`; or it can't be done now: nothing is saved, and the snapshot is tried again later.
+    /// Writing to `out` fails, or the snapshot cannot be made now. Nothing is saved then, and the snapshot is
+    /// retried later.
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()>;
 }
 
-/// Bytes that are a snapshot already.
+/// A snapshot that is already serialized.
 impl Dump for Bytes {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&self)
     }
 }
 
-/// A payload that is refused.
+/// The reason why a payload is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BadPayload {
-    /// A key lies outside of the range.
+    /// A key is outside the shard's range.
     OutOfRange,
-    /// Not a command of this state machine, or over a limit.
+    /// The payload is not a valid command of this state machine, or exceeds a limit.
     Malformed(String),
 }
 
@@ -493,19 +550,19 @@ impl fmt::Display for BadPayload {
 /// The outcome of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandResult {
-    /// Its effects are in the state.
+    /// The command took effect.
     Written,
-    /// The condition with this number, counted from 0, didn't hold: no effects.
+    /// The condition with this index, counted from 0, did not hold. The command had no effect.
     ConditionFailed(u32),
-    /// A key lies outside of the range: no effects.
+    /// A key is outside the shard's range. The command had no effect.
     OutOfRange,
-    /// Not a command: no effects.
+    /// The payload is not a valid command, and had no effect.
     Malformed,
-    /// Not applied yet: something isn't in memory.
+    /// The command was not applied yet, because it needs data that is not in memory.
     Pending,
 }
 
-/// What a query found.
+/// The result of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueryResult {
     /// A get's value.

@@ -1,16 +1,17 @@
-//! A state that readers hold: [`StateView`].
+//! [`StateView`] pairs a view of a shard's rows with the key range that the shard had at that time.
 
 use super::state_machine::View;
 use crate::descriptor::KeyRange;
 use std::fmt;
 use std::sync::Arc;
 
-/// A shard's state as of one moment, to be read on any thread. Two are equal if they are the same one.
+/// A shard's state at one moment, which can be read on any thread. Two values are equal if they share the same view
+/// object.
 #[derive(Clone)]
 pub struct StateView {
     /// The rows.
     pub view: Arc<dyn View>,
-    /// The shard's range then.
+    /// The shard's range when the view was taken.
     pub range: KeyRange,
 }
 

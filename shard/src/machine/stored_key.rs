@@ -1,8 +1,8 @@
-//! A key as stores keep it in memory: its first 16 bytes in place, only the rest behind a pointer.
+//! The in-memory key type of the stores. The first 16 bytes are inline, and only the rest is on the heap.
 //!
-//! A lookup in a map of a million keys compares some twenty of them. Were each behind a pointer, each
-//! would be a cache miss; most comparisons are decided by the first 16 bytes alone. A key that has no
-//! more than these costs no allocation, not when it is stored and not when it is looked up.
+//! A lookup in a map of a million keys compares about twenty of them. If each key were behind a pointer, each
+//! comparison would be a cache miss, whereas the first 16 bytes decide most comparisons. A key of up to 16 bytes
+//! needs no allocation, either to store it or to look it up.
 
 use bytes::Bytes;
 use std::cmp::Ordering;
@@ -10,19 +10,19 @@ use std::sync::Arc;
 
 const HEAD_BYTES: usize = 16;
 
-/// A key, ordered as its bytes are.
+/// A key that sorts in the lexicographic order of its bytes.
 #[derive(Clone, Eq)]
 pub struct StoredKey {
-    /// The first 16 bytes, big-endian, padded with zeros: where two differ they order as the keys do,
-    /// because a shorter key is padded with the smallest byte.
+    /// The first 16 bytes, big-endian and padded with zeros. Two different heads sort like their keys, because the
+    /// padding is the smallest byte.
     head: [u64; 2],
-    /// What comes after them, if anything does; copies share it.
+    /// The remaining bytes, if there are any. Clones share them.
     rest: Option<Arc<[u8]>>,
     len: u32,
 }
 
 impl StoredKey {
-    /// A copy of the key; at most 16 KiB.
+    /// Copies a key, which has at most 16 KiB.
     pub fn new(key: &[u8]) -> Self {
         let (first, rest) = key.split_at(key.len().min(HEAD_BYTES));
         let mut head = [0; HEAD_BYTES];
@@ -43,14 +43,14 @@ impl StoredKey {
         self.len == 0
     }
 
-    /// The key in one piece.
+    /// Returns the key as contiguous bytes.
     pub fn to_bytes(&self) -> Bytes {
         let mut key = Vec::with_capacity(self.len());
         self.write_to(|part| key.extend_from_slice(part));
         key.into()
     }
 
-    /// Hands out the key's bytes in order, in two parts.
+    /// Passes the key's bytes to `write` in order, in two parts.
     pub fn write_to(&self, mut write: impl FnMut(&[u8])) {
         let head = u128::from(self.head[0]) << 64 | u128::from(self.head[1]);
         write(&head.to_be_bytes()[..self.len().min(HEAD_BYTES)]);
@@ -59,14 +59,15 @@ impl StoredKey {
 }
 
 impl StoredKey {
-    /// Orders keys of equal heads: if one has no rest, it is the shorter one, or they differ in padding only.
+    /// Compares keys with equal heads. If neither has a rest, they differ at most in trailing zeros, so the length
+    /// decides.
     fn cmp_rest(&self, other: &Self) -> Ordering {
         self.rest.cmp(&other.rest).then(self.len.cmp(&other.len))
     }
 }
 
 impl Ord for StoredKey {
-    /// Half of what inserting a row costs: two numbers, compared in place.
+    /// Comparisons are half the cost of inserting a row, so the common case only compares two inline integers.
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
         #[cfg(test)]

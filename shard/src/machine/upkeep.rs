@@ -1,17 +1,17 @@
-//! What an operator may ask of a built-in store: the size of a range, and a compaction.
+//! Types for the maintenance calls of the built-in stores: size estimates and manual compactions.
 
-/// Estimates the bytes and the number of some rows. It may wait for the disk.
+/// Estimates the size in bytes and the number of some rows. It may block on the disk.
 pub type Estimate = Box<dyn FnOnce() -> Result<(u64, u64), String> + Send>;
 
-/// How far a compaction is that an operator has ordered.
+/// The progress of a manual compaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Compacting {
     /// The machine must be flushed first.
     NeedsFlush,
-    /// Its files are being merged.
+    /// The compaction is running.
     UnderWay,
-    /// It is done, or there are no files.
+    /// The compaction has finished, or the machine has no files.
     Done,
-    /// It was given up for this reason.
+    /// The compaction failed for this reason.
     Failed(String),
 }

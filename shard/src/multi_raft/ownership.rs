@@ -1,4 +1,5 @@
-//! The calls of merges and recoveries.
+//! The methods of `MultiRaft` for merges and recoveries. The protocols are described in `ownership.rs` and its
+//! submodules.
 
 use floe_raft::Nanos;
 
@@ -11,32 +12,33 @@ use crate::ownership::{RecoveryOrder, ReplicaReport, Service};
 
 #[doc(hidden)]
 impl MultiRaft {
-    /// Whether the shard serves, as its replica here knows.
+    /// Whether the shard is serving, frozen or held, as far as its local replica knows.
     pub fn service(&self, shard: ShardId) -> Option<Service> {
         self.table.get(shard).map(|replica| replica.system.ownership.service)
     }
 
-    /// The replica's rows, including those that transactions have locked. For checkers.
+    /// The replica's rows, including those that transactions have locked. Consistency checkers use this.
     pub fn rows(&self, shard: ShardId) -> Option<StateView> {
         self.table.get(shard)?.view()
     }
 
-    /// The version of the last entry that the shard's replica here has applied.
+    /// The version of the last entry that the local replica has applied.
     pub fn version(&self, shard: ShardId) -> Option<u64> {
         self.table.get(shard).map(|replica| replica.system.ownership.versioned(replica.applied).index)
     }
 
-    /// Whether the shard's replica here records its writes for watches.
+    /// Whether the local replica records its writes for watches.
     pub fn is_recording(&self, shard: ShardId) -> bool {
         self.table.get(shard).is_some_and(|replica| replica.system.recording.is_some())
     }
 
-    /// Whether the shard is led here, and has too many requests to merge by itself.
+    /// Whether this core leads the shard, and the shard gets too many requests for an automatic merge.
     pub fn is_busy(&self, shard: ShardId) -> bool {
         self.splits.finder.is_busy(shard)
     }
 
-    /// Destroys the shard's replica here if `owner` supersedes it. Some replica must have applied `owner`.
+    /// Destroys the shard's local replica if `owner` supersedes it, for example after a merge. `owner` must be a
+    /// descriptor that some replica has applied.
     pub fn maybe_give_way(&mut self, shard: ShardId, owner: &Descriptor) {
         if let Some(slot) = self.table.running(shard)
             && owner.supersedes(&self.table[slot].descriptor)
@@ -47,8 +49,10 @@ impl MultiRaft {
         }
     }
 
-    /// Reports each replica that works, or is about to. For other shards that had one here, it tells the lowest replica
-    /// that may come. O(shards of this core).
+    /// Surveys this core for a recovery. It takes O(shards of this core).
+    ///
+    /// Returns a report for each replica that is running or booting. For every other shard that has had a replica
+    /// here, it returns the shard id and the lowest replica id that may still be created.
     pub fn survey(&self) -> (Vec<ReplicaReport>, Vec<(u64, u64)>) {
         let (mut reports, mut tombstones) = (Vec::new(), Vec::from_iter(self.placement.tombstones()));
         for (_, replica) in self.table.range(..) {
@@ -65,7 +69,8 @@ impl MultiRaft {
         (reports, tombstones)
     }
 
-    /// Carries an order of a recovery out, unless it is out of date.
+    /// Carries out a recovery order, unless the order is out of date. `machine` is called only if the order creates
+    /// an empty shard.
     pub fn recover(
         &mut self,
         now: Nanos,

@@ -1,4 +1,5 @@
-//! For tests only: faults that the simulator can't cause from outside, and the wrong logic of planted bugs.
+//! Test hooks: faults that the simulator cannot inject from outside, and the deliberately wrong logic of planted
+//! bugs.
 
 use super::MultiRaft;
 use crate::ownership::MergeRequest;
@@ -6,8 +7,8 @@ use crate::{Answer, LeaderRequest, RequestId, ShardId};
 
 #[doc(hidden)]
 impl MultiRaft {
-    /// The replica gets no turn before [`MultiRaft::resume_turns`], as if a long queue were ahead of it. It still takes
-    /// messages and requests.
+    /// Withholds turns from the replica until [`MultiRaft::resume_turns`], as if a long queue were ahead of it. The
+    /// replica still accepts messages and requests.
     pub fn put_off_turn(&mut self, shard: ShardId) {
         if let Some(slot) = self.table.running(shard) {
             self.table.put_off_turn(slot);
@@ -19,7 +20,8 @@ impl MultiRaft {
         self.table.resume_turns();
     }
 
-    /// A leader breaks down, as at an entry that it can't apply. It takes no part until its node restarts.
+    /// Makes a leader fail as if it had reached an entry that it cannot apply. It stays stopped until its node
+    /// restarts.
     pub fn break_leader(&mut self, shard: ShardId) {
         if let Some(slot) = self.table.running(shard).filter(|&slot| self.table[slot].raft.is_leader()) {
             self.table[slot].break_down("a test has broken it".to_owned());
@@ -27,7 +29,7 @@ impl MultiRaft {
         }
     }
 
-    /// Answers a write that is only proposed.
+    /// Planted bug: acknowledges a write that has only been proposed.
     pub(super) fn answer_early(&mut self, slot: usize, id: RequestId) -> Answer {
         self.outbox.callers.opened();
         self.outbox.callers.abandon(id);
@@ -35,7 +37,7 @@ impl MultiRaft {
         Answer::Written { version: self.table[slot].raft.last_mark().index }
     }
 
-    /// Tells the maps of a merge that is only asked for.
+    /// Planted bug: publishes the merged descriptor when the merge has only been requested.
     pub(super) fn show_merge_early(&mut self, slot: usize, request: &LeaderRequest) {
         if let LeaderRequest::Merge(MergeRequest::Absorb(snapshot)) = request
             && let Ok((right, _)) = crate::open_dump(snapshot)

@@ -1,7 +1,9 @@
-//! What other nodes' cores send: heartbeats, messages of Raft groups, snapshots, orders to create or destroy a replica.
-//! Each handler gets the message that it handles; one for a replica that isn't here is dropped.
+//! Handles messages from the cores of other nodes: heartbeats, Raft messages, snapshot transfers, and orders to
+//! create or destroy a replica.
 //!
-//! Invariant: a node is trusted with the replicas that live on it, and with no others.
+//! A message for a replica that does not exist here is dropped, unless it is an order to create that replica.
+//!
+//! Invariant: a node may speak only for the replicas that it hosts (`may_speak_for`).
 
 use super::MultiRaft;
 use crate::ids::{CoreAddr, ShardId};
@@ -12,25 +14,29 @@ use crate::peer::{Beat, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMe
 use floe_raft::{Body, Message, Nanos, Nonsense, ReplicaId, if_planted};
 
 impl MultiRaft {
-    /// Takes everything that one core of another node sent in one turn. Forwarded requests and their answers are
-    /// ignored: the worker has seen to them.
+    /// Processes everything that one core of another node sent in one turn. Forwarded requests and their answers
+    /// are ignored, because the caller handles those.
     pub fn receive(&mut self, now: Nanos, sender: CoreAddr, mut batch: PeerBatch) {
         self.receive_in_place(now, sender, &mut batch);
     }
 
-    /// [`MultiRaft::receive`], which leaves the batch's vectors to the caller. What is still in them means nothing.
+    /// Like [`MultiRaft::receive`], but leaves the batch's vectors to the caller for reuse. Their contents are
+    /// unspecified afterwards.
     #[doc(hidden)]
     pub fn receive_in_place(&mut self, now: Nanos, sender: CoreAddr, batch: &mut PeerBatch) {
         self.advance_clock(now);
+
         if let Some(heartbeat) = batch.beat.take() {
             self.receive_heartbeats(sender, heartbeat);
         }
+
         let rows = batch.beat_reply.as_ref().map_or(&[][..], |reply| &reply.groups);
         for (at, &GroupBeatReply { shard, from, to, term, read_round, stamp }) in rows.iter().enumerate() {
             self.table.prefetch(at == 0, false, |ahead| Some(rows.get(at + ahead)?.shard));
             let body = Body::HeartbeatReply { read_round, stamp };
             self.step(sender, shard, &mut Message { from, to, term, body });
         }
+
         for at in 0..batch.messages.len() {
             self.table.prefetch(at == 0, false, |ahead| match batch.messages.get(at + ahead)? {
                 PeerMessage::Raft { shard, .. } => Some(*shard),
@@ -40,7 +46,7 @@ impl MultiRaft {
         }
     }
 
-    /// Takes a peer's heartbeat or answer.
+    /// Processes a peer's support heartbeat or response.
     #[doc(hidden)]
     pub fn receive_support(&mut self, now: Nanos, sender: CoreAddr, message: SupportMessage) {
         let now = self.advance_clock(now);
@@ -53,6 +59,7 @@ impl MultiRaft {
         }
     }
 
+    /// Expands a coalesced heartbeat into one Raft message per group.
     fn receive_heartbeats(&mut self, sender: CoreAddr, Beat { boot_epoch, groups, quiet }: Beat) {
         self.leadership.hear(sender, boot_epoch, &mut self.table);
         for (at, &GroupBeat { shard, from, to, term, commit, read_round, stamp }) in groups.iter().enumerate()
@@ -89,7 +96,7 @@ impl MultiRaft {
         }
     }
 
-    /// The slot of `to`, if that replica takes part here and the sender may speak for `from`.
+    /// Returns the slot of `to`, if that replica is running here and the sender may speak for `from`.
     pub(super) fn addressee(
         &mut self,
         sender: CoreAddr,
@@ -101,34 +108,44 @@ impl MultiRaft {
         self.table.running(shard).filter(|&slot| may_speak && self.table[slot].id == to)
     }
 
-    /// Hands a message to the group's Raft. `InstallSnapshot` is none that a peer sends: a replica tells its own Raft
-    /// of a snapshot that it has pulled.
+    /// Passes a message to the group's Raft state machine.
+    ///
+    /// `InstallSnapshot` is dropped, because peers never send it. A replica passes it to its own Raft after it has
+    /// pulled a snapshot.
     fn step(&mut self, peer: CoreAddr, shard: ShardId, message: &mut Message) {
         let is_hand_over = matches!(message.body, Body::TimeoutNow);
         let is_unwanted = is_hand_over && !self.leadership.takes_hand_overs();
         if is_unwanted || matches!(message.body, Body::InstallSnapshot { .. }) {
             return;
         }
+
         let from = message.from;
+        // A heartbeat reply that echoes no heartbeat is a follower calling for its leader. The former leader may
+        // have to release it.
         if matches!(message.body, Body::HeartbeatReply { stamp, .. } if stamp.echo_ns == 0) {
             self.leadership.on_call(peer, shard, message, &mut self.table);
         }
+
         if let Some(slot) = self.table.running(shard)
             && self.may_speak_for(peer, shard, from)
         {
+            // A removed replica that missed its removal eventually campaigns, which is the chance to tell it.
             if matches!(message.body, Body::PreVote { .. }) {
                 self.table[slot].tell_removed(peer, from, &mut self.outbox);
             }
             if matches!(message.body, Body::Vote { .. }) {
-                // Another replica campaigns. It has asked first (PreVote) and may win, and a head start of this one
-                // would only depose it.
+                // Another replica has passed PreVote and may win. An early campaign from this one would only depose
+                // it.
                 self.table[slot].head_starts = 0;
             }
+
             let replica = &mut self.table[slot];
             if replica.awaits_repair() && replica.is_left_alone_by(&message.body) {
-                // The leader sends it again, like one that was lost.
+                // A corrupt replica must not become the only voter (see `repair.rs`). The leader resends the append
+                // as if it had been lost.
                 return;
             }
+
             if from != replica.id {
                 replica.routes.learn(from, peer, &replica.descriptor);
             }
@@ -136,6 +153,7 @@ impl MultiRaft {
             if matches!(message.body, Body::PreVoteReply { granted: false }) {
                 self.leadership.elections.on_settled(slot);
             }
+
             let is_rejection = matches!(message.body, Body::AppendRejected { .. });
             let had_matched = is_rejection && self.table[slot].raft.matched(from) > 0;
             match self.step_raft(slot, peer, message) {
@@ -145,6 +163,8 @@ impl MultiRaft {
                     self.outbox.refuse(RefusedMessage { peer, shard, from, why: Fault::Nonsense(nonsense) })
                 }
             }
+
+            // A rejection has reset the match index, so the follower has lost entries that it had acknowledged.
             if had_matched && self.table[slot].raft.is_leader() && self.table[slot].raft.matched(from) == 0 {
                 self.outbox.events.push(Event::EntriesLost(shard, peer));
             }
@@ -153,7 +173,8 @@ impl MultiRaft {
         }
     }
 
-    /// Returns whether the lease may have changed, so that readers must be told in a turn.
+    /// Steps Raft, together with the peer's support if it has any. Returns whether the lease may have changed, in
+    /// which case the replica needs a turn to publish that to readers.
     fn step_raft(
         &mut self,
         slot: usize,
@@ -168,9 +189,11 @@ impl MultiRaft {
         replica.raft.step_supported(now, message, given, supports.support(peer))
     }
 
-    /// Whether a node may speak for a replica: not if the descriptor places that on another node. Otherwise one
-    /// faulty node could vote and acknowledge in the name of all others. A replica that isn't in the descriptor may
-    /// be newer than it; Raft checks what it says.
+    /// Whether a node may speak for a replica. It may not if the descriptor places the replica on another node,
+    /// because otherwise one faulty node could vote and acknowledge on behalf of all others.
+    ///
+    /// A replica that is missing from the descriptor is accepted, since it may be newer than the descriptor. Raft
+    /// still validates its messages.
     fn may_speak_for(&mut self, peer: CoreAddr, shard: ShardId, from: ReplicaId) -> bool {
         let placed_on = self.descriptor(shard).and_then(|descriptor| descriptor.node_of(from));
         let Some(node) = placed_on.filter(|&node| node != peer.node) else { return true };

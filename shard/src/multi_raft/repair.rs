@@ -1,4 +1,5 @@
-//! The calls that find and repair damaged replicas, and the backpressure on single replicas.
+//! The methods of `MultiRaft` that detect and repair corrupt replicas, and that throttle single replicas. The
+//! protocol is described in `shard/src/repair.rs`.
 
 use crate::check::{self, CHECK_VERSION};
 use floe_raft::{EntryKind, Nanos, ReplicaId};
@@ -10,7 +11,7 @@ use crate::repair::{RepairEvent, RepairMessage, Severity};
 
 #[doc(hidden)]
 impl MultiRaft {
-    /// Proposes a check's entry, if the shard is led here. All nodes must know its version.
+    /// Proposes a consistency check, if this core leads the shard. All nodes must understand the entry's version.
     pub fn maybe_propose_check(&mut self, now: Nanos, shard: ShardId, check: u128) {
         let (now, entry) = (self.advance_clock(now), check::encode(check));
         if let Some(slot) = self.table.running(shard)
@@ -20,8 +21,8 @@ impl MultiRaft {
         }
     }
 
-    /// The state of the shard's replica here is wrong. It is served no more, and a leader's snapshot replaces it. An
-    /// only voter goes on serving.
+    /// Reports that the state of the local replica is wrong. The replica stops serving, and a snapshot from the
+    /// leader replaces its state. A sole voter continues to serve, because nobody could replace it.
     pub fn note_damage(&mut self, shard: ShardId, reason: String) {
         if let Some(slot) = self.table.running(shard) {
             let is_only_voter = self.table[slot].other_voters().next().is_none();
@@ -37,7 +38,7 @@ impl MultiRaft {
         }
     }
 
-    /// The replica that was just restored has its log, but not the state below it.
+    /// Reports that the replica that was just restored has its log, but has lost the state that the log builds on.
     pub fn note_lost_state(&mut self, shard: ShardId, reason: String) {
         let slot = self.table.slot(shard).expect("the replica was just restored");
         self.repairs.note(
@@ -50,7 +51,7 @@ impl MultiRaft {
         );
     }
 
-    /// Finds damaged replicas and goes on with their repairs. Call it several times per election timeout.
+    /// Detects corrupt replicas and advances their repairs. Call it several times per election timeout.
     pub fn look_after_repairs(&mut self, now: Nanos) -> Vec<RepairEvent> {
         self.advance_clock(now);
         self.repairs.examine_all(&self.leadership.peers, &mut self.table, &mut self.outbox);
@@ -60,7 +61,7 @@ impl MultiRaft {
         std::mem::take(&mut self.repairs.events)
     }
 
-    /// Takes what a peer's [`RepairEvent::Send`] has sent.
+    /// Processes a message that a peer sent for a [`RepairEvent::Send`].
     pub fn receive_repair(&mut self, now: Nanos, sender: CoreAddr, message: RepairMessage) {
         self.advance_clock(now);
         if let Some((from, to)) = ReplicaId::new(message.from).zip(ReplicaId::new(message.to))
@@ -71,32 +72,32 @@ impl MultiRaft {
         }
     }
 
-    /// How many replicas here are damaged.
+    /// The number of corrupt replicas on this core.
     pub fn damaged_replicas(&self) -> usize {
         self.repairs.slots().filter(|&slot| self.table[slot].is_damaged()).count()
     }
 
-    /// How many replicas here have files that fail with I/O errors.
+    /// The number of replicas on this core whose files fail with I/O errors.
     pub fn replicas_with_io_errors(&self) -> usize {
         self.repairs.slots().len() - self.damaged_replicas()
     }
 
-    /// Whether the shard's replica here is damaged or has I/O errors, and leaves reads to other replicas.
+    /// Whether the local replica is corrupt or has I/O errors, and leaves reads to other replicas.
     pub fn defers_to_others(&self, shard: ShardId) -> bool {
         self.table.get(shard).is_some_and(|replica| replica.defers_to_others())
     }
 
-    /// Whether the shard's replica here is damaged.
+    /// Whether the local replica is corrupt.
     pub fn is_damaged(&self, shard: ShardId) -> bool {
         self.table.get(shard).is_some_and(|replica| replica.is_damaged())
     }
 
-    /// Whether the shard's replica here is damaged, and knows of none that would do better.
+    /// Whether the local replica is corrupt but knows of no healthier replica to defer to.
     pub fn is_last_resort(&self, shard: ShardId) -> bool {
         self.table.get(shard).is_some_and(|replica| replica.is_damaged() && !replica.defers_to_others())
     }
 
-    /// A replica takes no commands while it holds memory that the other shards need.
+    /// Makes a replica reject commands for as long as it holds memory that the other shards need.
     pub(super) fn update_throttle(&mut self, slot: usize) {
         let is_over = self.repairs.is_log_full(slot, &self.table) || self.table[slot].machine.exceeds_share();
         self.table.set_throttled(slot, is_over);

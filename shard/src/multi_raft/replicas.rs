@@ -1,4 +1,8 @@
-//! How replicas come to this core and go. Every owner has to learn of that.
+//! Creates and destroys the replicas of a core, and informs every component that keeps state about them.
+//!
+//! A new replica starts in `Lifecycle::Booting` and runs once its first WAL record is durable. A removed replica
+//! enters `Lifecycle::Leaving`, and its data is deleted once its tombstone is durable. `group/members.rs` explains
+//! when either is allowed.
 
 use super::MultiRaft;
 use crate::descriptor::{Descriptor, ReplicaPlace, ReplicaRole};
@@ -14,19 +18,22 @@ use floe_raft::{Index, Mark, Nanos, ReplicaId};
 /// Where a replica comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
+    /// A new replica without data.
     Empty,
-    /// Its first record follows its first snapshot.
+    /// The child of a split. Its first record is written after its first snapshot.
     Split,
-    /// Recovery has found it in this core's log.
+    /// Found in this core's WAL at startup.
     OwnLog,
+    /// Found in another WAL at startup, and still to be rewritten into this core's.
     OtherLog,
 }
 
 impl MultiRaft {
-    /// Creates this node's replica of a new, empty shard. The replica takes part once its first record is durable.
+    /// Creates this node's replica of a new, empty shard. The replica starts running once its first record is
+    /// durable.
     ///
     /// # Panics
-    /// If the shard is here already, or `descriptor` names no replica on this node.
+    /// If the shard already exists here, or `descriptor` has no replica on this node.
     pub fn bootstrap(&mut self, now: Nanos, descriptor: Descriptor, machine: Box<dyn StateMachine>) {
         let (now, me) = (self.advance_clock(now), self.leadership.peers.me());
         let Some(place) = descriptor.replica_on(me.node) else {
@@ -38,20 +45,22 @@ impl MultiRaft {
         replica.yield_to_first_voter(now, slot, &config.raft);
     }
 
-    /// Founds this node's replica of the meta shard, unless the node is no founder, has a replica, or had one. Call it
-    /// on the core that owns the meta shard, once that has read its log.
+    /// Creates this node's initial replica of the meta shard, unless the node is not in `founders` or has ever had
+    /// such a replica. Call it on the core that owns the meta shard, after that core has replayed its WAL.
     pub fn maybe_found_meta(&mut self, now: Nanos, founders: Descriptor) {
         if self.placement.may_found_meta(&founders, &self.table) {
             self.bootstrap(now, founders, Box::new(MemoryStore::new()));
         }
     }
 
-    /// Brings back a replica that recovery found. `machine` holds the state at `state.flushed`, and
-    /// `state.descriptor` is the one in force there. If there is a snapshot, that is the descriptor in the snapshot's
-    /// head. With `rehome` the replica first writes its whole state into this core's log, under the next home epoch.
+    /// Restores a replica that was found in the WAL at startup.
+    ///
+    /// `machine` must hold the state at `state.flushed`, and `state.descriptor` must be the descriptor at that
+    /// entry. If there is a snapshot, that is the descriptor in its header. With `rehome`, the replica first
+    /// rewrites its durable state into this core's WAL, under the next home epoch.
     ///
     /// # Panics
-    /// If the shard is here already, or `state` is not what was once written.
+    /// If the shard already exists here, or `state` differs from what was written.
     pub fn restore(
         &mut self,
         now: Nanos,
@@ -69,16 +78,20 @@ impl MultiRaft {
     }
 
     /// Gives a replica that was just restored the session table that was saved with its state.
+    ///
+    /// # Panics
+    /// If the shard has no replica here.
     #[doc(alias = "restore_sessions")]
     pub fn restore_results(&mut self, shard: ShardId, results: Results) {
         let slot = self.table.slot(shard).expect("the replica was just restored");
         self.table[slot].set_system(results.0, false);
     }
 
-    /// Creates the replica that an order of its leader asks for ([`crate::Output::creates`]). The replica holds
-    /// nothing, and takes part once its first record is durable. Nothing happens if the order is out of date.
+    /// Creates the replica that a leader has ordered ([`crate::Output::creates`]). The replica is empty, and starts
+    /// running once its first record is durable. An outdated order is ignored.
     ///
-    /// A voter is never created here, because it might have forgotten what it promised.
+    /// This creates only learners, because an empty voter might have forgotten its earlier votes and
+    /// acknowledgements.
     pub fn create(&mut self, now: Nanos, descriptor: Descriptor, machine: Box<dyn StateMachine>) {
         self.advance_clock(now);
         let place = self.placement.creatable(&descriptor, &self.table);
@@ -87,8 +100,9 @@ impl MultiRaft {
         }
     }
 
-    /// Creates a voter that has missed the split that made its shard, unless it exists or was destroyed. The caller
-    /// vouches that the voter can't have existed in a directory that this node has lost.
+    /// Creates a voter whose node missed the split that created its shard, unless the voter exists or was
+    /// destroyed. The caller must guarantee that the voter never existed in a data directory that this node has
+    /// lost.
     pub fn create_missed(&mut self, now: Nanos, descriptor: Descriptor, machine: Box<dyn StateMachine>) {
         self.advance_clock(now);
         if let Some(place) = self.placement.creatable(&descriptor, &self.table)
@@ -98,26 +112,33 @@ impl MultiRaft {
         }
     }
 
-    /// Makes the replica of a split child, unless this core has a replica of the child, or had one.
+    /// Creates the replica of a split child from its part of the parent's state, unless this core has or once had a
+    /// replica of that shard.
     pub fn adopt(&mut self, now: Nanos, half: Half) {
         let (me, had_one) = (self.leadership.peers.me(), self.placement.has_tombstone(half.shard()));
         let Some((child, head_starts)) = self.splits.adopt(half, had_one, &mut self.table) else { return };
+
         let SavedState { mark, descriptor, machine, system } = child;
         let place = descriptor.replica_on(me.node).expect("only a member makes a split child");
         let state = ShardState::first(&descriptor, place.replica, mark);
         let machine = machine.into_inner().expect("nobody has locked it");
         self.advance_clock(now);
+
         let slot = self.add(state, descriptor, machine, Origin::Split);
         let replica = &mut self.table[slot];
         (replica.work.is_unborn, replica.head_starts) = (true, head_starts);
         replica.set_system(system, true);
+
+        // The child's state exists only in memory and in the parent's files so far. The replica runs once its first
+        // snapshot, and then the record that refers to it, are durable.
         self.table.begin_boot(slot);
         self.table.watch(slot);
         self.leadership.elections.add_starter(slot);
         self.snapshots.schedule.maybe_start_first(slot, &mut self.table, &mut self.outbox);
     }
 
-    /// Founds a shard for a recovery. A replica of it without a state has to leave first, and the order is repeated.
+    /// Creates an empty, held shard for a recovery. If a replica of it without a state exists here, that one is
+    /// destroyed first, and a repetition of the order creates the shard.
     pub(super) fn found_held(&mut self, descriptor: Descriptor, machine: Box<dyn StateMachine>) {
         let Some(place) = self.placement.creatable(&descriptor, &self.table) else {
             return self.maybe_leave(&descriptor);
@@ -156,7 +177,7 @@ impl MultiRaft {
         slot
     }
 
-    /// The replica's first record is durable. A split child greets its siblings.
+    /// Starts the replica, whose first record is now durable. A split child announces itself to its other members.
     pub(super) fn finish_boot(&mut self, slot: usize) {
         self.table.finish_boot(slot);
         if self.splits.is_new_child(self.table[slot].shard) {
@@ -165,7 +186,8 @@ impl MultiRaft {
         }
     }
 
-    /// A leader says who the members are, or a replica without a leader asks.
+    /// Handles a `Placement` message. It is either an order from a leader, or a query from a replica that has no
+    /// leader.
     pub(super) fn on_placement(
         &mut self,
         peer: CoreAddr,
@@ -175,6 +197,7 @@ impl MultiRaft {
     ) {
         let Some(slot) = self.table.running(descriptor.shard) else {
             match self.placement.creatable(&descriptor, &self.table) {
+                // A missing voter may be created only if it missed a split, which the worker has to verify.
                 Some(place) if place.role != ReplicaRole::Learner => {
                     self.splits.on_missed(descriptor, place.replica == to)
                 }
@@ -183,28 +206,36 @@ impl MultiRaft {
             }
             return;
         };
+
         if self.table[slot].raft.is_leader() {
-            // The asker knows no leader. If it is a learner, no campaign of it will wake a quiet one.
+            // The sender knows no leader. If it is a learner, it will never campaign, so nothing else would wake a
+            // quiescent leader.
             self.leadership.wake_by(slot, from, &mut self.table);
         }
+
+        // The sender's descriptor is out of date, so it may not know that it was removed.
         if descriptor.epoch.membership < self.table[slot].descriptor.epoch.membership {
             return self.table[slot].tell_removed(peer, from, &mut self.outbox);
         }
-        // One more replica of a split child is there, so a campaign may find a majority now.
+
+        // One more replica of a split child exists, so a campaign may reach a majority now.
         if self.splits.is_new_child(descriptor.shard) {
             self.leadership.maybe_start_ahead(slot, &self.table);
         }
-        // An order for another replica of this node counts, too: that one is to come in this one's place.
+
+        // An order for another replica id on this node counts as well, because that replica is meant to replace
+        // this one.
         self.maybe_leave(&descriptor);
     }
 
-    /// Destroys the shard's replica here, if this descriptor has removed it. Some replica must have applied the
-    /// descriptor.
+    /// Destroys the shard's local replica if `descriptor` shows that it was removed. `descriptor` must be one that
+    /// some replica has applied.
     pub fn maybe_leave(&mut self, descriptor: &Descriptor) {
         let Some(slot) = self.table.running(descriptor.shard) else { return };
         let replica = &self.table[slot];
         let is_newer = descriptor.epoch.membership > replica.descriptor.epoch.membership;
-        // A former leader first applies what its callers wait for. It will be told again.
+        // A former leader first applies the committed entries that its callers are waiting for. It will be told
+        // about its removal again.
         let owes_answers = replica.proposals.len() > 0 && replica.applied.index < replica.raft.commit();
         if is_newer
             && descriptor.has_removed(replica.id)
@@ -215,7 +246,7 @@ impl MultiRaft {
         }
     }
 
-    /// Begins to destroy the replica.
+    /// Starts destroying the replica: writes its tombstone and fails its pending requests.
     pub(super) fn leave(&mut self, slot: usize) {
         self.placement.on_leaving(slot);
         self.leadership.older.on_awake(slot);
@@ -227,7 +258,7 @@ impl MultiRaft {
         self.table.touch(slot);
     }
 
-    /// The tombstone is durable.
+    /// Deletes the replica's data and frees its slot, now that the tombstone is durable.
     pub(super) fn finish_leave(&mut self, slot: usize) {
         let replica = &mut self.table[slot];
         self.placement.on_destroyed(replica.shard, replica.id);
@@ -235,6 +266,7 @@ impl MultiRaft {
         if let generation @ 1.. = std::mem::take(&mut replica.base.generation) {
             self.outbox.remove_snapshot(replica.shard, replica.id, generation);
         }
+
         self.snapshots.log_budget.forget(replica);
         self.sessions.forget(slot);
         self.repairs.forget(slot);

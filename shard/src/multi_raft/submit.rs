@@ -1,4 +1,8 @@
-//! Requests from callers. Everything is checked here, where it enters, so that what is in a log can be applied.
+//! The entry points for requests from callers, and admission control.
+//!
+//! A request is validated here before it is proposed, so that only valid commands reach the log. A write is
+//! rejected with `Busy` if the core is short of memory or disk space. A read is served immediately under a lease,
+//! and otherwise waits for a ReadIndex round.
 
 use super::MultiRaft;
 use crate::LeaderRequest;
@@ -17,21 +21,22 @@ use bytes::Bytes;
 use floe_raft::{EntryKind, Nanos, if_planted};
 use std::sync::Arc;
 
-/// The backpressure that the worker has asked for.
+/// The backpressure that the worker has requested.
 #[derive(Default)]
 pub(super) struct Admission {
-    /// All proposals are refused for this reason.
+    /// If set, all proposals are rejected for this reason.
     refused_for: Option<BusyReason>,
-    /// The disk is nearly full: of callers' commands only those that delete are taken.
+    /// The disk is nearly full, so only commands that delete are accepted.
     only_deletes: bool,
     /// Memory for unflushed data is short, so a replica may exceed its share.
     pub(super) is_memory_short: bool,
 }
 
-/// Each of these takes a request, whose answer follows in [`crate::Output::answers`]. An error is an answer that is
-/// there at once: a refusal, or what a read has found.
+/// Each of these methods accepts a request whose answer follows in [`crate::Output::answers`]. `Err` carries an
+/// answer that is available immediately, such as a refusal or the result of a read.
 #[doc(hidden)]
 impl MultiRaft {
+    /// Submits an encoded command.
     pub fn submit_write(
         &mut self,
         now: Nanos,
@@ -40,7 +45,8 @@ impl MultiRaft {
         command: Bytes,
     ) -> Result<(), Answer> {
         let slot = self.enter(now, shard, Touched::Command(&command))?;
-        // What was applied stays true, whoever leads and wherever the keys are by now.
+        // Any replica may answer a retry of an exactly-once write from its session table. A recorded result stays
+        // valid, whoever leads the shard and wherever the keys have moved.
         let stamp = CommandHead::split(&command).and_then(|(head, _)| head.stamp);
         stamp.and_then(|stamp| self.table[slot].system.sessions.get(stamp)).map_or(Ok(()), Err)?;
         self.propose_write(slot, id, command, stamp).map_err(Answer::Refused)?;
@@ -49,6 +55,7 @@ impl MultiRaft {
         Ok(())
     }
 
+    /// Submits a get or a scan.
     pub fn submit_read(
         &mut self,
         now: Nanos,
@@ -62,7 +69,7 @@ impl MultiRaft {
         self.begin_read(slot, PendingRead { id, reading, range_epoch, consistency }).map(|()| self.open(slot))
     }
 
-    /// Takes a query for [`StateMachine::query`](crate::StateMachine::query).
+    /// Submits a custom query for [`StateMachine::query`](crate::StateMachine::query).
     pub fn submit_query(
         &mut self,
         now: Nanos,
@@ -76,6 +83,7 @@ impl MultiRaft {
         self.begin_read(slot, PendingRead { id, reading, range_epoch, consistency }).map(|()| self.open(slot))
     }
 
+    /// Requests a leadership transfer to the replica on node `to`.
     pub fn submit_transfer(
         &mut self,
         now: Nanos,
@@ -90,6 +98,7 @@ impl MultiRaft {
         Ok(())
     }
 
+    /// Requests a membership change.
     pub fn submit_member_change(
         &mut self,
         now: Nanos,
@@ -109,7 +118,7 @@ impl MultiRaft {
 }
 
 impl MultiRaft {
-    /// Finds the replica for a request, and counts that as its load.
+    /// Finds the replica for a request, and samples the request for load-based splitting.
     #[inline]
     fn enter(&mut self, now: Nanos, shard: ShardId, touched: Touched<'_>) -> Result<usize, Answer> {
         self.advance_clock(now);
@@ -122,19 +131,19 @@ impl MultiRaft {
         Ok(slot)
     }
 
-    /// A request's answer is to follow.
+    /// Registers a request whose answer will follow later, and schedules a turn for its replica.
     #[inline]
     fn open(&mut self, slot: usize) {
         self.outbox.callers.opened();
         self.table.touch(slot);
     }
 
-    /// Takes a request of a transaction, a snapshot or a merge. Its reply follows in
-    /// [`MultiRaft::take_events`]. A refusal, and the result of a cleanup, follow in
+    /// Submits a request of a transaction, a snapshot, a watch or a merge. The reply follows in
+    /// [`MultiRaft::take_events`]. A refusal, or the result of a proposed entry such as a cleanup, follows in
     /// [`crate::Output::answers`].
     ///
     /// # Errors
-    /// The refusal, if there is one at once.
+    /// The answer, if it is available immediately.
     #[doc(hidden)]
     pub fn submit_to_leader(
         &mut self,
@@ -146,13 +155,16 @@ impl MultiRaft {
         let request = request.into();
         let (now, slot) = (self.advance_clock(now), self.slot_for_request(shard)?);
         if_planted!(Bug::ShownBeforeApplied => self.show_merge_early(slot, &request));
+
         let replica = &mut self.table[slot];
         let is_able = match (&*request, self.admission.refused_for) {
+            // An overloaded left shard rejects the question, so that its neighbour does not freeze in vain.
             (LeaderRequest::Merge(MergeRequest::MayAbsorb(..)), Some(reason)) => Err(Refusal::Busy(reason)),
             (LeaderRequest::Merge(_), _) => Ok(()),
             _ => replica.check_takes_transactions(),
         };
         is_able.and_then(|()| replica.check_leads()).map_err(Answer::Refused)?;
+
         let command = if let LeaderRequest::Propose(_, command) = &*request { Some(command) } else { None };
         if let Some(ticket) = request.ticket() {
             replica.with_participant(now, &mut self.outbox, |it, cx| {
@@ -165,6 +177,7 @@ impl MultiRaft {
         if let Some(command) = command {
             return self.submit_write(now, id, shard, command.clone());
         }
+
         let (needs_confirming, reading) = (request.needs_confirming(), Reading::Leader(request));
         let read = PendingRead { id, reading, range_epoch, consistency: Consistency::Linearizable };
         match needs_confirming {
@@ -175,7 +188,7 @@ impl MultiRaft {
         Ok(())
     }
 
-    /// The slot of the replica that is to serve a request.
+    /// Returns the slot of the replica that should serve a request, or the reason why it cannot.
     #[inline]
     fn slot_for_request(&mut self, shard: ShardId) -> Result<usize, Answer> {
         let no_such_shard = || Answer::Refused(Refusal::NoSuchShard { shard });
@@ -192,11 +205,14 @@ impl MultiRaft {
                 return Err(Answer::Refused(Refusal::Unavailable { reason }));
             }
         }
+
+        // A caller is waiting, so a replica without a leader should look for one now.
         self.placement.on_needs_leader(slot, &self.table[slot]);
         self.leadership.elections.hurry(slot, &mut self.table);
         Ok(slot)
     }
 
+    /// Applies admission control and validation to a write, and then proposes it or holds it for a later turn.
     fn propose_write(
         &mut self,
         slot: usize,
@@ -207,6 +223,7 @@ impl MultiRaft {
         let replica = &self.table[slot];
         replica.check_leads()?;
         self.leadership.apply_stalls.check(slot, &self.table)?;
+
         let is_step = CommandHead::version_of(&command) >= STEP_VERSION;
         let is_full =
             self.snapshots.log_budget.is_full() || is_step && self.transactions.is_full(&self.table);
@@ -214,35 +231,41 @@ impl MultiRaft {
         if let Some(reason) = self.admission.refused_for.or(out_of_memory) {
             return Err(Refusal::Busy(reason));
         }
+
         replica.check_command(&command)?;
         if self.table.is_throttled(slot) {
             return Err(Refusal::Busy(BusyReason::WriteBuffer));
         }
+
         let only_deletes = |payload| match is_step {
             true => Step::decode(payload).is_some_and(|step| step.only_deletes()),
             false => replica.machine.only_deletes(payload),
         };
-        // A cluster whose disks run short must still be able to grow.
+        // The meta shard is exempt, because a cluster that is short of disk space must still be able to add nodes.
         if self.admission.only_deletes
             && replica.shard != ShardId::META
             && !split_head(&command).is_some_and(|(_, payload)| only_deletes(payload))
         {
             return Err(Refusal::Busy(BusyReason::DiskFull));
         }
+
         stamp.map_or(Ok(()), |stamp| self.sessions.admit(slot, stamp, &mut self.table))?;
         let (now, (replica, config)) = (self.table.now(), self.table.with_config(slot));
         replica.propose_or_hold(now, id, command, config, &mut self.outbox)
     }
 
+    /// Serves a read immediately if a lease or its staleness bound allows that, and otherwise queues it for the
+    /// next ReadIndex round.
     fn begin_read(&mut self, slot: usize, read: PendingRead) -> Result<(), Answer> {
         let (now, replica) = (self.table.now(), &self.table[slot]);
         let is_leased = replica.raft.lease().is_some_and(|lease| now < lease.until);
         if is_leased || read.consistency.allows(replica.age_ns(now)) {
-            // The turn publishes a view, so that the next reader needn't come here.
+            // The turn publishes a view, so that the next reader does not need to go through the core.
             self.table.enqueue(slot);
             self.table[slot].check_read(&read).map_err(Answer::Refused)?;
             return self.table[slot].serve(now, read, &mut self.outbox).map_or(Ok(()), Err);
         }
+
         let may_ask = match read.consistency {
             Consistency::Linearizable => replica.raft.is_leader(),
             Consistency::LinearizableLocal | Consistency::Stale { .. } => replica.raft.leader().is_some(),
@@ -250,6 +273,7 @@ impl MultiRaft {
         if !may_ask {
             return Err(Answer::Refused(replica.read_refusal(read.consistency, now)));
         }
+
         replica.check_read(&read).map_err(Answer::Refused)?;
         self.leadership.apply_stalls.check(slot, &self.table).map_err(Answer::Refused)?;
         self.table[slot].work.reads.push(read);
@@ -257,11 +281,13 @@ impl MultiRaft {
         Ok(())
     }
 
-    /// Gives a new turn's room for answers to the reads that have waited for it.
+    /// Resets the read budget for a new turn, and serves the reads that were waiting for it.
     pub(super) fn serve_deferred_reads(&mut self) {
         self.outbox.read_budget.begin_turn();
         while let Some(DeferredRead { shard, applied, read }) = self.outbox.read_budget.next_deferred() {
             let (id, now) = (read.id, self.table.now());
+            // The replica may have been replaced while the read waited. Its state must be at least as new as it was
+            // then.
             let slot = self.table.running(shard).filter(|&slot| self.table[slot].applied.index >= applied);
             let answer = match slot.filter(|_| self.outbox.callers.wants(id)) {
                 Some(slot) => {
@@ -274,17 +300,18 @@ impl MultiRaft {
         }
     }
 
-    /// Nobody waits for the answer any more. What was begun goes on, and its answer is dropped. An answer that is in
-    /// an [`crate::Output`] already is not taken back.
+    /// Declares that nobody waits for this request any longer. The operation continues, but its answer is dropped.
+    /// An answer that is already in an [`crate::Output`] stays there.
     pub fn abandon(&mut self, id: RequestId) {
         self.outbox.callers.abandon(id);
     }
 
-    /// Replaces the shard's descriptor, through the log, by a newer one with the same members: with a new range
-    /// epoch, range or feature level. The answer is `Done`, once the descriptor is applied.
+    /// Proposes a newer descriptor with the same members, and a new range epoch, range or feature level. The answer
+    /// is `Done` once the descriptor is applied.
     ///
     /// # Errors
-    /// As [`MultiRaft::submit`]; `WrongEpoch` if the descriptor isn't newer, or changes members.
+    /// As for [`MultiRaft::submit`]. The refusal is `WrongEpoch` if the descriptor is not newer, or changes the
+    /// members.
     pub fn change_descriptor(
         &mut self,
         now: Nanos,
@@ -303,8 +330,8 @@ impl MultiRaft {
         Ok(())
     }
 
-    /// Reads a state that was taken earlier. That may have to wait for the disk, so a job does it. The answer follows
-    /// in [`crate::Output::answers`].
+    /// Runs a query on a view that was taken earlier. The read may block on the disk, so it runs as a job. The
+    /// answer follows in [`crate::Output::answers`].
     pub fn read_in(&mut self, id: RequestId, query: Query, state: StateView) {
         let (asked, view) = (query.clone(), state.clone());
         let job = Box::new(move || view.view.read(&asked, &view.range).map(JobDone::Read));
@@ -312,7 +339,8 @@ impl MultiRaft {
         self.outbox.start_job(Waiter::Read { id, query, state: Some(state) }, job);
     }
 
-    /// Frees states that nobody reads any more. A job does it: there may be much that only they hold.
+    /// Drops views that are no longer needed. This runs as a job, because a view may be the last owner of a lot of
+    /// data.
     pub fn free(&mut self, states: Vec<StateView>) {
         let job = Box::new(move || {
             drop(states);
@@ -321,22 +349,28 @@ impl MultiRaft {
         self.outbox.start_job(Waiter::Nobody, job);
     }
 
-    /// While there is a reason, callers' proposals are refused with it, and followers take no commands either
-    /// ([`Raft::set_full`](floe_raft::Raft::set_full)). Everything else goes on. O(shards of this core) when that
-    /// changes.
+    /// Rejects all proposals from callers with `reason`, or stops doing so if it is `None`.
+    ///
+    /// While a reason is set, followers do not accept commands either
+    /// ([`Raft::set_full`](floe_raft::Raft::set_full)). Everything else continues. A change takes O(shards of this
+    /// core).
     pub fn refuse_proposals(&mut self, reason: Option<BusyReason>) {
         self.admission.refused_for = reason;
         self.update_backpressure();
     }
 
-    /// The disk is nearly full, or has free space again. Meanwhile only those of callers' commands are taken that
-    /// delete. Followers take all commands: their leaders have taken them in, so they are to be committed.
+    /// Declares that the disk is nearly full, or has free space again.
+    ///
+    /// While it is nearly full, leaders accept only commands that delete. Followers accept all commands, because
+    /// their leaders have already admitted them.
     pub fn refuse_growth(&mut self, refuses: bool) {
         self.admission.only_deletes = refuses;
     }
 
-    /// What keeps this core from taking writes at this moment. Log memory counts only if committed entries fill it:
-    /// entries that wait for followers would fill the next leader's as well.
+    /// What currently prevents this core from accepting writes, if anything.
+    ///
+    /// Log memory counts only if committed entries fill it. Entries that are waiting for followers would fill the
+    /// next leader's memory as well, so a leadership transfer would not help.
     pub(super) fn fitness(&self) -> Fitness {
         match self.admission.refused_for {
             Some(BusyReason::DiskFull) => Fitness::DiskFull,
@@ -347,7 +381,7 @@ impl MultiRaft {
         }
     }
 
-    /// Tells followers whether they may take commands.
+    /// Tells all followers on this core whether they may accept commands.
     pub(super) fn update_backpressure(&mut self) {
         self.table
             .set_full(self.admission.refused_for.is_some() || self.snapshots.log_budget.refuses_appends());

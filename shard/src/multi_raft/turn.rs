@@ -1,8 +1,18 @@
-//! One turn of a core. Every replica that may have something to do is stepped once, and one [`Output`] takes what all
-//! of them want done: one append to the log, and one batch per peer. Nothing else batches.
+//! One turn of a core, which corresponds to the loop over `Ready` in etcd-io/raft.
 //!
-//! A write takes four turns of replicas: two of the leader, and one of each follower. A follower that only owes its
-//! acknowledgement sends it without a turn.
+//! Each replica in the ready queue is stepped once, and their combined output goes into one [`Output`]: one append
+//! to the WAL, and one batch per peer. This is where all batching happens. A replica's step (`step_replica`) does
+//! the following:
+//!
+//! 1. It emits the replica's own records, proposes held commands, and starts a ReadIndex round if reads are
+//!    waiting.
+//! 2. It takes Raft's `Ready`, and emits its log writes and messages.
+//! 3. It applies committed entries, and answers the writes and reads that were waiting for them.
+//! 4. It updates the budgets, and queues the replica again if work remains (`end_step`).
+//!
+//! For example, a write to three replicas takes four steps. The leader takes one to append the entry and one to
+//! apply it, and each follower takes one to append it. A follower whose only remaining output is its
+//! acknowledgement sends that without a step.
 
 use super::MultiRaft;
 use crate::check::CheckedState;
@@ -18,19 +28,19 @@ use crate::snapshot::end_transfers;
 use floe_raft::{EntryKind, Index, Message, Nanos, Ready, SnapshotInstall, WriteId, if_planted};
 use std::ops::Range;
 
-/// What turns keep for themselves.
+/// State that is carried from one turn to the next.
 #[derive(Default)]
 pub(super) struct Turn {
-    /// Reused by each replica's step. It is taken out while a turn runs.
+    /// A buffer that each replica's step reuses. It is taken out while a turn runs.
     ready: Ready,
     /// Followers that need no turn, but owe their leaders an acknowledgement.
     acking: Vec<usize>,
     /// Bytes of the entries that this turn has applied.
     applied_bytes: usize,
-    /// The leaders that have applied entries in the turns at `applied_at`.
+    /// The shards whose leaders have applied entries in the turns at time `applied_at`.
     have_applied: Vec<ShardId>,
     applied_at: Nanos,
-    /// The next ReadIndex round gets this context. No two replicas use the same, nor do two boots.
+    /// The context for the next ReadIndex round. It is unique across replicas and across restarts.
     read_context_next: u64,
 }
 
@@ -45,8 +55,8 @@ impl Turn {
 }
 
 impl MultiRaft {
-    /// [`MultiRaft::collect`] without a clone of any entry. Log records and messages go to `sink`. [`Output::writes`]
-    /// gets nothing, and [`Output::sends`] only heartbeats and their answers.
+    /// Like [`MultiRaft::collect`], but without cloning any entry. Log records and messages go to `sink`.
+    /// [`Output::writes`] stays empty, and [`Output::sends`] gets only heartbeats and their responses.
     #[doc(hidden)]
     pub fn collect_into(&mut self, now: Nanos, out: &mut Output, sink: &mut dyn Sink) {
         self.advance_clock(now);
@@ -55,7 +65,10 @@ impl MultiRaft {
         self.leadership.hand_over_next(&mut self.table);
         self.send_acks(sink);
         self.serve_deferred_reads();
+
         let mut ready = std::mem::take(&mut self.turn.ready);
+        // The length is read once, so a replica that queues itself again waits for the next turn. Both limits keep
+        // the turn short, so that heartbeats are not delayed.
         for turns in 0..self.table.queue().len().min(self.table.limits().turn_replicas_max) {
             if self.turn.applied_bytes >= self.table.config().turn_apply_bytes_max {
                 break;
@@ -66,13 +79,15 @@ impl MultiRaft {
             }
         }
         self.turn.ready = ready;
+
         self.snapshots.log_budget.update_levels(&mut self.table);
         self.snapshots.schedule.start_due(&mut self.table, &mut self.outbox, out);
         self.leadership.post_older_heartbeats(out);
         self.outbox.move_to(out, sink);
     }
 
-    /// What has come up since the last call. Call it after [`MultiRaft::collect`], once the turn's views are published.
+    /// Returns the events since the last call. Call it after [`MultiRaft::collect`], once the turn's views are
+    /// published.
     #[doc(hidden)]
     pub fn take_events(&mut self) -> Vec<Event> {
         for event in &self.outbox.events {
@@ -83,7 +98,7 @@ impl MultiRaft {
         std::mem::take(&mut self.outbox.events)
     }
 
-    /// Whether [`MultiRaft::collect`] would do something.
+    /// Whether a call to [`MultiRaft::collect`] has anything to do.
     pub fn has_work(&self) -> bool {
         !self.table.queue().is_empty()
             || !self.turn.acking.is_empty()
@@ -92,7 +107,8 @@ impl MultiRaft {
             || self.snapshots.schedule.has_work(&self.table)
     }
 
-    /// Once the clock has moved on, the views of the last turns are published.
+    /// Records a time by which the leaders' latest writes were visible to readers. Once the clock has advanced, the
+    /// views of the earlier turns are known to be published.
     fn date_applied(&mut self) {
         let now = self.table.now();
         if std::mem::replace(&mut self.turn.applied_at, now) < now {
@@ -102,6 +118,8 @@ impl MultiRaft {
         }
     }
 
+    /// Sends the acknowledgements of followers that have nothing else to do. A queued follower sends its own in its
+    /// step.
     fn send_acks(&mut self, sink: &mut dyn Sink) {
         for (at, &slot) in self.turn.acking.iter().enumerate() {
             self.table.prefetch_slots(at == 0, |ahead| self.turn.acking.get(at + ahead).copied());
@@ -118,6 +136,7 @@ impl MultiRaft {
         self.turn.acking.clear();
     }
 
+    /// Gives one replica its turn.
     fn step_replica(&mut self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {
         let replica = &mut self.table[slot];
         replica.take_own_records(out, sink);
@@ -128,19 +147,24 @@ impl MultiRaft {
             self.leadership.elections.on_settled(slot);
         }
         self.note_role(slot);
+
+        // A replica that is booting, leaving or broken writes its own records, but its Raft group is not stepped.
         if !self.table[slot].takes_part() {
             if self.table[slot].work.merge.is_under_way() {
-                // Each heartbeat would give it a turn for that, even once it is destroyed.
+                // Otherwise every heartbeat would schedule a turn for the merge, even after the replica is
+                // destroyed.
                 self.table[slot].work.merge = Default::default();
             }
             self.transactions.after_turn(slot, &mut self.table, &mut self.outbox);
             self.recorders.after_turn(slot, &mut self.table, &mut self.outbox);
             return self.leadership.note_progress(slot, &mut self.table);
         }
+
         if !self.table[slot].raft.is_quiet() {
             self.leadership.older.on_awake(slot);
         }
-        // What a turn applies is still in the log after it for whoever looks at the replica, unless that falls idle.
+        // Entries are dropped at the start of the next turn, not right after they are applied. They therefore
+        // remain visible to whoever inspects the replica between turns, unless it becomes idle.
         self.snapshots.log_budget.maybe_drop_applied(slot, &mut self.table);
         let (now, (replica, config)) = (self.table.now(), self.table.with_config(slot));
         replica.attached.detach_once_per_period(now, replica.applied, &mut replica.raft);
@@ -149,6 +173,7 @@ impl MultiRaft {
             let is_asked = replica.work.reads.ask(&mut replica.raft, now, &mut self.turn.read_context_next);
             self.outbox.stats.read_rounds += u64::from(is_asked);
         }
+
         let written = self.take_ready(slot, ready, out, sink);
         let replica = &mut self.table[slot];
         replica.turn_bytes = 0;
@@ -157,24 +182,28 @@ impl MultiRaft {
             self.outbox.stats.elections += u64::from(leadership.is_self && replica.shard != ShardId::META);
             replica.on_leader_changed(leadership, &mut self.outbox, out);
         }
+
         self.write(slot, ready, written, out, sink);
         self.send(slot, ready, out, sink);
         self.apply(slot, ready, out);
+
         if !ready.reads.is_empty() && self.table[slot].leads {
             self.leadership.note_use(slot, false, &self.table);
         }
         self.table[slot].answer_reads(now, ready, &mut self.outbox, out);
+
         for &follower in &ready.snapshots_needed {
-            // Manifests came with the same protocol as support.
+            // Manifests were introduced in the same protocol version as support.
             let core = self.table[slot].routes.to(follower);
             let takes_files = core.is_some_and(|it| self.leadership.supports().given(it).is_some());
             self.snapshots.begin_transfer(slot, follower, takes_files, &mut self.table, &mut self.outbox);
         }
+
         self.end_step(slot);
     }
 
-    /// Fills `ready`. A leader's appends are sent meanwhile, each after the messages that come before it. Returns the
-    /// indexes of the entries to write.
+    /// Fills `ready`, and returns the indexes of the entries to write. A leader's appends are sent during this
+    /// call, each after the messages that precede it, so that the order is preserved.
     fn take_ready(
         &mut self,
         slot: usize,
@@ -196,35 +225,44 @@ impl MultiRaft {
         })
     }
 
+    /// The bookkeeping after a replica's step: backpressure, snapshots, merges, budgets and the next wake-up.
     fn end_step(&mut self, slot: usize) {
         self.note_role(slot);
         if self.admission.is_memory_short || self.table[slot].is_damaged() {
             self.update_throttle(slot);
         }
+
+        // A follower that accepts or applies no entries would never reach the read index, so send its readers
+        // elsewhere.
         if self.table[slot].has_follower_reads()
             && (!self.table.takes_commands(slot)
                 || self.leadership.apply_stalls.check(slot, &self.table).is_err())
         {
             self.table[slot].turn_reads_away(&mut self.outbox);
         }
+
         let Self { table, snapshots, .. } = self;
         if self.splits.after_turn(&table[slot]) {
             snapshots.schedule.want(slot, table);
         }
         snapshots.schedule.maybe_want(slot, table);
+
         if table[slot].routes.since != table[slot].raft.membership_index() {
             table.refresh_routes(slot, &self.leadership.peers);
         }
         let (replica, config) = table.with_config(slot);
         snapshots.log_budget.compact(replica, Some(config.log_bytes_max));
+
         let now = table.now();
         if table[slot].advance_merge(now, &mut self.outbox) {
             table.watch(slot);
         }
+
         self.sessions.count(slot, table);
         self.transactions.after_turn(slot, table, &mut self.outbox);
         self.recorders.after_turn(slot, table, &mut self.outbox);
         self.leadership.note_progress(slot, table);
+
         let replica = &mut table[slot];
         let has_more = replica.raft.has_ready()
             || !replica.work.held.is_empty() && !replica.is_holding_commands()
@@ -235,6 +273,7 @@ impl MultiRaft {
         if has_more {
             table.enqueue(slot);
         }
+
         self.list(slot);
         self.table.arm(slot);
         if self.table[slot].is_to_leave() {
@@ -242,26 +281,27 @@ impl MultiRaft {
         }
     }
 
-    /// A replica whose leadership has ended sends no more snapshots.
+    /// Records a change of role. A replica that has lost its leadership stops sending snapshots.
     fn note_role(&mut self, slot: usize) {
         if self.leadership.note_role(slot, &mut self.table[slot]) {
             end_transfers(slot, &mut self.table, &mut self.outbox);
         }
     }
 
-    /// Queues the replica after an input for Raft alone. A leader that has nothing to do for it gets no turn.
+    /// Queues the replica after an input that concerns only Raft. A leader with nothing to do for that input gets
+    /// no turn.
     pub(super) fn touch_if_ready(&mut self, slot: usize) {
         if self.table[slot].needs_turn() { self.table.touch(slot) } else { self.list(slot) }
     }
 
-    /// Puts a leader on the list that it needs, if any.
+    /// Puts a leader on the work list that it needs, if any.
     fn list(&mut self, slot: usize) {
         if self.leadership.list(slot, &mut self.table) {
             self.on_idle(slot);
         }
     }
 
-    /// A leader that is on no list gives back its spare memory, and the log that followers no longer need.
+    /// Frees the spare memory of a leader that is on no work list, and the log that its followers no longer need.
     pub(super) fn on_idle(&mut self, slot: usize) {
         self.snapshots.log_budget.maybe_drop_applied(slot, &mut self.table);
         let (replica, config) = self.table.with_config(slot);
@@ -269,8 +309,8 @@ impl MultiRaft {
         replica.shrink();
     }
 
-    /// Writes what Raft wants durable. The record of a snapshot that is installed comes after the entries: of them it
-    /// keeps those after its mark.
+    /// Emits the WAL records that Raft needs. A snapshot's install record comes after the entries, and keeps those
+    /// that are after the snapshot's mark.
     fn write(
         &mut self,
         slot: usize,
@@ -299,6 +339,7 @@ impl MultiRaft {
         out.persists.push(PersistToken { shard, write });
     }
 
+    /// Replaces the replica's state with a received snapshot, and emits the record that commits the replacement.
     fn install(
         &mut self,
         slot: usize,
@@ -316,6 +357,7 @@ impl MultiRaft {
         if_planted!(Planted::InstallBeforeRecord => self.finish_install(slot));
     }
 
+    /// Emits Raft's messages. A message without a route is dropped, as if the network had lost it.
     fn send(&self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {
         let replica = &self.table[slot];
         let (shard, epoch) = (replica.shard, replica.descriptor.epoch);
@@ -328,7 +370,7 @@ impl MultiRaft {
         }
     }
 
-    /// Applies committed entries, up to a command that has to wait for the disk.
+    /// Applies committed entries. It stops at a command that has to wait for the disk.
     fn apply(&mut self, slot: usize, ready: &Ready, out: &mut Output) {
         let Self { table, outbox, leadership, .. } = self;
         let (now, replica) = (table.now(), &mut table[slot]);
@@ -341,6 +383,7 @@ impl MultiRaft {
         {
             return;
         }
+
         let (mut has_written, mut prefetched) = (false, replica.applied.index);
         let members_before = replica.descriptor.epoch.membership;
         while replica.applied.index < replica.apply_to && replica.takes_part() {
@@ -349,11 +392,15 @@ impl MultiRaft {
             }
             let entry = replica.next_entry();
             let (mark, kind, size) = (entry.mark, entry.kind, entry.size());
+            // Skipping an entry that this release does not understand would make the replica diverge, so it stops
+            // instead.
             if let Some(why) = replica.obstacle(entry) {
                 replica.break_down(why);
                 break;
             }
-            // Other entries may change all of the replica, so they can't be borrowed from it.
+
+            // Other kinds of entries may change any part of the replica, so they are cloned instead of borrowed
+            // from its log.
             let other = (kind != EntryKind::Command).then(|| entry.clone());
             let applied = match &other {
                 None => replica.apply_command(now, outbox),
@@ -366,11 +413,15 @@ impl MultiRaft {
                 }
                 Some(_) => break,
             };
+
+            // The command needs rows from the disk. It has changed nothing, and is applied again when the job is
+            // done.
             if let Applied::Awaits(job) = applied {
                 let job = outbox.start_job(Waiter::Command(replica.shard, replica.id), job);
                 replica.work.fetching = Some(Fetching::Runs(job));
                 break;
             }
+
             replica.note_applied(mark, size);
             if let Some(entry) = &other {
                 replica.apply_other(entry);
@@ -381,12 +432,15 @@ impl MultiRaft {
             has_written |= kind != EntryKind::Noop;
             replica.settle_proposals(&applied, outbox, out);
         }
+
         replica.raft.applied(replica.applied.index);
+        // The new state is not published yet. `date_applied` fills in the time in a later turn.
         replica.applied_by = Nanos::MAX;
         self.turn.have_applied.extend(replica.leads.then_some(replica.shard));
         if has_written && replica.leads {
             leadership.note_use(slot, true, table);
         }
+
         if table[slot].descriptor.epoch.membership != members_before {
             table.refresh_routes(slot, &leadership.peers);
             leadership.on_members_changed(&table[slot]);

@@ -1,23 +1,23 @@
-//! Callers that wait for an answer.
+//! Accounting for requests that have not been answered yet.
 
 use crate::output::Output;
 use crate::request::{Answer, BusyReason, Refusal, RequestId};
 use std::collections::BTreeSet;
 
-/// Bytes of the commands that may wait for locks and pauses at one core.
+/// The most bytes of commands that may wait for locks and pauses on one core.
 const BLOCKED_BYTES_MAX: usize = 64 << 20;
 
-/// Counts open requests and forgets those that nobody waits for any more.
+/// Counts the open requests, and drops the answers that nobody waits for any longer.
 ///
-/// An abandoned request stays where it waits, since finding it would cost more than answering it. Its answer is
-/// dropped here.
+/// An abandoned request stays in whatever queue it is in, because finding it would cost more than completing it.
+/// Its answer is discarded here.
 ///
-/// Invariant: when nothing is open, nothing is abandoned.
+/// Invariant: `abandoned` is empty whenever no request is open, so stale ids cannot accumulate.
 #[derive(Default)]
 pub(crate) struct Callers {
     open: usize,
     abandoned: BTreeSet<RequestId>,
-    /// Requests that wait for a lock or a pause, and the bytes of their commands.
+    /// The number of requests that wait for a lock or a pause, and the size of their commands.
     blocked: usize,
     blocked_bytes: usize,
     pub(crate) blocked_max: usize,
@@ -34,12 +34,12 @@ impl Callers {
         }
     }
 
-    /// Whether anybody waits for `id`.
+    /// Whether anybody still waits for the answer to `id`.
     pub(crate) fn wants(&self, id: RequestId) -> bool {
         self.abandoned.is_empty() || !self.abandoned.contains(&id)
     }
 
-    /// The request is over.
+    /// Marks a request as finished.
     pub(crate) fn close(&mut self, id: RequestId) {
         assert!(self.open > 0, "{id:?} is answered, but no request is open");
         self.open -= 1;
@@ -58,7 +58,7 @@ impl Callers {
         self.close(id);
     }
 
-    /// Counts a request that is to wait for a lock or a pause, if one more may.
+    /// Counts a request that is about to wait for a lock or a pause, or rejects it if too many are waiting.
     pub(crate) fn block(&mut self, bytes: usize) -> Result<(), Refusal> {
         if self.blocked >= self.blocked_max || self.blocked_bytes + bytes > BLOCKED_BYTES_MAX {
             return Err(Refusal::Busy(BusyReason::Requests));

@@ -1,12 +1,13 @@
-//! [`ReadBudget`]: bounds the answers to reads that a core has built and not yet handed on.
+//! [`ReadBudget`] limits the memory of read results that a core has built but not yet delivered.
 //!
-//! A request is short and its answer may be long, so the bound on requests bounds no memory. A read therefore gets its
-//! room before its answer is built. It waits for that in order of its arrival, and is never refused here.
+//! A short request can have a large result, so limiting the number of requests does not limit memory. A read
+//! therefore has to obtain budget before its result is built. Reads wait for that in arrival order, and are never
+//! rejected here.
 //!
-//! | the answer is built | its room |
+//! | result is built by | budget |
 //! |---|---|
-//! | by the core | what the turn has left of [`TURN_BYTES_MAX`]; the last answer may exceed that |
-//! | by a job | one of [`JOBS_MAX`] places, until the core has taken the result |
+//! | the core | what the turn has left of [`TURN_BYTES_MAX`]; the last result may exceed it |
+//! | a job | one of [`JOBS_MAX`] places, until the core has taken the result |
 
 use crate::group::PendingRead;
 use crate::ids::ShardId;
@@ -14,20 +15,20 @@ use crate::machine::Job;
 use floe_raft::Index;
 use std::collections::VecDeque;
 
-/// Bytes of rows that the core reads from one turn to the next.
+/// The most bytes of rows that the core reads from one turn to the next.
 const TURN_BYTES_MAX: usize = 8 << 20;
-/// Reads that jobs do at once. Each brings one page or one value.
+/// The most read jobs that run at once. Each returns one page or one value.
 const JOBS_MAX: usize = 64;
 
-/// A read that could have been served, and waits for a turn with room.
+/// A read that was ready to be served, but waits for a turn with budget left.
 pub(crate) struct DeferredRead {
     pub(crate) shard: ShardId,
-    /// The state at this index was new enough for it, and so is any later one.
+    /// The state at this index was fresh enough for the read, and so is any later state.
     pub(crate) applied: Index,
     pub(crate) read: PendingRead,
 }
 
-/// What a core's reads have taken, and those that wait.
+/// The budget that a core's reads have used, and the reads that are waiting for more.
 #[derive(Default)]
 pub(crate) struct ReadBudget {
     turn_bytes: usize,
@@ -57,12 +58,12 @@ impl ReadBudget {
         !self.deferred.is_empty()
     }
 
-    /// The read that has waited longest, if there is room for it.
+    /// Returns the oldest waiting read, if there is budget for it.
     pub(crate) fn next_deferred(&mut self) -> Option<DeferredRead> {
         self.has_room().then(|| self.deferred.pop_front())?
     }
 
-    /// Returns the job with its token if it may start now.
+    /// Returns the job if it may start now, and otherwise queues it.
     pub(super) fn admit_job(&mut self, job: (u64, Job)) -> Option<(u64, Job)> {
         if self.jobs_running == JOBS_MAX {
             self.jobs_waiting.push_back(job);
@@ -72,7 +73,7 @@ impl ReadBudget {
         Some(job)
     }
 
-    /// Returns the job that takes the place of one that is done.
+    /// Returns the queued job that takes the place of a finished one.
     pub(super) fn on_job_done(&mut self) -> Option<(u64, Job)> {
         let next = self.jobs_waiting.pop_front();
         self.jobs_running -= usize::from(next.is_none());

@@ -1,5 +1,5 @@
-//! The log entries of merges and recoveries. They are of kind `Admin`, version 4: an rkyv archive of
-//! [`OwnershipEntry`].
+//! The log entries of merges, recoveries and restores. They have kind `Admin` and version 4, and contain an rkyv
+//! archive of [`OwnershipEntry`].
 
 use crate::archive::unpack_behind;
 use bytes::Bytes;
@@ -15,31 +15,33 @@ pub(crate) const OWNERSHIP_VERSION: u8 = 4;
 /// A step of a merge, of a recovery or of a restore.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum OwnershipEntry {
-    /// The shard serves no more, under the next range epoch. Its state was measured at this index, so the entry has an
-    /// effect only right behind that.
+    /// Stops serving, and moves to the next range epoch. The state's size was measured at this index, so the entry
+    /// takes effect only if it comes directly after that index.
     Freeze(Index),
-    /// Under this range epoch, the shard takes in this snapshot of its frozen neighbour.
+    /// Absorbs this snapshot of the frozen right neighbour, if the shard is still at this range epoch.
     Absorb(u64, Bytes),
-    /// The shard serves nothing until its `Release`. Its membership epochs and replica ids go on from this number.
+    /// Stops serving until a `Release`. Membership epochs and replica ids continue from at least this number.
     Hold(u64),
-    /// The shard serves again.
+    /// Resumes serving, with the range that the recovery has assigned.
     Release(Release),
-    /// Versions go on above this one, for a restore. It needs cluster version 0.4: release 0.3.0 would skip it.
+    /// Makes later versions exceed this one, for a restore. It needs cluster version 0.4, because release 0.3.0
+    /// would skip the entry.
     RaiseVersions(u64),
 }
 
 const _: () = assert!(size_of::<ArchivedOwnershipEntry>() == 40, "the archived layout is the log's format");
 
-/// What a recovery leaves to a shard.
+/// The last step of a recovery, which assigns a held shard its final range.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Release {
-    /// It has an effect only under this range epoch.
+    /// The entry takes effect only if the shard is at this range epoch.
     pub held_epoch: u64,
     /// The range epoch of all pieces.
     pub range_epoch: u64,
-    /// Versions go on above this.
+    /// Later versions are above this one.
     pub version: u64,
-    /// The first piece stays with the shard. The others are split off, since keys between them have a newer owner.
+    /// The shard keeps the first piece. The others are split off, because the keys between the pieces have a newer
+    /// owner.
     pub pieces: Vec<Piece>,
 }
 
@@ -55,7 +57,8 @@ pub struct Piece {
 }
 
 impl Release {
-    /// The descriptors of the pieces; `None` if it has no effect on a shard with this one.
+    /// Returns the descriptors of the pieces, or `None` if the release does not apply to a shard with the
+    /// descriptor `held`.
     pub fn descriptors(&self, held: &Descriptor) -> Option<Vec<Descriptor>> {
         let all =
             Vec::from_iter(self.pieces.iter().map(|Piece { shard, range: (start, end), .. }| Descriptor {
@@ -75,7 +78,7 @@ impl Release {
 }
 
 impl OwnershipEntry {
-    /// The step that an entry holds, if it holds one.
+    /// Decodes a log entry. Returns `None` if it is not an ownership entry.
     pub fn of(entry: &Entry) -> Option<Self> {
         (entry.kind == EntryKind::Admin && entry.version == OWNERSHIP_VERSION)
             .then(|| unpack_behind(b"", &entry.data))?

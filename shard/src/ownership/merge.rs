@@ -1,21 +1,30 @@
-//! What two leaders do for a merge. The *left* shard takes in its *right* neighbour, whose state must fit into one log
-//! entry. They may live on different nodes, and the engine carries the requests.
+//! The merge protocol, in which the *left* shard absorbs its *right* neighbour.
+//!
+//! The right shard's whole state travels in one entry of the left shard's log. It must therefore be small, but the
+//! two shards do not need to be on the same nodes. The engine carries the requests between the leaders
+//! (`engine/core/src/merge.rs`).
 //!
 //! ```text
 //! placement driver         right shard                             left shard
 //!
 //! MayAbsorb  ------------------------------------------------->    has a leader, and ends there
 //! Freeze  ------------->   measures its state, and freezes
-//!                          whoever leads, again and again:
+//!                          whoever leads, until it succeeds:
 //!                          Absorb, with a snapshot  ---------->    owns both ranges
 //!                          is superseded, and destroys itself
 //! ```
 //!
-//! A shard with locks can't freeze. Its writers are held only once the locks that it had at the request are gone, since
-//! only locks that come and go can be waited out. After a hold that came to nothing, they get [`REST_NS`] to work.
+//! For example, to merge `[m, z)` into `[a, m)`, the right leader serializes its state at index 40 to see whether
+//! it fits. It then proposes `Freeze(40)`, which takes effect only as entry 41, so no write can slip in between.
+//! From then on, whoever leads the frozen shard resends its snapshot every second, until it sees the left shard's
+//! new descriptor.
 //!
-//! Invariant: a frozen shard is read in no way, and doesn't go back to work. Nobody there can tell that no `Absorb` is
-//! committed. So its keys wait while the left shard has no leader.
+//! A shard with locks cannot freeze. Blocking its writers helps only against locks that come and go, so the leader
+//! first waits for the locks that existed when the request arrived, and blocks writers only afterwards. If it has
+//! blocked them in vain, it lets them work for [`REST_NS`] before the next attempt.
+//!
+//! Invariant: a frozen shard serves no reads of any kind, and never resumes on its own, because it cannot know
+//! whether an `Absorb` has been committed. Its keys are therefore unavailable while the left shard has no leader.
 
 use crate::outbox::Event;
 use crate::released::job::{JobResult, job};
@@ -36,42 +45,44 @@ use crate::request::{Answer, Refusal, RequestId};
 use crate::snapshot::SnapshotFile;
 use crate::transaction::{LockTable, TransactionId};
 
-/// The largest snapshot of a shard that merges into its left neighbour.
+/// The largest snapshot of a shard that can merge into its left neighbour.
 pub const MERGE_BYTES_MAX: usize = 8 << 20;
-/// For how long writers wait for a freeze at the most, and the time between two `Absorb`s.
+/// The longest time for which a freeze blocks writers. It is also the interval between two `Absorb` requests.
 const PATIENCE_NS: Nanos = 1_000_000_000;
-/// For how long an attempt waits for locks while writers go on, and the pause after one that has held them in vain.
+/// How long an attempt waits for existing locks while writers continue. It is also the pause after an attempt that
+/// blocked writers in vain.
 const REST_NS: Nanos = 4 * PATIENCE_NS;
 pub(super) const NOT_NOW: Refusal = Refusal::Merging;
 
-/// What a leader is asked for a merge. Each may be repeated.
+/// A request to a leader during a merge. All of them are safe to retry.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum MergeRequest {
-    /// Could the shard take in one that begins at this key, and freezes under this range epoch?
+    /// Asks whether the shard could absorb a neighbour that starts at this key and freezes at this range epoch.
     MayAbsorb(Bytes, u64),
-    /// The shard is to freeze, if its state is small enough.
+    /// Freezes the shard, if its state is small enough.
     Freeze,
-    /// The shard is to take in this snapshot of its frozen neighbour.
+    /// Absorbs this snapshot of the frozen right neighbour.
     Absorb(Bytes),
 }
 
-/// A frozen shard, for its left neighbour.
+/// The state of a frozen shard, to be sent to its left neighbour.
 #[derive(Clone)]
 pub struct Frozen {
-    /// Its descriptor.
+    /// The frozen shard's descriptor.
     pub descriptor: Descriptor,
-    /// Its state.
+    /// A complete snapshot of it.
     pub snapshot: Bytes,
 }
 
-/// Where a job leaves a snapshot. An error of kind `Interrupted` means that another replica may be able to write it.
+/// The result of the job that serializes the state. An error of kind `Interrupted` means that another replica may
+/// succeed.
 pub(crate) type Awaited = JobResult<io::Result<Bytes>>;
 
-/// The merge into its left neighbour that a replica carries out as the leader.
+/// The right leader's progress in a merge into its left neighbour.
 #[derive(Default)]
 pub(crate) struct Merge(Option<Box<Stage>>);
 
-/// The request to freeze.
+/// The `Freeze` request that is waiting for an answer.
 #[derive(Clone, Copy)]
 pub(super) struct Asker {
     pub(super) id: RequestId,
@@ -79,21 +90,24 @@ pub(super) struct Asker {
 }
 
 enum Stage {
-    /// These transactions had a part or a record here when the request came.
+    /// Waits for the transactions that had a prepared part or a commit record here when the request arrived.
     AwaitingLocks { asker: Asker, holders: Vec<TransactionId>, until: Nanos },
-    /// The state is measured while writers go on. If it fits but has changed, they wait while it is measured again.
+    /// Measures the state while writers continue. If it fits but has changed, writers are blocked while it is
+    /// measured again.
     Measuring(Asker, Measurement),
-    /// No attempt begins before this time.
+    /// No new attempt begins before this time.
     Resting(Nanos),
-    /// A job writes the frozen state.
+    /// A job is serializing the frozen state.
     Sending(Awaited),
-    /// The frozen state is to be sent at this time.
+    /// The frozen state will be sent at this time.
     Due(Nanos),
 }
 
 #[derive(Default)]
 struct Measurement {
+    /// If set, writers are blocked, and the attempt is given up at this time.
     holds_until: Option<Nanos>,
+    /// The job that is serializing the state, and the index of that state.
     job: Option<(Index, Awaited)>,
 }
 
@@ -110,6 +124,7 @@ impl Merge {
         matches!(self.0.as_deref(), Some(Stage::Measuring(_, it)) if it.holds_until.is_some())
     }
 
+    /// Starts an attempt to freeze, unless one is in progress or the shard is resting.
     pub(super) fn begin(&mut self, now: Nanos, asker: Asker, locks: &LockTable) -> Result<(), Refusal> {
         self.0.is_none().then_some(()).ok_or(NOT_NOW)?;
         let (holders, until) = (locks.holders().collect(), now + REST_NS);
@@ -117,10 +132,12 @@ impl Merge {
         Ok(())
     }
 
-    /// Takes all steps that are due. Returns the request for which `Freeze` is to be proposed now.
+    /// Takes all steps that are due. Returns the request for which the caller must now propose `Freeze`.
     pub(super) fn advance(&mut self, is_splitting: bool, cx: &mut Context<'_>) -> Option<RequestId> {
         let (now, service, mut freeze) = (cx.now, cx.system.ownership.service, None);
+        // There is no stage yet if this replica has become the leader of a shard that is already frozen.
         let stage = &mut **self.0.get_or_insert_with(|| Box::new(Stage::Due(now)));
+
         if let Stage::AwaitingLocks { asker, holders, until } = stage {
             while holders.pop_if(|id| !cx.system.locks.has(*id)).is_some() {}
             if holders.is_empty() || may_freeze(cx.system) {
@@ -131,6 +148,7 @@ impl Merge {
                 return None;
             }
         }
+
         if let Stage::Measuring(asker, measurement) = stage {
             let is_late = measurement.holds_until.is_some_and(|until| now >= until);
             let serves = service == Service::Serving && asker.range_epoch == cx.descriptor.epoch.range;
@@ -140,15 +158,18 @@ impl Merge {
                 Ok(true) => freeze = Some(asker.id),
                 Err(refusal) => cx.outbox.answer(asker.id, Answer::Refused(refusal)),
             }
-            // An earlier `Freeze` may have ended this attempt. An idle shard gets no further turn, so go on.
+            // An earlier `Freeze` may have ended this attempt. Fall through to the sending stages, because an idle
+            // shard gets no further turn.
             *stage = Stage::Resting(if is_late { now + REST_NS } else { now });
         }
+
         match stage {
             Stage::AwaitingLocks { .. } | Stage::Measuring(..) => {}
             Stage::Resting(until) if now < *until && service == Service::Serving => {}
             _ if !cx.is_leading || service != Service::Frozen => self.0 = None,
             Stage::Due(at) if now < *at => {}
-            // Another replica's snapshot may be a little longer than the one that was measured.
+            // Use the larger limit, because this replica's snapshot may be slightly longer than the one that was
+            // measured.
             Stage::Resting(_) | Stage::Due(_) => *stage = Stage::Sending(start_job(BATCH_BYTES_MAX, cx)),
             Stage::Sending(job) => {
                 let frozen =
@@ -163,7 +184,7 @@ impl Merge {
 }
 
 impl Measurement {
-    /// Returns whether the state at the log's end is known to fit.
+    /// Returns whether the state at the end of the log is known to fit into an entry.
     fn advance(&mut self, cx: &mut Context<'_>) -> Result<bool, Refusal> {
         let is_still = cx.applied == cx.raft.last_mark() && may_freeze(cx.system);
         if let Some((index, snapshot)) = self.job.take_if(|(_, snapshot)| snapshot.get().is_some()) {
@@ -177,8 +198,11 @@ impl Measurement {
             if is_still && index == cx.applied.index {
                 return Ok(true);
             }
+            // The state fits, but it has changed or is still changing. Block writers, so that the next measurement
+            // is final.
             self.holds_until.get_or_insert(cx.now + PATIENCE_NS);
         }
+
         if self.job.is_none() && (is_still || self.holds_until.is_none()) {
             self.job = Some((cx.applied.index, start_job(MERGE_BYTES_MAX, cx)));
         }
@@ -186,14 +210,16 @@ impl Measurement {
     }
 }
 
-/// Nobody could resolve a prepared part or a commit record of a frozen shard.
+/// Whether the shard may freeze. It must have no prepared parts or commit records, because nobody could resolve
+/// them in a frozen shard.
 pub(super) fn may_freeze(system: &SystemState) -> bool {
     system.ownership.is_serving() && (system.locks.bytes() == 0 || Bug::FreezeIgnoresLocks.is_planted())
 }
 
-/// Whether the shard may take in one that begins at `start`, and is frozen under `range_epoch`.
+/// Whether the shard may absorb a neighbour that starts at `start` and froze at `range_epoch`.
 ///
-/// A part that a split has left with a range beyond the shard's end would delete rows there a second time.
+/// A split can leave a prepared range delete here that extends beyond the shard's end. The merge must wait for it,
+/// because it would otherwise delete the rows there a second time.
 pub(super) fn may_absorb(left: &Descriptor, system: &SystemState, start: &[u8], range_epoch: u64) -> bool {
     !start.is_empty()
         && left.range.end == start
@@ -201,7 +227,7 @@ pub(super) fn may_absorb(left: &Descriptor, system: &SystemState, start: &[u8], 
         && !system.locks.writes_from(start)
 }
 
-/// Has a job write the state into memory.
+/// Starts a job that serializes the state into memory, and fails if that takes more than `bytes_max`.
 fn start_job(bytes_max: usize, cx: &mut Context<'_>) -> Awaited {
     let head = DumpHead::at(cx.applied, cx.descriptor);
     let file = SnapshotFile::new(&head, &cx.system.encode(), cx.machine.dump());
@@ -216,6 +242,7 @@ fn start_job(bytes_max: usize, cx: &mut Context<'_>) -> Awaited {
     awaited
 }
 
+/// An in-memory writer that fails with `FileTooLarge` at a size limit.
 struct Bounded {
     bytes: Vec<u8>,
     bytes_max: usize,

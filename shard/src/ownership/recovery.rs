@@ -1,11 +1,16 @@
-//! A replica's part in a recovery. The engine gathers the reports of all survivors, and plans the orders.
+//! A replica's part in the recovery of a shard that has permanently lost its majority.
 //!
-//! A shard is recovered in place, so that needs nothing of its machine and no copy. The survivor with the newest log
-//! forces a new quorum: it appends `Hold`, and a membership in which it votes alone. Raft then commits its whole log,
-//! with the splits and merges in that. Only then is it known which keys are left to it, and `Release` says so.
+//! The engine collects a `ReplicaReport` from every survivor, plans the recovery, and sends each node its
+//! `RecoveryOrder`. The shard is recovered in place, so no copy and no help from the state machine is needed.
 //!
-//! A replica that lags behind a split may have the last copy of a lost child's rows, which that would drop. It
-//! *salvages* them first: it makes a held shard of them, as a split makes its child.
+//! For example, a shard had voters on nodes 1, 2 and 3, and only node 3 survives. Its replica, as the survivor with
+//! the newest log, forces a new quorum: it appends `Hold`, and a membership in which it is the only voter. Raft
+//! then commits its entire log, including any splits and merges. Only now is it known which keys the shard still
+//! owns, and `Release` assigns them and resumes service.
+//!
+//! A replica that has not yet applied a split may hold the last copy of the rows of a lost child, and a forced
+//! quorum could discard those. It therefore *salvages* them first, by creating a held shard from them in the same
+//! way that a split creates its child.
 
 use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term};
@@ -18,48 +23,49 @@ use crate::ids::NodeId;
 use crate::snapshot::open_dump;
 use crate::split::{SavedState, Split, Splits};
 
-/// Prepared parts that one report names.
+/// The most prepared parts that one report lists.
 const PARTS_MAX: usize = 64;
 
-/// What a survivor says of one replica.
+/// What a surviving node reports about one replica.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaReport {
     /// The applied descriptor, encoded.
     pub descriptor: Bytes,
-    /// What was applied of merges and recoveries.
+    /// The applied state of merges and recoveries.
     pub ownership: Ownership,
     /// The replica's id.
     pub replica: u64,
     /// Its term.
     pub term: Term,
-    /// The end of its log; zeros if it has no state.
+    /// The last entry of its log, or zeros if it has no state.
     pub last: (Term, Index),
-    /// Entries that it doesn't know to be committed.
+    /// The number of entries that it does not know to be committed.
     pub uncommitted: u64,
-    /// Id and node of each voter in its newest membership, and in the outgoing half of that.
+    /// The replica id and node of each voter in its newest membership, and of each outgoing voter if that is joint.
     pub voters: [Vec<(u64, u64)>; 2],
-    /// Whether it may ask for votes.
+    /// Whether it may campaign.
     pub may_stand: bool,
-    /// Whether it leads. An idle leader does so without a majority, too.
+    /// Whether it is the leader. An idle leader stays leader even without a majority.
     pub leads: bool,
-    /// Whether it serves reads without asking anybody.
+    /// Whether it holds a lease, and so serves reads without contacting other replicas.
     pub has_lease: bool,
-    /// It leads, has committed in its term, and has no change of its range or its members under way.
+    /// Whether it leads, has committed an entry in its term, and has no range or membership change in progress.
     pub is_settled: bool,
     /// The merges among its uncommitted entries.
     pub absorbs: Vec<PendingAbsorb>,
-    /// The splits among them. A replica without a state names the split that has left it a spare half.
+    /// The splits among its uncommitted entries. A replica without a state lists the split that left it a spare
+    /// half instead.
     pub splits: Vec<PendingSplit>,
-    /// The index of its newest membership and the replicas that this removes, if it is uncommitted.
+    /// If its newest membership is uncommitted, the index of that entry and the replicas that it removes.
     pub removal: Option<(Index, Vec<u64>)>,
-    /// A key and the primary key of some of its prepared parts.
+    /// For some of its prepared parts, one key of the part and the transaction's primary key.
     pub parts: Vec<(Bytes, Bytes)>,
 }
 
-/// An `Absorb` that a lost leader may have overwritten.
+/// An uncommitted `Absorb` entry, which a lost leader may have overwritten.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct PendingAbsorb {
-    /// Its place in the log.
+    /// Its log index.
     pub index: Index,
     /// The boundary that it removes.
     pub boundary: Bytes,
@@ -69,10 +75,10 @@ pub struct PendingAbsorb {
     pub epochs: (u64, u64),
 }
 
-/// A `Split` that isn't known to be committed.
+/// A `Split` entry that is not known to be committed.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct PendingSplit {
-    /// Its place in the log.
+    /// Its log index.
     pub index: Index,
     /// The range epoch before it.
     pub range_epoch: u64,
@@ -85,40 +91,40 @@ pub struct PendingSplit {
 pub struct ForcedQuorum {
     /// The replica.
     pub replica: u64,
-    /// The end of its log.
+    /// The last entry of its log when it was surveyed.
     pub last: (Term, Index),
     /// Entries after this one are dropped.
     pub through: Index,
-    /// Terms, membership epochs and replica ids go on from here.
+    /// Terms, membership epochs and replica ids continue from this number.
     pub floor: u64,
 }
 
-/// An order to make a new shard of some of a replica's rows.
+/// An order to create a new shard from some of a replica's rows.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Salvage {
     /// The replica.
     pub replica: u64,
-    /// The log is applied up to here first.
+    /// The replica first applies its log up to this index.
     pub through: Index,
     /// The new shard's descriptor, encoded.
     pub descriptor: Bytes,
 }
 
-/// What a recovery has one node do with one shard. Each may be repeated.
+/// What a recovery orders one node to do with one shard. All orders are safe to repeat.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryOrder {
-    /// The node's replica becomes the only voter, and is held.
+    /// The node's replica becomes the only voter, and the shard is held.
     ForceQuorum(ForcedQuorum),
-    /// The node founds an empty shard with this encoded descriptor, which is held.
+    /// The node creates an empty, held shard with this encoded descriptor.
     Found(Bytes),
-    /// The node's replica, which leads, proposes this.
+    /// The node's replica, which is the leader, proposes this release.
     Release(Release),
-    /// The node founds a shard with rows of its replica, which is held.
+    /// The node creates a held shard from rows of its replica.
     Salvage(Salvage),
 }
 
 impl OwnershipEntry {
-    /// The `Hold` that follows `index`. Its term is its floor.
+    /// Builds the `Hold` entry that follows `index`. `floor` is also its term.
     pub(crate) fn hold_after(index: Index, floor: u64) -> Entry {
         let (mark, data) = (Mark::new(floor, index + 1), Self::Hold(floor).encode());
         Entry { mark, kind: EntryKind::Admin, version: OWNERSHIP_VERSION, data }
@@ -150,6 +156,7 @@ impl ReplicaReport {
             let removed = before.into_iter().filter(|&id| !raft.membership().contains(id));
             (index, removed.map(ReplicaId::get).collect())
         });
+
         Self {
             descriptor: replica.descriptor.encode(),
             ownership: replica.system.ownership,
@@ -169,7 +176,7 @@ impl ReplicaReport {
         }
     }
 
-    /// Makes the report of a replica without a state tell of its spare half.
+    /// Makes the report of a replica without a state describe its spare half (see `split/child.rs`).
     pub(crate) fn add_spare(&mut self, SavedState { mark, descriptor, system, .. }: &SavedState) {
         let (range_epoch, key) = (descriptor.epoch.range - 1, descriptor.range.start.clone());
         self.splits = vec![PendingSplit { index: mark.index, range_epoch, key }];
@@ -179,7 +186,8 @@ impl ReplicaReport {
 }
 
 impl RecoveryOrder {
-    /// Carries the order out on an existing replica. If that can't be done yet, the next plan has the order again.
+    /// Carries out the order on an existing replica. If that is not possible yet, the next plan will contain the
+    /// order again.
     pub(crate) fn carry_out(&self, now: Nanos, me: NodeId, replica: &mut Replica, splits: &mut Splits) {
         let (id, last, ownership) = (replica.id, replica.raft.last_mark(), replica.system.ownership);
         match self {

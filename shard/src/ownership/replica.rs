@@ -1,4 +1,8 @@
 //! How a replica proposes and applies an [`OwnershipEntry`].
+//!
+//! Every precondition is checked again when the entry is applied, because other entries may have come first. An
+//! entry whose precondition fails does nothing, and does so on all replicas alike. That makes late and repeated
+//! requests harmless.
 
 use bytes::Bytes;
 use floe_raft::{EntryKind, Mark, Nanos, if_planted};
@@ -14,7 +18,7 @@ use crate::snapshot::{open_dump, open_dump_with};
 use crate::split::Splits;
 
 impl Replica {
-    /// Serves a request that has passed the range epoch.
+    /// Serves a merge request that has passed the check of the range epoch.
     pub(crate) fn serve_merge(
         &mut self,
         now: Nanos,
@@ -26,11 +30,13 @@ impl Replica {
         if !self.machine.can_merge() || !self.keeps_sessions() {
             return Err(never(format!("the state machine of shard {} lacks `merge`", self.shard.0)));
         }
+
         let fits = |start: &[u8], epoch| may_absorb(&self.descriptor, &self.system, start, epoch);
         match request {
             MergeRequest::MayAbsorb(start, epoch) if fits(&start, epoch) => {
                 outbox.reply(id, LeaderReply::Done)
             }
+            // The first shard of the key space has no left neighbour.
             MergeRequest::Freeze if !self.descriptor.range.start.is_empty() => {
                 self.work.merge.begin(now, Asker { id, range_epoch }, &self.system.locks)?;
             }
@@ -45,7 +51,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Takes the next step of a merge. Returns whether one is under way, so that each heartbeat has to bring a turn.
+    /// Takes the next step of a merge. Returns whether one is in progress, in which case the replica needs a turn
+    /// at every heartbeat.
     #[inline]
     pub(crate) fn advance_merge(&mut self, now: Nanos, outbox: &mut Outbox) -> bool {
         if self.work.merge.is_under_way() || self.system.ownership.service == Service::Frozen {
@@ -61,7 +68,7 @@ impl Replica {
 }
 
 impl OwnershipEntry {
-    /// Applies the entry at `at`. Returns false if the replica can't.
+    /// Applies the entry at `at`. Returns false if the replica could not, and has stopped.
     pub(crate) fn apply(self, at: Mark, replica: &mut Replica, splits: &mut Splits) -> bool {
         let (mut next, is_serving) = (replica.descriptor.clone(), replica.system.ownership.is_serving());
         match self {
@@ -106,12 +113,18 @@ impl Release {
     }
 }
 
+/// Adds the right shard's rows and system state to the left replica, and extends its range. An error stops the
+/// replica.
 fn absorb(replica: &mut Replica, at: Mark, snapshot: &Bytes) -> Result<(), String> {
     let (head, results, rows) = open_dump_with(snapshot).map_err(|error| format!("it holds {error}"))?;
     let (right, mut theirs) = (head.descriptor, results.0);
+    // This ignores a late duplicate, even if a split has recreated the same boundary.
     if !may_absorb(&replica.descriptor, &replica.system, &right.range.start, right.epoch.range) {
         return Ok(());
     }
+
+    // The absorbed rows keep their versions, so later writes here must get higher ones than any that the right
+    // shard gave.
     let (own, mut version) = (&mut *replica.system, theirs.ownership.versioned(head.mark).index);
     if_planted!(Bug::VersionsNotRaised => version = 0);
     own.ownership.raise_versions(at.index, version);
@@ -119,6 +132,7 @@ fn absorb(replica: &mut Replica, at: Mark, snapshot: &Bytes) -> Result<(), Strin
     if_planted!(Bug::SessionsNotAbsorbed => theirs = Default::default());
     own.sessions.absorb(at.index, theirs.sessions);
     own.locks.absorb(&theirs.locks);
+
     replica.machine.merge(own.ownership.versioned(at), &right.range, &rows).map_err(|why| why.to_string())?;
     replica.on_absorbed(&right.range.start, replica.system.ownership.versioned(at).index);
     replica.change_descriptor(replica.descriptor.merged_with(&right));

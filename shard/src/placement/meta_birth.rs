@@ -1,14 +1,17 @@
-//! The birth of the meta shard. The first shard decides it through its log, so it happens once in a cluster, also in
-//! one whose founders are gone.
+//! Bootstraps the meta shard.
 //!
-//! 1. The first shard's leader proposes its descriptor anew, under the next membership epoch, with this epoch as its
-//!    `feature_level`. That never changes again.
-//! 2. Each voter whose descriptor has just that epoch founds a replica of the meta shard, with the same voters. It
-//!    doesn't matter whether the descriptor came by the entry or by a snapshot, so snapshots need no rule for it.
-//! 3. The first shard's members stay as they are until its leader knows that the meta shard has committed something. So
-//!    a majority of the founders sees that descriptor.
+//! Shard 1 makes the decision through its log. It therefore happens exactly once per cluster, even in a cluster
+//! whose original nodes have all been replaced.
 //!
-//! A founder that was away for longer than that makes no replica. The meta shard replaces it.
+//! 1. The leader of shard 1 proposes its descriptor again under the next membership epoch, and stores that epoch in
+//!    `feature_level`. That field never changes afterwards.
+//! 2. Each voter whose descriptor has exactly that epoch creates a replica of the meta shard, with the same voters.
+//!    It does not matter whether the descriptor arrived in the entry or in a snapshot, so snapshots need no special
+//!    rule.
+//! 3. The members of shard 1 do not change until its leader knows that the meta shard has committed an entry. A
+//!    majority of those voters therefore sees the descriptor.
+//!
+//! A voter that was down for longer than that creates no replica, and the meta shard replaces it.
 
 use super::Placement;
 use crate::descriptor::{Descriptor, KeyRange, ReplicaRole};
@@ -19,15 +22,17 @@ use floe_raft::{EntryKind, Planted, if_planted, is_planted};
 
 const FIRST: ShardId = ShardId(1);
 
+/// Whether this descriptor of shard 1 is the one whose voters bootstrap the meta shard.
 fn names_founders(first: &Descriptor) -> bool {
     if_planted!(Planted::MetaBornTwice if first.feature_level > 0 => return true);
     u64::from(first.feature_level) == first.epoch.membership
 }
 
-/// The first descriptor of the meta shard, if the first shard's replica here knows it.
+/// The initial descriptor of the meta shard, if the local replica of shard 1 knows it.
 pub(crate) fn meta_founders(table: &Table) -> Option<Descriptor> {
     let Replica { descriptor: first, id, .. } = table.get(FIRST)?;
-    // A later replica may be fed a state that names an earlier one of its node, in a directory that is lost.
+    // A replica that joined later may receive a snapshot whose descriptor lists an earlier replica on the same
+    // node, from a lost directory. It must not act for that one.
     (names_founders(first) && first.node_of(*id).is_some()).then(|| Descriptor {
         shard: ShardId::META,
         range: KeyRange::all(),
@@ -39,7 +44,7 @@ pub(crate) fn meta_founders(table: &Table) -> Option<Descriptor> {
 }
 
 impl Placement {
-    /// Step 1, if the first shard is led here and hasn't decided yet.
+    /// Performs step 1, if this core leads shard 1 and the shard has not decided yet.
     pub(crate) fn maybe_propose_meta(&self, table: &mut Table) {
         let Some(slot) = table.running(FIRST) else { return };
         let (now, replica) = (table.now(), &mut table[slot]);
@@ -56,7 +61,7 @@ impl Placement {
         }
     }
 
-    /// Whether this node is a founder, and has never had a replica of the meta shard.
+    /// Whether this node is one of the meta shard's initial voters, and has never had a replica of it.
     pub(crate) fn may_found_meta(&self, founders: &Descriptor, table: &Table) -> bool {
         let had_one = self.has_tombstone(ShardId::META) && !is_planted(Planted::MetaTombstoneIgnored);
         founders.replica_on(self.me.node).is_some() && table.slot(ShardId::META).is_none() && !had_one
@@ -66,7 +71,7 @@ impl Placement {
         self.is_meta_alive = true;
     }
 
-    /// Whether the replica's members must stay as they are, because they are about to found the meta shard.
+    /// Whether the replica's members must not change, because they are about to bootstrap the meta shard.
     pub(crate) fn awaits_meta(&self, replica: &Replica) -> bool {
         replica.shard == FIRST
             && !self.is_meta_alive

@@ -1,19 +1,24 @@
-//! How a shard's leader carries out a [`Move`].
+//! Carries out a [`Move`] on a shard's leader.
 //!
-//! A move is made for one membership epoch, e. The shard's descriptor says how far it is, so each next leader sees what
-//! is left to do:
+//! A move is valid for one membership epoch, e. The descriptor's current epoch shows how far the move has got, so a
+//! new leader knows what is left to do:
 //!
 //! ```text
-//! e      add a learner on `to`; without `to`, remove `from`
-//! e + 1  once the learner has caught up: one joint change gives it the vote and removes `from`
-//! e + 2  only if `from` was the sole voter, which has promoted the learner and handed over to it: remove `from`
+//! e      add a learner on `to`; if there is no `to`, remove `from`
+//! e + 1  once the learner has caught up, promote it and remove `from` in one joint change
+//! e + 2  only if `from` was the sole voter, which has promoted the learner and made it leader: remove `from`
 //! ```
 //!
-//! A leader never removes itself. It hands over first, so that none of its callers is left without an outcome. Under
-//! any other descriptor the move is over: it is done, or somebody else has changed the members.
+//! For example, a shard on nodes 1, 2 and 3 is to move from node 3 to node 4 at epoch 5. Adding the learner makes
+//! that epoch 6. If the leader now fails, its successor gets the same order, sees epoch 6 with a learner on node 4,
+//! and continues with the promotion.
 //!
-//! The order is in the cluster's registry and not in the descriptor, because that is a released format. So a leader
-//! that has just started needs the meta shard to go on.
+//! A leader never removes itself. It transfers its leadership first, so that none of its callers is left with an
+//! unknown outcome. Under any other descriptor the move is over, either because it is complete or because somebody
+//! else has changed the members.
+//!
+//! The order is stored in the cluster's registry, because the descriptor is a released format. A leader that has
+//! just started therefore needs the meta shard in order to continue a move.
 
 use super::Placement;
 use crate::descriptor::{Descriptor, ReplicaRole};
@@ -24,24 +29,26 @@ use crate::request::{MemberChange, Seat};
 use crate::table::Table;
 use floe_raft::{Bug, Planted, is_planted};
 
-/// An order for a replica on one node in place of that on another.
+/// An order to replace a shard's replica on one node with a replica on another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Move {
     /// The shard.
     pub shard: ShardId,
     /// The membership epoch that the move was made for.
     pub epoch: u64,
-    /// The node that loses its replica; `None` = the shard gets one more.
+    /// The node that loses its replica, or `None` if the move only adds one.
     pub from: Option<NodeId>,
-    /// The node that gets a replica; `None` = the shard has one less afterwards.
+    /// The node that gets a replica, or `None` if the move only removes one.
     pub to: Option<NodeId>,
-    /// The learner is removed instead of promoted. It is added all the same, because only a new epoch keeps a leader
-    /// with an older copy of the order from adding it later.
+    /// Whether the move was cancelled, so that the learner is removed instead of promoted.
+    ///
+    /// The learner is still added first, because only a new epoch prevents a leader with an older copy of the order
+    /// from adding it later.
     pub is_given_up: bool,
 }
 
 enum Step {
-    /// The descriptor is older than the move, or joint.
+    /// The descriptor is older than the move, or is a joint configuration.
     Wait,
     Add(NodeId),
     Promote(NodeId),
@@ -49,7 +56,7 @@ enum Step {
 }
 
 impl Move {
-    /// Whether nothing is left to do under this descriptor, nor under a later one.
+    /// Whether nothing is left to do under this descriptor or any later one.
     pub fn is_over(&self, descriptor: &Descriptor) -> bool {
         self.next_step(descriptor).is_none()
     }
@@ -65,16 +72,16 @@ impl Move {
             (_, None) if is_planted(Planted::MoveWithoutEpoch) => Some(Step::Add(to)),
             (1, Some(ReplicaRole::Learner)) if self.is_given_up => Some(Step::Remove(to)),
             (1, Some(ReplicaRole::Learner)) => Some(Step::Promote(to)),
-            // With more voters somebody else has brought `to` in, perhaps before the move was ordered.
+            // With more than two voters, somebody else has added `to`, perhaps before the move was ordered.
             (2, Some(ReplicaRole::Voter)) => removal.filter(|_| descriptor.membership().voters.len() == 2),
-            // Another change came in between, but the newcomer mustn't stay a learner for ever.
+            // Another change came in between, but the new replica must not stay a learner forever.
             (2, Some(ReplicaRole::Learner)) if !Bug::LearnerLeftBehind.is_planted() => Some(Step::Remove(to)),
             _ => None,
         }
     }
 }
 
-/// Gives the shard's replica the order, if it leads and something is left to do.
+/// Gives the order to the shard's replica, if that is the leader and the move is not over.
 pub(crate) fn order_move(order: Move, table: &mut Table) {
     let Some(slot) = table.running(order.shard) else { return };
     let (now, replica) = (table.now(), &mut table[slot]);
@@ -95,6 +102,7 @@ impl Placement {
             replica.work.moving = None;
             return;
         };
+
         let (me, seat) = (self.me.node, |to, node| MemberChange { node, to });
         let force = is_planted(Planted::LearnerVotesUnfed);
         let is_ready = |node| {
@@ -114,14 +122,15 @@ impl Placement {
             Step::Remove(node) if node == me => return step_aside(slot, peers, table),
             Step::Remove(node) => vec![seat(Seat::Vacant, node)],
         };
-        // After a refusal the next heartbeat tries again.
+
+        // If the change is rejected, the next heartbeat tries again.
         if self.ask_change(slot, AskedChange { id: None, changes, force, patient_until: 0 }, table).is_ok() {
             table.touch(slot);
         }
     }
 }
 
-/// Hands the leadership to the best voter that is ready, if there is one.
+/// Transfers the leadership to the best voter that has caught up, if there is one.
 fn step_aside(slot: usize, peers: &Peers, table: &mut Table) {
     let (all, now, raft) = (successors(slot, peers, table), table.now(), &mut table[slot].raft);
     if all

@@ -1,11 +1,13 @@
-//! [`MultiRaft::collect`]: the released way to take a turn's output.
+//! [`MultiRaft::collect`] is the released way to run a turn. It wraps `collect_into` with a sink that clones the
+//! output.
 
 use crate::{CoreAddr, Epoch, LogWrite, MultiRaft, Output, PeerMessage, ShardId, Sink};
 use floe_raft::{Entries, LentAppend, Nanos, ReplicaId};
 
 impl MultiRaft {
-    /// Steps the replicas that are ready, each once at the most, and adds what they want done to `out`. What the caps
-    /// leave over waits for the next call: see [`MultiRaft::has_work`].
+    /// Runs one turn: steps each replica that has work at most once, and appends the resulting output to `out`.
+    ///
+    /// The work per turn is limited, so call this again while [`MultiRaft::has_work`] is true.
     pub fn collect(&mut self, now: Nanos, out: &mut Output) {
         let mut sink = Cloning::default();
         self.collect_into(now, out, &mut sink);
@@ -17,7 +19,7 @@ impl MultiRaft {
     }
 }
 
-/// The sink that keeps everything as plain data.
+/// A sink that stores everything as owned data.
 #[derive(Default)]
 struct Cloning {
     writes: Vec<LogWrite>,

@@ -1,12 +1,13 @@
-//! [`JobResult`]: what a job of the replicas' own brings back. [`JobDone`] says only what a state machine's jobs find.
+//! [`JobResult`] carries the result of a job that this crate starts itself. The released [`JobDone`] enum has
+//! variants only for the results of a state machine's jobs.
 
 use crate::machine::{Job, JobDone};
 use std::sync::{Arc, OnceLock};
 
-/// Has the result once its job has succeeded.
+/// A cell that is set when its job has succeeded.
 pub(crate) type JobResult<T> = Arc<OnceLock<T>>;
 
-/// A job that does `work`, and the place of its result.
+/// Returns a job that runs `work`, and the cell for its result.
 pub(crate) fn job<T: Send + Sync + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> (Job, JobResult<T>) {

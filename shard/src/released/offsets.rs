@@ -1,9 +1,10 @@
-//! How the `offset` of a released pull or chunk names a [`Place`]: its high bits count the manifest's files from 1.
+//! Encodes a [`Place`] in the `offset` field of the released pull and chunk messages. The high bits number the
+//! manifest's files from 1, and 0 means the snapshot itself.
 
 use crate::machine::FilePlace;
 use crate::snapshot::Place;
 
-/// A file may have a terabyte, and so may a snapshot.
+/// The bits for the offset within a file. They limit a file or a snapshot to one terabyte.
 const OFFSET_BITS: u32 = 40;
 
 impl Place {

@@ -1,13 +1,13 @@
-//! What released programs and peers are told in place of the refusals that they don't know.
+//! Translates newer refusals into ones that released applications and peers understand.
 
 use crate::request::{Answer, BusyReason, Refusal};
 
-/// The text that stands for [`Refusal::Stopped`].
+/// The `Unavailable` reason that stands for [`Refusal::Stopped`].
 pub const NODE_STOPPED: &str =
     "the node has shut down, or its core has failed: open it again, and use a new client";
 
 impl Refusal {
-    /// Replaces a refusal that no release has by the one that the releases give in its case.
+    /// Replaces an internal refusal with the one that released versions return in the same situation.
     #[doc(hidden)]
     pub fn make_released(&mut self) {
         *self = match *self {

@@ -1,4 +1,5 @@
-//! [`Request`]: the released way to call a [`MultiRaft`].
+//! [`Request`] is the released way to call a [`MultiRaft`]. `submit` dispatches it to the method for each kind of
+//! request.
 
 use crate::command::CommandHead;
 use crate::ids::{NodeId, Route, ShardId};
@@ -10,46 +11,48 @@ use floe_raft::Nanos;
 /// A request to one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Replicate and apply a command.
+    /// Replicates and applies a command.
     Write {
         /// The shard that owns every key of the command.
         shard: ShardId,
-        /// The encoded command: see [`crate::command`].
+        /// The encoded command. See [`crate::command`].
         command: Bytes,
     },
-    /// Read from the state machine.
+    /// Reads from the state machine.
     Read {
         /// The shard that owns every key of the query.
         shard: ShardId,
-        /// Range version of the descriptor by which the caller chose the shard.
+        /// The range epoch of the descriptor that the caller used to choose the shard.
         range_epoch: u64,
         /// What to read.
         query: Query,
-        /// How fresh.
+        /// How fresh the result must be.
         consistency: Consistency,
     },
-    /// Hand the leadership of a shard over.
+    /// Transfers the leadership of a shard.
     TransferLeadership {
         /// The shard.
         shard: ShardId,
-        /// The node whose replica is to lead.
+        /// The node whose replica should become the leader.
         to: NodeId,
     },
-    /// Change the members of a shard: one change by itself, several at once through a joint configuration
-    /// that the leader leaves by itself. Answered with `Done` once the change is committed; for several,
-    /// once the joint configuration is.
+    /// Changes the membership of a shard.
+    ///
+    /// A single change is made directly, and the answer is `Done` once it is committed. Several changes go through
+    /// a joint configuration, which the leader leaves automatically. The answer is then `Done` once the joint
+    /// configuration is committed.
     ChangeMembers {
         /// The shard.
         shard: ShardId,
-        /// 1 to [`MEMBER_CHANGES_MAX`](crate::MEMBER_CHANGES_MAX), about different nodes.
+        /// From 1 to [`MEMBER_CHANGES_MAX`](crate::MEMBER_CHANGES_MAX) changes, each for a different node.
         changes: Vec<MemberChange>,
-        /// Even if too few of the resulting voters are known to be alive and caught up.
+        /// Makes the change even if too few of the resulting voters are known to be alive and caught up.
         force: bool,
     },
 }
 
 impl Request {
-    /// The shard that is asked.
+    /// The shard that the request is for.
     pub fn shard(&self) -> ShardId {
         match self {
             Self::Write { shard, .. }
@@ -59,8 +62,8 @@ impl Request {
         }
     }
 
-    /// Whether `answer` fits this request. A faulty peer may send an answer of another kind, or rows that would make a
-    /// scan jump or never end. Later code relies on this check.
+    /// Whether `answer` is a valid response to this request. A faulty peer could send an answer of another kind, or
+    /// rows that would make a scan skip keys or never end. Later code relies on this check.
     pub fn accepts(&self, answer: &Answer) -> bool {
         match answer {
             Answer::Refused(_) | Answer::Unknown(_) => true,
@@ -79,7 +82,8 @@ impl Request {
         }
     }
 
-    /// The view that a scan goes on in. The node that holds it serves the request, whoever leads.
+    /// The view in which a scan continues. The node that holds the view serves the request, regardless of who
+    /// leads.
     pub fn view(&self) -> Option<ViewId> {
         match self {
             Self::Read { query: Query::Scan { view, .. }, .. } if !self.is_custom_query() => *view,
@@ -91,12 +95,12 @@ impl Request {
         matches!(self, Self::Read { query, .. } if query.as_custom().is_some())
     }
 
-    /// Whether it is to be served by the replica that is asked, whoever leads.
+    /// Whether the receiving replica should serve the request itself, regardless of who leads.
     pub fn is_for_local_replica(&self) -> bool {
         matches!(self, Self::Read { consistency: Consistency::LinearizableLocal, .. })
     }
 
-    /// What the request counts for in byte budgets.
+    /// The size of the request, for byte budgets.
     pub fn size(&self) -> usize {
         std::mem::size_of::<Self>()
             + match self {
@@ -110,10 +114,11 @@ impl Request {
 }
 
 impl MultiRaft {
-    /// Takes a request. The answer follows in [`crate::Output::answers`].
+    /// Submits a request. Its answer follows in [`crate::Output::answers`].
     ///
     /// # Errors
-    /// The answer, if there is one at once: a refusal, or what a stale read found.
+    /// The answer, if it is available immediately. That is a refusal, the result of a read under a lease or of a
+    /// stale read, or the stored result of a repeated exactly-once write.
     pub fn submit(&mut self, now: Nanos, id: RequestId, request: Request) -> Result<(), Answer> {
         let mut submitted = match request {
             Request::Write { shard, command } => self.submit_write(now, id, shard, command),
@@ -136,13 +141,13 @@ impl MultiRaft {
     }
 }
 
-/// Marks a [custom](Query::custom) query. No view has the number 0.
+/// Marks a [custom](Query::custom) query. No real view has the number 0.
 const CUSTOM: ViewId = ViewId { node: NodeId(0), number: 0 };
 
 impl Query {
-    /// A query for [`StateMachine::query`](crate::StateMachine::query) of the shard that owns `key`.
+    /// Builds a query for [`StateMachine::query`](crate::StateMachine::query) on the shard that owns `key`.
     ///
-    /// A [`Request`] can get no variant, so it holds the query in a `Scan` that names an impossible view.
+    /// [`Request`] cannot get a new variant, so the query is encoded as a `Scan` with an impossible view id.
     #[doc(hidden)]
     pub fn custom(key: Bytes, payload: Bytes) -> Self {
         Self::Scan { start: key, end: payload, limit: 0, bytes_max: 0, reverse: false, view: Some(CUSTOM) }

@@ -1,7 +1,10 @@
-//! [`Results`]: the released form of a shard's [`SystemState`], and its encoding.
+//! [`Results`] is the released form of a shard's [`SystemState`]. This file also defines the encoding of that
+//! state.
 //!
-//! Snapshots have room for a session table only. So the lock table and the ownership stand before the sessions, each
-//! behind a count that no session has. Only this file knows that.
+//! The snapshot format has room only for a session table. The lock table, the ownership and the recording flag are
+//! therefore stored as prefixes of that table. Each prefix is recognized by a tag at the position of the first
+//! session's result count, with a value that no real count can have. The recording flag comes first, then the
+//! ownership, and then the lock table.
 //!
 //! ```text
 //! with a lock table: 28 zeros | its length u32 | 0xFFFFFFFE | the lock table | the session table
@@ -19,13 +22,14 @@ use crate::transaction::{LOCKS_ENCODED_BYTES_MAX, LockTable};
 use bytes::{BufMut, Bytes};
 use floe_raft::{Index, Part};
 
-/// No encoded state is longer.
+/// The maximum size of an encoded state.
 pub(crate) const ENCODED_BYTES_MAX: usize = SESSIONS_BYTES_MAX + 3 * HEAD_BYTES + LOCKS_ENCODED_BYTES_MAX;
 const LOCKS_TAG: u32 = u32::MAX - 1;
 const OWNERSHIP_TAG: u32 = u32::MAX - 2;
 const RECORDING_TAG: u32 = u32::MAX - 3;
 
-/// A shard's session table: the results of its exactly-once writes.
+/// A shard's session table, which holds the results of its exactly-once writes. It also carries the shard's other
+/// internal state, such as its locks.
 #[doc(alias = "session table")]
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Results(pub(crate) SystemState);
@@ -41,52 +45,54 @@ impl Part for Results {
 }
 
 impl Results {
-    /// The result of an earlier copy of the write.
+    /// The stored result of an earlier attempt of the write.
     pub fn get(&self, stamp: Stamp) -> Option<Answer> {
         self.0.sessions.get(stamp)
     }
 
-    /// The answer to a write that isn't to be executed, because an earlier copy was, or may have been.
+    /// Returns the answer for a write that must not be applied, because an earlier attempt was applied or may have
+    /// been.
     pub fn recall(&self, stamp: Stamp) -> Option<Answer> {
         self.0.sessions.recall(stamp)
     }
 
-    /// Whether there is room for the result of a write that [`Results::recall`] had no answer for. If not, the write
-    /// must not be executed, and the results that its client no longer waits for are dropped.
+    /// Whether there is room for the result of a write for which [`Results::recall`] returned `None`.
     ///
-    /// If there is room, nothing changes: the write may still have to wait for the disk.
+    /// If not, the write must not be applied, and this drops the results that its client no longer waits for. If
+    /// there is room, this changes nothing, because the write may still have to wait for the disk.
     pub fn admit(&mut self, stamp: Stamp) -> bool {
         self.0.sessions.admit(stamp)
     }
 
-    /// [`Results::note_at`] for a table whose sessions don't expire. In any other, the session goes with the next
-    /// [`Expiry`].
+    /// Like [`Results::note_at`], for a table whose sessions do not expire. In any other table, the session would
+    /// end with the next [`Expiry`].
     pub fn note(&mut self, stamp: Stamp, answer: &Answer) {
         self.0.sessions.note_at(0, stamp, answer);
     }
 
-    /// Notes the answer to the write at `index`, which was [admitted](Results::admit). A refusal isn't noted: the next
-    /// copy may fare better.
+    /// Stores the answer to the write at `index`, which must have been [admitted](Results::admit). A refusal is not
+    /// stored, because a retry may succeed.
     pub fn note_at(&mut self, index: Index, stamp: Stamp, answer: &Answer) {
         self.0.sessions.note_at(index, stamp, answer);
     }
 
-    /// Applies the [`Expiry`] at `index`. O(sessions).
+    /// Applies the [`Expiry`] at `index`. It takes O(sessions).
     pub fn expire(&mut self, index: Index, expiry: Expiry) {
         self.0.sessions.expire(index, expiry);
     }
 
-    /// About what the sessions take in memory; 0 if there is none. It is equal on all replicas at one mark.
+    /// The approximate memory use of the sessions, or 0 if there are none. It is equal on all replicas at the same
+    /// entry.
     pub fn memory_bytes(&self) -> usize {
         self.0.sessions.memory_bytes()
     }
 
-    /// The table as bytes.
+    /// Encodes the table.
     pub fn encode(&self) -> Bytes {
         self.0.encode()
     }
 
-    /// The table that the bytes encode; `None` if they are no table.
+    /// Decodes a table. Returns `None` if the bytes are not a valid one.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (mut cursor, mut state) = (Cursor::new(bytes), SystemState::EMPTY);
         if tag(bytes) == Some(RECORDING_TAG) {
@@ -138,7 +144,7 @@ impl SystemState {
     }
 }
 
-/// Whether an encoded state has more than sessions that never expire.
+/// Whether an encoded state contains anything other than sessions that never expire.
 pub(crate) fn is_extended(encoded: &[u8]) -> bool {
     SessionTable::is_expiring(encoded)
         || matches!(tag(encoded), Some(LOCKS_TAG | OWNERSHIP_TAG | RECORDING_TAG))

@@ -1,4 +1,4 @@
-//! The log entry that ends sessions. It is of kind `Admin`, version 3.
+//! The log entry that ends client sessions. It has kind `Admin` and version 3.
 //!
 //! ```text
 //! through u64 | bound u32           numbers are little-endian
@@ -12,13 +12,15 @@ use crate::cursor::Cursor;
 
 pub(crate) const EXPIRY_VERSION: u8 = 3;
 
-/// Ends the sessions that weren't used since a log index, and sets the bound of the shard's table. It names an index
-/// and no time, so a second proposal of it, or a late commit, ends no further session.
+/// A log entry that ends the sessions that have not been used after a log index, and sets the size limit of the
+/// shard's session table.
+///
+/// It refers to an index and not to a time, so a duplicate or a late commit does not end any additional session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expiry {
-    /// Sessions end whose last write is at this index or before.
+    /// Sessions whose last write is at or before this index end.
     pub(super) through: Index,
-    /// From 1 to [`BOUND_MAX`].
+    /// The table's size limit in bytes, from 1 to [`BOUND_MAX`].
     pub(super) bound: u32,
 }
 
@@ -27,7 +29,7 @@ impl Expiry {
         Self { through, bound: bound.clamp(1, BOUND_MAX as usize) as u32 }
     }
 
-    /// The expiry that an entry holds, if it holds one.
+    /// Decodes a log entry. Returns `None` if it is not an expiry.
     pub fn of(entry: &Entry) -> Option<Self> {
         let is_one = entry.kind == EntryKind::Admin && entry.version == EXPIRY_VERSION;
         let mut cursor = is_one.then(|| Cursor::new(&entry.data))?;

@@ -1,4 +1,4 @@
-//! [`Session`]: what a shard keeps of one client session's writes, and the [`Size`] of that.
+//! [`Session`] holds the stored results of one client's writes to a shard, and [`Size`] accounts for their memory.
 
 use std::collections::VecDeque;
 use std::ops::{AddAssign, SubAssign};
@@ -10,7 +10,7 @@ use crate::cursor::Cursor;
 use crate::query::Versioned;
 use crate::request::{Answer, REPLY_BYTES_MAX};
 
-/// How much a table, or a part of one, holds.
+/// The size of a session table, or of part of one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Size {
     sessions: usize,
@@ -22,13 +22,15 @@ impl Size {
     pub(super) const ZERO: Self = Self { sessions: 0, results: 0, reply_bytes: 0 };
     pub(super) const SESSION: Self = Self { sessions: 1, ..Self::ZERO };
 
-    /// Encoded bytes in a table that has had no expiry.
+    /// The encoded size in a table that has not applied an expiry yet.
     pub(super) fn unexpiring_bytes(self) -> usize {
         28 * self.sessions + 21 * self.results + self.reply_bytes
     }
 
-    /// All replicas must refuse the same writes, so these weights are a part of the version of
-    /// [`Expiry`](super::Expiry). They are above the encoded sizes.
+    /// The size that counts against the table's limit. It is above the encoded size.
+    ///
+    /// All replicas must reject the same writes, so changing these weights needs a new version of
+    /// [`Expiry`](super::Expiry).
     pub(super) fn memory_bytes(self) -> usize {
         160 * self.sessions + 80 * self.results + self.reply_bytes
     }
@@ -58,19 +60,20 @@ impl SubAssign for Size {
     }
 }
 
-/// A write's answer as it is encoded.
+/// The stored answer to one write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Noted {
     number: u64,
     kind: u8,
-    /// The version, or the condition that failed.
+    /// The write's version, or the index of the condition that failed.
     detail: u64,
-    /// A copy: a machine's reply may be a slice of something large.
+    /// A copy of the reply, because the machine's reply may be a slice that pins a large buffer.
     reply: Box<[u8]>,
 }
 
 impl Noted {
-    /// `None` for a refusal. A table that doesn't expire keeps even a reply that is too long, as older releases do.
+    /// Returns `None` for a refusal, which is not stored. A table that does not expire keeps even an oversized
+    /// reply, because older releases do.
     pub(super) fn of(number: u64, answer: &Answer, expires: bool) -> Option<Self> {
         let (kind, detail, reply): (_, _, &[u8]) = match answer {
             Answer::Written { version } => (0, *version, &[]),
@@ -101,11 +104,11 @@ impl Noted {
 /// The results of one client session's writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Session {
-    /// No write with a lower number is executed any more.
+    /// Writes with a lower number are no longer applied.
     pub(super) lowest_open: u64,
-    /// Index of the last write that was executed; 0 in a table that has had no expiry.
+    /// The log index of the last applied write, or 0 in a table that has not applied an expiry yet.
     pub(super) used_at: Index,
-    /// In order of number.
+    /// Sorted by write number.
     results: VecDeque<Noted>,
 }
 
@@ -126,12 +129,12 @@ impl Session {
         self.find(number).ok().map(|at| self.results[at].answer())
     }
 
-    /// No write with a higher number was executed.
+    /// An upper bound on the numbers of the writes that were applied.
     pub(super) fn newest(&self) -> u64 {
         self.results.back().map_or(0, |last| last.number).max(self.lowest_open)
     }
 
-    /// Whether a write with a higher number was executed.
+    /// Whether a write with a higher number was already applied.
     pub(super) fn is_late(&self, number: u64) -> bool {
         self.results.back().is_some_and(|last| number < last.number)
     }
@@ -140,7 +143,7 @@ impl Session {
         Size { sessions: 1, ..Size::of(&self.results) }
     }
 
-    /// Returns what was added. The first result of a write stays.
+    /// Stores a result, and returns the added size. If the write already has a result, that one stays.
     pub(super) fn insert(&mut self, noted: Noted) -> Size {
         let Err(at) = self.find(noted.number) else { return Size::ZERO };
         let size = Size::of([&noted]);
@@ -148,12 +151,12 @@ impl Session {
         size
     }
 
-    /// What [`Session::advance`] would drop.
+    /// The size that [`Session::advance`] would free.
     pub(super) fn answered(&self, lowest_open: u64) -> Size {
         Size::of(self.results.iter().take_while(|noted| noted.number < lowest_open))
     }
 
-    /// Drops the results that the client no longer waits for. Returns what was dropped.
+    /// Drops the results that the client no longer waits for, and returns their size.
     pub(super) fn advance(&mut self, lowest_open: u64) -> Size {
         let answered = self.answered(lowest_open);
         self.lowest_open = self.lowest_open.max(lowest_open);

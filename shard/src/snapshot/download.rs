@@ -1,8 +1,11 @@
-//! [`Download`]: the chunks of one snapshot, from the first pull until all are checked.
+//! [`Download`] collects the chunks of one snapshot on the follower, from the first pull until the checksum is
+//! verified.
 //!
-//! A machine with files keeps a few chunks in memory, and *stages* each in files of its own. A machine without files
-//! keeps the whole snapshot beside its state. That buffer reserves the address space that the offer claims, and its
-//! memory grows with what arrives.
+//! A machine with files keeps only a few chunks in memory, and *stages* each one into its own files. For a machine
+//! without files, the whole snapshot is buffered beside the current state. That buffer reserves address space for
+//! the length in the offer, but uses memory only as the chunks arrive.
+//!
+//! `receiver.rs` owns the download, and sends the pulls that `next_pull` returns.
 
 use super::Place;
 use super::file::{SnapshotFile, SnapshotReader};
@@ -16,7 +19,7 @@ use floe_raft::{Mark, Nanos};
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
 
-/// Chunks pulled at a time from a near leader.
+/// The number of pulls in flight when the round trip to the leader is short.
 const PULLS_IN_FLIGHT: usize = 2;
 
 pub(super) struct Download {
@@ -24,9 +27,9 @@ pub(super) struct Download {
     len: u64,
     reader: SnapshotReader,
     target: Target,
-    /// Chunks that came too early, by offset.
+    /// Chunks that arrived out of order, by offset.
     ahead: BTreeMap<u64, Bytes>,
-    /// The bytes up to here were asked for.
+    /// The bytes up to this offset have been requested.
     pulled: u64,
     heard_at: Nanos,
 }
@@ -37,40 +40,40 @@ enum Target {
     Files(Staging),
 }
 
-/// Chunks on their way into a machine's files.
+/// Chunks that are being written into a machine's files.
 struct Staging {
     stage: Box<dyn Stage>,
-    /// Chunks whose turn has come, and where each ends in the snapshot's file.
+    /// Chunks that are next in order, each with its end offset in the snapshot file.
     waiting: VecDeque<(u64, Bytes)>,
-    /// The job that is under way, and where its chunk ends.
+    /// The token of the running job, and the end offset of its chunk.
     job: Option<(u64, u64)>,
-    /// The snapshot's file is staged up to here.
+    /// The snapshot file is staged up to this offset.
     staged_to: u64,
-    /// What is missing of the files, if the snapshot is a manifest.
+    /// The missing parts of the files, if the snapshot is a manifest.
     files: FilePulls,
 }
 
-/// A snapshot that is complete, and is what was offered.
+/// A snapshot that is complete and matches its offer.
 pub(super) struct Received {
     pub(super) head: DumpHead,
     pub(super) system: SystemState,
-    /// What the machine is to restore.
+    /// The bytes to pass to the machine's `restore`.
     pub(super) body: Bytes,
-    /// Length of what is saved, if a follower could be sent that, too.
+    /// The length of the saved file, if that file can also be sent to a follower.
     pub(super) len: Option<NonZeroU64>,
 }
 
 /// How a download ends.
 pub(super) enum End {
-    /// With this file, which is to be saved.
+    /// The snapshot is complete, and this file has to be saved.
     Whole(Box<dyn Dump>, Box<Received>),
     Failed,
-    /// What came is not what was offered.
+    /// The data does not match the offer or its checksum.
     Corrupt,
 }
 
 impl Download {
-    /// `None` = there is no memory for it.
+    /// Returns `None` if the buffer cannot be allocated.
     pub(super) fn new(
         now: Nanos,
         offered: (ShardId, Mark),
@@ -93,7 +96,7 @@ impl Download {
         self.reader.read() > 0
     }
 
-    /// Since when it waits for the leader; `None` = it waits for its own job.
+    /// Since when the download has been waiting for the leader, or `None` if it is waiting for its own job.
     pub(super) fn waits_since(&self) -> Option<Nanos> {
         (!matches!(self.target, Target::Files(Staging { job: Some(_), .. }))).then_some(self.heard_at)
     }
@@ -113,7 +116,9 @@ impl Download {
             }
             (Place::File(_), _) => return Some(End::Failed),
         };
-        // Exactly a chunk that was asked for: other cuts of the same bytes could wait here without bound.
+
+        // Accept only the exact chunks that were requested. Otherwise overlapping pieces could pile up in `ahead`
+        // without limit.
         let len = chunk_bytes.min(self.len.saturating_sub(offset));
         if offset >= self.pulled || !offset.is_multiple_of(chunk_bytes) || data.len() as u64 != len {
             return Some(End::Failed);
@@ -121,7 +126,7 @@ impl Download {
         self.add(offset, data).is_none().then_some(End::Corrupt)
     }
 
-    /// A chunk is staged, or couldn't be; or all are, and the machine has named its files.
+    /// Handles the result of a staging job. The last job returns the bytes that refer to the machine's new files.
     pub(super) fn on_staged(&mut self, now: Nanos, token: u64, done: Option<JobDone>) -> Option<End> {
         let Target::Files(staging) = &mut self.target else { return None };
         (staging.staged_to, self.heard_at) = (staging.job.take_if(|(job, _)| *job == token)?.1, now);
@@ -130,13 +135,17 @@ impl Download {
             staging.files.add_lacking(staging.stage.take_lacking());
             return None;
         };
+
+        // The file to save is not the one that was received. It has the same header, but its body refers to the
+        // staged files.
         let head = self.reader.head().expect("it was read before all was staged").clone();
         let system = std::mem::take(&mut self.reader.system);
         let file = SnapshotFile::new(&head, &system.encode(), Box::new(body.clone()));
         Some(End::Whole(Box::new(file), Box::new(Received { head, system, body, len: None })))
     }
 
-    /// Stages the next chunk, or hands out the whole. It does nothing if nothing has come since the last call.
+    /// Stages the next chunk, or returns the complete snapshot. It does nothing if nothing has arrived since the
+    /// last call.
     pub(super) fn advance(&mut self, start_job: impl FnOnce(Job) -> u64) -> Option<End> {
         let (is_whole, reader) = (self.reader.read() == self.len, &mut self.reader);
         match &mut self.target {
@@ -164,7 +173,8 @@ impl Download {
         None
     }
 
-    /// Offset and length of the chunk to ask for next, if the window has room. A far leader gets `more` pulls.
+    /// The position and length of the next chunk to request, if the window has room. `more` widens the window for a
+    /// distant leader.
     pub(super) fn next_pull(&mut self, chunk_bytes: u64, more: usize) -> Option<(Place, u64)> {
         let window = READS_MAX.min(PULLS_IN_FLIGHT + more) as u64;
         if self.pulled < self.len && self.pulled - self.done_to() < window * chunk_bytes {
@@ -176,7 +186,8 @@ impl Download {
         staging.files.next_pull(chunk_bytes, more).map(|(place, len)| (Place::File(place), len))
     }
 
-    /// Adds a chunk. One that came too early waits, and a duplicate is dropped. `None` = it isn't what was offered.
+    /// Adds a chunk. One that is out of order is buffered, and a duplicate is dropped. Returns `None` if the data
+    /// is not the snapshot that was offered.
     fn add(&mut self, offset: u64, data: Bytes) -> Option<()> {
         if offset < self.reader.read() {
             return Some(());
@@ -193,7 +204,7 @@ impl Download {
         self.reader.head().is_none_or(|head| (head.shard, head.mark) == self.offered).then_some(())
     }
 
-    /// No chunk before this offset waits in memory.
+    /// The offset before which no chunk is still buffered for staging.
     fn done_to(&self) -> u64 {
         match &self.target {
             Target::Files(staging) if staging.job.is_some() || !staging.waiting.is_empty() => {

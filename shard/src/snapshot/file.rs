@@ -1,5 +1,7 @@
-//! The format of a snapshot's file. It has a head that says what the snapshot is, the state machine's own bytes, and a
-//! checksum. So a snapshot can be written, sent and taken apart piece by piece, however large it is.
+//! The format of a snapshot file.
+//!
+//! A header identifies the snapshot, the state machine's own bytes follow, and a checksum comes last. A snapshot of
+//! any size can therefore be written, sent and parsed as a stream.
 //!
 //! ```text
 //!  0  magic "FLOEDUMP"
@@ -11,11 +13,13 @@
 //! ..  body: what the state machine's `Dump` wrote
 //! end-8  checksum u64: CRC-64/NVME over all before it
 //! ```
-//! The same bytes travel to a follower and may become its file. That is why neither replica nor generation is in
-//! them.
 //!
-//! A snapshot has the lowest version that can hold it, so that older releases read it: 2 without sessions, 3 with a
-//! session table that has had no [`Expiry`](crate::Expiry) and has only sessions, and 4 with all others.
+//! The same bytes are sent to a follower and may become its file, which is why they contain neither the replica id
+//! nor the generation.
+//!
+//! A snapshot is written in the lowest version that can represent it, so that older releases can read it. Version 2
+//! has no sessions. Version 3 has a session table that has not applied an [`Expiry`](crate::Expiry), and no other
+//! system state. Version 4 covers everything else.
 
 use crate::cursor::Cursor;
 use crate::descriptor::Descriptor;
@@ -32,43 +36,44 @@ const MAGIC: &[u8; 8] = b"FLOEDUMP";
 const VERSION: u32 = 2;
 const VERSION_WITH_SESSIONS: u32 = 3;
 const VERSION_WITH_EXPIRY: u32 = 4;
-/// Magic, version and length of the head.
+/// The size of the magic, the version and the header length.
 const OPENING_BYTES: usize = 16;
 const FIXED_BYTES: usize = 48;
 const FOOT_BYTES: usize = 8;
 
-/// A head is never longer. Descriptor and membership, with two keys and some tens of replicas, take less than 1 MiB.
+/// The maximum length of a header. The descriptor and the membership, with two keys and some tens of replicas, take
+/// less than 1 MiB.
 fn head_bytes_max(version: u32) -> usize {
     (1 << 20) + if version == VERSION_WITH_EXPIRY { ENCODED_BYTES_MAX } else { 0 }
 }
 
-/// Why bytes are not a snapshot. None of them may be used then.
+/// The reason why some bytes are not a valid snapshot. None of their content may be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[doc(alias = "SnapshotError")]
 pub enum DumpError {
-    /// It doesn't begin as a snapshot does.
+    /// The bytes do not begin with the snapshot magic.
     #[doc(alias = "NotASnapshot")]
     #[error("not a snapshot")]
     NotADump,
-    /// Written by another version.
+    /// The snapshot has a format version that this release does not know.
     #[error("a snapshot of version {0}, not known here")]
     Version(u32),
-    /// It ends within its head, or before its checksum.
+    /// The bytes end within the header, or before the checksum.
     #[error("{is} bytes are too few for a snapshot")]
     Length {
-        /// Bytes that are there.
+        /// The number of bytes that are present.
         is: u64,
     },
-    /// Some byte is not what was written, or some are missing.
+    /// The snapshot is corrupt or truncated.
     #[error("checksum {is:016x} instead of {should:016x}")]
     Checksum {
-        /// Checksum of what is there.
+        /// The checksum that was computed.
         is: u64,
-        /// Checksum that was written.
+        /// The checksum that is stored in the file.
         should: u64,
     },
-    /// The head makes no sense.
+    /// The header is malformed.
     #[error("the head of the snapshot makes no sense")]
     Head,
 }
@@ -80,7 +85,7 @@ impl DumpHead {
     }
 }
 
-/// A whole snapshot file, to be written in the background.
+/// A complete snapshot file, ready to be written on a background thread.
 pub(crate) struct SnapshotFile {
     head: Vec<u8>,
     body: Box<dyn Dump>,
@@ -102,7 +107,7 @@ impl Dump for SnapshotFile {
     }
 }
 
-/// Passes on what is written, and computes its checksum.
+/// A writer that computes the checksum of what passes through it.
 struct Summed<'a> {
     out: &'a mut dyn Write,
     digest: Digest,
@@ -124,13 +129,13 @@ fn new_digest() -> Digest {
     Digest::new(CrcAlgorithm::Crc64Nvme)
 }
 
-/// The file of a snapshot whose body is at hand.
+/// Builds a snapshot file from a header and a body that is already in memory.
 #[doc(alias = "encode_snapshot")]
 pub fn encode_dump(head: &DumpHead, body: &Bytes) -> Vec<u8> {
     encode_dump_with(head, &[], body)
 }
 
-/// [`encode_dump`] with an encoded session table ([`Results`]).
+/// Like [`encode_dump`], but includes an encoded session table ([`Results`]).
 pub fn encode_dump_with(head: &DumpHead, results: &[u8], body: &Bytes) -> Vec<u8> {
     let file = Box::new(SnapshotFile::new(head, results, Box::new(body.clone())));
     let mut bytes = Vec::new();
@@ -155,6 +160,7 @@ fn encode_head(head: &DumpHead, sessions: &[u8]) -> Vec<u8> {
     let parts = [&descriptor[..], &membership[..], sessions_len, sessions];
     let head_len = (FIXED_BYTES + parts.iter().map(|part| part.len()).sum::<usize>()).next_multiple_of(8);
     assert!(head_len <= head_bytes_max(version), "a snapshot's head of {head_len} bytes");
+
     let mut out = Vec::with_capacity(head_len);
     out.extend_from_slice(MAGIC);
     out.extend_from_slice(&version.to_le_bytes());
@@ -170,35 +176,33 @@ fn encode_head(head: &DumpHead, sessions: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Checks every byte of a snapshot and takes it apart without copying its body. Needs the whole file;
-/// reads it once.
+/// Verifies a complete snapshot file in one pass, and returns its header and body. The body is not copied.
 ///
 /// # Errors
-/// See [`DumpError`]: anything but exactly what was written is refused.
+/// A [`DumpError`] if the bytes are not exactly what was written.
 #[doc(alias = "open_snapshot")]
 pub fn open_dump(bytes: &Bytes) -> Result<(DumpHead, Bytes), DumpError> {
     open_dump_with(bytes).map(|(head, _, body)| (head, body))
 }
 
-/// [`open_dump`] that also returns the snapshot's session table.
+/// Like [`open_dump`], but also returns the snapshot's session table.
 ///
 /// # Errors
-/// As there.
+/// As for `open_dump`.
 pub fn open_dump_with(bytes: &Bytes) -> Result<(DumpHead, Results, Bytes), DumpError> {
     let mut reader = SnapshotReader::new(bytes.len() as u64);
     let body = reader.take(bytes)?;
     Ok((reader.finish()?.clone(), Results(reader.system), body))
 }
 
-/// Takes a snapshot's file apart as it comes in, in parts that are cut anywhere. Only its head is gathered in
-/// memory.
+/// A streaming parser for a snapshot file. The input may be divided at any offsets. Only the header is buffered.
 pub(crate) struct SnapshotReader {
     len: u64,
     read: u64,
-    /// The head's bytes, until all of them are here.
+    /// The header's bytes, until all of them have arrived.
     head_bytes: Vec<u8>,
     head: Option<DumpHead>,
-    /// It comes with the head.
+    /// The system state from the header.
     pub(super) system: SystemState,
     head_len: usize,
     digest: Digest,
@@ -216,15 +220,15 @@ impl SnapshotReader {
         self.read
     }
 
-    /// The snapshot's head, once it has come. Whether it is true only [`SnapshotReader::finish`] tells.
+    /// The snapshot's header, once it has arrived. It is unverified until [`SnapshotReader::finish`] succeeds.
     pub(crate) fn head(&self) -> Option<&DumpHead> {
         self.head.as_ref()
     }
 
-    /// Takes the next part, and returns what of the body it holds, as a slice of it.
+    /// Consumes the next part of the file, and returns the slice of it that belongs to the body.
     ///
     /// # Errors
-    /// It can't be a snapshot.
+    /// The header is invalid.
     pub(crate) fn take(&mut self, part: &Bytes) -> Result<Bytes, DumpError> {
         let left = self.len.saturating_sub(FOOT_BYTES as u64).saturating_sub(self.read);
         let summed = part.len().min(usize::try_from(left).unwrap_or(usize::MAX));
@@ -235,7 +239,7 @@ impl SnapshotReader {
         Ok(part.slice(of_head..summed))
     }
 
-    /// Takes the head out of this part, and returns how much of it that was.
+    /// Consumes the header bytes in this part, and returns their number.
     fn take_head(&mut self, part: &[u8]) -> Result<usize, DumpError> {
         let before = self.head_bytes.len();
         let opening = part.len().min(OPENING_BYTES.saturating_sub(before));
@@ -252,15 +256,15 @@ impl SnapshotReader {
         Ok(head_len - before)
     }
 
-    /// The body of the file, once all of it was read.
+    /// The body of `file`. Call it only after the whole file was read.
     pub(crate) fn body_of(&self, file: &Bytes) -> Bytes {
         file.slice(self.head_len..file.len() - FOOT_BYTES)
     }
 
-    /// The whole file was read. Returns its head if every byte is what was written.
+    /// Verifies the checksum after the whole file was read, and returns the header.
     ///
     /// # Errors
-    /// They aren't.
+    /// The file is truncated or corrupt.
     pub(crate) fn finish(&self) -> Result<&DumpHead, DumpError> {
         let Some(should) = self.foot.first_chunk().filter(|_| self.foot.len() == FOOT_BYTES) else {
             return Err(DumpError::Length { is: self.read });
@@ -274,7 +278,7 @@ impl SnapshotReader {
     }
 }
 
-/// Length of the head that begins so; `None` = its first bytes aren't there yet.
+/// The length of the header that begins with `bytes`, or `None` if too few bytes have arrived to tell.
 fn head_len(bytes: &[u8]) -> Result<Option<usize>, DumpError> {
     if !MAGIC.starts_with(&bytes[..bytes.len().min(MAGIC.len())]) {
         return Err(DumpError::NotADump);
@@ -292,7 +296,7 @@ fn head_len(bytes: &[u8]) -> Result<Option<usize>, DumpError> {
     }
 }
 
-/// A whole head, whose first bytes are right.
+/// Decodes a complete header whose magic, version and length were already checked.
 fn decode_head(bytes: &[u8]) -> Option<(DumpHead, Results)> {
     let mut cursor = Cursor::new(bytes);
     let (_, version, _) = (cursor.take(MAGIC.len())?, cursor.u32()?, cursor.u32()?);
@@ -309,7 +313,7 @@ fn decode_head(bytes: &[u8]) -> Option<(DumpHead, Results)> {
         .then_some((DumpHead { shard, mark, descriptor, membership }, sessions))
 }
 
-/// A membership as in an entry ([`Membership::encode`]), with nothing after it.
+/// Decodes a membership in the format of a log entry ([`Membership::encode`]), and rejects trailing bytes.
 fn decode_membership(bytes: &[u8]) -> Option<Membership> {
     let (membership, rest) = Membership::decode(&Bytes::copy_from_slice(bytes))?;
     rest.is_empty().then_some(membership)

@@ -1,4 +1,5 @@
-//! [`FilePulls`]: the chunks of a manifest's files that a follower has yet to pull, or to stage.
+//! [`FilePulls`] is the follower's sliding window over the files of a manifest. It tracks the chunks that still
+//! have to be pulled or staged, and releases them for staging in order.
 
 use super::file_reads::WAITING_MAX;
 use std::collections::VecDeque;
@@ -7,9 +8,10 @@ use bytes::Bytes;
 
 use crate::machine::FilePlace;
 
-/// Pulls without an answer of a near leader. Appends share their connection, and wait behind them.
+/// The most unanswered pulls when the leader is near. It is small because appends share the connection and queue
+/// behind the chunks.
 const UNANSWERED_MAX: usize = 3;
-/// Chunks that are pulled while a job stages those before them.
+/// The most chunks that are pulled ahead while a job stages earlier ones.
 const UNSTAGED_MAX: usize = 8;
 
 struct Pull {
@@ -20,7 +22,7 @@ struct Pull {
 
 #[derive(Default)]
 pub(super) struct FilePulls {
-    /// For each file: from where on it isn't pulled, and its length.
+    /// For each file, the first position that has not been pulled, and the file's length.
     unpulled: VecDeque<(FilePlace, u64)>,
     pulled: VecDeque<Pull>,
 }
@@ -34,7 +36,7 @@ impl FilePulls {
         self.unpulled.is_empty() && self.pulled.is_empty()
     }
 
-    /// The chunk to ask for next, if the window has room.
+    /// The next chunk to request, if the window has room.
     pub(super) fn next_pull(&mut self, chunk_bytes: u64, more: usize) -> Option<(FilePlace, u64)> {
         let more = more.min(WAITING_MAX - UNANSWERED_MAX);
         let unanswered = self.pulled.iter().filter(|pull| pull.data.is_none()).count();
@@ -49,13 +51,13 @@ impl FilePulls {
         Some((place, len))
     }
 
-    /// Takes a chunk; one that nobody waits for is dropped. Returns false if it has the wrong length.
+    /// Stores a chunk, or drops it if it was not requested. Returns false if it has the wrong length.
     pub(super) fn on_chunk(&mut self, place: FilePlace, data: Bytes) -> bool {
         let pull = self.pulled.iter_mut().find(|pull| pull.place == place);
         pull.is_none_or(|pull| pull.data.insert(data).len() as u64 == pull.len)
     }
 
-    /// Takes out the chunks before which none is missing.
+    /// Removes and returns the chunks that have arrived without a gap before them.
     pub(super) fn take_ready(&mut self) -> Vec<(FilePlace, Bytes)> {
         let ready = std::iter::from_fn(|| self.pulled.pop_front_if(|pull| pull.data.is_some()));
         ready.filter_map(|pull| Some((pull.place, pull.data?))).collect()

@@ -1,5 +1,7 @@
-//! [`FileReads`]: what one follower has asked of an export's files. One chunk is read at a time, in the order of the
-//! pulls, so that the machine can check a file as it goes by.
+//! [`FileReads`] serves one follower's pulls of exported files on the leader.
+//!
+//! It reads one chunk at a time, in the order of the pulls, so that the machine can verify a file while it streams
+//! past.
 
 use crate::released::job::{JobResult, job};
 use std::collections::VecDeque;
@@ -12,7 +14,7 @@ use crate::ids::ShardId;
 use crate::machine::{Dump, Export, FilePlace};
 use crate::outbox::{Outbox, Waiter};
 
-/// Pulls that wait. Further ones are dropped.
+/// The most pulls that may be queued. Further ones are dropped.
 pub(super) const WAITING_MAX: usize = 8;
 
 /// The body of a snapshot that is a manifest.
@@ -27,7 +29,7 @@ impl Dump for Manifest {
 pub(super) struct FileReads {
     export: Arc<dyn Export>,
     waiting: VecDeque<(FilePlace, u32)>,
-    /// The job under way, what it reads, and where it leaves that.
+    /// The running job's token, the position that it reads, and its result.
     reading: Option<(u64, FilePlace, JobResult<Bytes>)>,
     pub(super) percent: u8,
     has_pulled: bool,
@@ -38,7 +40,7 @@ impl FileReads {
         Self { export, waiting: VecDeque::new(), reading: None, percent: 0, has_pulled: false }
     }
 
-    /// Whether the follower has asked for nothing but the manifest.
+    /// Whether the follower has requested nothing but the manifest so far.
     pub(super) fn is_untouched(&self) -> bool {
         !self.has_pulled
     }
@@ -50,7 +52,8 @@ impl FileReads {
         self.maybe_read(shard, outbox);
     }
 
-    /// What a job has read, if it was one of these. The bytes are empty if it has failed.
+    /// Returns the chunk that a job has read, or `None` if the job belongs to another transfer. The bytes are empty
+    /// if the read failed.
     pub(super) fn on_job(
         &mut self,
         shard: ShardId,

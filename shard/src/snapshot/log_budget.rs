@@ -1,21 +1,23 @@
-//! One budget for the logs in memory of all shards of a core. It is its part of the node's, and what it borrows.
+//! The memory budget for the Raft logs of all shards of a core. It consists of the core's share of the node's
+//! budget, and what the core borrows from others.
 //!
-//! A log is kept in memory at least until every follower has it. One slow follower per shard could thus fill
-//! the memory of a node with many shards, though each shard is within its own bound. When memory runs short, it is
-//! taken back in this order:
+//! A log normally stays in memory until every follower has it. On a node with many shards, one slow follower per
+//! shard could therefore exhaust the memory although each shard is within its own limit. When memory runs short,
+//! the core reacts in three stages:
 //!
-//! 1. *From half of the budget on* (pressed) leaders send less to followers that hold less than what is committed
-//!    without them ([`floe_raft::Raft::set_pressed`]). Log that is saved and that only such followers need is dropped,
-//!    first where it is most, which is where the slowest are; they get the snapshot. What isn't saved yet is saved, the
-//!    largest first. From three quarters on, transfers hold up nothing either.
-//! 2. *At all of it* (full) callers are told `Busy`.
-//! 3. Followers here take no further commands, and say so, but only if what is committed takes half of the budget.
-//!    This core can get rid of that much by itself, by saving a snapshot. What isn't committed depends on other cores,
-//!    which may be full of what waits for this one: if each waited for the others, none would go on.
+//! 1. From half of the budget on, the core is *pressed*. Leaders send less to followers that are behind the commit
+//!    index ([`floe_raft::Raft::set_pressed`]). Log that is covered by a snapshot and that only such followers need
+//!    is dropped, starting with the shards that have the most, and those followers get a snapshot instead. Shards
+//!    with log that no snapshot covers yet are saved, largest first. From three quarters on, snapshot transfers
+//!    that pin log are aborted as well.
+//! 2. At the whole budget, the core is *full*, and callers get `Busy`.
+//! 3. Followers on a full core reject further commands, but only if committed entries take half of the budget. The
+//!    core can free those on its own, by saving snapshots. Uncommitted entries depend on other cores, which may in
+//!    turn be full of entries that wait for this one, so rejecting commands because of them could deadlock.
 //!
-//! Both levels end at three quarters of where they begin, so that they don't come and go with every entry. The count
-//! follows each replica's turn, and the levels follow each turn of the core. Refusing commands (3), and the search
-//! for what to drop, follow each heartbeat.
+//! The first two stages end only at three quarters of the level at which they begin, so that they do not flap with
+//! every entry. The byte count is updated after each replica's step, and these two stages after each turn of the
+//! core. The third stage and the search for log to drop run once per heartbeat interval.
 
 use super::log_cut::maybe_compact;
 use super::schedule::Schedule;
@@ -25,12 +27,12 @@ use crate::outbox::Outbox;
 use crate::table::Table;
 use std::cmp::Reverse;
 
-/// The bytes that the logs take, and the backpressure that follows from them.
+/// The memory use of the logs, and the backpressure that results from it.
 #[derive(Debug, Default)]
 pub(crate) struct LogBudget {
-    /// Bytes of the logs of all replicas, as of their last turns.
+    /// The total size of the logs of all replicas, as of their last turns.
     bytes: usize,
-    /// What the core may use beyond its own part.
+    /// The bytes that the core may use beyond its own share.
     pub(crate) borrowed: usize,
     is_pressed: bool,
     is_full: bool,
@@ -42,17 +44,17 @@ impl LogBudget {
         self.bytes
     }
 
-    /// Whether callers' proposals are refused.
+    /// Whether proposals from callers are rejected.
     pub(crate) fn is_full(&self) -> bool {
         self.is_full
     }
 
-    /// Whether followers take no commands.
+    /// Whether followers reject commands.
     pub(crate) fn refuses_appends(&self) -> bool {
         self.refuses_appends
     }
 
-    /// Drops log that is saved and that nobody needs ([`maybe_compact`]), and counts the rest.
+    /// Truncates the replica's in-memory log where possible ([`maybe_compact`]), and updates the count.
     pub(crate) fn compact(&mut self, replica: &mut Replica, log_bytes_max: Option<usize>) {
         self.forget(replica);
         maybe_compact(replica, log_bytes_max);
@@ -60,14 +62,15 @@ impl LogBudget {
         self.bytes += replica.save.log_bytes_counted;
     }
 
-    /// The replica's log counts no more.
+    /// Removes the replica's log from the count.
     pub(crate) fn forget(&mut self, replica: &mut Replica) {
         let counted = std::mem::take(&mut replica.save.log_bytes_counted);
         assert!(counted <= self.bytes, "{}: {counted} of {self:?}", replica.shard);
         self.bytes -= counted;
     }
 
-    /// Sets the levels by the count. O(shards of this core) when memory begins or ceases to be short.
+    /// Updates the pressed and full flags from the count. It takes O(shards of this core) when the pressed flag
+    /// changes.
     pub(crate) fn update_levels(&mut self, table: &mut Table) {
         let max = table.config().core_log_bytes_max + self.borrowed;
         let is_above = |was, level: usize| self.bytes >= if was { level / 4 * 3 } else { level };
@@ -75,11 +78,12 @@ impl LogBudget {
         table.set_pressed(self.is_pressed);
     }
 
-    /// Takes memory back if it is short, down to three eighths of the budget. O(shards of this core) then.
+    /// If memory is short, frees it down to three eighths of the budget. That takes O(shards of this core).
     pub(crate) fn relieve(&mut self, schedule: &mut Schedule, table: &mut Table, outbox: &mut Outbox) {
         if !self.is_pressed && !self.refuses_appends {
             return;
         }
+
         let max = table.config().core_log_bytes_max + self.borrowed;
         let aim = max / 8 * 3;
         self.drop_for_laggards(aim, table);
@@ -89,11 +93,13 @@ impl LogBudget {
         if self.bytes > aim {
             schedule.want_largest(|it| it.save.unsaved_bytes.min(it.raft.log_bytes()) as u64, table);
         }
+
         let uncommitted = || table.range(..).map(|(_, replica)| replica.raft.uncommitted_log_bytes()).sum();
         self.refuses_appends = self.is_full && self.bytes.saturating_sub(uncommitted()) >= max / 2;
     }
 
-    /// Drops log that is saved and that only laggards need, first where it is most.
+    /// Drops log that a snapshot covers and that only lagging followers need, starting with the shards that have
+    /// the most.
     fn drop_for_laggards(&mut self, aim: usize, table: &mut Table) {
         let saved = table.range(..).map(|(slot, replica)| (saved_bytes(replica), slot));
         let mut saved: Vec<_> = saved.filter(|(bytes, _)| *bytes > 0).collect();
@@ -106,13 +112,13 @@ impl LogBudget {
         }
     }
 
-    /// The shard that keeps most log for a transfer gives that up: a follower whose disk doesn't take its snapshot
-    /// must not stop the others. It gets a newer one.
+    /// Aborts the transfers of the shard that pins the most log for them. A follower whose disk is too slow for its
+    /// snapshot must not stall the other shards. It gets a newer snapshot later.
     fn give_up_a_transfer(&mut self, table: &mut Table, outbox: &mut Outbox) {
         let holding = table.range(..).filter(|(_, replica)| replica.work.outgoing.is_sending());
         let held = holding.map(|(slot, replica)| (saved_bytes(replica), slot));
-        // If the transfer holds no log, giving it up would gain nothing. And what isn't committed may wait for just
-        // this follower.
+        // Aborting a transfer that pins no log would gain nothing, and uncommitted entries may be waiting for
+        // exactly this follower.
         if let Some((_, slot)) = held.filter(|(bytes, _)| *bytes > 0).max_by_key(|(bytes, _)| *bytes) {
             sender::fail(slot, |transfer| !transfer.is_waiting(), table, outbox);
             self.compact(&mut table[slot], None);
@@ -120,7 +126,8 @@ impl LogBudget {
     }
 }
 
-/// Bytes of the log that are saved already; roughly, as entries that aren't applied count among them.
+/// The bytes of in-memory log that a snapshot already covers. This is an overestimate, because it includes
+/// unapplied entries.
 fn saved_bytes(Replica { raft, base, save, .. }: &Replica) -> usize {
     let is_any_saved = raft.first_index() <= base.flushed.index;
     if is_any_saved { raft.log_bytes().saturating_sub(save.unsaved_bytes) } else { 0 }

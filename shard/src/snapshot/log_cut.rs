@@ -1,17 +1,24 @@
-//! How a shard's log becomes shorter: in memory, and in the segments of the core's log on the disk.
+//! Truncates a shard's Raft log, both in memory and in the segments of the core's WAL.
 //!
-//! A segment can go once no shard needs a record in it. A shard that nobody writes to would keep its last records in an
-//! old segment for ever. So its few entries are *copied forward*: one `Reset` record states all of the shard anew. That
-//! is done once between two snapshots; if the shard pins the log again, it is saved.
+//! # On disk
 //!
-//! A busy shard is never copied forward if its machine has files, because a flush writes only what is new. So it drops
-//! an entry from memory as soon as the entry is applied and every replica holds it. The next entries then take the same
-//! memory, which is still in the processor's cache.
+//! A WAL segment can be freed once no shard needs any of its records. A shard that is never written would pin its
+//! last records in an old segment forever. Its few entries are therefore *copied forward*: one `Reset` record
+//! restates the whole replica at the end of the WAL. That happens at most once between two snapshots. If the shard
+//! pins the WAL again, it saves a snapshot.
 //!
-//! Once the logs of a core take a few megabytes, every such shard that has a turn does the same. Otherwise each write
-//! to one of thousands of shards would take fresh memory, and in the end they would all be flushed for it.
+//! # In memory
 //!
-//! Leaders say up to where all members hold the log. So followers keep what laggards lack, and a new leader has it.
+//! Copying forward needs the entries in memory, but a *busy* shard whose machine has files is never copied forward,
+//! because a flush writes only what is new. Such a shard drops each entry from memory as soon as it is applied and
+//! every replica has it. New entries then reuse the same memory, which is still in the CPU cache.
+//!
+//! Once the logs of a core take a few megabytes, every shard with files that is written counts as busy. Otherwise
+//! each write to one of thousands of shards would take fresh memory, until all of them had to be flushed to free
+//! it.
+//!
+//! Leaders tell their followers up to which index all members have the log. Followers therefore keep what a lagging
+//! member lacks, so that a new leader can still send it.
 
 use super::log_budget::LogBudget;
 use super::schedule::{Reason, SaveState, Schedule};
@@ -21,23 +28,26 @@ use crate::ids::ShardId;
 use crate::table::Table;
 use floe_raft::{Entry, Mark, Raft};
 
-/// A shard with at most this much log since its last snapshot is copied forward once, before it is saved.
+/// A shard with at most this much log since its last snapshot is copied forward once before it has to save a
+/// snapshot.
 const RESET_BYTES_MAX: usize = 1 << 20;
-/// A shard is busy once this much was applied since its last snapshot.
+/// A shard is busy once it has applied this many bytes since its last snapshot.
 const BUSY_BYTES: usize = 128 << 10;
-/// The same, as a part of a small `flush_log_bytes`, at which the shard would be saved before it is busy.
+/// The busy threshold is at most `flush_log_bytes` divided by this. With a small setting, the shard would otherwise
+/// be saved before it ever became busy.
 const BUSY_PART: usize = 32;
-/// Beyond so many bytes of logs in memory, every shard that is written counts as busy.
+/// When all logs in memory exceed this size, every shard that is written counts as busy.
 const CROWDED_BYTES: usize = 4 << 20;
-/// The same, as a part of a small budget for logs.
+/// That threshold is at most the core's log budget divided by this.
 const CROWDED_PART: usize = 4;
-/// Shards that one pass copies forward at most. With a pass every 20 ms ten thousand cold ones take less than a second.
+/// The most shards that one pass copies forward. At one pass every 20 ms, ten thousand cold shards take less than a
+/// second.
 const RESETS_PER_PASS: usize = 256;
-/// Bytes of log after which a pass copies no further shard.
+/// A pass ends once it has copied this many bytes.
 const RESET_BYTES_PER_PASS: usize = 4 << 20;
 
 impl Schedule {
-    /// Copies these shards forward, or has them saved first, as far as one pass goes.
+    /// Copies these shards forward, or queues them for a snapshot first, up to the limits of one pass.
     pub(crate) fn free_bases(&mut self, pinning: &[ShardId], table: &mut Table) {
         let (now, mut resets, mut bytes) = (table.now(), 0, 0);
         for &shard in pinning {
@@ -63,20 +73,21 @@ impl Schedule {
 }
 
 impl LogBudget {
-    /// Drops applied entries from memory that no follower needs, unless the shard may yet be copied forward.
+    /// Drops applied entries that no follower needs from memory, unless the shard may still be copied forward.
     pub(crate) fn maybe_drop_applied(&self, slot: usize, table: &mut Table) {
         if self.is_busy(&table[slot], table.config()) && table[slot].machine.has_files() {
             let Replica { raft, applied, save, work, incoming, .. } = &mut table[slot];
             if work.splitting.is_none() && !incoming.is_installing() && !work.outgoing.has_transfers() {
-                // A `Reset` may follow the snapshot that is being saved, with all entries after the snapshot's mark.
+                // A `Reset` may follow the snapshot that is being saved, and needs all entries after that
+                // snapshot's mark.
                 let unneeded = save.saving.as_ref().map_or(*applied, |saving| saving.mark);
                 raft.compact(unneeded.index.min(raft.held_by_all()));
             }
         }
     }
 
-    /// Entries were just applied. If the shard keeps them to be copied forward, they are detached while they are in the
-    /// processor's cache.
+    /// Detaches the entries that were just applied, if the shard will keep them for copying forward. This is
+    /// cheapest now, while they are in the CPU cache.
     pub(crate) fn maybe_detach(&self, slot: usize, table: &mut Table) {
         if !self.is_busy(&table[slot], table.config()) && table[slot].machine.has_files() {
             let Replica { attached, applied, raft, .. } = &mut table[slot];
@@ -84,7 +95,8 @@ impl LogBudget {
         }
     }
 
-    /// Whether the shard has applied much since its last snapshot, or anything while the logs of all shards take much.
+    /// Whether the shard has applied a lot since its last snapshot, or anything at all while the core's logs are
+    /// large.
     fn is_busy(&self, replica: &Replica, config: &ShardConfig) -> bool {
         let is_crowded = self.bytes() > CROWDED_BYTES.min(config.core_log_bytes_max / CROWDED_PART);
         let has_dropped = replica.raft.first_index() > replica.base.flushed.index + 1;
@@ -95,8 +107,10 @@ impl LogBudget {
 }
 
 impl SaveState {
-    /// Bytes of the log since the last snapshot, if that is to be copied forward: because it is little and wasn't
-    /// before, or because another snapshot would have the same mark as the last one.
+    /// The size of the log since the last snapshot, if that log should be copied forward.
+    ///
+    /// It should if it is small and has not been copied before, or if nothing was applied since the last snapshot,
+    /// so that a new one would gain nothing.
     fn copyable_bytes(&self, flushed: Mark, raft: &Raft) -> Option<usize> {
         let bytes_max = match self {
             Self { unsaved_bytes: 0, .. } => usize::MAX,
@@ -105,17 +119,17 @@ impl SaveState {
         };
         let log = flushed.index + 1..raft.last_mark().index + 1;
         let add = |sum: usize, entry: &Entry| Some(sum + entry.size()).filter(|&sum| sum <= bytes_max);
-        // A busy shard has dropped a part of this log.
+        // This fails for a busy shard, which has dropped part of this log from memory.
         raft.slice(log).ok()?.try_fold(0, add)
     }
 }
 
-/// Drops the log in memory that is saved and that nobody is going to be sent: up to what every follower has and
-/// every running transfer ends at.
+/// Drops the in-memory log that a snapshot covers and that no follower will be sent. It keeps what any follower
+/// lacks, and what follows the snapshots that are being transferred.
 ///
-/// If the log is beyond `log_bytes_max` and beyond half of the state, followers that lag behind the snapshot don't
-/// count: the snapshot costs them less. `None` = they never count. Followers drop as leaders do, since one of them
-/// leads next.
+/// If the log exceeds both `log_bytes_max` and half the size of the state, lagging followers are ignored, because a
+/// snapshot is cheaper for them. With `None` they are always ignored. Followers use the same rule as leaders,
+/// because one of them will lead next.
 pub(super) fn maybe_compact(replica: &mut Replica, log_bytes_max: Option<usize>) {
     let Replica { raft, base, machine, work, incoming, .. } = replica;
     if raft.first_index() <= base.flushed.index && !incoming.is_installing() {

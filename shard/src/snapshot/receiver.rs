@@ -1,6 +1,10 @@
-//! The follower's side of a transfer; `snapshot.rs` draws the messages.
+//! The follower's side of a snapshot transfer. `snapshot.rs` shows the messages.
 //!
-//! A shard receives one snapshot at a time, and a core [`INCOMING_MAX`].
+//! A transfer goes through three states. It is `Pulling` while chunks arrive, and `Received` while the file is
+//! saved and Raft decides whether it still needs the snapshot. It is `Installing` from the moment the machine's
+//! state is replaced until the WAL record for that is durable. Only the last state cannot be aborted.
+//!
+//! A shard receives one snapshot at a time, and a core at most [`INCOMING_MAX`].
 
 use super::download::{Download, End, Received};
 use super::sender::Chunk;
@@ -17,12 +21,13 @@ use floe_raft::{
 };
 use std::num::NonZeroU64;
 
-/// Snapshots that one core receives at a time.
+/// The most snapshots that one core receives at a time.
 const INCOMING_MAX: usize = 2;
-/// The window has one more pull for each such part of the round trip: 40 MiB/s with the default chunks.
+/// The window grows by one pull for each such interval of round-trip time. That sustains 40 MiB/s with the default
+/// chunk size.
 const ROUND_TRIP_NS_PER_PULL: Nanos = 25_000_000;
 
-/// What a leader says of a snapshot that it offers.
+/// A leader's offer of a snapshot.
 #[derive(Clone, Copy)]
 pub(super) struct Offer {
     pub(super) from: ReplicaId,
@@ -31,12 +36,12 @@ pub(super) struct Offer {
     pub(super) generation: u64,
     pub(super) mark: Mark,
     pub(super) len: u64,
-    /// Measured here.
+    /// The round-trip time to the leader, as this core has measured it.
     pub(super) round_trip_ns: Nanos,
 }
 
 impl Offer {
-    /// Asks the leader for a chunk. With `len` 0 it is told how far the follower is.
+    /// Requests a chunk from the leader. With a `len` of 0, it reports the follower's progress instead.
     fn pull(self, follower: &Replica, place: Place, len: u32, outbox: &mut Outbox) {
         let offset = place.encode();
         let (shard, from, to, generation) = (follower.shard, follower.id, self.from, self.generation);
@@ -45,17 +50,17 @@ impl Offer {
     }
 }
 
-/// The snapshot that one replica gets from its leader, if any.
+/// The snapshot that one replica is receiving from its leader, if any.
 #[derive(Default)]
 pub(crate) struct Incoming(Option<Box<(Offer, State)>>);
 
-/// `generation` is the number that this replica saves the snapshot under.
+/// The state of an incoming snapshot. `generation` is the number under which this replica saves it.
 enum State {
-    /// Its chunks are coming in.
+    /// Chunks are arriving.
     Pulling(Box<Download>),
-    /// It is complete. Once its file `is_saved`, Raft was told of it.
+    /// The snapshot is complete. Once its file `is_saved`, Raft has been told about it.
     Received { generation: u64, snapshot: Box<Received>, is_saved: bool },
-    /// It has replaced the state. The `write` that commits that is on its way to the disk.
+    /// The snapshot has replaced the state. The `write` that commits this is not durable yet.
     Installing { generation: u64, write: WriteId, len: Option<NonZeroU64>, descriptor: Bytes },
 }
 
@@ -76,7 +81,7 @@ impl Incoming {
         matches!(self.0.as_deref(), Some((_, State::Installing { write, .. })) if *write <= durable)
     }
 
-    /// Whether the snapshot has a number among this replica's: it is being saved, or was.
+    /// Whether the snapshot has been assigned a local generation, because it is being saved or has been.
     pub(super) fn has_generation(&self) -> bool {
         matches!(self.0.as_deref(), Some((_, State::Received { .. } | State::Installing { .. })))
     }
@@ -86,7 +91,8 @@ impl Incoming {
         Some((*offer, download))
     }
 
-    /// Whether a new offer is taken. One that has crossed the first pull doesn't replace its transfer.
+    /// Whether a new offer replaces the current transfer. A repeated offer that crossed the first pull on the wire
+    /// does not.
     fn yields_to(&self, new: Offer) -> bool {
         let Some((old, State::Pulling(download))) = self.0.as_deref() else { return self.is_idle() };
         let key = |offer: &Offer| (offer.from, offer.term, offer.generation);
@@ -97,7 +103,7 @@ impl Incoming {
 /// Receives snapshots for the replicas of one core.
 pub(crate) struct Receiver {
     chunk_bytes: u64,
-    /// How many replicas [are receiving](Incoming::is_receiving).
+    /// The number of replicas that [are receiving](Incoming::is_receiving).
     incoming: usize,
 }
 
@@ -106,21 +112,26 @@ impl Receiver {
         Self { chunk_bytes: chunk_bytes.into(), incoming: 0 }
     }
 
+    /// Starts a download if the replica needs the snapshot, and the core has a free download slot and disk space.
     pub(super) fn on_offer(&mut self, slot: usize, offer: Offer, table: &mut Table, outbox: &mut Outbox) {
         let (now, replica) = (table.now(), &mut table[slot]);
         if offer.term < replica.raft.term() || replica.incoming.is_installing() {
             return;
         }
+        // The replica is already past this snapshot, so report the transfer as complete.
         if !replica.raft.takes_snapshot_at(offer.mark.index) {
             return offer.pull(replica, Place::Snapshot(offer.len), 0, outbox);
         }
         if !replica.incoming.yields_to(offer) {
             return;
         }
+
         self.abort(replica, outbox);
+        // Ask the leader to keep the offer open until a slot is free.
         if self.incoming >= INCOMING_MAX {
             return offer.pull(replica, Place::Snapshot(0), 0, outbox);
         }
+
         let has_room = outbox.has_room_for(replica.shard, offer.len);
         let begin = || Download::new(now, (replica.shard, offer.mark), offer.len, &mut *replica.machine);
         let Some(download) = has_room.then(begin).flatten() else { return };
@@ -157,7 +168,7 @@ impl Receiver {
         self.advance(download.on_staged(now, token, done.ok()), replica, outbox);
     }
 
-    /// Goes on with the download, unless it has ended.
+    /// Continues the download, or handles its end.
     fn advance(&mut self, end: Option<End>, replica: &mut Replica, outbox: &mut Outbox) {
         let Some((offer, download)) = replica.incoming.download() else { return };
         let (shard, id) = (replica.shard, replica.id);
@@ -183,7 +194,8 @@ impl Receiver {
         }
     }
 
-    /// A received snapshot was saved, and Raft is told; or it couldn't be, and the transfer is given up.
+    /// Handles the result of saving a received snapshot. On success the snapshot is passed to Raft, and on failure
+    /// the transfer is aborted.
     pub(crate) fn on_saved(
         &mut self,
         now: Nanos,
@@ -197,7 +209,8 @@ impl Receiver {
                 if *generation == saved && !*is_saved =>
             {
                 *is_saved = true;
-                // The leader didn't send this message now, so it bears no stamp.
+                // The leader did not send this message just now, so it must not carry a stamp for leases or
+                // freshness.
                 let (membership, stamp) = (snapshot.head.membership.clone(), LeaderStamp::default());
                 let body = Body::InstallSnapshot { mark: offer.mark, membership, stamp };
                 let message = Message { from: offer.from, to: replica.id, term: offer.term, body };
@@ -209,12 +222,13 @@ impl Receiver {
             }
             Some((_, State::Installing { generation, .. })) if *generation == saved => {}
             _ if replica.base.generation == saved => {}
+            // The transfer was aborted while the file was being saved.
             _ => outbox.remove_snapshot(replica.shard, replica.id, saved),
         }
     }
 
-    /// Raft has had a turn and installs nothing. If it was told of a snapshot, the log has got there by itself, or
-    /// there is another leader. The sender is told that nothing more is needed.
+    /// Drops a saved snapshot that Raft did not install in its turn, because the log has caught up or the leader
+    /// has changed. The sender is told that nothing more is needed.
     pub(crate) fn drop_unwanted(&mut self, replica: &mut Replica, outbox: &mut Outbox) {
         if let Some(&(offer, State::Received { is_saved: true, .. })) = replica.incoming.0.as_deref() {
             self.abort(replica, outbox);
@@ -222,7 +236,8 @@ impl Receiver {
         }
     }
 
-    /// Replaces the replica's state, and returns the record that commits that. `None` = the replica has broken down.
+    /// Replaces the replica's state with the snapshot, and returns the WAL record that commits this. Returns `None`
+    /// if the restore failed and the replica has stopped.
     pub(crate) fn install(
         &mut self,
         replica: &mut Replica,
@@ -237,12 +252,16 @@ impl Receiver {
         self.incoming -= 1;
         let Received { head, system, body, len } = *snapshot;
         assert!(offer.mark == mark, "{shard}: {} was saved, but {mark} is installed", offer.mark);
+
         if let Err(why) = replica.machine.restore(&body) {
             let hint = "has its node another kind of store?";
             replica.break_down(format!("the snapshot at {mark} can't be restored: {why}; {hint}"));
             return None;
         }
         if_planted!(Planted::FormerFilesGone => replica.machine.installed());
+
+        // The previous state's files stay until `finish_install`, because a crash before the record is durable
+        // returns to them.
         let descriptor = head.descriptor.encode();
         replica.on_restored(mark, system, head.descriptor);
         let state = State::Installing { generation, write, len, descriptor: descriptor.clone() };
@@ -250,7 +269,8 @@ impl Receiver {
         Some(LogWrite::SnapshotInstall { shard, replica: id, mark, generation, descriptor, keep_suffix })
     }
 
-    /// Gives the transfer up if the leader is silent. While this side is busy, the leader is told that it lives.
+    /// Aborts the transfer if the leader has been silent. If this side is the busy one, it sends the leader a
+    /// keepalive.
     pub(super) fn check(&mut self, replica: &mut Replica, silent_since: Nanos, outbox: &mut Outbox) {
         let (offer, waits_since) = match replica.incoming.0.as_deref() {
             Some((offer, State::Pulling(download))) => (offer, download.waits_since()),
@@ -270,31 +290,32 @@ impl Receiver {
         }
     }
 
-    /// What came is not what was offered. The leader will offer again.
+    /// Aborts a transfer whose data does not match the offer. The leader will offer it again.
     fn reject(&mut self, replica: &mut Replica, outbox: &mut Outbox) {
         outbox.stats.bad_dumps += 1;
         self.abort(replica, outbox);
     }
 
-    /// Gives the replica's transfer up, unless it is being installed.
+    /// Aborts the replica's transfer, unless it is already being installed.
     pub(super) fn abort(&mut self, replica: &mut Replica, outbox: &mut Outbox) {
         let is_receiving = replica.incoming.is_receiving();
         let Some(incoming) = replica.incoming.0.take_if(|_| is_receiving) else { return };
         self.incoming -= 1;
         replica.machine.unstage();
-        // A snapshot that is being saved is removed when that is reported.
+        // A snapshot that is still being saved is removed in `on_saved`.
         if let (_, State::Received { generation, is_saved: true, .. }) = *incoming {
             outbox.remove_snapshot(replica.shard, replica.id, generation);
         }
     }
 }
 
-/// The `SnapshotInstall` record is durable: the transfer has happened.
+/// Completes a transfer whose `SnapshotInstall` record is durable. The previous snapshot can now be removed.
 pub(crate) fn finish_install(slot: usize, table: &mut Table, outbox: &mut Outbox) {
     let (incoming, replica) = (table[slot].incoming.0.take().map(|it| *it), &mut table[slot]);
     let Some((offer, State::Installing { generation, len, descriptor, .. })) = incoming else {
         panic!("{}: no snapshot is being installed", replica.shard)
     };
+
     replica.raft.snapshot_installed(offer.mark);
     let before = replica.set_base(generation, offer.mark, descriptor, len);
     replica.machine.installed();
@@ -302,6 +323,7 @@ pub(crate) fn finish_install(slot: usize, table: &mut Table, outbox: &mut Outbox
     if before > 0 {
         with_outgoing(slot, table, outbox, |it, leader| it.release(before, leader));
     }
+
     outbox.stats.installs += 1;
     offer.pull(&table[slot], Place::Snapshot(offer.len), 0, outbox);
 }

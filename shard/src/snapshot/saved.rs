@@ -1,10 +1,13 @@
-//! What becomes of a snapshot that was saved.
+//! Handles a snapshot of the replica's own state after its file has been saved.
 //!
-//! A `TruncatePrefix` record names the snapshot, and the log in memory is dropped as far as nobody needs it. The
-//! snapshot before it is removed once that record is durable and no follower is sent it any more. A snapshot for
-//! followers is never named: it goes when the last of them has it, or with the process.
+//! A `TruncatePrefix` record makes the snapshot the shard's base, and the in-memory log is dropped as far as no
+//! follower needs it. The previous snapshot is removed once that record is durable and it is no longer being sent.
 //!
-//! Invariant: a snapshot is removed, and never named, if a leader's snapshot has taken the state's place meanwhile.
+//! No record ever refers to a snapshot that was made only for followers. It is removed when the last of them has
+//! it, and is not kept across a restart.
+//!
+//! Invariant: if a leader's snapshot has replaced the state in the meantime, the saved snapshot is removed and no
+//! record refers to it.
 
 use super::schedule::{RETRY_AFTER_NS, SavingSnapshot, Schedule, SnapshotKind};
 use super::sender::{self, Outgoing, Sendable, Transfer, with_outgoing};
@@ -15,23 +18,27 @@ use crate::table::Table;
 use std::num::NonZeroU64;
 
 impl Schedule {
-    /// The replica's own snapshot was saved and has `len` bytes; `None` = it couldn't be saved.
+    /// Handles the result of saving the replica's own snapshot. `len` is its size, or `None` if saving failed.
     pub(crate) fn on_saved(&mut self, slot: usize, len: Option<u64>, table: &mut Table, outbox: &mut Outbox) {
         let (now, (replica, config)) = (table.now(), table.with_config(slot));
         let saved = self.forget(replica).expect("the replica was saving it");
         let SavingSnapshot { generation, mark, kind, .. } = *saved;
         replica.machine.flush_ended();
+
+        // A leader's snapshot has overtaken this one.
         if replica.incoming.is_installing()
             || mark.index < replica.base.flushed.index
             || generation < replica.base.generation
         {
             return outbox.remove_snapshot(replica.shard, replica.id, generation);
         }
+
         let Some(len) = len else {
             replica.save.not_before = now.saturating_add(RETRY_AFTER_NS);
             outbox.remove_snapshot(replica.shard, replica.id, generation);
             return sender::fail(slot, Transfer::is_waiting, table, outbox);
         };
+
         if kind == SnapshotKind::ForFollower {
             let snapshot = Sendable { generation, mark, len, export: saved.export };
             with_outgoing(slot, table, outbox, |it, leader| it.offer_own(snapshot, leader));
@@ -44,6 +51,7 @@ impl Schedule {
             super::log_cut::maybe_compact(replica, Some(config.log_bytes_max));
             with_outgoing(slot, table, outbox, Outgoing::offer_base);
         }
+
         if table[slot].work.outgoing.awaits_snapshot() {
             self.want_for_follower(slot, table);
         }
@@ -51,20 +59,21 @@ impl Schedule {
 }
 
 impl Replica {
-    /// The shard has a new base. It is written anew now, if an old segment of the log has waited for that.
+    /// Rewrites the replica's durable state on top of its new base, if an old WAL segment was waiting for that.
     pub(super) fn maybe_reset_after_snapshot(&mut self) {
         if std::mem::take(&mut self.save.reset_after) {
             self.write_reset(None);
         }
     }
 
-    /// The snapshot is durable: from now on it is the shard's base.
+    /// Makes a durable snapshot the shard's base, and queues the WAL record that says so.
     fn name_snapshot(&mut self, saved: SavingSnapshot, len: u64) {
         let SavingSnapshot { generation, mark, descriptor, covered_bytes, kind, .. } = saved;
         let len = NonZeroU64::new(len).filter(|_| kind == SnapshotKind::WholeState);
         let before = self.set_base(generation, mark, descriptor, len);
         self.save.unsaved_bytes -= covered_bytes;
         self.save.is_copied = false;
+        // A split child has no record in the WAL yet, so it needs a complete one.
         if std::mem::take(&mut self.work.is_unborn) {
             return self.write_reset(Some(OnDurable::Boot));
         }

@@ -1,22 +1,29 @@
-//! When a shard is saved. `saved.rs` goes on from there.
+//! Decides when a shard saves a snapshot, and starts it. `saved.rs` handles the result.
 //!
-//! A shard is due when much was applied since its last snapshot, when memory or space for logs runs short, or when most
-//! of what its snapshot or its files hold was deleted. It then waits in a queue, from which each turn of the core takes
-//! as many as may be saved at a time.
+//! A shard is due when it has applied a lot since its last snapshot, when memory or WAL space runs short, or when
+//! most of the data in its snapshot or files has been deleted. It then waits in a queue. Each turn of the core
+//! starts snapshots from the queue, up to the limit on concurrent ones.
 //!
-//! With a `flush_log_bytes` of 0 shards are saved *by need*. A machine with files that overwrites the same rows again
-//! and again gains no memory by a flush, and its shard has dropped that log already. So it is flushed when its
-//! unflushed state is large. Its log counts only where a restart would have too much to replay. Under an even load all
-//! replicas would reach such a bound at the same moment, so each stretches the bound by a factor of its own.
+//! # Saving on demand
 //!
-//! A machine without files hands out its whole state. One with files *flushes*: it writes its state into them, and its
-//! snapshot merely names them, so that snapshot is of no use to another node. When a follower needs a snapshot of such
-//! a machine, it gets a manifest of the files, or else the whole state is saved for it. That takes as much time and
-//! room as the state is large. So these snapshots have a queue of their own, which moves on as followers take them. No
-//! flush waits for it. No record names them, so a restart never reads a whole state.
+//! With a `flush_log_bytes` of 0, shards are saved *on demand*. A machine with files that keeps overwriting the
+//! same rows frees no memory by flushing, and its shard has already dropped that log from memory. It is therefore
+//! flushed when its unflushed state is large. The size of its log matters only if a restart would have too much to
+//! replay. Under an even load all replicas would reach such a threshold at the same moment, so each one scales the
+//! threshold by its own factor between 1 and 2.
 //!
-//! A shard that is saved only because it keeps an old segment of the log may take a *checkpoint* instead of a flush:
-//! the snapshot itself then holds the little that the files lack.
+//! # Kinds of snapshots
+//!
+//! A machine without files serializes its whole state. A machine with files *flushes*: it writes its state into
+//! those files, and the snapshot only refers to them, so it is useless to another node.
+//!
+//! When a follower needs a snapshot of a machine with files, it gets a manifest of the files, or else a separate
+//! copy of the whole state. The time and space for that grow with the state. These snapshots therefore have their
+//! own queue, which advances as followers download them, and no flush waits behind it. No WAL record refers to
+//! them, so a restart never has to read a whole state.
+//!
+//! A shard that is saved only because it pins an old WAL segment may take a *checkpoint* instead of flushing. The
+//! snapshot itself then contains the little data that the files lack.
 
 use super::file::SnapshotFile;
 use super::file_reads::Manifest;
@@ -34,56 +41,56 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 
-/// Whole states of machines with files that are saved at a time.
+/// The most snapshots for followers that are being saved at a time.
 const FOR_FOLLOWERS_MAX: usize = 1;
-/// No further one is made while so many shards send theirs.
+/// No further snapshot for a follower is made while this many shards are sending theirs.
 const SENDING_MAX: usize = 4;
-/// A search for the largest shards picks one in so many. So the searches cost the same per snapshot with any number of
-/// shards.
+/// A search for the largest shards picks one in this many. The search cost per snapshot is then independent of the
+/// number of shards.
 const SHARDS_PER_PICK: usize = 64;
-/// Pause after a snapshot that couldn't be saved, a flush that the machine doesn't want now, or a file that can't be
-/// read.
+/// The delay before retrying a failed snapshot, a flush that the machine postponed, or a failed read of a file.
 pub(crate) const RETRY_AFTER_NS: Nanos = 1_000_000_000;
-/// Pause between looks at how much of the machines' files is deleted. A shard whose rows come and go is saved that
-/// often.
+/// The interval between two rounds of checks for mostly deleted data. A shard whose rows are constantly added and
+/// deleted is saved this often.
 const LOOK_FOR_DELETED_NS: Nanos = 5_000_000_000;
-/// Shards that one call looks at.
+/// The number of shards that one call checks.
 const DELETED_LOOKS_MAX: usize = 16;
-/// A snapshot that could shrink by less isn't made anew for that.
+/// A snapshot is rewritten to save space only if it would shrink by at least this much.
 const SNAPSHOT_SHRINKS_MIN: u64 = 1 << 20;
-/// The fraction of the golden ratio, in 64 bits.
+/// The fractional part of the golden ratio, in 64 bits.
 const GOLDEN_RATIO: u64 = 0x9E37_79B9_7F4A_7C15;
-/// So many steps of the golden ratio come to about a third, which keeps three replicas of a shard furthest apart.
+/// This many steps of the golden ratio add up to about a third, which spreads the three replicas of a shard as far
+/// apart as possible.
 const REPLICA_STRIDE: u64 = 7;
 
 /// What a snapshot holds, and for whom it is made.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SnapshotKind {
-    /// The whole state of a machine without files. The log names the snapshot, and followers take it.
+    /// The whole state of a machine without files. The WAL refers to it, and it can be sent to followers.
     WholeState,
-    /// The names of the files that a machine has flushed its state into. The log names the snapshot.
+    /// References to the files that a machine has flushed its state into. The WAL refers to it.
     FileNames,
-    /// The whole state of a machine with files, or the state before an unfinished split. Only followers take it, and no
-    /// record names it.
+    /// The whole state or the manifest of a machine with files, or the state before an unfinished split. It is only
+    /// for followers, and the WAL never refers to it.
     ForFollower,
 }
 
 /// Why a snapshot is wanted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
-    /// The shard keeps an old segment of the log, or more log than a restart should replay.
+    /// The shard pins an old WAL segment, or has more log than a restart should replay.
     PinsLog,
     /// A search for the largest shards has picked it.
     Picked,
     Other,
 }
 
-/// Shards that wait to be saved, by their slots, and how many of the queue's snapshots are being saved.
+/// The slots of the shards that wait to be saved, and the number of this queue's snapshots in progress.
 #[derive(Default)]
 struct Queue {
-    /// With each slot, whether a search for the largest shards has picked it.
+    /// Each slot, and whether a search for the largest shards has picked it.
     waiting: VecDeque<(usize, bool)>,
-    /// How many of those were picked.
+    /// The number of waiting slots that were picked.
     picked: usize,
     saving: usize,
 }
@@ -108,27 +115,29 @@ impl Queue {
 /// The state of a replica's own snapshots.
 #[derive(Default)]
 pub(crate) struct SaveState {
-    /// Bytes of the entries that were applied since the mark of the last snapshot.
+    /// The bytes of the entries that were applied since the last snapshot.
     pub(crate) unsaved_bytes: usize,
-    /// Bytes that count for this replica in the core's budget: see `log_budget.rs`.
+    /// The bytes that are counted for this replica in the core's budget (see `log_budget.rs`).
     pub(super) log_bytes_counted: usize,
     pub(super) saving: Option<Box<SavingSnapshot>>,
-    /// The replica is in the queue for the log.
+    /// The replica is in the `for_log` queue.
     is_queued: bool,
-    /// It is in the queue for followers.
+    /// The replica is in the `for_followers` queue.
     is_queued_for_follower: bool,
-    /// After a failure no snapshot is begun before this time.
+    /// After a failure, no snapshot is started before this time.
     pub(super) not_before: Nanos,
-    /// Once the snapshot is named, the whole shard is to be written anew, so that old segments of the log can go.
+    /// After the next snapshot, the replica must be rewritten with a `Reset`, so that old WAL segments can be
+    /// freed.
     pub(super) reset_after: bool,
-    /// What was applied since the last snapshot was copied forward once. If it pins the log again, the shard is saved.
+    /// The log since the last snapshot has been copied forward once. If it pins the WAL again, the shard is saved.
     pub(super) is_copied: bool,
-    /// Since the last snapshot began, one was wanted for more than the log's sake. A checkpoint won't do.
+    /// A snapshot was requested for a reason other than WAL space since the last one began, so a checkpoint is not
+    /// enough.
     needs_flush: bool,
 }
 
 impl SaveState {
-    /// A leader's snapshot has replaced the state, and is saved already.
+    /// Resets the counters after a leader's snapshot, which is already saved, has replaced the state.
     pub(crate) fn on_restored(&mut self) {
         self.unsaved_bytes = 0;
         self.is_copied = false;
@@ -139,7 +148,7 @@ impl SaveState {
         self.saving.as_ref().is_some_and(|saving| saving.generation == generation)
     }
 
-    /// Whether a snapshot is being saved, or waits for its turn.
+    /// Whether a snapshot is being saved or is queued.
     pub(crate) fn is_under_way(&self) -> bool {
         self.is_queued || self.saving.is_some()
     }
@@ -164,20 +173,20 @@ pub(super) struct SavingSnapshot {
 /// Decides which replicas of a core are saved, and when.
 #[derive(Default)]
 pub(crate) struct Schedule {
-    /// Shards whose log is to be cut.
+    /// Shards that need a snapshot in order to truncate their log or free memory.
     for_log: Queue,
-    /// Shards whose machines have files, and of which a follower needs the whole state.
+    /// Shards that need a separate snapshot for a follower.
     for_followers: Queue,
-    /// Slots that have left that queue, and may still be sending.
+    /// Slots that have left that queue, and may still be sending their snapshot.
     sending: Vec<usize>,
-    /// When machines are asked next whether most of their files is deleted.
+    /// When the next round of checks for mostly deleted data starts.
     look_for_deleted_at: Nanos,
-    /// The shard at which the round of such looks goes on.
+    /// The shard at which the current round continues.
     look_for_deleted_from: Option<ShardId>,
 }
 
 impl Schedule {
-    /// Queues a shard whose applied log or unflushed state has grown beyond its bound.
+    /// Queues a shard whose applied log or unflushed state has exceeded its threshold.
     pub(crate) fn maybe_want(&mut self, slot: usize, table: &mut Table) {
         let (replica, config) = (&table[slot], table.config());
         let (Replica { save, machine, .. }, is_by_need) = (replica, config.flush_log_bytes == 0);
@@ -185,16 +194,20 @@ impl Schedule {
         if save.unsaved_bytes < least || !save.may_queue(table.now()) {
             return;
         }
+
         let reaches = |bytes: usize, bound: usize| {
             let bound = bound.max(least);
             let bound = if is_by_need { stretched(bound, replica.shard, replica.id) } else { bound };
             bytes >= bound.min(config.log_bytes_max)
         };
-        // A machine that tells of no unflushed bytes may take as much memory as its log.
+
+        // If a machine reports no unflushed bytes, assume that it uses as much memory as its log.
         let unflushed = if is_by_need { machine.unflushed_bytes() as usize } else { 0 };
         let held = if unflushed > 0 { unflushed } else { save.unsaved_bytes };
-        // A restart finds about half of each bound, and has to hold that much log in memory.
+        // At a restart, the average shard is about halfway to this threshold, and all of that log has to fit into
+        // memory.
         let replay_bytes = (config.core_log_bytes_max / table.len()).saturating_mul(4) / 3;
+
         if held >= least && reaches(held, (machine.size_bytes() / 2) as usize) {
             self.want(slot, table);
         } else if unflushed > 0 && reaches(save.unsaved_bytes, replay_bytes) {
@@ -216,7 +229,7 @@ impl Schedule {
         }
     }
 
-    /// Queues a shard of which a follower needs a new snapshot.
+    /// Queues a shard for which a follower needs a new snapshot.
     pub(super) fn want_for_follower(&mut self, slot: usize, table: &mut Table) {
         if !table[slot].needs_own_for_followers() {
             self.want(slot, table);
@@ -225,13 +238,16 @@ impl Schedule {
         }
     }
 
-    /// Queues the replicas of which `bytes` is the most: the largest one, and of many shards some more that are
-    /// above the mean. O(shards of this core), unless enough of those that were picked before still wait.
+    /// Queues the replicas with the highest `bytes`: the largest one and, on a core with many shards, a few more
+    /// that are above the mean.
+    ///
+    /// It takes O(shards of this core), unless enough of the earlier picks are still queued.
     pub(crate) fn want_largest(&mut self, bytes: impl Fn(&Replica) -> u64, table: &mut Table) {
         let picks = table.len().div_ceil(SHARDS_PER_PICK);
         if self.for_log.picked >= picks {
             return;
         }
+
         let may = |it: &Replica| it.takes_part() && it.may_name_snapshot() && it.save.may_queue(table.now());
         let (mut sum, mut largest) = (0, BinaryHeap::with_capacity(picks + 1));
         for (slot, replica) in table.range(..) {
@@ -245,6 +261,7 @@ impl Schedule {
                 }
             }
         }
+
         let mean = sum / table.len() as u64;
         for (rank, Reverse((size, slot))) in largest.into_sorted_vec().into_iter().enumerate() {
             if rank == 0 || size >= mean {
@@ -253,7 +270,7 @@ impl Schedule {
         }
     }
 
-    /// The same by unflushed bytes, of those that are among the node's largest.
+    /// Like `want_largest`, by unflushed bytes. Only machines that are among the largest on the whole node count.
     pub(crate) fn want_largest_unflushed(&mut self, table: &mut Table) {
         self.want_largest(
             |it| if it.machine.is_among_largest() { it.machine.unflushed_bytes() } else { 0 },
@@ -261,7 +278,7 @@ impl Schedule {
         );
     }
 
-    /// Looks at a few more shards, and queues those whose snapshots or files hold mostly deleted rows.
+    /// Checks the next few shards, and queues those whose snapshot or files consist mostly of deleted rows.
     pub(crate) fn want_mostly_deleted(&mut self, table: &mut Table) {
         let now = table.now();
         if self.look_for_deleted_from.is_none() && now >= self.look_for_deleted_at {
@@ -276,7 +293,7 @@ impl Schedule {
         Vec::from_iter(due.map(|(slot, _)| slot)).into_iter().for_each(|slot| self.want(slot, table));
     }
 
-    /// Whether a shard waits whose snapshot may begin.
+    /// Whether a queued snapshot can start now.
     pub(crate) fn has_work(&self, table: &Table) -> bool {
         self.for_log.may_start(table.config().dumps_in_flight) || self.is_followers_turn(table)
     }
@@ -287,7 +304,7 @@ impl Schedule {
                 < SENDING_MAX
     }
 
-    /// Starts the snapshots that may begin. Called with each turn.
+    /// Starts as many queued snapshots as the limits allow. It is called in every turn.
     pub(crate) fn start_due(&mut self, table: &mut Table, outbox: &mut Outbox, out: &mut Output) {
         while self.has_work(table) {
             let is_for_follower = self.is_followers_turn(table);
@@ -301,11 +318,14 @@ impl Schedule {
                 table[slot].save.is_queued = false;
                 table[slot].may_name_snapshot()
             };
+
             let (now, replica) = (table.now(), &mut table[slot]);
             if replica.save.saving.is_some() {
-                // The other queue has come first. The end of that snapshot looks at what is still needed.
+                // The other queue has already started a snapshot. When that one ends, `on_saved` checks what is
+                // still needed.
                 continue;
             }
+
             match (replica.may_snapshot() && is_wanted)
                 .then(|| self.start(now, replica, is_for_follower, outbox))
             {
@@ -316,7 +336,7 @@ impl Schedule {
         }
     }
 
-    /// Starts the first snapshot of a split child. Callers wait for it, so it skips the queue.
+    /// Starts the first snapshot of a split child. It skips the queue, because requests are waiting for it.
     pub(crate) fn maybe_start_first(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
         let (now, replica) = (table.now(), &mut table[slot]);
         if replica.work.is_unborn
@@ -342,10 +362,12 @@ impl Schedule {
         let may_export = replica.work.outgoing.may_export() && replica.work.splitting.is_none();
         let export =
             if kind == SnapshotKind::ForFollower && may_export { replica.machine.export() } else { None };
+
         let is_a_copy = kind == SnapshotKind::ForFollower && export.is_none();
         if is_a_copy && !outbox.has_room_for(replica.shard, replica.machine.size_bytes()) {
             return None;
         }
+
         let save = replica.start_snapshot(kind, export);
         if save.is_some() {
             self.queue(kind == SnapshotKind::ForFollower).saving += 1;
@@ -356,7 +378,7 @@ impl Schedule {
         save
     }
 
-    /// The snapshot that the replica is saving no longer counts as under way. Returns it.
+    /// Stops counting the replica's snapshot as in progress, and returns it.
     pub(super) fn forget(&mut self, replica: &mut Replica) -> Option<Box<SavingSnapshot>> {
         let saving = replica.save.saving.take()?;
         self.queue(saving.kind == SnapshotKind::ForFollower).saving -= 1;
@@ -369,33 +391,35 @@ impl Schedule {
 }
 
 impl Replica {
-    /// Whether followers need another snapshot than the one that the log would name.
+    /// Whether followers need a different snapshot than the one that the WAL would refer to.
     fn needs_own_for_followers(&self) -> bool {
         self.machine.has_files() || self.work.splitting.is_some()
     }
 
-    /// Not while a leader's snapshot is on its way in and has its number already: that one must stay the newest.
+    /// Whether a snapshot may start. It may not once an incoming snapshot has a generation, because that one must
+    /// stay the newest.
     fn may_snapshot(&self) -> bool {
         self.takes_part()
             && !self.incoming.has_generation()
             && self.applied.index > 0
-            // A state that was lost at the start must not take the place of its files.
+            // A state that was lost at startup is empty, and must not replace the files on the disk.
             && (!self.is_lost() || self.save.unsaved_bytes > 0)
     }
 
-    /// Until a split is finished, the log is all that can make the new shard's replicas.
+    /// Whether a snapshot may become the base. Until a split is finished, only the parent's log can create the
+    /// child's replicas, so it must not be truncated.
     fn may_name_snapshot(&self) -> bool {
         self.work.splitting.is_none() || is_planted(Planted::DumpBeforeSplitEnds)
     }
 
-    /// Most of what the replica's snapshot holds was deleted since.
+    /// Whether most of the data in the replica's snapshot has been deleted since.
     fn has_outgrown_snapshot(&self) -> bool {
         let least = (self.machine.size_bytes() + self.system.sessions.memory_bytes() as u64) * 2
             + SNAPSHOT_SHRINKS_MIN;
         self.base.snapshot_len.is_some_and(|len| len.get() > least)
     }
 
-    /// `None` = the machine doesn't want to flush now.
+    /// Captures the state for a snapshot. Returns `None` if the flush is postponed.
     fn start_snapshot(&mut self, kind: SnapshotKind, export: Option<Arc<dyn Export>>) -> Option<DumpSave> {
         let mut mark = self.applied;
         if_planted!(Planted::DumpMarkTooOld => mark = crate::planted::older_mark(self));
@@ -407,6 +431,9 @@ impl Replica {
             self.applied,
             self.descriptor
         );
+
+        // During an unfinished split a follower gets the state before it, so that it applies the split and creates
+        // the child.
         let splitting = self.work.splitting.as_ref().filter(|_| kind == SnapshotKind::ForFollower);
         let before =
             splitting.map(|splitting| &splitting.before).filter(|_| !is_planted(Planted::DumpSkipsSplit));
@@ -414,6 +441,7 @@ impl Replica {
             .map_or((mark, &self.descriptor, &*self.system), |it| (it.mark, &it.descriptor, &it.system));
         let system = if is_planted(Planted::ResultsNotDumped) { Bytes::new() } else { system.encode() };
         let head = DumpHead::at(mark, descriptor);
+
         let body = match before {
             Some(before) => before.machine.lock().expect("only its core uses it").dump(),
             None if kind == SnapshotKind::FileNames => self.flush(&head, &system)?,
@@ -422,6 +450,7 @@ impl Replica {
                 None => self.machine.dump(),
             },
         };
+
         let generation = self.base.take_generation();
         let data = Box::new(SnapshotFile::new(&head, &system, body));
         let (descriptor, covered_bytes) = (head.descriptor.encode(), self.save.unsaved_bytes);
@@ -431,7 +460,7 @@ impl Replica {
         Some(DumpSave { shard: self.shard, replica: self.id, generation, data, is_long })
     }
 
-    /// Takes a checkpoint if that is enough and the machine offers one; else flushes.
+    /// Takes a checkpoint if that is enough and the machine offers one, and flushes otherwise.
     fn flush(&mut self, head: &DumpHead, system: &Bytes) -> Option<Box<dyn Dump>> {
         if self.work.participant.bars_flush() {
             return None;
@@ -444,7 +473,8 @@ impl Replica {
     }
 }
 
-/// Stretches a bound by a factor from 1 to 2. Steps of the golden ratio spread neighbouring numbers evenly.
+/// Scales a threshold by a factor between 1 and 2. Steps of the golden ratio spread consecutive ids evenly over
+/// that range.
 fn stretched(bytes: usize, shard: ShardId, id: ReplicaId) -> usize {
     let number = shard.0.wrapping_add(id.get().wrapping_mul(REPLICA_STRIDE));
     let part = (number.wrapping_mul(GOLDEN_RATIO) >> 54) as usize;

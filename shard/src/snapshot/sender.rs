@@ -1,9 +1,10 @@
-//! The leader's side of a transfer; `snapshot.rs` draws the messages.
+//! The leader's side of a snapshot transfer. `snapshot.rs` shows the messages.
 //!
-//! The follower pulls by generation and offset. So the leader only keeps the snapshot's file, and its log from the
-//! snapshot's mark on, until the transfer ends.
+//! The follower pulls chunks by generation and offset, so the leader needs little state. It only has to keep the
+//! snapshot's file, and its log from the snapshot's mark on, until the transfer ends.
 //!
-//! Invariants: a follower has one transfer at most. A released snapshot is removed when nobody is sent it any more.
+//! There are two invariants. Each follower has at most one transfer, and a released snapshot is removed as soon as
+//! it is no longer being sent to anybody.
 
 use super::Place;
 use super::file_reads::FileReads;
@@ -20,12 +21,12 @@ use floe_raft::{Index, Mark, Nanos, Raft, ReplicaId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Chunks being read for one follower. Further pulls are dropped, and the follower asks again.
+/// The most chunks that are being read for one follower. Further pulls are dropped, and the follower asks again.
 pub(super) const READS_MAX: usize = 4;
-/// For how long an export waits for a transfer that was cut.
+/// How long an export is kept so that an interrupted transfer can resume.
 const KEPT_NS: Nanos = 600_000_000_000;
 
-/// A saved snapshot that followers can take.
+/// A saved snapshot that can be sent to followers.
 #[derive(Clone)]
 pub(super) struct Sendable {
     pub(super) generation: u64,
@@ -35,39 +36,40 @@ pub(super) struct Sendable {
     pub(super) export: Option<Arc<dyn Export>>,
 }
 
-/// The snapshots that one replica sends.
+/// The outgoing snapshot transfers of one replica.
 #[derive(Default)]
 pub(crate) struct Outgoing {
     transfers: Vec<Transfer>,
-    /// The newest manifest, and when it was last used. It outlasts its transfers, so that a compaction doesn't replace
-    /// the files that a follower has.
+    /// The newest manifest, and when it was last used. It outlives its transfers, so that a compaction does not
+    /// replace the files that a follower has already copied.
     kept: Option<Box<(Sendable, Nanos)>>,
 }
 
-/// A snapshot on its way to a follower.
+/// A snapshot transfer to one follower.
 pub(super) struct Transfer {
     pub(super) to: ReplicaId,
-    /// The follower's release knows manifests.
+    /// Whether the follower's release understands manifests.
     takes_files: bool,
-    /// `None` = there is no snapshot from which the log goes on, and one is being made.
+    /// `None` while a new snapshot is being made, because the log does not continue from any existing one.
     offered: Option<Offered>,
 }
 
-/// The offer is repeated with each heartbeat until the follower has pulled a chunk.
+/// A snapshot that was offered to a follower. The offer is repeated at each heartbeat until the follower pulls a
+/// chunk.
 struct Offered {
     generation: u64,
     mark: Mark,
     len: u64,
     heard_at: Nanos,
-    /// The follower has asked for the bytes up to here.
+    /// The follower has requested the bytes up to this offset.
     pulled: u64,
-    /// No record names the snapshot any more: it is removed when the transfer ends.
+    /// No record refers to the snapshot any longer, so it is removed when the transfer ends.
     remove_after: bool,
     files: Option<FileReads>,
 }
 
 impl Transfer {
-    /// Whether the follower waits for a snapshot to be made.
+    /// Whether the follower is waiting for a snapshot to be made.
     pub(super) fn is_waiting(&self) -> bool {
         self.offered.is_none()
     }
@@ -86,7 +88,7 @@ impl Transfer {
     }
 }
 
-/// Names a chunk of a transfer.
+/// Identifies a chunk of a transfer.
 #[derive(Clone, Copy)]
 pub(super) struct Chunk {
     /// The replica at the other end.
@@ -95,7 +97,7 @@ pub(super) struct Chunk {
     pub(super) place: Place,
 }
 
-/// What transfers use of the replica that sends.
+/// The parts of the sending replica that its transfers borrow.
 pub(crate) struct Leader<'a> {
     now: Nanos,
     shard: ShardId,
@@ -119,7 +121,7 @@ impl Leader<'_> {
     }
 }
 
-/// Calls a replica's [`Outgoing`]. The replica gets a turn if a transfer has ended.
+/// Runs `call` on a replica's [`Outgoing`], and schedules a turn for the replica if a transfer has ended.
 pub(crate) fn with_outgoing<T>(
     slot: usize,
     table: &mut Table,
@@ -135,14 +137,14 @@ pub(crate) fn with_outgoing<T>(
     result
 }
 
-/// Ends some of a replica's transfers. Raft asks for them again later.
+/// Fails the selected transfers of a replica. Raft requests them again later.
 pub(super) fn fail(slot: usize, which: impl Fn(&Transfer) -> bool, table: &mut Table, outbox: &mut Outbox) {
     if table[slot].work.outgoing.has_transfers() {
         with_outgoing(slot, table, outbox, |it, leader| it.end(which, Some(false), leader));
     }
 }
 
-/// The replica leads no more. The new leader's Raft asks for what is needed.
+/// Ends all transfers of a replica that has lost its leadership. The new leader starts its own if needed.
 pub(crate) fn end_transfers(slot: usize, table: &mut Table, outbox: &mut Outbox) {
     if !table[slot].work.outgoing.is_idle() {
         with_outgoing(slot, table, outbox, |it, leader| {
@@ -155,13 +157,13 @@ pub(crate) fn end_transfers(slot: usize, table: &mut Table, outbox: &mut Outbox)
 /// The chunks that are being read for followers.
 #[derive(Default)]
 pub(crate) struct Sender {
-    /// Slot and chunk, by the token that the worker reports.
+    /// The slot and the chunk of each read, by the token that the worker reports back.
     reads: BTreeMap<u64, (usize, Chunk)>,
     token_next: u64,
 }
 
 impl Sender {
-    /// A follower asks for a chunk. With `len` 0 it says how far it is.
+    /// Handles a follower's request for a chunk. A `len` of 0 only reports the follower's progress.
     pub(super) fn on_pull(
         &mut self,
         slot: usize,
@@ -172,7 +174,7 @@ impl Sender {
     ) {
         let Chunk { peer, generation, place } = chunk;
         let len = with_outgoing(slot, table, outbox, |it, leader| it.on_pull(chunk, len, leader));
-        // All reads for this follower count: those of an earlier offer may still be under way.
+        // Count all reads for this follower, because those for an earlier offer may still be in flight.
         let reads = self.reads.values().filter(|(other, read)| *other == slot && read.peer == peer);
         if let Place::Snapshot(offset) = place
             && len > 0
@@ -185,7 +187,7 @@ impl Sender {
         }
     }
 
-    /// A chunk was read. It is empty if that has failed.
+    /// Handles a chunk that was read from the snapshot file. `data` is empty if the read failed.
     pub(crate) fn on_read(&mut self, token: u64, data: Bytes, table: &mut Table, outbox: &mut Outbox) {
         if let Some((slot, chunk)) = self.reads.remove(&token) {
             with_outgoing(slot, table, outbox, |it, leader| it.on_read(chunk, data, leader));
@@ -204,48 +206,49 @@ impl Outgoing {
         !self.transfers.is_empty()
     }
 
-    /// Whether a follower waits for a snapshot to be made.
+    /// Whether a follower is waiting for a snapshot to be made.
     pub(super) fn awaits_snapshot(&self) -> bool {
         self.transfers.iter().any(Transfer::is_waiting)
     }
 
-    /// Whether a follower was offered a snapshot, and hasn't got all of it.
+    /// Whether a follower has been offered a snapshot, and has not received all of it yet.
     pub(super) fn is_sending(&self) -> bool {
         !self.transfers.iter().all(Transfer::is_waiting)
     }
 
-    /// Whether all followers that wait know manifests.
+    /// Whether all waiting followers understand manifests.
     pub(super) fn may_export(&self) -> bool {
         self.transfers.iter().all(|it| !it.is_waiting() || it.takes_files)
     }
 
-    /// Followers are going to need the log after this index.
+    /// The index after which the followers will need the log once their transfers end.
     pub(super) fn holds_from(&self) -> Index {
         self.transfers.iter().flat_map(|it| &it.offered).map(|it| it.mark.index).min().unwrap_or(Index::MAX)
     }
 
-    /// How much of its snapshot a follower was sent.
+    /// The percentage of its snapshot that a follower has been sent.
     pub(crate) fn percent_sent_to(&self, to: ReplicaId) -> Option<u8> {
         let Offered { len, pulled, files, .. } =
             self.transfers.iter().find(|it| it.to == to)?.offered.as_ref()?;
         Some(files.as_ref().map_or((pulled.min(len) * 100 / len.max(&1)) as u8, |files| files.percent))
     }
 
-    /// Has a follower wait for the next snapshot. Returns false if it has a transfer already.
+    /// Makes a follower wait for the next snapshot. Returns false if it already has a transfer.
     pub(super) fn add_waiting(&mut self, to: ReplicaId, takes_files: bool) -> bool {
         let is_new = self.transfers.iter().all(|it| it.to != to);
         self.transfers.extend(is_new.then_some(Transfer { to, takes_files, offered: None }));
         is_new
     }
 
-    /// Offers a follower the newest snapshot, if that is of use to another node and the log goes on from there. Returns
-    /// whether a new one must be made.
+    /// Starts a transfer. It offers an existing snapshot if another node can use it and the log continues from it.
+    /// Returns whether a new snapshot must be made instead.
     pub(super) fn begin(&mut self, to: ReplicaId, takes_files: bool, leader: &mut Leader<'_>) -> bool {
         self.end(|it| it.to == to, None, leader);
         if leader.routes.to(to).is_none() {
             leader.raft.report_snapshot(to, false);
             return false;
         }
+
         self.add_waiting(to, takes_files);
         if let Some(kept) = self.kept.clone().filter(|it| takes_files && leader.has_log_after(it.0.mark)) {
             self.offer(&kept.0, leader);
@@ -254,14 +257,14 @@ impl Outgoing {
         !(leader.has_log_after(leader.base.flushed) && self.offer_base(leader))
     }
 
-    /// Offers waiting followers the snapshot that the log names. Returns false if that is of no use to another node.
+    /// Offers the base snapshot to the waiting followers. Returns false if it cannot be sent to another node.
     pub(super) fn offer_base(&mut self, leader: &mut Leader<'_>) -> bool {
         let Base { generation, flushed, snapshot_len: Some(len), .. } = *leader.base else { return false };
         self.offer(&Sendable { generation, mark: flushed, len: len.get(), export: None }, leader);
         true
     }
 
-    /// Offers a snapshot that was made for followers. No record names it.
+    /// Offers a snapshot that was made only for followers, and that no record refers to.
     pub(super) fn offer_own(&mut self, snapshot: Sendable, leader: &mut Leader<'_>) {
         self.offer(&snapshot, leader);
         self.drop_manifest(leader);
@@ -271,7 +274,7 @@ impl Outgoing {
         }
     }
 
-    /// Offers a snapshot to the waiting followers that can take it.
+    /// Offers a snapshot to the waiting followers that can use it.
     fn offer(&mut self, &Sendable { generation, mark, len, ref export }: &Sendable, leader: &mut Leader<'_>) {
         let takes_it = |it: &Transfer| it.is_waiting() && (it.takes_files || export.is_none());
         self.end(|it| takes_it(it) && leader.routes.to(it.to).is_none(), Some(false), leader);
@@ -283,14 +286,16 @@ impl Outgoing {
         }
     }
 
-    /// Returns how many bytes of the snapshot's file are to be read for the follower.
+    /// Records a pull, and returns the number of bytes to read from the snapshot file for it.
     fn on_pull(&mut self, chunk: Chunk, len: u32, leader: &mut Leader<'_>) -> u32 {
+        // If the transfer is unknown, an empty chunk tells the follower that the snapshot is gone.
         let Some(offered) = self.note_progress(chunk, leader.now) else {
             if len > 0 {
                 leader.send_chunk(chunk, Bytes::new());
             }
             return 0;
         };
+
         let offset = match (chunk.place, &mut offered.files) {
             (Place::Snapshot(offset), _) => offset,
             (Place::File(_), None) => offered.len,
@@ -299,12 +304,15 @@ impl Outgoing {
                 return 0;
             }
         };
+
         offered.pulled = offset.saturating_add(len.into()).max(offered.pulled);
         let left = offered.len.saturating_sub(offset);
+        // A pull at the end of the snapshot means that the follower has it.
         if left == 0 {
             self.drop_manifest(leader);
             self.end(|it| it.to == chunk.peer, Some(true), leader);
         }
+
         if len <= DUMP_PULL_BYTES_MAX && offset.is_multiple_of(4096) {
             left.min(len.into()) as u32
         } else {
@@ -312,7 +320,7 @@ impl Outgoing {
         }
     }
 
-    /// A job has read a chunk of a file, or has failed to.
+    /// Handles the result of a job that read a chunk of an exported file.
     pub(crate) fn on_file_read(&mut self, job: u64, leader: &mut Leader<'_>) {
         let read = self.transfers.iter_mut().find_map(|Transfer { to, offered, .. }| {
             let Offered { generation, files, .. } = offered.as_mut()?;
@@ -332,22 +340,26 @@ impl Outgoing {
         }
     }
 
-    /// Keeps the chunk's transfer alive, and returns it.
+    /// Records activity on the chunk's transfer, so that it does not time out, and returns the transfer.
     fn note_progress(&mut self, chunk: Chunk, now: Nanos) -> Option<&mut Offered> {
         let offered = self.transfers.iter_mut().find(|it| it.to == chunk.peer)?.sending(chunk.generation)?;
         offered.heard_at = now;
         Some(offered)
     }
 
-    /// Fails the transfers of silent followers, and repeats offers: a follower accepts a few snapshots at a time.
+    /// Fails the transfers of silent followers. It also repeats offers, because a follower's core accepts only a
+    /// few snapshots at a time.
     pub(super) fn check(&mut self, silent_since: Nanos, leader: &mut Leader<'_>) {
         let is_silent = |it: &Transfer| it.offered.as_ref().is_some_and(|it| it.heard_at < silent_since);
-        // A follower also falls silent when it has found the snapshot's file damaged.
+        // A follower also falls silent when it finds the snapshot corrupt, so do not offer that file again.
         let silent = self.transfers.iter().filter(|it| is_silent(it)).flat_map(|it| &it.offered);
         let suspect = silent.filter(|it| it.pulled > 0 && it.files.iter().all(FileReads::is_untouched));
         Vec::from_iter(suspect.map(|it| it.generation)).into_iter().for_each(|it| self.distrust(it, leader));
         self.end(is_silent, Some(false), leader);
+
         self.transfers.iter().for_each(|transfer| transfer.send_offer(leader));
+
+        // Keep the manifest only while some member could still resume a transfer from it.
         let is_sending = self.is_sending();
         let Some((Sendable { mark, .. }, used_at)) = self.kept.as_deref_mut() else { return };
         *used_at = if is_sending { leader.now } else { *used_at };
@@ -358,7 +370,8 @@ impl Outgoing {
         }
     }
 
-    /// Ends some transfers. Raft is told whether their followers have the snapshot, unless `delivered` is `None`.
+    /// Ends the selected transfers. Unless `delivered` is `None`, Raft is told whether the followers have the
+    /// snapshot.
     fn end(&mut self, which: impl Fn(&Transfer) -> bool, delivered: Option<bool>, leader: &mut Leader<'_>) {
         while let Some(at) = self.transfers.iter().position(&which) {
             let ended = self.transfers.remove(at);
@@ -370,7 +383,7 @@ impl Outgoing {
         }
     }
 
-    /// The snapshot's file may be damaged, so the next transfer gets a new one.
+    /// Marks the snapshot's file as possibly corrupt, so that the next transfer gets a new one.
     fn distrust(&mut self, generation: u64, leader: &mut Leader<'_>) {
         leader.base.snapshot_len.take_if(|_| leader.base.generation == generation);
         self.drop_manifest(leader);
@@ -380,7 +393,7 @@ impl Outgoing {
         self.kept.take().into_iter().for_each(|kept| self.release(kept.0.generation, leader));
     }
 
-    /// No record names the snapshot any more. It is removed at once, or when the last follower has it.
+    /// Removes a snapshot that no record refers to any longer, either now or when its last transfer ends.
     pub(crate) fn release(&mut self, generation: u64, leader: &mut Leader<'_>) {
         match self.transfers.iter_mut().find_map(|transfer| transfer.sending(generation)) {
             Some(offered) => offered.remove_after = true,

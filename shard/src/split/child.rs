@@ -1,16 +1,19 @@
-//! How the replica of a split child comes to be.
+//! Creates the replica of a split child.
 //!
-//! Mostly it is made from its part of the parent's state ([`Half`]). That is saved as its first snapshot, a `Reset`
-//! names the snapshot, and once this record is durable the replica takes part. It then greets the others. The *heir*,
-//! on the node of the parent's leader, campaigns with each greeting.
+//! Normally the child is built from its part of the parent's state ([`Half`]). That part is saved as the child's
+//! first snapshot, and a `Reset` record refers to it. Once the record is durable, the replica starts running and
+//! announces itself to the other members. The *heir*, which is the child's replica on the node of the parent's
+//! leader, campaigns at each announcement. The child therefore does not have to wait for an election timeout.
 //!
-//! A node that was away may get past the split by a snapshot of the parent. It has *missed* the split, and its voter is
-//! created empty when another replica asks for it. No replica and no tombstone show that this voter has never voted or
-//! acknowledged anything, so it is one that lags. It doesn't campaign before it has a state. Replacing it would need a
-//! leader, and the shard may need this very vote to get one. So a split needn't wait for laggards either.
+//! A node that was down may skip the split by receiving a later snapshot of the parent. It has then *missed* the
+//! split, and its voter of the child is created empty when another replica asks for it. That is safe because the
+//! absence of both a replica and a tombstone shows that this voter has never voted or acknowledged anything. It is
+//! simply a lagging voter, which does not campaign until it has a state. Replacing it through a membership change
+//! would need a leader, and the shard may need this very vote to elect one. As a result, a split does not have to
+//! wait for lagging replicas.
 //!
-//! The parent's replica may apply the split after all. Its half is then a *spare*: it is kept until a leader has fed
-//! the voter, since it may be the last copy that a recovery finds.
+//! The parent's replica may still apply the split after the empty voter was created. Its half is then a *spare*. It
+//! is kept until a leader has sent the voter a snapshot, because it may be the last copy that a recovery can find.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +27,8 @@ use crate::ids::ShardId;
 use crate::ownership::{Ownership, Service};
 use crate::table::Table;
 
-/// Campaigns that an heir may begin ahead of time: at its start, with greetings, and with heartbeats.
+/// How many early campaigns an heir may start: when it boots, when other members announce themselves, and at
+/// heartbeats.
 const HEIR_STARTS: u8 = 16;
 
 /// A split child's part of its parent's state, on its way to the child's core.
@@ -32,26 +36,27 @@ const HEIR_STARTS: u8 = 16;
 pub struct Half {
     pub(super) parent: ShardId,
     pub(super) state: SavedState,
-    /// The parent is led on this node, so the child is to be.
+    /// The parent's leader is on this node, so the child should be led here, too.
     pub(super) is_heir: bool,
 }
 
 impl Half {
-    /// The child.
+    /// The id of the child.
     pub fn shard(&self) -> ShardId {
         self.state.descriptor.shard
     }
 }
 
-/// The half of a child whose voter here has no state.
+/// The half of a child whose local voter was created without a state.
 pub(super) struct Spare {
     state: SavedState,
-    /// Shards that were salvaged from it, and may still read the parent's files.
+    /// Shards that were salvaged from this half, and may still read the parent's files.
     copies: BTreeSet<ShardId>,
 }
 
 impl Splits {
-    /// Waits for the child to apply an entry. Returns its state and head starts, unless this core has or had a replica.
+    /// Starts waiting for the child to apply an entry. Returns the child's state and its number of early campaigns,
+    /// or `None` if this core has or had a replica of it.
     pub(crate) fn adopt(
         &mut self,
         child: Half,
@@ -62,6 +67,8 @@ impl Splits {
         self.awaited.insert(shard, (child.parent, state.mark.index));
         if_planted!(Planted::HalfReplacesReplica => state = crate::planted::replace(state, table)?);
         let destroyed = (had_one && !is_planted(Planted::HalfIgnoresTombstone)).then_some(Index::MAX);
+        // The child may exist already, because a restart has replayed the split or because the voter was created
+        // empty. Overwriting it, or reviving a destroyed one, would discard its votes and its log.
         if let Some(applied) = table.get(shard).map(|replica| replica.applied.index).or(destroyed) {
             if applied == 0 {
                 self.spares.insert(shard, Spare { state, copies: BTreeSet::new() });
@@ -79,7 +86,8 @@ impl Splits {
         self.spares.get(&replica.shard).filter(|_| !replica.is_fed()).map(|spare| &spare.state)
     }
 
-    /// Makes a held shard, on this node alone, of a part of the replica's state or of its spare half. These stay.
+    /// Salvages part of the replica's state, or of its spare half, into a held shard on this node alone. The source
+    /// is left unchanged.
     pub(crate) fn copy_off(&mut self, replica: &Replica, part: Descriptor) {
         let (copy, held) = (part.shard, |it: Ownership| Ownership { service: Service::Held, ..it });
         let state = match self.spare_of(replica) {
@@ -97,12 +105,13 @@ impl Splits {
         self.events.push(SplitEvent::Half(Box::new(Half { parent: replica.shard, state, is_heir: true })));
     }
 
-    /// Whether the shard's voter has to stay for copies of its spare half. Its end lets the parent drop their rows.
+    /// Whether the shard's voter must stay because of shards that were salvaged from its spare half. Destroying it
+    /// would finish the split, and let the parent drop rows that they still read.
     pub(crate) fn awaits_copies(&self, shard: ShardId) -> bool {
         self.spares.get(&shard).is_some_and(|spare| !spare.copies.is_empty())
     }
 
-    /// A shard that was made of another one has applied an entry, or is gone.
+    /// Records that a shard that was created from another one has applied an entry, or was destroyed.
     pub(crate) fn on_finished(&mut self, parent: ShardId, child: ShardId) {
         self.spares.entry(parent).and_modify(|spare| _ = spare.copies.remove(&child));
     }

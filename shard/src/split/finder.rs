@@ -1,11 +1,16 @@
-//! Finds the key at which a shard should split. Only leaders look.
+//! Finds the key at which a shard should split. Only leaders search, and they report the key to the placement
+//! driver in their summaries.
 //!
-//! - *By size:* a job finds the middle of the shard's [rows](crate::StateMachine::rows).
-//! - *By load:* some requests are sampled. A key must part the first samples of a window evenly, and the last ones,
-//!   too. So a shard doesn't split for one hot key, nor behind a writer whose keys ascend. The key must not part any
-//!   sampled command.
+//! - *By size:* a background job finds the middle of the shard's [rows](crate::StateMachine::rows).
+//! - *By load:* the core samples requests during a time window. A key must divide both the first and the last
+//!   samples of the window evenly, and must not separate the keys of any sampled command.
 //!
-//! Either key is then cut to its shortest prefix that parts the shard as well, since every node holds every boundary.
+//! For example, a writer of ascending keys has all its first samples below all its last ones. No key divides both
+//! sets, so the shard does not split, which is right because the load would only follow the child. A single hot key
+//! cannot be divided either.
+//!
+//! The key is then shortened to the shortest prefix that divides the shard equally well, because every node stores
+//! every boundary.
 
 use super::Touched;
 use crate::released::job::job;
@@ -23,53 +28,53 @@ use crate::outbox::{Outbox, Waiter};
 use crate::table::Table;
 use crate::transaction::{STEP_VERSION, Step};
 
-/// Samples that are kept of a window's beginning, and as many of its end.
+/// The number of samples that are kept from the start of a window. As many are kept from its end.
 const KEPT: usize = 64;
-/// Samples in a window of a shard that is just too busy.
+/// The number of samples per window that a shard yields when its load is exactly at the limit.
 const BUSY_SAMPLES: u64 = 4 * KEPT as u64;
-/// Requests per second from which on a shard doesn't merge by itself, if no shard splits by load.
+/// The requests per second that prevent an automatic merge, if splitting by load is off.
 const BUSY_RATE: u64 = 1000;
-/// Hot shards that a core names to operators.
+/// The number of hot shards that a core reports to operators.
 const HOTTEST_MAX: usize = 5;
-/// Keys among which the middle of a shard is chosen, roughly.
+/// The approximate number of candidate keys from which the middle of a shard is chosen.
 const CANDIDATES: u64 = 4096;
-/// A machine without files is saved whole, so it splits at this part of the size.
+/// A machine without files is snapshotted as a whole, so its split size is the limit divided by this.
 pub const IN_MEMORY_PART: u64 = 8;
 
-/// When shards split by themselves. A limit of 0 means never.
+/// The thresholds for automatic splits. A limit of 0 turns that kind of split off.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SplitLimits {
-    /// The size of a shard whose machine has files. Others split at an eighth of it.
+    /// The size at which a shard splits if its machine has files. Other shards split at an eighth of it.
     pub bytes: u64,
-    /// Requests to a shard's leader within a window.
+    /// The number of requests to a shard's leader within one window at which the shard splits.
     pub requests: u64,
     /// The length of that window.
     pub window_ns: Nanos,
 }
 
 impl SplitLimits {
-    /// Requests within a window that keep a shard from merging.
+    /// The number of requests within a window that prevents an automatic merge.
     fn busy_requests(self) -> u64 {
         if self.requests > 0 { self.requests / 10 } else { self.window_ns / (1_000_000_000 / BUSY_RATE) }
     }
 }
 
-/// The samples and findings of one core in the current window.
+/// The samples and results of one core in the current window.
 #[derive(Default)]
 pub(crate) struct Finder {
     limits: SplitLimits,
-    /// One of this many requests is sampled; 0 = none.
+    /// One in this many requests is sampled. 0 turns sampling off.
     stride: u64,
-    /// Picks them without a period that callers could fall in with.
+    /// The state of a pseudo-random generator. A fixed period could coincide with a pattern in the requests.
     dice: u64,
     window_began: Nanos,
     samples: BTreeMap<ShardId, Samples>,
     findings: BTreeMap<ShardId, Finding>,
     /// The shards that had too many requests in the last window to merge.
     busy: BTreeSet<ShardId>,
-    /// The shards with the most requests in the last window, and how many per second.
+    /// The shards with the most requests in the last window, and their requests per second.
     pub(crate) hottest: Vec<(ShardId, u64)>,
-    /// Why the rows of shards couldn't be read.
+    /// The errors of size searches that could not read a shard's rows.
     failures: BTreeMap<ShardId, String>,
 }
 
@@ -80,11 +85,11 @@ struct Samples {
     last: VecDeque<KeyRange>,
 }
 
-/// What was found under one range epoch. It counts until the window ends.
+/// The result of a search under one range epoch. It is valid until the window ends.
 struct Finding {
     range_epoch: u64,
     key: Option<Bytes>,
-    /// The job that still looks.
+    /// The job that is still searching.
     job: Option<u64>,
 }
 
@@ -106,16 +111,19 @@ impl Finder {
     #[inline]
     pub(crate) fn maybe_sample(&mut self, replica: &Replica, touched: Touched<'_>) {
         self.dice = self.dice.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
+        // The product fits into 64 bits with a probability of 1 in `stride`, which avoids a division.
         if self.stride > 0 && self.dice.checked_mul(self.stride).is_some() && replica.raft.is_leader() {
             self.sample(replica, touched);
         }
     }
 
     fn sample(&mut self, replica: &Replica, touched: Touched<'_>) {
+        // Without splits by load, only the count is needed, for merges and for the list of hot shards.
         if self.limits.requests == 0 {
             self.samples.entry(replica.shard).or_default().count += 1;
             return;
         }
+
         let span = match touched {
             Touched::Command(command) if CommandHead::version_of(command) >= STEP_VERSION => {
                 split_head(command)
@@ -129,6 +137,7 @@ impl Finder {
             }
             _ => None,
         };
+
         let Some(span) = span else { return };
         let samples = self.samples.entry(replica.shard).or_default();
         samples.count += 1;
@@ -140,28 +149,33 @@ impl Finder {
         }
     }
 
-    /// Takes new limits, and ends the window if it is over.
+    /// Applies new limits, and evaluates the window if it has ended.
     pub(crate) fn advance(&mut self, now: Nanos, limits: SplitLimits, table: &mut Table) {
         if self.limits != limits {
             let stride = (limits.requests.max(10 * limits.busy_requests()) / BUSY_SAMPLES).max(1);
             *self = Self { limits, stride, window_began: now, ..Self::default() };
             Vec::from_iter(table.shards()).iter().for_each(|shard| note_changed(*shard, table));
         }
+
         if now < self.window_began + limits.window_ns {
             return;
         }
+
         let lasted_ms = ((now - std::mem::replace(&mut self.window_began, now)) / 1_000_000).max(1);
         let rate =
             |samples: &Samples| samples.count.saturating_mul(self.stride).saturating_mul(1000) / lasted_ms;
         let mut hottest = Vec::from_iter(self.samples.iter().map(|(shard, it)| (*shard, rate(it))));
         hottest.sort_by_key(|(_, rate)| std::cmp::Reverse(*rate));
         self.hottest = hottest.iter().take(HOTTEST_MAX).copied().collect();
+
+        // The summaries of these shards may change, because their split key or busy flag is about to be replaced.
         self.findings
             .keys()
             .chain(self.samples.keys())
             .chain(&std::mem::take(&mut self.busy))
             .for_each(|shard| note_changed(*shard, table));
         self.findings.retain(|_, finding| finding.job.is_some());
+
         for (shard, samples) in std::mem::take(&mut self.samples) {
             let requests = samples.count.saturating_mul(self.stride);
             self.busy.extend((requests >= limits.busy_requests()).then_some(shard));
@@ -174,7 +188,7 @@ impl Finder {
         }
     }
 
-    /// Starts a job that finds the shard's middle, if the replica leads it and it is too large.
+    /// Starts a job that finds the shard's middle, if the replica is the leader and the shard is too large.
     pub(crate) fn check_size(
         &mut self,
         replica: &Replica,
@@ -221,7 +235,7 @@ fn note_changed(shard: ShardId, table: &mut Table) {
 }
 
 impl Samples {
-    /// The key that parts them most evenly, if it leaves a quarter or more on each side.
+    /// Returns the key that divides the samples most evenly, if it leaves at least a quarter of them on each side.
     fn even_key(mut self, range: &KeyRange) -> Option<Bytes> {
         let parts = [&self.first[..], self.last.make_contiguous()];
         let all = || parts.into_iter().flatten();
@@ -242,7 +256,7 @@ impl Samples {
     }
 }
 
-/// The shortest prefix of `key` that is high enough, or else the whole key.
+/// Finds the shortest prefix of `key` that is high enough, by binary search. Falls back to the whole key.
 fn shortest_prefix(key: &[u8], is_high_enough: impl Fn(&[u8]) -> bool) -> Bytes {
     let (mut too_short, mut enough) = (0, key.len());
     while too_short + 1 < enough {
@@ -252,15 +266,19 @@ fn shortest_prefix(key: &[u8], is_high_enough: impl Fn(&[u8]) -> bool) -> Bytes 
     Bytes::copy_from_slice(&key[..enough])
 }
 
-/// The key with half of the range's bytes below it. `None` if they are far less than `size`, or all in one row.
+/// Returns the key that has half of the range's bytes below it. Returns `None` if the rows total less than three
+/// quarters of `size`, or if they cannot be divided, as with one huge row.
 fn middle(rows: Rows, range: &KeyRange, size: u64) -> Result<Option<Bytes>, String> {
     let (mut candidates, mut passed) = (BTreeMap::<Bytes, u64>::new(), 0);
+    // Keep one candidate key for every `size / CANDIDATES` bytes, so that memory use does not grow with the row
+    // count.
     rows(&mut |key, bytes| {
         passed += if range.contains(key) { bytes } else { 0 };
         if passed > size / CANDIDATES {
             *candidates.entry(Bytes::copy_from_slice(key)).or_default() += std::mem::take(&mut passed);
         }
     })?;
+
     let total: u64 = candidates.values().sum();
     let below = candidates
         .iter()

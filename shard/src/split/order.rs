@@ -1,14 +1,17 @@
-//! The entries of a split, and when a leader proposes them. Both are of kind `Admin`, version 2.
+//! The log entries of a split, and the leader's decision when to propose them. Both have kind `Admin` and version
+//! 2.
 //!
 //! ```text
 //! Preflush: no bytes
 //! Split:    parent u64 | range epoch u64 | child u64 | key           numbers are little-endian
 //! ```
 //!
-//! The child's callers wait for its first flush. `Preflush` has all replicas flush ahead, so that this one is small.
+//! Requests for the child's keys have to wait for the child's first flush. `Preflush` makes all replicas flush in
+//! advance, so that this flush is small.
 //!
-//! A split is cancelled by an entry of version 1: the parent's descriptor under the next range epoch, with the same
-//! range. Whichever of the two entries is applied first takes the effect from the other.
+//! A split is cancelled with an entry of version 1, which holds the parent's descriptor with the same range and the
+//! next range epoch. Both that entry and the `Split` raise the epoch, so whichever is applied first invalidates the
+//! other.
 
 use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Nanos};
@@ -20,22 +23,25 @@ use crate::ids::{Epoch, ShardId};
 use crate::table::Table;
 
 pub(crate) const SPLIT_VERSION: u8 = 2;
-/// A shard with more than this in memory flushes before it splits.
+/// A shard with more unflushed data than this flushes before it splits.
 const UNFLUSHED_BYTES_MAX: u64 = 256 << 10;
-/// Each flush ahead has less to write than the one before, unless writers are faster than the disk.
+/// The most `Preflush` entries per split. Each flush is smaller than the previous one, unless writers outpace the
+/// disk.
 const PREPARES_MAX: u8 = 3;
-/// How long a split waits for flushes, and for followers that are sent a snapshot.
+/// How long a split waits for flushes and for outgoing snapshot transfers.
 const PATIENCE_NS: Nanos = 5_000_000_000;
 
-/// An order to split. It has an effect only under its range epoch. So it may be proposed again and again, and its
-/// child's id still goes to one shard.
+/// An order to split a shard.
+///
+/// It takes effect only at its range epoch. It can therefore be proposed repeatedly, and the child's id is still
+/// given to only one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Split {
     /// The parent.
     pub shard: ShardId,
     /// The parent's range epoch that the order was made for.
     pub range_epoch: u64,
-    /// The child's id, which no other order has.
+    /// The child's id, which must not appear in any other order.
     pub child: ShardId,
     /// The child's first key.
     pub key: Bytes,
@@ -49,7 +55,7 @@ pub(crate) struct SplitOrder {
 }
 
 impl Split {
-    /// The split that an entry holds, if it holds one.
+    /// Decodes a log entry. Returns `None` if it is not a split.
     pub fn of(entry: &Entry) -> Option<Self> {
         let mut cursor = Some(Cursor::new(&entry.data)).filter(|_| is_of_split(entry))?;
         let (shard, range_epoch, child) = (ShardId(cursor.u64()?), cursor.u64()?, ShardId(cursor.u64()?));
@@ -62,7 +68,8 @@ impl Split {
             .into()
     }
 
-    /// The descriptors of parent and child after the split; `None` if it has no effect on a shard with this one.
+    /// Returns the descriptors of the parent and the child after the split, or `None` if the split does not apply
+    /// to a shard with the descriptor `before`.
     #[doc(alias = "children")]
     pub fn halves(&self, before: &Descriptor) -> Option<[Descriptor; 2]> {
         let fits = (before.shard, before.epoch.range) == (self.shard, self.range_epoch)
@@ -87,7 +94,7 @@ impl SplitOrder {
     }
 }
 
-/// Drops the leader's order, and proposes the next range epoch.
+/// Cancels a split: drops the leader's order, and proposes the next range epoch.
 pub(crate) fn cancel_order(slot: usize, table: &mut Table) {
     let (now, replica) = (table.now(), &mut table[slot]);
     replica.work.split_order = None;
@@ -100,7 +107,8 @@ pub(crate) fn cancel_order(slot: usize, table: &mut Table) {
     }
 }
 
-/// Proposes the next entry of the replica's split, if that is due and the shard isn't `held` by something else.
+/// Proposes the next `Preflush` or the `Split` itself, if the replica is ready. `is_held` blocks the split, and is
+/// set while the shard waits for the meta shard to be created.
 pub(crate) fn advance_order(slot: usize, is_held: bool, table: &mut Table) {
     let (now, replica) = (table.now(), &mut table[slot]);
     let Some(order) = &replica.work.split_order else { return };
@@ -111,12 +119,16 @@ pub(crate) fn advance_order(slot: usize, is_held: bool, table: &mut Table) {
         replica.work.split_order = None;
         return;
     }
+
     let is_patient = now < order.patient_until;
     let is_occupied = replica.save.is_under_way() || replica.work.outgoing.has_transfers();
+    // The split must start from a settled descriptor, with no earlier split unfinished. Unlike the wait for
+    // snapshots, this one has no time limit.
     let may_split = replica.work.splitting.is_none() && replica.has_final_descriptor();
     if is_patient && is_occupied || !may_split || is_held {
         return;
     }
+
     let prepares = is_patient
         && order.prepares < PREPARES_MAX
         && replica.machine.unflushed_bytes() > UNFLUSHED_BYTES_MAX;

@@ -1,7 +1,11 @@
-//! The parent's side of a split.
+//! Applies a split to the parent's replica.
 //!
-//! Until the split is finished, the parent's log is all that can make the child's replicas. So the parent names no
-//! snapshot from after the split, and a follower that needs one gets the state just before it.
+//! The parent cuts the child's part out of its state, sends it to the child's core as a `SplitEvent::Half`, and
+//! shrinks its own range.
+//!
+//! Until the split is finished, only the parent's log can create the child's replicas. The parent therefore does
+//! not truncate its log with a snapshot from after the split. A follower that needs a snapshot gets the state from
+//! just before the split, and then applies the `Split` itself.
 
 use std::sync::Mutex;
 
@@ -16,24 +20,25 @@ use crate::ids::ShardId;
 use crate::machine::StateMachine;
 use crate::ownership::Ownership;
 
-/// A shard's state at one mark, outside of any replica.
+/// A shard's state at one log entry, detached from any replica.
 pub(crate) struct SavedState {
     pub(crate) mark: Mark,
     pub(crate) descriptor: Descriptor,
-    /// The lock only makes it `Sync`, as all of a replica's `Work` has to be.
+    /// The mutex only serves to make this `Sync`, which everything in a replica's `Work` has to be.
     pub(crate) machine: Mutex<Box<dyn StateMachine>>,
     pub(crate) system: SystemState,
 }
 
-/// Splits that a replica has applied, and that aren't finished. One that catches up may have several.
+/// The splits that a replica has applied but not finished. A replica that is catching up may have several.
 pub(crate) struct Splitting {
     children: Vec<ShardId>,
-    /// The state just before the last of them, for followers. The others were finished where that one was proposed.
+    /// The state just before the latest split, for followers. The earlier splits had finished on the node that
+    /// proposed it.
     pub(crate) before: SavedState,
 }
 
 impl SavedState {
-    /// The part of a replica's state that the descriptor names; `None` if its machine can't split.
+    /// Copies the part of a replica's state that the descriptor covers. Returns `None` if its machine cannot split.
     pub(super) fn of(replica: &Replica, mark: Mark, part: (Descriptor, Ownership)) -> Option<Self> {
         let mut state = Self::cut(&*replica.machine, &replica.system, mark, part)?;
         let is_child = state.descriptor.shard != replica.shard;
@@ -55,7 +60,8 @@ impl SavedState {
 }
 
 impl Splitting {
-    /// The split that made `child` is finished on this node. Returns whether it was the last unfinished one.
+    /// Records that the split that created `child` has finished on this node. Returns whether no unfinished split
+    /// remains.
     pub(crate) fn finish(&mut self, child: ShardId) -> bool {
         self.children.retain(|&other| other != child);
         self.children.is_empty()
@@ -63,7 +69,8 @@ impl Splitting {
 }
 
 impl Splits {
-    /// Does what the replica's next entry says, if that is one of a split. Returns false if the replica can't.
+    /// Applies the entry if it is a `Preflush` or a `Split`. Returns false if the replica could not, and has
+    /// stopped.
     #[inline]
     pub(crate) fn maybe_apply(&mut self, replica: &mut Replica, entry: &Entry) -> bool {
         if is_of_split(entry) {
@@ -75,17 +82,20 @@ impl Splits {
     fn apply(&mut self, replica: &mut Replica, entry: &Entry) {
         let Some([mut parent, child]) = Split::of(entry).and_then(|split| split.halves(&replica.descriptor))
         else {
+            // An empty entry is a `Preflush`. Anything else is an outdated split, which does nothing.
             self.is_to_flush |= entry.data.is_empty();
             return;
         };
         parent.epoch.range -= u64::from(is_planted(Planted::SplitKeepsEpoch));
-        // A shard that has never merged keeps the state that older releases know.
+        // The parent gets a new end, so it must reject late `Absorb` entries from earlier neighbours. A shard that
+        // has never merged cannot get one, and keeps 0 so that older releases can still read its state.
         let whole = replica.system.ownership;
         let end_epoch = if whole.end_epoch > 0 { child.epoch.range } else { 0 };
         self.divide(replica, entry.mark, vec![(parent, Ownership { end_epoch, ..whole }), (child, whole)]);
     }
 
-    /// Leaves the first part to the replica, and makes a child of each other one. The replica breaks down if it can't.
+    /// Keeps the first part in the replica, and creates a child from each other part. The replica stops if its
+    /// machine cannot split.
     pub(crate) fn divide(
         &mut self,
         replica: &mut Replica,
@@ -108,7 +118,8 @@ impl Splits {
         let before = SavedState::of(replica, replica.applied, whole)?;
         let state = SavedState::of(replica, at, child)?;
         self.on_descriptor(&state.descriptor);
-        // A replica that came to the shard later may have been fed a state from before the split.
+        // A replica that joined later may have received a snapshot from before the split. It is not a member of the
+        // child.
         if state.descriptor.node_of(replica.id).is_some() {
             let earlier = replica.work.splitting.take().filter(|_| !Bug::FirstChildForgotten.is_planted());
             let mut children = earlier.map_or_else(Vec::new, |earlier| earlier.children);

@@ -1,9 +1,9 @@
-//! [`Lap`]: goes round a set of slots, a slice at each heartbeat.
+//! [`Lap`] is a round-robin cursor over a set of slots, which visits one slice per heartbeat.
 //!
-//! At a start such a set may hold every replica. A look at all of them would outlast the interval, so the next turn
-//! would look again, and the core would do little else.
+//! After a start, such a set may contain every replica. Visiting all of them would take longer than the heartbeat
+//! interval, so the next turn would start over, and the core would do little else.
 
-/// Slots in one slice.
+/// The number of slots in one slice.
 const SLICE_MAX: usize = 1024;
 
 /// Where the next slice begins.
@@ -11,7 +11,7 @@ const SLICE_MAX: usize = 1024;
 pub(crate) struct Lap(usize);
 
 impl Lap {
-    /// The next slice. `slots_from` gives the set's slots in order, from its argument on.
+    /// Returns the next slice. `slots_from(n)` must iterate over the set's slots in order, starting at `n`.
     pub(crate) fn next<I: Iterator<Item = usize>>(
         &mut self,
         slots_from: impl FnOnce(usize) -> I,

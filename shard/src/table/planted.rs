@@ -1,13 +1,13 @@
-//! For the simulator only: turns that are put off.
+//! A hook for the simulator that delays a replica's turns.
 
 impl super::Table {
-    /// The replica counts as queued, but gets no turn before [`Self::resume_turns`]. O(slots).
+    /// The replica counts as queued, but gets no turn until [`Self::resume_turns`]. It takes O(slots).
     pub(crate) fn put_off_turn(&mut self, slot: usize) {
         self.queue.push(slot);
         self.queue.order.retain(|&other| other != slot);
     }
 
-    /// Those replicas go to the end of the queue. O(slots * length).
+    /// Moves the delayed replicas to the end of the queue. It takes O(slots * queue length).
     pub(crate) fn resume_turns(&mut self) {
         for slot in 0..self.slot_count() {
             if self.queue.contains(slot) && !self.queue.order.contains(&slot) {

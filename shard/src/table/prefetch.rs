@@ -1,11 +1,12 @@
-//! Brings the replicas that are stepped next into the processor's cache (`raft/src/prefetch.rs`). Among thousands of
-//! groups a put is mostly cache misses.
+//! Prefetches the replicas that will be stepped next into the CPU cache (see `raft/src/prefetch.rs`). With
+//! thousands of groups, the cost of a put is mostly cache misses.
 //!
-//! A loop over replicas calls this before each item. The replica that is furthest ahead gets its first [`Level`], a
-//! nearer one its second, and so on. So memory arrives while the processor works.
+//! Reaching a replica's data takes a chain of pointers, so the prefetches form a pipeline. A loop over replicas
+//! calls this module before each item. The item 10 positions ahead gets the first [`Level`] of the chain, the item
+//! 8 positions ahead gets the second, and so on. The memory therefore arrives while the CPU works on earlier items.
 //!
-//! Each cache line costs time even so. So an input gets Raft's memory only, and a turn gets the state machine only if
-//! it has something to apply.
+//! Each cache line still costs time. An incoming message therefore prefetches only Raft's memory, and a turn
+//! prefetches the state machine only if it has something to apply.
 
 use super::Table;
 use crate::group::Replica;
@@ -13,10 +14,11 @@ use crate::ids::ShardId;
 use crate::sink::Sink;
 use floe_raft::prefetch;
 
-/// Fewer replicas than this stay in the cache anyway.
+/// With fewer replicas than this, they stay in the cache anyway.
 const REPLICAS_MIN: usize = 256;
 
-/// What is fetched of a replica, and how many items ahead. Each level holds the pointers to the next one.
+/// The stages of the pipeline. The value is the distance in items at which the stage runs. Each stage loads the
+/// pointers that the next one follows.
 #[derive(Clone, Copy)]
 enum Level {
     Slot = 10,
@@ -26,8 +28,8 @@ enum Level {
     Leaves = 2,
 }
 
-/// Calls `fetch` with the distance of each item that a level is due for. Before a loop's first item, that is also each
-/// nearer one.
+/// Calls `fetch` with each level and the distance of the item that is due for it. Before a loop's first item, all
+/// nearer items are due as well.
 #[inline(always)]
 fn for_each_due(is_first: bool, mut fetch: impl FnMut(Level, usize) -> Option<()>) {
     for level in [Level::Slot, Level::Pointer, Level::Replica, Level::Parts, Level::Leaves] {
@@ -39,8 +41,8 @@ fn for_each_due(is_first: bool, mut fetch: impl FnMut(Level, usize) -> Option<()
 }
 
 impl Table {
-    /// Prefetches for a loop over inputs. `shard_at` takes the distance from the current one. A request also needs the
-    /// key range.
+    /// Prefetches for a loop over inputs. `shard_at(n)` returns the shard of the input `n` positions ahead. With
+    /// `for_requests`, the key range is prefetched as well.
     #[inline]
     pub(crate) fn prefetch(
         &self,
@@ -68,7 +70,7 @@ impl Table {
         );
     }
 
-    /// The same for a loop over slots.
+    /// Like `prefetch`, for a loop over slots.
     #[inline]
     pub(crate) fn prefetch_slots(&self, is_first: bool, slot_at: impl Fn(usize) -> Option<usize>) {
         if self.replicas.len() >= REPLICAS_MIN {
@@ -80,7 +82,7 @@ impl Table {
         }
     }
 
-    /// The same for the replicas that get the next turns.
+    /// Like `prefetch`, for the replicas at the front of the ready queue.
     pub(crate) fn prefetch_queued(&mut self, is_first: bool, sink: &dyn Sink) {
         if self.replicas.len() < REPLICAS_MIN {
             return;

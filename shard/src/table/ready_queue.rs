@@ -1,5 +1,5 @@
-//! Replicas that have something to do, in the order in which that came up. Each is in the queue once at most, so a
-//! hot group can't starve the others.
+//! The FIFO queue of replicas that need a turn. Each replica is queued at most once, so a hot group cannot starve
+//! the others.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ pub(crate) struct ReadyQueue {
 }
 
 impl ReadyQueue {
-    /// Adds a slot, unless it is in the queue. O(1).
+    /// Adds a slot unless it is already queued. It takes O(1).
     pub(crate) fn push(&mut self, slot: usize) {
         if slot >= self.queued.len() {
             self.queued.resize(slot + 1, false);
@@ -25,7 +25,7 @@ impl ReadyQueue {
         self.queued.get(slot) == Some(&true)
     }
 
-    /// The slot with so many others before it.
+    /// The slot at this distance from the front.
     pub(crate) fn get(&self, ahead: usize) -> Option<usize> {
         self.order.get(ahead).copied()
     }
@@ -44,7 +44,7 @@ impl ReadyQueue {
         Some(slot)
     }
 
-    /// Gives back half of the memory, if most of it is unused.
+    /// Frees half of the capacity if most of it is unused.
     pub(crate) fn shrink(&mut self) {
         if self.order.capacity() > 1024.max(4 * self.order.len()) {
             self.order.shrink_to(self.order.capacity() / 2);

@@ -1,17 +1,17 @@
-//! [`Slots`]: where each shard's replica is.
+//! [`Slots`] maps shard ids to the slots of their replicas.
 
 use crate::ids::ShardId;
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 
-/// Ids of shards are given in order. Those below this one are found without a search.
+/// Shard ids are assigned in ascending order, so most are small. Those below this limit index a vector directly.
 const INDEXED_MAX: u64 = 1 << 22;
 
-/// The slot of each shard. [`Slots::get`], which every message needs, takes O(1).
+/// The slot of each shard. Every message needs [`Slots::get`], which takes O(1) for all but very high ids.
 #[derive(Default)]
 pub(super) struct Slots {
     ordered: BTreeMap<ShardId, usize>,
-    /// By the shard's id; `usize::MAX` = none.
+    /// Indexed by shard id. `usize::MAX` means that there is no replica.
     indexed: Vec<usize>,
 }
 

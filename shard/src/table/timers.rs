@@ -1,23 +1,25 @@
-//! The deadlines of all replicas, in a lazy heap.
+//! The election timers of all replicas, in a lazily updated heap.
 //!
-//! A replica's deadline moves later with every message that it hears, and seldom earlier. So a replica has one entry
-//! that counts, at its deadline or before. An entry that comes up too early is put back. One that doesn't count any
-//! more is dropped when it comes up.
+//! A replica's deadline moves later with every message that it receives, and rarely earlier. Updating the heap each
+//! time would be wasteful, so each replica has one valid entry, at or before its real deadline. If that entry fires
+//! too early, the caller arms the timer again. An entry that has been superseded by an earlier one is dropped when
+//! it reaches the top.
 
 use floe_raft::Nanos;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Entries of all replicas, the earliest first.
+/// The timer entries of all replicas, earliest first.
 #[derive(Default)]
 pub(crate) struct Timers {
     heap: BinaryHeap<Reverse<(Nanos, usize)>>,
-    /// For each slot the time of the entry that counts; `Nanos::MAX` = there is none.
+    /// For each slot, the time of its valid entry, or `Nanos::MAX` if it has none.
     armed: Vec<Nanos>,
 }
 
 impl Timers {
-    /// The replica's deadline is `at` now. O(1) unless it moved earlier.
+    /// Ensures that the replica's timer fires no later than `at`. It takes O(1) unless the deadline has moved
+    /// earlier.
     pub(crate) fn arm(&mut self, slot: usize, at: Nanos) {
         if at == Nanos::MAX {
             return;
@@ -31,7 +33,7 @@ impl Timers {
         }
     }
 
-    /// The next slot whose entry has come up. The caller looks at the replica's real deadline and arms it again.
+    /// Takes the next slot whose entry is due. The caller must check the replica's real deadline and arm it again.
     pub(crate) fn pop_due(&mut self, now: Nanos) -> Option<usize> {
         while let Some(&Reverse((at, slot))) = self.heap.peek()
             && at <= now
@@ -45,14 +47,14 @@ impl Timers {
         None
     }
 
-    /// Gives back half of the memory, if most of it is unused.
+    /// Frees half of the capacity if most of it is unused.
     pub(crate) fn shrink(&mut self) {
         if self.heap.capacity() > 1024.max(4 * self.heap.len()) {
             self.heap.shrink_to(self.heap.capacity() / 2);
         }
     }
 
-    /// No deadline is before this.
+    /// A lower bound on all deadlines.
     pub(crate) fn next(&self) -> Nanos {
         self.heap.peek().map_or(Nanos::MAX, |&Reverse((at, _))| at)
     }

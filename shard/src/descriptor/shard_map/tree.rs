@@ -1,18 +1,20 @@
-//! [`Tree`]: a copy-on-write B-tree. A clone shares all nodes but the root, and a change copies only the shared nodes
-//! on its path. A node goes when it is empty; nodes are never joined.
+//! [`Tree`] is the copy-on-write B-tree behind `ShardMap`.
 //!
-//! Items are ordered by a number, their *head*, and then by their key. A node keeps its heads side by side, so a search
-//! rarely has to follow a pointer to a key.
+//! A clone shares all nodes except the root, and an update copies only the shared nodes on its path. Empty nodes
+//! are removed, but underfull nodes are never merged.
+//!
+//! Items are ordered by a 64-bit number, their *head*, and then by their key. A node stores its heads contiguously,
+//! so a search rarely has to follow a pointer to a key.
 
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Most items or children of a node.
+/// The maximum number of items or children in a node.
 const WIDTH: usize = if cfg!(test) { 4 } else { 64 };
 
-/// What a tree holds.
+/// An item of a tree.
 pub(super) trait Item: Clone {
-    /// Orders items with equal heads.
+    /// The key that orders items with equal heads.
     fn key(&self) -> &Bytes;
 }
 
@@ -23,10 +25,11 @@ pub(super) enum Tree<T> {
     Inner(Row<Child<T>>),
 }
 
-/// Items in order, each with its head.
+/// The sorted content of a node: its items and their heads.
 #[derive(Clone)]
 pub(super) struct Row<T> {
-    /// Inline, which saves a search one pointer on each level. A row has one item too many before it splits.
+    /// Stored inline, which saves a pointer dereference per level. The extra element holds the overflow before a
+    /// split.
     heads: [u64; WIDTH + 1],
     items: Vec<T>,
 }
@@ -55,11 +58,11 @@ impl<T: Item> Row<T> {
         Self { heads, items }
     }
 
-    /// How many items have a lower head, or this head and a key that `is_before`.
+    /// The number of items that have a lower head, or this head and a key for which `is_before` is true.
     #[inline]
     fn count_before(&self, head: u64, is_before: &impl Fn(&[u8]) -> bool) -> usize {
         let heads = &self.heads[..self.items.len()];
-        // Under a long common prefix all heads of a row are equal, and only its keys need a search.
+        // If the keys have a long common prefix, all heads are equal, and only the keys need to be searched.
         let lower =
             if heads.first() == Some(&head) { 0 } else { heads.partition_point(|other| *other < head) };
         if heads.get(lower) != Some(&head) {
@@ -82,7 +85,7 @@ impl<T: Item> Row<T> {
         self.items.remove(at);
     }
 
-    /// Returns the upper half if the row has become too long.
+    /// Inserts an item. If the row overflows, it is split and its upper half is returned.
     fn insert(&mut self, at: usize, head: u64, item: T) -> Option<Self> {
         self.heads.copy_within(at..self.items.len(), at + 1);
         self.heads[at] = head;
@@ -103,7 +106,7 @@ impl<T> Default for Tree<T> {
 }
 
 impl<T: Item> Tree<T> {
-    /// A tree of items that are in order. O(items).
+    /// Builds a tree from sorted items. It takes O(items).
     pub(super) fn of(items: impl Iterator<Item = (u64, T)>) -> Self {
         let mut level = Vec::from_iter(rows(items).map(Self::Leaf));
         while level.len() > 1 {
@@ -124,7 +127,7 @@ impl<T: Item> Tree<T> {
         (head, Child { key, tree: Arc::new(self) })
     }
 
-    /// The last item that has a lower head, or this head and a key that `is_before`.
+    /// The last item that has a lower head, or this head and a key for which `is_before` is true.
     pub(super) fn last_before(&self, head: u64, is_before: impl Fn(&[u8]) -> bool) -> Option<&T> {
         let mut node = self;
         loop {
@@ -137,7 +140,8 @@ impl<T: Item> Tree<T> {
         }
     }
 
-    /// The items in order. They begin with the one that [`Tree::last_before`] finds, or else with the first one.
+    /// Iterates in order, starting at the item that [`Tree::last_before`] finds, or at the first item if it finds
+    /// none.
     pub(super) fn iter_from(&self, head: u64, is_before: impl Fn(&[u8]) -> bool) -> Iter<'_, T> {
         let (mut node, mut above) = (self, Vec::new());
         loop {
@@ -155,7 +159,7 @@ impl<T: Item> Tree<T> {
         }
     }
 
-    /// Adds an item, in place of the last one with the same head and key. Returns that one.
+    /// Adds an item. If items with the same head and key exist, it replaces the last of them and returns that one.
     pub(super) fn put(&mut self, head: u64, item: T) -> Option<T> {
         let mut replaced = None;
         if let Some(upper) = self.put_below(head, item, &mut replaced) {
@@ -165,7 +169,7 @@ impl<T: Item> Tree<T> {
         replaced
     }
 
-    /// Removes the last item with this head and key. There must be one, and it must not be the only item.
+    /// Removes the last item with this head and key. It must exist, and must not be the only item in the tree.
     pub(super) fn remove(&mut self, head: u64, key: &[u8]) {
         match self {
             Self::Leaf(row) => row.remove(row.count_before(head, &|other| other <= key) - 1),
@@ -188,7 +192,7 @@ impl<T: Item> Tree<T> {
         }
     }
 
-    /// Returns the node's upper half if it has split.
+    /// Inserts into this subtree. Returns the node's upper half if it has split.
     fn put_below(&mut self, head: u64, item: T, replaced: &mut Option<T>) -> Option<Self> {
         match self {
             Self::Leaf(row) => {
@@ -213,14 +217,14 @@ impl<T: Item> Tree<T> {
     }
 }
 
-/// Cuts items into full rows.
+/// Groups items into full rows.
 fn rows<T: Item>(mut items: impl Iterator<Item = (u64, T)>) -> impl Iterator<Item = Row<T>> {
     std::iter::from_fn(move || Some(Row::of(items.by_ref().take(WIDTH))).filter(|row| !row.items.is_empty()))
 }
 
-/// Walks through a tree in order.
+/// An in-order iterator over a tree.
 pub(super) struct Iter<'a, T> {
-    /// What is left of each node on the way down to the leaf.
+    /// The unvisited children of each node on the path to the current leaf.
     above: Vec<std::slice::Iter<'a, Child<T>>>,
     leaf: std::slice::Iter<'a, T>,
 }
