@@ -1,15 +1,23 @@
-//! A shard's part in watches and in expiry. Both rest on one fact: once a serving shard is at some version, every later
-//! write to any of its keys gets a higher one, also after splits, merges and recoveries. So a span and a version mark a
-//! point in history, without a shard's id or a clock.
+//! The shard's side of watches (change feeds) and of TTL expiry.
 //!
-//! | state | where | module |
+//! Both rely on one property: once a serving shard has reached some version, every later write to any of its keys
+//! gets a higher one, even after splits, merges and recoveries. A span and a version therefore identify a point in
+//! history, without a shard id or a clock.
+//!
+//! The first watch request to a shard turns on *recording* with a log entry. From then on every replica copies its
+//! writes into a bounded buffer, and consumers poll the leader for the changes above the version that they have.
+//!
+//! | state | location | module |
 //! |---|---|---|
-//! | whether the shard records | replicated, and saved with the rows | `replica` |
-//! | what it has written lately | each replica's memory | `buffer`, `records`, `net_effect` |
-//! | polls that wait for a write | the leader's memory | `parked` |
-//! | the memory and the timers of all these | the core | `recorders` |
+//! | whether the shard is recording | replicated, and saved with the rows | `replica` |
+//! | its recent writes | each replica's memory | `buffer`, `records`, `net_effect` |
+//! | long polls that wait for a write | the leader's memory | `parked` |
+//! | the memory budget and the timers | the core | `recorders` |
 //!
-//! Invariant: a buffer has all changes above its floor. Nothing waits for a consumer.
+//! Invariants:
+//!
+//! - A buffer contains all changes above its *floor*. A consumer below the floor is told that it has a gap.
+//! - Writes never wait for a consumer.
 
 mod buffer;
 mod net_effect;

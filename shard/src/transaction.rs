@@ -1,36 +1,46 @@
-//! A shard's part in transactions and in snapshots across shards. There are no timestamps, and one version per key.
+//! The shard's side of transactions and of cross-shard snapshots. The client and the coordinator are in
+//! `engine/core/src/transaction.rs`.
 //!
-//! A batch across shards is a two-phase commit. One shard, the *primary*, decides. Each other shard first evaluates and
-//! locks its [`Part`]: its conditions and write intents.
+//! Floe has no timestamps and keeps one version per key. A transaction's reads become the conditions of one batch,
+//! and a batch that spans shards uses two-phase commit. Each shard receives a [`Part`]: its conditions and writes.
+//! One shard, the *primary*, decides the outcome. Every other shard first *prepares* its part: it checks the
+//! conditions, locks the keys, and stores the writes as intents.
 //!
 //! ```text
-//! coordinator          other shard                       primary
+//! coordinator         other shard                        primary
 //!
-//! Prepare  --------->  evaluates, locks
-//! Commit   ------------------------------------------->  evaluates, writes, notes a commit record
-//!                      writes, unlocks  <-- Resolve ---  |
-//!                                                        Forget: drops the record
-//! (dies instead)       after a while  -- CheckStatus ->  no record: raises the coordinator's abort watermark
+//! Prepare  ---------> checks and locks
+//! Commit   --------------------------------------------> checks, writes, stores a commit record
+//!                     writes and unlocks <-- Resolve --- (sent by its leader)
+//!                                                        Forget: removes the record
+//!
+//! If the coordinator dies before Commit:
+//!                     after the part's time to live
+//!                     -------- CheckStatus ------------> no record: raises the abort watermark
+//!                     discards and unlocks
 //! ```
 //!
-//! | state | where | module |
+//! | state | location | module |
 //! |---|---|---|
-//! | prepared parts, commit records, watermarks | replicated, and saved with the rows | `lock_table` |
-//! | what transactions have read | the leader's memory | `optimistic` |
-//! | the places in line of calls that have lost once | the leader's memory | `claims` |
-//! | when versions were applied; what is in flight | the leader's memory | `history`, `tail` |
+//! | prepared parts, commit records, abort watermarks | replicated, and saved with the rows | `lock_table` |
+//! | optimistic locks on what transactions have read | the leader's memory | `optimistic` |
+//! | claims, which queue the calls that have conflicted | the leader's memory | `claims` |
+//! | when versions were applied; writes in flight | the leader's memory | `history`, `tail` |
 //! | requests that wait for a lock, a claim or a pause | the leader's memory | `waiting` |
 //! | ranges whose writers a snapshot has paused | the leader's memory | `pauses` |
 //! | the age of parts and records | each replica's memory | `watch` |
 //!
-//! `step` has the log entries, and `apply` applies them. `request` has what else a leader is asked, and a replica's
-//! `Participant` serves it. `leader_locks` says what waits for what. The engine has the coordinator.
+//! `step` defines the log entries, and `apply` applies them. `request` defines the requests that need no log entry,
+//! which a replica's `Participant` serves. `leader_locks` decides what waits for what.
 //!
 //! Invariants:
-//! - A commit rests on no leader's memory: every replica evaluates its conditions and locks when it applies the entry.
-//!   Only for large reads does the leader vouch instead, by the log that comes before the entry.
-//! - No timer aborts a part. Only the primary's log does, or a coordinator whose `Commit` surely has no effect.
-//! - Whoever may hold locks never waits, so there is no deadlock.
+//!
+//! - A commit does not depend on a leader's memory, because every replica checks the conditions and locks when it
+//!   applies the entry. The exception is a large scan, which the leader validates against the log that precedes the
+//!   entry (`Voucher`).
+//! - A timeout never aborts a part. Only the primary's log does, or a coordinator whose `Commit` is guaranteed not
+//!   to have been applied.
+//! - A transaction that may hold locks never waits, so there are no deadlocks.
 
 mod apply;
 mod archived;

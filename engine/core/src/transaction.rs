@@ -1,18 +1,23 @@
-//! The callers' and the nodes' part in transactions, batches across shards and snapshots.
-//! `shard/src/transaction.rs` draws the protocol.
+//! The client side and the coordinator side of transactions, cross-shard batches and cross-shard snapshots.
+//! `shard/src/transaction.rs` describes the commit protocol and the shards' side of it.
 //!
-//! Each of these is an async function over a `Port`, which gives it time, random numbers and the way to the shards.
-//! So the simulator runs them as they are. They need no executor: the thread that brings an answer goes on with them
-//! (`task.rs`).
+//! Transactions use optimistic concurrency control. The client reads from shard leaders, buffers its writes, and
+//! sends one batch whose conditions are its reads. The node that receives the batch coordinates a two-phase commit.
 //!
-//! | where | module | its job |
+//! All of this is async code over a `Port`, which provides the clock, random numbers and access to the shards, so
+//! the simulator runs it unchanged. It needs no executor, because the thread that delivers a response also resumes
+//! the task that waits for it (`task.rs`).
+//!
+//! | runs in | module | purpose |
 //! |---|---|---|
-//! | caller | `interactive`, `scan` | a transaction's calls and attempts, over its `write_set` |
-//! | caller | `reader` | its reads, with their `read_set`, their common `moment`, and the call's `place` in line |
-//! | caller | `caller`; `views` | sends a commit; holds a snapshot |
-//! | node | `service` | takes their requests, once the cluster has enabled transactions |
-//! | node | `coordinator` | the two-phase commit: `plan` cuts a batch, `turn` waits in line, `resolver` cleans up |
-//! | node | `snapshot`, `sharing` | pauses the writers of some ranges, for all callers that wait |
+//! | client | `interactive`, `scan`, `write_set` | the `Transaction` API, its retry loop and its write buffer |
+//! | client | `reader`, `read_set`, `moment` | sends reads, records them, and validates that they are consistent |
+//! | client | `place` | the call's ticket and claims, which order it on contended keys |
+//! | client | `caller`, `views` | sends a commit; holds and renews a snapshot |
+//! | node | `service` | admits requests once the cluster has enabled transactions |
+//! | node | `coordinator`, `plan` | the two-phase commit, and the division of a batch by shard |
+//! | node | `turn`, `resolver` | queues a rejected commit; resolves prepared parts |
+//! | node | `snapshot`, `sharing` | takes a snapshot by pausing writers, once for all waiting callers |
 
 mod caller;
 mod coordinator;

@@ -1,4 +1,7 @@
-//! [`Buffer`]: a copy of what a replica has written lately. It pins no log, frame or view.
+//! [`Buffer`] holds a replica's recent changes, from which the leader serves polls.
+//!
+//! The changes are copied into chunks, so the buffer never keeps a log entry, a network frame or a view alive.
+//! `Recorders` evicts the oldest chunks, which raises the buffer's floor.
 
 use super::net_effect::net_effect;
 use super::records::{Record, Records, Written, append_record};
@@ -13,8 +16,8 @@ use std::sync::Arc;
 pub(super) const CHUNK_BYTES: usize = 8 << 10;
 /// The record of a put is at most this much longer than the put's payload.
 const RECORD_OVERHEAD_BYTES: usize = 32;
-/// The most that one poll looks at and brings, apart from its first entry. Clipping may make that entry longer by this
-/// much; beyond that, its [`net_effect`] is sent.
+/// The maximum size that one poll scans and returns, apart from its first entry. Clipping may enlarge that entry by
+/// this much, and beyond that its [`net_effect`] is sent instead.
 const LONG_REPLY_BYTES: usize = 1 << 20;
 
 /// Consecutive records, which are evicted together.
@@ -28,11 +31,11 @@ struct Chunk<B> {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Buffer {
-    /// It has all changes above this version.
+    /// The buffer contains all changes above this version.
     pub(super) floor: u64,
-    /// Merges have brought the keys from each of these on, at this version.
+    /// The first key and the version of each merge. For the keys from there on, that version is the floor.
     absorbed: Vec<(Bytes, u64)>,
-    /// Oldest first. A split child shares its parent's chunks.
+    /// Oldest first. The child of a split shares its parent's chunks.
     full: VecDeque<Chunk<Arc<Vec<u8>>>>,
     full_bytes: usize,
     open: Chunk<Vec<u8>>,
@@ -47,7 +50,7 @@ impl Buffer {
         self.full_bytes + self.open.records.capacity()
     }
 
-    /// Adds what `fill` appends, which is about `len` bytes.
+    /// Adds a record with the changes that `fill` appends. `len` is an estimate of their size.
     #[inline]
     pub(super) fn add(&mut self, version: u64, len: usize, fill: impl FnOnce(&mut Vec<u8>)) {
         if self.open.records.len() + len > CHUNK_BYTES && !self.open.records.is_empty() {
@@ -65,7 +68,7 @@ impl Buffer {
         }
     }
 
-    /// Dates the chunks that were written since the last call. Returns the size of the largest one.
+    /// Timestamps the chunks that were written since the last call. Returns the size of the largest one.
     pub(super) fn date_new_chunks(&mut self, now: Nanos) -> usize {
         if self.open.written_at.is_some() {
             return 0;
@@ -84,7 +87,7 @@ impl Buffer {
         self.full.front().map_or(self.open.written_at, |chunk| chunk.written_at).unwrap_or(Nanos::MAX)
     }
 
-    /// Drops the oldest chunk.
+    /// Drops the oldest chunk, and raises the floor to its last version.
     pub(super) fn evict(&mut self) {
         let last = match self.full.pop_front() {
             Some(chunk) => {
@@ -110,7 +113,7 @@ impl Buffer {
         chunks.flat_map(Records).skip_while(move |(own, _)| *own <= version)
     }
 
-    /// The keys of a piece whose changes aren't all here.
+    /// Returns the part of a piece for which the buffer lacks some changes.
     fn gap_of(&self, (span, version): &Piece, newest: u64) -> Option<Span> {
         if !(self.floor..=newest).contains(version) {
             return Some(span.clone());
@@ -119,7 +122,8 @@ impl Buffer {
         span.clip(&KeyRange { start: start.clone(), end: Bytes::new() }).map(Span::from)
     }
 
-    /// Serves a poll of a shard at the version `newest`. Also returns up to which version it has looked.
+    /// Serves a poll, given the shard's current version `newest`. Returns the version up to which it has searched,
+    /// and what it found.
     pub(super) fn read(&self, pieces: &[Piece], patience: Patience, newest: u64) -> (u64, Found) {
         if let Some(gap) = pieces.iter().find_map(|piece| self.gap_of(piece, newest)) {
             return (newest, Found::Gap(gap));
@@ -129,7 +133,8 @@ impl Buffer {
         let mut looked = 0;
         for (version, record) in self.records_above(through) {
             let before = out.len();
-            // A poll that doesn't park always gets past its first entry, however large that is.
+            // A poll that cannot park always gets past its first entry, however large that is, so the consumer
+            // makes progress.
             let must_fit = looked == 0 && patience != Patience::Write;
             let is_too_far = looked > 0 && looked + record.0.len() > LONG_REPLY_BYTES;
             looked += record.0.len();
@@ -143,6 +148,7 @@ impl Buffer {
                 out = Vec::new();
                 fits = append_selected(net_effect(record), version, pieces, usize::MAX, &mut out);
             }
+            // An entry is returned whole or not at all.
             if !fits {
                 out.truncate(before);
                 return (through, Found::Records { records: out.into(), has_more: true });
@@ -160,7 +166,8 @@ impl Buffer {
     }
 }
 
-/// Appends a record of what the pieces lack of an entry's changes. Returns whether `out` is still within `room`.
+/// Appends a record with those of an entry's changes that the pieces have not seen. Returns whether `out` is still
+/// within `room`.
 fn append_selected<'a>(
     mut changes: impl Iterator<Item = Written<'a>>,
     version: u64,
@@ -175,7 +182,8 @@ fn append_selected<'a>(
     fits
 }
 
-/// The same for one change.
+/// Appends one change for each piece that it overlaps and that has not seen it, clipping a range delete to the
+/// piece. Returns whether `out` is still within `room`.
 fn select(change: Written<'_>, version: u64, pieces: &[Piece], room: usize, out: &mut Vec<u8>) -> bool {
     let span = change.span();
     let from_first = pieces[pieces.partition_point(|(piece, _)| !piece.reaches(span.start()))..].iter();

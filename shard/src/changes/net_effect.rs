@@ -22,7 +22,7 @@ enum End<'a> {
     Unbounded,
 }
 
-/// The end of each range, by its start. No two ranges overlap or touch.
+/// Maps the start of each range to its end. No two ranges overlap or touch.
 #[derive(Default)]
 struct DisjointRanges<'a>(BTreeMap<&'a [u8], End<'a>>);
 

@@ -1,12 +1,13 @@
-//! [`ParkedPolls`]: the polls that wait at a leader for a write to their keys. A write costs only those that it wakes.
+//! [`ParkedPolls`] holds the long polls that wait at a leader for a write to their keys. They are indexed by span,
+//! so the cost of a write depends only on the polls that it wakes.
 //!
-//! Invariant: a parked poll has all changes up to `seen`.
+//! Invariant: no change up to the version `seen` concerns a poll that is still parked.
 //!
-//! A consumer is *behind* if the version in its cursor is lower than that, even though it lacks no change. Every log
-//! entry raises the version, so this also happens without a write, for example after a split or an election. A replica
-//! that restarts or installs a snapshot has no changes below that snapshot's version, and if it then leads, it has to
-//! report a gap to a consumer that is behind. So consumers are told the current version at once by a new leader, before
-//! a leadership transfer, and otherwise within a second.
+//! A consumer is *behind* if the version in its cursor is lower than that, even though it has missed no change.
+//! Every log entry raises the version, so this also happens without a write, for example after a split or an
+//! election. A replica that restarts or installs a snapshot has no changes below that snapshot's version, and if it
+//! then leads, it has to report a gap to a consumer that is behind. Consumers are therefore told the current
+//! version immediately by a new leader, before a leadership transfer, and otherwise within a second.
 
 use super::Buffer;
 use super::request::{Found, Patience, Piece};
@@ -18,9 +19,9 @@ use floe_raft::{Bug, Nanos, Term};
 use std::collections::{BTreeMap, BTreeSet};
 
 const SECOND: Nanos = 1_000_000_000;
-/// How long a poll parks in a quiet shard. If its consumer is behind, it parks for a second.
+/// How long a poll stays parked in an idle shard. If its consumer is behind, the limit is one second.
 pub const PARKED_NS_MAX: Nanos = 10 * SECOND;
-/// Polls end at multiples of this, so that their replies share frames.
+/// Polls time out at multiples of this interval, so that their responses share frames.
 const GRID_NS: Nanos = SECOND / 4;
 
 struct Poll {
@@ -30,12 +31,12 @@ struct Poll {
     version: u64,
 }
 
-/// The polls of one tenure.
+/// The parked polls of one *tenure*: one term and one range epoch.
 #[derive(Default)]
 pub(crate) struct ParkedPolls {
     /// Term and range epoch.
     pub(super) tenure: (Term, u64),
-    /// When the last request of a watch came, or was parked.
+    /// The last time at which a watch request arrived or a poll was parked.
     pub(super) used_at: Nanos,
     /// The shard's version when the tenure began.
     first_version: u64,
@@ -53,7 +54,7 @@ impl ParkedPolls {
         Self { tenure, used_at: now, first_version: version, ..Self::default() }
     }
 
-    /// Takes a poll that has found nothing up to `version`, which is the shard's current one.
+    /// Parks a poll that has found nothing up to `version`, the shard's current version.
     pub(super) fn park(
         &mut self,
         now: Nanos,
@@ -86,24 +87,27 @@ impl ParkedPolls {
             .is_some_and(|(number, oldest)| *number < self.behind_below || oldest.version < self.seen)
     }
 
-    /// When the oldest poll ends.
+    /// When the oldest poll times out.
     pub(super) fn deadline(&self) -> Option<Nanos> {
         let oldest = self.polls.values().next()?;
         Some(oldest.since + if self.is_oldest_behind() { SECOND } else { PARKED_NS_MAX })
     }
 
-    /// Answers the polls whose keys were written, and those whose time is over.
+    /// Answers the polls whose keys were written, and those that have timed out.
     pub(super) fn advance(&mut self, now: Nanos, buffer: &Buffer, newest: u64, outbox: &mut Outbox) {
+        // If changes were evicted before they were examined, any poll may have missed one. End them all at their
+        // old versions, so that their next polls report the gap.
         if buffer.floor > self.seen || self.polls.is_empty() {
             while !self.polls.is_empty() {
                 self.end_oldest(outbox);
             }
             return;
         }
+
         let mut woken = BTreeSet::new();
         for change in buffer.records_above(self.seen).flat_map(|(_, record)| record) {
             self.index.visit(change.span(), |number| _ = woken.insert(number));
-            // Polls on the same keys share one reply.
+            // Consecutive polls for the same keys share one read of the buffer.
             let mut last: Option<(Vec<Piece>, (u64, Found))> = None;
             while let Some(number) = woken.pop_first() {
                 let Poll { id, pieces, .. } = self.take(number);
@@ -116,20 +120,22 @@ impl ParkedPolls {
                 break;
             }
         }
+
         (self.seen, self.used_at) = (newest, now);
         while self.deadline().is_some_and(|at| at <= now) {
             self.end_oldest(outbox);
         }
     }
 
-    /// Answers the polls whose consumers are behind.
+    /// Answers the polls whose consumers are behind, before leadership is transferred.
     pub(super) fn before_hand_over(&mut self, outbox: &mut Outbox) {
         while self.is_oldest_behind() {
             self.end_oldest(outbox);
         }
     }
 
-    /// The tenure has ended, so no reply names a version.
+    /// Sends all polls back at the end of the tenure. The responses carry no version, because this replica may no
+    /// longer speak for these keys.
     pub(super) fn refuse_all(self, outbox: &mut Outbox) {
         self.polls.into_values().for_each(|poll| outbox.reply(poll.id, LeaderReply::AskAgain));
     }
@@ -139,7 +145,7 @@ impl ParkedPolls {
         outbox.reply_changes(id, version, Found::Nothing);
     }
 
-    /// Takes a poll out, at the version up to which nothing has concerned it.
+    /// Removes a poll, and advances it to the version up to which no change has concerned it.
     fn take(&mut self, number: u64) -> Poll {
         let mut poll = self.polls.remove(&number).expect("the index has only parked polls");
         poll.version = poll.version.max(self.seen);

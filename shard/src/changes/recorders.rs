@@ -1,10 +1,10 @@
-//! [`Recorders`]: the replicas of a core that record. It bounds their buffers, and gives their leaders a turn when a
-//! poll ends or nobody has asked for long.
+//! [`Recorders`] tracks the replicas of a core that record changes. It keeps their buffers within the memory
+//! budget, and schedules a turn for a leader when a poll times out or recording has been unused for too long.
 //!
-//! Buffers are full in the steady state, because no replica knows what consumers have read. Eviction therefore decides
-//! who gets a gap, and it makes three promises:
+//! Buffers are full in the steady state, because no replica knows what consumers have read. Eviction therefore
+//! decides who gets a gap, and it makes three promises:
 //!
-//! - The oldest changes of the core go first, whatever their shard. A consumer that keeps up lacks only new ones.
+//! - The oldest changes of the core go first, whatever their shard. A consumer that keeps up needs only new ones.
 //! - Half of the budget is divided evenly among the buffers, and a buffer within its *reserve* loses nothing. So a busy
 //!   shard cannot push out the few changes that the absent consumer of a quiet shard still needs.
 //! - One entry that is large compared with the budget may exceed it for a few seconds (an [`Overdraft`]). A core's part
@@ -22,7 +22,7 @@ const OVERDRAFT_NS: Nanos = 10_000_000_000;
 /// The settings `watch.buffer_bytes` and `watch.keep_for`.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchLimits {
-    /// Beyond this, the oldest changes are evicted.
+    /// The memory budget, beyond which the oldest changes are evicted.
     pub buffer_bytes: usize,
     /// A shard stops recording after this time without a request.
     pub keep_for_ns: Nanos,
@@ -34,7 +34,7 @@ impl Default for WatchLimits {
     }
 }
 
-/// Slots in the order of a number that each has.
+/// Replica slots, sorted by a number that is assigned to each.
 #[derive(Default)]
 struct Ranking {
     by_slot: BTreeMap<usize, u64>,
@@ -94,7 +94,8 @@ impl Recorders {
         if table[slot].system.recording.is_some() || self.sizes.contains_key(&slot) {
             let now = table.now();
             let due = table[slot].look_after_polls(now, self.limits.keep_for_ns, outbox);
-            // A timer that is too early costs one turn, and moving it would cost each write.
+            // Never postpone a timer that is already set. Firing too early costs one turn, whereas moving
+            // it would cost every write.
             if due.is_some_and(|due| self.timers.by_slot.get(&slot).is_none_or(|set| due < *set)) {
                 self.timers.set(slot, due);
             }
@@ -118,12 +119,12 @@ impl Recorders {
         self.overdraft.as_ref().map_or(0, |overdraft| overdraft.bytes)
     }
 
-    /// What each buffer may keep, however old its changes are.
+    /// The size that each buffer may keep, however old its changes are.
     fn reserve_bytes(&self) -> u64 {
         (self.limits.buffer_bytes / 2 / self.sizes.len().max(1)) as u64
     }
 
-    /// Notes the current size and age of a replica's buffer, or that it has none.
+    /// Records the current size and age of a replica's buffer, or that it has none.
     pub(crate) fn count(&mut self, slot: usize, table: &Table) {
         let buffer = table[slot].system.recording.as_deref();
         let bytes = buffer.map(|buffer| buffer.bytes() as u64);

@@ -1,4 +1,5 @@
-//! What log entries have written, as a buffer keeps it and as a poll's reply carries it. It is part of protocol 7.
+//! The encoding of changes, both in a buffer and in the response to a poll. Each record holds the changes of one
+//! log entry. The format is part of protocol 7, and its integers are little-endian.
 //!
 //! ```text
 //! record:  version u64 | length u32 | changes
@@ -13,9 +14,9 @@ const HEAD_BYTES: usize = 12;
 /// One change.
 #[derive(Clone, Copy)]
 pub enum Written<'a> {
-    /// A key and its value.
+    /// A put of a key and a value.
     Put(&'a [u8], &'a [u8]),
-    /// A key, or a range.
+    /// A delete of a key or a range.
     Delete(Span<&'a [u8]>),
 }
 
@@ -40,7 +41,7 @@ impl<'a> Written<'a> {
     }
 }
 
-/// Appends a record of the changes that `fill` appends, if there are any.
+/// Appends a record with the changes that `fill` appends. If there are none, nothing is appended.
 pub(super) fn append_record(out: &mut Vec<u8>, version: u64, fill: impl FnOnce(&mut Vec<u8>)) {
     let at = out.len();
     out.extend_from_slice(&version.to_le_bytes());
@@ -52,7 +53,7 @@ pub(super) fn append_record(out: &mut Vec<u8>, version: u64, fill: impl FnOnce(&
     }
 }
 
-/// The changes of one entry that aren't read yet. Bytes stay only if they are malformed.
+/// An iterator over the changes of one entry. If bytes remain after it ends, they are malformed.
 pub struct Record<'a>(pub &'a [u8]);
 
 impl<'a> Iterator for Record<'a> {
@@ -72,7 +73,7 @@ impl<'a> Iterator for Record<'a> {
     }
 }
 
-/// The same for records, which come with their versions.
+/// An iterator over records and their versions. If bytes remain after it ends, they are malformed.
 pub struct Records<'a>(pub &'a [u8]);
 
 impl<'a> Iterator for Records<'a> {

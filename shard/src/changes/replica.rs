@@ -1,6 +1,7 @@
-//! How a replica records its writes, and serves a [`ChangesRequest`].
+//! How a replica records its writes, and how a leader serves a [`ChangesRequest`].
 //!
-//! The log entry that begins or ends recording is of kind `Admin`, version 5, as a check's is.
+//! Recording is switched on and off through the log, so that followers record too and a new leader can continue a
+//! watch without a gap. The entry has kind `Admin` and version 5, like that of a consistency check:
 //!
 //! ```text
 //! kind 1 u8 | whether to record u8
@@ -21,10 +22,10 @@ use floe_raft::{Bug, Entry, EntryKind, Lazy, Nanos, if_planted};
 
 const STOP: &[u8] = &[1, 0];
 const RECORD: &[u8] = &[1, 1];
-/// It is odd, so a page may end early among deleted rows.
+/// An odd size requests resume markers, which let a page end early in a long run of deleted rows.
 const PAGE_BYTES: u32 = (1 << 20) - 1;
 
-/// The machine has just written a plain command with this payload.
+/// Records the changes of a plain command that the state machine has just applied, if the shard is recording.
 #[inline]
 pub(crate) fn note_write(
     system: &mut Lazy<SystemState>,
@@ -32,7 +33,7 @@ pub(crate) fn note_write(
     version: u64,
     payload: &[u8],
 ) {
-    // Only a mutable look allocates the state.
+    // Check through a shared reference first, because a mutable access would allocate the lazy state.
     if system.recording.is_some()
         && let Some(buffer) = &mut system.recording
     {
@@ -50,7 +51,7 @@ impl Replica {
         self.system.ownership.versioned(self.applied).index
     }
 
-    /// The replica has got its state from a snapshot or from a parent, and not by writes.
+    /// Installs state that came from a snapshot or from the parent of a split, rather than from applying writes.
     pub(crate) fn set_system(&mut self, system: SystemState, keeps_buffer: bool) {
         *self.system = system;
         self.last_write = self.version();
@@ -59,13 +60,13 @@ impl Replica {
         }
     }
 
-    /// Nothing is known of the changes up to this version.
+    /// Empties the buffer and raises its floor, because the changes up to this version are unknown.
     pub(crate) fn forget_changes(&mut self, version: u64) {
         self.last_write = version;
         self.system.recording.iter_mut().for_each(|buffer| **buffer = Buffer::above(version));
     }
 
-    /// A merge has brought the keys from `start` on.
+    /// Records that a merge has added the keys from `start` on. Their earlier changes are not in the buffer.
     pub(crate) fn on_absorbed(&mut self, start: &[u8], version: u64) {
         self.last_write = version;
         if_planted!(Bug::MergeKeepsFloor => return);
@@ -80,7 +81,7 @@ impl Replica {
         }
     }
 
-    /// Serves a request whose term is confirmed, and that has passed the range epoch and the locks.
+    /// Serves a request. The caller has confirmed the leader's term, and checked the range epoch and the locks.
     pub(crate) fn serve_changes(
         &mut self,
         now: Nanos,
@@ -98,6 +99,9 @@ impl Replica {
                 reason: format!("a poll has up to {PIECES_MAX} pieces, in order"),
             });
         }
+
+        // Only watches need recording, and expiry does not. The client repeats its request until recording is on
+        // and the node knows the cluster's identity, which goes into the cursor.
         if request.patience().is_some() {
             let is_recording = self.system.recording.is_some();
             if outbox.origin == 0 || !is_recording && self.has_unapplied(CHECK_VERSION) {
@@ -109,6 +113,7 @@ impl Replica {
             self.check_tenure(now, outbox);
             self.work.polls.iter_mut().for_each(|polls| polls.used_at = now);
         }
+
         let version = self.version();
         match request {
             ChangesRequest::LastWrite => outbox.reply_changes(id, self.last_write, Found::Nothing),
@@ -138,7 +143,8 @@ impl Replica {
         Ok(())
     }
 
-    /// The page's view and its version are taken in one step.
+    /// Reads a page in a background job. The view and the version are taken together, so the page contains exactly
+    /// the writes up to that version.
     fn read_page(&self, id: RequestId, span: Span, expired: Option<u64>, outbox: &mut Outbox) {
         let (state, KeyRange { start, end }) =
             (self.view().expect("the built-in stores have views"), span.to_range());
@@ -156,7 +162,8 @@ impl Replica {
         outbox.start_job(Waiter::Rows(id, version, page), job);
     }
 
-    /// A leader that serves and records has polls, and no other replica has.
+    /// Keeps the parked polls in step with the replica's role. They exist only on a leader that is serving and
+    /// recording, and are sent back when its term or range epoch (its *tenure*) ends.
     fn check_tenure(&mut self, now: Nanos, outbox: &mut Outbox) {
         let serves =
             self.is_leading() && self.system.ownership.is_serving() && self.system.recording.is_some();
@@ -169,7 +176,8 @@ impl Replica {
         }
     }
 
-    /// The replica's turn ends. Returns when it needs the next one.
+    /// Runs at the end of the replica's turn: answers parked polls, and stops recording if nobody has watched for
+    /// `keep_for_ns`. Returns when the replica next needs a turn.
     pub(super) fn look_after_polls(
         &mut self,
         now: Nanos,
@@ -185,7 +193,7 @@ impl Replica {
         }
         if polls.deadline().is_none() && now >= polls.used_at.saturating_add(keep_for_ns) {
             polls.used_at = now;
-            // If it is refused, it is proposed again after the same time.
+            // If the proposal is rejected, it is repeated after the same interval.
             _ = self.raft.propose(now, EntryKind::Admin, CHECK_VERSION, Bytes::from(STOP));
         }
         polls.deadline().or(Some(polls.used_at.saturating_add(keep_for_ns)))

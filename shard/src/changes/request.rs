@@ -1,43 +1,45 @@
-//! What watches and expiry ask of a shard's leader, and what it replies. The archived layouts are part of protocol 7,
-//! and `Sweep` and `Swept` of protocol 8.
+//! The requests that watches and expiry send to a shard's leader, and their responses. The archived layouts are
+//! part of protocol 7, except `Sweep` and `Swept`, which are part of protocol 8.
 
-// The derive makes types for the variants' fields without carrying the docs over.
+// The rkyv derive generates types for the fields of variants, but does not copy their documentation.
 #![allow(missing_docs)]
 
 use crate::transaction::{Page, Span};
 use bytes::Bytes;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Most pieces in one poll.
+/// The maximum number of pieces in one poll.
 pub const PIECES_MAX: usize = 256;
-/// The most that a poll brings which may park. A stream has one of those in each of its shards.
+/// The size limit for the response to a poll that may park. It is small because a stream has one such poll in each
+/// of its shards.
 pub const SHORT_REPLY_BYTES: usize = 4 << 10;
 
-/// Keys, and the version up to which a consumer has their changes.
+/// A span, and the version up to which a consumer has its changes.
 pub type Piece = (Span, u64);
 
-/// What a request waits for.
+/// What a request may wait for.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Patience {
     None,
-    /// For the locks on its keys, as a scan does. Their transactions may be acknowledged already.
+    /// It waits for the locks on its keys, as a scan does, because their transactions may already be acknowledged.
     Locks,
-    /// For a write to its keys: it parks.
+    /// It is a long poll: if there are no changes, it *parks* until one of its keys is written.
     Write,
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum ChangesRequest {
-    /// The first page of a span. Without rows, that is all of the span.
+    /// Reads the first page of a span, with its version. Without `with_rows`, the page is empty and covers the
+    /// whole span.
     Load { span: Span, with_rows: bool, patience: Patience },
-    /// What was written since. The pieces are in the order of their keys.
+    /// Reads the changes above the version of each piece. The pieces must be sorted by key.
     Poll { pieces: Vec<Piece>, patience: Patience },
-    /// A version that no row exceeds, and that rises only with writes.
+    /// Returns a version that no row exceeds, and that does not rise while the shard is idle.
     LastWrite,
-    /// The rows of a span's first page that have at most this version, without their values.
+    /// Returns the keys and versions of the rows in a span's first page whose version is at most `through`.
     Expired { span: Span, through: u64 },
-    /// Has the leader's node delete those rows for two seconds, with up to `window` batches in flight. The replica
-    /// only confirms that it leads, and the node then replies [`Found::Swept`]. It needs cluster version 0.5.
+    /// Makes the leader's node delete such rows for two seconds, with up to `window` batches in flight. The replica
+    /// only confirms that it leads, and the node then responds with [`Found::Swept`]. Requires cluster version 0.5.
     Sweep { span: Span, through: u64, window: u32 },
 }
 
@@ -53,7 +55,7 @@ impl ChangesRequest {
         span.into_iter().chain(pieces.iter().map(|(span, _)| span))
     }
 
-    /// `None` = it is one of expiry, which only nodes may send.
+    /// Returns `None` for the requests of expiry, which only nodes may send.
     pub fn patience(&self) -> Option<Patience> {
         let (Self::Load { patience, .. } | Self::Poll { patience, .. }) = self else { return None };
         Some(*patience)
@@ -64,7 +66,7 @@ impl ChangesRequest {
 pub struct ChangesReply {
     /// The cluster's identity.
     pub origin: u128,
-    /// The version of the page, or up to which the poll has looked.
+    /// The version of the page, or the version up to which the poll has searched.
     pub version: u64,
     pub found: Found,
 }
@@ -77,19 +79,20 @@ pub enum Found {
         records: Bytes,
         has_more: bool,
     },
-    /// The changes of these keys are lost. The next poll may find a further gap.
+    /// Changes to these keys are no longer available. The next poll may report another gap.
     Gap(Span),
-    /// A sweep has not reached the keys in `rest`.
+    /// The result of a sweep. `rest` holds the keys that it has not reached.
     Swept {
         rest: Option<Span>,
     },
 }
 
-// Release 0.4 reads it within a larger archive, so no variant may be larger than `Page`.
+// Release 0.4 reads this type inside a larger archive, so its size must not change: no variant may be larger than
+// `Page`.
 const _: () = assert!(size_of::<ArchivedFound>() == 8 + size_of::<<Page as Archive>::Archived>());
 
 impl Found {
-    /// What it counts for in byte budgets.
+    /// The size that counts against byte budgets.
     pub(crate) fn size(&self) -> usize {
         match self {
             Self::Nothing | Self::Swept { .. } => 0,

@@ -1,8 +1,11 @@
-//! How a replica applies a step.
+//! Applies a transaction's log entry (a `Step`) on a replica. The result depends only on replicated state, so all
+//! replicas reach the same decision.
 //!
-//! Locks and the table's bound are tested here, and not only where an entry is proposed, because entries in flight
-//! don't see each other. Nothing changes before the conditions are evaluated, so an entry that waits for the disk
-//! never meets its own locks.
+//! Locks and the lock table's size limit are checked here, and not only when the entry is proposed, because the
+//! leader's check does not see the entries that are still in flight.
+//!
+//! If the conditions need rows from disk, a background job evaluates them and the entry is applied again when the
+//! job is done. Nothing is modified before the evaluation, so the second pass never finds locks from the first.
 
 use super::evaluate::{Evaluation, evaluate, evaluate_now};
 use super::leader_locks::LeaderLocks;
@@ -22,16 +25,16 @@ use crate::released::job::{JobResult, job};
 use crate::request::{Answer, BusyReason, Refusal};
 use floe_raft::{Bug, Index, Mark, if_planted};
 
-/// Where a job leaves its evaluation of the entry at this index.
+/// The result of the background job that evaluates the entry at this index.
 pub(super) struct Pending(Index, JobResult<Evaluation>);
 
-/// Applies the step at one mark.
+/// Applies the step of one log entry.
 pub(super) struct Applier<'a, 'b> {
     pub(super) at: Mark,
     pub(super) cx: &'a mut Context<'b>,
     pub(super) leader: Option<&'a mut LeaderLocks>,
     pub(super) pending: &'a mut Option<Pending>,
-    /// Why the replica has to break down.
+    /// A fatal error, after which the replica must stop.
     pub(super) failure: Option<String>,
 }
 
@@ -40,7 +43,8 @@ fn refused(refusal: Refusal) -> Applied {
 }
 
 impl Applier<'_, '_> {
-    /// The step has passed the range epoch and the session table.
+    /// Applies a step that has passed the checks of the range epoch and the session table. Returns `None` if it
+    /// exceeds a limit.
     pub(super) fn apply(&mut self, step: &ArchivedStep) -> Option<Applied> {
         let mut changes = Vec::new();
         if let Some(part) = step.part() {
@@ -50,6 +54,9 @@ impl Applier<'_, '_> {
         if !step.lies_in(&self.cx.descriptor.range) {
             return Some(Applied::Command(CommandResult::OutOfRange));
         }
+
+        // The leader proposes a single-shard commit again once the lock is gone. Any other step is rejected,
+        // because its transaction may hold locks and must not wait.
         let is_locked = |(span, access)| self.cx.system.locks.holder(span, access).is_some();
         if step.part().is_some_and(|part| part.spans().any(is_locked)) {
             return Some(if step.may_wait() {
@@ -58,6 +65,7 @@ impl Applier<'_, '_> {
                 refused(Refusal::Locked { leader: None })
             });
         }
+
         let done = match step {
             ArchivedStep::Prepare { id, primary, time_to_live_ms, part } => {
                 self.evaluate(part, changes).and_then(|changes| {
@@ -68,6 +76,7 @@ impl Applier<'_, '_> {
                     )
                 })
             }
+            // A single-shard commit has no parts to resolve, so it needs no record and cannot be barred.
             ArchivedStep::Commit { others, part, .. } if others.is_empty() => self.write_part(part, changes),
             ArchivedStep::Commit { id, primary, others, part } => self.commit(
                 owned(id),
@@ -83,12 +92,14 @@ impl Applier<'_, '_> {
     fn prepare(&mut self, id: TransactionId, part: Prepared) -> Result<(), Applied> {
         self.check_room(part.size())?;
         if_planted!(Bug::WriteLockKeepsReaders => self.leader = None);
-        // The primary may commit at any moment from now on, so a write lock counts as a write.
+        // The primary may commit at any moment from now on without this shard knowing, so optimistic locks must
+        // treat the write lock as a write.
         self.break_optimistic_locks(&part.changes);
         self.cx.system.locks.add_part(id, part);
         Ok(())
     }
 
+    /// Applies the primary's part, which commits the whole transaction.
     fn commit(
         &mut self,
         id: TransactionId,
@@ -96,11 +107,14 @@ impl Applier<'_, '_> {
         part: &ArchivedPart,
         changes: Vec<Change>,
     ) -> Result<(), Applied> {
+        // A participant may have discarded its part after `CheckStatus` barred this id.
         if self.cx.system.locks.is_barred(id) && !Bug::WatermarkIgnored.is_planted() {
             return Err(refused(Refusal::Aborted));
         }
+        // Check for room first, because the record must be stored once the part is written.
         self.check_room(record.size())?;
         self.write_part(part, changes)?;
+        // Start resolving the other parts immediately. If this leader fails, the next one finds the record.
         if self.cx.raft.is_leader() {
             let Record { primary, others: spans } = record.clone();
             let recovery = Recovery { id, primary, spans, has_record: true, patience_ns: PATIENCE_MIN_NS };
@@ -116,6 +130,7 @@ impl Applier<'_, '_> {
             Cleanup::Resolve { id, commits } => self.resolve(&[id], commits),
             Cleanup::CommitAll(ids) => self.resolve(&ids, true),
             Cleanup::CheckStatus { id, .. } if locks.records().contains_key(&id) => {}
+            // Reporting an abort is safe only if the transaction can never commit afterwards.
             Cleanup::CheckStatus { id, .. } => {
                 locks.bar(id);
                 return Err(refused(Refusal::Aborted));
@@ -125,7 +140,8 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Parts write different keys, and all of them together fit a command.
+    /// Writes or discards prepared parts, and ignores those that are already resolved. They can be written as one
+    /// command, because they write different keys and the lock table is smaller than the largest command.
     fn resolve(&mut self, ids: &[TransactionId], commits: bool) {
         let parts = ids.iter().filter_map(|id| self.cx.system.locks.take_part(*id)).filter(|_| commits);
         let changes = parts.map(|part| part.changes).reduce(|mut all, next| {
@@ -148,8 +164,11 @@ impl Applier<'_, '_> {
         self.evaluate(part, changes).map(|changes| self.write_changes(changes))
     }
 
-    /// The part's effects with puts for its additions, if its conditions hold.
+    /// Checks the part's conditions. If they hold, returns its writes with each addition replaced by a put of the
+    /// sum.
     fn evaluate(&mut self, part: &ArchivedPart, mut changes: Vec<Change>) -> Result<Vec<Change>, Applied> {
+        // Use the job's result if this is the second pass. Otherwise try to evaluate from memory, and start a job
+        // if that is not possible.
         let of_job =
             self.pending.take().filter(|it| it.0 == self.at.index).and_then(|it| it.1.get().cloned());
         let Some(result) = of_job.or_else(|| evaluate_now(part, &changes, self.cx)) else {
@@ -158,6 +177,7 @@ impl Applier<'_, '_> {
             *self.pending = Some(Pending(self.at.index, result));
             return Err(Applied::Awaits(job));
         };
+
         let mut sums = result.map_err(|at| Applied::Command(CommandResult::ConditionFailed(at)))?.into_iter();
         for change in &mut changes {
             if let Change::Add(key, _) = change {
@@ -168,7 +188,7 @@ impl Applier<'_, '_> {
         Ok(changes)
     }
 
-    /// Has the machine apply puts and deletes, as a plain command without conditions.
+    /// Applies puts and deletes to the state machine, as a plain command without conditions.
     fn write_changes(&mut self, mut changes: Vec<Change>) {
         self.break_optimistic_locks(&changes);
         if let Some(leader) = &mut self.leader
@@ -176,6 +196,8 @@ impl Applier<'_, '_> {
         {
             leader.history.last_delete = self.at.index;
         }
+
+        // A split leaves a prepared range delete whole, so clip it to this shard now.
         let (at, range) = (self.at, &self.cx.descriptor.range);
         for change in &mut changes {
             if let Change::DeleteRange(start, end) = change
@@ -184,6 +206,7 @@ impl Applier<'_, '_> {
                 (*start, *end) = (own.start.into(), own.end.into());
             }
         }
+
         if changes.is_empty() {
             return;
         }
@@ -207,7 +230,7 @@ impl Applier<'_, '_> {
     }
 }
 
-/// What a part has read, without the keys that one of its first effects locks anyway.
+/// The spans that need a read lock. A key that one of the part's first writes locks anyway is left out.
 fn read_locks(part: &ArchivedPart) -> Vec<Span> {
     let is_written = |span| part.spans().take(8).any(|it| it == (span, Access::Write));
     let spans = part.checks().map(|check| check.span()).filter(|_| !Bug::ReadsNotLocked.is_planted());

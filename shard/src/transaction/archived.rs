@@ -1,5 +1,5 @@
-//! Reads a step in its archive. A leader finds a command's keys there, and each replica judges its conditions there.
-//! Only the effects are decoded, once, when the step is applied.
+//! Zero-copy access to a step in its rkyv archive. The leader finds a command's keys there, and each replica
+//! evaluates the conditions there. Only the writes are deserialized, when the step is applied.
 
 use super::part::{ArchivedChange, ArchivedCheck, ArchivedPart, ArchivedVoucher, Check};
 use super::span::{Access, Span, visit_batch};
@@ -9,7 +9,7 @@ use crate::command::CommandHead;
 use crate::descriptor::KeyRange;
 use rkyv::rancor::Failure;
 
-/// A [`Check`] whose bytes lie in one, or in an archive.
+/// A borrowed [`Check`], which refers either to a `Check` or to its archived form.
 #[derive(Clone, Copy)]
 pub(super) enum CheckRef<'a> {
     Equals(&'a [u8], &'a [u8]),
@@ -74,7 +74,7 @@ impl ArchivedPart {
             .filter_map(|it| if let ArchivedCheck::Vouched(it) = it { Some(&**it) } else { None })
     }
 
-    /// All that it writes, and then all that it reads.
+    /// The spans that the part writes, followed by those that it reads.
     pub(super) fn spans(&self) -> impl Iterator<Item = (Span<&[u8]>, Access)> {
         let writes = self.changes.iter().map(|change| match change {
             ArchivedChange::Put(key, _) | ArchivedChange::Delete(key) | ArchivedChange::Add(key, _) => {
@@ -87,7 +87,7 @@ impl ArchivedPart {
 }
 
 impl ArchivedStep {
-    /// `None` if the payload is malformed.
+    /// Validates the archive. Returns `None` if the payload is malformed.
     pub(super) fn within(payload: &Aligned) -> Option<&Self> {
         rkyv::access::<Self, Failure>(payload).ok()
     }
@@ -99,12 +99,13 @@ impl ArchivedStep {
         }
     }
 
-    /// Whether it waits for a lock or a pause. Only a step whose transaction holds no locks may.
+    /// Whether the step may wait for a lock or a pause. Only a single-shard commit may, because it holds no locks
+    /// elsewhere.
     pub(super) fn may_wait(&self) -> bool {
         matches!(self, Self::Commit { others, .. } if others.is_empty())
     }
 
-    /// Whether a shard with this range has all keys that it needs.
+    /// Whether a shard with this range owns all keys that the step needs.
     pub(super) fn lies_in(&self, range: &KeyRange) -> bool {
         let has_primary = match self {
             Self::Commit { primary, .. } | Self::Cleanup(ArchivedCleanup::CheckStatus { primary, .. }) => {
@@ -116,7 +117,7 @@ impl ArchivedStep {
     }
 }
 
-/// The payload of a command of any version.
+/// The payload of a command, which is either a transaction step or a plain command.
 #[derive(Clone, Copy)]
 pub(super) enum Payload<'a> {
     Step(&'a ArchivedStep),
@@ -124,7 +125,8 @@ pub(super) enum Payload<'a> {
 }
 
 impl<'a> Payload<'a> {
-    /// A step is copied into `room`. A malformed command touches no key.
+    /// Parses a command. A step is copied into `room`, which aligns it. A malformed command is treated as touching
+    /// no keys.
     pub(super) fn of(command: &'a [u8], room: &'a mut Option<Aligned>) -> Self {
         let payload = CommandHead::split(command).map_or(&[][..], |(_, payload)| payload);
         if CommandHead::version_of(command) < STEP_VERSION {
@@ -137,7 +139,7 @@ impl<'a> Payload<'a> {
         if let Self::Step(step) = self { Some(step) } else { None }
     }
 
-    /// Visits what it reads and writes.
+    /// Visits the spans that the command reads and writes.
     pub(super) fn visit(self, mut see: impl FnMut(Span<&[u8]>, Access)) {
         match self {
             Self::Plain(payload) => visit_batch(payload, see),

@@ -1,15 +1,19 @@
-//! [`Claims`]: the places in line of calls that have lost once. A request waits for conflicting claims with lower
-//! tickets, and ignores higher ones. Claims only order: every commit is judged as if there were none.
+//! [`Claims`] queues the calls that have conflicted, so that they do not starve on a contended key. A *claim*
+//! records that the call with a given ticket intends to read or write a span. A request waits for conflicting
+//! claims with lower tickets, and ignores those with higher ones.
 //!
-//! A read conflicts with a write. Two writes don't conflict, so additions to a primary's hot counter stay pipelined.
-//! Whoever needs a key alone claims it for both.
+//! Claims affect only the order of requests, never correctness: every commit is checked as if they did not exist.
 //!
-//! Claims are leases. They lapse a second after their call's last request, but never while one of its requests is
+//! A read claim conflicts with a write. Two writes do not conflict, so additions to a hot counter in the primary
+//! stay pipelined. A call that needs exclusive access to a key claims it for both reading and writing.
+//!
+//! Claims are leases. They expire a second after their call's last request, but never while one of its requests is
 //! waiting here. `LeaderLocks::expire` describes how the waiting calls of a dead client are found.
 //!
 //! Invariants:
-//! - Nobody waits for a higher ticket, so there is no deadlock.
-//! - A claim covers only keys that its call has named. The leader doesn't know the client's role, so a wider claim
+//!
+//! - No request waits for a higher ticket, so there are no deadlocks.
+//! - A claim covers only keys that its call has named. The leader does not know the client's role, so a wider claim
 //!   could block keys that the client may not even read.
 //! - No operation walks a whole queue.
 
@@ -21,25 +25,26 @@ use crate::request::RequestId;
 use floe_raft::{Bug, Nanos, mix};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A call's claims lapse this long after its last request to the shard.
+/// A call's claims expire this long after its last request to the shard.
 const LAPSE_NS: Nanos = 1_000_000_000;
 /// After this long, a request near the front of the queue is sent back, so that its call shows that it is alive.
 const RENEW_NS: Nanos = LAPSE_NS / 4;
 /// The keys of a call with more claims are kept only as hashes, which are much cheaper to store and to drop.
 const SPANS_MAX: usize = 4096;
-/// The memory that a call, or one of its spans, takes besides its keys.
+/// The memory cost of a call or of one of its spans, in addition to the keys.
 pub(super) const ENTRY_BYTES: usize = 320;
-/// The memory that a hashed key takes.
+/// The memory cost of a hashed key.
 const HASHED_BYTES: usize = 64;
-/// How many claims that arrived after it a plain write examines, before it assumes that no earlier one is left.
+/// How many later claims a plain write examines before it assumes that no earlier one is left.
 const LATECOMERS_MAX: usize = 256;
 const LAST_TICKET: Ticket = Ticket { number: u64::MAX, call: u64::MAX };
 
-/// Where a request stands in line.
+/// A request's position in the queue.
 #[derive(Clone, Copy)]
 pub(super) enum Place {
     Ticket(Ticket),
-    /// Behind the calls that were there at the time `at`. None of those has a ticket above `behind`.
+    /// The request has no ticket, and waits only for the calls that were present at the time `at`. None of those
+    /// has a ticket above `behind`.
     Arrived {
         at: Nanos,
         behind: Ticket,
@@ -53,16 +58,17 @@ impl Place {
     }
 }
 
+/// The claims of one call in this shard.
 #[derive(Default)]
 struct Call {
     since: Nanos,
     renewed_at: Nanos,
-    /// Its key in `Claims::lapses`. `None` = that time has passed while one of its requests was waiting.
+    /// The call's key in `Claims::lapses`, or `None` if that time passed while one of its requests was waiting.
     lapses_at: Option<Nanos>,
     spans: BTreeSet<(Span, Access)>,
     /// Empty until the call has too many spans. From then on its single keys are added here.
     hashed: Vec<(u64, Access)>,
-    /// It has ended. A request that its `Leave` has overtaken claims nothing.
+    /// The call has ended. The entry remains so that a request which its `Leave` has overtaken claims nothing.
     has_left: bool,
 }
 
@@ -73,15 +79,15 @@ pub(super) struct Claims {
     index: AccessIndex<Ticket>,
     /// The keys of very large calls. Only requests for single keys can find these claims; ranges pass them.
     hashed: BTreeSet<(u64, Access, Ticket)>,
-    /// Keeps a client from choosing keys whose hashes collide with somebody else's.
+    /// Prevents a client from choosing keys whose hashes collide with those of another client.
     salt: u64,
     lapses: BTreeSet<(Nanos, Ticket)>,
-    /// The calls that were asked to repeat a request, and haven't been heard from since.
+    /// The calls that were asked to repeat a request, and have not been heard from since.
     probed: BTreeSet<Ticket>,
     bytes: usize,
-    /// The places of commands that aren't answered.
+    /// The places of the commands that have not been answered yet.
     pub(super) commands: BTreeMap<RequestId, Place>,
-    /// The parts that calls in line have prepared. Their commit ends the claims.
+    /// The parts that calls with a ticket have prepared. Committing such a part releases the call's claims.
     pub(super) parts: BTreeMap<TransactionId, Ticket>,
     /// How many commands and parts were left by the last [`Claims::forget_unused_places`].
     places_kept: usize,
@@ -104,7 +110,7 @@ impl Claims {
         self.calls.keys().next_back().copied()
     }
 
-    /// A request with this ticket has arrived.
+    /// Starts or extends a call's lease, because a request with its ticket has arrived.
     pub(super) fn renew(&mut self, now: Nanos, ticket: Ticket) {
         let call = self.calls.entry(ticket).or_insert_with(|| {
             self.bytes += ENTRY_BYTES;
@@ -134,7 +140,7 @@ impl Claims {
         self.calls.get(&ticket).is_none_or(|call| now >= call.renewed_at + RENEW_NS)
     }
 
-    /// A request of this call was sent back.
+    /// Records that a request of this call was sent back as a probe.
     pub(super) fn on_probed(&mut self, ticket: Ticket) {
         if self.calls.get(&ticket).is_some_and(|call| !call.has_left) {
             self.probed.insert(ticket);
@@ -145,7 +151,7 @@ impl Claims {
         self.probed.iter().copied()
     }
 
-    /// Claims a span, unless the call has left meanwhile.
+    /// Claims a span, unless the call has already ended.
     pub(super) fn add(&mut self, ticket: Ticket, span: &Span, access: Access) {
         let Some(call) = self.calls.get_mut(&ticket).filter(|call| !call.has_left) else { return };
         if let Span::Key(key) = span
@@ -181,13 +187,13 @@ impl Claims {
         !keys.is_empty()
     }
 
-    /// Remembers for a while that a call, whose claims are removed, has ended.
+    /// Remembers for one lease period that a call has ended. Its claims must already be removed.
     pub(super) fn on_left(&mut self, now: Nanos, ticket: Ticket) {
         self.renew(now, ticket);
         self.calls.entry(ticket).and_modify(|call| call.has_left = true);
     }
 
-    /// Replaces the claims on a range by claims on a part of it. Returns whether there were any.
+    /// Replaces the claims on a range with claims on a part of it. Returns whether there were any.
     pub(super) fn narrow(&mut self, ticket: Ticket, wide: &Span, narrow: &Span) -> bool {
         let mut has_changed = false;
         for access in [Access::Read, Access::Write] {
@@ -220,6 +226,7 @@ impl Claims {
         self.bytes -= ENTRY_BYTES + span.size();
     }
 
+    /// Whether any call has a write claim on the span.
     pub(super) fn is_to_be_written(&self, span: Span<&[u8]>) -> bool {
         self.index.writes.first(span).is_some()
             || self.hashed_claims(span, Access::Write, LAST_TICKET).next().is_some()
@@ -242,8 +249,8 @@ impl Claims {
         claims.rev().map(|(.., ticket)| *ticket)
     }
 
-    /// The last call ahead of this place whose claim conflicts. By waiting for the last one, each call wakes only its
-    /// successors.
+    /// Returns the last call ahead of this place that has a conflicting claim. Each request waits only for that
+    /// predecessor, so a call that finishes wakes only its direct successors.
     pub(super) fn ahead_of(&self, place: Place, span: Span<&[u8]>, access: Access) -> Option<Ticket> {
         match place {
             Place::Ticket(own) => {
@@ -251,8 +258,9 @@ impl Claims {
                 self.last_conflict(span, access, limit, |other| other != own)
             }
             Place::Arrived { at, behind } => {
-                // A call can arrive late with an old ticket. It mustn't hold the write back, or a stream of them
-                // would starve it. Accepting one ends a search that has met too many.
+                // A call can arrive late with an old ticket. It must not hold the write back, or a stream of such
+                // calls would starve it. After too many of them, the search accepts one just to stop, and the
+                // filter below discards it.
                 let was_there = |other: &Ticket| self.calls[other].since <= at;
                 let mut latecomers = 0;
                 let last = self.last_conflict(span, access, behind, |other| {
@@ -264,7 +272,7 @@ impl Claims {
         }
     }
 
-    /// The highest ticket up to `limit` that has a conflicting claim and that `accepts` agrees to.
+    /// Returns the highest ticket up to `limit` that has a conflicting claim and satisfies `accepts`.
     fn last_conflict(
         &self,
         span: Span<&[u8]>,
@@ -280,7 +288,8 @@ impl Claims {
         indexed.max(self.hashed_claims(span, opposite, limit).find(|ticket| accepts(*ticket)))
     }
 
-    /// Removes the calls whose lease is over and that have no request waiting. Returns those that hadn't left.
+    /// Removes the calls whose lease has expired and that have no request waiting. Returns those that had not
+    /// ended.
     pub(super) fn remove_lapsed(&mut self, now: Nanos, is_waiting: impl Fn(Ticket) -> bool) -> Vec<Ticket> {
         let mut lapsed = Vec::new();
         while let Some(&(at, ticket)) = self.lapses.first()
@@ -298,8 +307,8 @@ impl Claims {
         lapsed
     }
 
-    /// Forgets the places of commands and parts that have ended unnoticed. It looks only when their number has
-    /// doubled, so the cost per command is constant.
+    /// Removes the places of commands and parts that have ended unnoticed. It scans them only when their number has
+    /// doubled, so the amortized cost per command is constant.
     pub(super) fn forget_unused_places(&mut self, is_waiting: impl Fn(RequestId) -> bool) {
         let places = self.commands.len() + self.parts.len();
         if places <= 2 * self.places_kept {

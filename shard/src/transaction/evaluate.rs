@@ -1,8 +1,8 @@
-//! Evaluates a part's conditions, and works out its sums. The core asks the state machine itself, and a job asks a
-//! view.
+//! Evaluates a part's conditions, and computes the sums of its additions. The same code serves every store.
 //!
-//! A shard applies nothing while a job evaluates its next entry. So the job gets the result that the core would have
-//! got, and no row has to be kept for it.
+//! The core evaluates a part itself if that takes few rows and no disk access. Otherwise a background job evaluates
+//! it on a view. The shard applies nothing in the meantime, so the job gets the result that the core would have
+//! got, and returns only that result instead of the rows.
 
 use super::archived::CheckRef;
 use super::part::{ArchivedPart, Change, Check, Part};
@@ -14,20 +14,22 @@ use crate::query::{Query, Versioned};
 use floe_raft::Bug;
 use std::collections::BTreeMap;
 
-/// Rows that a core reads by itself for one entry or one request. A job reads more.
+/// The maximum number of rows that a core reads itself for one entry or request. Larger reads go to a background
+/// job.
 pub(super) const QUICK_ROWS_MAX: u32 = 256;
-/// It is even, so a page has no resume marker: only rows count, however many deleted ones lie between them.
+/// An even size requests no resume markers, so a page contains only real rows, however many deleted ones lie
+/// between them.
 const PAGE_BYTES: u32 = 1 << 20;
 
-/// The sums of the additions, or the number of the condition that fails.
+/// The sums of the additions, or the index of the condition that fails.
 pub(super) type Evaluation = Result<Vec<i64>, u32>;
 
-/// The result, if it takes few rows and no wait.
+/// Evaluates on the core. Returns `None` if that would need too many rows or disk access.
 pub(super) fn evaluate_now(part: &ArchivedPart, changes: &[Change], cx: &Context<'_>) -> Option<Evaluation> {
     Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(part.checks(), changes).ok()
 }
 
-/// Whether one of the conditions is seen to fail, with few rows and no wait.
+/// Whether one of the conditions fails. Returns `false` if finding out would need too many rows or disk access.
 pub(super) fn fails_now(checks: &[Check], cx: &Context<'_>) -> bool {
     matches!(
         Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(checks.iter().map(CheckRef::from), &[]),
@@ -35,7 +37,7 @@ pub(super) fn fails_now(checks: &[Check], cx: &Context<'_>) -> bool {
     )
 }
 
-/// The result. May wait for the disk.
+/// Evaluates in a background job, which may block on the disk.
 pub(super) fn evaluate(part: &Part, state: &StateView) -> Result<Evaluation, String> {
     Evaluator::InJob(state).evaluate(part.checks.iter().map(CheckRef::from), &part.changes).map_err(|error| {
         match error {
@@ -51,7 +53,7 @@ enum ReadError {
 }
 
 enum Evaluator<'a, 'b> {
-    /// With the rows that it may still read.
+    /// Holds the number of rows that it may still read.
     OnCore(&'a Context<'b>, u32),
     InJob(&'a StateView),
 }
@@ -68,6 +70,9 @@ impl Evaluator<'_, '_> {
                 return Ok(Err(number));
             }
         }
+
+        // An addition fails if its key holds no number or the sum overflows. It is reported like a condition,
+        // numbered after the real ones.
         let mut counters = BTreeMap::new();
         for change in changes {
             if let Change::Add(key, _) = change {
@@ -85,6 +90,7 @@ impl Evaluator<'_, '_> {
             CheckRef::Rows((start, end), count, newest) => {
                 self.has_rows((start.into(), end.into()), count, newest)?
             }
+            // The leader validated this range before it proposed the entry.
             CheckRef::Vouched(_) => true,
         })
     }
@@ -121,6 +127,7 @@ impl Evaluator<'_, '_> {
         }
     }
 
+    /// Whether the range has exactly `count` rows, none of them with a version above `version_max`.
     fn has_rows(
         &mut self,
         (mut start, end): (SmallBytes, SmallBytes),
@@ -128,6 +135,7 @@ impl Evaluator<'_, '_> {
         version_max: u64,
     ) -> Result<bool, ReadError> {
         loop {
+            // Ask for one more row than expected, to detect an insert.
             let QueryResult::Rows(rows, has_more) = self.scan(&start, &end, count.saturating_add(1))? else {
                 return Ok(false);
             };
@@ -143,7 +151,8 @@ impl Evaluator<'_, '_> {
     }
 }
 
-/// Each addition sees the effects before it. A counter is `None` while it holds no number.
+/// Computes the sums, with each addition seeing the changes before it. A counter is `None` while its value is not a
+/// number.
 fn sum_up<'a>(changes: &'a [Change], mut counters: BTreeMap<&'a SmallBytes, Option<i64>>) -> Evaluation {
     let mut sums = Vec::new();
     for change in changes {

@@ -1,5 +1,6 @@
-//! [`FewKeys`]: some keys with their owners, in no order. A key is sought among short hashes, which take a few cache
-//! lines. A tree would miss the cache at each level.
+//! [`FewKeys`] is a small unordered list of keys and their owners, which `SpanIndex` uses before it resorts to its
+//! tree. A lookup scans an array of 16-bit hashes that fits in a few cache lines, whereas a tree would miss the
+//! cache at each level.
 
 use super::small_bytes::SmallBytes;
 use super::span::Span;
@@ -12,7 +13,7 @@ pub(super) struct FewKeys<O> {
     keys: Vec<(SmallBytes, O)>,
 }
 
-/// Keys mostly differ at their ends.
+/// Hashes only the last 16 bytes, because keys mostly differ at their ends.
 fn hash_of(key: &[u8]) -> u16 {
     key.iter().rev().take(16).fold(0, |hash, byte| hash.wrapping_mul(0x9E37).wrapping_add(u16::from(*byte)))
 }
@@ -42,7 +43,7 @@ impl<O: Copy + Eq> FewKeys<O> {
         self.hashes[at] = self.hashes[self.keys.len()];
     }
 
-    /// The place and the owner of the first key in the span whose owner is taken.
+    /// Returns the position and the owner of the first key in the span whose owner satisfies `takes`.
     pub(super) fn find(&self, span: Span<&[u8]>, mut takes: impl FnMut(O) -> bool) -> Option<(usize, O)> {
         let (mut all, hash) = (self.keys.iter().zip(&self.hashes), hash_of(span.start()));
         let at = match span {

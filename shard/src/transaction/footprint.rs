@@ -1,21 +1,24 @@
-//! [`Footprint`]: estimates the memory that a view keeps alive once its shard has moved on.
+//! [`Footprint`] estimates how much memory a view keeps alive after its shard has applied further writes. Nodes use
+//! it to limit the memory that snapshots retain.
 
-/// A short write may copy a whole leaf that a view shares.
+/// The assumed ratio of copied to written bytes. A small write may copy a whole tree leaf that is shared with a
+/// view.
 const COPIED_PER_WRITTEN: u64 = 16;
 
-/// A shard's unflushed rows at one moment.
+/// The size of a shard's unflushed rows at one moment.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Footprint {
     /// The number of the shard's last flush.
     pub generation: u64,
-    /// Bytes of the entries that were applied since.
+    /// The size of the entries that were applied since that flush.
     pub written: u64,
-    /// What the rows take in memory.
+    /// The memory that the rows occupy.
     pub bytes: u64,
 }
 
 impl Footprint {
-    /// How much of this state a newer one doesn't share, at most.
+    /// An upper estimate of the memory in this state that a newer state does not share. After a flush, that is all
+    /// of it.
     pub fn beyond(self, newer: Self) -> u64 {
         match newer.written.checked_sub(self.written).filter(|_| newer.generation == self.generation) {
             Some(written) => {

@@ -1,26 +1,30 @@
-//! [`History`]: by when a leader had applied which version. It tells for how long a page has been unchanged.
+//! [`History`] records by what time a leader had applied each version. From that, the leader computes the *age* of
+//! a read: how long its rows have been unchanged. Clients use ages to skip validation
+//! (`engine/core/src/transaction/moment.rs`).
 //!
-//! Invariant: a time in it was read from the clock after the version's view was published. The time of the turn that
-//! applies an entry would be too early, since callers read the former view until that turn ends.
+//! An age may be too low, which only costs a validation round, but must never be too high.
+//!
+//! Invariant: each time was read from the clock after the version's view was published. The time of the turn that
+//! applies an entry would be too early, because other threads read the previous view until that turn ends.
 
 use super::request::Page;
 use super::span::Span;
 use floe_raft::{Bug, Nanos, if_planted};
 
-/// With more notes every second one goes, so old ones lie ever further apart.
+/// When there are this many samples, every second one is dropped, so older samples become sparser.
 const NOTES_MAX: usize = 64;
 
-/// The recent past of one shard, within one term and one range epoch.
+/// The recent history of one shard, within one term and one range epoch.
 #[derive(Default)]
 pub(super) struct History {
-    /// Versions and times. Both ascend.
+    /// Samples of version and time, both ascending.
     notes: Vec<(u64, Nanos)>,
-    /// No later version has deleted a row.
+    /// No version above this one has deleted a row.
     pub(super) last_delete: u64,
 }
 
 impl History {
-    /// All up to this version was applied by that time.
+    /// Records that all versions up to `version` had been applied by the time `at`.
     pub(super) fn note(&mut self, version: u64, at: Nanos) {
         if self.notes.len() == NOTES_MAX {
             self.notes = self.notes.iter().copied().step_by(2).collect();
@@ -28,17 +32,20 @@ impl History {
         self.notes.push((version, at));
     }
 
-    /// A prepared part was written with this version.
+    /// Called when a prepared part is written. It exists only as the hook for a planted bug.
     pub(super) fn on_resolved(&mut self, _version: u64) {
         if_planted!(Bug::AgeFromPrepare => self.notes.last_mut().into_iter().for_each(|it| it.0 = _version));
     }
 
-    /// Since when all these pages have been as they are, if that is known.
+    /// Returns a time since which all these pages have been unchanged, if one is known.
     pub(super) fn unchanged_since(&self, pages: &[Page]) -> Option<Nanos> {
+        // A missing key or a range may have been changed by a delete, which leaves no version behind. Such a page
+        // counts as no older than the shard's last delete.
         let has_gaps = |page: &Page| page.rows.is_empty() || matches!(page.covered, Span::Range(..));
         let deleted = pages.iter().any(has_gaps) && !Bug::AgeIgnoresDeletes.is_planted();
         let versions = pages.iter().flat_map(|page| &page.rows).map(|(_, version, _)| *version);
         let newest = versions.fold(if deleted { self.last_delete } else { 0 }, u64::max);
+        // The first sample at or above that version gives an upper bound on when it was written.
         self.notes.get(self.notes.partition_point(|(version, _)| *version < newest)).map(|(_, at)| *at)
     }
 }

@@ -1,13 +1,29 @@
-//! [`LeaderLocks`]: what only a leader keeps for transactions, and what a request has to wait for there.
+//! [`LeaderLocks`] holds the transaction state that only a leader has, and decides whether a request proceeds,
+//! waits or is rejected. `Participant` creates it on demand, and drops it when the term or the range epoch ends.
 //!
-//! | request | meets a lock | meets a pause | meets a claim |
+//! Three things can block a request: the *lock* of a prepared part, the *pause* of a snapshot, and the *claim* of a
+//! call that has queued for a key.
+//!
+//! | request | on a lock | on a pause | on a claim |
 //! |---|---|---|---|
-//! | get, scan, a read without a ticket | waits; a follower refuses | goes on | goes on |
-//! | a read with a ticket | waits | goes on | waits for a lower ticket |
-//! | plain write, `Commit` in one shard | waits | waits | waits, if the claim was there first |
-//! | `Prepare`, any other `Commit` | is refused | is refused | is refused |
-//! | a command with a ticket | is refused | is refused | is refused for a lower ticket |
-//! | the `Claim` of a refused commit | waits | waits | waits for a lower ticket |
+//! | get, scan, a read without a ticket | waits; a follower rejects it | proceeds | proceeds |
+//! | a read with a ticket | waits | proceeds | waits for a lower ticket |
+//! | plain write, single-shard `Commit` | waits | waits | waits if the claim came first |
+//! | `Prepare`, any other `Commit` | is rejected | is rejected | is rejected |
+//! | a command with a ticket | is rejected | is rejected | is rejected for a lower ticket |
+//! | the `Claim` of a rejected commit | waits | waits | waits for a lower ticket |
+//!
+//! A request whose transaction may hold locks in other shards is rejected rather than queued, which rules out
+//! deadlocks.
+//!
+//! For example, three calls read and then write the key `k` at the same time:
+//!
+//! 1. Their first attempts have no tickets. One commits, and the other two conflict and draw tickets 7 and 8.
+//! 2. Call 7 reads `k` again, and claims it for reading and writing.
+//! 3. The read of call 8 finds that claim and waits. A plain put of `k` that arrives now waits too.
+//! 4. Call 7 commits, which releases its claim. Call 8 then reads the new value and commits, and the put follows.
+//!
+//! If the client of call 7 dies after step 2, its claim expires after a second.
 
 use super::archived::Payload;
 use super::claims::{Claims, ENTRY_BYTES, Place};
@@ -30,7 +46,7 @@ use crate::request::{Answer, BusyReason, Refusal, RequestId};
 use bytes::Bytes;
 use floe_raft::{Bug, Nanos, Term};
 
-/// The history is kept for one to two times this long after a transaction's last read.
+/// The history is kept for between one and two times this long after the last read of a transaction.
 const HISTORY_NS: Nanos = 1_000_000_000;
 /// How many waiting requests are asked to renew their claims: at the front of the queue, and for each call that lapses.
 const PROBES_MAX: usize = 64;
@@ -38,7 +54,7 @@ const PROBES_MAX: usize = 64;
 /// waiting requests has its own bound, and the length of a queue shouldn't depend on how many cores share the budget.
 const FREE_BYTES_PER_WAITER: usize = 2048;
 
-/// The lock state of one term and one range epoch.
+/// A leader's transaction state for one term and one range epoch.
 #[derive(Default)]
 pub(super) struct LeaderLocks {
     pub(super) term: Term,
@@ -49,7 +65,7 @@ pub(super) struct LeaderLocks {
     pub(super) pauses: Pauses,
     pub(super) history: History,
     pub(super) tail: Tail,
-    /// Until when the history is of use.
+    /// Until when the history is worth keeping.
     read_until: Nanos,
 }
 
@@ -58,15 +74,17 @@ impl LeaderLocks {
         let mut locks =
             Self { term: cx.raft.term(), range_epoch: cx.descriptor.epoch.range, ..Self::default() };
         locks.claims = Claims::new(cx.now);
+        // Nothing is known about earlier deletes, so assume that the last applied entry was one.
         let version = cx.system.ownership.versioned(cx.applied).index;
         locks.history.last_delete = version;
+        // The history may only use a time by which the applied state had been published.
         if cx.applied_by <= cx.now {
             locks.history.note(version, cx.applied_by);
         }
         locks
     }
 
-    /// What counts against the memory budget. It is 0 only if there are neither optimistic locks nor claims.
+    /// The memory that counts against the budget. It is 0 only if there are neither optimistic locks nor claims.
     pub(super) fn bytes(&self) -> usize {
         self.optimistic.bytes() + self.charged_claim_bytes()
     }
@@ -76,21 +94,23 @@ impl LeaderLocks {
         bytes.saturating_sub(FREE_BYTES_PER_WAITER * self.waiting.in_line().len()).max(bytes.min(ENTRY_BYTES))
     }
 
-    /// Whether a command can meet nothing here.
+    /// Whether there are no claims, waiting requests or pauses that could block a command.
     fn bars_nothing(&self) -> bool {
         self.claims.is_empty() && self.waiting.is_empty() && self.pauses.is_empty()
     }
 
+    /// Whether this state can be dropped without losing anything.
     pub(super) fn is_needless(&self, now: Nanos) -> bool {
         self.optimistic.is_empty() && self.bars_nothing() && now >= self.read_until
     }
 
-    /// When the next pause breaks, or else the history goes.
+    /// When the next pause times out or, if there is none, when the history can be dropped.
     pub(super) fn deadline(&self, now: Nanos) -> Option<Nanos> {
         self.pauses.deadline().or((self.read_until > now).then_some(self.read_until))
     }
 
-    /// The optimistic lock that is to cover a read. Without a reader it is one that doesn't exist.
+    /// Returns the reader's optimistic lock, creating one if it has none or if a write has broken it. An unchecked
+    /// read has no reader, and gets a token that matches no lock.
     pub(super) fn open_read(&mut self, reader: Option<u128>, cx: &mut Context<'_>) -> Token {
         let Some(reader) = reader else { return Token::default() };
         self.read_until = (cx.now + HISTORY_NS).next_multiple_of(HISTORY_NS);
@@ -100,13 +120,14 @@ impl LeaderLocks {
         })
     }
 
-    /// Drops a call's claims.
+    /// Releases a call's claims, and wakes the requests that wait for them.
     pub(super) fn leave(&mut self, ticket: Ticket) {
         self.claims.remove(ticket);
         self.waiting.free(Blocker::Claim(ticket));
     }
 
-    /// A call has ended, so nobody needs its claims or the requests that still wait for it.
+    /// Handles the end of a call: releases its claims, and sends back any of its own requests that are still
+    /// waiting.
     pub(super) fn on_left(&mut self, ticket: Ticket, cx: &mut Context<'_>) {
         self.leave(ticket);
         self.claims.on_left(cx.now, ticket);
@@ -129,12 +150,13 @@ impl LeaderLocks {
         outbox.answer(id, Answer::Refused(Refusal::Busy(BusyReason::Requests)));
     }
 
+    /// A prepared part was written or discarded. An aborted call keeps its claims, because it is going to retry.
     pub(super) fn on_resolved(&mut self, id: TransactionId, commits: bool) {
         self.waiting.free(Blocker::Part(id));
         self.claims.parts.remove(&id).filter(|_| commits).into_iter().for_each(|ticket| self.leave(ticket));
     }
 
-    /// The last claim ahead that conflicts with one of the spans.
+    /// Returns the nearest claim ahead of `place` that conflicts with one of the spans, and counts the contention.
     pub(super) fn claim_ahead<'a>(
         &self,
         place: Place,
@@ -149,7 +171,8 @@ impl LeaderLocks {
         Some(Blocker::Claim(ticket))
     }
 
-    /// Claims the spans. Returns what has to go before their rows stay as they are.
+    /// Claims the spans for a call. Returns what the call must wait for before it can expect the rows to stay
+    /// unchanged, if anything.
     pub(super) fn claim<'a>(
         &mut self,
         ticket: Ticket,
@@ -159,18 +182,24 @@ impl LeaderLocks {
         let holder = spans.clone().find_map(|(span, access)| cx.system.locks.holder(span.borrowed(), access));
         let holder = holder.map(Blocker::Part);
         if holder.is_some_and(|part| self.waiting.is_overdue(part)) {
-            // One stuck key must not hold up the others.
+            // The lock may be stuck for a long time. Give up this call's claims while it waits, so that one stuck
+            // key does not block its other keys.
             self.leave(ticket);
             return holder;
         }
+
+        // Claim before waiting, so that later calls queue behind this one.
         spans.clone().for_each(|(span, access)| self.claims.add(ticket, span, access));
+        // Wait for an earlier call first, then for a lock. Finally, wait for writes that are in the log but not yet
+        // applied, because they would invalidate the read immediately.
         self.claim_ahead(Place::Ticket(ticket), spans.clone(), cx).or(holder).or_else(|| {
             let mut read = spans.filter(|(_, access)| *access == Access::Read);
             read.find_map(|(span, _)| self.tail.writer(span.borrowed(), cx)).map(Blocker::Entry)
         })
     }
 
-    /// Replies to a commit that was refused, or returns what it has to wait for.
+    /// Serves the `Claim` of a rejected commit. Responds if the commit may proceed or has conflicted, and otherwise
+    /// returns what it must wait for.
     pub(super) fn serve_claim(
         &mut self,
         id: RequestId,
@@ -179,11 +208,15 @@ impl LeaderLocks {
     ) -> Option<Blocker> {
         let (spans, place) =
             (claim.spans.iter().map(|(span, access)| (span, *access)), Place::Ticket(claim.ticket));
+        // The retried commit would also be rejected by a pause, or by the reservation of a waiting request.
         let blocker = self.claim(claim.ticket, spans.clone(), cx).or_else(|| {
             spans.map(|(span, access)| (span.borrowed(), access)).find_map(|(span, access)| {
                 self.pause_of(span, access).or_else(|| self.waiting.reserved_until(span, access))
             })
         });
+
+        // If a read is already outdated, or an earlier call is going to overwrite it, the commit would fail after
+        // the wait. Report the conflict now.
         let mut reads = claim.reads.iter();
         if reads.any(|read| self.claims.ahead_of(place, read.span().borrowed(), Access::Read).is_some())
             || fails_now(&claim.reads, cx)
@@ -191,33 +224,40 @@ impl LeaderLocks {
             cx.outbox.reply_conflict(id);
             return None;
         }
+
         if blocker.is_none() {
             cx.outbox.reply(id, LeaderReply::Turn { highest_ticket: cx.outbox.contention.highest_ticket });
         }
         blocker
     }
 
+    /// The pause that blocks this access, if any. Pauses block only writes.
     fn pause_of(&self, span: Span<&[u8]>, access: Access) -> Option<Blocker> {
         let pause = if access == Access::Write { self.pauses.covering(span) } else { None };
         pause.filter(|_| !Bug::WritesPassPause.is_planted()).map(Blocker::Pause)
     }
 
-    /// Whether the command may be proposed now. If not, it waits, or has got its reply.
+    /// Decides whether a command may be proposed now. `Ok(false)` means that it is waiting or has been answered.
     pub(super) fn pass_command(
         &mut self,
         id: RequestId,
         command: &[u8],
         cx: &mut Context<'_>,
     ) -> Result<bool, Refusal> {
+        // Fast path: nothing can block the command. Newer steps never take it, because they may contain ranges that
+        // only this leader can validate.
         if self.bars_nothing()
             && cx.system.locks.parts().is_empty()
             && CommandHead::version_of(command) <= STEP_VERSION
         {
             return Ok(true);
         }
+
         let mut room = None;
         let payload = Payload::of(command, &mut room);
+        // A command already has a place if it came with a ticket, or if it has waited before.
         let place = self.claims.commands.remove(&id).unwrap_or(Place::arriving(cx.now));
+        // Replicas accept a leader-validated range without reading it, so this is its only check.
         if !payload
             .step()
             .and_then(ArchivedStep::part)
@@ -228,22 +268,29 @@ impl LeaderLocks {
             cx.outbox.reply_conflict(id);
             return Ok(false);
         }
+
         match (self.blocker_of(payload, place, cx), place, payload.step()) {
             (None, Place::Arrived { .. }, _) => {}
+            // Remember the ticket, so that the claims are released when the part commits.
             (None, Place::Ticket(ticket), Some(ArchivedStep::Prepare { id, .. })) => {
                 _ = self.claims.parts.insert(owned(id), ticket)
             }
+            // Likewise, the claims are released when this command is written.
             (None, Place::Ticket(_), _) => _ = self.claims.commands.insert(id, place),
+            // Only a command whose transaction holds no locks may wait.
             (Some(blocker), Place::Arrived { at, behind }, step)
                 if step.is_none_or(ArchivedStep::may_wait) =>
             {
                 cx.outbox.callers.block(command.len())?;
+                // Reserve the keys, so that new prepared parts cannot starve the command. One that waits for a
+                // claim must not, because that would block the very call that it waits for.
                 let mut reserved = Vec::new();
                 if !matches!(blocker, Blocker::Claim(_)) {
                     payload.visit(|span, access| reserved.push((span.copied(), access)));
                 }
-                // A copy, because the command may share a large buffer.
+                // Copy the command, because it may share a large buffer that would otherwise stay allocated.
                 self.waiting.add(id, Blocked::Write(Bytes::copy_from_slice(command)), blocker, reserved);
+                // When the command is woken, it only has to look at this ticket and lower ones.
                 let behind = if let Blocker::Claim(last) = blocker { last } else { behind };
                 self.claims.commands.insert(id, Place::Arrived { at, behind });
                 return Ok(false);
@@ -253,7 +300,11 @@ impl LeaderLocks {
         Ok(true)
     }
 
-    /// If the entry that is proposed next commits, so does the very log before it that is looked at here.
+    /// Whether a range is unchanged since it was read: its optimistic lock is intact, and no entry in flight writes
+    /// to it.
+    ///
+    /// The lock covers the applied entries, and the tail covers the rest of the log. Raft's log matching guarantees
+    /// that if the entry proposed next commits, it commits after exactly this log, even under another leader.
     fn vouches(
         &mut self,
         ArchivedVoucher { range, shard, lock }: &ArchivedVoucher,
@@ -265,6 +316,7 @@ impl LeaderLocks {
             && (self.tail.writer(span, cx).is_none() || Bug::VouchIgnoresTail.is_planted())
     }
 
+    /// Returns what blocks a command: the nearest conflicting claim, or else the first lock, pause or reservation.
     fn blocker_of(&self, command: Payload<'_>, place: Place, cx: &Context<'_>) -> Option<Blocker> {
         let (locks, mut ahead, mut other) =
             (matches!(command.step(), Some(ArchivedStep::Prepare { .. })), None, None);
@@ -273,6 +325,8 @@ impl LeaderLocks {
             other = other
                 .or_else(|| cx.system.locks.holder(span, access).map(Blocker::Part))
                 .or_else(|| self.pause_of(span, access));
+            // A `Prepare` takes locks that outlast its entry, so it must also yield to write claims and to the
+            // requests that are already waiting for these keys.
             if locks {
                 ahead = ahead.max(self.claims.ahead_of(place, span, Access::Read));
                 other = other.or_else(|| self.waiting.reserved_until(span, access));
@@ -284,16 +338,16 @@ impl LeaderLocks {
             .or(other)
     }
 
-    /// Drops what nobody uses, and finds out whether waiting calls are still alive.
+    /// Expires unused locks and claims, and checks whether the waiting calls are still alive.
     ///
-    /// If each call of a dead client were served in turn and then had to lapse, a queue of 1,000 would block its key
-    /// for 1,000 leases. So waiting requests are sent back as probes: a live client repeats the request and keeps its
-    /// place, while the calls of a dead one lapse together. Probing everybody would make each commit pay for the whole
-    /// queue, so only two groups are probed:
+    /// If each call of a dead client were served in turn and then had to expire, a queue of 1,000 would block its
+    /// key for 1,000 leases. Waiting requests are therefore sent back as probes: a live client repeats the request
+    /// and keeps its place, while the calls of a dead one expire together. Probing every request would make each
+    /// commit pay for the whole queue, so only two groups are probed:
     ///
     /// - The front of the queue, regularly. This also makes those calls renew their claims in other shards.
-    /// - Some more behind each call that has lapsed. The number grows geometrically while nobody responds, so three
-    ///   rounds clear the longest queue.
+    /// - Some more behind each call that has expired. The number grows geometrically while nobody responds, so
+    ///   three rounds clear the longest queue.
     pub(super) fn expire(&mut self, cx: &mut Context<'_>) {
         self.optimistic.expire(cx.now);
         self.claims.forget_unused_places(|id| self.waiting.has(id));
@@ -301,7 +355,8 @@ impl LeaderLocks {
         self.restart_leases(cx.now);
         let lapsed = self.claims.remove_lapsed(cx.now, |it| self.waiting.with_ticket(it).next().is_some());
         if !lapsed.is_empty() {
-            // The calls right behind a lapsed one may be out on a probe. The queue then continues behind those.
+            // The calls directly behind an expired one may have been sent back as probes, in which case the queue
+            // continues behind them.
             let silent = Vec::from_iter(lapsed.iter().copied().chain(self.claims.probed()));
             self.send_back(self.waiting.queued_behind(&silent, PROBES_MAX * lapsed.len()), cx);
         }
@@ -327,16 +382,18 @@ impl LeaderLocks {
         self.restart_leases(cx.now);
     }
 
-    /// Gives the calls that have stopped waiting the time for their next request.
+    /// Extends the leases of the calls that have stopped waiting, to give them time for their next request.
     fn restart_leases(&mut self, now: Nanos) {
         for ticket in self.waiting.take_ended_waits() {
             self.claims.on_wait_ended(now, ticket);
         }
     }
 
-    /// Keeps at most `bytes_max` of claims and optimistic locks, by dropping the last calls in line and the oldest
-    /// locks. Those with many keys are compressed instead, or a large transaction would never commit.
+    /// Reduces claims and optimistic locks to `bytes_max`, by dropping the last calls in the queue and the oldest
+    /// locks. Those with many keys are compressed instead, because otherwise a large transaction could never
+    /// commit.
     pub(super) fn shrink_to(&mut self, bytes_max: usize, outbox: &mut Outbox) {
+        // Claims may use half of the budget, and optimistic locks get whatever they leave.
         while let Some(last) = self.claims.last().filter(|_| self.charged_claim_bytes() > bytes_max / 2) {
             if !self.claims.hash_keys(last) {
                 self.leave(last);

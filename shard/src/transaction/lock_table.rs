@@ -1,10 +1,25 @@
-//! [`LockTable`]: a shard's prepared parts, commit records and abort watermarks. It is replicated state, and is saved
-//! as one rkyv archive of three lists.
+//! [`LockTable`] is a shard's replicated transaction state. It changes only when log entries are applied, and is
+//! saved with the rows at the same log index, as one rkyv archive of three lists:
+//!
+//! - *Prepared parts* hold read locks, write locks and write intents, in every shard except the primary.
+//! - *Commit records* show, in the primary, that a transaction has committed and may still have prepared parts.
+//! - *Abort watermarks* show, for each coordinator, up to which id transactions can no longer commit in this
+//!   primary. One watermark replaces a separate abort record for each transaction.
+//!
+//! For example, a coordinator prepares transaction 41 in shard B, and its `Commit` to the primary A is delayed.
+//! When the part's time to live has passed, B sends `CheckStatus` to A. The order in A's log decides the outcome:
+//!
+//! - If `Commit` comes first, it stores a record. `CheckStatus` finds the record, and B writes its part.
+//! - If `CheckStatus` comes first, it raises the coordinator's watermark to 41, and B discards its part. The late
+//!   `Commit` is rejected. So is that of transaction 40, if it is still on its way, and the coordinator retries
+//!   both with new ids.
 //!
 //! Invariants:
-//! - A watermark never falls and is never dropped. Otherwise a `Commit` that `CheckStatus` has overtaken would succeed.
-//! - A record goes only by `Forget`. Otherwise a shard that was away would find none, and abort its part.
-//! - Parts and records take at most [`BYTES_MAX`].
+//!
+//! - A watermark is never lowered or removed. Otherwise a `Commit` that `CheckStatus` has overtaken would succeed.
+//! - A record is removed only by `Forget`, after all parts are resolved. Otherwise a shard that was unavailable
+//!   would find no record, and abort its part of a committed transaction.
+//! - Parts and records together take at most [`BYTES_MAX`].
 
 use super::part::Change;
 use super::small_bytes::SmallBytes;
@@ -24,37 +39,43 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const BYTES_MAX: usize = 8 << 20;
-/// No encoded table is longer. It has room for the watermarks of 65,000 data directories.
+/// The maximum size of an encoded table. It leaves room for the watermarks of 65,000 data directories.
 pub(crate) const LOCKS_ENCODED_BYTES_MAX: usize = 10 << 20;
-/// What a part or a record counts for besides its keys and values.
+/// The fixed cost of a part or a record, in addition to its keys and values.
 const ENTRY_BYTES: usize = 128;
 
 /// A part whose conditions held, and whose keys are locked.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(super) struct Prepared {
+    /// The primary key. The shard that owns it knows the outcome.
     pub(super) primary: SmallBytes,
     pub(super) time_to_live_ms: u32,
+    /// The spans with read locks, which keep the conditions true until the part is resolved.
     pub(super) reads: Vec<Span>,
-    /// None of them is an addition. After a split a range may reach beyond the shard.
+    /// The write intents. Additions have already been turned into puts. After a split, a range may extend beyond
+    /// the shard.
     pub(super) changes: Vec<Change>,
 }
 
-/// A committed transaction whose other parts may still be prepared.
+/// The commit record of a transaction whose other parts may still be prepared.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) primary: SmallBytes,
+    /// The spans of the prepared parts. They are keys rather than shard ids, so they stay valid across splits.
     pub(super) others: Vec<Span>,
 }
 
+/// The saved form of the table: parts, records and watermarks.
 type Lists = (Vec<(TransactionId, Prepared)>, Vec<(TransactionId, Record)>, Vec<(u128, (u64, u64))>);
 
-/// What a shard has to remember of transactions.
+/// A shard's replicated transaction state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LockTable {
     parts: BTreeMap<TransactionId, Prepared>,
     records: BTreeMap<TransactionId, Record>,
-    /// By coordinator: no transaction up to this serial commits here any more.
+    /// For each coordinator, the highest serial that is barred from committing here.
     watermarks: BTreeMap<u128, (u64, u64)>,
+    /// An index over the spans of `parts`. It is rebuilt when the table is loaded.
     locks: AccessIndex<TransactionId>,
     bytes: usize,
 }
@@ -83,7 +104,7 @@ impl floe_raft::Part for LockTable {
 }
 
 impl Prepared {
-    /// One of its keys, for operators.
+    /// One of the part's keys, to identify it to operators.
     pub(super) fn key(&self) -> Bytes {
         let span = self.changes.first().map(|it| it.span().cloned()).or(self.reads.first().cloned());
         span.map_or_else(Bytes::new, |span| span.to_range().start)
@@ -119,7 +140,7 @@ impl LockTable {
         &self.records
     }
 
-    /// What the parts and records take; 0 if there are none.
+    /// The size of the parts and records, or 0 if there are none.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -128,12 +149,12 @@ impl LockTable {
         self.bytes + bytes <= BYTES_MAX
     }
 
-    /// A transaction whose lock forbids this access.
+    /// Returns a transaction whose lock conflicts with this access.
     pub(super) fn holder(&self, span: Span<&[u8]>, access: Access) -> Option<TransactionId> {
         self.locks.conflict(span, access)
     }
 
-    /// Whether a lock forbids the plain command with this payload.
+    /// Whether a lock conflicts with the plain command that has this payload.
     pub(crate) fn blocks(&self, payload: &[u8]) -> bool {
         let mut is_blocked = false;
         if !self.parts.is_empty() {
@@ -143,6 +164,7 @@ impl LockTable {
     }
 
     pub(super) fn add_part(&mut self, id: TransactionId, part: Prepared) {
+        // Remove any earlier part with this id, so that the index and the size stay consistent.
         self.take_part(id);
         part.reads.iter().for_each(|span| self.locks.of(Access::Read).insert(span.clone(), id));
         part.changes.iter().for_each(|change| self.locks.writes.insert(change.span().cloned(), id));
@@ -167,17 +189,22 @@ impl LockTable {
         self.bytes -= self.records.remove(&id).map_or(0, |record| record.size());
     }
 
+    /// Whether the coordinator's watermark prevents this transaction from committing.
     pub(super) fn is_barred(&self, id: TransactionId) -> bool {
         self.watermarks.get(&id.coordinator).is_some_and(|watermark| id.serial <= *watermark)
     }
 
-    /// Keeps this transaction, and the coordinator's earlier ones, from committing here.
+    /// Prevents this transaction, and the coordinator's earlier ones, from committing here in the future. Existing
+    /// commit records are not affected.
     pub(super) fn bar(&mut self, id: TransactionId) {
         let watermark = self.watermarks.entry(id.coordinator).or_default();
         *watermark = if Bug::WatermarkLowered.is_planted() { id.serial } else { id.serial.max(*watermark) };
     }
 
-    /// The table of a shard that a split has left with this range. Ranges stay whole, so that it can't grow.
+    /// Returns the table for one side of a split.
+    ///
+    /// Locked ranges are not clipped. Clipping would replace their bounds with the split key, which may be much
+    /// longer, and could push the table over its size limit.
     pub(crate) fn within(&self, range: &KeyRange) -> Self {
         let (own, (mut parts, mut records, watermarks)) = (Span::from(range.clone()), self.lists());
         parts.retain_mut(|(_, part)| {
@@ -185,28 +212,32 @@ impl LockTable {
             part.changes.retain(|change| change.span().overlaps(&own));
             !part.reads.is_empty() || !part.changes.is_empty()
         });
+        // A record follows its primary key, because `CheckStatus` is routed by that key. Both sides keep all
+        // watermarks, because a barred transaction's primary key could be in either.
         records.retain(|(_, record)| range.contains(&record.primary));
         Self::of((parts, records, watermarks))
     }
 
-    /// Whether a part writes this key or a higher one.
+    /// Whether a part has a write lock on this key or a higher one.
     pub(crate) fn writes_from(&self, key: &[u8]) -> bool {
         self.locks.writes.first(Span::Range(key, &[])).is_some()
     }
 
-    /// Takes in the watermarks of a frozen shard, which has nothing else.
+    /// Merges in the watermarks of a shard that this one absorbs. That shard is frozen, so it has no parts or
+    /// records.
     pub(crate) fn absorb(&mut self, other: &Self) {
         for (&coordinator, &serial) in &other.watermarks {
             self.bar(TransactionId { coordinator, serial });
         }
     }
 
-    /// A key and the primary key of each part.
+    /// One key and the primary key of each part.
     pub(crate) fn keys_of_parts(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
         self.parts.values().map(|part| (part.key(), part.primary.to_bytes()))
     }
 
-    /// A view that fails wherever a write lock lies now.
+    /// Wraps a view so that reads fail wherever a write lock currently exists. Published views are read on other
+    /// threads, which cannot consult the table.
     pub(crate) fn guard(&self, view: Arc<dyn View>) -> Arc<dyn View> {
         if self.locks.writes.is_empty() || Bug::ViewIgnoresLocks.is_planted() {
             return view;
@@ -214,7 +245,7 @@ impl LockTable {
         Arc::new(GuardedView { view, locks: self.locks.writes.clone() })
     }
 
-    /// Equal on all replicas at one mark. O(parts and records).
+    /// A hash that is equal on all replicas at the same log index. Takes time linear in the number of entries.
     pub(crate) fn summary(&self) -> u64 {
         let serials = self.parts.keys().chain(self.records.keys()).map(|id| &id.serial);
         serials
@@ -226,6 +257,7 @@ impl LockTable {
         rkyv::to_bytes::<Panic>(&self.lists()).always_ok()
     }
 
+    /// Returns `None` if the bytes are malformed or exceed the size limits.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let table = Self::of(unpack_behind(b"", bytes)?);
         (bytes.len() <= LOCKS_ENCODED_BYTES_MAX && table.has_room_for(0)).then_some(table)
@@ -244,7 +276,8 @@ impl LockTable {
     }
 }
 
-/// A view with the write locks of its moment. A reader whose view fails asks the core, and waits there.
+/// A view together with the write locks that existed when it was taken. If a read fails on a lock, the reader sends
+/// its request to the core, where it waits.
 struct GuardedView {
     view: Arc<dyn View>,
     locks: SpanIndex<TransactionId>,

@@ -1,5 +1,12 @@
-//! [`OptimisticLocks`]: what transactions have read of a shard. Such a lock blocks nobody. A write to one of its keys
-//! drops it, so a lock that is still there shows that its reads are still true.
+//! [`OptimisticLocks`] records which keys and ranges each transaction has read from a shard's leader.
+//!
+//! An optimistic lock blocks nobody. A write to any of its keys drops the whole lock, so a lock that still exists
+//! proves that its reads are still valid. Dropping a lock early, for example to save memory, is always safe: at
+//! worst it causes a needless conflict.
+//!
+//! A scan that runs in a background job needs extra care, because the range that its page covers is known only
+//! afterwards. Writes to the requested range are recorded in the meantime, and compared with the page when the job
+//! ends.
 
 use super::request::{READ_KEYS_MAX, Token};
 use super::span::{Span, hull};
@@ -8,12 +15,13 @@ use crate::request::RequestId;
 use floe_raft::{Bug, Nanos};
 use std::collections::BTreeMap;
 
-/// A lock that isn't used for this long is dropped. A transaction may pause for 30 s, and its last renewal may be up
-/// to 10 s old when the pause begins.
+/// A lock that is unused for this long is dropped. A transaction may be idle for 30 s, and its last renewal may be
+/// up to 10 s old when the idle period begins.
 const UNUSED_NS_MAX: Nanos = 40_000_000_000;
-/// What a lock, or a span in the index, takes besides its keys.
+/// The memory cost of a lock or of an indexed span, in addition to the keys.
 const ENTRY_BYTES: usize = 256;
-/// Writes that are noted while one page is read. With more, the page counts as overwritten.
+/// The maximum number of writes that are recorded while one page is read. At this number the page counts as
+/// overwritten.
 const NOTED_MAX: usize = 1024;
 
 struct Lock {
@@ -25,15 +33,16 @@ struct Lock {
 /// The optimistic locks of one shard.
 #[derive(Default)]
 pub(super) struct OptimisticLocks {
-    /// The oldest comes first.
+    /// Oldest first.
     locks: BTreeMap<Token, Lock>,
     readers: BTreeMap<u128, Token>,
     index: SpanIndex<Token>,
     bytes: usize,
     /// No lock expires before this time.
     next_expiry: Nanos,
-    /// What was written into the asked span of each page that a job reads. How much it covers isn't known yet.
+    /// For each page that a job is reading, the writes to its requested span since the job started.
     noted: BTreeMap<RequestId, Vec<Span>>,
+    /// The requested spans of those pages.
     asked: SpanIndex<RequestId>,
 }
 
@@ -46,19 +55,19 @@ impl OptimisticLocks {
         self.bytes
     }
 
-    /// The reader's lock, which counts as used.
+    /// Returns the reader's lock, if it has one, and postpones its expiry.
     pub(super) fn renew(&mut self, now: Nanos, reader: u128) -> Option<Token> {
         let token = *self.readers.get(&reader)?;
         self.locks.get_mut(&token)?.used_at = now;
         Some(token)
     }
 
-    /// Whether nobody has written what was read under this lock.
+    /// Whether the lock is intact, which means that nothing read under it has been written since.
     pub(super) fn is_whole(&self, lock: Token, span: Span<&[u8]>) -> bool {
         self.locks.contains_key(&lock) || Bug::VouchAnyLock.is_planted() && self.index.first(span).is_some()
     }
 
-    /// Gives a reader without a lock one that covers nothing.
+    /// Creates an empty lock for a reader that has none.
     pub(super) fn open(&mut self, now: Nanos, reader: u128, token: Token) -> Token {
         self.readers.insert(reader, token);
         self.locks.insert(token, Lock { reader, used_at: now, spans: Vec::with_capacity(1) });
@@ -66,8 +75,10 @@ impl OptimisticLocks {
         token
     }
 
+    /// Adds a span to a lock, if the lock still exists.
     pub(super) fn cover(&mut self, token: Token, span: &Span) {
         let Some(lock) = self.locks.get_mut(&token) else { return };
+        // Checking for duplicates costs a lookup, so only large locks do it.
         if lock.spans.len() > READ_KEYS_MAX
             && matches!(span, Span::Key(_))
             && self.index.find(span.borrowed(), |it| it == token).is_some()
@@ -80,12 +91,14 @@ impl OptimisticLocks {
         lock.spans.push(span);
     }
 
+    /// Starts recording the writes to a span that a background job is about to scan.
     pub(super) fn begin_page(&mut self, id: RequestId, asked: Span) {
         self.noted.insert(id, Vec::new());
         self.asked.insert(asked, id);
     }
 
-    /// A job has read a page. The lock covers it, or is dropped if some of it was written meanwhile.
+    /// Called when a job has read a page. Adds the page to the lock, or drops the lock if a part of the page was
+    /// written in the meantime.
     pub(super) fn end_page(&mut self, id: RequestId, asked: &Span, token: Token, covered: &Span) {
         let Some(noted) = self.noted.remove(&id) else { return };
         self.asked.remove(asked.borrowed(), id);
@@ -96,6 +109,7 @@ impl OptimisticLocks {
         self.cover(token, covered);
     }
 
+    /// Drops every lock that overlaps a written span, and records the write for the pages that are being read.
     pub(super) fn on_write(&mut self, span: Span<&[u8]>) {
         while let Some(token) = self.index.first(span) {
             self.remove(token);
@@ -111,7 +125,7 @@ impl OptimisticLocks {
         self.readers.get(&reader).copied().into_iter().for_each(|token| self.remove(token));
     }
 
-    /// Drops the locks that nobody uses. O(1) until one of them can have expired.
+    /// Drops the expired locks. Takes constant time until one of them can have expired.
     pub(super) fn expire(&mut self, now: Nanos) {
         if now < self.next_expiry {
             return;
@@ -123,7 +137,8 @@ impl OptimisticLocks {
         self.next_expiry = self.locks.values().map(|lock| lock.used_at).min().unwrap_or(now) + UNUSED_NS_MAX;
     }
 
-    /// Drops the oldest locks, or joins their many spans, until all take no more than this.
+    /// Reduces the memory to `bytes`, starting with the oldest locks. A lock with many spans is first replaced by
+    /// one range that covers them all, and any other lock is dropped.
     pub(super) fn shrink_to(&mut self, bytes: usize) {
         while let Some((&token, lock)) = self.locks.first_key_value().filter(|_| self.bytes > bytes) {
             let all = (lock.spans.len() > READ_KEYS_MAX)

@@ -1,4 +1,8 @@
-//! A transaction's read at the leader, from its claims and its optimistic lock to its rows.
+//! Serves a transaction's read at the leader.
+//!
+//! The read first waits for write locks and, if it has a ticket, for earlier claims. It is then added to the
+//! reader's optimistic lock, and its rows are read: on the core if they are few and in memory, and otherwise in a
+//! background job. The response includes the age of the rows.
 
 use super::claims::Place;
 use super::evaluate::QUICK_ROWS_MAX;
@@ -16,18 +20,18 @@ use crate::query::{Query, Row};
 use crate::released::job::{JobResult, job};
 use crate::request::{Answer, Refusal, RequestId};
 
-/// It is odd, so a page may end early among deleted rows.
+/// An odd size requests resume markers, which let a page end early in a long run of deleted rows.
 const PAGE_BYTES: u32 = (1 << 20) - 1;
 
-/// Who has asked.
+/// The request to respond to.
 #[derive(Clone, Copy)]
 pub(super) struct Asker {
     pub(super) id: RequestId,
-    /// It is of release 0.3, and takes a bare page.
+    /// The request is in the format of release 0.3, and expects a single page without an age.
     pub(super) is_older: bool,
 }
 
-/// A read that has its lock, and whose rows a job brings.
+/// A read that has its optimistic lock, and whose rows a background job is fetching.
 pub(crate) struct PageUnderWay {
     asker: Asker,
     reads: Reads,
@@ -36,7 +40,7 @@ pub(crate) struct PageUnderWay {
 }
 
 impl Reads {
-    /// Says why no leader serves it.
+    /// Rejects a request that is malformed, or whose spans are not all in this shard.
     pub(super) fn check(&self, cx: &Context<'_>) -> Result<(), Refusal> {
         let are_keys = self.spans.iter().all(|(span, _)| matches!(span, Span::Key(_)));
         if !(1..=if are_keys { READ_KEYS_MAX } else { 1 }).contains(&self.spans.len()) {
@@ -51,7 +55,7 @@ impl Reads {
         self.spans.first().map(|(span, _)| span).filter(|span| matches!(span, Span::Range(..)))
     }
 
-    /// The pages, if they take few rows and no wait.
+    /// Reads on the core. Returns `None` if that would need too many rows or disk access.
     fn read_now(&self, cx: &Context<'_>) -> Option<Vec<Page>> {
         let limit = if self.limit == 0 { QUICK_ROWS_MAX } else { self.limit.min(QUICK_ROWS_MAX) };
         let is_whole = |found: &_| limit == self.limit || matches!(found, QueryResult::Rows(_, false));
@@ -67,7 +71,7 @@ impl Reads {
         pages.ok()
     }
 
-    /// The pages. May wait for the disk.
+    /// Reads in a background job, which may block on the disk.
     fn read(&self, StateView { view, range }: &StateView) -> Result<Vec<Page>, String> {
         self.pages_by(|span| match span {
             Span::Key(key) => view.get(key).map(QueryResult::Value),
@@ -80,6 +84,7 @@ impl Reads {
         Query::Scan { start, end, limit, bytes_max: PAGE_BYTES, reverse: self.reverse, view: None }
     }
 
+    /// Reads one page per span, and stops early when the response is full. The client requests the rest again.
     fn pages_by<E>(&self, read: impl Fn(&Span) -> Result<QueryResult, E>) -> Result<Vec<Page>, E> {
         let (mut pages, mut bytes) = (Vec::with_capacity(self.spans.len()), 0);
         for (span, _) in &self.spans {
@@ -98,7 +103,8 @@ impl Reads {
 }
 
 impl Page {
-    /// What was found when `covered` was asked for. It has no lock yet.
+    /// Builds a page, without a lock, from the result of reading `covered`. If more rows follow, the page covers
+    /// the range only as far as its last row.
     pub fn new(mut covered: Span, reverse: bool, found: QueryResult) -> Self {
         let rows = match (found, &mut covered) {
             (QueryResult::Rows(rows, has_more), covered) => {
@@ -119,31 +125,35 @@ impl Page {
     }
 }
 
-/// What a read has to wait for, and the keys that it reserves meanwhile.
+/// What a read must wait for, and the spans that it reserves in the meantime.
 pub(super) type Wait = (Blocker, Vec<(Span, Access)>);
 
-/// Serves a read, unless it has to wait. The lock begins to cover the pages in the same step in which their state is
-/// taken.
+/// Serves a read, or returns what it must wait for. The optimistic lock is extended in the same step in which the
+/// state is read or its view is taken, so no write can slip in between.
 pub(super) fn serve(
     asker: Asker,
     reads: &Reads,
     locks: &mut LeaderLocks,
     cx: &mut Context<'_>,
 ) -> Option<Wait> {
-    // A scan with a limit needs only what its page covers, so it doesn't meet those who write further on.
+    // Try the scan first to learn what its page covers. A scan with a limit then does not wait for, or block,
+    // writers further along the range.
     let peeked = reads.range().and_then(|_| reads.read_now(cx));
     let covered = peeked.as_ref().map(|pages| [(pages[0].covered.clone(), reads.spans[0].1)]);
     let spans = covered.as_ref().map_or(&reads.spans[..], |covered| covered);
     if let wait @ Some(_) = pass(reads, spans, peeked.is_none() && reads.range().is_some(), locks, cx) {
         return wait;
     }
+
     cx.outbox.stats.reads += reads.spans.len() as u64;
     let lock = locks.open_read(reads.reader, cx);
     let found = if reads.range().is_some() { peeked } else { reads.read_now(cx) };
+    // The extent of a page that a job reads is not known yet, so record the writes to the whole range until then.
     match reads.range().filter(|_| found.is_none()) {
         Some(range) => locks.optimistic.begin_page(asker.id, range.clone()),
         None => spans.iter().for_each(|(span, _)| locks.optimistic.cover(lock, span)),
     }
+
     if let Some(pages) = found {
         cx.outbox.read_budget.spend(pages.iter().map(Page::size).sum());
         let pages = date(pages, reads, locks, cx);
@@ -157,7 +167,8 @@ pub(super) fn serve(
     None
 }
 
-/// Claims the spans, if the read has a ticket. With `may_be_too_wide` it does so only once it is first in line.
+/// Claims the spans if the read has a ticket, and returns what it must wait for. With `may_be_too_wide`, the page
+/// may cover much less than the requested range, so the range is claimed only once the read is first in the queue.
 fn pass(
     reads: &Reads,
     spans: &[(Span, Access)],
@@ -174,6 +185,7 @@ fn pass(
             as_read.map(|(span, access)| (span.copied(), access)).collect(),
         ));
     };
+
     let all =
         as_read.chain(spans.iter().filter(|it| it.1 == Access::Write).map(|(span, access)| (span, *access)));
     if may_be_too_wide && let Some(ahead) = locks.claim_ahead(Place::Ticket(ticket), all.clone(), cx) {
@@ -187,7 +199,8 @@ fn pass(
     Some((locks.claim(ticket, all, cx)?, Vec::new()))
 }
 
-/// Adds what the leader knows of the pages, and gives up the claims beyond them.
+/// Adds the age and the claim information to the pages, and releases the claims on the part of the range that they
+/// do not cover.
 fn date(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Context<'_>) -> Pages {
     if let (Some(ticket), Some(asked)) = (reads.ticket, reads.range())
         && *asked != pages[0].covered
@@ -196,6 +209,7 @@ fn date(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Context<'
         locks.waiting.free(Blocker::Claim(ticket));
     }
     let is_claimed = |page: &Page| locks.claims.is_to_be_written(page.covered.borrowed());
+    // If the history does not reach the rows' versions, the age is 0, which is always safe.
     let since = locks.history.unchanged_since(&pages).unwrap_or(cx.now);
     Pages {
         age_ns: cx.raft.surely_elapsed(cx.now.saturating_sub(since)),
@@ -214,7 +228,7 @@ fn reply(Asker { id, is_older }: Asker, lock: Token, mut found: Pages, outbox: &
 }
 
 impl PageUnderWay {
-    /// Its job is done, and the replica still has the locks of a leader.
+    /// Completes the lock and the age after the job has finished, if the replica still has a leader's state.
     pub(super) fn end(&self, locks: &mut LeaderLocks, cx: &Context<'_>) -> Option<Pages> {
         if let Some(asked) = self.reads.range() {
             let covered = self.pages.get().map_or(asked, |pages| &pages[0].covered);
@@ -223,7 +237,8 @@ impl PageUnderWay {
         Some(date(self.pages.get()?.clone(), &self.reads, locks, cx))
     }
 
-    /// Replies. The replica may be gone, or lead no more: the rows were true when they were asked for.
+    /// Sends the response. It does not matter if the replica is gone or no longer leads, because the rows were
+    /// valid when the view was taken.
     pub(crate) fn finish(self, dated: Option<Pages>, failure: Option<String>, outbox: &mut Outbox) {
         if let Some(reason) = failure {
             return outbox.answer(self.asker.id, Answer::Refused(Refusal::Unavailable { reason }));

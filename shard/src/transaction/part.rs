@@ -1,4 +1,5 @@
-//! [`Part`]: conditions and effects of a transaction, all of them or those of one shard.
+//! [`Part`] holds the conditions and writes of a transaction: either all of them, or those of one shard. This
+//! module also defines their size limits. The archived layouts are part of the log format.
 
 use super::archived::CheckRef;
 use super::request::Token;
@@ -11,47 +12,48 @@ use crate::command::{
 use bytes::Bytes;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The largest transaction, and the largest batch across shards. A condition or an effect counts its keys, its value
-/// and 32 bytes.
+/// The maximum size of a transaction or a cross-shard batch. Each condition and each write counts as its keys, its
+/// value and 32 bytes.
 pub const TRANSACTION_BYTES_MAX: usize = BATCH_BYTES_MAX;
-/// The largest part that a shard locks. Only the primary's part may be larger.
+/// The maximum size of a part that a shard locks. Only the primary's part may be larger.
 pub const LOCKED_PART_BYTES_MAX: usize = 4 << 20;
-/// Most range deletes in one transaction. Each may have to be cut at every shard.
+/// The maximum number of range deletes in one transaction. It is low because each may have to be cut at every shard
+/// boundary.
 pub const RANGE_DELETES_MAX: usize = 256;
-/// The longest `i64` in decimal.
+/// The length of the longest `i64` in decimal.
 const SUM_BYTES_MAX: usize = 20;
 
-/// A condition.
+/// A condition that must hold for a transaction to commit.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Check {
     /// The key has this value.
     Equals(SmallBytes, SmallBytes),
-    /// The key doesn't exist.
+    /// The key does not exist.
     Absent(SmallBytes),
     /// The key has this version.
     Version(SmallBytes, u64),
-    /// A *range condition*: the range has so many rows, and none has a version above this one. A later put is above the
-    /// version, and a delete lowers the count.
+    /// A *range condition*: the range has exactly this many rows, and none has a version above this one. That
+    /// detects any change, because a later put has a higher version and a delete lowers the count.
     Rows((SmallBytes, SmallBytes), u32, u64),
-    /// The leader *vouches* for a range: it proposes the entry only if nobody has written there since it was read.
-    /// Replicas lock the range without reading it.
+    /// A range that the leader validates (*vouches* for): it proposes the entry only if nothing was written there
+    /// since it was read. Replicas lock the range without reading it.
     Vouched(Box<Voucher>),
 }
 
 const _: () = assert!(size_of::<ArchivedCheck>() == 32, "the archived layout is the log's format");
 
-/// A range that was read under an optimistic lock.
+/// A range that was read under an optimistic lock, for the leader to validate at commit time.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Voucher {
-    /// Its start and its end.
+    /// The start and the end of the range.
     pub range: (SmallBytes, SmallBytes),
-    /// The shard whose leader has given the lock.
+    /// The shard whose leader issued the lock.
     pub shard: u64,
-    /// The lock.
+    /// The optimistic lock.
     pub lock: Token,
 }
 
-/// An effect.
+/// A write.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Sets a key's value.
@@ -60,21 +62,21 @@ pub enum Change {
     Delete(SmallBytes),
     /// Removes a range.
     DeleteRange(SmallBytes, SmallBytes),
-    /// Adds to a counter. It fails as a condition, numbered behind the others.
+    /// Adds to a counter. A failure is reported like a failed condition, numbered after the real conditions.
     Add(SmallBytes, i64),
 }
 
-/// Effects that take place, in their order, if all conditions hold.
+/// Writes that are applied in order if all conditions hold.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Part {
-    /// What must hold.
+    /// The conditions.
     pub checks: Vec<Check>,
-    /// What is done.
+    /// The writes.
     pub changes: Vec<Change>,
 }
 
 impl Check {
-    /// The keys that it looks at.
+    /// The keys that the condition reads.
     pub fn span(&self) -> Span<&SmallBytes> {
         match self {
             Self::Equals(key, _) | Self::Absent(key) | Self::Version(key, _) => Span::Key(key),
@@ -83,7 +85,7 @@ impl Check {
         }
     }
 
-    /// What it counts for against [`TRANSACTION_BYTES_MAX`].
+    /// The size that counts against [`TRANSACTION_BYTES_MAX`].
     pub fn size(&self) -> usize {
         CheckRef::from(self).size()
     }
@@ -107,7 +109,7 @@ impl Change {
         }
     }
 
-    /// What it counts for against [`TRANSACTION_BYTES_MAX`].
+    /// The size that counts against [`TRANSACTION_BYTES_MAX`].
     pub fn size(&self) -> usize {
         self.span().size()
             + match self {
@@ -117,10 +119,10 @@ impl Change {
             }
     }
 
-    /// Checks its keys and its value.
+    /// Checks the keys and the value against their limits.
     ///
     /// # Errors
-    /// Names the limit that it breaks.
+    /// The limit that is exceeded.
     pub fn check(&self) -> Result<(), CommandError> {
         match self.span() {
             Span::Key(key) if let Self::Put(_, value) = self => check_pair(key, value).map(drop),
@@ -141,7 +143,8 @@ impl Change {
 }
 
 impl Part {
-    /// What it counts for against [`TRANSACTION_BYTES_MAX`]. O(conditions and effects).
+    /// The size that counts against [`TRANSACTION_BYTES_MAX`]. Takes time linear in the number of conditions and
+    /// writes.
     pub fn size(&self) -> usize {
         self.checks.iter().map(Check::size).chain(self.changes.iter().map(Change::size)).sum()
     }
@@ -149,38 +152,39 @@ impl Part {
     /// Checks all limits.
     ///
     /// # Errors
-    /// Names the limit that it breaks.
+    /// The limit that is exceeded.
     pub fn check(&self) -> Result<(), CommandError> {
         check_limits(self.checks.iter().map(CheckRef::from), &self.changes)
     }
 
-    /// Whether release 0.3 can't apply it.
+    /// Whether the part uses features that release 0.3 cannot apply.
     pub fn is_of_0_4(&self) -> bool {
         self.vouchers().next().is_some() || self.size() > LOCKED_PART_BYTES_MAX
     }
 
-    /// The conditions that leaders have to vouch for.
+    /// The ranges that the leaders have to validate.
     pub fn vouchers(&self) -> impl Iterator<Item = &Voucher> {
         self.checks.iter().filter_map(|check| if let Check::Vouched(it) = check { Some(&**it) } else { None })
     }
 
-    /// All that it writes, and then all that it reads.
+    /// The spans that the part writes, followed by those that it reads.
     pub fn spans(&self) -> impl Iterator<Item = (Span<&SmallBytes>, Access)> {
         let writes = self.changes.iter().map(|change| (change.span(), Access::Write));
         writes.chain(self.checks.iter().map(|check| (check.span(), Access::Read)))
     }
 
-    /// The first key that it writes, or else that it reads.
+    /// The first key that the part writes or, if it writes nothing, the first that it reads.
     pub fn first_key(&self) -> Option<&SmallBytes> {
         self.spans().next().map(|(Span::Key(key) | Span::Range(key, _), _)| key)
     }
 
-    /// The smallest span that has all its keys; `None` if it is empty.
+    /// The smallest span that contains all its keys, or `None` if the part is empty.
     pub fn hull(&self) -> Option<Span> {
         hull(self.spans().map(|(span, _)| span))
     }
 
-    /// The command of version 1 that means the same, if there is one.
+    /// Encodes the part as a plain command (version 1). Returns `None` if that format cannot express it, for
+    /// example because it has additions or range conditions.
     pub fn encode_plain(&self, range_epoch: u64) -> Option<Bytes> {
         if let ([], [Change::Put(key, value)]) = (&self.checks[..], &self.changes[..]) {
             return encode_put(range_epoch, key, value).ok();
@@ -198,7 +202,7 @@ pub(super) fn check_limits<'a>(
     changes.iter().try_for_each(Change::check)?;
     checks.clone().try_for_each(|check| match check.span() {
         Span::Key(key) => check_key(key).map(drop),
-        // A page may end right behind a longest key.
+        // A bound may be one byte longer than a key, because a page can end directly after a key of maximum length.
         Span::Range(start, end) if start.len().max(end.len()) > KEY_BYTES_MAX + 1 => {
             Err(CommandError::KeyTooLong(start.len().max(end.len())))
         }
@@ -208,7 +212,7 @@ pub(super) fn check_limits<'a>(
     let count = |is: fn(&&Change) -> bool| changes.iter().filter(is).count();
     let additions = count(|change| matches!(change, Change::Add(..)));
     let ranges = count(|change| matches!(change, Change::DeleteRange(..)));
-    // Its effects become one plain command.
+    // The writes are applied as one plain command, so leave room for that command's overhead.
     match checks.map(CheckRef::size).chain(changes.iter().map(Change::size)).sum::<usize>() + FIXED_BYTES {
         size if size > TRANSACTION_BYTES_MAX => Err(CommandError::TransactionTooLarge(size)),
         _ if additions > ADDITIONS_MAX => Err(CommandError::TooManyAdditions(additions)),

@@ -1,7 +1,17 @@
-//! [`Participant`]: what a replica keeps in memory for transactions. It takes their requests, and gives a leader its
-//! [`LeaderLocks`] while they are of use.
+//! [`Participant`] is a replica's in-memory transaction state, and the entry point for every request that involves
+//! locks. `Replica` calls it before it proposes a command or serves a read, and when it applies a step. On a leader
+//! it creates the [`LeaderLocks`] on demand, and drops them when they are no longer needed.
 //!
-//! Invariant: a leader's locks are of one term and one range epoch. Whoever waits when either ends is refused.
+//! For example, a plain put arrives for a key that a prepared part has locked:
+//!
+//! 1. `pass_command` finds the lock, and queues the put behind that part instead of proposing it.
+//! 2. The part's `Resolve` entry commits. `apply` writes the part, unlocks the key and marks the queue as ready.
+//! 3. At the end of the replica's turn, `Replica::wake` takes the put from the queue and proposes it.
+//! 4. When the put is applied, `on_written` drops the optimistic locks of the transactions that have read the key.
+//!
+//! Invariant: `LeaderLocks` belong to one term and one range epoch. When either ends, all waiting requests are
+//! rejected and rerouted by their senders. Losing this state can cause conflicts and retries, but never a wrong
+//! commit.
 
 use super::apply::{Applier, Pending};
 use super::claims::Place;
@@ -20,12 +30,14 @@ use crate::{LeaderReply, LeaderRequest};
 use floe_raft::{Bug, Mark, Nanos};
 use std::sync::Weak;
 
-/// A replica's state of transactions that isn't replicated.
+/// The part of a replica's transaction state that is not replicated.
 #[derive(Default)]
 pub(crate) struct Participant {
     leader: Option<Box<LeaderLocks>>,
+    /// The background evaluation that the next entry is waiting for, if any.
     pending: Option<Pending>,
-    /// Lives while a backup's checkpoint has yet to link the machine's files.
+    /// Alive while a backup's checkpoint has yet to link the state machine's files. The shard must not flush until
+    /// then.
     flush_guard: Weak<()>,
 }
 
@@ -45,14 +57,15 @@ impl Participant {
         self.flush_guard.strong_count() > 0
     }
 
-    /// A leader's snapshot has replaced the state that a job may be evaluating.
+    /// A snapshot from the leader has replaced the state, so the result of a running evaluation no longer applies.
     pub(crate) fn on_restored(&mut self) {
         self.pending = None;
     }
 
-    /// The plain command with this payload was written.
+    /// Called after a plain command was written. Drops the optimistic locks on its keys.
     pub(crate) fn on_written(&mut self, version: u64, payload: &[u8]) {
         let Some(leader) = &mut self.leader else { return };
+        // A deleted row leaves no version behind, so the history has to remember the delete separately.
         if batch_deletes(payload) {
             leader.history.last_delete = version;
         }
@@ -63,12 +76,13 @@ impl Participant {
         });
     }
 
-    /// All up to this version was applied and published by that time.
+    /// Records that all versions up to `version` had been applied and published by the time `at`.
     pub(crate) fn on_published(&mut self, version: u64, at: Nanos) {
         self.leader.iter_mut().for_each(|leader| leader.history.note(version, at));
     }
 
-    /// A request with a ticket has arrived. `command` is its id, if it is one.
+    /// Renews a call's claims when a request with its ticket arrives. `command` is the request's id if it is a
+    /// command.
     pub(crate) fn on_ticket(&mut self, ticket: Ticket, command: Option<RequestId>, cx: &mut Context<'_>) {
         cx.outbox.contention.on_ticket(ticket);
         let claims = &mut self.lead(cx).claims;
@@ -76,7 +90,7 @@ impl Participant {
         claims.commands.extend(command.map(|id| (id, Place::Ticket(ticket))));
     }
 
-    /// A command has got its answer. If it has committed a call that was in line, the call's claims end.
+    /// Called when a command is answered. If it has committed a call with a ticket, releases the call's claims.
     pub(crate) fn on_answered(&mut self, id: RequestId, answer: &Answer) {
         if let Some(leader) = &mut self.leader
             && let Some(Place::Ticket(ticket)) = leader.claims.commands.remove(&id)
@@ -86,13 +100,14 @@ impl Participant {
         }
     }
 
-    /// A job has read a transaction's pages. Returns them with what a leader knows of them.
+    /// Called when a background job has read a transaction's pages. Returns them with their age and claim
+    /// information, or `None` if the job failed or the leader's state is gone.
     pub(crate) fn end_page(&mut self, page: &PageUnderWay, cx: &mut Context<'_>) -> Option<Pages> {
         self.check_term(cx);
         page.end(self.leader.as_mut()?, cx)
     }
 
-    /// Applies a step. Also returns why the replica has to break down, if it has to.
+    /// Applies a step. The second result is a fatal error, after which the replica must stop.
     pub(super) fn apply(
         &mut self,
         at: Mark,
@@ -108,26 +123,29 @@ impl Participant {
         self.leader.as_deref_mut()
     }
 
-    /// The locks of the current term and range epoch, on a replica that leads.
+    /// Returns the state for the current term and range epoch, creating it if necessary. Only a leader may call
+    /// this.
     fn lead(&mut self, cx: &mut Context<'_>) -> &mut LeaderLocks {
         self.check_term(cx);
         self.leader.get_or_insert_with(|| Box::new(LeaderLocks::new(cx)))
     }
 
-    /// Drops the leader's locks if their term or range epoch is over.
+    /// Drops the leader's state if its term or range epoch has ended, and rejects the requests that wait in it.
     pub(crate) fn check_term(&mut self, cx: &mut Context<'_>) {
         let Some(leader) = &self.leader else { return };
+        // Both rejections make the sender reroute the request, to another shard or to the new leader.
         let refusal = match () {
             () if leader.range_epoch != cx.descriptor.epoch.range => cx.descriptor.wrong_epoch(),
             () if leader.term == cx.raft.term() && cx.is_leading => return,
             () => cx.descriptor.not_leader(cx.raft.leader()),
         };
+
         leader.pauses.unanswered().for_each(|id| cx.outbox.answer(id, Answer::Refused(refusal.clone())));
         self.refuse_waiting(|_| true, &refusal, cx.outbox);
         self.leader = None;
     }
 
-    /// Refuses some of the requests that wait for a lock or a pause.
+    /// Rejects the waiting requests that `is_refused` selects.
     pub(super) fn refuse_waiting(
         &mut self,
         mut is_refused: impl FnMut(RequestId) -> bool,
@@ -141,13 +159,13 @@ impl Participant {
         }
     }
 
-    /// Takes a request out that waits, and leaves it unanswered. Returns whether it did wait.
+    /// Removes a waiting request without answering it. Returns whether it was waiting.
     pub(crate) fn withdraw(&mut self, id: RequestId, outbox: &mut Outbox) -> bool {
         let request = self.leader.as_mut().and_then(|leader| leader.waiting.take(id));
         request.inspect(|request| outbox.callers.unblock(request.bytes())).is_some()
     }
 
-    /// Serves a request that needs no log entry. Its reply follows as an event.
+    /// Serves a request that needs no log entry. The response is emitted as an event.
     pub(crate) fn serve(
         &mut self,
         id: RequestId,
@@ -161,6 +179,7 @@ impl Participant {
                 leader.on_left(ticket, cx);
                 cx.outbox.reply(id, LeaderReply::Done);
             }
+            // A different token means that the lock was broken, and that a later read has created a new one.
             LeaderRequest::Validate { reader, lock } => match optimistic.renew(cx.now, reader) {
                 Some(held) if held == lock => cx.outbox.reply(id, LeaderReply::Done),
                 _ => cx.outbox.reply_conflict(id),
@@ -170,12 +189,15 @@ impl Participant {
                 cx.outbox.reply(id, LeaderReply::Done);
             }
             LeaderRequest::Pause { spans, limit_ns, snapshot, is_for_backup } => {
+                // Entries that are already in the log are not paused, so the view must wait until they are applied.
                 let stage = Stage::Settling { id, index: cx.raft.last_mark().index, snapshot, is_for_backup };
                 let pause = Pause { spans, until: cx.now.saturating_add(limit_ns), stage };
                 pauses.begin(Token(*term, cx.outbox.next_number()), pause, waiting)?;
             }
             LeaderRequest::Resume { pause, keeps_view } => {
                 waiting.free(Blocker::Pause(pause));
+                // A pause that has timed out, or belongs to an earlier term or range epoch, is no longer here.
+                // Writers may have got through, so it is reported as broken.
                 match pauses.end(pause, cx.outbox) {
                     Some(resumed) if keeps_view => cx.outbox.events.push(Event::Resumed(id, resumed)),
                     _ => cx.outbox.reply(id, LeaderReply::Broken),
@@ -186,7 +208,7 @@ impl Participant {
         Ok(())
     }
 
-    /// Whether the command may be proposed now. If not, it waits, or has got its reply.
+    /// Decides whether a command may be proposed now. `Ok(false)` means that it is waiting or has been answered.
     pub(crate) fn pass_command(
         &mut self,
         id: RequestId,
@@ -196,7 +218,7 @@ impl Participant {
         self.lead(cx).pass_command(id, command, cx)
     }
 
-    /// Serves a transaction's read or a claim, or lets it wait. Its reply follows as an event.
+    /// Serves a transaction's read or a claim, or queues it. The response is emitted as an event.
     pub(crate) fn serve_in_line(&mut self, read: PendingRead, cx: &mut Context<'_>) -> Result<(), Refusal> {
         let Reading::Leader(request) = &read.reading else { unreachable!("it is a transaction's request") };
         let (id, leader) = (read.id, self.lead(cx));
@@ -206,6 +228,7 @@ impl Participant {
                 reads.check(cx)?;
                 page::serve(Asker { id, is_older: false }, reads, leader, cx)
             }
+            // A client of release 0.3 names the lock that it holds, and expects a conflict if that is gone.
             &LeaderRequest::Read { reader, lock: known @ Some(_), .. }
                 if leader.optimistic.renew(cx.now, reader) != known =>
             {
@@ -223,13 +246,18 @@ impl Participant {
         wait.map_or(Ok(()), |wait| self.block(read, wait, cx))
     }
 
-    /// Returns a plain read if it may be served now; `None` = it waits.
+    /// Checks a plain read against the write locks. Returns the read if it may be served now, or `None` if it
+    /// waits.
+    ///
+    /// A read must wait for a write lock because the transaction may already have committed at its primary, and
+    /// been acknowledged.
     pub(crate) fn pass_read(
         &mut self,
         read: PendingRead,
         cx: &mut Context<'_>,
     ) -> Result<Option<PendingRead>, Refusal> {
         let span = match &read.reading {
+            // This read accepts arbitrarily stale data, so it may ignore locks.
             _ if read.consistency == Consistency::ANY_AGE => return Ok(Some(read)),
             _ if !cx.raft.is_leader() && Bug::FollowerIgnoresLocks.is_planted() => return Ok(Some(read)),
             Reading::Query(query) => span_of(query),
@@ -245,7 +273,9 @@ impl Participant {
             }
             Reading::Leader(_) => return Ok(Some(read)),
         };
+
         let Some(holder) = cx.system.locks.holder(span, Access::Read) else { return Ok(Some(read)) };
+        // Only leaders queue requests, so a follower redirects the read.
         if !cx.raft.is_leader() {
             let leader = cx.raft.leader().and_then(|id| cx.descriptor.node_of(id));
             return Err(Refusal::Locked { leader });
@@ -254,6 +284,7 @@ impl Participant {
         self.block(read, wait, cx).map(|()| None)
     }
 
+    /// Queues a read behind its blocker, or rejects it as busy if the core has too many waiting requests.
     fn block(
         &mut self,
         read: PendingRead,
@@ -268,12 +299,13 @@ impl Participant {
         Ok(())
     }
 
-    /// A part is past its time to live.
+    /// Marks a part as having exceeded its time to live, so that the requests behind it stop reserving their keys.
     pub(super) fn on_overdue(&mut self, id: TransactionId, cx: &mut Context<'_>) {
         self.lead(cx).waiting.on_overdue(Blocker::Part(id));
     }
 
-    /// A leader's turn ends. It keeps `bytes_max` of claims and optimistic locks at most.
+    /// Runs at the end of a leader's turn. Advances the pauses, and limits claims and optimistic locks to
+    /// `bytes_max`.
     pub(super) fn advance(&mut self, bytes_max: usize, cx: &mut Context<'_>) {
         let Some(leader) = &mut self.leader else { return };
         for broken in leader.pauses.advance(&leader.waiting, &mut self.flush_guard, cx) {
@@ -283,7 +315,8 @@ impl Participant {
         leader.shrink_to(bytes_max, cx.outbox);
     }
 
-    /// Drops the leader's locks if they are of no use. Returns what they take, and when they need a turn.
+    /// Drops the leader's state if it is no longer needed. Returns its size, and the time at which it next needs a
+    /// turn.
     pub(super) fn rest(&mut self, now: Nanos) -> (usize, Option<Nanos>) {
         self.leader.take_if(|it| it.is_needless(now));
         self.leader.as_ref().map_or((0, None), |it| (it.bytes(), it.deadline(now)))

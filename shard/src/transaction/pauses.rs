@@ -1,8 +1,10 @@
-//! [`Pauses`]: a snapshot across shards holds the writers of its ranges back until every shard has taken its view. If
-//! no pause has broken by then, all views were current at one moment.
+//! [`Pauses`] is the leader's side of a cross-shard snapshot. A pause holds back the writers of some ranges until
+//! every shard has taken its view. If no pause has broken by then, all views were current at the same moment.
 //!
-//! A view is taken when the log from before the pause is applied, and no write lock lies in its spans. A pause breaks
-//! at its time limit, and with the leader's term or range.
+//! The view is taken once the entries that were in the log when the pause began are applied, and no write lock
+//! remains in its spans. Waiting for the locks keeps the snapshot from containing only half of a transaction.
+//!
+//! A pause breaks at its time limit, when it meets an overdue lock, and when the leader's term or range epoch ends.
 
 use super::request::{Checkpoint, Resumed, Token};
 use super::span::{Access, Span};
@@ -17,7 +19,7 @@ use floe_raft::{Bug, Index, Nanos};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
-/// Pauses of one shard at a time.
+/// The maximum number of concurrent pauses in one shard.
 const PAUSES_MAX: usize = 256;
 const LOCKED: Refusal = Refusal::Locked { leader: None };
 
@@ -28,13 +30,14 @@ pub(super) struct Pause {
 }
 
 pub(super) enum Stage {
-    /// The request `id` waits until the log is applied up to `index`, and for write locks.
+    /// The request `id` is waiting for the log to be applied up to `index`, and for write locks to be released.
     Settling {
         id: RequestId,
         index: Index,
         snapshot: u128,
         is_for_backup: bool,
     },
+    /// The view is taken, and the pause waits for `Resume`.
     Taken(Box<Resumed>),
 }
 
@@ -54,18 +57,19 @@ impl Pauses {
         self.index.first(span)
     }
 
-    /// When the next one breaks.
+    /// When the next pause times out.
     pub(super) fn deadline(&self) -> Option<Nanos> {
         self.all.values().map(|pause| pause.until).min()
     }
 
-    /// The requests that wait for their views.
+    /// The requests that are still waiting for their views.
     pub(super) fn unanswered(&self) -> impl Iterator<Item = RequestId> {
         let asker = |it: &Pause| if let Stage::Settling { id, .. } = it.stage { Some(id) } else { None };
         self.all.values().filter_map(asker)
     }
 
-    /// Begins a pause, unless writers wait for another one: a chain of pauses would starve them.
+    /// Starts a pause. It is rejected if writers are waiting for another pause, because a chain of overlapping
+    /// pauses would starve them.
     pub(super) fn begin(&mut self, token: Token, pause: Pause, waiting: &Waiting) -> Result<(), Refusal> {
         let holds_writers = |other: &Token| waiting.behind(Blocker::Pause(*other)).next().is_some();
         if self.all.len() >= PAUSES_MAX || self.all.keys().any(holds_writers) {
@@ -76,7 +80,8 @@ impl Pauses {
         Ok(())
     }
 
-    /// Takes the views that can be taken. Breaks the pauses that are late, and returns them.
+    /// Takes the views that are ready. Breaks and returns the pauses that have timed out or are blocked by an
+    /// overdue lock.
     pub(super) fn advance(
         &mut self,
         waiting: &Waiting,
@@ -103,7 +108,7 @@ impl Pauses {
         broken
     }
 
-    /// Returns the view, if the pause was there and had one.
+    /// Removes a pause. Returns its view if the pause still existed and had taken one.
     pub(super) fn end(&mut self, token: Token, outbox: &mut Outbox) -> Option<Box<Resumed>> {
         let pause = self.all.remove(&token)?;
         pause.spans.iter().for_each(|span| self.index.remove(span.borrowed(), token));
@@ -115,6 +120,7 @@ impl Pauses {
     }
 }
 
+/// Copies the shard's state for a backup, in the same way as a split creates a child.
 fn checkpoint(guard: &mut Weak<()>, cx: &Context<'_>) -> Checkpoint {
     let machine = cx.machine.split(cx.descriptor.shard, &cx.descriptor.range);
     let machine = Mutex::new(machine.expect("a machine with transactions splits"));

@@ -1,7 +1,8 @@
-//! What a replica does for its [`Participant`]: it proposes entries, and takes up the requests that have waited.
+//! Connects a replica to its [`Participant`]: builds the context for its calls, applies steps, and resumes the
+//! requests that have waited.
 //!
-//! Reads, validations and the ends of pauses come here as linearizable reads do: under a lease, or once a quorum has
-//! confirmed the term. Otherwise a deposed leader would vouch for keys that its successor has written.
+//! Reads, validations and `Resume` requests are served like linearizable reads: under a lease, or after a quorum
+//! has confirmed the term. Otherwise a deposed leader could validate keys that its successor has overwritten.
 
 use super::Participant;
 use super::step::ArchivedStep;
@@ -13,7 +14,8 @@ use crate::request::Refusal;
 use floe_raft::{Mark, Nanos};
 
 impl Replica {
-    /// Whether the replica has locks, commit records, pauses or blocked requests. If not, plain requests skip them.
+    /// Whether the replica has locks, commit records, pauses or blocked requests. If not, plain requests skip all
+    /// transaction checks.
     #[inline]
     pub(crate) fn has_transactions(&self) -> bool {
         self.work.participant.has_leader_locks() || self.system.locks.bytes() > 0
@@ -24,7 +26,7 @@ impl Replica {
         self.machine.takes_transactions().then_some(()).ok_or_else(refusal)
     }
 
-    /// Calls the participant. Nothing is allocated for one that stays idle, as a follower's mostly does.
+    /// Calls the participant. Nothing is allocated if it stays idle, as it usually does on a follower.
     pub(crate) fn with_participant<T>(
         &mut self,
         now: Nanos,
@@ -39,8 +41,8 @@ impl Replica {
         result
     }
 
-    /// Applies the step at `at`, which has passed the range epoch and the session table. `None` = it is malformed, or
-    /// breaks a limit.
+    /// Applies the step at `at`, which has passed the checks of the range epoch and the session table. Returns
+    /// `None` if it is malformed or exceeds a limit.
     pub(crate) fn apply_step(
         &mut self,
         now: Nanos,
@@ -54,7 +56,7 @@ impl Replica {
         applied
     }
 
-    /// The views with all that is applied were published before `now`.
+    /// Records that views of everything applied so far were published before `now`.
     pub(crate) fn on_published(&mut self, now: Nanos) {
         self.applied_by = now;
         if self.work.participant.has_leader_locks() {
@@ -62,8 +64,8 @@ impl Replica {
         }
     }
 
-    /// Takes up the requests whose blockers are gone. The writes come first: a claimed read then finds them in flight,
-    /// and isn't overtaken.
+    /// Resumes the requests whose blockers are gone. Writes go first, so that a read with a ticket finds them in
+    /// flight and waits, instead of being invalidated by them right away.
     pub(super) fn wake(&mut self, now: Nanos, turn_bytes_max: usize, outbox: &mut Outbox) {
         while let Some(leader) = self.work.participant.leader()
             && let woken = leader.waiting.take_woken(self.applied.index)

@@ -1,7 +1,7 @@
-//! What transactions and snapshots ask of a shard's leader, and what it hands out. The
-//! archived layouts are part of the protocol.
+//! The requests that transactions and snapshots send to a shard's leader, and their responses. The archived layouts
+//! are part of the wire protocol.
 
-// The derive makes types for the variants' fields without carrying the docs over.
+// The rkyv derive generates types for the fields of variants, but does not copy their documentation.
 #![allow(missing_docs)]
 
 use super::part::Check;
@@ -13,17 +13,18 @@ use floe_raft::{Index, Nanos, Term};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::sync::{Arc, Mutex};
 
-/// Names an optimistic lock or a pause. A shard never gives the same one twice.
+/// Identifies an optimistic lock or a pause. It includes the leader's term, so a shard never issues the same token
+/// twice.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Token(pub(super) Term, pub(super) u64);
 
-/// Most keys that a leader reads for one request.
+/// The maximum number of keys in one read request.
 pub const READ_KEYS_MAX: usize = 256;
 
-/// A call's place in line. The lower one comes first.
+/// A call's priority on contended keys. The lower ticket goes first.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket {
-    /// One above the highest number that the call had heard of.
+    /// One more than the highest number that the caller had seen when it drew the ticket.
     pub number: u64,
     /// A random number, which breaks ties.
     pub call: u64,
@@ -32,99 +33,102 @@ pub struct Ticket {
 /// A transaction's read of some keys, or of the first page of one range.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reads {
-    /// Whose optimistic lock is to cover the rows, if any.
+    /// The reader whose optimistic lock should cover the rows, or `None` for an unchecked read.
     pub reader: Option<u128>,
-    /// With a ticket the read claims its rows.
+    /// If set, the read claims its rows.
     pub ticket: Option<Ticket>,
-    /// Each with what the transaction is going to do there.
+    /// The spans to read, each with the access that the transaction intends.
     pub spans: Vec<(Span, Access)>,
-    /// Most rows of a range; 0 = any number.
+    /// The maximum number of rows from a range, or 0 for no limit.
     pub limit: u32,
     pub reverse: bool,
     pub is_keys_only: bool,
-    /// It is the first request of a call's repeated attempt. The metrics count those.
+    /// Marks the first request of a retried attempt, which the metrics count.
     pub begins_retry: bool,
 }
 
-/// The reply to [`Reads`].
+/// The response to [`Reads`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Pages {
-    /// One for each of the first spans, and at least one. All are of one state.
+    /// One page for each of the first spans, and at least one. All are read from the same state.
     pub pages: Vec<Page>,
-    /// For how long they have surely been unchanged.
+    /// A lower bound on how long the pages have been unchanged.
     pub age_ns: Nanos,
-    /// The highest number of a ticket that the leader's core has seen.
+    /// The highest ticket number that the leader's core has seen.
     pub highest_ticket: u64,
-    /// The read has no ticket, and a call with one is going to write these rows.
+    /// Set if the read has no ticket, and a call that has one intends to write these rows.
     pub are_claimed: bool,
 }
 
 impl Pages {
-    /// Pages of which nothing more is known.
+    /// Wraps pages without an age or claim information.
     pub fn undated(pages: Vec<Page>) -> Self {
         Self { pages, age_ns: 0, highest_ticket: 0, are_claimed: false }
     }
 }
 
-/// A commit that was refused waits for its turn in one shard.
+/// Queues a rejected commit in one shard. The leader responds when nothing blocks the commit any more.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     pub ticket: Ticket,
-    /// A key that is to be locked for writing counts as read, too.
+    /// The spans to claim. A key that will be locked for writing is also listed as read.
     pub spans: Vec<(Span, Access)>,
-    /// What a transaction has read. If that has changed, or is about to, waiting is of no use.
+    /// The transaction's reads. If one has changed or is about to, the leader reports a conflict instead of
+    /// waiting.
     pub reads: Vec<Check>,
 }
 
-/// What a transaction has read.
+/// The result of reading one key, or the first part of a range.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Page {
     /// The optimistic lock under which it was read.
     pub lock: Token,
-    /// The part of the asked span of which these are all rows.
+    /// The part of the requested span for which `rows` is complete.
     pub covered: Span,
-    /// Key, version and value of each row, in the order that was asked for.
+    /// The key, version and value of each row, in the requested order.
     pub rows: Vec<(SmallBytes, u64, SmallBytes)>,
 }
 
 impl Page {
-    /// What it counts for in byte budgets.
+    /// The size that counts against byte budgets.
     pub fn size(&self) -> usize {
         self.covered.size()
             + self.rows.iter().map(|(key, _, value)| 32 + key.len() + value.len()).sum::<usize>()
     }
 }
 
-/// The state that an unbroken pause has kept.
+/// The view from a pause that stayed unbroken until it was resumed.
 pub struct Resumed {
-    /// The snapshot that it belongs to.
+    /// The id of the snapshot that it belongs to.
     pub snapshot: u128,
-    /// The last log entry in it.
+    /// The index of the last log entry that it includes.
     pub index: Index,
     /// Its rows.
     pub state: StateView,
-    /// The same state for a backup, to be made durable.
+    /// For a backup, a copy of the same state that can be made durable.
     pub checkpoint: Option<Checkpoint>,
 }
 
 /// A copy of a shard's state that shares the shard's files until it is flushed.
 pub struct Checkpoint {
-    /// Where the state stands.
+    /// The log position and the descriptor of the state.
     pub head: DumpHead,
-    /// The state. The lock only makes it `Sync`.
+    /// The state. The mutex only serves to make it `Sync`.
     pub machine: Mutex<Box<dyn StateMachine>>,
-    /// The shard doesn't flush until this is dropped: the copy would link newer rows.
+    /// The shard does not flush until this is dropped, because the copy would then link files with newer rows.
     pub flush_guard: Arc<()>,
 }
 
-/// What a leader needs other shards for. It is asked for again after `patience_ns`, until it is done.
+/// A leader's request to finish a transaction, which involves other shards. The node's `Resolver` carries it out.
+/// The leader repeats it after `patience_ns` until the part or record is gone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
     pub id: TransactionId,
     pub primary: SmallBytes,
-    /// Where the parts lie that are to be resolved.
+    /// The spans of the parts to resolve.
     pub spans: Vec<Span>,
-    /// The leader has the commit record, which is forgotten in the end. Else it has a part, and the primary is asked.
+    /// If true, the leader has the commit record, which is removed at the end. If false, it has a prepared part,
+    /// and the primary must be asked for the outcome first.
     pub has_record: bool,
     pub patience_ns: Nanos,
 }

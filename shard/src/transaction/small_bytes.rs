@@ -1,5 +1,5 @@
-//! [`SmallBytes`]: a key or a value of a transaction. Each is copied and compared in many places and on several
-//! threads, so a short one lies in place, and costs no allocation and no reference count.
+//! [`SmallBytes`] holds a key or a value of a transaction. These are cloned and compared in many places and on
+//! several threads, so short ones are stored inline, which avoids allocations and reference counting.
 
 use bytes::Bytes;
 use rkyv::rancor::Fallible;
@@ -11,14 +11,15 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::ops::Deref;
 
-/// With this much in place it is no larger than `Bytes`.
+/// The largest inline capacity that keeps the type no larger than `Bytes`.
 const INLINE_BYTES: usize = 23;
 
-/// Bytes that are cheap to clone. They are archived as a `Vec<u8>` is.
+/// A byte string that is cheap to clone. It is archived like a `Vec<u8>`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SmallBytes(Storage);
 
-/// Whatever fits is inline, and padded with zeros. So equal bytes have equal storage.
+/// Anything that fits is stored inline and padded with zeros, so equal bytes have equal storage and `Eq` can be
+/// derived.
 #[derive(Clone, PartialEq, Eq)]
 enum Storage {
     Inline([u8; INLINE_BYTES], u8),
@@ -58,12 +59,12 @@ impl From<Bytes> for SmallBytes {
 }
 
 impl SmallBytes {
-    /// The same bytes, as the rest of Floe holds them.
+    /// Converts to `Bytes`, which copies an inline value.
     pub fn to_bytes(&self) -> Bytes {
         if let Storage::Shared(bytes) = &self.0 { bytes.clone() } else { Bytes::copy_from_slice(self) }
     }
 
-    /// The first key after this one.
+    /// The smallest key that is greater than this one.
     pub fn successor(&self) -> Self {
         Bytes::from([self, &[0][..]].concat()).into()
     }

@@ -1,4 +1,5 @@
-//! [`Span`]: the keys that a read, a write or a lock is about.
+//! [`Span`] is the set of keys that a read, a write or a lock covers. This module also extracts the spans of plain
+//! commands and queries, so that they can be checked against locks.
 
 use super::small_bytes::SmallBytes;
 use crate::command::{EffectView, as_plain, with_batch};
@@ -9,34 +10,35 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// One key, or a range of keys.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Span<K = SmallBytes> {
-    /// This key.
+    /// A single key.
     Key(K),
-    /// From the first key, inclusive, to the second, exclusive; empty = without an end.
+    /// The keys from the first (inclusive) to the second (exclusive). An empty end means unbounded.
     Range(K, K),
 }
 
-/// What is done with a span. A write conflicts with reads and writes, and a read with writes.
+/// How a span is accessed. For locks, a write conflicts with reads and writes, and a read conflicts only with
+/// writes.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
-    /// Its rows are looked at.
+    /// The rows are read.
     Read,
-    /// Its rows are changed.
+    /// The rows are written.
     Write,
 }
 
 impl<K: AsRef<[u8]>> Span<K> {
-    /// Its lowest key.
+    /// The lowest key of the span.
     pub fn start(&self) -> &[u8] {
         let (Self::Key(start) | Self::Range(start, _)) = self;
         start.as_ref()
     }
 
-    /// Whether it has this key or a higher one.
+    /// Whether the span extends to this key or beyond.
     pub(crate) fn reaches(&self, key: &[u8]) -> bool {
         self.end() >= (false, key, true)
     }
 
-    /// Orders spans by their ends: whether there is none, the key, and whether that is included.
+    /// A sort key for the span's end: whether it is unbounded, the end key, and whether that key is included.
     pub(super) fn end(&self) -> (bool, &[u8], bool) {
         match self {
             Self::Key(key) => (false, key.as_ref(), true),
@@ -44,12 +46,12 @@ impl<K: AsRef<[u8]>> Span<K> {
         }
     }
 
-    /// Whether both have a key in common.
+    /// Whether the two spans have a key in common.
     pub fn overlaps(&self, other: &Span<impl AsRef<[u8]>>) -> bool {
         self.reaches(other.start()) && other.reaches(self.start())
     }
 
-    /// Whether all its keys lie in the range.
+    /// Whether the range contains the whole span.
     pub fn lies_in(&self, range: &KeyRange) -> bool {
         range.contains(self.start()) && (range.end.is_empty() || !self.reaches(&range.end))
     }
@@ -61,7 +63,7 @@ impl<K: AsRef<[u8]>> Span<K> {
         }
     }
 
-    /// A copy that keeps no larger buffer alive.
+    /// A deep copy, which does not keep a larger shared buffer alive.
     pub(crate) fn copied(&self) -> Span {
         match self.borrowed() {
             Span::Key(key) => Span::Key(SmallBytes::from(key)),
@@ -69,14 +71,14 @@ impl<K: AsRef<[u8]>> Span<K> {
         }
     }
 
-    /// What it counts for in bounds on memory. Its archive is shorter.
+    /// The size that counts against memory limits. The archived form is smaller.
     pub fn size(&self) -> usize {
         32 + self.start().len() + if let Self::Range(_, end) = self { end.as_ref().len() } else { 0 }
     }
 }
 
 impl Span<&SmallBytes> {
-    /// The same span, sharing its keys.
+    /// Converts to an owned span that shares the buffers of its keys.
     pub fn cloned(self) -> Span {
         match self {
             Self::Key(key) => Span::Key(key.clone()),
@@ -86,7 +88,7 @@ impl Span<&SmallBytes> {
 }
 
 impl Span {
-    /// The range with the same keys.
+    /// The range that contains the same keys.
     pub fn to_range(&self) -> KeyRange {
         match self {
             Self::Key(key) => KeyRange { start: key.to_bytes(), end: key.successor().to_bytes() },
@@ -94,7 +96,7 @@ impl Span {
         }
     }
 
-    /// Those of its keys that lie in the range, if any do.
+    /// The intersection with a range, or `None` if it is empty.
     pub fn clip(&self, range: &KeyRange) -> Option<KeyRange> {
         let KeyRange { start, end } = self.to_range();
         let start = start.max(range.start.clone());
@@ -103,7 +105,7 @@ impl Span {
     }
 }
 
-/// The least span that has all these.
+/// The smallest span that contains all the given ones.
 pub(super) fn hull<K: AsRef<[u8]> + Copy + Eq>(mut spans: impl Iterator<Item = Span<K>>) -> Option<Span> {
     let (mut first, mut last) = spans.next().map(|span| (span, span))?;
     for span in spans {
@@ -122,7 +124,7 @@ impl From<KeyRange> for Span {
     }
 }
 
-/// All that a get or a scan asks for.
+/// The span that a get or a scan requests.
 pub(super) fn span_of(query: &Query) -> Span<&[u8]> {
     match query {
         Query::Get { key } => Span::Key(key),
@@ -130,7 +132,7 @@ pub(super) fn span_of(query: &Query) -> Span<&[u8]> {
     }
 }
 
-/// Visits what the payload of a plain command reads and writes.
+/// Visits the spans that the payload of a plain command reads and writes.
 pub(super) fn visit_batch(payload: &[u8], mut visit: impl FnMut(Span<&[u8]>, Access)) {
     if let Some((key, _)) = as_plain(payload) {
         return visit(Span::Key(key), Access::Write);

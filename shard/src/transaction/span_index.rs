@@ -1,7 +1,8 @@
-//! [`SpanIndex`]: finds who has a span that overlaps a given one, in O(log spans).
+//! [`SpanIndex`] finds the owners of spans that overlap a given span, in logarithmic time. Locks, claims, pauses
+//! and parked polls all use it.
 //!
-//! The first single keys lie in a short list, and all other spans in an interval tree on a treap. A clone shares both,
-//! so a view can keep the locks of its moment.
+//! The first few single keys are kept in a short list, and all other spans in an interval tree that is balanced as
+//! a treap. Both are copy-on-write, so a view can cheaply keep the locks that existed when it was taken.
 
 use super::few_keys::FewKeys;
 use super::span::{Access, Span};
@@ -15,15 +16,16 @@ type Tree<O> = Option<Arc<Node<O>>>;
 struct Node<O> {
     span: Span,
     owner: O,
-    /// Not below that of any descendant.
+    /// The treap's heap priority, which is at least that of every descendant.
     priority: u64,
-    /// The range that ends last, of this node and its descendants. Single keys are found by their order alone.
+    /// The range with the highest end in this subtree. Single keys are not considered, because the tree's order is
+    /// enough to find them.
     furthest: Option<Arc<Span>>,
     left: Tree<O>,
     right: Tree<O>,
 }
 
-/// Spans with their owners. A pair that was inserted twice has to be removed twice.
+/// A multiset of spans with their owners. A pair that was inserted twice has to be removed twice.
 #[derive(Clone, Debug)]
 pub(crate) struct SpanIndex<O> {
     few: Option<Arc<FewKeys<O>>>,
@@ -50,6 +52,7 @@ impl<O: Copy + Ord> SpanIndex<O> {
         {
             return Arc::make_mut(self.few.get_or_insert_default()).push(key, owner);
         }
+        // Hashing a counter gives priorities that are well distributed but deterministic.
         self.inserted += 1;
         let node =
             Node { span, owner, priority: mix(self.inserted), furthest: None, left: None, right: None };
@@ -67,21 +70,21 @@ impl<O: Copy + Ord> SpanIndex<O> {
         }
     }
 
-    /// The first owner of an overlapping span that `takes` accepts.
+    /// Returns the first owner of an overlapping span that satisfies `takes`.
     pub(super) fn find(&self, span: Span<&[u8]>, mut takes: impl FnMut(O) -> bool) -> Option<O> {
         let listed = self.few.as_ref().and_then(|few| few.find(span, &mut takes));
         listed.map(|(_, owner)| owner).or_else(|| find(&self.root, span, &mut takes))
     }
 
-    /// The owner of the first span that is found to overlap this one.
+    /// Returns the owner of any span that overlaps this one.
     pub(super) fn first(&self, span: Span<&[u8]>) -> Option<O> {
         self.find(span, |_| true)
     }
 
-    /// The highest owner up to `limit` of an overlapping span that `accepts` agrees to.
+    /// Returns the highest owner up to `limit` that has an overlapping span and satisfies `accepts`.
     ///
-    /// Spans with the same start are sorted by owner. So the cost depends on the number of different starts among the
-    /// overlapping spans, and only logarithmically on how many owners are queued at each.
+    /// Spans with the same start are sorted by owner. The cost therefore depends on the number of different starts
+    /// among the overlapping spans, and only logarithmically on how many owners are queued at each.
     pub(super) fn highest(&self, span: Span<&[u8]>, limit: O, accepts: impl FnMut(O) -> bool) -> Option<O> {
         let mut search = OwnerSearch { span, limit, accepts, best: None };
         search.descend(&self.root, None, None);
@@ -134,7 +137,7 @@ fn insert<O: Copy + Ord>(tree: &mut Tree<O>, mut new: Node<O>) {
     *tree = Some(Arc::new(new));
 }
 
-/// The nodes below `at`, and the others.
+/// Splits a tree into the nodes that sort before `at` and the rest.
 fn split<O: Copy + Ord>(tree: Tree<O>, at: &Node<O>) -> (Tree<O>, Tree<O>) {
     let Some(mut root) = tree else { return (None, None) };
     let (node, other) = (Arc::make_mut(&mut root), &mut None);
@@ -157,6 +160,7 @@ fn remove<O: Copy + Ord>(tree: &mut Tree<O>, span: Span<&[u8]>, owner: O) {
     node.on_children_changed();
 }
 
+/// Joins two trees. All nodes of `low` must sort before those of `high`.
 fn join<O: Copy + Ord>(low: Tree<O>, high: Tree<O>) -> Tree<O> {
     match (low, high) {
         (Some(mut low), Some(high)) if low.priority > high.priority => {
@@ -182,6 +186,8 @@ fn find<O: Copy + Ord>(tree: &Tree<O>, span: Span<&[u8]>, takes: &mut impl FnMut
     let begins_lower = node.span.start() < span.start();
     let has_range_into_it =
         |node: &Node<O>| node.furthest.as_ref().is_some_and(|it| it.reaches(span.start()));
+    // If this node starts before the span, so does its whole left subtree. They can overlap the span only through a
+    // range that reaches into it.
     if !begins_lower || has_range_into_it(node) {
         let looks_left = !begins_lower || node.left.as_deref().is_some_and(has_range_into_it);
         let found = if looks_left { find(&node.left, span, takes) } else { None };
@@ -217,7 +223,7 @@ impl<O: Copy + Ord, F: FnMut(O) -> bool> OwnerSearch<'_, O, F> {
         super::tests::count_step();
         let start = node.span.start();
         if self.span.reaches(start) {
-            // If all that matters on the right has this node's start, it also has this owner or a higher one.
+            // If every relevant node on the right has this node's start, it also has this owner or a higher one.
             let is_last_start = ceiling == Some(start) || self.span == Span::Key(start);
             if !is_last_start || node.owner <= self.limit {
                 self.descend(&node.right, Some(start), ceiling);
@@ -231,7 +237,7 @@ impl<O: Copy + Ord, F: FnMut(O) -> bool> OwnerSearch<'_, O, F> {
         if start < self.span.start() && !has_range_on_left {
             return;
         }
-        // Likewise, if all that matters on the left has this node's start, it has this owner or a lower one.
+        // Likewise, if every relevant node on the left has this node's start, it has this owner or a lower one.
         let is_first_start = floor == Some(start) || start == self.span.start() && !has_range_on_left;
         if !is_first_start || Some(node.owner) > self.best {
             self.descend(&node.left, floor, Some(start));
@@ -239,7 +245,7 @@ impl<O: Copy + Ord, F: FnMut(O) -> bool> OwnerSearch<'_, O, F> {
     }
 }
 
-/// Spans that are read, and spans that are written.
+/// Separate indexes for the spans that are read and those that are written.
 #[derive(Clone, Debug)]
 pub(super) struct AccessIndex<O> {
     pub(super) reads: SpanIndex<O>,
@@ -259,7 +265,7 @@ impl<O: Copy + Ord> AccessIndex<O> {
         if access == Access::Read { &mut self.reads } else { &mut self.writes }
     }
 
-    /// An owner with whom this access conflicts.
+    /// Returns an owner whose span conflicts with this access.
     pub(super) fn conflict(&self, span: Span<&[u8]>, access: Access) -> Option<O> {
         self.writes
             .first(span)

@@ -1,11 +1,11 @@
-//! [`Step`]: the log entries of a commit across shards. They are commands, which only nodes send. A step has
-//! version 3, or 4 if release 0.3 can't apply it.
+//! [`Step`] defines the log entries of the two-phase commit. They are commands that only nodes may send. A step has
+//! command version 3, or 4 if release 0.3 cannot apply it.
 //!
 //! ```text
-//! head, with bit 61 set, and perhaps a stamp (`command/head.rs`) | rkyv archive of `Step`
+//! head, with bit 61 set and an optional stamp (`command/head.rs`) | rkyv archive of `Step`
 //! ```
 
-// The derive makes types for the variants' fields without carrying the docs over.
+// The rkyv derive generates types for the fields of variants, but does not copy their documentation.
 #![allow(missing_docs)]
 
 use super::part::{Change, Part};
@@ -17,37 +17,40 @@ use bytes::Bytes;
 use rkyv::rancor::{Panic, ResultExt};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The first version of commands that are [`Step`]s.
+/// The lowest command version that denotes a [`Step`].
 pub const STEP_VERSION: u8 = 3;
 
-/// Names one attempt to commit. The ids of one coordinator rise, also through its restarts.
+/// Identifies one commit attempt. The ids of one coordinator increase, even across its restarts.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TransactionId {
-    /// The directory id of the coordinator's node.
+    /// The id of the data directory of the coordinator's node.
     pub coordinator: u128,
     /// That node's boot epoch, and a counter.
     pub serial: (u64, u64),
 }
 
-/// One step of a commit, in one shard. `primary` is the *primary key*: the shard that has it decides.
+/// One step of a commit in one shard. `primary` is the transaction's *primary key*: the shard that owns it decides
+/// the outcome.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Evaluates and locks a part. After `time_to_live_ms` its leader asks the primary what became of it.
+    /// Checks a part's conditions and locks its keys. If the part still exists after `time_to_live_ms`, its leader
+    /// asks the primary for the outcome.
     Prepare { id: TransactionId, primary: SmallBytes, time_to_live_ms: u32, part: Part },
-    /// Applies the primary's part, and with that commits the prepared parts, which lie in `others`.
+    /// Checks and writes the primary's part, which also commits the prepared parts in the spans `others`.
     Commit { id: TransactionId, primary: SmallBytes, others: Vec<Span>, part: Part },
-    /// What follows a commit, or its failure.
+    /// A step that follows a commit or an abort.
     Cleanup(Cleanup),
 }
 
-/// A step that frees locks or records. It may be repeated, and no backpressure refuses it.
+/// A step that releases locks or records. It is idempotent, and exempt from backpressure.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Cleanup {
-    /// Writes or drops a prepared part, if it is there, and unlocks its keys.
+    /// Writes or discards a prepared part, if it exists, and unlocks its keys.
     Resolve { id: TransactionId, commits: bool },
-    /// Succeeds if the transaction has a commit record. Else it bars the commit, and is refused as `Aborted`.
+    /// Succeeds if the transaction has a commit record. Otherwise it prevents the transaction from committing, and
+    /// is rejected as `Aborted`.
     CheckStatus { id: TransactionId, primary: SmallBytes },
-    /// Drops commit records whose parts are all resolved.
+    /// Removes commit records whose parts have all been resolved.
     Forget(Vec<TransactionId>),
     /// Resolves several parts whose transactions have committed.
     CommitAll(Vec<TransactionId>),
@@ -56,7 +59,7 @@ pub enum Cleanup {
 const _: () = assert!(size_of::<ArchivedStep>() == 80, "the archived layout is the log's format");
 
 impl Step {
-    /// The command.
+    /// Encodes the step as a command.
     pub fn encode(&self, range_epoch: u64, stamp: Option<Stamp>) -> Bytes {
         let buffer = Vec::with_capacity(SHORT_BYTES + self.part().map_or(0, Part::size));
         let archive = rkyv::api::high::to_bytes_in::<_, Panic>(self, buffer).always_ok();
@@ -65,7 +68,7 @@ impl Step {
         CommandHead { range_epoch, wants_reply: false, stamp }.join_step(is_newer, &archive)
     }
 
-    /// The step in the payload of a command; `None` if it is malformed, or breaks a limit.
+    /// Decodes the payload of a command. Returns `None` if it is malformed or exceeds a limit.
     pub fn decode(payload: &[u8]) -> Option<Self> {
         unpack_behind(b"", payload).filter(|step: &Self| step.part().is_none_or(|part| part.check().is_ok()))
     }

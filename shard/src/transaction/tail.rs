@@ -1,5 +1,8 @@
-//! [`Tail`]: what the entries in flight write. They are in the leader's log and not yet applied, so they have neither
-//! taken a lock nor broken one. An entry is looked at only if somebody asks, and then once.
+//! [`Tail`] indexes the writes that are in flight: those in the leader's log that have not been applied yet.
+//!
+//! Such entries have neither taken a lock nor broken an optimistic one, so the leader checks them separately when
+//! it validates a range or serves a read with a ticket. The index is built lazily, and each entry is parsed at most
+//! once.
 
 use super::archived::Payload;
 use super::span::{Access, Span};
@@ -11,14 +14,14 @@ use std::collections::VecDeque;
 /// The writes in flight of one shard, within one term.
 #[derive(Default)]
 pub(super) struct Tail {
-    /// In the order of the log.
+    /// In log order.
     writes: VecDeque<(Index, Span)>,
     index: SpanIndex<Index>,
     indexed_to: Index,
 }
 
 impl Tail {
-    /// An entry in flight that writes into the span.
+    /// Returns the index of an entry in flight that writes to the span.
     pub(super) fn writer(&mut self, span: Span<&[u8]>, cx: &Context<'_>) -> Option<Index> {
         self.drop_applied(cx.applied.index);
         for at in self.indexed_to.max(cx.applied.index) + 1..=cx.raft.last_mark().index {

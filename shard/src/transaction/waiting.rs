@@ -1,8 +1,11 @@
-//! [`Waiting`]: requests that wait at a leader, in order of arrival.
+//! [`Waiting`] holds the requests that are blocked at a leader, in one FIFO queue per blocker. A woken request is
+//! checked again from the start, and may then wait for something else.
 //!
-//! A request without a ticket that waits for a lock or a pause *reserves* its keys, and no `Prepare` may take them.
-//! Otherwise overlapping locks could starve it. One that waits for an *overdue* part, which is past its time to live,
-//! reserves nothing. Otherwise one stuck key would stop all transactions in the range of a scan.
+//! A request without a ticket that waits for a lock or a pause *reserves* its keys, so that no `Prepare` can lock
+//! them. Otherwise a series of overlapping locks could starve it.
+//!
+//! A request that waits for an *overdue* part, one that has exceeded its time to live, reserves nothing. Otherwise
+//! one stuck key would stop all transactions in the range of a scan.
 
 use super::request::{Ticket, Token};
 use super::span::{Access, Span};
@@ -17,16 +20,16 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// What a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Blocker {
-    /// An entry in flight.
+    /// A log entry that has not been applied yet.
     Entry(Index),
     Claim(Ticket),
     Part(TransactionId),
     Pause(Token),
 }
 
-/// A request that waits.
+/// A blocked request.
 pub(super) enum Blocked {
-    /// A command that isn't in the log, or had no effect there.
+    /// A command that has not been proposed, or that met a lock when it was applied and had no effect.
     Write(Bytes),
     /// A read that may be served as soon as its keys are free.
     Read(PendingRead),
@@ -47,6 +50,7 @@ impl Blocked {
 
 struct Waiter {
     request: Blocked,
+    /// The request's key in `Waiting::queues`: its blocker and its arrival number.
     place: (Blocker, u64),
     reserved: Vec<(Span, Access)>,
 }
@@ -92,7 +96,7 @@ impl Waiting {
         self.in_line.range((ticket, RequestId(0))..=(ticket, RequestId(u64::MAX))).map(|(_, id)| *id)
     }
 
-    /// Up to `count` requests with tickets that wait for these calls, directly or through others. The nearest come
+    /// Returns up to `count` requests with tickets that wait for these calls, directly or transitively, nearest
     /// first.
     pub(super) fn queued_behind(&self, calls: &[Ticket], count: usize) -> Vec<RequestId> {
         let mut found = Vec::new();
@@ -117,7 +121,7 @@ impl Waiting {
         std::mem::take(&mut self.ended_waits)
     }
 
-    /// What a request waits for that has reserved the span against this access.
+    /// If a waiting request has a reservation that conflicts with this access, returns that request's blocker.
     pub(super) fn reserved_until(&self, span: Span<&[u8]>, access: Access) -> Option<Blocker> {
         self.reservations.conflict(span, access).map(|id| self.waiters[&id].place.0)
     }
@@ -152,7 +156,7 @@ impl Waiting {
         Some(waiter.request)
     }
 
-    /// The blocker is gone. Those who wait for it are woken at the end of the replica's turn.
+    /// Records that a blocker is gone. Its waiters are woken at the end of the replica's turn.
     pub(super) fn free(&mut self, blocker: Blocker) {
         self.overdue.remove(&blocker);
         if self.behind(blocker).next().is_some() {
@@ -160,8 +164,9 @@ impl Waiting {
         }
     }
 
-    /// Takes out the requests whose blockers are gone.
+    /// Removes and returns the requests whose blockers are gone.
     pub(super) fn take_woken(&mut self, applied: Index) -> Vec<(RequestId, Blocked)> {
+        // `Entry` is the first variant, so this range contains exactly the waiters for applied entries.
         let behind_entries = self.queues.range(..=(Blocker::Entry(applied), u64::MAX));
         let mut ids = Vec::from_iter(behind_entries.map(|(_, id)| *id));
         ids.extend(std::mem::take(&mut self.freed).into_iter().flat_map(|blocker| self.behind(blocker)));

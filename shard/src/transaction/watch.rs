@@ -1,9 +1,13 @@
-//! [`Watch`]: what a core does about its replicas' transactions. It counts their memory, and notices parts and records
-//! that stay.
+//! [`Watch`] is a core's lock monitor, and is unrelated to the watches that clients use to follow changes. It
+//! accounts for the memory of the replicas' transaction state, and starts recovery for prepared parts and commit
+//! records that stay too long.
 //!
-//! Only a replica with locks, records or pauses is watched. It gets a turn ten times per second, also if its group is
-//! quiet. A part's age counts from the first such look, on followers too, so a new leader doesn't begin anew.
-//! Pauses alone need no looks. A snapshot may pause all shards, and their turns would keep the core from ending it.
+//! Only replicas with transaction state are monitored. Each gets a turn ten times per second, even if its Raft
+//! group is idle. A part's age counts from the first check that sees it. Followers track ages too, so a new leader
+//! does not start from zero.
+//!
+//! A replica that has only pauses gets no periodic turns. A snapshot may pause every shard, and that many turns
+//! would delay the core in ending the snapshot.
 
 use super::Participant;
 use super::request::Recovery;
@@ -20,55 +24,59 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const MS: Nanos = 1_000_000;
 const LOOK_EVERY_NS: Nanos = 100 * MS;
-/// How long a [`Recovery`] may take before another one follows. That grows with the age, between these bounds.
+/// How long a [`Recovery`] may take before it is repeated. The time grows with the age of the part or record,
+/// between these bounds.
 pub(super) const PATIENCE_MIN_NS: Nanos = 1_000 * MS;
 const PATIENCE_MAX_NS: Nanos = 4_000 * MS;
-/// A node's leaders take no `Prepare` while its lock tables have this much.
+/// Leaders reject new `Prepare` and `Commit` steps while their core's lock tables exceed its share of this budget.
 const NODE_TABLE_BYTES_MAX: usize = 256 << 20;
-/// Beyond this much of optimistic locks and claims on a node, each shard keeps only its share.
+/// A node's budget for optimistic locks and claims. When a core exceeds its share, each of its monitored shards is
+/// limited to an equal part of that.
 const NODE_OPTIMISTIC_BYTES_MAX: usize = 64 << 20;
-/// Overdue locks that a core names.
+/// The maximum number of overdue locks that a core reports.
 const NAMED_MAX: usize = 16;
 
-/// A part that is past its time to live.
+/// A prepared part that has exceeded its time to live.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OverdueLock {
     /// The shard that has the part.
     pub shard: ShardId,
     /// One of its keys.
     pub key: Bytes,
-    /// The primary key. The shard that has it must say what became of the transaction.
+    /// The transaction's primary key. The shard that owns it has to report the outcome.
     pub primary: Bytes,
-    /// For how long the replica has had the part.
+    /// How long the replica has had the part.
     pub age_ns: Nanos,
 }
 
-/// The locks of a core's replicas.
+/// Lock statistics for one core.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LockStats {
-    /// Prepared parts in the shards that are led here.
+    /// The number of prepared parts in the shards that this core leads.
     pub parts: usize,
-    /// What the parts and records of all replicas take.
+    /// The size of the parts and records of all its replicas.
     pub table_bytes: usize,
-    /// What the optimistic locks and the claims take.
+    /// The size of the optimistic locks and claims.
     pub optimistic_bytes: usize,
-    /// The age of the oldest part in a shard that is led here.
+    /// The age of the oldest part in a shard that this core leads.
     pub oldest_ns: Nanos,
-    /// The oldest parts of some of these shards, if they are overdue.
+    /// For up to 16 of those shards, the oldest part, if it is overdue.
     pub overdue: Vec<OverdueLock>,
 }
 
 #[derive(Clone, Copy)]
 struct Age {
     since: Nanos,
-    /// When a leader asks for the next [`Recovery`].
+    /// When a leader should request the next [`Recovery`].
     due_at: Nanos,
 }
 
+/// The monitoring state of one replica.
 #[derive(Default)]
 struct Watched {
+    /// When the next periodic check is due.
     look_at: Nanos,
-    /// Its key in the queue.
+    /// The replica's key in `Watch::queue`.
     turn_at: Nanos,
     ages: BTreeMap<TransactionId, Age>,
     table_bytes: usize,
@@ -89,7 +97,7 @@ impl Watch {
         self.queue.first().map_or(Nanos::MAX, |(at, _)| *at)
     }
 
-    /// Refuses the blocked requests whose time is over.
+    /// Rejects the blocked requests whose deadline has passed.
     pub(crate) fn refuse_late(
         &self,
         mut is_late: impl FnMut(RequestId) -> bool,
@@ -107,7 +115,7 @@ impl Watch {
         self.table_bytes >= NODE_TABLE_BYTES_MAX / usize::from(table.config().cores)
     }
 
-    /// Gives the replicas a turn whose time has come.
+    /// Schedules a turn for the replicas that are due.
     pub(crate) fn tick(&mut self, table: &mut Table) {
         while self.deadline() <= table.now()
             && let Some((_, slot)) = self.queue.pop_first()
@@ -124,6 +132,8 @@ impl Watch {
         }
     }
 
+    /// Runs after a replica's turn: checks its ages if due, wakes its waiters, and updates its memory use and
+    /// timer.
     fn update(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
         let (now, budget) = (table.now(), NODE_OPTIMISTIC_BYTES_MAX / usize::from(table.config().cores));
         let share = if self.optimistic_bytes > budget { budget / self.by_slot.len() } else { budget };
@@ -137,12 +147,15 @@ impl Watch {
         if is_due {
             replica.with_participant(now, outbox, |it, cx| watched.look(it, cx));
         }
+
         let (table_bytes, mut optimistic_bytes, mut breaks_at) = (replica.system.locks.bytes(), 0, None);
         if replica.work.participant.has_leader_locks() {
             replica.with_participant(now, outbox, |it, cx| it.advance(share, cx));
             replica.wake(now, config.turn_bytes_max, outbox);
             (optimistic_bytes, breaks_at) = replica.work.participant.rest(now);
         }
+
+        // A replica that has only pauses needs no turn before the first of them times out.
         let look_at = if table_bytes + optimistic_bytes > 0 { watched.look_at } else { Nanos::MAX };
         let turn_at = breaks_at.map_or(watched.look_at, |at| at.min(look_at));
         self.table_bytes = self.table_bytes + table_bytes - watched.table_bytes;
@@ -162,7 +175,7 @@ impl Watch {
         }
     }
 
-    /// O(parts of this core).
+    /// Takes time linear in the number of parts on this core.
     pub(crate) fn stats(&self, table: &Table) -> LockStats {
         let Self { table_bytes, optimistic_bytes, .. } = *self;
         let mut stats = LockStats { table_bytes, optimistic_bytes, ..LockStats::default() };
@@ -187,18 +200,20 @@ impl Watch {
 }
 
 impl Watched {
-    /// Notes new parts and records. A leader has those recovered that have stayed for too long.
+    /// Updates the ages of parts and records. On a leader, requests recovery for those that have stayed too long.
     fn look(&mut self, participant: &mut Participant, cx: &mut Context<'_>) {
         participant.leader().into_iter().for_each(|leader| leader.expire(cx));
         let (now, leads, locks) = (cx.now, cx.is_leading, &cx.system.locks);
         self.look_at = now + LOOK_EVERY_NS;
+
         let (mut ages, mut overdue) = (Vec::new(), Vec::new());
         let own = [Span::from(cx.descriptor.range.clone())];
         let parts =
             locks.parts().iter().map(|(id, it)| (id, &it.primary, &own[..], Some(it.time_to_live_ms)));
         let records = locks.records().iter().map(|(id, it)| (id, &it.primary, &it.others[..], None));
         for (&id, primary, spans, time_to_live_ms) in parts.chain(records) {
-            // A leader has asked for a record's recovery when it applied the commit.
+            // A leader already requested a record's recovery when it applied the commit. A follower has not, so it
+            // does so as soon as it becomes the leader.
             let of_record = if leads { PATIENCE_MIN_NS } else { 0 };
             let wait_ns = time_to_live_ms.map_or(of_record, |ms| Nanos::from(ms) * MS);
             let mut age = self.ages.get(&id).copied().unwrap_or(Age { since: now, due_at: now + wait_ns });
@@ -212,6 +227,7 @@ impl Watched {
             overdue.extend((leads && time_to_live_ms.is_some() && now >= age.since + wait_ns).then_some(id));
             ages.push((id, age));
         }
+        // Rebuilding the map drops the ages of resolved parts and removed records.
         self.ages = BTreeMap::from_iter(ages);
         overdue.into_iter().for_each(|id| participant.on_overdue(id, cx));
     }

@@ -1,8 +1,12 @@
-//! Batches across shards, and how a client learns what became of one whose answer was lost.
+//! Sends a commit from the client to a coordinator, and finds out its outcome if the response is lost.
 //!
-//! After a doubt an exactly-once client sends a *probe* under the batch's stamp: a write to the primary key whose one
-//! condition never holds. If the commit came first, the session table answers "written". Else it notes the failure,
-//! which bars the commit, and the batch is sent under a new stamp.
+//! An exactly-once client cannot simply resend a batch across shards, because only the primary records its stamp.
+//! It sends a *probe* with the same stamp instead: a write to the primary key whose only condition never holds. The
+//! primary's log then orders the two:
+//!
+//! - If the commit came first, the session table answers the probe with the commit's result.
+//! - If the probe came first, the session table records its failure under the stamp, so the original commit can no
+//!   longer succeed. The client then sends the batch again with a new stamp.
 
 use crate::error::{CommitOutcome, WriteError, failure};
 use crate::op::{Line, Op, Outcome, Reply, Transact};
@@ -18,22 +22,25 @@ use floe_shard::{BusyReason, CommandError, Refusal, Stamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How long the first copy of an exactly-once batch, and each probe, may go unanswered. For batches it doubles.
+/// How long to wait for the response to an exactly-once batch, or to a probe. For batches it doubles with each
+/// retry.
 const PATIENCE_NS: Nanos = 2_000_000_000;
 
-/// If a transaction has scanned more rows, the leaders vouch for them.
+/// The maximum number of scanned rows that the replicas read again at commit time. If a transaction has scanned
+/// more, the leaders validate its ranges with their optimistic locks instead (`Voucher`).
 pub const RECHECKED_ROWS_MAX: usize = 10_000;
 
-/// What transactions need of a client. The simulator makes one of its own.
+/// The parts of a client that transactions need. The simulator builds its own.
 #[derive(Clone)]
 pub struct Caller {
-    /// The way to the cluster.
+    /// Access to the cluster.
     pub port: Arc<dyn Port>,
-    /// How long each call may take.
+    /// The timeout of each call.
     pub timeout_ns: Nanos,
     /// The client session, if writes are exactly-once.
     pub once: Option<Arc<Handle>>,
-    /// Rows of a transaction's scans that every replica reads again at the commit: [`RECHECKED_ROWS_MAX`].
+    /// The maximum number of scanned rows that the replicas read again at commit time, normally
+    /// [`RECHECKED_ROWS_MAX`].
     pub rechecked_rows_max: usize,
 }
 
@@ -42,7 +49,8 @@ impl Caller {
         self.port.now().saturating_add(self.timeout_ns)
     }
 
-    /// Sends a request again while its node finds no leader. It then surely had no effect.
+    /// Sends a request, and retries while its node finds no leader. That rejection guarantees that it had no
+    /// effect.
     pub async fn ask(&self, request: &Op, deadline: Nanos) -> Outcome {
         let mut backoff = Backoff::default();
         loop {
@@ -53,7 +61,7 @@ impl Caller {
         }
     }
 
-    /// Commits a batch, whether or not the call is awaited.
+    /// Starts to commit a batch. The commit continues whether or not the result is awaited.
     pub fn begin_commit(self, batch: Part) -> Result<Wait, WriteError> {
         let (mut transact, slot, deadline) = (checked(batch, None)?, Slot::new(), self.deadline());
         let wait = Wait { slot: slot.clone(), deadline };
@@ -61,6 +69,7 @@ impl Caller {
         Ok(wait)
     }
 
+    /// Commits a checked batch. `line` is set if the batch comes from an interactive transaction.
     pub(super) async fn commit(
         &self,
         transact: &mut Arc<Transact>,
@@ -77,7 +86,9 @@ impl Caller {
         }
     }
 
-    /// Only the primary's part may be too large for a lock. The caller chooses it, because a probe has to go there.
+    /// Returns a key of the shard with the largest part. Only the primary's part may exceed the size limit for
+    /// locked parts, so that shard has to be the primary. The client makes this choice because its probes must go
+    /// there.
     async fn key_of_largest_part(&self, batch: &Part, deadline: Nanos) -> Outcome<SmallBytes> {
         let changes = batch.changes.iter().map(|it| (it.span(), it.size()));
         let (all, mut parts) = (
@@ -87,6 +98,7 @@ impl Caller {
         for (Span::Key(key) | Span::Range(key, _), bytes) in all {
             let route =
                 || self.port.routing_table().map().locate(key).expect("the map covers every key").route();
+            // Epoch 0 marks a range that the routing table does not know yet.
             if route().range_epoch == 0 {
                 self.port.look_up(Position::At(key.to_bytes()), deadline).await.outcome()?;
             }
@@ -95,6 +107,8 @@ impl Caller {
         Ok(parts.into_values().max().expect("the batch has keys").1.clone())
     }
 
+    /// Commits exactly once. Each iteration uses a new stamp, and starts only if the previous one can no longer
+    /// write.
     async fn commit_once(
         &self,
         session: &Arc<Handle>,
@@ -110,7 +124,7 @@ impl Caller {
                 Some((write.stamp.handle, write.stamp.number, write.stamp.lowest_open));
             let until = deadline.min(self.port.now().saturating_add(patience_ns));
             match self.ask(&Op::Transact(transact.clone(), line), until).await {
-                // Without effects, a second execution does no harm.
+                // A batch without writes can safely run twice.
                 Err(Reply::Unknown(_)) if transact.batch.changes.is_empty() => {}
                 Err(Reply::Unknown(_)) if Bug::SentAgainWithoutProbe.is_planted() => {}
                 Err(doubt @ Reply::Unknown(_)) => {
@@ -122,15 +136,17 @@ impl Caller {
                 Err(Reply::Refused(Refusal::DeadlinePassed)) => {}
                 result => return result,
             }
-            // The first copy may have left claims.
+            // The previous copy may have left claims, which must not block the next one.
             line.iter_mut().for_each(|line| line.is_joined = true);
             patience_ns = patience_ns.saturating_mul(2);
             backoff.wait(&*self.port, deadline).await?;
         }
     }
 
-    /// Whether the batch with this stamp has committed; if not, it never will. `None` = that stays unknown.
+    /// Returns whether the batch with this stamp has committed. If it has not, it never will. `None` means that the
+    /// outcome is still unknown.
     async fn probe(&self, primary: &SmallBytes, stamp: Stamp, deadline: Nanos) -> Option<bool> {
+        // No row has version 0, so the condition always fails.
         let probe = Part { checks: vec![Check::Version(primary.clone(), 0)], changes: Vec::new() };
         let (mut backoff, position) = (Backoff::default(), Position::At(primary.to_bytes()));
         loop {
@@ -153,19 +169,19 @@ impl Caller {
     }
 }
 
-/// A batch that keeps all limits. Without a primary key, its first key is that.
+/// Checks a batch against all limits. If no primary key is given, the batch's first key is used.
 pub(super) fn checked(batch: Part, primary: Option<SmallBytes>) -> Result<Arc<Transact>, CommandError> {
     batch.check()?;
     let primary = primary.or_else(|| batch.first_key().cloned()).ok_or(CommandError::EmptyBatch)?;
     Ok(Arc::new(Transact { batch, primary: as_primary(primary), stamp: None }))
 }
 
-/// A range may begin with no key at all, and the probe needs one.
+/// Replaces the empty start of a range with the lowest valid key, because a probe needs a valid key.
 fn as_primary(key: SmallBytes) -> SmallBytes {
     if key.is_empty() { "\0".into() } else { key }
 }
 
-/// What the answer to [`Caller::begin_commit`] means.
+/// Converts the response to [`Caller::begin_commit`] into the public result.
 pub fn commit_outcome(answer: Reply) -> Result<CommitOutcome, WriteError> {
     match answer {
         Reply::Done => Ok(CommitOutcome::Committed),

@@ -1,11 +1,25 @@
-//! [`Coordinator`]: commits the batches that come in at a node. It keeps nothing that a crash could lose:
-//! the shards' lock tables say all that is left to do.
+//! [`Coordinator`] runs the two-phase commit for the batches that a node receives. `Service` passes it every
+//! transaction and snapshot request. It has no durable state, because the shards' lock tables record everything
+//! that remains to be done after a crash.
+//!
+//! For example, a batch writes `a` in shard 1 and `x` in shard 2, and `a` is its primary key:
+//!
+//! 1. `Plan` divides the batch into one part per shard, and the attempt gets a new transaction id.
+//! 2. Shard 2 receives `Prepare`. It checks the conditions of its part, and locks `x`.
+//! 3. Shard 1 receives `Commit`. It checks its own conditions, writes `a`, and stores a commit record. This log
+//!    entry is the commit point, so the client gets its response now.
+//! 4. The leader of shard 1 has its node's `Resolver` write and unlock `x`. The coordinator is not involved.
+//!
+//! If step 2 or 3 is rejected, the coordinator aborts the prepared parts. If the outcome of step 3 is unknown, it
+//! leaves them alone, because only the primary knows whether they must be written. A batch within one shard skips
+//! steps 2 and 4, and is sent as a plain write if it can be expressed as one.
 //!
 //! Invariants:
-//! - `Commit` is sent only after a yes from every other part.
-//! - Neither `Prepare` nor `Commit` is repeated after a doubt. A new attempt has a new id.
-//! - A part is aborted only if `Commit` was never sent, has surely failed, or `CheckStatus` has barred it.
-//! - All parts are aborted before a commit waits in line.
+//!
+//! - `Commit` is sent only after every other shard has confirmed its `Prepare`.
+//! - Neither `Prepare` nor `Commit` is sent again if it may have been applied. A new attempt has a new id.
+//! - A part is aborted only if `Commit` was never sent, is known to have failed, or was barred by `CheckStatus`.
+//! - A commit starts to abort all its parts before it queues for a key, so it never waits while keeping locks.
 
 use super::plan::{Plan, Share};
 use super::resolver::Resolver;
@@ -25,32 +39,36 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
-/// What the batches and snapshots may take that a node has under way.
+/// The memory budget for all batches and snapshot requests that a node has in flight.
 const BYTES_MAX: usize = 64 << 20;
-/// What one of them takes besides its keys and values.
+/// The fixed cost of one such request, in addition to its keys and values.
 const REQUEST_BYTES: usize = 1024;
-/// A part's first time to live. It doubles with each attempt that was too slow, up to the second.
+/// The initial time to live of a prepared part. It doubles after each attempt that was too slow, up to
+/// `TIME_TO_LIVE_MS_MAX`.
 const TIME_TO_LIVE_MS: u32 = 1_000;
 const TIME_TO_LIVE_MS_MAX: u32 = 16_000;
-/// How often a `Commit` is sent to a busy shard. Its own parts may have filled that core, as they would again.
+/// How many times a `Commit` is sent to a busy shard before the attempt is aborted. The attempt's own prepared
+/// parts may be what overloads that core, and a new attempt would overload it again.
 const COMMIT_TRIES: u32 = 10;
-/// Refusals after which a commit that is in line pauses as well. Its claims are of no use then.
+/// After this many rejections a queued commit also backs off, because its claims are evidently not helping.
 const TURNS_MAX: u32 = 4;
 
-/// A node's coordinator of transactions.
+/// A node's transaction coordinator.
 pub struct Coordinator {
     port: Arc<dyn Port>,
     directory_id: u128,
     boot_epoch: u64,
+    /// The number of attempts since this boot, from which transaction ids are made.
     attempts: AtomicU64,
+    /// The part of `BYTES_MAX` that is in use.
     bytes: AtomicUsize,
     pub resolver: Arc<Resolver>,
     sharing: Arc<Sharing>,
-    /// Those of the first core, which stand for the node.
+    /// The first core's metrics, which count for the whole node.
     metrics: Arc<CoreMetrics>,
 }
 
-/// One attempt to commit.
+/// The parameters of one commit attempt.
 #[derive(Clone, Copy)]
 struct Attempt {
     ticket: Option<Ticket>,
@@ -59,7 +77,7 @@ struct Attempt {
 }
 
 impl Coordinator {
-    /// The coordinator of one boot of a node.
+    /// Creates the coordinator for one boot of a node.
     pub fn new(
         port: Arc<dyn Port>,
         directory_id: u128,
@@ -71,7 +89,7 @@ impl Coordinator {
         Arc::new(Self { port, directory_id, boot_epoch, attempts, bytes, resolver, sharing, metrics })
     }
 
-    /// The cluster has version 0.4. Until then all is done as release 0.3 does it.
+    /// Records that the cluster has reached version 0.4. Until then the coordinator behaves as in release 0.3.
     pub fn on_upgraded(&self) {
         self.resolver.is_upgraded.store(true, Relaxed);
     }
@@ -80,10 +98,12 @@ impl Coordinator {
         self.resolver.is_upgraded.load(Relaxed)
     }
 
-    /// Serves any request of a client.
+    /// Serves a commit or a snapshot, and forwards any other transaction request to its shard or node.
     ///
     /// # Errors
-    /// Why it has no reply.
+    /// The rejection, or the reason why the outcome is unknown. The request is rejected as `Busy` if the node's
+    /// memory budget is exhausted, and as `Disabled` if it needs cluster version 0.4 and the node has not learned
+    /// of it.
     pub async fn serve(&self, request: Op, deadline: Nanos) -> Outcome {
         let too_new = || {
             Reply::Refused(Refusal::Disabled {
@@ -91,8 +111,10 @@ impl Coordinator {
             })
         };
         let request = if self.is_upgraded() { request } else { request.for_0_3().ok_or_else(too_new)? };
+
         let bytes = REQUEST_BYTES + request.size();
         let result = match request {
+            // The guard charges the budget for every request, and the charge is returned below.
             _ if self.bytes.fetch_add(bytes, Relaxed) + bytes > BYTES_MAX => {
                 Err(Reply::busy(BusyReason::Requests))
             }
@@ -115,9 +137,11 @@ impl Coordinator {
         result
     }
 
+    /// Commits a batch. Retries until it succeeds, fails for a reason that a retry cannot fix, or times out.
     async fn commit(&self, transact: &Transact, line: Option<Line>, deadline: Nanos) -> Outcome {
         transact.batch.check().map_err(|error| Reply::bad(error.to_string()))?;
-        // Its caller's role was checked on the batch's keys. A range that begins with no key has the lowest one.
+        // The client's role was checked only against the batch's keys, so the primary key must be one of them. A
+        // range with an empty start uses the lowest valid key, a single zero byte.
         let (Transact { batch, primary, .. }, key) = (transact, Span::Key(&transact.primary));
         let mut spans = batch.changes.iter().map(Change::span).chain(batch.checks.iter().map(Check::span));
         if primary.len() > KEY_BYTES_MAX
@@ -125,15 +149,20 @@ impl Coordinator {
         {
             return Err(Reply::bad("the primary key is none of the batch's".into()));
         }
+
+        // The first attempt uses a ticket only if the call has already queued.
         let mut ticket = line.filter(|line| line.is_joined).map(|line| line.ticket);
         if ticket.is_none() && batch.vouchers().next().is_some() {
             return Err(Reply::bad("leaders vouch only for a transaction that has a ticket".into()));
         }
+
         let (mut backoff, mut time_to_live_ms, mut refusals) = (Backoff::default(), TIME_TO_LIVE_MS, 0);
         let mut turn = Turn::new(&*self.port, line.is_some());
         loop {
             let mut result = self.attempt(transact, Attempt { ticket, time_to_live_ms, deadline }).await;
             let mut has_turn = false;
+            // A lock, a claim or a pause is in the way, and `attempt` has started to abort the prepared parts.
+            // Queue in every shard of the batch, so that a stream of newer transactions cannot starve this one.
             if matches!(result, Err(Reply::Refused(Refusal::Locked { .. }))) && self.is_upgraded() {
                 let ticket = *ticket
                     .get_or_insert_with(|| line.map_or_else(|| self.port.draw_ticket(), |it| it.ticket));
@@ -143,15 +172,19 @@ impl Coordinator {
                     Err(reply) => result = reply.outcome(),
                 }
             }
+
             match result {
+                // The attempt took so long that a participant may have asked the primary to bar it.
                 Err(Reply::Refused(Refusal::Aborted)) => {
                     time_to_live_ms = TIME_TO_LIVE_MS_MAX.min(2 * time_to_live_ms)
                 }
+                // The attempt did not commit. The next one divides the batch by the current routing table.
                 Err(Reply::Refused(
                     Refusal::Locked { .. } | Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. },
                 )) => {}
                 result => return turn.end(result),
             }
+
             if !has_turn {
                 backoff.wait(&*self.port, deadline).await?;
             }
@@ -159,6 +192,7 @@ impl Coordinator {
         }
     }
 
+    /// Runs one two-phase commit under a new transaction id.
     async fn attempt(&self, transact: &Transact, attempt: Attempt) -> Outcome {
         let mut plan = Plan::new(transact, &self.port.routing_table().map());
         if attempt.ticket.is_some() && Bug::ClaimTrusted.is_planted() {
@@ -168,12 +202,18 @@ impl Coordinator {
             Ok(plan) => plan,
             Err(reply) => return reply.outcome(),
         };
+
+        // The boot epoch keeps ids increasing across restarts, which the primaries' abort watermarks rely on.
         let serial = (self.boot_epoch, self.attempts.fetch_add(1, Relaxed) + 1);
         let (id, primary) = (TransactionId { coordinator: self.directory_id, serial }, &transact.primary);
         let (prepared, mut result) = self.prepare(id, primary, others, attempt).await;
         if result == Ok(Reply::Done) {
+            // Only the deciding entry carries the exactly-once stamp, so the primary's session table records the
+            // outcome of the whole batch.
             let stamp =
                 transact.stamp.map(|(handle, number, lowest_open)| Stamp { handle, number, lowest_open });
+            // Without prepared parts no commit record is needed, so a plain write is enough if it can express the
+            // part.
             let command = match prepared.is_empty().then(|| part.encode_plain(route.range_epoch)).flatten() {
                 Some(plain) if stamp.is_some() => stamped(&plain, stamp),
                 Some(plain) => plain,
@@ -183,6 +223,9 @@ impl Coordinator {
             let tries = if prepared.is_empty() { 1 } else { COMMIT_TRIES };
             result = numbers.translate(self.write_while_busy(route, command, tries, attempt).await);
         }
+
+        // If the outcome of `Commit` is unknown, the transaction may have committed, and an abort would lose some
+        // of its writes. The parts then stay locked until the primary resolves them or their leaders ask it.
         let is_in_doubt = matches!(result, Err(Reply::Unknown(_))) && !Bug::AbortAfterDoubt.is_planted();
         if result != Ok(Reply::Done) && !is_in_doubt && !prepared.is_empty() {
             self.resolver.abort(id, prepared);
@@ -190,8 +233,8 @@ impl Coordinator {
         result
     }
 
-    /// Has all shards but the primary prepare their parts. Returns the spans that may be locked, and `Done` if all
-    /// have said yes.
+    /// Sends `Prepare` to all shards except the primary, in parallel. Returns the spans that may now be locked, and
+    /// `Done` if every shard has confirmed.
     async fn prepare(
         &self,
         id: TransactionId,
@@ -200,23 +243,30 @@ impl Coordinator {
         attempt @ Attempt { time_to_live_ms, .. }: Attempt,
     ) -> (Vec<Span>, Outcome) {
         let time_to_live_ns = Nanos::from(time_to_live_ms) * MS;
-        // From then on the other parts may be aborted, so a much later yes is of no use.
+        // From this time on the other participants may get the transaction aborted, so a much later confirmation is
+        // useless.
         let overdue_at = self.port.now() + time_to_live_ns;
         let attempt = Attempt { deadline: attempt.deadline.min(overdue_at + time_to_live_ns), ..attempt };
+
         let sent = Vec::from_iter(shares.into_iter().map(|(route, Share { part, numbers })| {
             let (hull, step) =
                 (part.hull(), Step::Prepare { id, primary: primary.clone(), time_to_live_ms, part });
             (self.write(route, step.encode(route.range_epoch, None), attempt), hull, numbers)
         }));
+
+        // Wait for every response even after a failure, to learn which parts have to be aborted.
         let (mut prepared, mut verdict) = (Vec::new(), Ok(Reply::Done));
         for (answer, hull, numbers) in sent {
             let result = numbers.translate(answer.await.outcome());
+            // A `Prepare` whose outcome is unknown may have taken its locks.
             prepared.extend(hull.filter(|_| matches!(result, Ok(Reply::Done) | Err(Reply::Unknown(_)))));
             verdict = match result {
+                // A failed condition or a conflict is final, so it takes precedence over errors that allow a retry.
                 _ if matches!(verdict, Ok(Reply::ConditionFailed { .. } | Reply::Leader(_))) => continue,
                 Ok(Reply::Done) => continue,
                 Err(Reply::Unknown(_)) if Bug::DoubtTakenForYes.is_planted() => continue,
-                // Only an attempt that was too slow earns a longer time to live.
+                // `Commit` will not be sent, so the attempt has certainly failed and can be retried. `Aborted`
+                // doubles the time to live, which only an attempt that was too slow needs.
                 Err(Reply::Unknown(_) | Reply::Refused(Refusal::DeadlinePassed)) => {
                     let is_late = self.port.now() >= overdue_at;
                     Err(Reply::Refused(if is_late {
@@ -231,6 +281,8 @@ impl Coordinator {
         (prepared, verdict)
     }
 
+    /// Sends a command up to `tries` times while it is rejected as `Busy`, which guarantees that it was not
+    /// applied.
     async fn write_while_busy(
         &self,
         route: Route,
@@ -251,6 +303,8 @@ impl Coordinator {
         }
     }
 
+    /// Sends a command to a shard. With a ticket it travels in `Propose`, so that the call's own claims and those
+    /// of later calls do not block it.
     fn write(&self, route: Route, command: Bytes, Attempt { ticket, deadline, .. }: Attempt) -> Wait {
         match ticket {
             Some(ticket) => self.port.ask_leader(route, LeaderRequest::Propose(ticket, command), deadline),
@@ -259,7 +313,7 @@ impl Coordinator {
     }
 }
 
-/// A plain command with a stamp.
+/// Adds an exactly-once stamp to a plain command.
 pub(crate) fn stamped(command: &[u8], stamp: Option<Stamp>) -> Bytes {
     let (head, payload) = CommandHead::split(command).expect("it was just encoded");
     CommandHead { stamp, ..head }.join(payload)
@@ -276,7 +330,7 @@ mod tests {
     use floe_shard::{NodeId, Refusal, UnknownReason, WriteBatch, pre_split, split_head};
     use parking_lot::Mutex;
 
-    /// Gives writes these answers at once, and notes their steps.
+    /// A port that responds to writes at once with these replies, and records their steps.
     struct Script(RoutingTable, Vec<Reply>, Mutex<Vec<Step>>);
 
     fn ready(answer: Reply) -> Wait {
@@ -313,7 +367,7 @@ mod tests {
         }
     }
 
-    /// Commits a batch on two shards. Returns the result, and each step's attempt and time to live.
+    /// Commits a batch on two shards. Returns the result, and the attempt number and time to live of each step.
     fn commit(answers: Vec<Reply>) -> (Outcome, Vec<(u64, Option<u32>)>) {
         let port =
             Arc::new(Script(RoutingTable::new(&pre_split(&[NodeId(1)], 2, 1)), answers, Mutex::default()));

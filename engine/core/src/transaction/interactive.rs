@@ -1,4 +1,11 @@
-//! [`Transaction`]: reads one state, buffers its writes, and commits them as one batch whose conditions are its reads.
+//! [`Transaction`], the public handle of an interactive transaction, and the retry loop behind `Client::transact`.
+//!
+//! A transaction reads one consistent state through its `Reader`, and buffers its writes in a `WriteSet`. It
+//! commits by sending the writes as one batch whose conditions are its reads. After a conflict, the retry loop
+//! starts a new attempt that inherits only the call's ticket and claims (`Place`).
+//!
+//! Writes return no result. A write that is rejected, for example because it exceeds a limit, is remembered and
+//! reported by the next read or by the commit.
 
 use super::caller::{checked, commit_outcome};
 use super::place::Place;
@@ -22,27 +29,29 @@ use std::sync::Arc;
 
 const UNANSWERED: WriteError = WriteError::OutcomeUnknown(UnknownReason::DeadlinePassed);
 
-/// A transaction on any keys: `Client::transact`, `Client::begin`. It is strictly serializable.
+/// A strictly serializable transaction on any keys, created by `Client::transact` or `Client::begin`.
 ///
-/// Its reads see one state of the cluster, and its own writes. They are linearizable, whatever the client's consistency
-/// is. Its writes wait in this process until it commits. Each call has the client's deadline.
+/// Its reads see one consistent state of the cluster, plus its own writes. They are linearizable regardless of the
+/// client's consistency setting. Its writes are buffered in this process until it commits. The client's timeout
+/// applies to each call separately.
 ///
-/// It may read any number of rows. If it writes, it may take 16 MiB, of which only one shard may get more than 4. A
-/// write that breaks a limit fails all later reads and the commit, unless [`Transaction::rollback_to`] undoes it.
+/// A transaction may read any number of rows. If it writes, its writes and the keys that it has read may total 16
+/// MiB, and only one shard may receive more than 4 MiB of that. A write that exceeds a limit makes all later reads
+/// and the commit fail, unless [`Transaction::rollback_to`] undoes it.
 ///
-/// Clones are the same transaction. Dropping the last one aborts it, without waiting.
+/// Clones refer to the same transaction. Dropping the last clone aborts it without blocking.
 #[derive(Clone)]
 pub struct Transaction {
     shared: Arc<Shared>,
-    /// How this handle reads.
+    /// The read mode of this handle. Other handles of the same transaction may differ.
     mode: Mode,
 }
 
 struct Shared {
     reader: Arc<Reader>,
-    /// It reads this instead of asking leaders, and writes nothing.
+    /// If set, the transaction reads this snapshot instead of asking the leaders, and cannot write.
     snapshot: Option<Arc<Views>>,
-    /// `Client::transact` commits it, and nobody else may.
+    /// The transaction belongs to `Client::transact`, so the application must not commit it.
     is_managed: bool,
     state: Mutex<State>,
 }
@@ -50,22 +59,23 @@ struct Shared {
 #[derive(Default)]
 struct State {
     writes: WriteSet,
-    /// What all further calls fail with. Unlike a rejected write, it can't be rolled back.
+    /// The error that all further calls return. Unlike a rejected write, it cannot be rolled back.
     failure: Option<TransactError>,
     has_ended: bool,
-    /// What came of its commit, once that has begun.
+    /// The result of the commit, once that has started.
     outcome: Option<Result<(), TransactError>>,
-    /// A write came after the end, so `outcome` doesn't hold for all writes.
+    /// A write was attempted after the transaction ended, so a successful `outcome` does not cover all writes.
     has_lost_write: bool,
 }
 
 impl State {
+    /// Fails if the transaction has failed, has ended, or has a rejected write that was not rolled back.
     fn check_goes_on(&self) -> Result<(), TransactError> {
         self.check_is_open()?;
         self.writes.rejection().cloned().map_or(Ok(()), Err)
     }
 
-    /// Whether the transaction can go on, at least after a rollback.
+    /// Fails if the transaction cannot continue even after a rollback.
     fn check_is_open(&self) -> Result<(), TransactError> {
         match &self.failure {
             Some(failure) => Err(failure.clone()),
@@ -84,7 +94,7 @@ impl State {
 }
 
 impl Caller {
-    /// Runs `body` in a transaction, and again after each conflict.
+    /// Runs `body` in a transaction, and retries it after each conflict until the deadline.
     pub async fn transact<T, E, F>(self, mut body: impl FnMut(Transaction) -> F) -> Result<T, E>
     where
         F: Future<Output = Result<T, E>>,
@@ -94,6 +104,8 @@ impl Caller {
         let mut transaction = self.begin_as(true, Place::default(), None);
         loop {
             let result = body(transaction.clone()).await;
+            // A conflict is retried even if `body` returned an error, because the conflict may have caused that
+            // error.
             match transaction.end(result.is_ok()).await {
                 Err(TransactError::Conflict) => drop(result),
                 ended => return result.and_then(|value| Ok(ended.map(|()| value)?)),
@@ -103,7 +115,7 @@ impl Caller {
         }
     }
 
-    /// [`Caller::transact`] on this thread.
+    /// Blocking version of [`Caller::transact`].
     pub fn transact_blocking<T, E: From<TransactError>>(
         self,
         mut body: impl FnMut(Transaction) -> Result<T, E>,
@@ -126,7 +138,7 @@ impl Caller {
         self.begin_as(false, Place::default(), None)
     }
 
-    /// Begins a transaction that reads a snapshot.
+    /// Begins a read-only transaction on a snapshot.
     pub fn begin_in(self, snapshot: Arc<Views>) -> Transaction {
         self.begin_as(false, Place::default(), Some(snapshot))
     }
@@ -139,10 +151,11 @@ impl Caller {
 }
 
 impl Transaction {
-    /// Reads a value. Gets that are awaited together share one request per shard.
+    /// Reads the value of a key. Gets that are awaited together share one request per shard.
     ///
     /// # Errors
-    /// [`TransactError::Conflict`] if the value doesn't fit what was read before. See [`TransactError`] for the others.
+    /// [`TransactError::Conflict`] if the value cannot be shown to be consistent with the earlier reads. All later
+    /// calls on this transaction then fail too. See [`TransactError`] for the other errors.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
         let key = checked_key(key.as_ref()).map_err(ReadError::from)?;
         if self.mode != Mode::Checked || self.shared.snapshot.is_some() || self.state()?.writes.hides(&key) {
@@ -152,19 +165,19 @@ impl Transaction {
         Ok(self.state()?.writes.value_of(&key, stored)?.map(|value| value.to_bytes()))
     }
 
-    /// [`Transaction::get`] on this thread.
+    /// Blocking version of [`Transaction::get`].
     ///
     /// # Errors
-    /// As [`Transaction::get`].
+    /// The same as for [`Transaction::get`].
     pub fn get_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
         Ok(self.get_many_blocking([key])?.remove(0))
     }
 
-    /// Reads many keys, with one request for up to 256 keys of a shard. The result has a value or `None` for each key,
-    /// in the order of the keys.
+    /// Reads many keys, using one request for up to 256 keys of a shard. Returns a value or `None` for each key, in
+    /// the order of the keys.
     ///
     /// # Errors
-    /// As [`Transaction::get`].
+    /// The same as for [`Transaction::get`].
     pub fn get_many<I: IntoIterator<Item: AsRef<[u8]>>>(
         &self,
         keys: I,
@@ -176,6 +189,8 @@ impl Transaction {
         self,
         keys: Result<Vec<SmallBytes>, CommandError>,
     ) -> Result<Vec<Option<Bytes>>, TransactError> {
+        // Keys that the transaction has overwritten or deleted are answered from the write buffer. They are not
+        // read, so they do not become conditions of the commit.
         let (keys, mut values, mut unknown) = (keys.map_err(ReadError::from)?, Vec::new(), Vec::new());
         {
             let writes = &self.state()?.writes;
@@ -186,12 +201,14 @@ impl Transaction {
                 }
             }
         }
+
         let (places, keys): (Vec<_>, Vec<_>) = unknown.into_iter().unzip();
         let stored = match &self.shared.snapshot {
             _ if keys.is_empty() => Vec::new(),
             Some(views) => views.get_many(self.port(), &keys, self.deadline()).await?,
             None => self.note(self.shared.reader.get_many(&keys, self.mode, self.deadline()).await)?,
         };
+
         let writes = &self.state()?.writes;
         for ((at, key), stored) in places.into_iter().zip(keys).zip(stored) {
             values[at] = writes.value_of(&key, stored)?;
@@ -199,10 +216,10 @@ impl Transaction {
         Ok(values.into_iter().map(|value| value.map(|it| it.to_bytes())).collect())
     }
 
-    /// [`Transaction::get_many`] on this thread.
+    /// Blocking version of [`Transaction::get_many`].
     ///
     /// # Errors
-    /// As [`Transaction::get`].
+    /// The same as for [`Transaction::get`].
     pub fn get_many_blocking(
         &self,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
@@ -210,36 +227,42 @@ impl Transaction {
         self.wait(self.get_many(keys))
     }
 
-    /// Reads a value that the transaction is going to write. It takes a place in line at once, so the first attempt
-    /// mostly succeeds on a hot key, too. Later writers wait until the transaction ends, or has been idle for a
-    /// second.
+    /// Reads a value that the transaction intends to write, and queues for the key immediately, so that the first
+    /// attempt usually succeeds even on a contended key.
+    ///
+    /// Later writers of the key wait until the transaction ends or has been idle for a second. This is not a lock:
+    /// the commit can still conflict, for example after a leader change.
     ///
     /// # Errors
-    /// As [`Transaction::get`].
+    /// The same as for [`Transaction::get`].
     pub async fn get_for_update(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
         Self { mode: Mode::ForUpdate, ..self.clone() }.get(key).await
     }
 
-    /// [`Transaction::get_for_update`] on this thread.
+    /// Blocking version of [`Transaction::get_for_update`].
     ///
     /// # Errors
-    /// As [`Transaction::get`].
+    /// The same as for [`Transaction::get`].
     pub fn get_for_update_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
         self.wait(self.get_for_update(key))
     }
 
-    /// The same transaction, whose reads through this handle are no conditions of its commit. They see its own writes
-    /// and the newest committed rows, which needn't fit its other reads. They never conflict.
+    /// Returns a handle to the same transaction whose reads are not validated.
+    ///
+    /// Such reads see the transaction's own writes and the latest committed rows, which may be inconsistent with
+    /// its other reads. They do not become conditions of the commit, so they never cause a conflict.
     #[must_use]
     pub fn unchecked(&self) -> Self {
         Self { mode: Mode::Unchecked, ..self.clone() }
     }
 
-    /// Reads a range, in either direction. The commit fails if a row comes into the part of it that was read. Rows that
-    /// this transaction has written have the version 0.
+    /// Reads a range into memory, in either direction.
+    ///
+    /// The commit fails if a row is inserted, changed or deleted in the part of the range that was read. Rows that
+    /// this transaction has written are returned with version 0.
     ///
     /// # Errors
-    /// As [`Transaction::get`].
+    /// The same as for [`Transaction::get`].
     pub async fn scan(&self, options: ScanOptions) -> Result<Vec<Row>, TransactError> {
         let (mut pages, deadline, mut rows) = (self.pages(options), self.deadline(), Vec::new());
         while let Some(page) = pages.next_by(deadline).await? {
@@ -248,47 +271,54 @@ impl Transaction {
         Ok(rows)
     }
 
-    /// [`Transaction::scan`] on this thread.
+    /// Blocking version of [`Transaction::scan`].
     ///
     /// # Errors
-    /// As [`Transaction::get`].
+    /// The same as for [`Transaction::get`].
     pub fn scan_blocking(&self, options: ScanOptions) -> Result<Vec<Row>, TransactError> {
         self.wait(self.scan(options))
     }
 
-    /// Sets a key's value. Write a hot key first: the shard of the first key decides the commit, and locks nothing.
+    /// Sets the value of a key when the transaction commits.
+    ///
+    /// If one key is contended, write it first. The shard of the first key written decides the commit, and its keys
+    /// are never locked.
     pub fn put<K, V>(&self, key: impl Data<K>, value: impl Data<V>) {
         self.write(Change::Put(key.into_bytes().into(), value.into_bytes().into()));
     }
 
-    /// Removes a key.
+    /// Deletes a key when the transaction commits.
     pub fn delete<K>(&self, key: impl Data<K>) {
         self.write(Change::Delete(key.into_bytes().into()));
     }
 
-    /// Removes every key from `start`, inclusive, to `end`, exclusive, however many there are. `end` must not be empty.
-    /// If `start` isn't below `end`, it does nothing.
+    /// Deletes every key from `start` (inclusive) to `end` (exclusive), however many there are.
+    ///
+    /// `end` must not be empty. If `start` is not below `end`, the call does nothing. A transaction may delete up
+    /// to 256 ranges.
     pub fn delete_range<S, E>(&self, start: impl Data<S>, end: impl Data<E>) {
         self.write(Change::DeleteRange(start.into_bytes().into(), end.into_bytes().into()));
     }
 
-    /// Adds to a [counter](floe_shard::WriteBatch::add). That reads nothing, so additions don't conflict with each
-    /// other.
+    /// Adds `amount` to a [counter](floe_shard::WriteBatch::add). This does not read the key, so additions do not
+    /// conflict with each other.
     pub fn add<K>(&self, key: impl Data<K>, amount: i64) {
         self.write(Change::Add(key.into_bytes().into(), amount));
     }
 
-    /// Marks the writes so far, for [`Transaction::rollback_to`].
+    /// Creates a savepoint, so that [`Transaction::rollback_to`] can undo the writes that follow.
     pub fn savepoint(&self) -> Savepoint {
         self.shared.state.lock().writes.savepoint()
     }
 
-    /// Undoes the writes since a savepoint, including one that was rejected because it broke a limit. All reads stay
-    /// conditions of the commit. The savepoint can be used again, and later ones can't.
+    /// Undoes the writes since a savepoint, including one that was rejected because it exceeded a limit.
+    ///
+    /// All reads remain conditions of the commit. The savepoint can be used again, but later savepoints become
+    /// invalid.
     ///
     /// # Errors
-    /// The transaction has conflicted or ended, or a write was rejected before the savepoint. Or the savepoint isn't
-    /// one of its own any more, which fails it.
+    /// The transaction has conflicted or ended, or a write was rejected before the savepoint. An invalid savepoint,
+    /// such as one from another attempt, is also an error and fails the whole transaction.
     pub fn rollback_to(&self, savepoint: &Savepoint) -> Result<(), TransactError> {
         let mut state = self.shared.state.lock();
         state.check_is_open()?;
@@ -296,29 +326,32 @@ impl Transaction {
         state.check_goes_on()
     }
 
-    /// What its writes, and the keys and ranges that it has read, count for against `TRANSACTION_BYTES_MAX`.
+    /// The size that counts against `TRANSACTION_BYTES_MAX`: the buffered writes, plus the keys and range bounds
+    /// that were read.
     pub fn size_bytes(&self) -> usize {
         let written = self.shared.state.lock().writes.bytes();
         written + self.shared.reader.state.lock().reads.bytes()
     }
 
-    /// Writes all that the transaction has buffered, if all that it has read is still true. Without writes it sends
-    /// nothing. Afterwards clones can't read or write, and their commit repeats this one's outcome.
+    /// Atomically applies the buffered writes, provided that everything the transaction has read is still valid.
     ///
-    /// It is for a transaction from `Client::begin`. Within `Client::transact` it is refused, and fails the whole
-    /// call: the closure could still return an error, which promises that nothing was written.
+    /// A transaction without writes commits without a request. Afterwards its clones can no longer read or write,
+    /// and committing one of them returns the same outcome.
+    ///
+    /// Use this only with `Client::begin`. Inside `Client::transact` it is rejected and fails the whole call,
+    /// because the closure could still return an error, which promises that nothing was written.
     ///
     /// # Errors
-    /// See [`TransactError`]. Nothing was written, unless it is [`WriteError::OutcomeUnknown`].
+    /// See [`TransactError`]. Nothing was written unless the error is [`WriteError::OutcomeUnknown`].
     pub async fn commit(self) -> Result<(), TransactError> {
         self.check_may_commit()?;
         self.end(true).await
     }
 
-    /// [`Transaction::commit`] on this thread.
+    /// Blocking version of [`Transaction::commit`].
     ///
     /// # Errors
-    /// As [`Transaction::commit`].
+    /// The same as for [`Transaction::commit`].
     pub fn commit_blocking(self) -> Result<(), TransactError> {
         self.check_may_commit()?;
         self.end_blocking(true)
@@ -332,7 +365,7 @@ impl Transaction {
         Err(self.shared.state.lock().fail(WriteError::Refused(MANAGED.into()).into()))
     }
 
-    /// The state of a transaction that can go on.
+    /// Locks the state, or returns the reason why the transaction cannot continue.
     fn state(&self) -> Result<MutexGuard<'_, State>, TransactError> {
         let state = self.shared.state.lock();
         state.check_goes_on().map(|()| state)
@@ -341,7 +374,7 @@ impl Transaction {
     fn write(&self, change: Change) {
         const READ_ONLY: &str = "a snapshot's transaction can't write: use `Client::transact`";
         let mut state = self.shared.state.lock();
-        // The next read, or the commit, reports a failure.
+        // A write cannot return an error, so the next read or the commit reports it.
         if state.check_goes_on().is_err() {
             state.has_lost_write |= state.has_ended;
         } else if self.shared.snapshot.is_some() {
@@ -361,7 +394,7 @@ impl Transaction {
         self.shared.reader.caller.deadline()
     }
 
-    /// Runs a read on this thread.
+    /// Runs a read to completion on the calling thread.
     pub(super) fn wait<T>(
         &self,
         read: impl Future<Output = Result<T, TransactError>>,
@@ -369,7 +402,7 @@ impl Transaction {
         block_on(read, self.deadline()).unwrap_or(Err(ReadError::TimedOut.into()))
     }
 
-    /// After a conflict every later call fails, too.
+    /// Passes on the result of a read, and fails the transaction permanently if it is a conflict.
     fn note<T>(&self, read: Result<T, TransactError>) -> Result<T, TransactError> {
         match read {
             Err(TransactError::Conflict) => Err(self.shared.state.lock().fail(TransactError::Conflict)),
@@ -381,14 +414,16 @@ impl Transaction {
         self.state().map(drop)
     }
 
-    /// The handle for the pages of a scan. All of them are for update if an earlier attempt wrote in the range.
+    /// Returns the handle with which a scan reads its pages. If an earlier attempt wrote anywhere in the range, all
+    /// pages are read for update.
     pub(super) fn for_scan_of(&self, range: &Span) -> Self {
         let access = self.shared.reader.state.lock().place.access_to(range);
         let is_for_update = self.mode == Mode::Checked && access == Access::Write;
         Self { mode: if is_for_update { Mode::ForUpdate } else { self.mode }, ..self.clone() }
     }
 
-    /// The first stretch of a range, and the first `limit` rows that the transaction sees there.
+    /// Reads the next page of a scan. Returns the leading part of `range` that the page covers, and up to `limit`
+    /// rows in it, with the transaction's own writes applied.
     pub(super) async fn page(
         &self,
         range: &KeyRange,
@@ -396,6 +431,7 @@ impl Transaction {
         limit: usize,
         deadline: Nanos,
     ) -> Result<(KeyRange, Vec<Row>), TransactError> {
+        // If the range starts with keys that the transaction has deleted, no request is needed for them.
         let piece = {
             let writes = &mut self.state()?.writes;
             match writes.first_piece(range, how.reverse, self.mode != Mode::Unchecked) {
@@ -403,10 +439,12 @@ impl Transaction {
                 (piece, false) => Span::from(piece),
             }
         };
+
         let page = match &self.shared.snapshot {
             Some(views) => views.page(self.port(), &piece, how, deadline)?.await?,
             None => self.note(self.shared.reader.page(piece, how, self.mode, deadline).await)?,
         };
+
         let (writes, covered) = (&mut self.state()?.writes, page.covered.to_range());
         if self.mode != Mode::Unchecked {
             writes.on_page(&covered, &page.rows);
@@ -415,19 +453,20 @@ impl Transaction {
         Ok((covered, rows))
     }
 
-    /// The attempt after this one, which has lost. `None` = the call's time is over.
+    /// Prepares the next attempt after a conflict. Returns `None` if the call's deadline has passed.
     async fn next_attempt(self, backoff: &mut Backoff, deadline: Nanos) -> Option<Self> {
         let (mut place, changes) =
             (self.shared.reader.take_place(), self.shared.state.lock().writes.changes());
         let has_line = place.on_lost(&changes, self.port());
         let next = self.shared.reader.caller.clone().begin_as(true, place, None);
+        // Leaders that support claims queue the next attempt themselves. Only older ones require a backoff.
         if !has_line {
             backoff.wait(self.port(), deadline).await.ok()?;
         }
         (self.port().now() < deadline).then_some(next)
     }
 
-    /// Commits or aborts. Only an attempt that is going to be repeated keeps its claims.
+    /// Commits or aborts. The claims are released unless the attempt is going to be retried.
     async fn end(&self, commits: bool) -> Result<(), TransactError> {
         let outcome = match self.take_writes(commits) {
             ControlFlow::Break(outcome) => outcome,
@@ -442,25 +481,29 @@ impl Transaction {
         outcome
     }
 
-    /// Ends the transaction. Breaks with its outcome if there is nothing to send.
+    /// Marks the transaction as ended, and returns its writes and its primary key. Breaks with the outcome instead
+    /// if there is nothing to send.
     fn take_writes(
         &self,
         commits: bool,
     ) -> ControlFlow<Result<(), TransactError>, (Vec<Change>, SmallBytes)> {
         let mut state = self.shared.state.lock();
+        // A repeated commit returns the first outcome, but must not report success for writes made after the end.
         let known = state.outcome.clone().filter(|it| it.is_err() || !state.has_lost_write);
         if let Some(outcome) = known {
             return ControlFlow::Break(outcome);
         }
         if let Err(failure) = state.check_goes_on() {
-            // The caller is told that nothing was written, so a clone mustn't roll back and commit after all.
+            // The caller is told that nothing was written, so a clone must not be able to roll back and commit.
             return ControlFlow::Break(Err(state.fail(failure)));
         }
+
         (state.outcome, state.has_ended) = (commits.then_some(Ok(())), true);
+        // A read-only transaction needs no commit, because each read was validated before it was returned.
         let Some(primary) = state.writes.primary().filter(|_| commits) else {
             return ControlFlow::Break(Ok(()));
         };
-        // This stays if the caller stops waiting.
+        // If the future is dropped during the commit, clones continue to see this unknown outcome.
         state.outcome = Some(Err(UNANSWERED.into()));
         ControlFlow::Continue((state.writes.changes(), primary))
     }
@@ -469,7 +512,8 @@ impl Transaction {
         let Reader { caller, state: reading, .. } = &*self.shared.reader;
         let (mut transact, line) = {
             let mut reading = reading.lock();
-            // Getting in line at once spares the shards the parts of a commit that fails.
+            // This commit would most likely fail. Retrying with a ticket right away saves the shards from preparing
+            // and aborting its parts.
             if reading.is_overtaken && self.shared.is_managed && !reading.place.is_in_line() {
                 return Err(TransactError::Conflict);
             }
@@ -477,13 +521,17 @@ impl Transaction {
             let line = reading.place.line(&batch, self.port());
             (checked(batch, Some(primary)).map_err(TransactError::of_limit)?, line)
         };
+
         let reply = Reply::from(caller.commit(&mut transact, Some(line), self.deadline()).await);
         let (writes, mut reading, batch) =
             (&self.shared.state.lock().writes, reading.lock(), &transact.batch);
         reading.place.on_commit(batch, reply == Reply::Done, &self.port().routing_table().map());
+
         match reply {
             Reply::Leader(lost) if *lost == LeaderReply::Broken => Err(TransactError::Conflict),
             Reply::ConditionFailed { condition } => {
+                // Additions are numbered after the conditions. A failed addition is not a conflict, because a retry
+                // would fail in the same way.
                 let addition =
                     (condition as usize).checked_sub(batch.checks.len()).and_then(|at| writes.addition(at));
                 Err(addition
@@ -507,7 +555,7 @@ impl Transaction {
     }
 }
 
-/// A key that may be read.
+/// Checks that a key is not empty and not too long.
 pub fn checked_key(key: &[u8]) -> Result<SmallBytes, CommandError> {
     match key.len() {
         0 => Err(CommandError::EmptyKey),

@@ -1,61 +1,87 @@
-//! [`Moment`]: whether all reads of a transaction were true at one moment.
+//! Read validation. [`Moment`] decides whether all reads of a transaction were valid at one point in time. `Reader`
+//! reports every response to it, and returns a read to the application only once that is certain.
 //!
-//! A page was true from its answer, less its age, until its request, both on the caller's clock. Stretches have a
-//! moment in common if none begins after another one ends. Where that isn't known, a *round* asks whether the
-//! optimistic locks are still there, which moves the ends up.
+//! With each read, the leader reports the *age* of the rows: how long they have been unchanged. The leader executed
+//! the read at some time between the request and the response. On the client's own clock, the result therefore
+//! became valid no later than `response - age`, and stayed valid at least until `request`. If no read's interval
+//! starts after another one's ends, there is a point at which all were valid, and no further message is needed.
+//!
+//! Otherwise the client runs a *validation round*. Each read is covered by an optimistic lock at its leader, which
+//! any write to its keys drops. If the lock still exists, everything read under it is still valid, so its interval
+//! extends to the start of the round.
+//!
+//! For example, a transaction reads three keys in three shards (times in milliseconds):
+//!
+//! | key | request | response | age | valid from | valid until | result |
+//! |---|---|---|---|---|---|---|
+//! | `a` | 100 | 102 | 60 | 42 | 100 | returned at once |
+//! | `b` | 103 | 105 | 30 | 75 | 103 | returned at once, because both were valid from 75 to 100 |
+//! | `c` | 106 | 108 | 3 | 105 | 106 | needs a round, because `a` or `b` may have changed before 105 |
 //!
 //! ```text
-//! a quiet row       ===================| request ... answer
-//! another one     =======================================| request ... answer      no round
-//! a newer row                               =============| request ... answer      the first lock is validated
+//!    42          75         100   103   105   106   108
+//! a  [=======================]. . . . . . . . . . . .]   extended by the round
+//! b              [=================]. . . . . . . . .]   extended by the round
+//! c                                      [=====]
 //! ```
+//!
+//! The round starts at 108 and asks the leaders of `a` and `b`. If both locks are intact, all three reads were
+//! valid from 105 to 106, and `c` is returned. If either is gone, the transaction fails with a conflict.
+//!
+//! A read's start is never compared with its own end, because every read was valid when the leader executed it.
+//! Only durations cross the network, so clocks do not need to be synchronized. The leader shortens each age by the
+//! lease margins to allow for clock drift.
 
 use floe_raft::{Bug, Nanos, if_planted};
 use floe_shard::Route;
 use floe_shard::transaction::{Span, Token};
 
-/// A transaction that is in use renews a lock after this long, because leaders drop locks that seem abandoned.
+/// An active transaction renews a lock after this long, because leaders drop locks that seem abandoned.
 const RENEW_AFTER_NS: Nanos = 8_000_000_000;
-/// How often it looks for such locks.
+/// How often a transaction checks for locks that need renewal.
 const RENEW_CHECK_NS: Nanos = 1_000_000_000;
 
-/// An optimistic lock. A shard gives a new one when a write has broken the last.
+/// Identifies an optimistic lock. A leader issues a new token when a write has broken the reader's previous lock,
+/// so one transaction can have several ids for one shard.
 pub(super) type LockId = (Route, Token);
 
+/// The validity of all reads under one optimistic lock. It needs validation unless `true_until > needed_until`.
 struct Lock {
-    /// All that was read under it was true until then.
+    /// Every read under this lock was valid at least until this time.
     true_until: Nanos,
-    /// Some other read may have been true only from then on.
+    /// The latest start of another read's interval, which `true_until` has to exceed.
     needed_until: Nanos,
+    /// When the most recent response under this lock arrived.
     answered_at: Nanos,
     renewed_at: Nanos,
-    /// What `true_until` becomes if the round under way succeeds.
+    /// The value that `true_until` takes if the current round succeeds.
     validating: Option<Nanos>,
-    /// The first thing that was read under it.
+    /// The first span that was read under this lock.
     first: Span,
 }
 
-/// The times of one transaction's reads.
+/// The validity intervals of one transaction attempt's reads.
 #[derive(Default)]
 pub(super) struct Moment {
-    /// In the order of their ids.
+    /// Sorted by id, so the locks of one shard are adjacent and the newest comes last.
     locks: Vec<(LockId, Lock)>,
-    /// The latest time from which on a read was true.
+    /// The latest start of any read's interval.
     true_from: Nanos,
-    /// The reads that were answered before this time have a moment in common.
+    /// The reads whose responses arrived up to this tick are known to be consistent with each other.
     settled_before: Nanos,
     last_tick: Nanos,
     next_renewal_check: Nanos,
 }
 
 impl Moment {
-    /// The time, made to rise with each call, so that it also orders events.
+    /// Returns the current time, adjusted to increase strictly with each call, so that it also orders events.
     pub(super) fn tick(&mut self, now: Nanos) -> Nanos {
         self.last_tick = now.max(self.last_tick + 1);
         self.last_tick
     }
 
-    /// Notes an answer. Returns whether an earlier lock in its shard has turned out broken. O(locks).
+    /// Records the response to a read. Returns whether it reveals that another lock in the same shard was broken.
+    /// Takes time linear in the number of locks.
     pub(super) fn add(
         &mut self,
         id: LockId,
@@ -65,13 +91,19 @@ impl Moment {
         now: Nanos,
     ) -> bool {
         let (answered_at, mut has_broken) = (self.tick(now), false);
+        // The leader read the rows at an unknown time between request and response, so use the pessimistic end for
+        // each bound.
         let from = if Bug::AgeFromSend.is_planted() { sent_at } else { answered_at }.saturating_sub(age_ns);
         let until = if Bug::TrueUntilAnswer.is_planted() { answered_at } else { sent_at };
+
+        // Every other lock must now be valid beyond the start of this read. A leader keeps one lock per reader, so
+        // two different tokens from one shard mean that the older lock is gone.
         for ((route, _), other) in self.locks.iter_mut().filter(|(other, _)| *other != id) {
             if_planted!(Bug::OwnShardNotValidated if *route == id.0 => continue);
             other.needed_until = other.needed_until.max(from);
             has_broken |= *route == id.0;
         }
+
         let at = self.locks.binary_search_by_key(&id, |it| it.0).unwrap_or_else(|at| {
             let first = first.clone();
             self.locks.insert(
@@ -90,20 +122,27 @@ impl Moment {
             );
             at
         });
+
         let own = &mut self.locks[at].1;
         own.renewed_at = answered_at;
-        // The lock was whole when this page was read. That says nothing of an answer that this one has passed.
+        // If this request was sent after the previous response under the lock, the unchanged token proves that the
+        // earlier reads were still valid, so this read validates them for free. If the two requests overlapped, the
+        // leader may have served them in either order, so keep the weaker bounds.
         if own.answered_at < sent_at {
             (own.true_until, own.needed_until) = (until, self.true_from);
         } else {
             (own.true_until, own.needed_until) = (own.true_until.min(until), self.true_from.max(from));
         }
+
+        // A round that is in flight may have reached the leader before this read did, so it cannot extend the lock
+        // beyond this read's own bound.
         own.validating = own.validating.map(|began| began.min(until));
         (own.answered_at, self.true_from) = (answered_at, self.true_from.max(from));
         has_broken
     }
 
-    /// Whether the reads that were answered before this tick may be handed out.
+    /// Whether the reads whose responses arrived before `tick` are consistent, and may be returned to the
+    /// application.
     pub(super) fn is_settled(&mut self, tick: Nanos) -> bool {
         if tick > self.settled_before
             && self.locks.iter().all(|(_, lock)| lock.true_until > lock.needed_until)
@@ -113,7 +152,7 @@ impl Moment {
         tick <= self.settled_before
     }
 
-    /// Returns the round's tick, and the locks that it has to find whole.
+    /// Starts a validation round. Returns its start time, and the locks that it must find intact.
     pub(super) fn begin_round(&mut self, now: Nanos) -> (Nanos, Vec<LockId>) {
         let began = self.tick(now);
         for (_, lock) in &mut self.locks {
@@ -122,16 +161,20 @@ impl Moment {
         (began, self.locks.iter().filter(|(_, lock)| lock.validating.is_some()).map(|(id, _)| *id).collect())
     }
 
-    /// The round has found all its locks whole.
+    /// Ends a round that found all its locks intact.
     pub(super) fn end_round(&mut self, began: Nanos) {
         for (_, lock) in &mut self.locks {
             lock.true_until = lock.true_until.max(lock.validating.take().unwrap_or(0));
         }
+
+        // The round settles only the reads that were answered before it began. A later response may need a lock
+        // that the round did not check, or need it for longer.
         let covered = if Bug::RoundCoversLateReads.is_planted() { self.last_tick } else { began };
         self.settled_before = self.settled_before.max(covered);
     }
 
-    /// The locks that have to be renewed now. Only a shard's newest lock can still be whole.
+    /// Returns the locks that are due for renewal, and marks them as renewed. Only the newest lock of each shard is
+    /// considered, because the older ones are gone.
     pub(super) fn take_due_renewals(&mut self, now: Nanos) -> Vec<LockId> {
         let mut due = Vec::new();
         if now < self.next_renewal_check {
@@ -149,11 +192,12 @@ impl Moment {
         due
     }
 
-    /// Forgets locks that the commit has dropped by writing a key of theirs. They need no release.
+    /// Forgets the locks that the commit itself has dropped by writing their first key. They need no `Release`.
     pub(super) fn forget_locks(&mut self, is_written: impl Fn(&[u8]) -> bool) {
         self.locks.retain(|(_, lock)| !matches!(&lock.first, Span::Key(key) if is_written(key)));
     }
 
+    /// The shards in which the attempt may hold a lock, each listed once.
     pub(super) fn locked_shards(&self) -> impl Iterator<Item = Route> {
         let mut last = None;
         self.locks
@@ -167,7 +211,8 @@ impl Moment {
 mod tests {
     use super::*;
 
-    /// A job may still read the first page, whose lock then doesn't yet know that it is broken.
+    /// A background job may still be reading the first page, in which case its lock does not yet show that it is
+    /// broken.
     #[test]
     fn new_rows_under_one_lock_need_a_round_only_if_their_reads_have_overlapped() {
         let lock = (Route { shard: floe_shard::ShardId(1), range_epoch: 1 }, Token::default());

@@ -1,4 +1,10 @@
-//! [`Place`]: a call's place in line. It goes from each attempt to the next.
+//! [`Place`] is a call's position in the queues for contended keys. It is the only state that passes from one
+//! attempt of `Client::transact` to the next.
+//!
+//! A call draws a ticket after its first conflict, or earlier if it reads for update, and keeps it for all further
+//! attempts. Newer calls draw higher tickets, so it moves to the front. Reads with a ticket leave claims at the
+//! leaders (`shard/src/transaction/claims.rs`), and this module tracks which shards have them, in order to renew
+//! and release them.
 
 use crate::op::Line;
 use crate::routing::port::{MS, Port, UNAWAITED_NS};
@@ -7,21 +13,21 @@ use floe_shard::transaction::{Access, Change, Part, SmallBytes, Span, Ticket};
 use floe_shard::{LeaderRequest, Route, ShardMap};
 use std::collections::BTreeSet;
 
-/// How often a call that goes on reading or writing renews its claims in all shards.
+/// How often an active call renews its claims in all shards.
 const RENEW_NS: Nanos = 250 * MS;
 
-/// A call's ticket, its claims, and what its earlier attempts wanted to write.
+/// A call's ticket, the shards with its claims, and the keys that its earlier attempts tried to write.
 #[derive(Default)]
 pub(super) struct Place {
     ticket: Option<Ticket>,
-    /// A leader that keeps a line has answered this attempt.
+    /// This attempt has had a response from a leader that supports claims.
     pub(super) has_line: bool,
-    /// The shards in which it may have claims.
+    /// The shards in which the call may have claims.
     claimed: BTreeSet<Route>,
     renew_at: Option<Nanos>,
     written_keys: BTreeSet<SmallBytes>,
     written_ranges: BTreeSet<Span>,
-    /// This attempt repeats one, and no leader has heard of that.
+    /// This attempt is a retry that has not yet been reported to a leader for the metrics.
     pub(super) is_uncounted_retry: bool,
 }
 
@@ -30,17 +36,17 @@ impl Place {
         self.ticket.is_some()
     }
 
-    /// The call's ticket, which is drawn now if it has none.
+    /// Returns the call's ticket, drawing one if it has none.
     pub(super) fn join(&mut self, port: &dyn Port) -> Ticket {
         *self.ticket.get_or_insert_with(|| port.draw_ticket())
     }
 
-    /// The ticket for a read in this shard.
+    /// Returns the ticket to send with a read, if there is one, and records that the shard will then have claims.
     pub(super) fn ticket_for(&mut self, route: Route) -> Option<Ticket> {
         self.ticket.inspect(|_| _ = self.claimed.insert(route))
     }
 
-    /// The requests that keep its claims, if they are due.
+    /// Returns the requests that renew the call's claims, if they are due.
     pub(super) fn renewals(&mut self, port: &dyn Port) -> Vec<(Route, LeaderRequest)> {
         let Some(ticket) = self.ticket.filter(|_| self.has_line) else { return Vec::new() };
         let now = port.now();
@@ -51,7 +57,7 @@ impl Place {
         self.claimed.iter().map(|route| (*route, LeaderRequest::Renew(ticket))).collect()
     }
 
-    /// What the call is going to do with what it reads, as far as its earlier attempts tell.
+    /// Predicts from the earlier attempts whether the call will write in a span that it reads.
     pub(super) fn access_to(&self, span: &Span) -> Access {
         let (Span::Key(start) | Span::Range(start, _)) = span;
         let next = self.written_keys.range::<SmallBytes, _>(start..).next();
@@ -60,12 +66,14 @@ impl Place {
         if is_written { Access::Write } else { Access::Read }
     }
 
-    /// What goes with the commit.
+    /// Returns the ticket information that accompanies the commit. A batch with leader-validated ranges always uses
+    /// its ticket, because the coordinator requires that.
     pub(super) fn line(&mut self, batch: &Part, port: &dyn Port) -> Line {
         Line { is_joined: self.is_in_line() || batch.vouchers().next().is_some(), ticket: self.join(port) }
     }
 
-    /// A commit ends the claims in its shards, and one that has failed may have left some.
+    /// Updates the set of claimed shards. A successful commit releases the claims in its shards, and a failed one
+    /// may have left new claims there.
     pub(super) fn on_commit(&mut self, batch: &Part, has_succeeded: bool, map: &ShardMap) {
         if has_succeeded && self.claimed.is_empty() {
             return;
@@ -78,7 +86,7 @@ impl Place {
         }
     }
 
-    /// Readies the place for the next attempt. Returns whether the leaders keep a line.
+    /// Prepares for the next attempt after a conflict. Returns whether the leaders support claims.
     pub(super) fn on_lost(&mut self, changes: &[Change], port: &dyn Port) -> bool {
         self.ticket.take_if(|_| Bug::NewTicketEachAttempt.is_planted());
         self.join(port);
@@ -92,7 +100,7 @@ impl Place {
         std::mem::take(&mut self.has_line)
     }
 
-    /// Drops the claims, without waiting.
+    /// Releases the claims without waiting for the responses.
     pub(super) fn leave(self, port: &dyn Port) {
         let Some(ticket) = self.ticket else { return };
         for route in self.claimed {

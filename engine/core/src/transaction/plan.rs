@@ -1,23 +1,26 @@
-//! Cuts a batch into the parts of its shards.
+//! Divides a batch into one part per shard, according to the routing table.
+//!
+//! The coordinator makes a new plan for each attempt, because shards may have split or merged. A range delete is
+//! cut at the shard boundaries. A range condition cannot be cut, because its row count applies to the whole range.
 
 use crate::op::{Outcome, Reply, Transact};
 use floe_shard::transaction::{Change, LOCKED_PART_BYTES_MAX, Part, Span, TRANSACTION_BYTES_MAX};
 use floe_shard::{CommandError, Descriptor, KeyRange, Refusal, Route, ShardMap};
 use std::collections::BTreeMap;
 
-/// One shard's share of a batch.
+/// One shard's part of a batch.
 #[derive(Default)]
 pub(super) struct Share {
     pub(super) part: Part,
     pub(super) numbers: Numbers,
 }
 
-/// The numbers that a part's conditions, and then its additions, have in the whole batch.
+/// Maps the position of each of a part's conditions, followed by its additions, to its position in the whole batch.
 #[derive(Default)]
 pub(super) struct Numbers(Vec<u32>);
 
 impl Numbers {
-    /// A shard's result as the caller understands it.
+    /// Renumbers a failed condition in a shard's result, so that it refers to the client's batch.
     pub(super) fn translate(&self, result: Outcome) -> Outcome {
         let Ok(Reply::ConditionFailed { condition: at }) = result else { return result };
         self.0
@@ -27,25 +30,32 @@ impl Numbers {
     }
 }
 
-/// Who gets what.
+/// The parts of a batch: the primary's, and those that have to be prepared.
 pub(super) struct Plan {
     pub(super) primary: (Route, Share),
     pub(super) others: BTreeMap<Route, Share>,
 }
 
 impl Plan {
+    /// Divides the batch.
+    ///
     /// # Errors
-    /// The result of this attempt: a key lies in a gap of the map, a split has cut a range condition, or the pieces of
-    /// the range deletes make the batch too large, or a part is too large to be locked.
+    /// Returns the result of this attempt if the routing table does not know the shard of a key, if a split has cut
+    /// a range condition, if cutting the range deletes makes the batch too large, or if a part is too large to be
+    /// locked.
     pub(super) fn new(Transact { batch, primary, .. }: &Transact, map: &ShardMap) -> Outcome<Self> {
         let owner = |key| map.locate(key).expect("the map covers every key");
         let mut plan = Self { primary: (owner(primary).route(), Share::default()), others: BTreeMap::new() };
         let (mut number, mut bytes) = (0, 0);
+        // This fails early if the primary's shard is unknown.
         plan.share_of(owner(primary))?;
+
         for check in &batch.checks {
             let (Span::Key(start) | Span::Range(start, _)) = check.span();
             let shard = owner(start);
             let share = plan.share_of(shard)?;
+            // A shard has split inside a range that was read. Report a conflict, so that the transaction reads it
+            // again.
             if !check.span().lies_in(&shard.range) {
                 return Err(Reply::ConditionFailed { condition: number });
             }
@@ -53,6 +63,7 @@ impl Plan {
             share.numbers.0.push(number);
             (number, bytes) = (number + 1, bytes + check.size());
         }
+
         let mut add = |shard, change: Change| {
             let share = plan.share_of(shard)?;
             if matches!(change, Change::Add(..)) {
@@ -78,6 +89,7 @@ impl Plan {
                 add(shard, Change::DeleteRange(start.into(), end.into()))?;
             }
         }
+
         let largest =
             plan.others.values().filter(|_| bytes > LOCKED_PART_BYTES_MAX).map(|it| it.part.size()).max();
         match largest.filter(|bytes| *bytes > LOCKED_PART_BYTES_MAX) {
@@ -90,6 +102,7 @@ impl Plan {
 
     fn share_of(&mut self, shard: &Descriptor) -> Outcome<&mut Share> {
         match shard.route() {
+            // Epoch 0 marks a range that the routing table does not know yet.
             Route { shard, range_epoch: 0 } => Err(Reply::Refused(Refusal::NoSuchShard { shard })),
             route if route == self.primary.0 => Ok(&mut self.primary.1),
             route => Ok(self.others.entry(route).or_default()),

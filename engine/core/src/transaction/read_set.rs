@@ -1,9 +1,14 @@
-//! [`ReadSet`]: what a transaction has read, as the conditions of its commit.
+//! [`ReadSet`] records what a transaction has read, and turns it into the conditions of the commit.
+//!
+//! A key is checked by its version or its absence. A scanned page is checked by its row count and its highest
+//! version, which detects phantoms without listing the rows: a later put has a higher version, and a delete lowers
+//! the count.
 
 use super::moment::LockId;
 use floe_shard::transaction::{Check, Page, Span, Voucher};
 use std::collections::BTreeMap;
 
+/// A summary of the rows that were found in one span.
 struct Found {
     rows: u32,
     newest: Option<u64>,
@@ -12,8 +17,8 @@ struct Found {
 
 #[derive(Default)]
 pub(super) struct ReadSet {
-    /// One for each key and each page. With one for a whole scan, a newer row of one page would hide a change in
-    /// another.
+    /// One entry per key and per page. A single entry for a whole scan would be unsafe, because a high version in
+    /// one page could hide a later change in another.
     found: BTreeMap<Span, Found>,
     scanned_rows: usize,
     bytes: usize,
@@ -32,7 +37,8 @@ impl ReadSet {
         });
     }
 
-    /// Every replica reads the ranges again if they have up to `rows_max` rows. For more, the leaders vouch.
+    /// Returns the conditions of the commit. If the scans returned up to `rows_max` rows in total, every replica
+    /// reads the ranges again. Beyond that, the leaders validate them with their optimistic locks.
     pub(super) fn take_checks(&mut self, rows_max: usize) -> Vec<Check> {
         let are_vouched = self.scanned_rows > rows_max;
         let check = |(span, Found { rows, newest, lock: (route, lock) })| match (span, newest) {

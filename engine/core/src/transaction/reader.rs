@@ -1,7 +1,22 @@
-//! [`Reader`]: one attempt's reads at the leaders.
+//! [`Reader`] performs the reads of one transaction attempt. It routes them to the shard leaders, records them in
+//! the read set, and renews and finally releases the attempt's optimistic locks. `Transaction` calls it for
+//! everything that its own write buffer cannot answer.
 //!
-//! A read is handed out only when it fits all earlier ones (`moment.rs`). So a transaction sees one state even if it
-//! aborts later (*opacity*). Work that several reads share runs as a task, because any of their futures may be dropped.
+//! A read is returned only when it is known to be consistent with all earlier ones (`moment.rs`). The application
+//! therefore sees a single state of the cluster even in an attempt that aborts later, a property known as
+//! *opacity*.
+//!
+//! For example, `join!(tx.get("a"), tx.get("b"), tx.get("x"))` proceeds as follows if `a` and `b` are in one shard
+//! and `x` is in another:
+//!
+//! 1. Each `get` yields once, so the three keys are collected into one batch.
+//! 2. `send` issues one `ReadMany` request per shard, and both run in parallel.
+//! 3. `accept` checks each response, and adds it to the read set and to the `Moment`.
+//! 4. `settle` returns at once if the validity intervals overlap. If `x` was written a moment ago, it first sends
+//!    `Validate` to the shard of `a` and `b`, and reports a conflict if that lock is gone.
+//!
+//! Batched gets and validation rounds run as separate tasks, because several futures wait for them and the
+//! application may drop any of those.
 
 use super::Caller;
 use super::moment::{LockId, Moment};
@@ -19,25 +34,27 @@ use floe_shard::{Descriptor, LeaderReply, LeaderRequest, Refusal, Route, ShardMa
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// Requests of one read that are under way at a time.
+/// The maximum number of requests that one read has in flight.
 const REQUESTS_MAX: usize = 64;
 
+/// The result of a task that several reads wait for.
 type Shared<T> = Arc<Promise<Result<T, TransactError>>>;
 pub(super) type Values = Vec<Option<SmallBytes>>;
 
-/// What a read means for the transaction.
+/// How a read takes part in the transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
+    /// The read is validated, and becomes a condition of the commit.
     Checked,
-    /// It claims its rows for writing.
+    /// Like `Checked`, but the read also takes a ticket and claims its rows for writing.
     ForUpdate,
-    /// It is no condition of the commit, and needn't fit the other reads.
+    /// The read is not a condition of the commit, and does not need to be consistent with the other reads.
     Unchecked,
 }
 
 pub(super) struct Reader {
     pub(super) caller: Caller,
-    /// Names its optimistic locks.
+    /// A random id, under which the leaders keep this attempt's optimistic locks.
     id: u128,
     pub(super) state: Mutex<State>,
 }
@@ -47,18 +64,18 @@ pub(super) struct State {
     pub(super) reads: ReadSet,
     pub(super) moment: Moment,
     pub(super) place: Place,
-    /// Something that was read has changed, or is about to. A commit would most likely fail.
+    /// A row that was read has changed, or a queued call is about to write it, so a commit would most likely fail.
     pub(super) is_overtaken: bool,
-    /// The round of validation that is under way.
+    /// The validation round in flight. There is at most one.
     round: Option<Shared<()>>,
-    /// A get has begun, and is yet to see whether others have joined it.
+    /// A get has yielded to let other gets join its batch.
     is_gathering: bool,
-    /// Gets that have joined, and aren't sent yet.
+    /// The keys of the batch that has not been sent yet, and its future result.
     gathered: Option<(Vec<SmallBytes>, Shared<Values>)>,
 }
 
 impl State {
-    /// Returns the place of the key's value among those that are read together.
+    /// Adds a key to the pending batch. Returns the position of its value in the batch's result, and that result.
     fn gather(&mut self, key: &SmallBytes) -> (usize, Shared<Values>) {
         let (keys, shared) = self.gathered.get_or_insert_default();
         keys.push(key.clone());
@@ -66,9 +83,10 @@ impl State {
     }
 }
 
-/// A span that is still to be read, and the place of its page in the result.
+/// A span that has yet to be read, and the position of its page in the result.
 type Wanted = (Span, usize);
 
+/// A `ReadMany` request in flight.
 struct Sent {
     route: Route,
     wanted: Vec<Wanted>,
@@ -85,15 +103,18 @@ impl Reader {
         })
     }
 
-    /// Reads a key together with those whose gets begin before this one is polled again.
+    /// Reads one key. Gets that start before this one is polled again are sent together with it.
     pub(super) async fn get(
         self: &Arc<Self>,
         key: SmallBytes,
         deadline: Nanos,
     ) -> Result<Option<SmallBytes>, TransactError> {
+        // The first get joins a batch only if another get has created one. A lone get therefore needs no task.
         let is_first = !std::mem::replace(&mut self.state.lock().is_gathering, true);
         let mut joined = (!is_first).then(|| self.state.lock().gather(&key));
         yield_now().await;
+
+        // Whichever get resumes first sends the batch, so it does not matter if the first one was dropped.
         let unsent = {
             let mut state = self.state.lock();
             if is_first && state.gathered.is_some() {
@@ -106,18 +127,21 @@ impl Reader {
             let this = self.clone();
             spawn(async move { shared.keep(this.get_many(&keys, Mode::Checked, deadline).await) });
         }
+
         if let Some((at, shared)) = joined {
             match shared.wait().await {
                 Ok(values) => return Ok(values[at].clone()),
                 Err(TransactError::Conflict) => return Err(TransactError::Conflict),
-                // The error may be that of another key.
+                // The error may concern another key of the batch, so read this key alone.
                 Err(_) => {}
             }
         }
+
         let mut page = self.page(Span::Key(key), &Reads::default(), Mode::Checked, deadline).await?;
         Ok(page.rows.pop().map(|(.., value)| value))
     }
 
+    /// Reads many keys, and returns their values in the order of the keys.
     pub(super) async fn get_many(
         self: &Arc<Self>,
         keys: &[SmallBytes],
@@ -130,7 +154,7 @@ impl Reader {
         self.read(wanted, &Reads::default(), mode, deadline, take).await.map(|()| values)
     }
 
-    /// Reads a key, or the first page of a range, as `how` says.
+    /// Reads one key, or the first page of a range. `how` supplies the limit, the direction and the keys-only flag.
     pub(super) async fn page(
         self: &Arc<Self>,
         range: Span,
@@ -143,6 +167,8 @@ impl Reader {
         Ok(found.expect("each span gets a page"))
     }
 
+    /// Reads one page for each wanted span and passes it to `take`. The caller must not use the pages unless this
+    /// returns `Ok`, because they are validated only at the end.
     async fn read(
         self: &Arc<Self>,
         mut wanted: Vec<Wanted>,
@@ -154,27 +180,32 @@ impl Reader {
         let (port, mut backoff) = (&*self.caller.port, Backoff::default());
         let (mut keys_max, mut requests_max) = (READ_KEYS_MAX, REQUESTS_MAX);
         while !wanted.is_empty() {
+            // Sorting makes the keys of each shard adjacent, so that `send` can take them off the end.
             wanted.sort_unstable();
             let send = || self.send(&mut wanted, keys_max, how, mode, deadline);
             let sent = Vec::from_iter(std::iter::from_fn(send).take(requests_max));
             let (count, mut pauses) = (sent.len(), sent.is_empty());
+            // Nothing could be sent if the routing table has no entry for the last span.
             if let Some((in_gap, _)) = wanted.last().filter(|_| pauses) {
                 port.look_up(position(in_gap, how.reverse), deadline)
                     .await
                     .outcome()
                     .map_err(read_failure)?;
             }
+
             for Sent { route, wanted: mut asked, at, reply } in sent {
                 let pages = match reply.await.of_leader() {
+                    // The leader is checking that this client is alive. The repeated request keeps its ticket.
                     Ok(LeaderReply::AskAgain) => Vec::new(),
                     Ok(reply) => {
+                        // A node that responds in the format of release 0.3 reads only one key per request.
                         keys_max = if let LeaderReply::Page(_) = reply { 1 } else { keys_max };
                         self.accept(reply, route, &asked, at, how.reverse, mode)
                             .ok_or_else(|| read_failure(Reply::MISFIT))?
                     }
                     Err(failure) => {
                         match failure {
-                            // A node refuses reads while large answers pile up, and these may be this read's own.
+                            // A node rejects reads while large responses pile up, and those may be this read's own.
                             Reply::Refused(Refusal::Busy(_)) if count > 1 => requests_max = count / 2,
                             _ => port
                                 .mend_route(&position(&asked[0].0, how.reverse), failure, deadline)
@@ -184,17 +215,21 @@ impl Reader {
                         Vec::new()
                     }
                 };
+                // A response may cover only the first of the spans. The rest are requested again.
                 asked.drain(..pages.len()).zip(pages).for_each(|((_, at), page)| take(at, page));
                 wanted.append(&mut asked);
             }
+
             if pauses {
                 backoff.wait(port, deadline).await.map_err(read_failure)?;
             }
         }
+
         if mode == Mode::Unchecked { Ok(()) } else { self.settle(deadline).await }
     }
 
-    /// Asks the shard of the last span for those that it has. `None` = there is none, or the map has a gap there.
+    /// Removes the trailing spans that belong to one shard from `wanted`, and sends a request for them. Returns
+    /// `None` if `wanted` is empty, or if the routing table does not know the shard of the last span.
     fn send(
         &self,
         wanted: &mut Vec<Wanted>,
@@ -206,10 +241,12 @@ impl Reader {
         let (port, (last, _)) = (&*self.caller.port, wanted.last()?);
         let map = port.routing_table().map();
         let shard = shard_of(&map, last, how.reverse).filter(|it| it.epoch.range > 0)?;
+        // A count of 0 means a range that extends beyond the shard. It is sent alone, clipped to the shard.
         let count =
             wanted.iter().rev().take(keys_max).take_while(|(span, _)| span.lies_in(&shard.range)).count();
         let (route, left) = (shard.route(), wanted.len() - count.max(1));
         let wanted = if left == 0 { std::mem::take(wanted) } else { wanted.split_off(left) };
+
         let (mut reads, mut state) = (how.clone(), self.state.lock());
         if mode == Mode::ForUpdate {
             state.place.join(port);
@@ -223,6 +260,8 @@ impl Reader {
             let own = || span.clip(&shard.range).expect("the shard has the range's first key").into();
             (if count > 0 { span.clone() } else { own() }, access)
         }));
+
+        // The time must be taken before the request leaves, because the result counts as valid until then.
         let at = state.moment.tick(port.now());
         drop(state);
         self.maybe_renew();
@@ -234,7 +273,7 @@ impl Reader {
         })
     }
 
-    /// Notes the pages of a reply. `None` = they aren't what was asked for.
+    /// Checks a response and records its pages. Returns `None` if they do not match the request.
     fn accept(
         &self,
         reply: LeaderReply,
@@ -245,16 +284,20 @@ impl Reader {
         mode: Mode,
     ) -> Option<Vec<Page>> {
         let (port, mut state) = (&*self.caller.port, self.state.lock());
+        // Only a leader that supports claims responds with `Pages`.
         state.place.has_line = matches!(reply, LeaderReply::Pages(_));
         let Pages { pages, age_ns, highest_ticket, are_claimed } = match reply {
             LeaderReply::Pages(found) => found,
             LeaderReply::Page(page) => Pages::undated(vec![page]),
             _ => return None,
         };
+
         let all_fit = pages.iter().zip(asked).all(|(page, (span, _))| begins(page, span, reverse));
         let first = pages.first().filter(|_| all_fit && pages.len() <= asked.len())?;
+
         port.hear_of_ticket(highest_ticket);
         if mode != Mode::Unchecked {
+            // All pages of one response were read from one state and under one lock.
             let has_broken =
                 state.moment.add((route, first.lock), &first.covered, sent_at, age_ns, port.now());
             state.is_overtaken |= has_broken || are_claimed;
@@ -263,12 +306,15 @@ impl Reader {
         Some(pages)
     }
 
-    /// Waits until all reads so far are known to fit each other. That takes two rounds at most.
+    /// Waits until all reads so far are known to be consistent. That takes at most two rounds: one that was already
+    /// in flight, and one that starts after it.
     async fn settle(self: &Arc<Self>, deadline: Nanos) -> Result<(), TransactError> {
         let mut tick = None;
         loop {
             let (round, begun) = {
                 let State { moment, round, .. } = &mut *self.state.lock();
+                // Keep the tick of the first iteration, so that responses which arrive later cannot delay this read
+                // forever.
                 let tick = *tick.get_or_insert_with(|| moment.tick(0));
                 if moment.is_settled(tick) {
                     return Ok(());
@@ -281,7 +327,7 @@ impl Reader {
         }
     }
 
-    /// A lock doesn't outlast its leader or its range.
+    /// Runs one validation round, and wakes the reads that wait for it.
     async fn validate(self: Arc<Self>, began: Nanos, locks: Vec<LockId>, deadline: Nanos) {
         let (port, reader, mut result) = (&*self.caller.port, self.id, Ok(()));
         let ask = |(route, lock)| port.ask_leader(route, LeaderRequest::Validate { reader, lock }, deadline);
@@ -289,11 +335,13 @@ impl Reader {
             result = Err(match reply.await.of_leader() {
                 Ok(LeaderReply::Done) => continue,
                 Ok(LeaderReply::Broken) => TransactError::Conflict,
+                // A lock does not survive a change of leader or of range, so there is no point in rerouting.
                 Err(failure) if failure.is_of_routing() => TransactError::Conflict,
                 other => read_failure(other.err().unwrap_or(Reply::MISFIT)).into(),
             });
             break;
         }
+
         let mut state = self.state.lock();
         if result.is_ok() {
             state.moment.end_round(began);
@@ -303,8 +351,8 @@ impl Reader {
         round.keep(result);
     }
 
-    /// Renews the call's claims and this attempt's optimistic locks, if that is due. Every read and write calls it, so
-    /// both last while the transaction is in use, even in shards that it doesn't return to.
+    /// Renews the call's claims and this attempt's optimistic locks if they are due. Every read and write calls
+    /// this, so both last while the transaction is in use, even in shards that it does not access again.
     pub(super) fn maybe_renew(&self) {
         let port = &*self.caller.port;
         let mut state = self.state.lock();
@@ -318,7 +366,7 @@ impl Reader {
         }
     }
 
-    /// Takes the call's place in line away from this attempt.
+    /// Takes the call's ticket and claims from this attempt, to pass them to the next one or to release them.
     pub(super) fn take_place(&self) -> Place {
         std::mem::take(&mut self.state.lock().place)
     }
@@ -326,6 +374,7 @@ impl Reader {
 
 impl Drop for Reader {
     fn drop(&mut self) {
+        // Nobody waits for these requests. If one is lost, the leader expires the claim or lock.
         let (port, reader) = (&*self.caller.port, self.id);
         self.take_place().leave(port);
         for route in self.state.get_mut().moment.locked_shards() {
@@ -334,6 +383,7 @@ impl Drop for Reader {
     }
 }
 
+/// The position at which a read of the span starts, for routing.
 fn position(span: &Span, reverse: bool) -> Position {
     match span {
         Span::Range(_, end) if reverse => Position::Below(end.to_bytes()),
@@ -345,10 +395,12 @@ fn shard_of<'a>(map: &'a ShardMap, span: &Span, reverse: bool) -> Option<&'a Des
     if reverse { position(span, reverse).entry_in(map) } else { map.locate(span.start()) }
 }
 
-/// Whether a page covers the beginning of what was asked. A faulty node could make a scan jump, or never end.
+/// Whether a page covers the beginning of the requested span, and contains only rows that it covers. Without this
+/// check, a faulty node could make a scan skip rows or never end.
 fn begins(Page { covered, rows, .. }: &Page, asked: &Span, reverse: bool) -> bool {
     let fits = match (covered, asked) {
         (Span::Range(start, end), Span::Range(first, last)) => {
+            // A span overlaps itself only if it is not empty.
             covered.overlaps(covered)
                 && covered.lies_in(&asked.to_range())
                 && if reverse { end == last } else { start == first }

@@ -1,7 +1,12 @@
-//! [`Resolver`]: has prepared parts written or dropped, and their commit records forgotten. Whatever it fails to do, a
-//! leader asks for again.
+//! [`Resolver`] runs the second phase of a commit: it has prepared parts written or discarded, and then has the
+//! commit records removed.
 //!
-//! Invariant: a record is forgotten only when shards that cover all its spans have resolved its parts.
+//! It works for the node's coordinator, which aborts failed attempts, and for the node's shard leaders, which emit
+//! a `Recovery` for each new commit record and each overdue part. All its requests are idempotent and best effort,
+//! because a leader repeats its `Recovery` for as long as the part or record exists.
+//!
+//! Invariant: a commit record is removed only after shards that cover all its spans have resolved their parts. A
+//! part that outlived the record would be aborted.
 
 use crate::op::Reply;
 use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
@@ -16,20 +21,20 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// How long finished records gather for one `Forget` per shard.
+/// How long finished records are collected, so that each shard needs only one `Forget` for them.
 const FORGET_AFTER_NS: Nanos = 100 * MS;
-/// Most parts that one log entry resolves.
+/// The maximum number of parts that one log entry resolves.
 const PARTS_MAX: usize = 1024;
 
-/// Where a transaction has a part.
+/// A transaction, and a span in which it has a prepared part.
 type Locked = (TransactionId, Span);
 
-/// Ends the transactions that are decided, for one node.
+/// Resolves decided transactions on behalf of one node.
 pub struct Resolver {
     port: Arc<dyn Port>,
-    /// The cluster has version 0.4.
+    /// The cluster has reached version 0.4, so `CommitAll` may be used.
     pub(super) is_upgraded: AtomicBool,
-    /// The primary key and the id of each record that may be forgotten.
+    /// The primary key and the id of each commit record that is ready to be removed.
     finished: Mutex<Vec<(SmallBytes, TransactionId)>>,
 }
 
@@ -42,13 +47,14 @@ impl Resolver {
         Arc::new(Self { port, is_upgraded: AtomicBool::new(false), finished: Mutex::default() })
     }
 
-    /// Begins to drop the parts of a transaction that surely hasn't committed.
+    /// Starts to discard the parts of a transaction that is guaranteed not to have committed.
     pub(super) fn abort(self: &Arc<Self>, id: TransactionId, spans: Vec<Span>) {
         let (this, deadline) = (Arc::clone(self), self.port.now() + UNAWAITED_NS);
         spawn(async move { drop(this.resolve(parts_of(id, spans).collect(), false, deadline).await) });
     }
 
-    /// Begins what the leaders of a core have asked for in one turn. The commits among it share their requests.
+    /// Starts the recoveries that a core's leaders have requested in one turn. Committed transactions are resolved
+    /// together, so that they share requests.
     pub fn recover(self: &Arc<Self>, recoveries: Vec<Recovery>) {
         let (now, mut records, mut parts, mut deadline) = (self.port.now(), Vec::new(), Vec::new(), 0);
         for Recovery { id, primary, spans, has_record, patience_ns } in recoveries {
@@ -58,6 +64,7 @@ impl Resolver {
                 deadline = deadline.max(now + patience_ns);
                 continue;
             }
+            // This leader has an overdue part, and only the primary knows the outcome.
             let this = Arc::clone(self);
             spawn(async move {
                 if let Some(commits) = this.check_status(id, primary, now + patience_ns).await {
@@ -65,6 +72,7 @@ impl Resolver {
                 }
             });
         }
+
         let this = Arc::clone(self);
         spawn(async move {
             let unresolved = this.resolve(parts, true, deadline).await;
@@ -73,7 +81,8 @@ impl Resolver {
         });
     }
 
-    /// Whether the transaction has committed; if not, it never will. `None` = the primary doesn't say.
+    /// Asks the primary whether the transaction has committed. If it has not, it never will. Returns `None` if the
+    /// primary gives no answer.
     async fn check_status(&self, id: TransactionId, primary: SmallBytes, deadline: Nanos) -> Option<bool> {
         let (port, position) = (&*self.port, Position::At(primary.to_bytes()));
         let request = LeaderRequest::Cleanup(Cleanup::CheckStatus { id, primary });
@@ -87,7 +96,8 @@ impl Resolver {
         }
     }
 
-    /// Returns the transactions of which a part may be left.
+    /// Writes or discards the parts, retrying until the deadline. Returns the transactions that may still have a
+    /// part.
     async fn resolve(
         &self,
         mut parts: Vec<Locked>,
@@ -97,6 +107,7 @@ impl Resolver {
         let (mut backoff, mut unresolved) = (Backoff::default(), BTreeSet::new());
         let together = if commits && self.is_upgraded.load(Relaxed) { PARTS_MAX } else { 1 };
         loop {
+            // Route again in each iteration, because a shard may have split since the part was prepared.
             let (routed, mut sent) = (self.route(std::mem::take(&mut parts)), Vec::new());
             for group in routed.chunk_by(|one, other| one.0 == other.0).flat_map(|all| all.chunks(together)) {
                 let cleanup = match group {
@@ -124,7 +135,7 @@ impl Resolver {
         }
     }
 
-    /// The parts in order of their shards. Those that a split has parted are cut.
+    /// Routes the parts and sorts them by shard. A span that a split has divided goes to each shard that it covers.
     fn route(&self, parts: Vec<Locked>) -> Vec<(Route, Locked)> {
         let (map, mut routed) = (self.port.routing_table().map(), Vec::with_capacity(parts.len()));
         for (id, span) in parts {
@@ -140,7 +151,8 @@ impl Resolver {
         routed
     }
 
-    /// The first records that are finished wait for others, and have all of them forgotten.
+    /// Has commit records removed in batches. The call that finds the list empty waits for more records, and then
+    /// sends the requests for all of them.
     async fn forget(&self, records: Vec<(SmallBytes, TransactionId)>) {
         {
             let mut finished = self.finished.lock();

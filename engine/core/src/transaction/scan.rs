@@ -1,4 +1,5 @@
-//! A transaction's scans that keep one page in memory: page by page, as an iterator, or as a stream.
+//! Scans within a transaction that keep only one page in memory. They are available page by page, as an iterator
+//! and as a stream. Every page that is read becomes a condition of the commit.
 
 use super::Transaction;
 use crate::bounds::{KeyBounds, half_open, with_prefix};
@@ -14,15 +15,16 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::{fmt, vec};
 
-/// Most stored rows of a page.
+/// The maximum number of stored rows in a page.
 const PAGE_ROWS_MAX: usize = 10_001;
-/// An iterator or a stream may be left early, so its first page is short. Each further one is four times as long.
+/// The size of the first page of an iterator or a stream. It is small because the application may stop early. Each
+/// following page is four times as large.
 const FIRST_PAGE_ROWS: usize = 256;
 
 type Page = Option<Result<Vec<Row>, TransactError>>;
 
 impl Transaction {
-    /// [`Transaction::scan`] in pages of up to 1 MiB of stored rows.
+    /// Like [`Transaction::scan`], but returns the rows in pages of up to 1 MiB of stored rows.
     pub fn pages(&self, ScanOptions { start, end, limit, reverse }: ScanOptions) -> TransactionPages {
         let range = Span::from(KeyRange { start, end });
         TransactionPages {
@@ -34,7 +36,8 @@ impl Transaction {
         }
     }
 
-    /// Scans a range of keys row by row. Iterate over the result, or call [`TransactionScan::stream`].
+    /// Scans a range of keys row by row. Iterate over the result, or call [`TransactionScan::stream`] in async
+    /// code.
     pub fn scan_range(&self, range: impl KeyBounds) -> TransactionScan {
         let range = half_open(&range);
         let KeyRange { start, end } = range.clone().unwrap_or_else(KeyRange::all);
@@ -45,36 +48,36 @@ impl Transaction {
         }
     }
 
-    /// [`Transaction::scan_range`] over all keys that begin with `prefix`.
+    /// Like [`Transaction::scan_range`], for all keys that start with `prefix`.
     pub fn scan_prefix(&self, prefix: impl AsRef<[u8]>) -> TransactionScan {
         self.scan_range(with_prefix(prefix.as_ref()))
     }
 }
 
-/// A transaction's scan, page by page: [`Transaction::pages`].
+/// A page-by-page scan within a transaction, created by [`Transaction::pages`].
 ///
-/// Each page has the client's deadline, and shows the writes that the transaction has made by then. A page may be
-/// empty. After an error the next call tries the same page again.
+/// The client's timeout applies to each page, and each page reflects the writes that the transaction has made by
+/// then. A page may be empty. After an error, the next call retries the same page.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 #[must_use = "pages are read as they are asked for"]
 pub struct TransactionPages {
     transaction: Transaction,
-    /// What is left of the range.
+    /// The part of the range that has not been read yet.
     rest: Option<KeyRange>,
-    /// Rows that the limit still allows.
+    /// The number of rows that the limit still allows.
     left: usize,
     page_rows: usize,
     how: Reads,
 }
 
 impl TransactionPages {
-    /// The next page; `None` after the last one.
+    /// Reads the next page, or returns `None` after the last one.
     pub async fn next(&mut self) -> Option<Result<Vec<Row>, TransactError>> {
         self.next_by(self.transaction.deadline()).await.transpose()
     }
 
-    /// [`TransactionPages::next`] on this thread.
+    /// Blocking version of [`TransactionPages::next`].
     pub fn next_blocking(&mut self) -> Option<Result<Vec<Row>, TransactError>> {
         let transaction = self.transaction.clone();
         transaction.wait(self.next_by(transaction.deadline())).transpose()
@@ -84,7 +87,7 @@ impl TransactionPages {
         let Some(range) = self.rest.clone().filter(|_| self.left > 0) else {
             return self.transaction.check_goes_on().map(|()| None);
         };
-        // A page may end right behind a longest key.
+        // A bound may be one byte longer than a key, because a page can end directly after a key of maximum length.
         let longest = range.start.len().max(range.end.len()).saturating_sub(1);
         if longest > KEY_BYTES_MAX {
             return Err(ReadError::from(CommandError::KeyTooLong(longest)).into());
@@ -100,8 +103,10 @@ impl TransactionPages {
     }
 }
 
-/// A transaction's scan that hasn't begun: [`Transaction::scan_range`]. It yields [`Row`]s, or keys alone. A `for` loop
-/// reads it on this thread, and [`TransactionScan::stream`] reads it in async code. An error is the last item.
+/// A scan within a transaction that has not started yet, created by [`Transaction::scan_range`].
+///
+/// It yields [`Row`]s, or only keys. A `for` loop reads it on the calling thread, and [`TransactionScan::stream`]
+/// reads it in async code. The scan ends after an error.
 ///
 /// Whole pages become conditions of the commit, so set a [`limit`](Self::limit) if you need only the first rows.
 #[derive(Clone, Debug)]
@@ -113,7 +118,7 @@ pub struct TransactionScan<T = Row> {
 }
 
 impl TransactionScan {
-    /// Yields keys alone. The values don't cross the network, but a change of one is still a conflict.
+    /// Yields only the keys. The values are not sent over the network, but a change to one still causes a conflict.
     pub fn keys_only(mut self) -> TransactionScan<Bytes> {
         self.pages.how.is_keys_only = true;
         TransactionScan { pages: self.pages, item: |row| row.key }
@@ -121,7 +126,7 @@ impl TransactionScan {
 }
 
 impl<T> TransactionScan<T> {
-    /// Yields at most `limit` items, and none for 0.
+    /// Yields at most `limit` items. A limit of 0 yields none.
     pub fn limit(mut self, limit: usize) -> Self {
         self.pages.left = limit;
         self
@@ -133,7 +138,7 @@ impl<T> TransactionScan<T> {
         self
     }
 
-    /// The items as a [`Stream`], for any executor.
+    /// Returns the items as a [`Stream`], which works with any executor.
     pub fn stream(self) -> TransactionStream<T> {
         TransactionStream { rows: self.into_iter(), fetch: None }
     }
@@ -148,12 +153,12 @@ impl<T> IntoIterator for TransactionScan<T> {
     }
 }
 
-/// The items of a [`TransactionScan`], read on this thread.
+/// A blocking iterator over the items of a [`TransactionScan`].
 #[derive(Debug)]
 #[non_exhaustive]
 #[must_use = "rows are read as they are asked for"]
 pub struct TransactionRows<T = Row> {
-    /// `None` after the last page, and while a stream fetches one.
+    /// `None` after the last page, and while a stream is fetching a page.
     pages: Option<TransactionPages>,
     page: vec::IntoIter<Row>,
     item: fn(Row) -> T,
@@ -182,11 +187,11 @@ pub struct TransactionStream<T = Row> {
     fetch: Option<Fetch>,
 }
 
-/// The request for a page. It owns the pages meanwhile.
+/// A page request in flight. It owns the `TransactionPages` until it completes.
 type Fetch = Pin<Box<dyn Future<Output = (Page, TransactionPages)> + Send>>;
 
 impl<T> TransactionStream<T> {
-    /// The next item, or `None` after the last one. Dropping the future loses no item.
+    /// Returns the next item, or `None` after the last one. This is cancel safe: dropping the future loses no item.
     pub async fn next(&mut self) -> Option<Result<T, TransactError>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }

@@ -1,8 +1,8 @@
-//! [`Service`]: where a node takes the transactions and snapshots of its clients, local and remote.
+//! [`Service`] is a node's entry point for the transactions and snapshots of its embedded and remote clients.
 //!
-//! Older releases can't apply a transaction's log entries. So the node where a request comes in lets it pass only when
-//! a committed registry says that the cluster has enabled transactions. Leaders don't ask, so an old copy of the
-//! registry never keeps a lock from being freed.
+//! Releases before 0.3 cannot apply a transaction's log entries. The node that receives a request therefore admits
+//! it only once a committed registry says that the cluster has enabled transactions. Shard leaders do not repeat
+//! this check, so an outdated copy of the registry can never prevent a lock from being released.
 
 use super::Coordinator;
 use crate::metrics::CoreMetrics;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// A node's coordinator, behind the check that transactions are enabled.
+/// A node's coordinator, guarded by the check that transactions are enabled.
 pub struct Service {
     coordinator: Arc<Coordinator>,
     cores: Arc<dyn Port>,
@@ -36,7 +36,7 @@ impl Service {
         Self { coordinator, cores, cluster_state, is_enabled: AtomicBool::new(false) }
     }
 
-    /// Whether the op may go straight to its core.
+    /// Whether the op needs neither the coordinator nor any check, and may be sent directly to its core.
     pub fn passes(&self, op: &Op) -> bool {
         self.is_enabled.load(Relaxed) && matches!(op, Op::Leader(..)) && self.coordinator.is_upgraded()
     }
@@ -47,7 +47,7 @@ impl Service {
         }
     }
 
-    /// Begins what the leaders of a core have asked for.
+    /// Starts the recoveries that a core's leaders have requested.
     pub fn recover(&self, recoveries: Vec<Recovery>) {
         self.look_for_upgrade();
         self.coordinator.resolver.recover(recoveries);
@@ -61,8 +61,8 @@ impl Service {
         self.coordinator.serve(op, deadline).await
     }
 
-    /// The node's copy of the registry may be old, or a new cluster may have none yet. So the placement driver is
-    /// asked.
+    /// Waits until transactions are enabled, and asks the placement driver to enable them if necessary. The node's
+    /// own copy of the registry is not enough, because it may be outdated, or missing in a new cluster.
     async fn await_enabled(&self, deadline: Nanos) -> Outcome<()> {
         let state = || self.cluster_state.registry().map(|registry| registry.transactions);
         self.cluster_state.check_machine().map_err(Reply::bad)?;
@@ -81,6 +81,9 @@ impl Service {
             };
             backoff.wait(&*self.cores, deadline).await.map_err(|_| failure)?;
         }
+
+        // If the local registry is still behind, ask for the cluster version too. Otherwise the first requests
+        // would be restricted to the features of release 0.3.
         self.look_for_upgrade();
         if state() != Some(Transactions::On)
             && let Ok(MetaReply::Status(status)) =

@@ -1,9 +1,12 @@
-//! [`Sharing`]: a node takes one snapshot at a time, for all callers that wait. If the shards are being written, it
-//! then rests, so that readers can't keep the writers paused.
+//! [`Sharing`] batches snapshot requests. A node takes one snapshot at a time, over the ranges of all waiting
+//! callers. If the shards are being written, it then rests, so that a stream of readers cannot keep the writers
+//! paused.
 //!
-//! Each caller gets an id of its own, and the views that it has asked for. So it renews and releases only those.
+//! Each caller gets its own snapshot id with only the views that it asked for, and renews and releases them
+//! independently.
 //!
-//! Invariant: a caller gets only views whose pauses began after its call.
+//! Invariant: a caller only gets views whose pauses began after its call. Joining a snapshot that is already in
+//! progress could miss a write that was acknowledged before the call.
 
 use super::snapshot::{Shards, by_node, first_attempt, release_views};
 use crate::op::{HeldView, HolderRequest, Op, Reply};
@@ -16,26 +19,27 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// The node rests this many times as long as it has paused writers.
+/// After a snapshot, the node rests this many times as long as it paused the writers.
 const REST_PER_PAUSE: u64 = 3;
-/// No further caller joins a snapshot whose ranges have this many bytes.
+/// No more callers join a snapshot once its range bounds total this many bytes.
 const BYTES_MAX: usize = 1 << 20;
-/// How long the nodes may take to hand their views to the callers.
+/// The timeout for registering the shared views under each caller's id.
 const SHARE_NS: Nanos = 1_000 * MS;
 
+/// A caller that waits for a snapshot.
 struct Asker {
     shards: Shards,
-    /// How long the messages of its pauses may travel.
+    /// The time to allow for the network round trips of its pauses.
     travel_ns: Nanos,
     slot: Arc<Slot>,
 }
 
-/// The callers that wait for a snapshot at one node.
+/// The queue of callers that wait for a snapshot at one node.
 pub(super) struct Sharing {
     port: Arc<dyn Port>,
-    /// `None` = no task serves them.
+    /// `None` while no task is serving the queue.
     askers: Mutex<Option<VecDeque<Asker>>>,
-    /// The shards of the last snapshot, each with its log index.
+    /// The shards of the previous snapshot, each with its log index.
     last: Mutex<BTreeSet<(u64, u64)>>,
 }
 
@@ -44,7 +48,7 @@ impl Sharing {
         Arc::new(Self { port, askers: Mutex::default(), last: Mutex::default() })
     }
 
-    /// Is answered by the snapshot, or by why the attempt has failed.
+    /// Queues a caller. The result is its snapshot, or the reason why the shared attempt failed.
     pub(super) fn take(self: &Arc<Self>, shards: Shards, travel_ns: Nanos) -> Wait {
         let (slot, mut askers) = (Slot::new(), self.askers.lock());
         let is_idle = askers.is_none();
@@ -56,6 +60,7 @@ impl Sharing {
         Wait { slot, deadline: Nanos::MAX }
     }
 
+    /// Takes the callers for the next snapshot. If there are none, marks the queue as idle and returns `None`.
     fn next_askers(&self) -> Option<Vec<Asker>> {
         let (mut all, mut bytes) = (self.askers.lock(), 0);
         all.take_if(|it| it.is_empty());
@@ -74,6 +79,7 @@ impl Sharing {
             let travel_ns = askers.iter().map(|it| it.travel_ns).fold(0, Nanos::max);
             let views = first_attempt(&*self.port, union(&askers), id, travel_ns).await;
             let rest_ns = REST_PER_PAUSE * (self.port.now() - began);
+            // If no log index has advanced since the previous snapshot, nobody is writing and no rest is needed.
             let states = BTreeSet::from_iter(views.iter().flatten().map(|view| (view.shard, view.index)));
             let is_quiet = views.is_ok() && states.is_subset(&self.last.lock());
             *self.last.lock() = states;
@@ -85,6 +91,7 @@ impl Sharing {
                         .and_then(|late| late.pop_front_if(|it| it.shards == askers[0].shards)),
                 );
             }
+
             match (views, &askers[..]) {
                 (Ok(views), [only]) => only.slot.answer(Reply::Snapshot((id, views).into())),
                 (Ok(views), _) => spawn(share(self.port.clone(), id, views, askers)),
@@ -105,7 +112,7 @@ fn union(askers: &[Asker]) -> Shards {
     all.into_iter().map(|(route, spans)| (route, Vec::from_iter(spans))).collect()
 }
 
-/// Makes a snapshot for each caller out of the common one.
+/// Derives a separate snapshot for each caller from the common one.
 async fn share(port: Arc<dyn Port>, common: u128, views: Vec<HeldView>, askers: Vec<Asker>) {
     let by_shard = BTreeMap::from_iter(views.iter().map(|view| (view.shard, view)));
     let (mut snapshots, mut shares) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());

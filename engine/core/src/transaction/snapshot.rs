@@ -1,9 +1,14 @@
-//! Takes a snapshot across shards. Nothing is logged.
+//! Takes a consistent snapshot across shards. Without timestamps, that requires a moment at which none of the
+//! ranges is being written, so the writers are paused briefly. Nothing is written to the Raft logs.
 //!
-//! 1. Each shard is pinged. That wakes quiet groups, and shows that all have leaders, before any writer waits.
+//! 1. The coordinator pings each shard. This wakes idle groups and confirms that all have leaders before any writer
+//!    has to wait.
 //! 2. Each leader pauses the writers of the ranges, and takes a view.
-//! 3. When all have, each is told to resume, and says whether its pause was unbroken. If all were, the views were all
-//!    current at one moment.
+//! 3. When all leaders have a view, each is told to resume, and reports whether its pause was unbroken. If all
+//!    were, the pauses overlapped, so all views were current at the same moment.
+//!
+//! A pause breaks at its time limit, so a coordinator that dies cannot block writers for long. After a broken pause
+//! the coordinator releases the views and tries again with a longer limit.
 
 use super::sharing::Sharing;
 use crate::op::{HeldView, HolderRequest, Op, Outcome, Reply};
@@ -14,28 +19,28 @@ use floe_shard::{BusyReason, KEY_BYTES_MAX, KeyRange, LeaderReply, LeaderRequest
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-/// Most ranges of one snapshot.
+/// The maximum number of ranges in one snapshot.
 const RANGES_MAX: usize = 256;
-/// The list of a snapshot's views must fit a frame.
+/// The list of a snapshot's views must fit in one frame.
 const VIEWS_BYTES_MAX: usize = 16 << 20;
-/// A pause breaks by itself after the first of these, plus the second for each shard. That doubles with each attempt
-/// that fails, up to the third. With very many shards it doubles once.
+/// The time limit of a pause starts at `PAUSE_NS`, plus `PAUSE_PER_SHARD_NS` for each shard. It doubles after each
+/// failed attempt, up to `PAUSE_NS_MAX` or twice the initial limit, whichever is higher.
 const PAUSE_NS: Nanos = 50 * MS;
 const PAUSE_PER_SHARD_NS: Nanos = 50_000;
 const PAUSE_NS_MAX: Nanos = 2_000 * MS;
-/// For a backup each shard adds this instead, since its view is a checkpoint.
+/// Replaces `PAUSE_PER_SHARD_NS` for a backup, whose views are checkpoints and take longer to create.
 const PAUSE_PER_CHECKPOINT_NS: Nanos = 200_000;
-/// Where leaders are far, a pause may last this many times as long as the pings have taken.
+/// On a slow network, a pause may last this many times as long as the pings took.
 const PINGS_PER_PAUSE: u64 = 3;
-/// After an attempt that has failed, writers get this many times as long as it has paused them.
+/// After a failed attempt, the writers get this many times as long as it paused them.
 const WRITERS_SHARE: u64 = 10;
-/// Requests under way at a time. They leave room for other callers under the default `requests_max`.
+/// The maximum number of requests in flight. It leaves room for other callers under the default `requests_max`.
 const WINDOW_MAX: usize = 8192;
 
-/// Ranges in order, none of which is empty or touches another.
+/// Sorts the ranges, drops empty ones, and merges those that overlap or touch.
 ///
 /// # Errors
-/// They break a limit.
+/// There are too many ranges, or a bound is too long.
 pub fn normalized(mut ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>, String> {
     ranges.retain(|range| range.end.is_empty() || range.start < range.end);
     ranges.sort_by(|one, other| one.start.cmp(&other.start));
@@ -55,11 +60,13 @@ pub fn normalized(mut ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>, String> {
     }
 }
 
-/// The shards of a snapshot, each with its keys there.
+/// The shards of a snapshot, each with the spans that it contributes.
 pub(super) type Shards = Vec<(Route, Vec<Span>)>;
 
-/// With `sharing`, the first attempt is made together with other callers. Later ones are made alone, so that one
-/// caller's stuck key holds up no other.
+/// Takes a snapshot, retrying until the deadline.
+///
+/// With `sharing`, the first attempt is made together with other callers. Retries are made alone, so that a locked
+/// key in one caller's range does not hold up the others.
 pub(super) async fn take(
     port: &dyn Port,
     mut sharing: Option<&Arc<Sharing>>,
@@ -80,6 +87,7 @@ pub(super) async fn take(
                     _ => continue,
                 }
             }
+
             let (began, id) = (port.now(), backup.unwrap_or_else(|| port.random_id()));
             let per_shard_ns = if backup.is_some() { PAUSE_PER_CHECKPOINT_NS } else { PAUSE_PER_SHARD_NS };
             let first_ns = PAUSE_NS.max(travel_ns) + per_shard_ns * shards.len() as u64;
@@ -97,7 +105,7 @@ pub(super) async fn take(
     }
 }
 
-/// The shards that have keys of the ranges, in order, each with those keys.
+/// Returns the shards that overlap the ranges, in key order, each with its part of them.
 fn shards_of(port: &dyn Port, ranges: &[KeyRange]) -> Outcome<Shards> {
     let (map, mut shards, mut bytes) = (port.routing_table().map(), Shards::new(), 0);
     for range in ranges {
@@ -118,16 +126,16 @@ fn shards_of(port: &dyn Port, ranges: &[KeyRange]) -> Outcome<Shards> {
     Ok(shards)
 }
 
-/// Asks more leaders than a core takes requests.
+/// Sends requests to many leaders, in windows, because there may be more shards than a core accepts requests.
 struct Leaders<'a> {
     port: &'a dyn Port,
-    /// Requests that are sent together. It shrinks when a core is busy.
+    /// The number of requests that are sent together. It shrinks when a core is busy.
     window: usize,
 }
 
 impl Leaders<'_> {
-    /// Hands each result to `take`, in any order, until that fails. A request that finds a core busy is sent again, as
-    /// long as others get through.
+    /// Passes each result to `take`, in any order, and stops if that fails. A request that is rejected as busy is
+    /// retried as long as other requests get through.
     async fn ask(
         &mut self,
         mut requests: VecDeque<(Route, LeaderRequest)>,
@@ -157,7 +165,7 @@ impl Leaders<'_> {
     }
 }
 
-/// Whether the map is right. It waits for the shards' leaders.
+/// Waits until every shard has a leader. Returns `false` if the routing table turns out to be outdated.
 async fn ping(leaders: &mut Leaders<'_>, shards: &[(Route, Vec<Span>)], deadline: Nanos) -> Outcome<bool> {
     let (pings, mut is_right) =
         (shards.iter().map(|(route, _)| (*route, LeaderRequest::Ping)).collect(), true);
@@ -171,7 +179,7 @@ async fn ping(leaders: &mut Leaders<'_>, shards: &[(Route, Vec<Span>)], deadline
     leaders.ask(pings, deadline, take).await.map(|()| is_right)
 }
 
-/// One attempt with the shortest pauses.
+/// Makes one attempt with the initial time limit.
 pub(super) async fn first_attempt(
     port: &dyn Port,
     shards: Shards,
@@ -182,6 +190,7 @@ pub(super) async fn first_attempt(
     attempt(&mut Leaders { port, window: WINDOW_MAX }, shards, snapshot, false, limit_ns).await
 }
 
+/// Pauses all shards, resumes them, and returns their views if no pause broke.
 async fn attempt(
     leaders: &mut Leaders<'_>,
     shards: Shards,
@@ -199,7 +208,9 @@ async fn attempt(
         Ok(())
     };
     leaders.ask(shards.into_iter().map(pause).collect(), port.now() + limit_ns, take).await?;
-    // No core is too busy for these.
+
+    // Resume every paused shard even after a failure, so that its writers do not wait for the time limit. These
+    // requests need no window, because a core never rejects them as busy.
     let (keeps_view, until, mut views) = (failure.is_none(), port.now() + 2 * limit_ns, Vec::new());
     let resume = |(route, pause)| port.ask_leader(route, LeaderRequest::Resume { pause, keeps_view }, until);
     for result in Vec::from_iter(paused.into_iter().map(resume)) {
@@ -210,13 +221,14 @@ async fn attempt(
             }
         }
     }
+
     views.sort_by(|one, other| one.span.start().cmp(other.span.start()));
     let Some(failure) = failure else { return Ok(views) };
     release_views(port, snapshot, &views, is_for_backup);
     Err(failure)
 }
 
-/// Tells the nodes to let go of views, without waiting. A node that doesn't hear it does so after a while.
+/// Tells the nodes to release views, without waiting. If a request is lost, the views expire.
 pub(super) fn release_views(port: &dyn Port, snapshot: u128, views: &[HeldView], are_checkpoints: bool) {
     for (node, numbers) in by_node(views) {
         let request = match are_checkpoints {
@@ -227,7 +239,7 @@ pub(super) fn release_views(port: &dyn Port, snapshot: u128, views: &[HeldView],
     }
 }
 
-/// The numbers of the views that each node holds.
+/// Groups the view numbers by the node that holds them.
 pub(super) fn by_node(views: &[HeldView]) -> BTreeMap<NodeId, Vec<u64>> {
     let mut by_node = BTreeMap::<_, Vec<_>>::new();
     views.iter().for_each(|view| by_node.entry(NodeId(view.node)).or_default().push(view.number));

@@ -1,4 +1,8 @@
-//! [`Turn`]: a commit that was refused claims its keys in all its shards, and waits until it is first in each.
+//! [`Turn`] queues a commit that was rejected because of a lock, a claim or a pause. The coordinator claims the
+//! commit's keys in all its shards, waits until it is first in each queue, and only then tries again.
+//!
+//! This cannot deadlock, because the commit keeps no locks while it waits, and all shards order claims by the same
+//! ticket.
 
 use super::plan::Plan;
 use crate::op::{Op, Outcome, Reply, Transact};
@@ -11,18 +15,19 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 
-/// The size of the keys that a commit claims in one shard. Its further keys stay unclaimed, because one range around
-/// them would also block keys that the client has no right to.
+/// The maximum size of the keys that a commit claims in one shard. Further keys stay unclaimed, because one range
+/// around them would also block keys that the client is not authorized to access.
 const CLAIMED_BYTES_MAX: usize = 2 << 20;
-/// With more conditions than this, the leader doesn't test them while the commit waits.
+/// If a part has more conditions than this, the leader does not check them while the commit waits.
 const TESTED_READS_MAX: usize = 2048;
 
 /// The claims of one commit.
 pub(super) struct Turn<'a> {
     port: &'a dyn Port,
-    /// The conditions are a transaction's reads, and its caller keeps the claims for another attempt.
+    /// The commit belongs to an interactive transaction. Its conditions are reads, and the client keeps the claims
+    /// for its next attempt.
     is_of_transaction: bool,
-    /// Claims that nobody needs once the commit has failed.
+    /// The claims to release if the commit fails.
     to_leave: BTreeSet<(Route, Ticket)>,
 }
 
@@ -31,10 +36,11 @@ impl<'a> Turn<'a> {
         Self { port, is_of_transaction, to_leave: BTreeSet::new() }
     }
 
-    /// Waits until nothing is in the commit's way.
+    /// Waits until nothing blocks the commit in any of its shards.
     ///
     /// # Errors
-    /// The result of this attempt. It is [`LeaderReply::Broken`] if a transaction has lost.
+    /// The result of this attempt. It is [`LeaderReply::Broken`] if a transaction's reads are outdated, so that
+    /// waiting is pointless.
     pub(super) async fn wait(&mut self, transact: &Transact, ticket: Ticket, deadline: Nanos) -> Outcome<()> {
         let Plan { primary, others } = Plan::new(transact, &self.port.routing_table().map())?;
         let mut asked = Vec::new();
@@ -44,7 +50,8 @@ impl<'a> Turn<'a> {
             asked.push((self.port.send(request.clone(), deadline), request));
             self.to_leave.extend((!self.is_of_transaction).then_some((route, ticket)));
         }
-        // Replies are taken as they come, since any of them may end the wait.
+        // Handle the responses in the order of their arrival, because any of them may end the wait or need a
+        // resend.
         let all = poll_fn(|context| {
             let mut at = 0;
             while let Some((reply, request)) = asked.get_mut(at) {
@@ -64,6 +71,8 @@ impl<'a> Turn<'a> {
     }
 
     fn claim(&self, ticket: Ticket, part: Part, is_locked: bool) -> Claim {
+        // Write claims do not conflict with each other, but write locks do. Keys that will be locked are therefore
+        // claimed for reading too, which makes the claim exclusive.
         let locked = part.changes.iter().filter(|_| is_locked).map(|it| (it.span(), Access::Read));
         let mut bytes = 0;
         let affordable = part.spans().chain(locked).take_while(|(span, _)| {
@@ -75,7 +84,7 @@ impl<'a> Turn<'a> {
         Claim { ticket, spans, reads: if tests_reads { part.checks } else { Vec::new() } }
     }
 
-    /// The commit is over. If it has succeeded, that has ended its claims.
+    /// Ends the commit. A successful commit has already released its claims, and otherwise `drop` releases them.
     pub(super) fn end(mut self, result: Outcome) -> Outcome {
         if result == Ok(Reply::Done) {
             self.to_leave.clear();

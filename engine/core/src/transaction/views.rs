@@ -1,4 +1,8 @@
-//! [`Views`]: a client's hold on a snapshot. It renews the snapshot, finds the view that has a key, and releases all.
+//! [`Views`] is the client's handle on a cross-shard snapshot. It finds the view that contains a key, renews the
+//! snapshot in the background, and releases it when dropped.
+//!
+//! Each view stays on the node that took it, so reads go to that node even if the shard has since split, moved or
+//! changed its leader.
 
 use super::Caller;
 use super::snapshot::{by_node, normalized, release_views};
@@ -18,17 +22,18 @@ use floe_shard::{
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-/// Several renewals in a row may be lost.
+/// The renewal interval. It is short enough that several renewals in a row may be lost.
 const RENEW_NS: Nanos = HELD_NS_MAX / 6;
-/// Most keys that are read at a time.
+/// The maximum number of gets in flight.
 const GETS_MAX: usize = 64;
 
-/// Where a snapshot's rows are.
+/// The views of a snapshot, and the nodes that hold them.
 pub struct Views {
     pub ranges: Vec<KeyRange>,
-    /// In order of their keys.
+    /// Sorted by key.
     held: Vec<HeldView>,
-    /// The snapshot's id, and the way to its nodes. A backup looks after its checkpoints by itself.
+    /// The snapshot's id, and the port for renewing and releasing it. `None` for a backup, which manages its
+    /// checkpoints itself.
     lease: Option<(u128, Arc<dyn Port>)>,
 }
 
@@ -47,7 +52,7 @@ impl Caller {
     }
 }
 
-/// It keeps neither the snapshot nor the client alive.
+/// Renews the snapshot until it is dropped. The task keeps neither the snapshot nor the client alive.
 async fn renew(views: Weak<Views>) {
     while let Some(pause) = views.upgrade().and_then(|it| Some(it.lease.as_ref()?.1.sleep(RENEW_NS)))
         && pause.await == Reply::Done
@@ -64,7 +69,7 @@ impl Views {
         Arc::new(Self { ranges: vec![checkpoint.span.to_range()], held: vec![checkpoint], lease: None })
     }
 
-    /// The shard and the view in which a scan of this range begins.
+    /// Returns the shard and the view in which a scan of this range starts.
     pub fn first_of(&self, range: &KeyRange, reverse: bool) -> Result<(Descriptor, ViewId), ReadError> {
         if !self.ranges.iter().any(|own| own.covers(range)) {
             let (start, end) = (escape(&range.start), escape(&range.end));
@@ -77,7 +82,7 @@ impl Views {
             false => view.span.start() <= &range.start[..],
         });
         let view = self.held[..begun].last().ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
-        // A view is read whatever has become of its shard, so neither epoch nor members matter.
+        // A view stays readable whatever happens to its shard, so the epoch and the members are placeholders.
         let descriptor = Descriptor {
             shard: ShardId(view.shard),
             range: view.span.to_range(),
@@ -89,7 +94,8 @@ impl Views {
         Ok((descriptor, ViewId { node: NodeId(view.node), number: view.number }))
     }
 
-    /// Asks for a key, or for the first page of a range, as `how` says.
+    /// Requests one key, or the first page of a range. `how` supplies the limit, the direction and the keys-only
+    /// flag.
     pub(super) fn page(
         &self,
         port: &dyn Port,
@@ -101,7 +107,7 @@ impl Views {
         let (Descriptor { shard, range, .. }, view) = self.first_of(&span.to_range(), reverse)?;
         let asked = span.clip(&range).ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
         let KeyRange { start, end } = asked.clone();
-        // An odd size asks for resume markers.
+        // An odd size requests resume markers, which let a page end early in a long run of deleted rows.
         let query =
             Query::Scan { start, end, limit, bytes_max: (PAGE_BYTES_MAX - 1) | 1, reverse, view: Some(view) };
         let consistency = Consistency::Linearizable;
@@ -116,7 +122,7 @@ impl Views {
         })
     }
 
-    /// The values of these keys.
+    /// Reads many keys, and returns their values in the order of the keys.
     pub async fn get_many(
         &self,
         port: &dyn Port,
@@ -132,7 +138,7 @@ impl Views {
             for page in pages {
                 match page?.await {
                     _ if is_busy => {}
-                    // A node refuses reads while large answers pile up, and these may be this call's own.
+                    // A node rejects reads while large responses pile up, and those may be this call's own.
                     Err(ReadError::Busy(_)) if at_once > 1 => (is_busy, at_once) = (true, at_once / 4),
                     page => values.push(page?.rows.pop().map(|(.., value)| value)),
                 }

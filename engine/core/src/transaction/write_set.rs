@@ -1,4 +1,8 @@
-//! [`WriteSet`]: what a transaction is going to write, and how its own reads see that.
+//! [`WriteSet`] is a transaction's write buffer. It also provides read-your-writes, by overlaying the buffered
+//! writes on the stored rows, and savepoints, by keeping an undo log while one exists.
+//!
+//! A stored row is *hidden* if the transaction has overwritten or deleted it. An addition does not hide a row,
+//! because its result depends on the stored value.
 
 use crate::error::{TransactError, WriteError};
 use floe_shard::command::number;
@@ -8,18 +12,21 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
 
-/// The keys of a page up to this length are remembered, since the transaction may go on to delete them all.
+/// The keys of a page with up to this many rows are remembered, in case the transaction goes on to delete them all.
 const REMEMBERED_ROWS_MAX: usize = 1024;
-/// Stretches that are known to have only rows which the transaction hides.
+/// The maximum number of ranges in `WriteSet::emptied`.
 const EMPTIED_MAX: usize = 64;
 
-/// A point to which a transaction's writes can be rolled back: `Transaction::savepoint`. While it lives, the
-/// transaction keeps what its writes replace.
+/// A point to which a transaction's writes can be rolled back, created by `Transaction::savepoint`.
+///
+/// While a savepoint exists, the transaction keeps the buffered writes that later ones replace, which costs memory.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 #[must_use = "a savepoint that is dropped can't be rolled back to"]
 pub struct Savepoint(Arc<Mark>);
 
+/// The state of the write set when a savepoint was created. `replaced` and `deleted` are the lengths of those
+/// lists.
 #[derive(Debug)]
 struct Mark {
     replaced: usize,
@@ -29,25 +36,29 @@ struct Mark {
     rejection: Option<TransactError>,
 }
 
+/// A stored row: key, version and value.
 type Stored = (SmallBytes, u64, SmallBytes);
 
-/// The deleted ranges take effect first. Each key has one effect, which sums up all that was done to it after them.
+/// The buffered writes. Range deletes are applied first. Each key then has at most one change, which combines
+/// everything that was done to it after the last range delete that covered it.
 #[derive(Default)]
 pub(super) struct WriteSet {
     deleted: Vec<KeyRange>,
     by_key: BTreeMap<SmallBytes, Change>,
-    /// The first key that was written.
+    /// The first key that was written, whose shard decides the commit.
     primary: Option<SmallBytes>,
     bytes: usize,
-    /// Why a write was rejected. The set is incomplete until it is rolled back to before that write.
+    /// The reason why a write was rejected. The set is incomplete until it is rolled back to a point before that
+    /// write.
     rejection: Option<TransactError>,
-    /// From old to new.
+    /// Oldest first.
     savepoints: Vec<Weak<Mark>>,
-    /// The effects that keys had before each write since the oldest savepoint.
+    /// The undo log: the change that each write since the oldest savepoint has replaced.
     replaced: Vec<(SmallBytes, Option<Change>)>,
-    /// The last page that was read, with its keys.
+    /// The range and the keys of the last page that was read.
     last_page: Option<(KeyRange, Vec<SmallBytes>)>,
-    /// Stretches that were read, and all of whose stored rows are hidden. They needn't be read again.
+    /// Ranges that were read and whose stored rows are all hidden. They do not need to be read again, so a loop
+    /// that repeatedly deletes the first row of a range does not rescan the rows that it has deleted.
     emptied: VecDeque<KeyRange>,
 }
 
@@ -68,7 +79,7 @@ impl WriteSet {
         self.rejection.get_or_insert(reason);
     }
 
-    /// Adds a write, or notes why it is rejected.
+    /// Buffers a write, or records why it is rejected.
     pub(super) fn apply(&mut self, change: Change) {
         if let Err(reason) = self.try_apply(change) {
             self.reject(reason);
@@ -79,10 +90,11 @@ impl WriteSet {
 
     fn try_apply(&mut self, change: Change) -> Result<(), TransactError> {
         match change.check() {
-            // There is nothing to delete, as with `Client::delete_range`.
+            // An empty range deletes nothing and is not an error, as in `Client::delete_range`.
             Err(CommandError::EmptyRange) => return Ok(()),
             checked => checked.map_err(TransactError::of_limit)?,
         }
+
         let (Span::Key(key) | Span::Range(key, _)) = change.span().cloned();
         self.primary.get_or_insert_with(|| key.clone());
         let change = match (change, self.by_key.get(&key)) {
@@ -91,11 +103,13 @@ impl WriteSet {
                 Some(amount) => Change::Add(key, amount),
                 None => return Err(TransactError::NotACounter(key.to_bytes())),
             },
+            // The transaction already knows the value, so the addition becomes a put of the sum.
             (Change::Add(key, amount), _) if self.hides(&key) => {
                 Change::Put(key.clone(), sum(&key, self.value_of(&key, None)?, amount)?)
             }
             (change, _) => change,
         };
+
         self.bytes += change.size();
         let former = self.by_key.insert(key.clone(), change);
         self.on_replaced(key, former);
@@ -152,18 +166,20 @@ impl WriteSet {
             };
         }
         self.deleted.truncate(mark.deleted);
+        // The rollback may have made rows in these ranges visible again.
         self.emptied.clear();
         (self.primary, self.bytes) = (mark.primary.clone(), mark.bytes);
         self.rejection.clone_from(&mark.rejection);
         Ok(())
     }
 
-    /// A page was read, and is a condition of the commit.
+    /// Remembers a page that was read and is a condition of the commit.
     pub(super) fn on_page(&mut self, covered: &KeyRange, rows: &[Stored]) {
         let keys = || rows.iter().map(|(key, ..)| key.clone()).collect();
         self.last_page = (rows.len() <= REMEMBERED_ROWS_MAX).then(|| (covered.clone(), keys()));
     }
 
+    /// Adds the last page to `emptied` if all its rows are now hidden, extending an adjacent range if there is one.
     fn maybe_note_emptied(&mut self) {
         let page = self.last_page.take().filter(|(_, keys)| keys.iter().all(|key| self.hides(key)));
         let Some((range, _)) = page else { return };
@@ -176,7 +192,7 @@ impl WriteSet {
         self.emptied.truncate(EMPTIED_MAX);
     }
 
-    /// Whether the key's stored value doesn't matter any more.
+    /// Whether the transaction has overwritten or deleted the key, so that its stored value no longer matters.
     pub(super) fn hides(&self, key: &[u8]) -> bool {
         match self.by_key.get(key) {
             Some(change) => !matches!(change, Change::Add(..)),
@@ -184,7 +200,7 @@ impl WriteSet {
         }
     }
 
-    /// The value that the transaction sees, given the stored one.
+    /// Returns the value that the transaction sees, given the stored one.
     pub(super) fn value_of(
         &self,
         key: &SmallBytes,
@@ -197,10 +213,11 @@ impl WriteSet {
         }
     }
 
-    /// A scan's first stretch, and whether all its stored rows are hidden, so that it needn't be read.
+    /// Returns the leading part of a scan's range, and whether all its stored rows are hidden, in which case it
+    /// does not need to be read.
     ///
-    /// A stretch that was read earlier counts only if the scan `is_checked`. A row that has appeared there since then
-    /// fails the commit, but an unchecked scan has to show it.
+    /// The ranges in `emptied` are used only if the scan `is_checked`. A row that has appeared there since they
+    /// were read makes the commit fail, but an unchecked scan has to return it.
     pub(super) fn first_piece(
         &mut self,
         range: &KeyRange,
@@ -227,7 +244,7 @@ impl WriteSet {
         }
     }
 
-    /// The first `limit` rows that the transaction sees in a range, given all stored ones.
+    /// Merges the buffered writes into the stored rows of a range, and returns the first `limit` rows.
     pub(super) fn overlay(
         &self,
         range: &KeyRange,
@@ -260,6 +277,7 @@ impl WriteSet {
         Ok(rows)
     }
 
+    /// The writes in the order in which the commit applies them.
     pub(super) fn changes(&self) -> Vec<Change> {
         let deleted = self
             .deleted
@@ -269,7 +287,7 @@ impl WriteSet {
         deleted.chain(self.by_key.values().cloned()).collect()
     }
 
-    /// The key of an addition, by its number among those of [`WriteSet::changes`].
+    /// Returns the key of an addition, given its position among the additions in [`WriteSet::changes`].
     pub(super) fn addition(&self, number: usize) -> Option<SmallBytes> {
         self.by_key
             .iter()
