@@ -1,18 +1,20 @@
-//! The client: any thread and any async runtime can use it to talk to a node in the same process, or to a cluster in
-//! other processes.
+//! `Client`, the handle through which applications read and write. It works from any thread and with any async
+//! runtime, against either a node in the same process or a cluster in other processes.
 //!
-//! A call encodes its command once and finds the shard by key. It posts the command to the core that owns the shard,
-//! or, in a remote client (`remote.rs`), sends it to a node that can serve it. The call returns a plain future.
+//! A call encodes its command once, and finds the shard by key. An embedded client posts the command to the core
+//! that owns the shard, and a remote client (`remote.rs`) sends it to a node that can serve it. The call returns an
+//! ordinary future.
 //!
-//! Some reads need no core (`read_cell.rs`): linearizable ones of a shard that this node leads under a lease, and stale
-//! ones if the replica here is fresh enough. If their rows are in memory, the caller's thread reads them before the
-//! call returns. Otherwise a future leaves them to the node's readers (`readers.rs`), and a blocking call waits for the
-//! disk itself.
+//! An embedded client can serve some reads without involving a core (`read_cell.rs`): linearizable reads of a shard
+//! that this node leads under a lease, and stale reads if the local replica is fresh enough. If the rows are in
+//! memory, the calling thread reads them before the call returns. Otherwise an async call hands the read to the
+//! node's reader threads (`readers.rs`), and a blocking call reads from the disk itself.
 //!
-//! Every call has a deadline, which the core or the readers enforce. Dropping a future abandons the wait, not the
-//! command.
+//! Every call has a deadline, which the core or the readers enforce. Dropping a future stops the wait, but does not
+//! cancel the command.
 
-// Rustdoc lists the methods of `Client` in the order of these modules: `basics` stays first, and `superseded` last.
+// Rustdoc lists the methods of `Client` in the order of these modules, so keep `basics` first and `superseded`
+// last.
 mod basics;
 
 mod admin;
@@ -65,7 +67,7 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Whom a client talks to.
+/// Where a client sends its requests.
 #[derive(Clone)]
 pub(crate) enum Backend {
     /// The node in this process.
@@ -74,9 +76,14 @@ pub(crate) enum Backend {
     Remote(Arc<Remote>),
 }
 
-/// Reads and writes through a node in this process ([`Engine::client`](crate::Engine::client)), or through a cluster in
-/// other processes ([`Client::connect`]). It is cheap to clone, and any thread can use it. [`Client::admin`] has an
-/// operator's calls.
+/// A handle for reading and writing keys.
+///
+/// An embedded client ([`Engine::client`](crate::Engine::client)) goes through a node in this process, and a remote
+/// client ([`Client::connect`]) connects to a cluster in other processes. Both have the same methods. A client is
+/// cheap to clone, and can be used from any thread. Administrative calls are in [`Client::admin`].
+///
+/// Most methods return a future that works with any executor, and have a `_blocking` version that waits on the
+/// calling thread instead. The client's timeout applies to each call separately.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) backend: Backend,
@@ -84,7 +91,7 @@ pub struct Client {
     consistency: Consistency,
     /// The client session, if writes are exactly-once.
     once: Option<Arc<Handle>>,
-    /// Dangles for a remote client, and once the engine is dropped.
+    /// Cannot be upgraded for a remote client, or after the engine has been dropped.
     local: Weak<LocalNode>,
 }
 
@@ -114,8 +121,8 @@ impl Client {
         Self { local: Arc::downgrade(local), ..Self::new(Backend::Node(shared), timeout) }
     }
 
-    /// [`Client::post`] that refuses a shard that doesn't exist. Otherwise it would be looked for until the deadline. A
-    /// remote client that knows only some ranges leaves this to the node.
+    /// Like [`Client::post`], but rejects a shard that does not exist, which would otherwise be searched for until
+    /// the deadline. A remote client that knows only some ranges leaves this check to the node.
     fn post_checked(&self, request: Op) -> Started {
         let shard = request.shard();
         match &self.backend {
@@ -137,7 +144,7 @@ impl Client {
         look(map.last_from(key).expect("the map covers every key, and empty keys lie in the first shard"))
     }
 
-    /// The shard that owns a key, and the epoch of its range.
+    /// The shard that owns a key, and its range epoch.
     fn locate(&self, key: &[u8]) -> (ShardId, u64) {
         self.at_shard_of(key, |descriptor| (descriptor.shard, descriptor.epoch.range))
     }
@@ -146,6 +153,7 @@ impl Client {
         clock::now().saturating_add(u64::try_from(self.timeout.as_nanos()).unwrap_or(u64::MAX))
     }
 
+    /// Starts a single-shard batch, or rejects it if the routing table shows that it spans shards.
     fn start_batch(&self, batch: &WriteBatch) -> Result<Wait, WriteError> {
         let first = batch.first_key().ok_or(CommandError::EmptyBatch)?;
         let descriptor = self.at_shard_of(first, Descriptor::clone);
@@ -180,6 +188,7 @@ impl Client {
         routing_key: RoutingKey,
         command: impl FnOnce() -> Result<Bytes, CommandError>,
     ) -> Result<Wait, WriteError> {
+        // Shed load on the caller's thread, before the command is even encoded.
         if let Backend::Node(shared) = &self.backend
             && shared.mailbox_of(shard).is_overloaded()
         {
@@ -195,12 +204,13 @@ impl Client {
         self.dispatch(routed_request).map_err(WriteError::from_refusal)
     }
 
-    /// A get that needs no wait; `None` = post it.
+    /// Serves a get on the calling thread if that needs no waiting. `None` means that it has to be sent as a
+    /// request.
     fn get_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
         self.node_for(key)?.cells.get_now(self.locate(key), key, self.consistency, clock::now)
     }
 
-    /// The node in this process, if there is one and the key may be looked up in its views.
+    /// The node in this process, if there is one and the key may be looked up in its published views.
     fn node_for(&self, key: &[u8]) -> Option<&NodeHandle> {
         match &self.backend {
             Backend::Node(shared) if !key.is_empty() => Some(shared),
@@ -208,7 +218,7 @@ impl Client {
         }
     }
 
-    /// A read request with this client's consistency.
+    /// Builds a read request with this client's consistency.
     pub(crate) fn read(&self, shard: ShardId, range_epoch: u64, query: Query, is_keys_only: bool) -> Op {
         Op::Read { shard, range_epoch, query, consistency: self.consistency, is_keys_only }
     }
@@ -217,6 +227,7 @@ impl Client {
         self.dispatch(RoutedRequest::new(request, RoutingKey::Inside, deadline))
     }
 
+    /// Sends a request that is routed by key.
     fn dispatch(&self, routed_request: RoutedRequest) -> Started {
         let wait = Wait { slot: Slot::new(), deadline: routed_request.deadline() };
         let slot = wait.slot.clone();
@@ -228,7 +239,7 @@ impl Client {
         Ok(wait)
     }
 
-    /// Sends a request that no key routes.
+    /// Sends a request that is not routed by key.
     fn post(&self, request: Op) -> Started {
         let (slot, deadline) = (Slot::new(), self.deadline());
         match &self.backend {
@@ -252,7 +263,7 @@ fn decide_write(answer: Reply) -> Result<WriteOutcome, WriteError> {
 fn decide_unconditional(answer: Reply) -> Result<u64, WriteError> {
     match decide_write(answer)? {
         WriteOutcome::Written { version } => Ok(version),
-        // The write had no condition, so a faulty peer made this answer up.
+        // The write had no condition, so this response can only come from a faulty node.
         WriteOutcome::ConditionFailed { .. } => Err(WriteError::OutcomeUnknown(UnknownReason::BadAnswer)),
     }
 }

@@ -1,7 +1,7 @@
-//! [`Admin`]: an operator's calls, apart from those that read and write.
+//! [`Admin`], the administrative API.
 //!
-//! The leader of the meta shard answers most of them (`cluster.rs`, `ranges.rs`). Settings belong to one node, so
-//! [`Admin::tune`] asks that node over a connection of its own.
+//! Most of its calls are answered by the leader of the meta shard (`cluster.rs`, `ranges.rs`). Settings belong to a
+//! single node, so [`Admin::tune`] contacts that node over a separate connection.
 
 use super::call::{Waiting, complete};
 use super::check::{self, CheckOptions, CheckReport};
@@ -27,10 +27,13 @@ use floe_shard::request::MemberChange;
 use floe_shard::{KeyRange, NodeId, ShardId};
 use std::sync::{Arc, mpsc};
 
-/// Administers a cluster: [`Client::admin`]. It has its client's deadline and certificate. Over TLS any certificate may
-/// look, and changes need the role `admin`.
+/// The administrative calls for a cluster, obtained from [`Client::admin`].
 ///
-/// A [`Call`] is a future, and [`Call::wait`] waits for it on this thread. The `async` methods have `_blocking` twins.
+/// It uses its client's timeout and certificate. Over TLS, any certificate may inspect the cluster, but changes
+/// require the role `admin`.
+///
+/// A [`Call`] can be awaited, or waited for on the calling thread with [`Call::wait`]. The `async` methods have
+/// `_blocking` versions.
 ///
 /// ```no_run
 /// use floe::{NodeId, RangePin};
@@ -54,12 +57,12 @@ pub(crate) struct LocalNode {
 }
 
 impl Client {
-    /// The calls that administer the cluster: status, drain, move, split, merge, pin and tune.
+    /// Returns the administrative calls for the cluster, such as status, drain, move, split, merge, pin and tune.
     pub fn admin(&self) -> Admin {
         Admin { client: self.clone() }
     }
 
-    /// The way to single nodes of this client's cluster.
+    /// A connector for contacting individual nodes of this client's cluster.
     pub(super) fn connector(&self) -> Result<Connector, ClusterError> {
         match &self.backend {
             Backend::Remote(remote) => Ok(remote.connector()),
@@ -78,7 +81,7 @@ impl Client {
 }
 
 impl Admin {
-    /// The cluster's nodes, moves, pins and policy.
+    /// Returns the cluster's nodes, moves in progress, pins and policy.
     pub fn status(&self) -> Call<ClusterStatus, ClusterError> {
         self.client.ask(MetaRequest::Status, |reply| match reply.into_meta()? {
             MetaReply::Status(status) => Ok(status),
@@ -86,10 +89,11 @@ impl Admin {
         })
     }
 
-    /// The shards and their ranges in order of their keys. A split or a merge shows within a few seconds.
+    /// Lists the shards and their ranges in key order. A split or a merge appears within a few seconds.
     ///
-    /// A remote client asks the nodes for them, page by page, and this thread waits for that. If no node answers by the
-    /// client's deadline, or none is connected, the result has only the shards that the client knows.
+    /// A remote client fetches the list from the nodes page by page, and blocks while it does so. If no node is
+    /// connected, or none responds before the timeout, the result contains only the shards that the client already
+    /// knows.
     pub fn shards(&self) -> Vec<(ShardId, KeyRange)> {
         if let Backend::Remote(remote) = &self.client.backend {
             remote.await_all_ranges(self.client.deadline());
@@ -101,7 +105,7 @@ impl Admin {
             .collect()
     }
 
-    /// Where a shard's replicas are, and why.
+    /// Reports where a shard's replicas are placed, and why.
     pub fn explain(&self, shard: ShardId) -> Call<Explanation, ClusterError> {
         self.client.ask(MetaRequest::Explain(shard.0), |reply| match reply.into_meta()? {
             MetaReply::Explanation(explanation) => Ok(explanation),
@@ -109,7 +113,7 @@ impl Admin {
         })
     }
 
-    /// The moves that would begin now under [`Balance::Full`](crate::Balance). Changes nothing.
+    /// Returns the moves that would start now under [`Balance::Full`](crate::Balance). This is a dry run.
     pub fn next_moves(&self) -> Call<Vec<MoveStatus>, ClusterError> {
         self.client.ask(MetaRequest::Plan, |reply| match reply.into_meta()? {
             MetaReply::Plan(moves) => Ok(moves),
@@ -117,10 +121,10 @@ impl Admin {
         })
     }
 
-    /// The moves, splits, drains and evictions that have made no progress for 30 s.
+    /// Lists the moves, splits, drains and evictions that have made no progress for 30 s.
     ///
     /// # Errors
-    /// [`ClusterError::Refused`] if the node that is asked, or the meta shard's leader, runs an earlier release.
+    /// [`ClusterError::Refused`] if the contacted node or the meta shard's leader runs a release without this call.
     pub fn stuck_orders(&self) -> Call<Vec<StuckOrder>, ClusterError> {
         self.client.ask(MetaRequest::Stuck, |reply| match reply.into_meta()? {
             MetaReply::Stuck(orders) => Ok(orders),
@@ -128,7 +132,8 @@ impl Admin {
         })
     }
 
-    /// Replaces the cluster's policy for replication, rebalancing and splits. [`Admin::status`] has the current one.
+    /// Replaces the cluster's policy for replication, rebalancing and splits. [`Admin::status`] returns the current
+    /// one.
     ///
     /// ```no_run
     /// # let admin = floe::Client::connect(&["10.0.0.1:7401"])?.admin();
@@ -141,23 +146,36 @@ impl Admin {
         self.client.change(Change::Policy(policy))
     }
 
-    /// Ends an upgrade: raises the [cluster's version](ClusterStatus::version) to the nodes' release. Until then a node
-    /// can go back to its former release, and afterwards none can. It is refused while a node is down, or runs an older
-    /// release. A cluster that has the version already is no error.
+    /// Finishes an upgrade by raising the [cluster version](ClusterStatus::version) to the release that the nodes
+    /// run.
+    ///
+    /// This cannot be undone. Before it, a node can be rolled back to its previous release, and afterwards none
+    /// can. It is not an error if the cluster already has that version.
+    ///
+    /// # Errors
+    /// The call is rejected while a node is down or runs an older release.
     pub fn finish_upgrade(&self) -> Call<(), ClusterError> {
         self.client.change(Change::FinishUpgrade)
     }
 
-    /// Raises the cluster's version to 0.3 only, which allows transactions, batches across shards, snapshots and
-    /// backups. A new cluster needs no such call. It is refused while a node may run an older release. Afterwards such
-    /// nodes are refused, for good. See also [`Admin::finish_upgrade`].
+    /// Raises the cluster version only to 0.3, which enables transactions, cross-shard batches, snapshots and
+    /// backups.
+    ///
+    /// A new cluster does not need this call. Afterwards, nodes of older releases are rejected permanently. See
+    /// also [`Admin::finish_upgrade`].
+    ///
+    /// # Errors
+    /// The call is rejected while any node might still run an older release.
     pub fn enable_transactions(&self) -> Call<(), ClusterError> {
         self.client.change(Change::EnableTransactions(true))
     }
 
-    /// Compares the rows of each shard's voters at one log index, in a running cluster. A replica that differs from a
-    /// majority is replaced. Without a majority nothing is removed. Each node reads all its rows, and this thread waits
-    /// for that. `progress` is called several times a second.
+    /// Checks that the replicas of each shard are consistent, by comparing checksums of the voters' rows at one log
+    /// index. The cluster keeps serving in the meantime.
+    ///
+    /// By default, a replica that differs from a majority is replaced. If no majority agrees, nothing is removed.
+    /// Every node reads all its rows, and the call blocks until they are done. `progress` is called several times a
+    /// second.
     ///
     /// ```no_run
     /// # let admin = floe::Client::connect(&["10.0.0.1:7401"])?.admin();
@@ -167,7 +185,8 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// The upgrade to release 0.4 isn't finished, or the meta shard doesn't answer. A node that is down is a finding.
+    /// The upgrade to release 0.4 is not finished, or the meta shard does not respond. A node that is down is
+    /// reported as a finding, not as an error.
     pub fn check_blocking(
         &self,
         options: &CheckOptions,
@@ -176,11 +195,11 @@ impl Admin {
         check::run(&self.client, options, &mut progress)
     }
 
-    /// Estimates the bytes and the rows of a range from the tables' indexes, without a scan. It takes one request per
-    /// shard, and the right to read the range.
+    /// Estimates the size and the row count of a range from the SSTable indexes, without scanning it.
     ///
-    /// The estimate is exact to a few blocks of 4 KiB. A row that was overwritten counts again until its tables are
-    /// merged, which adds up to about two thirds.
+    /// It takes one request per shard, and requires permission to read the range. The estimate is accurate to a few
+    /// blocks of 4 KiB. However, overwritten rows are counted until they are compacted away, which can add up to
+    /// about two thirds.
     ///
     /// ```no_run
     /// # let admin = floe::Client::connect(&["10.0.0.1:7401"])?.admin();
@@ -189,25 +208,28 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// Those of a read. It is refused with a state machine of one's own, and until the upgrade to 0.4 is finished.
+    /// The errors of a read. The call is rejected for a custom state machine, and until the upgrade to 0.4 is
+    /// finished.
     pub async fn size_of(&self, range: impl KeyBounds) -> Result<RangeSize, ReadError> {
         size_of(&self.client, half_open(&range), Waiting::Async).await
     }
 
-    /// [`Admin::size_of`], waiting on this thread.
+    /// Blocking version of [`Admin::size_of`].
     ///
     /// # Errors
-    /// As [`Admin::size_of`].
+    /// The same as for [`Admin::size_of`].
     pub fn size_of_blocking(&self, range: impl KeyBounds) -> Result<RangeSize, ReadError> {
         complete(size_of(&self.client, half_open(&range), Waiting::Blocking))
     }
 
-    /// Merges the tables of each replica that has keys of the range, and waits for that on this thread. Whole shards
-    /// are written anew, with today's compression and without what was deleted or overwritten. `progress` is called
-    /// about once a second.
+    /// Compacts every replica that has keys in the range, and blocks until that is done.
+    ///
+    /// Each such shard is rewritten in full, with the current compression setting and without deleted or
+    /// overwritten rows. `progress` is called about once a second.
     ///
     /// # Errors
-    /// The meta shard doesn't answer, or the caller is no admin. A node that is down is a failure in the report.
+    /// The meta shard does not respond, or the caller lacks the role `admin`. A node that is down is listed as a
+    /// failure in the report, and is not an error.
     pub fn compact_blocking(
         &self,
         range: impl KeyBounds,
@@ -217,39 +239,46 @@ impl Admin {
             .map_or(Ok(CompactReport::default()), |range| compact::run(&self.client, range, &mut progress))
     }
 
-    /// Moves all replicas off a node, which may be dead. Done once the cluster has recorded the order. The node may be
-    /// switched off for good when [`Admin::status`] shows it as [`NodeState::Gone`].
+    /// Decommissions a node by moving all its replicas elsewhere. The node may be dead.
+    ///
+    /// The call completes once the cluster has recorded the order. The node can be shut down permanently when
+    /// [`Admin::status`] shows it as [`NodeState::Gone`].
     #[doc(alias = "decommission")]
     pub fn drain(&self, node: NodeId) -> Call<(), ClusterError> {
         self.client.change(Change::Drain(node.0))
     }
 
-    /// Keeps the cluster from giving a node replicas, while the caller takes it out of its shards with
-    /// [`Admin::change_members`]. Once it is in none, its number may come back with an empty directory.
+    /// Stops the cluster from placing replicas on a node, so that you can remove it from its shards manually with
+    /// [`Admin::change_members`].
+    ///
+    /// Once it is a member of no shard, a node with the same id may rejoin with an empty data directory.
     #[doc(alias = "cordon")]
     pub fn bar(&self, node: NodeId) -> Call<(), ClusterError> {
         self.client.change(Change::Evict(node.0))
     }
 
-    /// Lets a node that is barred, or still draining, have replicas again.
+    /// Allows replicas again on a node that is barred or still draining.
     pub fn readmit(&self, node: NodeId) -> Call<(), ClusterError> {
         self.client.change(Change::Admit(node.0))
     }
 
-    /// Moves a shard's replica to another node. The new replica has caught up and votes before the old one goes. Done
-    /// once the cluster has recorded the order, which then survives crashes. [`Admin::explain`] shows its progress.
+    /// Moves a shard's replica from one node to another. The new replica catches up and becomes a voter before the
+    /// old one is removed.
+    ///
+    /// The call completes once the cluster has recorded the order, which then survives crashes. [`Admin::explain`]
+    /// shows its progress.
     ///
     /// # Errors
-    /// `from` has no voter of the shard, `to` can't take one, or another move of the shard is under way.
+    /// `from` has no voter of the shard, `to` cannot take one, or another move of the shard is in progress.
     pub async fn move_replica(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), ClusterError> {
         let epoch = self.explain(shard).await?.epoch;
         self.client.change(Change::Move { shard: shard.0, epoch, from: from.0, to: to.0 }).await
     }
 
-    /// [`Admin::move_replica`] on this thread.
+    /// Blocking version of [`Admin::move_replica`].
     ///
     /// # Errors
-    /// As [`Admin::move_replica`].
+    /// The same as for [`Admin::move_replica`].
     pub fn move_replica_blocking(
         &self,
         shard: ShardId,
@@ -260,38 +289,43 @@ impl Admin {
         self.client.change(Change::Move { shard: shard.0, epoch, from: from.0, to: to.0 }).wait()
     }
 
-    /// Cancels the shard's move or split, and drops the boundaries that were asked for within it. A shard without such
-    /// an order is no error. Done once the cluster has noted that. The shard's leader then undoes what was begun.
+    /// Cancels a shard's move or split, and discards the split keys that were requested within it.
     ///
-    /// It may be too late: a move whose new replica votes is finished, and so is a split that is in the shard's log.
-    /// The cluster orders a new move or split if the shard still needs one, and so does an [`Admin::split`] that still
-    /// waits.
+    /// The call completes once the cluster has recorded the cancellation, and the shard's leader then undoes what
+    /// was started. It is not an error if the shard has no such order.
+    ///
+    /// The cancellation may come too late: a move is completed if its new replica already votes, and so is a split
+    /// that is already in the shard's log. The cluster orders a new move or split if the shard still needs one, and
+    /// so does an [`Admin::split`] call that is still waiting.
     ///
     /// # Errors
-    /// There is no such shard, or a node has to be upgraded first. Nothing is cancelled then.
+    /// The shard does not exist, or a node has to be upgraded first. Nothing is cancelled in either case.
     pub fn cancel_order(&self, shard: ShardId) -> Call<(), ClusterError> {
         self.client.change(Change::Cancel(shard.0))
     }
 
-    /// Hands the leadership of a shard to a node. No data is lost, whatever the outcome.
+    /// Transfers the leadership of a shard to a node. No data is lost, whatever the outcome.
     pub fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Call<(), TransferError> {
         let started = self.client.post_checked(Op::TransferLeadership { shard, to });
         Call::new(started.map_err(TransferError::from_refusal), decide_transfer)
     }
 
-    /// Changes the members of a shard: adds a learner, or promotes, demotes or removes a node's replica. Several
-    /// changes at once go through a joint configuration, so a shard is never a voter short while a replica is replaced.
-    /// At most [`MEMBER_CHANGES_MAX`](floe_shard::MEMBER_CHANGES_MAX) changes, about different nodes.
+    /// Changes the membership of a shard: adds a learner, or promotes, demotes or removes a node's replica.
     ///
-    /// Done once the change is committed. A new replica is created and catches up after that. The data of a removed
-    /// replica is destroyed.
+    /// Several changes in one call use joint consensus, so a shard never has one voter too few while a replica is
+    /// replaced. A call may contain up to [`MEMBER_CHANGES_MAX`](floe_shard::MEMBER_CHANGES_MAX) changes, each for
+    /// a different node.
     ///
-    /// Unless `force` is set, a change is refused if the voters that are alive and have caught up would be no majority
-    /// after it, or if a learner that hasn't caught up would replace a voter that has. [`Admin::move_replica`] takes
-    /// all steps of such a replacement by itself.
+    /// The call completes once the change is committed. A new replica is created and catches up after that. The
+    /// data of a removed replica is deleted. To replace a replica, prefer [`Admin::move_replica`], which performs
+    /// all the steps automatically.
     ///
-    /// Fails as [`WriteError::Busy`] with [`BusyReason::MemberChange`](floe_shard::BusyReason::MemberChange) if an
-    /// earlier change isn't finished.
+    /// # Errors
+    /// Unless `force` is set, a change is rejected if the voters that are alive and caught up would not form a
+    /// majority afterwards, or if a learner that has not caught up would replace a voter that has.
+    ///
+    /// The call fails as [`WriteError::Busy`] with
+    /// [`BusyReason::MemberChange`](floe_shard::BusyReason::MemberChange) while an earlier change is unfinished.
     pub fn change_members(
         &self,
         shard: ShardId,
@@ -302,59 +336,66 @@ impl Admin {
         Call::new(started.map_err(WriteError::from_refusal), decide_change)
     }
 
-    /// Makes `key` the first key of a shard. Done once that shard has a leader, and at once if there is one already.
-    /// A split that the cluster has recorded goes on after the deadline, and survives crashes.
+    /// Splits a shard so that `key` becomes the first key of a new one.
+    ///
+    /// The call completes once the new shard has a leader, or immediately if a shard already starts at `key`. A
+    /// split that the cluster has recorded continues after the timeout, and survives crashes.
     ///
     /// # Errors
-    /// The key lies within a [pin](Admin::pin) that forbids splits, or the state machine can't split.
+    /// The key is inside a [pin](Admin::pin) that forbids splits, or the state machine does not support splitting.
     pub async fn split(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
         self.split_all(&[key]).await
     }
 
-    /// [`Admin::split`] on this thread.
+    /// Blocking version of [`Admin::split`].
     ///
     /// # Errors
-    /// As [`Admin::split`].
+    /// The same as for [`Admin::split`].
     pub fn split_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
         self.split_all_blocking(&[key])
     }
 
-    /// [`Admin::split`] at several keys, which is faster than one after another.
+    /// Like [`Admin::split`] for several keys, which is faster than splitting at one after another.
     ///
     /// # Errors
-    /// As [`Admin::split`]. If one key is refused, all are.
+    /// The same as for [`Admin::split`]. If one key is rejected, all are.
     pub async fn split_all(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
         self.client.ask_to_split(keys).await
     }
 
-    /// [`Admin::split_all`] on this thread.
+    /// Blocking version of [`Admin::split_all`].
     ///
     /// # Errors
-    /// As [`Admin::split_all`].
+    /// The same as for [`Admin::split_all`].
     pub fn split_all_blocking(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
         self.client.ask_to_split(keys).wait()
     }
 
-    /// Removes the boundary at `key`: the shard that begins there becomes a part of the one before it. Done at once if
-    /// there is no such boundary. Callers of the right shard wait for a moment.
+    /// Merges the shard that starts at `key` into the shard before it.
+    ///
+    /// The call completes immediately if no shard starts there. Requests to the right-hand shard wait briefly
+    /// during the merge.
     ///
     /// # Errors
-    /// The right shard has more than 8 MiB, the merged one would split again, a [pin](Admin::pin) needs the boundary,
-    /// or the state machine can't merge. After the deadline the merge may still happen.
+    /// The right-hand shard is larger than 8 MiB, the merged shard would be split again, a [pin](Admin::pin) needs
+    /// the boundary, or the state machine does not support merging. After a timeout the merge may still happen.
     pub async fn merge(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
         self.client.ask_to_merge(key.as_ref()).await
     }
 
-    /// [`Admin::merge`] on this thread.
+    /// Blocking version of [`Admin::merge`].
     ///
     /// # Errors
-    /// As [`Admin::merge`].
+    /// The same as for [`Admin::merge`].
     pub fn merge_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
         self.client.ask_to_merge(key.as_ref()).wait()
     }
 
-    /// Sets rules for a range, in place of those that the same range had. Both of its ends become boundaries of shards.
-    /// Done once the cluster has recorded the pin; splits and moves follow. [`Admin::status`] lists the pins.
+    /// Sets the placement and split rules for a key range, replacing any earlier pin on the same range. Both ends
+    /// of the range become shard boundaries.
+    ///
+    /// The call completes once the cluster has recorded the pin, and the necessary splits and moves follow.
+    /// [`Admin::status`] lists the pins.
     ///
     /// ```no_run
     /// # let admin = floe::Client::connect(&["10.0.0.1:7401"])?.admin();
@@ -365,17 +406,20 @@ impl Admin {
         self.client.change(Change::Pin(pin))
     }
 
-    /// Removes the pin that begins at `start`, if there is one. Its boundaries stay.
+    /// Removes the pin that starts at `start`, if there is one. Its shard boundaries remain.
     pub fn unpin(&self, start: impl AsRef<[u8]>) -> Call<(), ClusterError> {
         self.client.change(Change::Unpin(start.as_ref().to_vec()))
     }
 
-    /// Changes settings of one running node, as [`Engine::tune`](crate::Engine::tune) does: all of `changes` or none,
-    /// until the node stops. Returns all its settings afterwards. With no changes it only reads them.
+    /// Changes settings of one running node, like [`Engine::tune`](crate::Engine::tune), and returns all its
+    /// settings afterwards.
+    ///
+    /// Either all of `changes` are applied or none is, and they last until the node stops. With no changes, the
+    /// call only reads the settings.
     ///
     /// # Errors
-    /// The cluster has no such node, the node refuses a change, or it doesn't answer. Over TLS an embedded client is
-    /// denied for other nodes than its own, because a node's certificate lacks the role `admin`.
+    /// The cluster has no such node, the node rejects a change, or it does not respond. Over TLS, an embedded
+    /// client is denied for any node but its own, because a node's certificate lacks the role `admin`.
     pub async fn tune(
         &self,
         node: NodeId,
@@ -384,10 +428,10 @@ impl Admin {
         self.tune_node(node, changes, Waiting::Async).await
     }
 
-    /// [`Admin::tune`] on this thread.
+    /// Blocking version of [`Admin::tune`].
     ///
     /// # Errors
-    /// As [`Admin::tune`].
+    /// The same as for [`Admin::tune`].
     pub fn tune_blocking(
         &self,
         node: NodeId,
@@ -409,6 +453,7 @@ impl Admin {
         {
             return self.client.running_node(shared)?.tuner.serve(&tune).map_err(ClusterError::Refused);
         }
+
         let connector = self.client.connector()?;
         let status = self.status().outcome(waiting).await?;
         let found = status.node(node.0).filter(|found| found.state != NodeState::Gone);
@@ -422,7 +467,7 @@ impl Admin {
         }
     }
 
-    /// Runs blocking work on a new thread, so that the executor's thread never waits for a socket.
+    /// Runs blocking work on a new thread, so that the executor's thread never blocks on a socket.
     async fn on_own_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, ClusterError> + Send + 'static,

@@ -1,4 +1,4 @@
-//! The calls that a program needs first: connect, put, get, delete, write a batch, and scan.
+//! The basic calls: connect, put, get, delete, write a batch, and scan.
 
 use super::call::{Waiting, complete};
 use super::remote::{ConnectError, Connector};
@@ -14,14 +14,18 @@ use floe_shard::{ShardId, WriteBatch};
 use std::time::Duration;
 
 impl Client {
-    /// Connects to a cluster in other processes. `endpoints` are addresses (`host:port`) of one or more of its nodes;
-    /// the other nodes are found through them. Returns once a node has answered, within 5 s. The client looks ranges
-    /// up, and connects to further nodes, when its calls need them.
+    /// Connects to a cluster that runs in other processes.
     ///
-    /// The calls mean the same as on a node in this process. They have a deadline of 10 s, which
-    /// [`Client::with_timeout`] changes. Their errors say whether a write may have been done. They fail as `Busy` while
-    /// 65,536 requests or 256 MiB are under way. The client connects again and finds the leaders by itself, and never
-    /// sends a write a second time that may have been done.
+    /// `endpoints` are the addresses (`host:port`) of one or more of its nodes, through which the client discovers
+    /// the others. The call blocks until a node has responded, for at most 5 s. After that, the client looks up key
+    /// ranges and connects to further nodes as its calls need them.
+    ///
+    /// Calls have the same semantics as on an embedded client. Their timeout is 10 s, which
+    /// [`Client::with_timeout`] changes. They fail as `Busy` while 65,536 requests or 256 MiB are in flight.
+    ///
+    /// The client reconnects and finds new leaders automatically. It never resends a write that may already have
+    /// been applied, unless it was created by `exactly_once`. The error of a write says whether it may have been
+    /// applied.
     ///
     /// ```no_run
     /// let client = floe::Client::connect(&["10.0.0.1:7401", "10.0.0.2:7401"])?;
@@ -30,36 +34,44 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// No endpoint answers. The error gives the reason for each.
+    /// No endpoint responds, in which case the error gives the reason for each. See `ConnectError` for other
+    /// causes.
     pub fn connect(endpoints: &[impl AsRef<str>]) -> Result<Self, ConnectError> {
         Connector::default().connect(endpoints)
     }
 
-    /// [`Client::connect`] by mutual TLS. The client talks only to nodes with a certificate of the CA. Calls that the
-    /// role in its own certificate doesn't allow fail as `Denied`.
+    /// Like [`Client::connect`], but over mutual TLS.
+    ///
+    /// The client talks only to nodes whose certificate was issued by the CA. Calls that the role in its own
+    /// certificate does not allow fail as `Denied`.
     ///
     /// # Errors
-    /// The files can't be used, or no endpoint answers and takes the certificate.
+    /// The TLS files cannot be used, or no endpoint responds and accepts the certificate.
     pub fn connect_with(endpoints: &[impl AsRef<str>], tls: &Tls) -> Result<Self, ConnectError> {
         Connector::with_tls(tls)?.connect(endpoints)
     }
 
-    /// The same client with another deadline, counted from each call.
+    /// Returns a clone of this client with a different timeout, which applies to each call.
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
     }
 
-    /// The same client with another consistency of its reads.
+    /// Returns a clone of this client whose reads have a different consistency level. The default is linearizable.
     pub fn with_consistency(&self, consistency: Consistency) -> Self {
         Self { consistency, ..self.clone() }
     }
 
-    /// Writes a value and returns its new version. Done when the value is durable on a majority and applied.
+    /// Sets the value of a key, and returns the row's new version.
+    ///
+    /// The call completes when the write is durable on a majority of the shard's voters and has been applied.
+    ///
+    /// # Errors
+    /// See `WriteError`, which says whether the write may have been applied.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Call<u64, WriteError> {
         self.put_or_delete(key.as_ref(), Some(value.as_ref()))
     }
 
-    /// [`Client::put`] on this thread.
+    /// Blocking version of [`Client::put`].
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -67,12 +79,15 @@ impl Client {
         self.put(key, value).wait()
     }
 
-    /// Removes a key. It is no error if the key doesn't exist.
+    /// Deletes a key, and returns the version of the write. It is not an error if the key does not exist.
+    ///
+    /// # Errors
+    /// See `WriteError`, which says whether the write may have been applied.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Call<u64, WriteError> {
         self.put_or_delete(key.as_ref(), None)
     }
 
-    /// [`Client::delete`] on this thread.
+    /// Blocking version of [`Client::delete`].
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -80,10 +95,11 @@ impl Client {
         self.delete(key).wait()
     }
 
-    /// Applies a batch: all of it if all of its conditions hold, or nothing. All keys must belong to
-    /// one shard.
+    /// Applies a batch atomically if all its conditions hold, and otherwise writes nothing. All its keys must
+    /// belong to one shard.
     ///
-    /// A failed condition is an outcome and no error. Call [`WriteOutcome::written`], so that `?` doesn't drop it.
+    /// A failed condition is reported as an outcome, not as an error, so `?` alone would ignore it. Call
+    /// [`WriteOutcome::written`] to turn it into an error.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
@@ -91,13 +107,16 @@ impl Client {
     /// # Ok::<(), floe::Error>(())
     /// ```
     ///
-    /// A split may part keys that were together. [`Client::write_across`] takes any keys; see also
-    /// [`Admin::pin`](super::Admin::pin).
+    /// A split can separate keys that used to be in one shard. Use [`Client::write_across`], which accepts any
+    /// keys, or keep the keys together with [`Admin::pin`](super::Admin::pin).
+    ///
+    /// # Errors
+    /// `WriteError::SpansShards` if the keys are in different shards. See `WriteError` for the others.
     pub fn write(&self, batch: &WriteBatch) -> Call<WriteOutcome, WriteError> {
         Call::new(self.start_batch(batch), decide_write)
     }
 
-    /// [`Client::write`] on this thread.
+    /// Blocking version of [`Client::write`].
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -105,13 +124,15 @@ impl Client {
         self.write(batch).wait()
     }
 
-    /// Replicates a command of your own state machine ([`crate::Engine::open_with`]): `payload` is what its `apply`
-    /// gets, on the shard that owns `key`. At most 16 MiB.
+    /// Replicates a command for a custom state machine ([`crate::Engine::open_with`]).
+    ///
+    /// The state machine of the shard that owns `key` receives `payload` in its `apply` method. The command may be
+    /// up to 16 MiB. Use `execute` if you need the state machine's reply.
     pub fn command(&self, key: impl AsRef<[u8]>, payload: &[u8]) -> Call<WriteOutcome, WriteError> {
         Call::new(self.start_command(key.as_ref(), payload, false), decide_write)
     }
 
-    /// [`Client::command`] on this thread.
+    /// Blocking version of [`Client::command`].
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -123,8 +144,13 @@ impl Client {
         self.command(key, payload).wait()
     }
 
-    /// Reads a value. Neither the call nor its future waits for the disk: a row that isn't in memory is read by another
-    /// thread, and many of them at a time.
+    /// Reads the value of a key, or `None` if the key does not exist.
+    ///
+    /// Neither the call nor its future blocks on the disk. Rows that are not in memory are read by other threads,
+    /// many at a time.
+    ///
+    /// # Errors
+    /// See `ReadError`.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Call<Option<Bytes>, ReadError> {
         let value = |found: Option<Versioned>| found.map(|found| found.value);
         let decide = |answer| Ok(decide_get(answer)?.map(|found| found.value));
@@ -134,7 +160,7 @@ impl Client {
         }
     }
 
-    /// [`Client::get`] on this thread.
+    /// Blocking version of [`Client::get`].
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -142,7 +168,7 @@ impl Client {
         Ok(self.get_versioned_blocking(key)?.map(|found| found.value))
     }
 
-    /// Reads a value together with its version, which a condition can name.
+    /// Reads a value together with its version, which can be used in the condition of a later write.
     pub fn get_versioned(&self, key: impl AsRef<[u8]>) -> Call<Option<Versioned>, ReadError> {
         match self.get_now(key.as_ref()) {
             Some(found) => Call::known(found),
@@ -150,7 +176,7 @@ impl Client {
         }
     }
 
-    /// [`Client::get_versioned`] on this thread.
+    /// Blocking version of [`Client::get_versioned`].
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -160,8 +186,13 @@ impl Client {
         self.node_for(key).and_then(here).map_or_else(|| self.start_get(key, decide_get).wait(), Ok)
     }
 
-    /// Reads a range into memory. The rows of one shard are from one consistent view; each shard has a view of
-    /// its own. One deadline holds for the whole scan. [`Client::scan_range`] suits a range of unknown size better.
+    /// Reads a range into memory.
+    ///
+    /// The rows of each shard come from one consistent view, but different shards are read at different times. The
+    /// timeout applies to the whole scan. For a range of unknown size, prefer [`Client::scan_range`].
+    ///
+    /// # Errors
+    /// See `ReadError`.
     pub fn scan(
         &self,
         options: ScanOptions,
@@ -169,7 +200,7 @@ impl Client {
         Pages::new(self, options, Some(self.deadline())).all(Waiting::Async)
     }
 
-    /// [`Client::scan`] on this thread.
+    /// Blocking version of [`Client::scan`].
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -177,9 +208,11 @@ impl Client {
         complete(Pages::new(self, options, Some(self.deadline())).all(Waiting::Blocking))
     }
 
-    /// Reads a range in pages of up to 1 MiB; only one page is in memory at a time. The rows of one shard are from one
-    /// consistent view, which is held for up to 30 s; each shard has a view of its own. Each page has this
-    /// client's deadline. [`Client::scan_range`] yields the same rows one by one.
+    /// Reads a range in pages of up to 1 MiB, with only one page in memory at a time.
+    ///
+    /// The rows of each shard come from one consistent view, which is held for up to 30 s, but different shards are
+    /// read at different times. The timeout applies to each page. [`Client::scan_range`] yields the same rows one
+    /// by one.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
@@ -195,10 +228,11 @@ impl Client {
         Pages::new(self, options, None)
     }
 
-    /// The shard that owns a key, as far as this client knows. A split may change that at any time.
+    /// Returns the shard that owns a key, as far as this client knows. A split or a merge can change that at any
+    /// time.
     ///
-    /// A remote client that doesn't know the key's range asks a node, and this thread waits for that. If no node
-    /// answers, the result is a shard that once owned the key.
+    /// A remote client that does not know the key's range asks a node, and blocks until it has the response. If no
+    /// node responds, the result is a shard that owned the key at some earlier time.
     pub fn shard_of(&self, key: impl AsRef<[u8]>) -> ShardId {
         if let (Backend::Remote(remote), (_, 0)) = (&self.backend, self.locate(key.as_ref())) {
             remote.await_range_of(key.as_ref(), self.deadline());

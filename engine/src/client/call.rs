@@ -1,4 +1,5 @@
-//! A call under way: a plain future, which can also be waited for without an executor.
+//! `Call`, the future that most client methods return, and the helpers that let one implementation serve both the
+//! async and the blocking version of a method.
 
 use crate::mailbox::completions::Completion;
 use floe_core::op::Reply;
@@ -8,20 +9,23 @@ use std::future::Future;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 
-/// A call under way: a plain future for any executor. Dropping it abandons the wait, not the command.
+/// A request in flight. Await it on any executor, or block on it with `wait`.
+///
+/// The request starts when the method is called, not when the future is first polled. Dropping a `Call` stops the
+/// wait, but does not cancel the request.
 #[must_use = "a call does its work either way, but only awaiting it tells the outcome"]
 pub struct Call<T, E> {
     state: State<T, E>,
 }
 
 enum State<T, E> {
-    /// The outcome is known: the call could not even begin, or was done on this thread.
+    /// The outcome is already known, because the call was rejected at once or was served on the calling thread.
     Known(Result<T, E>),
-    /// A shard will answer, in a place among those of other calls.
+    /// The response will arrive in a block of completions that is shared with other calls.
     Shares(Completion, fn(Reply) -> Result<T, E>),
-    /// A shard or the placement driver will answer, in a slot.
+    /// The response will arrive in a slot that belongs to this call alone.
     Waits(Wait, fn(Reply) -> Result<T, E>),
-    /// The outcome was taken.
+    /// The outcome has been returned.
     Taken,
 }
 
@@ -46,14 +50,16 @@ impl<T, E> Call<T, E> {
         Self { state: State::Known(Ok(outcome)) }
     }
 
-    /// Waits on this thread, without an executor. The wait ends a second after the deadline even if the core hangs. The
-    /// future itself has no clock: only the core wakes it.
+    /// Blocks the calling thread until the call completes. No executor is needed.
+    ///
+    /// The wait ends a second after the deadline even if the core hangs. Awaiting the future has no such safeguard,
+    /// because it has no timer and only the core wakes it.
     ///
     /// # Errors
-    /// Those of the call.
+    /// The call's own error.
     ///
     /// # Panics
-    /// If the call was polled to its end before.
+    /// If the call has already been polled to completion.
     pub fn wait(self) -> Result<T, E> {
         match self.state {
             State::Known(outcome) => outcome,
@@ -64,10 +70,10 @@ impl<T, E> Call<T, E> {
     }
 }
 
-/// How a future that makes several calls waits for them.
+/// How a future that makes several calls waits for each of them.
 #[derive(Clone, Copy)]
 pub(super) enum Waiting {
-    /// It returns to its executor.
+    /// It yields to its executor.
     Async,
     /// It blocks its thread, so it is never pending. [`complete`] runs it.
     Blocking,
@@ -82,7 +88,7 @@ impl<T: Unpin, E: Unpin> Call<T, E> {
     }
 }
 
-/// Runs a future that waits by [`Waiting::Blocking`].
+/// Runs a future that waits with [`Waiting::Blocking`], and therefore completes in one poll.
 pub(super) fn complete<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => output,
@@ -90,12 +96,12 @@ pub(super) fn complete<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Calls of one thread that may be ready at once before one of them lets the executor's other tasks run. That one takes
-/// as long as a round of all tasks, so fewer than one call in a hundred should do it.
+/// How many calls on one thread may complete immediately before one of them yields to the executor. The call that
+/// yields takes as long as a round of all tasks, so fewer than one call in a hundred should do it.
 const READY_MAX: u32 = 128;
 
-/// Whether a call that is ready should let other tasks go first. Otherwise a task that awaits one such call after
-/// another never returns to its executor, which then never polls the tasks that wait for a core.
+/// Whether a call that is ready should yield first, for cooperative scheduling. Otherwise a task that awaits one
+/// ready call after another would never return to its executor, and would starve the tasks that wait for a core.
 pub(crate) fn others_are_due() -> bool {
     thread_local!(static READY: Cell<u32> = const { Cell::new(0) });
     READY.with(|ready| {

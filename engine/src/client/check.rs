@@ -1,16 +1,19 @@
-//! Compares the rows of replicas, for `floe check` and for the scrub. The caller asks each node directly, about
-//! a batch of shards at a time.
+//! The driver of a consistency check, which compares the rows of replicas for `floe check` and for the background
+//! scrub. It contacts each node directly, for one batch of shards at a time.
 //!
 //! ```text
-//!  caller                each voter's node
+//!  driver                each voter's node
 //!
-//!  Begin   ----------->  waits for the check's entries
-//!  Propose ----------->  the leader appends one to each shard's log; a replica that applies it keeps a view
-//!  Sum, Sum, ... ----->  reads a part of the views each time
+//!  Begin   ----------->  waits for the check's log entries
+//!  Propose ----------->  each leader appends one; a replica keeps a view when it applies the entry
+//!  Sum, Sum, ... ----->  checksums another part of the views on each request
 //!  End(verdicts) ----->  replaces a replica that differs from a majority
 //! ```
 //!
-//! Invariant: a replica is replaced only if a majority of the voters have one sum at one index, and it hasn't.
+//! The log entry makes all replicas take their views at the same index, so writes can continue during the check.
+//!
+//! Invariant: a replica is replaced only if a majority of the voters have the same checksum at the same index, and
+//! its own result differs.
 
 mod judge;
 mod nodes;
@@ -28,23 +31,24 @@ use std::fmt;
 use std::thread::sleep;
 use std::time::Duration;
 
-/// A batch takes no further shard at this size. Its views keep replaced tables on the disk until they are read.
+/// No more shards are added to a batch of this size, because its views keep obsolete SSTables on disk until they
+/// have been read.
 const BATCH_BYTES: u64 = 128 << 20;
-/// A shard that moves, splits or elects meanwhile is tried so often.
+/// How many times a shard is tried if it moves, splits or holds an election during the check.
 const PASSES: u32 = 3;
-/// How long a replica gets to apply the entry, and the list of shards to become complete.
+/// How long to wait for a replica to apply the entry, and for the list of shards to become complete.
 const PATIENCE_NS: Nanos = 5_000_000_000;
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 
-/// What [`Admin::check_blocking`](crate::Admin::check_blocking) is to do.
+/// The options of [`Admin::check_blocking`](crate::Admin::check_blocking).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct CheckOptions {
-    /// Only these shards. Default: none, which stands for all, the meta shard included.
+    /// The shards to check. The default is empty, which means all shards including the meta shard.
     pub shards: Vec<ShardId>,
-    /// Whether a replica that differs from a majority is replaced. Default: yes.
+    /// Whether to replace a replica that differs from a majority. The default is `true`.
     pub repair: bool,
-    /// Bytes of rows that each node reads per second. Default: 0, which is as many as one thread can.
+    /// The rate limit for reading rows on each node. The default is 0, which reads as fast as one thread can.
     pub bytes_per_second: u64,
 }
 
@@ -54,19 +58,19 @@ impl Default for CheckOptions {
     }
 }
 
-/// What a check has done so far.
+/// The progress or the result of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CheckReport {
-    /// Shards that are done.
+    /// The number of shards that have been checked.
     pub shards: u64,
-    /// Shards in all. Splits and merges change that.
+    /// The total number of shards to check. Splits and merges can change it.
     pub shards_total: u64,
-    /// Rows on which a majority agrees, without those of the meta shard.
+    /// The number of rows on which a majority agrees, excluding those of the meta shard.
     pub rows: u64,
-    /// Bytes that all nodes together have read.
+    /// The bytes that all nodes together have read.
     pub bytes: u64,
-    /// What is wrong. Empty if all replicas were compared, and agree.
+    /// The problems found. It is empty if all replicas were compared and agree.
     pub findings: Vec<Finding>,
 }
 
@@ -77,17 +81,17 @@ impl fmt::Display for CheckReport {
     }
 }
 
-/// A replica that isn't known to agree with the others.
+/// A replica that differs from the others, or could not be compared with them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Finding {
-    /// Its shard.
+    /// The replica's shard.
     pub shard: u64,
-    /// Its node.
+    /// The replica's node.
     pub node: u64,
-    /// What was found.
+    /// The kind of problem.
     pub kind: FindingKind,
-    /// The same in words.
+    /// A human-readable description.
     pub reason: String,
 }
 
@@ -101,21 +105,23 @@ impl fmt::Display for Finding {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FindingKind {
-    /// The replica differs from a majority, or its rows are corrupt. [`CheckOptions::repair`] has it replaced.
+    /// The replica differs from a majority, or its rows are corrupt. It is replaced if [`CheckOptions::repair`] is
+    /// set.
     Minority,
-    /// The replicas differ, and no majority agrees. All of them stay.
+    /// The replicas differ, and no majority agrees. None of them is replaced.
     NoMajority,
-    /// The replica wasn't compared: its node is down, it lags, it has I/O errors, or its state machine shows no rows.
+    /// The replica was not compared, because its node is down, it lags, it has I/O errors, or its state machine
+    /// does not expose rows.
     Unchecked,
 }
 
-/// One check of a cluster.
+/// The state of one check.
 struct Run<'a> {
     client: &'a Client,
     options: &'a CheckOptions,
     progress: &'a mut dyn FnMut(&CheckReport),
     report: CheckReport,
-    /// The shards that are done or gone.
+    /// The shards that have a final result.
     done: BTreeSet<ShardId>,
     is_last_pass: bool,
 }
@@ -151,7 +157,8 @@ pub(super) fn run(
 }
 
 impl Run<'_> {
-    /// The shards to check. A client learns of splits and merges a moment later than the meta shard.
+    /// Lists the shards to check. A client learns of splits and merges slightly later than the meta shard, so this
+    /// waits until it knows at least as many shards as the meta shard reports.
     fn list(&self) -> Result<BTreeSet<ShardId>, ClusterError> {
         if !self.options.shards.is_empty() {
             return Ok(self.options.shards.iter().copied().collect());
@@ -176,7 +183,7 @@ impl Run<'_> {
         let (mut nodes, mut batch) = (Nodes::new(self.client)?, BTreeMap::new());
         for (at, &shard) in shards.iter().enumerate() {
             match self.client.explain(shard).wait() {
-                // It has merged into its neighbour.
+                // The shard has been merged into its neighbour.
                 Err(ClusterError::Refused(_)) if self.options.shards.is_empty() => {
                     self.report.shards_total -= 1
                 }
@@ -190,6 +197,7 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// Checks one batch of shards. A shard with an incomplete result is left for the next pass, if there is one.
     fn check(
         &mut self,
         nodes: &mut Nodes<'_>,
@@ -222,17 +230,19 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Has the nodes read until each has all its sums, or none gets on. Returns them by shard and node.
+    /// Has the nodes read until each has all its checksums, or until none makes progress. Returns the checksums by
+    /// shard and node.
     fn gather(
         &mut self,
         nodes: &mut Nodes<'_>,
         shards_of: BTreeMap<u64, Vec<u64>>,
     ) -> Result<BTreeMap<(u64, u64), ReplicaSum>, ClusterError> {
         let rate = if self.options.bytes_per_second == 0 { u64::MAX } else { self.options.bytes_per_second };
-        // A node that is done is asked on, or it would give the check up.
+        // Keep asking the nodes that have finished, because they would otherwise abandon the check.
         let for_all = |step: CheckStep| shards_of.keys().map(move |&node| (node, step.clone()));
         let (mut sums, mut got_on_at, mut is_stalled) = (BTreeMap::new(), clock::now(), true);
         loop {
+            // Propose again whenever nothing was read, because the entry may have been lost in a leader change.
             if is_stalled {
                 nodes.ask(for_all(CheckStep::Propose))?;
                 sleep(2 * PAUSE_MIN + Duration::from_nanos(clock::now() - got_on_at) / 4);

@@ -1,4 +1,4 @@
-//! How a client asks the leader of the meta shard.
+//! Sends a client's requests to the leader of the meta shard, which is the placement driver.
 
 use super::{Backend, Call, Client};
 use crate::dispatch::change;
@@ -12,7 +12,7 @@ impl Client {
         self.ask(MetaRequest::ChangeAt(None, change), |reply| Ok(reply.into_meta().map(drop)?))
     }
 
-    /// Has the meta shard record a floor for versions before any range is raised to it.
+    /// Records a version floor in the meta shard. This must happen before any range's versions are raised to it.
     pub(crate) fn record_versions(&self, floor: u64) -> Call<(), ClusterError> {
         self.ask(MetaRequest::RecordVersions(floor), |reply| Ok(reply.into_meta().map(drop)?))
     }

@@ -1,4 +1,5 @@
-//! Has all nodes compact a range, and asks them in turn until they are done.
+//! Drives a manual compaction: sends the order to all nodes, and polls them until they are done. The nodes' side is
+//! in `engine/core/src/views/compactions.rs`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,17 +15,18 @@ use super::{Backend, Client};
 use crate::error::ClusterError;
 
 const ASK_LIMIT: Duration = Duration::from_secs(5);
+/// The shortest and the longest interval between polls.
 const PAUSES: [Duration; 2] = [Duration::from_millis(25), Duration::from_secs(1)];
 
-/// What [`Admin::compact_blocking`](crate::Admin::compact_blocking) has done so far.
+/// The progress or the result of [`Admin::compact_blocking`](crate::Admin::compact_blocking).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CompactReport {
-    /// Replicas that are compacted.
+    /// The number of replicas that have been compacted.
     pub replicas: u64,
-    /// Nodes that are still at work.
+    /// The number of nodes that are still compacting.
     pub nodes_left: u64,
-    /// Why nodes or replicas weren't compacted: up to 16 reasons per node.
+    /// Why nodes or replicas were not compacted, with up to 16 reasons per node.
     pub failures: Vec<String>,
 }
 
@@ -52,6 +54,7 @@ pub(super) fn run(
         }
         _ => connector.for_node(NodeId(node)).ask_to_compact(address, order.clone(), ASK_LIMIT),
     };
+
     let nodes = client.cluster().wait()?.nodes.into_iter().filter(|node| node.state != NodeState::Gone);
     let mut nodes = BTreeMap::from_iter(nodes.map(|it| ((it.node, it.address), Compacted::default())));
     loop {

@@ -1,4 +1,4 @@
-//! Counters, and exactly-once writes.
+//! Atomic counters, and exactly-once writes.
 
 use super::{Call, Client, decide_write};
 use crate::error::{WriteError, WriteOutcome};
@@ -13,22 +13,25 @@ use floe_shard::{UnknownReason, WriteBatch};
 pub struct Receipt {
     /// Whether the batch was written.
     pub outcome: WriteOutcome,
-    /// What each counter held after its [addition](WriteBatch::add), in their order. Empty if a condition failed.
+    /// The value of each counter after its [addition](WriteBatch::add), in the order of the additions. It is empty
+    /// if a condition failed.
     pub sums: Vec<i64>,
 }
 
 impl Client {
-    /// The same client, with a client session of its own. A write whose outcome is unknown is sent again, and takes
-    /// effect exactly once. That holds for puts, deletes, batches and commands, through failovers, restarts and splits.
-    /// The caller gets the first execution's outcome.
+    /// Returns a clone of this client with a new client session, whose writes are applied exactly once.
     ///
-    /// A write still fails as [`WriteError::OutcomeUnknown`] if its outcome stays unknown until its deadline, or if the
-    /// shard has forgotten it by then: a shard keeps a session's results for `sessions.expire_after`, a minute by
-    /// default, after its last write. Such a write takes effect once at most. A shard without room for results refuses
-    /// new writes as [`BusyReason::LogMemory`](crate::BusyReason).
+    /// A write with an unknown outcome is resent automatically. The shard recognizes the duplicate, and returns the
+    /// result of the first execution. This covers puts, deletes, batches and commands, across failovers, restarts
+    /// and splits.
     ///
-    /// Make one such client and clone it. Together the clones have up to 1,024 writes under way; more are refused as
-    /// busy.
+    /// A write can still fail as [`WriteError::OutcomeUnknown`], in which case it is applied at most once. That
+    /// happens if the outcome is still unknown at the deadline, or if the shard has forgotten it by then. A shard
+    /// keeps a session's results for `sessions.expire_after` (a minute by default) after its last write. A shard
+    /// that has no room for more results rejects new writes with [`BusyReason::LogMemory`](crate::BusyReason).
+    ///
+    /// Create one such client and clone it, rather than calling this for every write. The clones together may have
+    /// up to 1,024 writes in flight, and further writes are rejected as busy.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
@@ -40,8 +43,12 @@ impl Client {
         Self { once: Some(Handle::new(u128::from(random()) << 64 | u128::from(random()))), ..self.clone() }
     }
 
-    /// Adds to a counter, and returns what it holds then. [`WriteBatch::add`] says what a counter is. Fails as
-    /// [`WriteError::Refused`] if the key holds something else, or the sum overflows.
+    /// Atomically adds `amount` to a counter, and returns its new value. [`WriteBatch::add`] describes how counters
+    /// are stored.
+    ///
+    /// # Errors
+    /// [`WriteError::Refused`] if the key's value is not a counter, or if the sum overflows. Otherwise the same as
+    /// for any write.
     pub fn add(&self, key: impl AsRef<[u8]>, amount: i64) -> Call<i64, WriteError> {
         Call::new(self.start_batch(WriteBatch::new().add(&key.as_ref(), amount)), |answer| {
             match receipt(answer)? {
@@ -55,7 +62,7 @@ impl Client {
         })
     }
 
-    /// [`Client::add`] on this thread.
+    /// Blocking version of [`Client::add`].
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -63,7 +70,7 @@ impl Client {
         self.add(key, amount).wait()
     }
 
-    /// [`Client::write`] that also returns the sums of the batch's additions.
+    /// Like [`Client::write`], but also returns the new values of the counters that the batch adds to.
     pub fn write_with_sums(&self, batch: &WriteBatch) -> Call<Receipt, WriteError> {
         Call::new(self.start_batch(batch), receipt)
     }

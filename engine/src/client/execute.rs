@@ -1,4 +1,4 @@
-//! Commands and queries of a program's own state machine.
+//! Commands and queries for a custom state machine.
 
 use super::{Call, Client, decide_write};
 use crate::error::{ReadError, WriteError, WriteOutcome};
@@ -13,32 +13,36 @@ use floe_shard::{CommandError, KEY_BYTES_MAX, Route, VALUE_BYTES_MAX, Versioned}
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Executed {
-    /// What the state machine replied.
+    /// The state machine's reply.
     pub reply: Bytes,
-    /// The command's index in its shard's log.
+    /// The version of the write, which increases with each command. It is not always the command's log index,
+    /// because versions jump at merges, recoveries and restores.
     pub version: u64,
 }
 
 impl Client {
-    /// Replicates a command of your own [state machine](crate::machine), and returns the machine's reply.
+    /// Replicates a command for a custom [state machine](crate::machine), and returns the machine's reply.
     ///
-    /// `key` only picks the shard. The machine gets `command`, which may have up to 16 MiB. With an
-    /// [exactly-once](Client::exactly_once) client, a command that is sent again returns its first reply. Over TLS the
-    /// client needs `write` on the whole shard.
-    ///
-    /// A command that the machine refuses, or whose condition fails, ends as [`WriteError::Refused`]. A reply over
-    /// 8 KiB is dropped: the call ends as [`WriteError::ReplyTooLong`], and the command has taken effect.
+    /// `key` only selects the shard. The state machine receives `command`, which may be up to 16 MiB. With an
+    /// [exactly-once](Client::exactly_once) client, a command that is resent returns its first reply. Over TLS, the
+    /// client needs `write` permission on the whole shard.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
     /// let sum = client.execute_blocking("visits", "visits 1")?.reply;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
+    ///
+    /// # Errors
+    /// [`WriteError::Refused`] if the state machine rejects the command, or if its condition fails.
+    ///
+    /// [`WriteError::ReplyTooLong`] if the reply exceeds 8 KiB. The reply is then dropped, but the command has been
+    /// applied.
     pub fn execute(&self, key: impl AsRef<[u8]>, command: impl AsRef<[u8]>) -> Call<Executed, WriteError> {
         Call::new(self.start_command(key.as_ref(), command.as_ref(), true), decide_execute)
     }
 
-    /// [`Client::execute`] on this thread.
+    /// Blocking version of [`Client::execute`].
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -50,18 +54,20 @@ impl Client {
         self.execute(key, command).wait()
     }
 
-    /// Sends a read-only query to your own [state machine](crate::machine), and returns the machine's answer.
+    /// Sends a read-only query to a custom [state machine](crate::machine), and returns the machine's response.
     ///
-    /// The shard that owns `key` answers, with this client's [consistency](Client::with_consistency). Nothing is
-    /// logged. The query and its answer may each have up to 8 MiB. Over TLS the client needs `read` on the whole shard.
+    /// The shard that owns `key` serves the query with this client's [consistency](Client::with_consistency).
+    /// Nothing is written to the Raft log. The query and the response may each be up to 8 MiB. Over TLS, the client
+    /// needs `read` permission on the whole shard.
     ///
-    /// A query that the machine refuses ends as [`ReadError::Refused`]. If only a node of an older release could serve
-    /// it, it ends as [`ReadError::Unavailable`], which names that node.
+    /// # Errors
+    /// [`ReadError::Refused`] if the state machine rejects the query. [`ReadError::Unavailable`] if only a node of
+    /// an older release could serve it, in which case the error names that node.
     pub fn query(&self, key: impl AsRef<[u8]>, query: impl AsRef<[u8]>) -> Call<Bytes, ReadError> {
         Call::new(self.start_query(key.as_ref(), query.as_ref()), decide_query)
     }
 
-    /// [`Client::query`] on this thread.
+    /// Blocking version of [`Client::query`].
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -90,6 +96,7 @@ fn decide_execute(answer: Reply) -> Result<Executed, WriteError> {
         return Ok(Executed { reply: value, version });
     }
     Err(match decide_write(answer)? {
+        // The command was applied, but its reply was too long to be returned.
         WriteOutcome::Written { version } => WriteError::ReplyTooLong { version },
         WriteOutcome::ConditionFailed { condition } => {
             WriteError::Refused(format!("condition {condition} of the command doesn't hold"))

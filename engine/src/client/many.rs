@@ -1,6 +1,7 @@
-//! Calls that take many requests, to many shards: [`Client::get_many`] and [`Client::delete_range`]. Neither is atomic.
+//! Calls that send many requests to many shards: [`Client::get_many`] and [`Client::delete_range`]. Neither is
+//! atomic.
 //!
-//! Each is written once, as a future. Its blocking twin runs that future with [`Waiting::Blocking`].
+//! Each is implemented once, as a future. The blocking version runs that future with [`Waiting::Blocking`].
 
 use super::call::{Waiting, complete};
 use super::{Call, Client, decide_unconditional};
@@ -17,18 +18,18 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::time::Duration;
 
-/// Most gets that one [`Client::get_many`] has under way.
+/// The maximum number of gets that one [`Client::get_many`] has in flight.
 const GETS_MAX: usize = 256;
 
 impl Client {
-    /// Reads many keys, from any shards. The result has a value or `None` for each key, in the order of the keys.
+    /// Reads many keys from any shards. Returns a value or `None` for each key, in the order of the keys.
     ///
-    /// Each key is read as by [`Client::get`], up to 256 at a time, so rows on the disk are read in parallel. The
-    /// values are **not one snapshot**: a batch that is written meanwhile may show in some of them only. One deadline
-    /// holds for the whole call.
+    /// Each key is read as by [`Client::get`], up to 256 at a time, so rows on disk are read in parallel. The
+    /// values are **not a snapshot**: a concurrent batch may be visible in only some of them. The timeout applies
+    /// to the whole call.
     ///
     /// # Errors
-    /// The error of the first key that can't be read.
+    /// The error of the first key that cannot be read.
     #[doc(alias = "multi_get")]
     pub fn get_many<I: IntoIterator<Item: AsRef<[u8]>>>(
         &self,
@@ -37,10 +38,10 @@ impl Client {
         self.clone().get_all(owned(keys), self.deadline(), Waiting::Async)
     }
 
-    /// [`Client::get_many`] on this thread.
+    /// Blocking version of [`Client::get_many`].
     ///
     /// # Errors
-    /// The error of the first key that can't be read.
+    /// The error of the first key that cannot be read.
     pub fn get_many_blocking(
         &self,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
@@ -64,8 +65,8 @@ impl Client {
             let Some(get) = gets.pop_front() else { return Ok(values) };
             match get.outcome(waiting).await {
                 Ok(value) => values.push(value),
-                // This call's own gets may be the load: a node refuses reads while large answers pile up. Let the
-                // others end, and go on from this key with fewer at a time.
+                // A node rejects reads while large responses pile up, and those may be this call's own. Wait for
+                // the other gets, and continue from this key with fewer at a time.
                 Err(ReadError::Busy(_)) if gets_max > 1 => {
                     for get in gets.drain(..) {
                         _ = get.outcome(waiting).await;
@@ -77,14 +78,15 @@ impl Client {
         }
     }
 
-    /// Deletes all keys of a range, across shards. **This is not atomic.** It deletes shard by shard, in ascending
-    /// order, so readers may see a part of the range deleted, and an error may leave the rest.
+    /// Deletes all keys in a range, across shards. **This is not atomic.**
     ///
-    /// On success, every key is gone that was in the range when the call began and wasn't written since. That holds
-    /// while shards split. A key that is written meanwhile may stay. Each shard has the client's deadline. Dropping the
-    /// future ends the delete after the current shard.
+    /// The range is deleted shard by shard in ascending order, so readers may see it partly deleted, and an error
+    /// may leave the rest in place. [`WriteBatch::delete_range`] is atomic, but limited to one shard.
     ///
-    /// [`WriteBatch::delete_range`] is atomic, within one shard.
+    /// On success, every key that was in the range when the call started, and has not been written since, is gone.
+    /// This holds even if shards split. A key that is written concurrently may remain.
+    ///
+    /// The timeout applies to each shard. Dropping the future stops the delete after the current shard.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
@@ -94,7 +96,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Says why a shard's part isn't known to be deleted, and what remains of the range.
+    /// The error says why the delete failed or has an unknown outcome in one shard, and which part of the range
+    /// remains.
     pub fn delete_range<R: KeyBounds>(
         &self,
         range: R,
@@ -102,7 +105,7 @@ impl Client {
         self.clone().delete_all(half_open(&range), Waiting::Async)
     }
 
-    /// [`Client::delete_range`] on this thread.
+    /// Blocking version of [`Client::delete_range`].
     ///
     /// # Errors
     /// See [`DeleteRangeError`].
@@ -110,8 +113,8 @@ impl Client {
         complete(self.clone().delete_all(half_open(&range), Waiting::Blocking))
     }
 
-    /// [`Client::delete_range`] of all keys that begin with `prefix`. **This is not atomic.** Every key begins with the
-    /// empty prefix.
+    /// Like [`Client::delete_range`], for all keys that start with `prefix`. **This is not atomic.** An empty
+    /// prefix deletes every key.
     ///
     /// # Errors
     /// See [`DeleteRangeError`].
@@ -122,7 +125,7 @@ impl Client {
         self.delete_range(with_prefix(prefix.as_ref()))
     }
 
-    /// [`Client::delete_prefix`] on this thread.
+    /// Blocking version of [`Client::delete_prefix`].
     ///
     /// # Errors
     /// See [`DeleteRangeError`].
@@ -142,7 +145,7 @@ impl Client {
         }
     }
 
-    /// Deletes the part of `range` that lies in the shard of its start. Returns the end of that part.
+    /// Deletes the part of `range` that is in the same shard as its start. Returns the end of that part.
     async fn delete_in_first_shard(
         mut self,
         range: &KeyRange,
@@ -153,14 +156,14 @@ impl Client {
             self.end_at(deadline).ok_or(WriteError::TimedOut)?;
             let shard = self.at_shard_of(&range.start, Clone::clone);
             let end = if shard.range.covers(range) { range.end.clone() } else { shard.range.end };
-            // An empty `end` means the shard's end. That is the end of all keys only under this range epoch, and
-            // `RoutingKey::Inside` never sends such a command under another one.
+            // An empty `end` means the end of the shard. That equals the end of the key space only in this range
+            // epoch, and `RoutingKey::Inside` never sends such a command under another one.
             let command = || encode(WriteBatch::new().delete_range(&range.start, &end), shard.epoch.range);
             let is_deleted =
                 Call::new(self.start_write(shard.shard, RoutingKey::Inside, command), |answer| {
                     use Refusal::{NoSuchShard, SpansShards, WrongEpoch};
                     match answer {
-                        // The route was out of date, and the routing table has learned from that.
+                        // The route was outdated, and the routing table has been updated from this rejection.
                         Reply::Refused(WrongEpoch { .. } | NoSuchShard { .. } | SpansShards { .. }) => {
                             Ok(false)
                         }
@@ -173,7 +176,7 @@ impl Client {
         }
     }
 
-    /// Makes the next call end at `deadline`. `None` if that has passed.
+    /// Sets the timeout so that the next call ends at `deadline`. Returns `None` if that has passed.
     fn end_at(&mut self, deadline: Nanos) -> Option<()> {
         self.timeout = Duration::from_nanos(deadline.checked_sub(clock::now())?);
         Some(())

@@ -1,5 +1,8 @@
-//! How gets, puts and deletes begin. A short one is written straight into a core's mailbox or a remote client's table,
-//! and shares its completions with others. Any other one is a routed request from the start.
+//! Starts gets, puts and deletes.
+//!
+//! Short requests take a fast path. They are encoded directly into a core's mailbox or a remote client's request
+//! table, and share a block of completions with other calls. All others, including exactly-once writes, start as a
+//! `RoutedRequest`.
 
 use super::{Backend, Call, Client, decide_unconditional};
 use crate::error::{ReadError, WriteError};
@@ -12,9 +15,9 @@ use floe_shard::command::{append_delete, append_put};
 use floe_shard::request::Query;
 use floe_shard::{CommandError, KEY_BYTES_MAX, encode_delete, encode_put};
 
-/// A put's command has at most this many bytes besides its key and value.
+/// The maximum size of a put's command in addition to its key and value.
 const FIXED_BYTES: usize = 48;
-/// A key or a command is short below this length.
+/// A key or a command below this length counts as short.
 const SHORT_BYTES: usize = COPY_BYTES_MAX;
 
 const _: () = assert!(SHORT_BYTES <= SHARED_COMMAND_BYTES_MAX, "a mailbox takes every short command");
@@ -23,7 +26,7 @@ impl Client {
     pub(super) fn put_or_delete(&self, key: &[u8], value: Option<&[u8]>) -> Call<u64, WriteError> {
         let (shard, range_epoch) = self.locate(key);
         let bytes = FIXED_BYTES + key.len() + value.map_or(0, <[u8]>::len);
-        // A remote client that knows no range for the key must look it up first.
+        // A remote client that does not know the key's range must look it up first.
         let is_routed = range_epoch > 0 || matches!(self.backend, Backend::Node(_));
         if self.once.is_none() && is_routed && !key.is_empty() && bytes < SHORT_BYTES {
             let append = |buffer: &mut Vec<u8>| {
@@ -41,6 +44,7 @@ impl Client {
             };
             return Call::shared(started.map_err(WriteError::from_refusal), decide_unconditional);
         }
+
         let command = || match value {
             Some(value) => encode_put(range_epoch, key, value),
             None => encode_delete(range_epoch, key),
@@ -48,7 +52,7 @@ impl Client {
         Call::new(self.start_write(shard, RoutingKey::Inside, command), decide_unconditional)
     }
 
-    /// Begins a get that this thread doesn't answer.
+    /// Starts a get that cannot be served on the calling thread.
     pub(super) fn start_get<T>(
         &self,
         key: &[u8],

@@ -1,4 +1,4 @@
-//! A client's requests about the boundaries of shards.
+//! A client's requests that split and merge shards.
 
 use super::cluster::misfit;
 use super::{Call, Client};
@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 impl Client {
     pub(super) fn ask_to_split(&self, keys: &[impl AsRef<[u8]>]) -> Call<(), ClusterError> {
-        // Pages of the reply count the keys in their order.
+        // The response is paged by position in the key list, so the keys must be sorted and unique.
         let keys = BTreeSet::from_iter(keys.iter().map(|key| key.as_ref().to_vec()));
         self.ask(MetaRequest::SplitAt(None, Vec::from_iter(keys)), |reply| {
             decide_ranges(reply, "a split is still under way,")
@@ -23,7 +23,7 @@ impl Client {
         })
     }
 
-    /// Those of the keys at which shards may merge by themselves.
+    /// Returns those of the keys that are boundaries at which shards may be merged automatically.
     pub(crate) fn automatic_among(&self, keys: &[Vec<u8>]) -> Call<Vec<Vec<u8>>, ClusterError> {
         self.ask(MetaRequest::AutomaticAmong(keys.to_vec()), |reply| match reply.into_meta()? {
             MetaReply::Automatic(keys) => Ok(keys),
@@ -31,20 +31,21 @@ impl Client {
         })
     }
 
-    /// Lets shards merge by themselves at these keys.
+    /// Allows shards to be merged automatically at these boundaries.
     #[doc(hidden)]
     pub fn make_automatic(&self, keys: &[Vec<u8>]) -> Call<(), ClusterError> {
         self.ask(MetaRequest::MakeAutomatic(keys.to_vec()), |reply| Ok(reply.into_meta().map(drop)?))
     }
 
-    /// The error for a batch across a boundary. A remote client looks whether that is still there, for the next call.
+    /// Builds the error for a batch that crosses a shard boundary. A remote client also looks the boundary up
+    /// again, in case a merge has removed it, so that the next call can succeed.
     pub(super) fn spans_shards(&self, boundary: bytes::Bytes) -> WriteError {
         self.caller().port.look_up(Position::At(boundary.clone()), self.deadline());
         WriteError::SpansShards { boundary }
     }
 }
 
-/// The outcome of a split or a merge. `guess` is the likely reason if no answer has come.
+/// Converts the response to a split or a merge. `guess` is the likely reason to report if there was no response.
 fn decide_ranges(reply: Reply, guess: &str) -> Result<(), ClusterError> {
     match reply.into_meta().map_err(ClusterError::from) {
         Ok(MetaReply::Ranges(..)) => Ok(()),

@@ -1,29 +1,32 @@
-//! A client's side of a cluster in other processes: [`Client::connect`](crate::Client::connect).
+//! The client for a cluster in other processes: [`Client::connect`](crate::Client::connect).
 //!
-//! There is one connection per node that the client needs (`remote/pool.rs`), and one thread for all of them
-//! (`remote/io_thread.rs`).
+//! The client keeps one connection to each node that it needs (`remote/pool.rs`), and one I/O thread for all of
+//! them (`remote/io_thread.rs`). Together these form a *lane*, and a client can be configured to have several. It
+//! stays with one cluster, even if a node of another one later appears at the same address (`remote/identity.rs`).
 //!
-//! The client's map begins with one page of ranges. A call whose key lies in a gap of the map waits for another page
-//! (`remote/lookups.rs`). Nodes up to protocol 5 tell their whole map instead.
+//! The routing table starts with one page of ranges. A call whose key is in an unknown range waits until another
+//! page has been fetched (`remote/lookups.rs`). Nodes up to protocol 5 send their whole shard map instead.
 //!
-//! A caller's thread puts its request into one table and into the queue of one connection. That is the connection to
-//! the node that leads the shard, if this node is known; otherwise it is one to any node that answers. Every node
-//! forwards what it can't do itself. All requests that were queued while a frame was being sent leave together in the
-//! next one.
+//! The calling thread adds its request to the lane's request table, and queues it on one connection: that of the
+//! shard's leader if it is known, and otherwise that of any responsive node. Nodes forward the requests that they
+//! cannot serve. All requests that are queued while one frame is being sent leave together in the next.
 //!
-//! A *plain* call is a get, a put or a delete of less than 4 KiB. It takes the table's lock once and allocates nothing:
-//! its key or command goes into the buffer of an earlier call, and its answer into a block of completions that it
-//! shares with others. It gets a `RoutedRequest` only after a node has refused its route.
+//! A *plain* call is a get, a put or a delete of less than 4 KiB. It locks the table once and allocates nothing,
+//! because it reuses the buffer of an earlier call and shares a block of completions with other calls. It becomes a
+//! `RoutedRequest` only if a node rejects its route.
 //!
-//! A client stays with one cluster, whoever answers at an address later (`remote/identity.rs`).
+//! The retry rules are:
 //!
-//! What may be tried again, and what not:
-//! - A request that has not left, or that a node refused because it can't serve, is tried elsewhere until its deadline.
-//! - A read that has left and whose connection broke, or whose node stays silent, is tried elsewhere.
-//! - A write that has left is never sent twice from here: if its connection breaks, its outcome is unknown.
+//! - A request that has not been sent, or that a node rejected because it cannot serve it, is retried elsewhere
+//!   until its deadline.
+//! - A read that has been sent is retried elsewhere if its connection breaks or its node stops responding.
+//! - A write that has been sent is not resent by this layer. If its connection breaks, its outcome is unknown.
 //!
-//! Invariants: every request in the table is answered exactly once, soon after its deadline at the latest; an answer
-//! counts only if it comes from where the request was sent last; callers are woken without any lock held.
+//! Invariants:
+//!
+//! - Every request in the table is completed exactly once, at the latest shortly after its deadline.
+//! - A response is accepted only from the connection on which the request was last sent.
+//! - Callers are woken without any lock held.
 
 mod call;
 mod connector;
@@ -74,30 +77,31 @@ use lane::Lane;
 use parking_lot::{Condvar, Mutex};
 use std::sync::{Arc, OnceLock};
 
-/// The connections of a client. Dropping it ends them; what was not answered yet has an unknown outcome.
+/// The connections of a remote client. Dropping it closes them, and writes that were sent but not answered then
+/// have an unknown outcome.
 pub(crate) struct Remote {
-    /// The first one also looks ranges up.
+    /// The first lane also performs the range lookups.
     lanes: Vec<Lane>,
 }
 
-/// What callers' threads and a lane's I/O thread share.
+/// The state that calling threads share with a lane's I/O thread.
 struct Inner {
     table: Mutex<Table>,
     /// Wakes the I/O thread.
     bell: Bell,
-    /// Wakes the thread that waits for the first ranges.
+    /// Wakes the thread that is connecting and waits for the first ranges.
     changed: Condvar,
     routing_table: Arc<RoutingTable>,
-    /// Whether the client comes to read and write rows. A node that serves as many clients as it may refuses such a
-    /// client.
+    /// Whether the client intends to read and write rows, rather than only administer. A node that has reached its
+    /// client limit rejects such a client.
     for_rows: bool,
     connector: Connector,
-    /// The endpoints' clusters, if none of them could be chosen.
+    /// The cluster of each endpoint, if they disagree and none could be chosen.
     discord: OnceLock<Vec<(String, String)>>,
 }
 
 impl Remote {
-    /// Connects. Returns when a node has told each lane the first ranges.
+    /// Connects, and returns when every lane has received its first ranges.
     fn connect(
         connector: Connector,
         endpoints: &[impl AsRef<str>],
@@ -111,13 +115,14 @@ impl Remote {
         Ok(Self { lanes: lanes.collect::<Result<_, _>>()? })
     }
 
-    /// A shard stays in one lane, so its writes keep their order.
+    /// A shard always uses the same lane, so that its writes stay in order.
     fn lane_of(&self, shard: ShardId) -> &Lane {
         if let [only] = &self.lanes[..] { only } else { &self.lanes[shard.0 as usize % self.lanes.len()] }
     }
 
-    /// Begins a plain call. `append` writes its key or command into an empty buffer, under the table's lock. It writes
-    /// at most `bytes`, which are fewer than [`COPY_BYTES_MAX`](floe_core::protocol::codec::COPY_BYTES_MAX).
+    /// Starts a plain call. `append` writes its key or command into an empty buffer while the table is locked. It
+    /// writes at most `bytes`, which must be less than
+    /// [`COPY_BYTES_MAX`](floe_core::protocol::codec::COPY_BYTES_MAX).
     pub(crate) fn start_plain(
         self: &Arc<Self>,
         request: PlainRequest,
@@ -135,12 +140,12 @@ impl Remote {
         })
     }
 
-    /// Waits on this thread until a node has told the range of a key.
+    /// Blocks until a node has reported the range that contains a key.
     pub(crate) fn await_range_of(&self, key: &[u8], deadline: Nanos) {
         self.await_ranges(Position::At(Bytes::copy_from_slice(key)), false, deadline);
     }
 
-    /// Waits on this thread until nodes have told all ranges anew. Returns at once if no node is connected.
+    /// Blocks until all ranges have been fetched again. Returns immediately if no node is connected.
     pub(crate) fn await_all_ranges(&self, deadline: Nanos) {
         let is_connected = self.lanes[0].0.table.lock().links.iter().any(|link| link.is_up());
         if is_connected {
@@ -148,7 +153,7 @@ impl Remote {
         }
     }
 
-    /// Whatever comes of it, the caller goes on with what the routing table has.
+    /// Errors are ignored, because the caller continues with whatever the routing table has.
     fn await_ranges(&self, position: Position, is_sweep: bool, deadline: Nanos) {
         let wait = Wait { slot: Slot::new(), deadline };
         let waiter = Waiter { position, is_sweep, bytes: 0, deadline, slot: wait.slot.clone() };
@@ -157,12 +162,13 @@ impl Remote {
         }
     }
 
-    /// The connector that reaches this client's cluster, with its certificate.
+    /// The connector for this client's cluster, with its certificate.
     pub(super) fn connector(&self) -> Connector {
         self.lanes[0].0.connector.clone()
     }
 
-    /// Whether an older node is connected, which keeps the client's map whole.
+    /// Whether a node up to protocol 5 is connected. Such a node sends the whole map, so the client knows all
+    /// shards.
     pub(crate) fn is_told_all_shards(&self) -> bool {
         let table = self.lanes[0].0.table.lock();
         table.version > 0 && table.links.iter().any(|link| link.is_up() && !link.has_pages)
@@ -176,11 +182,12 @@ impl RequestSink for Remote {
         &self.lanes[0].0.routing_table
     }
 
-    /// Queues a request for the node that suits it. The answer goes into the slot.
+    /// Queues a request for the most suitable node. The response is delivered to the slot.
     fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
         let lane = self.lane_of(request.shard());
         if request.needs_finished_upgrade() {
-            // One older node shows that no other would serve it either.
+            // If one node is too old for the request, the upgrade is not finished, and no other node would serve it
+            // either.
             let table = lane.0.table.lock();
             let mut connected = table
                 .links
@@ -210,10 +217,10 @@ impl RequestSink for Remote {
 }
 
 impl Inner {
-    /// Takes in what a node has looked up.
+    /// Processes the response to a lookup.
     ///
     /// # Errors
-    /// It wasn't asked for, or contradicts itself.
+    /// The response was not requested, or is inconsistent.
     fn on_listing(&self, at: usize, listing: Listing) -> Result<(), String> {
         match listing {
             Listing::Members(members) => self.table.lock().on_members(members),
@@ -230,7 +237,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Takes in the ranges and the leaders of a page. Returns its shards.
+    /// Records the ranges and the leaders of a page, and returns its shards.
     fn learn(&self, page: &Page) -> Result<Vec<Descriptor>, String> {
         let shards = page.descriptors()?;
         self.routing_table.learn(&shards);
@@ -238,7 +245,7 @@ impl Inner {
         Ok(shards)
     }
 
-    /// Lets the calls go on that have waited for ranges within `span`.
+    /// Resumes the calls that were waiting for ranges within `span`.
     fn on_ranges(&self, at: usize, span: &KeyRange) -> Result<(), String> {
         let done = self.table.lock().on_ranges(at, span, &self.routing_table.map())?;
         self.changed.notify_all();
@@ -246,18 +253,18 @@ impl Inner {
         Ok(())
     }
 
-    /// Takes in the whole map, as a node up to protocol 5 sends it.
+    /// Processes the whole shard map, as a node up to protocol 5 sends it.
     ///
     /// # Errors
-    /// The map contradicts itself.
+    /// The map is inconsistent.
     fn on_map(&self, at: usize, info: MapInfo) -> Result<(), String> {
         let mut table = self.table.lock();
         if let Some(map) = map_pages::map_of(&info, table.version)? {
             (table.told, table.version) = (Arc::new(map), info.version);
             self.routing_table.learn(table.told.iter());
         }
-        // Leaders are listed in the order of the teller's map, and another node may have told a different one
-        // meanwhile.
+        // The leaders are listed in the order of the sender's map, and another node may have sent a different map
+        // in the meantime.
         let map = if info.version == table.version { table.told.clone() } else { Arc::default() };
         table.learn(at, info, &map);
         drop(table);

@@ -1,5 +1,5 @@
-//! [`Scan`]: a range that is read row by row, as an iterator or as a stream. Both take their rows from [`Pages`], one
-//! page at a time.
+//! [`Scan`] reads a range row by row, as an iterator or as a stream. Both fetch their rows from [`Pages`], one page
+//! at a time.
 
 use super::Client;
 use super::scan::{Pages, ScanOptions};
@@ -21,7 +21,7 @@ use std::{fmt, vec};
 type Page = Option<Result<Vec<Row>, ReadError>>;
 
 impl Client {
-    /// Scans a range of keys, across shards. Iterate over the result, or call [`Scan::stream`].
+    /// Scans a range of keys, across shards. Iterate over the result, or call [`Scan::stream`] in async code.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
@@ -44,20 +44,22 @@ impl Client {
         }
     }
 
-    /// [`Client::scan_range`] over all keys that begin with `prefix`.
+    /// Like [`Client::scan_range`], for all keys that start with `prefix`.
     pub fn scan_prefix(&self, prefix: impl AsRef<[u8]>) -> Scan {
         self.scan_range(with_prefix(prefix.as_ref()))
     }
 }
 
-/// A scan that hasn't begun: [`Client::scan_range`]. It yields [`Row`]s in ascending order of their keys, or keys
-/// alone. A `for` loop reads it on this thread, and [`Scan::stream`] reads it in async code.
+/// A scan that has not started yet, created by [`Client::scan_range`].
 ///
-/// One page is in memory at a time, and each page has the client's deadline. The rows of one shard come from one
-/// consistent view, which is held for up to 30 s. Each shard has a view of its own.
+/// It yields [`Row`]s, or only keys, in ascending key order by default. A `for` loop reads it on the calling
+/// thread, and [`Scan::stream`] reads it in async code.
 ///
-/// An error is the last item. That includes [`ReadError::SnapshotGone`], so a scan never mixes two views of a shard in
-/// silence. To go on, start a new scan that excludes the last key that you got.
+/// Only one page is in memory at a time, and the client's timeout applies to each page. The rows of each shard come
+/// from one consistent view, which is held for up to 30 s, but different shards are read at different times.
+///
+/// The scan ends after an error. That includes [`ReadError::SnapshotGone`], so a scan never silently mixes two
+/// views of a shard. To continue, start a new scan after the last key that you received.
 #[derive(Clone, Debug)]
 #[must_use = "a scan reads nothing until it is iterated"]
 pub struct Scan<T = Row> {
@@ -77,8 +79,10 @@ impl Scan {
         Self { snapshot: Some(snapshot), ..self }
     }
 
-    /// Yields keys alone. The node that reads a page drops its values, so they don't cross the network. It still reads
-    /// them from its store. A node of an older release sends them, and the client drops them.
+    /// Yields only the keys.
+    ///
+    /// The node still reads the values from its store, but does not send them over the network. A node of an older
+    /// release does send them, and the client discards them.
     pub fn keys_only(self) -> Scan<Bytes> {
         let Self { client, snapshot, range, limit, is_reversed, page_bytes, .. } = self;
         Scan {
@@ -95,24 +99,27 @@ impl Scan {
 }
 
 impl<T> Scan<T> {
-    /// Yields at most `limit` items, and none for 0. Unlike `take`, it also keeps the nodes from reading more.
+    /// Yields at most `limit` items, and none if it is 0. Unlike `Iterator::take`, this also stops the nodes from
+    /// reading more.
     pub fn limit(self, limit: usize) -> Self {
         Self { limit: Some(limit), ..self }
     }
 
-    /// Yields the same range in descending order. A [`limit`](Self::limit) then keeps the highest keys.
+    /// Yields the same range in descending order. A [`limit`](Self::limit) then selects the highest keys.
     pub fn reverse(self) -> Self {
         Self { is_reversed: true, ..self }
     }
 
-    /// Sets about how many bytes of keys and values a node reads for one page. It is kept between 256 bytes and the
-    /// default of 1 MiB. A page has at least one row, however large that is.
+    /// Sets the approximate size of a page, in bytes of keys and values.
+    ///
+    /// The size is clamped to between 256 bytes and the default of 1 MiB. A row that is larger than the page size
+    /// is still returned.
     #[doc(alias = "page_size")]
     pub fn page_bytes(self, bytes: usize) -> Self {
         Self { page_bytes: bytes.min(PAGE_BYTES_MAX as usize) as u32, ..self }
     }
 
-    /// The items as a [`Stream`], for any executor.
+    /// Returns the items as a [`Stream`], which works with any executor.
     ///
     /// ```no_run
     /// # async fn count(client: floe::Client) -> Result<(), floe::Error> {
@@ -148,20 +155,21 @@ impl<T> IntoIterator for Scan<T> {
     }
 }
 
-/// The items of a [`Scan`], read on this thread. Dropping it releases the view.
+/// A blocking iterator over the items of a [`Scan`]. Dropping it releases the view.
 #[must_use = "rows are read as they are asked for"]
 pub struct ScanIter<T = Row> {
-    /// `None` after the last page, and while a stream fetches one.
+    /// `None` after the last page, and while a stream is fetching a page.
     pages: Option<Pages>,
-    /// What is left of the current page.
+    /// The remaining rows of the current page.
     page: vec::IntoIter<Row>,
-    /// Items that the limit still allows. A state machine of the user's may return more rows than it was asked for.
+    /// The number of items that the limit still allows. It is enforced here too, because a custom state machine may
+    /// return more rows than requested.
     left: usize,
     item: fn(Row) -> T,
 }
 
 impl<T> ScanIter<T> {
-    /// Takes in the next page. The scan ends unless that page has come.
+    /// Accepts the result of a page request. The scan ends if it is an error or there are no more pages.
     fn on_page(&mut self, pages: Pages, page: Page) -> Result<(), ReadError> {
         if let Some(mut rows) = page.transpose()? {
             rows.truncate(self.left);
@@ -202,12 +210,12 @@ pub struct ScanStream<T = Row> {
     fetch: Option<Fetch>,
 }
 
-/// The request for a page. It owns the [`Pages`] meanwhile.
+/// A page request in flight. It owns the [`Pages`] until it completes.
 type Fetch = Pin<Box<dyn Future<Output = (Pages, Page)> + Send>>;
 
 impl<T> ScanStream<T> {
-    /// The next item, or `None` after the last one. It spares a program the dependency on a `StreamExt`. Dropping the
-    /// future loses no item.
+    /// Returns the next item, or `None` after the last one, without the need for a `StreamExt` trait. This is
+    /// cancel safe: dropping the future loses no item.
     pub async fn next(&mut self) -> Option<Result<T, ReadError>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }

@@ -1,7 +1,7 @@
-//! Scans: which rows, and how a client gets them page by page over the shards in order.
+//! Scan options, and `Pages`, which reads a range page by page and shard by shard.
 //!
-//! All pages of one shard are read from one state: the one that its first page was read from. The node that read the
-//! first page holds this state (`held_views.rs`) and names it in its answer.
+//! All pages of one shard are read from the same view. The node that reads the first page holds on to the view
+//! (`held_views.rs`) and returns its id, and the requests for later pages name that id.
 
 pub use floe_core::scan_options::ScanOptions;
 
@@ -23,37 +23,38 @@ use floe_shard::{ShardId, ViewId};
 use std::fmt;
 use std::sync::Arc;
 
-/// How long a call looks for rows among deleted ones before it returns an empty page.
+/// How long one call keeps skipping deleted rows before it returns an empty page.
 const LOOK_FOR_ROWS_NS: Nanos = 1_000_000_000;
 
-/// A scan's rows, page by page: [`Client::pages`]. Within one shard all pages are of one view.
+/// A page-by-page scan, created by [`Client::pages`]. All pages of one shard come from the same view.
 ///
-/// An error doesn't end the scan. The next call tries the same page again; after [`ReadError::SnapshotGone`] it goes on
-/// after the last row, in a new view of the shard.
+/// An error does not end the scan: the next call retries the same page. After [`ReadError::SnapshotGone`] it
+/// continues after the last row returned, in a new view of the shard.
 ///
-/// A page holds up to 1 MiB of keys and values, or one row. It may be short or empty where a shard ends, or where so
-/// many rows were deleted that none is found within a second. Dropping `Pages` releases the view.
+/// A page holds up to 1 MiB of keys and values, or a single larger row. It may be short or empty at the end of a
+/// shard, or where so many rows were deleted that none is found within a second. Dropping `Pages` releases the
+/// view.
 #[must_use = "pages are read as they are asked for"]
 pub struct Pages {
     client: Client,
-    /// What is left of the range.
+    /// The part of the range that has not been read yet.
     start: Bytes,
     end: Bytes,
-    /// How many rows may still be returned; `None` = all.
+    /// How many rows may still be returned, or `None` for no limit.
     left: Option<usize>,
     reverse: bool,
     page_bytes: u32,
     is_keys_only: bool,
     done: bool,
-    /// Deadline of the whole scan; `None` = each page has its own.
+    /// The deadline of the whole scan, or `None` if each page has its own.
     deadline: Option<Nanos>,
-    /// The deadline of a page that is asked for again, because its shard has split.
+    /// The deadline of a page that is being retried because its shard has split or merged.
     rerouted_until: Option<Nanos>,
-    /// The shard that is read.
+    /// The shard that is being read.
     current: Option<Descriptor>,
     /// The view that earlier pages of this shard were read from.
     view: Option<ViewId>,
-    /// The views of a snapshot, if that is what is read.
+    /// The views of the snapshot that is being read, if any.
     snapshot: Option<Arc<Views>>,
 }
 
@@ -90,12 +91,12 @@ impl Pages {
         self
     }
 
-    /// The next page; `None` after the last one.
+    /// Reads the next page, or returns `None` after the last one.
     pub async fn next(&mut self) -> Option<Result<Vec<Row>, ReadError>> {
         self.next_page(Waiting::Async).await.transpose()
     }
 
-    /// [`Pages::next`] on this thread.
+    /// Blocking version of [`Pages::next`].
     pub fn next_blocking(&mut self) -> Option<Result<Vec<Row>, ReadError>> {
         complete(self.next_page(Waiting::Blocking)).transpose()
     }
@@ -112,10 +113,11 @@ impl Pages {
         Ok(None)
     }
 
-    /// The rows of all pages. A shard whose view is gone is read again from its beginning.
+    /// Collects the rows of all pages. If a shard's view expires, that shard is read again from its start, so that
+    /// its rows still come from one view.
     pub(super) async fn all(mut self, waiting: Waiting) -> Result<Vec<Row>, ReadError> {
         let mut rows = Vec::new();
-        // The bounds, the rows left and the rows read when the current shard was begun.
+        // The bounds, the remaining limit and the row count at the start of the current shard.
         let mut began = (self.start.clone(), self.end.clone(), self.left, 0);
         while let Some(page) = self.next_page(waiting).await.transpose() {
             match page {
@@ -134,15 +136,15 @@ impl Pages {
         Ok(rows)
     }
 
-    /// The shard that was asked last, with its range; `None` before the first page. After an error, this is the shard
-    /// that can't be read.
+    /// Returns the shard that was queried last and its range, or `None` before the first page. After an error, this
+    /// is the shard that could not be read.
     pub fn shard(&self) -> Option<(ShardId, KeyRange)> {
         let known = self.current.as_ref().filter(|descriptor| descriptor.epoch.range > 0);
         known.map(|descriptor| (descriptor.shard, descriptor.range.clone()))
     }
 
-    /// Takes in an answer and returns its page. `None` = the page has only deleted rows, and there is time to read on.
-    /// Or its shard has split.
+    /// Processes a response and returns its page. `None` means that the caller should ask again, because the route
+    /// was outdated, or because the page had only deleted rows and there is still time.
     fn take_by(&mut self, until: Nanos, answer: Reply) -> Option<Result<Vec<Row>, ReadError>> {
         if self.view.is_none()
             && matches!(answer, Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. }))
@@ -155,7 +157,8 @@ impl Pages {
         (!has_no_rows || clock::now() >= until).then_some(page)
     }
 
-    /// Reads the next page, or asks a reader or a core for it.
+    /// Fetches the next page: on the calling thread if possible, and otherwise from a reader thread, a core or a
+    /// remote node.
     async fn ask(&mut self, waiting: Waiting) -> Result<Reply, ReadError> {
         let deadline = self.deadline.or(self.rerouted_until).unwrap_or_else(|| self.client.deadline());
         if deadline <= clock::now() {
@@ -166,8 +169,8 @@ impl Pages {
             let (shard, view) = snapshot.first_of(&rest, self.reverse)?;
             (self.current, self.view) = (Some(shard), Some(view));
         }
-        // Later pages of a shard are asked for with the descriptor of the first one, even if the shard has changed
-        // since.
+        // Later pages of a shard use the descriptor of its first page, because they read the same view even if the
+        // shard has changed since.
         let descriptor = match self.current.take().filter(|_| self.view.is_some()) {
             Some(descriptor) => descriptor,
             None => self.next_shard(),
@@ -176,7 +179,7 @@ impl Pages {
         self.current = Some(descriptor);
         if let Some(answer) = self.read_here(&request, waiting) {
             if let Waiting::Async = waiting {
-                // Otherwise such a scan would never return to its executor.
+                // Otherwise a scan that is served entirely on this thread would never yield to its executor.
                 yield_now().await;
             }
             return Ok(answer);
@@ -190,7 +193,7 @@ impl Pages {
             start: self.start.clone(),
             end: self.end.clone(),
             limit: self.left.map_or(0, |left| u32::try_from(left).unwrap_or(u32::MAX)),
-            // An odd size asks for resume markers.
+            // An odd size requests resume markers, which let a page end early in a long run of deleted rows.
             bytes_max: (self.page_bytes.max(256) & !0xFF) - 1,
             reverse: self.reverse,
             view: self.view,
@@ -198,7 +201,7 @@ impl Pages {
         self.client.read(descriptor.shard, descriptor.epoch.range, query, self.is_keys_only)
     }
 
-    /// Reads a page on this thread, if that is possible. Only a blocking call waits for the disk.
+    /// Reads a page on the calling thread, if possible. Only a blocking call may wait for the disk.
     fn read_here(&self, request: &Op, waiting: Waiting) -> Option<Reply> {
         let Backend::Node(shared) = &self.client.backend else { return None };
         match waiting {
@@ -213,6 +216,7 @@ impl Pages {
         next.expect("the map covers every key").clone()
     }
 
+    /// Advances the scan past a response, and returns its rows.
     fn take(&mut self, answer: Reply) -> Result<Vec<Row>, ReadError> {
         let (mut rows, rest) = match answer {
             Reply::Rows { rows, rest } => (rows, rest),
@@ -221,7 +225,9 @@ impl Pages {
                 return Err(read_failure(other));
             }
         };
+
         let last = rows.last().map(|row| &row.key);
+        // Either this shard is finished and the scan moves to its boundary, or it continues after the last key.
         if rest == Rest::Nothing {
             self.view = None;
             let range = &self.current.as_ref().expect("set when the page was asked for").range;
@@ -240,8 +246,10 @@ impl Pages {
                 self.start = successor(last)
             }
             self.view = if let Rest::Held(view) = rest { Some(view) } else { None };
+            // A resume marker only supplies the position, and is not a row.
             rows.pop_if(|last| last.is_place());
         }
+
         if let Some(left) = &mut self.left {
             *left = left.saturating_sub(rows.len());
             self.done |= *left == 0;
@@ -263,12 +271,12 @@ impl fmt::Debug for Pages {
 }
 
 impl Drop for Pages {
-    /// Releases the view of a scan that wasn't read to its end.
+    /// Releases the view of a scan that was not read to its end.
     fn drop(&mut self) {
         let (Some(view), Some(descriptor), None) = (self.view, &self.current, &self.snapshot) else { return };
         let request = held_views::release(descriptor.shard, descriptor.epoch.range, view);
         if self.read_here(&request, Waiting::Async).is_none() {
-            // Nobody waits for the answer. If the request can't be sent, the view expires by its age.
+            // Nobody waits for the response. If the request cannot be sent, the view expires.
             let _ = self.client.post(request);
         }
     }
@@ -309,7 +317,7 @@ mod tests {
         ClusterState::new(setup, None)
     }
 
-    /// A client whose shards, on one core, have nothing to read on its own thread, and what it posts.
+    /// A client with one core and no published views, together with the requests that it posts.
     fn client(shards: u32) -> (Client, Arc<Mailbox>) {
         let descriptors = floe_shard::pre_split(&[NodeId(1)], shards, 1);
         let mailbox = Arc::new(Mailbox::new(10));
@@ -327,7 +335,7 @@ mod tests {
         (Client::new(Backend::Node(Arc::new(access)), Duration::from_secs(10)), mailbox)
     }
 
-    /// Asks for the next page, which must go to the core, and doesn't wait for it.
+    /// Requests the next page, which must go to the core, without waiting for it.
     fn ask_core(pages: &mut Pages, mailbox: &Mailbox) {
         let before = mailbox.len();
         assert!(pin!(pages.next()).poll(&mut Context::from_waker(Waker::noop())).is_pending());
@@ -350,7 +358,7 @@ mod tests {
 
     type Asked = (ShardId, Bytes, Option<ViewId>);
 
-    /// Runs a scan against scripted answers; returns what was asked.
+    /// Runs a scan against scripted responses, and returns its requests.
     fn run(shards: u32, options: ScanOptions, answers: Vec<Reply>) -> (Vec<Asked>, Vec<Row>) {
         let (client, mailbox) = client(shards);
         let mut future = pin!(client.scan(options));

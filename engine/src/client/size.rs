@@ -1,4 +1,4 @@
-//! The size of a range: the sum of what the leaders of its shards estimate, one after the other.
+//! Estimates the size of a range, by asking the leader of each of its shards in turn and adding up their estimates.
 
 use floe_core::error::read_failure;
 use floe_core::op::Reply;
@@ -10,12 +10,12 @@ use super::Client;
 use super::call::Waiting;
 use crate::error::ReadError;
 
-/// An estimate of [`Admin::size_of`](crate::Admin::size_of).
+/// The result of [`Admin::size_of`](crate::Admin::size_of). Both numbers are estimates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RangeSize {
-    /// Bytes of keys and values in one replica, before compression. A prefix that neighbouring keys share counts
-    /// only once in 16 rows.
+    /// The size of the keys and values in one replica, before compression. A prefix that adjacent keys share is
+    /// counted only once per 16 rows.
     pub bytes: u64,
     /// The number of rows.
     pub rows: u64,

@@ -1,4 +1,4 @@
-//! The released methods of [`Client`] whose successors are in [`Admin`].
+//! Methods of [`Client`] that have moved to [`Admin`], and remain here for compatibility.
 
 #[cfg(doc)]
 use super::Admin;
@@ -10,7 +10,7 @@ use floe_shard::{KeyRange, NodeId, ShardId};
 
 /// # Superseded by `Admin`
 ///
-/// These methods keep working. New code calls them through [`Client::admin`].
+/// These methods continue to work, but new code should use [`Client::admin`].
 #[allow(clippy::missing_errors_doc, reason = "each successor lists them")]
 impl Client {
     /// Superseded by [`Admin::status`].

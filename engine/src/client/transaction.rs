@@ -1,4 +1,5 @@
-//! A client's calls across shards: transactions, batches and snapshots.
+//! The client's cross-shard calls: transactions, batches and snapshots. They are implemented in
+//! `engine/core/src/transaction.rs`.
 
 pub(super) mod snapshot;
 
@@ -12,11 +13,13 @@ use floe_shard::WriteBatch;
 use std::sync::Arc;
 
 impl Client {
-    /// Runs `body` in a transaction, and commits that if `body` succeeds.
+    /// Runs `body` in a strictly serializable transaction, and commits if `body` returns `Ok`.
     ///
-    /// After a conflict `body` runs again, in a new transaction, whatever it has returned. So it should have no other
-    /// effects. From then on the call has a place in line: its reads wait for earlier calls, and hold later writers
-    /// back. No attempt begins after the client's deadline.
+    /// After a conflict, `body` runs again in a new transaction, whatever it returned, so it should have no side
+    /// effects outside the transaction. No attempt starts after the client's timeout has passed.
+    ///
+    /// The first attempt is optimistic and blocks nobody. Retries queue for the keys that they use: their reads
+    /// wait for earlier calls and hold back later writers, so most calls succeed by their second attempt.
     ///
     /// ```no_run
     /// # async fn rename(client: floe::Client) -> Result<bool, floe::TransactError> {
@@ -30,8 +33,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// That of `body`, and nothing was written. Or that of the commit, which is [`TransactError::Conflict`] only once
-    /// the deadline has passed.
+    /// The error that `body` returned, in which case nothing was written, or the error of the commit.
+    /// [`TransactError::Conflict`] is returned only once the timeout has passed.
     pub async fn transact<T, E, F>(&self, body: impl FnMut(Transaction) -> F) -> Result<T, E>
     where
         F: Future<Output = Result<T, E>>,
@@ -40,10 +43,10 @@ impl Client {
         self.caller().transact(body).await
     }
 
-    /// [`Client::transact`] on this thread. `body` uses the transaction's blocking calls.
+    /// Blocking version of [`Client::transact`]. `body` should use the transaction's blocking methods.
     ///
     /// # Errors
-    /// As [`Client::transact`].
+    /// The same as for [`Client::transact`].
     pub fn transact_blocking<T, E: From<TransactError>>(
         &self,
         body: impl FnMut(Transaction) -> Result<T, E>,
@@ -51,16 +54,20 @@ impl Client {
         self.caller().transact_blocking(body)
     }
 
-    /// Begins one attempt at a transaction, which ends with [`Transaction::commit`]. It sends nothing yet.
+    /// Begins a transaction that you commit with [`Transaction::commit`], and that is not retried after a conflict.
+    /// This call sends no request.
     pub fn begin(&self) -> Transaction {
         self.caller().begin()
     }
 
-    /// Applies a batch on any keys, in any shards: all of it if all of its conditions hold, or nothing.
+    /// Applies a batch atomically across any number of shards if all its conditions hold, and otherwise writes
+    /// nothing.
     ///
-    /// It takes one round of consensus within one shard, and two across shards. Put a hot key first: the shard of the
-    /// first key that is written decides, and locks nothing. Its range deletes need ends. It may have 16 MiB, of which
-    /// only one shard may get more than 4.
+    /// It takes one round of consensus within one shard, and two across shards. If one key is contended, write it
+    /// first: the shard of the first key written decides the commit, and its keys are never locked.
+    ///
+    /// The batch may be up to 16 MiB, and only one shard may receive more than 4 MiB of it. Each range delete must
+    /// have an end key.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
@@ -69,11 +76,14 @@ impl Client {
     /// client.write_across_blocking(&batch)?.committed()?;
     /// # Ok::<(), floe::Error>(())
     /// ```
+    ///
+    /// # Errors
+    /// See `WriteError`. A failed condition is reported as an outcome, not as an error.
     pub fn write_across(&self, batch: &WriteBatch) -> Call<CommitOutcome, WriteError> {
         Call::new(self.caller().begin_commit(batch.into()), commit_outcome)
     }
 
-    /// [`Client::write_across`] on this thread.
+    /// Blocking version of [`Client::write_across`].
     ///
     /// # Errors
     /// See [`WriteError`].

@@ -1,4 +1,4 @@
-//! The calls that let rows expire.
+//! The calls that set and list TTL rules. Expiry itself is implemented in `engine/core/src/expiry.rs`.
 
 use super::cluster::misfit;
 use super::{Admin, Call, KeyBounds};
@@ -10,11 +10,17 @@ use floe_core::placement::{MetaReply, MetaRequest};
 use std::time::Duration;
 
 impl Admin {
-    /// Has each row of a range deleted `ttl` after its last write; `None` removes the rule of this very range. Under
-    /// a new or shorter TTL, existing rows count from now. Under a longer one they keep their age.
+    /// Sets a time to live for a range, so that each row in it is deleted `ttl` after its last write. `None`
+    /// removes the rule for exactly this range.
     ///
-    /// No row goes early. It may stay for a tenth of the TTL, 3 s and the time of a sweep longer, and can be read until
-    /// then. A TTL is at least 1 s, and rules don't overlap. It needs a built-in store, and cluster version 0.4.
+    /// Under a new or shorter TTL, existing rows count their age from now. Under a longer one they keep their age.
+    ///
+    /// A row is never deleted early. It may be deleted late, by up to a tenth of the TTL plus 3 s plus the time
+    /// that the deletes take, and it can be read until then.
+    ///
+    /// # Errors
+    /// The range is empty, the TTL is below 1 s, or the rule would overlap another one. TTLs also require a
+    /// built-in store and cluster version 0.4.
     pub fn set_ttl(&self, range: impl KeyBounds, ttl: Option<Duration>) -> Call<(), ClusterError> {
         let (decide, ttl_ns) =
             (|reply| rules_of(reply).map(drop), ttl.map(|it| it.as_nanos().try_into().unwrap_or(u64::MAX)));
@@ -24,7 +30,7 @@ impl Admin {
         }
     }
 
-    /// [`Admin::set_ttl`] on this thread.
+    /// Blocking version of [`Admin::set_ttl`].
     ///
     /// # Errors
     /// See [`ClusterError`].
@@ -32,12 +38,12 @@ impl Admin {
         self.set_ttl(range, ttl).wait()
     }
 
-    /// The ranges whose rows expire, in the order of their keys.
+    /// Lists the TTL rules in key order.
     pub fn ttls(&self) -> Call<Vec<TtlRule>, ClusterError> {
         self.client.ask(MetaRequest::Ttls, |reply| Ok(rules_of(reply)?.0))
     }
 
-    /// [`Admin::ttls`] on this thread.
+    /// Blocking version of [`Admin::ttls`].
     ///
     /// # Errors
     /// See [`ClusterError`].
@@ -45,7 +51,7 @@ impl Admin {
         self.ttls().wait()
     }
 
-    /// The rules that a recovery of the meta shard has removed, until the next change.
+    /// Lists the rules that a recovery of the meta shard has removed. The list is kept until the rules next change.
     #[doc(hidden)]
     pub fn removed_ttls(&self) -> Call<Vec<TtlRule>, ClusterError> {
         self.client.ask(MetaRequest::Ttls, |reply| Ok(rules_of(reply)?.1))

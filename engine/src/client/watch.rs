@@ -1,7 +1,10 @@
-//! Follows a range: its rows, and then every change. [`Client::watch`] begins that.
+//! Change feeds. A watch, created by [`Client::watch`], yields the current rows of a range and then every change to
+//! them.
 //!
-//! A watch is no audit log. After an [`Event::Gap`], a delete shows only as a key that [`Event::Rows`] lacks, and a row
-//! that came and went never shows. Shards have no common order, so a mirror may show half of a transaction.
+//! A watch is meant for keeping a mirror up to date, and is not an audit log. After an [`Event::Gap`], a delete is
+//! visible only as a key that is missing from [`Event::Rows`], and a row that was created and deleted again is not
+//! visible at all. Changes in different shards have no common order, so a mirror may temporarily contain half of a
+//! transaction.
 
 use super::{Client, KeyBounds};
 use floe_core::bounds::{half_open, with_prefix};
@@ -9,8 +12,10 @@ use floe_core::bounds::{half_open, with_prefix};
 pub use floe_core::watch::{BadCursor, Change, Cursor, Event, Watch, WatchIter, WatchStream};
 
 impl Client {
-    /// Follows a range: its rows, and then every change. A slow consumer gets a gap, and slows no writer. It needs a
-    /// built-in store, and cluster version 0.4.
+    /// Watches a range: yields its current rows, and then every change.
+    ///
+    /// A consumer that falls too far behind receives a gap event, and never slows writers down. Watches require a
+    /// built-in store and cluster version 0.4.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
@@ -23,7 +28,7 @@ impl Client {
         self.caller().watch(half_open(&range))
     }
 
-    /// [`Client::watch`] for the keys that begin with `prefix`.
+    /// Like [`Client::watch`], for all keys that start with `prefix`.
     pub fn watch_prefix(&self, prefix: impl AsRef<[u8]>) -> Watch {
         self.watch(with_prefix(prefix.as_ref()))
     }

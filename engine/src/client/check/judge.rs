@@ -1,22 +1,23 @@
-//! Decides by their sums which replicas of a shard are right.
+//! Compares the checksums of a shard's replicas, and decides by majority which of them are correct.
 
 use super::{Finding, FindingKind};
 use floe_core::protocol::control::check::{Contents, ReplicaSum, Verdict};
 use std::collections::BTreeMap;
 
-/// What the sums of one shard say.
+/// The result of comparing one shard's checksums.
 #[derive(Debug, Default)]
 pub(super) struct Judgement {
-    /// By node.
+    /// The verdict for each node.
     pub verdicts: Vec<(u64, Verdict)>,
     pub findings: Vec<Finding>,
-    /// The rows of the majority.
+    /// The row count on which the majority agrees.
     pub rows: u64,
-    /// Another try would find no more: each voter has a sum, or its node has failed.
+    /// A retry would not learn more, because every voter has either reported a checksum or failed.
     pub is_final: bool,
 }
 
-/// `sums` and `failed` are by node. `listed` are the voters that the meta shard knows.
+/// Judges one shard. `sums` and `failed` are keyed by node. `listed` holds the voters according to the meta shard,
+/// and is used only if no replica has reported its own list.
 pub(super) fn judge(
     shard: u64,
     listed: &[u64],
@@ -24,10 +25,12 @@ pub(super) fn judge(
     failed: &BTreeMap<u64, String>,
     repairs: bool,
 ) -> Judgement {
-    // The entry may be in the log twice, and a snapshot may take a replica past the first one.
+    // The entry may be in the log twice, and a snapshot may take a replica past the first copy. Only checksums at
+    // the same index are comparable.
     let first = sums.values().min_by_key(|sum| sum.index);
     let (index, voters) = first.map_or((0, listed), |sum| (sum.index, &sum.voters));
     sums.retain(|node, sum| sum.index == index && voters.contains(node));
+
     let count = |contents: &Contents| sums.values().filter(|sum| sum.contents == *contents).count();
     let majority = sums.values().find_map(|sum| match sum.contents {
         Contents::Rows(rows, _) if 2 * count(&sum.contents) > voters.len() => Some((rows, &sum.contents)),
@@ -38,6 +41,7 @@ pub(super) fn judge(
         is_final: voters.iter().all(|node| sums.contains_key(node) || failed.contains_key(node)),
         ..Judgement::default()
     };
+
     for &node in voters {
         let (kind, reason) = match (sums.get(&node).map(|sum| &sum.contents), majority) {
             (None, _) => {
@@ -61,6 +65,8 @@ pub(super) fn judge(
                     .push((node, if repairs { Verdict::Replace } else { Verdict::Differs }(reason.clone())));
                 (FindingKind::Minority, reason)
             }
+            // All replicas that responded agree, but they are too few for a majority. The missing ones are
+            // reported.
             (Some(own @ Contents::Rows(..)), None) if count(own) == sums.len() => continue,
             (Some(own), None) => {
                 let reason = format!(
@@ -90,7 +96,8 @@ fn told(contents: &Contents) -> String {
 mod tests {
     use super::*;
 
-    /// One character per voter: a digit is a sum, `x` can't be read, `l` is of a later index, `-` hasn't answered.
+    /// One character per voter: a digit is a checksum, `x` is unreadable, `l` is at a later index, `-` has not
+    /// responded.
     fn replaced(replicas: &str) -> Vec<u64> {
         let voters = Vec::from_iter(1..=replicas.len() as u64);
         let sums =

@@ -1,4 +1,4 @@
-//! Takes the steps of a check to many nodes at once.
+//! Sends the steps of a consistency check to many nodes in parallel, with one thread per node.
 
 use crate::client::{Backend, Client};
 use crate::error::ClusterError;
@@ -8,16 +8,18 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-/// A step takes a quarter of a second, and the other nodes wait a minute for the next one.
+/// The timeout for one step. A step normally takes a quarter of a second, and the other nodes wait up to a minute
+/// for their next one.
 const ASK_LIMIT: Duration = Duration::from_secs(10);
 
 /// The nodes of a cluster, during one pass over its shards.
 pub(super) struct Nodes<'a> {
     client: &'a Client,
     addresses: BTreeMap<u64, String>,
-    /// The id of the batch under way.
+    /// The id of the current batch.
     check: u128,
-    /// The nodes that have failed, and why. They aren't asked again, so a hung one costs one timeout.
+    /// The nodes that have failed, with the reasons. They are not contacted again, so a hung node costs only one
+    /// timeout.
     pub failed: BTreeMap<u64, String>,
 }
 
@@ -27,14 +29,14 @@ impl<'a> Nodes<'a> {
         Ok(Self { client, addresses, check: 0, failed: BTreeMap::new() })
     }
 
-    /// Begins a batch.
+    /// Starts a batch under a new id.
     pub fn begin(&mut self, shards_of: &BTreeMap<u64, Vec<u64>>) -> Result<(), ClusterError> {
         let random = || u128::from(RandomState::new().hash_one(0));
         self.check = random() << 64 | random();
         self.ask(shards_of.iter().map(|(&node, shards)| (node, CheckStep::Begin(shards.clone())))).map(drop)
     }
 
-    /// The replies of the nodes that haven't failed.
+    /// Sends each node its step, and returns the responses of those that have not failed.
     pub fn ask(
         &mut self,
         steps: impl Iterator<Item = (u64, CheckStep)>,
@@ -51,7 +53,7 @@ impl<'a> Nodes<'a> {
                 ASK_LIMIT,
             ),
         };
-        // The next pass knows a node that has just joined.
+        // A node that has just joined has no address yet, and is left for the next pass.
         let steps =
             steps.filter(|(node, _)| !self.failed.contains_key(node) && self.addresses.contains_key(node));
         let outcomes = std::thread::scope(|scope| {

@@ -1,4 +1,7 @@
-//! What a remote client's caller has asked, and what it gets in the end.
+//! A remote client's pending calls, and the delivery of their results.
+//!
+//! Results are collected as `Done` values while the request table is locked, and `deliver` wakes the callers after
+//! the lock is released.
 
 use crate::mailbox::Recipient;
 use crate::mailbox::completions::Completions;
@@ -11,17 +14,17 @@ use floe_raft::Nanos;
 use floe_shard::{Consistency, Refusal, ShardId};
 use std::sync::Arc;
 
-/// The most buffers that are kept for later calls, and the most bytes in each.
+/// The maximum number of buffers that are kept for reuse, and the maximum capacity of each.
 const SPARES_MAX: usize = 4096;
 const SPARE_BYTES_MAX: usize = 512;
 
-/// A request, and where its outcome goes.
+/// A request, and where to deliver its result.
 pub(super) enum Call {
     Plain(PlainCall),
     Op(Box<Op>, Arc<Slot>),
 }
 
-/// A get, a put or a delete, with its place in a block of completions.
+/// A short get, put or delete, with its position in a shared block of completions.
 pub(super) struct PlainCall {
     pub(super) request: PlainRequest,
     /// The key or the command.
@@ -30,18 +33,18 @@ pub(super) struct PlainCall {
     pub(super) place: u32,
 }
 
-/// What a caller is to get, once no lock is held.
+/// A result that is ready to be delivered once no lock is held.
 pub(super) enum Done {
     Succeeded(Arc<Completions>, u32, PlainAnswer),
-    /// Any other end of a plain call.
+    /// Any other result of a plain call.
     Ended(Arc<Completions>, u32, Box<Reply>),
-    /// A plain call goes on by another route.
+    /// A plain call was sent to the wrong shard, and has to be routed again.
     Misrouted(Arc<Completions>, u32, Box<Misrouted>),
     Answer(Arc<Slot>, Box<Reply>),
 }
 
 impl Call {
-    /// The shard that is asked; `None` if any node will do.
+    /// The target shard, or `None` if any node can serve the call.
     pub(super) fn shard(&self) -> Option<ShardId> {
         match self {
             Self::Plain(call) => Some(call.request.shard()),
@@ -53,7 +56,7 @@ impl Call {
         if let Self::Op(op, _) = self { op.lane() } else { Lane::Shard }
     }
 
-    /// What the call counts for in byte budgets.
+    /// The size that counts against byte budgets.
     pub(super) fn size(&self) -> usize {
         match self {
             Self::Plain(call) => PlainRequest::size(&call.payload),
@@ -70,7 +73,7 @@ impl Call {
         }
     }
 
-    /// Whether a second copy could have an effect of its own.
+    /// Whether the call has side effects, so that it must not be resent once it may have been executed.
     pub(super) fn changes_something(&self) -> bool {
         match self {
             Self::Plain(call) => matches!(call.request, PlainRequest::Write { .. }),
@@ -78,7 +81,7 @@ impl Call {
         }
     }
 
-    /// Whether a working node could give this answer.
+    /// Whether a correct node could give this response.
     pub(super) fn accepts(&self, answer: &Reply) -> bool {
         match self {
             // The payload matters only if a command wants a reply, and no plain one does.
@@ -87,13 +90,14 @@ impl Call {
         }
     }
 
-    /// Whether this is a plain call, and the answer is that of its success.
+    /// Whether this is a plain call, and the response is a success of the matching kind.
     pub(super) fn succeeds_by(&self, answer: &PlainAnswer) -> bool {
         let Self::Plain(call) = self else { return false };
         matches!(call.request, PlainRequest::Get { .. }) == matches!(answer, PlainAnswer::Value(_))
     }
 
-    /// Ends this copy of a call that lasts until `deadline`.
+    /// Completes the call with a response. A plain call with an outdated route is handed back for rerouting, and
+    /// keeps its `deadline`.
     pub(super) fn end(self, answer: Reply, deadline: Nanos) -> Done {
         match (self, answer) {
             (
@@ -109,7 +113,7 @@ impl Call {
     }
 }
 
-/// The payload buffers of plain calls that are over. With them, a steady load allocates nothing per call.
+/// The payload buffers of finished plain calls. Reusing them means that a steady load allocates nothing per call.
 #[derive(Default)]
 pub(super) struct SpareBuffers(Vec<Vec<u8>>);
 
@@ -127,12 +131,13 @@ impl SpareBuffers {
     }
 }
 
-/// Gives callers what they wait for. No lock may be held here.
+/// Delivers results and wakes the callers. No lock may be held.
 pub(super) fn deliver(all: impl IntoIterator<Item = Done>) {
     let (mut all, mut wakers) = (all.into_iter().peekable(), Vec::new());
     while let Some(done) = all.next() {
         match done {
             Done::Succeeded(block, place, answer) => {
+                // Consecutive successes for the same block are delivered in one call.
                 let is_same =
                     |next: &Done| matches!(next, Done::Succeeded(of, ..) if Arc::ptr_eq(of, &block));
                 let others = std::iter::from_fn(|| match all.next_if(is_same)? {

@@ -1,4 +1,4 @@
-//! [`Connector`]: every way to reach nodes in other processes, with TLS or without.
+//! [`Connector`], the entry point for all connections to nodes in other processes, with or without TLS.
 
 use super::Remote;
 use super::identity::Expected;
@@ -20,11 +20,13 @@ use floe_shard::NodeId;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Default deadline of a remote client's calls.
+/// The default timeout of a remote client's calls.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Makes clients, and asks single nodes about themselves; cheap to clone. The default speaks plain text. Each question
-/// has a connection of its own.
+/// Creates remote clients, and queries individual nodes. It is cheap to clone.
+///
+/// The default connector does not use TLS. Each `ask_` method opens its own connection, and blocks until the node
+/// has responded.
 #[derive(Clone, Debug, Default)]
 pub struct Connector {
     pub(crate) keyring: Option<Arc<Keyring>>,
@@ -33,34 +35,38 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// A connector that speaks only mutual TLS.
+    /// Creates a connector that uses only mutual TLS.
     ///
     /// # Errors
-    /// The files can't be used.
+    /// The TLS files cannot be used.
     pub fn with_tls(files: &Tls) -> Result<Self, ConnectError> {
         Ok(Self { keyring: Some(Arc::new(Keyring::of_client(files)?)), ..Self::default() })
     }
 
-    /// Gives each client so many lanes, 1 to 64. A lane has a thread, and a connection to each node, which one of that
-    /// node's cores reads. Each shard stays in one lane. More than one pay off when the first keeps a processor busy.
+    /// Sets the number of lanes for each client, from 1 to 64.
+    ///
+    /// A lane has its own I/O thread and its own connection to each node, which one of that node's cores serves.
+    /// Each shard always uses the same lane. More than one lane helps when the first one's thread saturates a CPU.
     #[must_use]
     pub fn with_lanes(self, lanes: usize) -> Self {
         Self { lanes: lanes.clamp(1, 64), ..self }
     }
 
-    /// Makes a client: see [`Client::connect`].
+    /// Creates a client, like [`Client::connect`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as for `Client::connect`.
     pub fn connect(&self, endpoints: &[impl AsRef<str>]) -> Result<Client, ConnectError> {
         self.connect_as(endpoints, true)
     }
 
-    /// Makes a client that administers the cluster. It can change members and leaders even while a node serves as many
-    /// clients as it may. It can read and write rows only while the node has room for one more client.
+    /// Creates a client for administration.
+    ///
+    /// It can change members and leaders even when a node has reached its limit of clients. It can read and write
+    /// rows only while the node has room for one more client.
     ///
     /// # Errors
-    /// As [`Client::connect`].
+    /// The same as for [`Client::connect`].
     pub fn connect_to_administer(&self, endpoints: &[impl AsRef<str>]) -> Result<Client, ConnectError> {
         self.connect_as(endpoints, false)
     }
@@ -73,34 +79,35 @@ impl Connector {
     /// Asks one node for its status.
     ///
     /// # Errors
-    /// The node can't be reached, or doesn't answer within `limit`.
+    /// The node cannot be reached, or does not respond within `limit`.
     pub fn ask_status(&self, endpoint: &str, limit: Duration) -> Result<NodeStatus, ConnectError> {
         self.converse(endpoint, limit).and_then(Conversation::status).map_err(failure_at(endpoint))
     }
 
-    /// Asks one node who is in its cluster and which shards there are. They come in pages, and `limit` holds for each.
+    /// Asks one node for the members and the shards of its cluster. The response comes in pages, and `limit`
+    /// applies to each page.
     ///
     /// # Errors
-    /// As [`Connector::ask_status`].
+    /// The same as for [`Connector::ask_status`].
     pub fn ask_map(&self, endpoint: &str, limit: Duration) -> Result<MapInfo, ConnectError> {
         self.converse(endpoint, limit).and_then(Conversation::map).map_err(failure_at(endpoint))
     }
 
-    /// Asks one node how its TLS stands; `None` if it has none.
+    /// Asks one node for its TLS status. Returns `None` if it does not use TLS.
     ///
     /// # Errors
-    /// As [`Connector::ask_status`].
+    /// The same as for [`Connector::ask_status`].
     pub fn ask_tls(&self, endpoint: &str, limit: Duration) -> Result<Option<TlsStatus>, ConnectError> {
         let reply = self.ask_node(endpoint, ControlRequest::Tls, limit)?;
         let Ok(ControlReply::Tls(status)) = reply else { return Err(no_answer(endpoint)) };
         Ok(status.map(TlsStatus::of))
     }
 
-    /// Asks one node which keys stay locked in the shards that it leads. It names those that the role may read, and one
-    /// per shard at most.
+    /// Asks one node for keys whose locks are overdue in the shards that it leads. It reports at most one key per
+    /// shard, and only keys that the caller's role may read.
     ///
     /// # Errors
-    /// As [`Connector::ask_status`].
+    /// The same as for [`Connector::ask_status`].
     pub fn ask_locked_keys(&self, endpoint: &str, limit: Duration) -> Result<Vec<LockedKey>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::LockedKeys, limit)? {
             Ok(ControlReply::LockedKeys(keys)) => Ok(keys),
@@ -109,11 +116,12 @@ impl Connector {
         }
     }
 
-    /// Asks one node for the ten keys at which most transactions wait in line, of the shards that it leads. It names
-    /// those that the role may read. A node of an older release names none.
+    /// Asks one node for the ten keys with the most waiting transactions in the shards that it leads.
+    ///
+    /// It reports only keys that the caller's role may read. A node of an older release reports none.
     ///
     /// # Errors
-    /// As [`Connector::ask_status`].
+    /// The same as for [`Connector::ask_status`].
     pub fn ask_contended_keys(
         &self,
         endpoint: &str,
@@ -126,7 +134,7 @@ impl Connector {
         }
     }
 
-    /// Asks one node how busy it is. A node of an older release doesn't say.
+    /// Asks one node for its load metrics. Returns `None` for a node of an older release.
     #[doc(hidden)]
     pub fn ask_figures(&self, endpoint: &str, limit: Duration) -> Result<Option<NodeFigures>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::Figures, limit)? {
@@ -136,10 +144,11 @@ impl Connector {
         }
     }
 
-    /// Asks one node what it keeps for a backup that isn't finished. A node of an older build doesn't say.
+    /// Asks one node which checkpoints it holds for an unfinished backup. Returns `None` if it holds none, or runs
+    /// an older build.
     ///
     /// # Errors
-    /// As [`Connector::ask_status`].
+    /// The same as for [`Connector::ask_status`].
     pub fn ask_checkpoints(
         &self,
         endpoint: &str,
@@ -152,10 +161,10 @@ impl Connector {
         }
     }
 
-    /// Asks one node which members it isn't connected to, and for how long. A node of an older build names none.
+    /// Asks one node which members it is not connected to, and for how long. A node of an older build reports none.
     ///
     /// # Errors
-    /// As [`Connector::ask_status`].
+    /// The same as for [`Connector::ask_status`].
     pub fn ask_absent_nodes(
         &self,
         endpoint: &str,
@@ -168,18 +177,18 @@ impl Connector {
         }
     }
 
-    /// Asks one node which release it runs, which is the newest cluster version that it knows.
+    /// Asks one node which release it runs, expressed as the newest cluster version that it supports.
     ///
     /// # Errors
-    /// As [`Connector::ask_status`].
+    /// The same as for [`Connector::ask_status`].
     pub fn ask_release(&self, endpoint: &str, limit: Duration) -> Result<ClusterVersion, ConnectError> {
         Ok(self.converse(endpoint, limit).map_err(failure_at(endpoint))?.hello.release())
     }
 
-    /// Asks one node which driver it runs on. A node of an older build doesn't say.
+    /// Asks one node which I/O driver it uses. Returns `None` for a node of an older build.
     ///
     /// # Errors
-    /// As [`Connector::ask_status`].
+    /// The same as for [`Connector::ask_status`].
     pub fn ask_driver(&self, endpoint: &str, limit: Duration) -> Result<Option<DriverKind>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::Driver, limit)? {
             Ok(ControlReply::Driver(driver)) => Ok(Some(driver)),
@@ -188,22 +197,23 @@ impl Connector {
         }
     }
 
-    /// Asks one node what its operator should know while it has no replicas
-    /// ([`Engine::notice`](crate::Engine::notice)). A node of an older build has nothing to say.
+    /// Asks one node for the notice that it shows its operator while it has no replicas
+    /// ([`Engine::notice`](crate::Engine::notice)). A node of an older build has none.
     ///
     /// # Errors
-    /// As [`Connector::ask_status`].
+    /// The same as for [`Connector::ask_status`].
     pub fn ask_notice(&self, endpoint: &str, limit: Duration) -> Result<Option<Notice>, ConnectError> {
         let reply = self.ask_node(endpoint, ControlRequest::Notice, limit)?;
         let Ok(ControlReply::Notice(notice)) = reply else { return Err(no_answer(endpoint)) };
         Ok(notice)
     }
 
-    /// Asks one node to accept `node` with another store, because `node` has lost its own. Every other node has to be
-    /// asked. Each agrees as soon as none of its replicas counts `node` as a member.
+    /// Asks one node to accept `node` with a new data directory, because `node` has lost its old one.
+    ///
+    /// Every other node has to be asked. Each agrees as soon as none of its replicas counts `node` as a member.
     ///
     /// # Errors
-    /// The node can't be reached, doesn't answer within `limit`, or refuses; the text says why.
+    /// The node cannot be reached, does not respond within `limit`, or rejects the request. The message says why.
     pub fn ask_to_forget_store(&self, endpoint: &str, node: NodeId, limit: Duration) -> Result<(), String> {
         match self.converse(endpoint, limit)?.ask(&Info::ForgetStore { node: node.0 })? {
             Info::Forgotten { refusal } if refusal.is_empty() => Ok(()),
@@ -212,11 +222,11 @@ impl Connector {
         }
     }
 
-    /// [`Admin::status`](crate::Admin::status) through one node. The node waits a second at most for the meta shard to
-    /// have a leader.
+    /// Like [`Admin::status`](crate::Admin::status), but through one particular node. The node waits at most a
+    /// second for the meta shard to have a leader.
     ///
     /// # Errors
-    /// The node can't be reached, or gets no answer from the meta shard.
+    /// The node cannot be reached, or gets no response from the meta shard.
     pub fn ask_cluster(&self, endpoint: &str, limit: Duration) -> Result<ClusterStatus, ClusterError> {
         match self.ask_meta(endpoint, &MetaRequest::Status, limit)? {
             MetaReply::Status(status) => Ok(status),
@@ -224,10 +234,10 @@ impl Connector {
         }
     }
 
-    /// [`Admin::stuck_orders`](crate::Admin::stuck_orders) through one node.
+    /// Like [`Admin::stuck_orders`](crate::Admin::stuck_orders), but through one particular node.
     ///
     /// # Errors
-    /// As there, and as [`Connector::ask_cluster`].
+    /// The same as for `Admin::stuck_orders` and for [`Connector::ask_cluster`].
     pub fn ask_stuck_orders(&self, endpoint: &str, limit: Duration) -> Result<Vec<StuckOrder>, ClusterError> {
         match self.ask_meta(endpoint, &MetaRequest::Stuck, limit)? {
             MetaReply::Stuck(orders) => Ok(orders),
@@ -235,7 +245,7 @@ impl Connector {
         }
     }
 
-    /// Asks a question about the cluster.
+    /// Sends a request to the placement driver through one node.
     pub(crate) fn ask_meta(
         &self,
         endpoint: &str,
@@ -249,7 +259,7 @@ impl Connector {
         }
     }
 
-    /// Has one node do a step of a check.
+    /// Has one node perform a step of a consistency check.
     pub(in crate::client) fn ask_to_check(
         &self,
         endpoint: &str,
@@ -263,7 +273,7 @@ impl Connector {
         }
     }
 
-    /// Gives one node an order to compact, or asks how far it is.
+    /// Sends one node a compaction order, or polls its progress.
     pub(in crate::client) fn ask_to_compact(
         &self,
         endpoint: &str,
@@ -276,10 +286,11 @@ impl Connector {
         }
     }
 
-    /// Asks one node for its settings, and whether it would take `changes`, which may be none. Changes nothing.
+    /// Asks one node for its settings, and validates `changes` without applying them. `changes` may be empty.
     ///
     /// # Errors
-    /// The node would refuse, runs an older release, can't be reached, or doesn't answer within `limit`.
+    /// The node would reject the changes, runs an older release, cannot be reached, or does not respond within
+    /// `limit`.
     pub fn ask_settings(
         &self,
         endpoint: &str,
@@ -290,10 +301,11 @@ impl Connector {
         settings_in(reply.map_err(|error| error.reason())?).map_err(|error| error.to_string())
     }
 
-    /// Has one node call [`Engine::tune`](crate::Engine::tune). Returns its settings after that.
+    /// Has one node call [`Engine::tune`](crate::Engine::tune), and returns its settings afterwards.
     ///
     /// # Errors
-    /// As [`Connector::ask_settings`]. A node that doesn't answer may have made the changes; asking again does no harm.
+    /// The same as for [`Connector::ask_settings`]. A node that does not respond may have applied the changes, and
+    /// it is safe to retry.
     pub fn ask_to_tune(
         &self,
         endpoint: &str,
@@ -306,7 +318,7 @@ impl Connector {
         settings_in(reply).map_err(|error| error.to_string())
     }
 
-    /// [`Connector::ask_to_tune`] with a typed error.
+    /// Like [`Connector::ask_to_tune`], but with a typed error.
     pub(in crate::client) fn tune_node(
         &self,
         endpoint: &str,

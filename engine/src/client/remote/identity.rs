@@ -1,8 +1,9 @@
-//! Whom a client takes for a node of its cluster. An address says nothing about that: any node may have got it.
+//! Verifies that a node belongs to the client's cluster. The address alone proves nothing, because it may have been
+//! reassigned to a node of another cluster.
 //!
-//! Each node names its cluster's random identity, the origin, in its reply to a hello. A client keeps the origin that
-//! most of its endpoints name, and talks to no node that names another one. Nodes of builds before protocol version 6
-//! name none, and are believed.
+//! In its response to a hello, each node reports its cluster's random id, the *origin*. A client adopts the origin
+//! that most of its endpoints report, and rejects nodes that report a different one. Nodes before protocol version
+//! 6 report no origin, and are trusted.
 
 use super::losses::KnownLosses;
 use super::{ConnectError, Connector, Remote};
@@ -13,23 +14,23 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-/// Who must answer a [`Connector`]. By default anybody may.
+/// The cluster and the node that a [`Connector`] requires. By default it accepts any.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Expected {
-    /// The origin, once a node has named one.
+    /// `None` accepts any cluster. Otherwise the cell holds the required origin once a node has reported one.
     origin: Option<Arc<OnceLock<u128>>>,
     node: Option<NodeId>,
     pub losses: KnownLosses,
 }
 
 impl Connector {
-    /// The connector with which a node asks others.
+    /// The connector with which a node contacts other nodes.
     pub(crate) fn of_node(keyring: Option<Arc<Keyring>>) -> Self {
         Self { keyring, ..Self::default() }
     }
 
-    /// A connector that stays with the first cluster that it reaches. So do its clones, and the clients that they make.
-    /// A node of another cluster then counts as one that can't be reached.
+    /// Returns a connector that is bound to the first cluster that it reaches, as are its clones and their clients.
+    /// A node of another cluster is then treated as unreachable.
     #[must_use]
     pub fn for_one_cluster(&self) -> Self {
         let mut connector = self.clone();
@@ -37,13 +38,13 @@ impl Connector {
         connector
     }
 
-    /// A connector that stays with the cluster of this origin. With 0 it stays with the first one that it reaches.
+    /// Binds the connector to the cluster with this origin, or to the first one that it reaches if `origin` is 0.
     pub(crate) fn for_origin(mut self, origin: u128) -> Self {
         self.expected.origin = Some(Arc::new(if origin == 0 { OnceLock::new() } else { origin.into() }));
         self
     }
 
-    /// A connector that asks no other node than this one, whoever answers at an endpoint.
+    /// Returns a connector that fails if any node other than `node` responds at an endpoint.
     #[must_use]
     pub fn for_node(&self, node: NodeId) -> Self {
         let mut connector = self.clone();
@@ -51,11 +52,11 @@ impl Connector {
         connector
     }
 
-    /// Makes a connector [for one cluster](Self::for_one_cluster) stay with the one that most of `endpoints` belong to.
-    /// Does nothing if it has a cluster already, or if no endpoint answers.
+    /// Binds a connector [for one cluster](Self::for_one_cluster) to the cluster that most of `endpoints` belong
+    /// to. It does nothing if the connector is already bound, or if no endpoint responds.
     ///
     /// # Errors
-    /// [`ConnectError::SeveralClusters`].
+    /// [`ConnectError::SeveralClusters`] if there is a tie.
     pub fn choose_cluster(&self, endpoints: &[impl AsRef<str>]) -> Result<(), ConnectError> {
         if endpoints.len() < 2 || self.origin().is_some() {
             return Ok(());
@@ -66,20 +67,20 @@ impl Connector {
         }
     }
 
-    /// The origin that this connector stays with.
+    /// The origin that this connector is bound to.
     pub(super) fn origin(&self) -> Option<u128> {
         self.expected.origin.as_ref()?.get().copied()
     }
 
-    /// The hello of whoever answers at an address.
+    /// Connects to an address only to get the hello of the node there.
     pub(crate) fn identify(&self, address: &str) -> Result<Hello, String> {
         self.dial(address, 0, false).map(|(_, hello)| hello)
     }
 
-    /// Checks that the expected node has answered, and keeps its origin if that is the first.
+    /// Checks that the expected node has responded, and adopts its origin if none is known yet.
     ///
-    /// A node that doesn't know its origin yet may be founding another cluster, so it gets no rows. It may also have
-    /// lost its directory, so operators may ask it.
+    /// A node that does not know its origin yet may be bootstrapping another cluster, so it must not receive reads
+    /// or writes. It may also have lost its data directory, so administrative requests are allowed.
     pub(super) fn recognise(&self, hello: &Hello, for_rows: bool) -> Result<(), String> {
         let node = hello.node.0;
         if let Some(kept) = self.expected.origin.as_ref().filter(|_| hello.origin != 0)
@@ -97,18 +98,18 @@ impl Connector {
     }
 }
 
-/// Which cluster a client's endpoints stand for.
+/// The result of choosing a cluster from a client's endpoints.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Choice {
-    /// Endpoints that haven't answered yet may change the outcome.
+    /// Endpoints that have not responded yet could still change the result.
     Open,
-    /// The cluster with this origin; 0 = no node has named one.
+    /// The cluster with this origin was chosen. It is 0 if no node has reported an origin.
     Made(u128),
-    /// No cluster is named more often than all others.
+    /// No cluster was reported more often than all others.
     Tied,
 }
 
-/// Chooses by the `origins` that endpoints have named. `untried` more may answer.
+/// Chooses a cluster from the `origins` that endpoints have reported, given that `untried` more may still respond.
 pub(super) fn choose(origins: &[u128], untried: usize) -> Choice {
     let mut votes = BTreeMap::<u128, usize>::new();
     origins.iter().for_each(|origin| *votes.entry(*origin).or_default() += 1);

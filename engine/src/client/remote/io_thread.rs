@@ -1,11 +1,11 @@
-//! The thread of a client's lane. It sends what callers have queued, takes in the answers of all nodes, and watches
-//! the clock. It waits in one place only, for all of that at once.
+//! The I/O thread of a remote client's lane. It sends the requests that callers have queued, receives the responses
+//! of all nodes, and handles timeouts. It blocks in only one place, where it waits for all of these at once.
 //!
-//! A caller wakes the thread only if it sleeps. While many requests are under way, the thread lets a short time pass
-//! between two frames, and nobody wakes it: callers fill the next frame meanwhile. A wake-up per request would cost
-//! more than the request. A lone request leaves at once.
+//! A caller wakes the thread only if it is asleep. While many requests are in flight, the thread leaves a short
+//! interval between frames, during which callers fill the next frame without waking it. This matters because a
+//! wake-up costs more than a request. A lone request is sent immediately.
 //!
-//! To resolve a name and to connect can take seconds. So each attempt has a thread for as long as it lasts.
+//! Resolving a name and connecting can take seconds, so each connection attempt runs on its own temporary thread.
 
 use super::Inner;
 use super::call::deliver;
@@ -32,26 +32,28 @@ use std::thread;
 use std::time::Duration;
 
 const MS: Nanos = 1_000_000;
-/// The pause before a node is dialed again. It doubles with each failure.
+/// The initial delay before reconnecting to a node. It doubles with each failure.
 const BACKOFF_MIN_NS: Nanos = 50 * MS;
 const BACKOFF_MAX_NS: Nanos = 1_000 * MS;
-/// From this many requests under way on, frames keep a distance.
+/// With at least this many requests in flight, frames are spaced out to form larger batches.
 const GATHER_FROM: usize = 8;
-/// That distance for each request under way. It is less than a node needs for a request, so the wait for the next frame
-/// is short against the wait behind the other requests.
+/// The spacing per request in flight. It is less than a node needs to serve a request, so the wait for the next
+/// frame is short compared with the wait behind the other requests.
 const GATHER_EACH_NS: Nanos = 1_000;
 const GATHER_MAX_NS: Nanos = MS / 2;
-/// How often a client that is in use looks at its files for TLS.
+/// How often an active client checks its TLS files for changes.
 const REFRESH_EVERY_NS: Nanos = 500 * MS;
 
-/// How long the first endpoint that answers waits for the others, which may be of another cluster.
+/// How long the client waits for the other endpoints after the first has responded, because that one may belong to
+/// another cluster.
 const CHOOSE_LIMIT_NS: Nanos = 1_000 * MS;
-/// How long it waits even if most endpoints agree. They may be lost nodes, which only a survivor can tell.
+/// How long it waits even if most endpoints already agree. They may be nodes that a recovery has declared lost,
+/// which only a survivor can report.
 const HEAR_ALL_LIMIT_NS: Nanos = 200 * MS;
-/// How often a node is asked for its cluster's identity, while none has known that.
+/// How often a node is asked for its cluster's identity, until one knows it.
 const IDENTIFY_EVERY_NS: Nanos = 1_000 * MS;
 
-/// What came of an attempt to connect the link with this number.
+/// The index of a link, and the result of the attempt to connect it.
 type Dialed = (usize, Result<(Channel, Hello), String>);
 
 /// An open connection.
@@ -62,14 +64,15 @@ struct Wire {
     writer: FrameWriter,
     hello: Hello,
     since: Nanos,
+    /// When bytes were last sent or received.
     moved_at: Nanos,
 }
 
-/// The I/O thread's part of a link.
+/// The I/O thread's private state for one link.
 #[derive(Default)]
 struct Line {
     wire: Option<Wire>,
-    /// The link isn't dialed before this time.
+    /// The link is not reconnected before this time.
     dial_at: Nanos,
     backoff: Nanos,
 }
@@ -77,18 +80,20 @@ struct Line {
 /// The state of a remote client's I/O thread.
 pub(super) struct IoThread {
     inner: Arc<Inner>,
-    /// In the order of the table's links.
+    /// One for each of the table's links, in the same order.
     lines: Vec<Line>,
     dialed: (Sender<Dialed>, Receiver<Dialed>),
-    /// Endpoints that have answered, until the cluster is chosen; `None` after that.
+    /// The endpoints that have responded while the cluster is being chosen, or `None` once it has been.
     candidates: Option<Vec<(usize, Channel, Hello)>>,
-    /// When the cluster is chosen at the latest, or when its identity is asked for next; `Nanos::MAX` = never.
+    /// The deadline for choosing the cluster, and after that the time of the next request for its identity.
+    /// `Nanos::MAX` means never.
     identify_at: Nanos,
-    /// Until when all endpoints are waited for; `Nanos::MAX` before the first has answered, and afterwards.
+    /// Until when the client waits for all endpoints. It is `Nanos::MAX` before the first has responded, and after
+    /// the wait.
     hear_all_until: Nanos,
-    /// The members that were listed last.
+    /// The most recently reported members.
     members: Vec<u64>,
-    /// No requests leave before this time.
+    /// No requests are sent before this time.
     send_at: Nanos,
     refresh_at: Nanos,
     buffer: Vec<u8>,
@@ -142,8 +147,8 @@ impl IoThread {
         deliver(late);
     }
 
-    /// Follows the files for TLS, and closes the connections to nodes that they no longer vouch for. That comes before
-    /// anything is sent or received after a sleep, so an idle client needs no timer for it.
+    /// Reloads the TLS files if they have changed, and closes the connections to nodes that are no longer trusted.
+    /// This runs after each sleep before anything is sent or received, so an idle client needs no timer for it.
     fn maybe_refresh(&mut self) {
         let Some(keyring) = &self.inner.connector.keyring else { return };
         let now = clock::now();
@@ -162,7 +167,7 @@ impl IoThread {
         self.lines.iter().enumerate().filter_map(|(at, line)| Some((at, line.wire.as_ref()?)))
     }
 
-    /// Closes a connection that was given up, and begins one that is due.
+    /// Closes a link's connection if it was abandoned, or starts to connect it if that is due.
     fn look_after(&mut self, at: usize, now: Nanos) {
         let mut table = self.inner.table.lock();
         if let Some(reason) = table.links[at].given_up.take() {
@@ -186,12 +191,13 @@ impl IoThread {
 
     fn on_dialed(&mut self, at: usize, dialed: Result<(Channel, Hello), String>, now: Nanos) {
         match (dialed, &mut self.candidates) {
+            // Hold the connection back until the cluster has been chosen.
             (Ok((channel, hello)), Some(candidates)) => {
                 if candidates.is_empty() {
                     self.hear_all_until = now + HEAR_ALL_LIMIT_NS;
                 }
                 candidates.push((at, channel, hello));
-                // An earlier failure of this endpoint is over.
+                // Clear any earlier failure of this endpoint.
                 self.inner.table.lock().links[at].failure = None;
                 self.identify_at = self.identify_at.min(now + CHOOSE_LIMIT_NS);
             }
@@ -203,7 +209,7 @@ impl IoThread {
         }
     }
 
-    /// Closes the connections to nodes that have turned out to be lost.
+    /// Closes the connections to nodes that a recovery has declared lost.
     fn leave_lost_nodes(&mut self) {
         let connector = &self.inner.connector;
         let lost =
@@ -214,7 +220,8 @@ impl IoThread {
         }
     }
 
-    /// Members that have left may be lost, and must then be no last resort.
+    /// A member that has left may have been declared lost, and must then not be used even as a last resort. So a
+    /// shorter member list triggers a comparison of the lists of lost nodes.
     fn on_members(&mut self, at: usize, members: &Members) {
         let before =
             std::mem::replace(&mut self.members, members.nodes.iter().map(|(node, _)| *node).collect());
@@ -223,7 +230,8 @@ impl IoThread {
         }
     }
 
-    /// Says another hello in the background, which compares the lists of lost nodes. If it fails, a later one does.
+    /// Exchanges another hello in the background, which compares the lists of lost nodes. If it fails, a later
+    /// hello does the comparison.
     fn compare_losses_with(&self, at: usize) {
         let (connector, address) =
             (self.inner.connector.clone(), self.inner.table.lock().links[at].address.clone());
@@ -254,7 +262,7 @@ impl IoThread {
         };
         drop(table);
         let mut candidates = self.candidates.take().unwrap_or_default();
-        // The first node that is recognised stands for the cluster.
+        // The connector adopts the origin of the first node that it accepts, so the chosen cluster must come first.
         candidates.sort_by_key(|(.., hello)| hello.origin != origin);
         for (at, channel, hello) in candidates {
             if self.inner.connector.check_not_lost(&hello).is_err() {
@@ -265,8 +273,8 @@ impl IoThread {
         self.identify_at = now + IDENTIFY_EVERY_NS;
     }
 
-    /// The nodes of a cluster that is being founded don't know its identity yet. So one that is connected is asked
-    /// until it does, before a stranger can be the first to name one.
+    /// Keeps asking a connected node for its cluster's identity, which the nodes do not know during bootstrap.
+    /// Otherwise a node of another cluster could be the first to report one.
     fn maybe_identify(&mut self, now: Nanos) {
         if self.candidates.is_some() || now < self.identify_at {
             return;
@@ -279,7 +287,7 @@ impl IoThread {
         let Some((at, wire)) = self.wires().find(|(_, wire)| wire.hello.knows_origins()) else { return };
         let (connector, store) = (self.inner.connector.clone(), wire.hello.store_uuid);
         let address = self.inner.table.lock().links[at].address.clone();
-        // Whatever fails here is tried again.
+        // A failure here is harmless, because the request is repeated.
         let _ = thread::Builder::new().name("floe-dial".into()).spawn(move || {
             let hello = connector.identify(&address).ok().filter(|hello| hello.store_uuid == store);
             hello.is_some_and(|hello| connector.recognise(&hello, false).is_ok())
@@ -305,9 +313,11 @@ impl IoThread {
         Ok(())
     }
 
-    /// A connection is gone, or never came to be.
+    /// Handles a lost connection or a failed attempt to connect.
     fn on_down(&mut self, at: usize, reason: String) {
         let (line, now) = (&mut self.lines[at], clock::now());
+        // Reset the backoff only if the connection lasted, so that a node which accepts connections and drops them
+        // at once is not hammered.
         let has_lasted = line.wire.take().is_some_and(|wire| now - wire.since > BACKOFF_MAX_NS);
         line.backoff = if has_lasted { 0 } else { line.backoff * 2 }.clamp(BACKOFF_MIN_NS, BACKOFF_MAX_NS);
         line.dial_at = now + line.backoff;
@@ -319,7 +329,7 @@ impl IoThread {
         self.inner.changed.notify_all();
     }
 
-    /// Sends a frame on each connection that has taken its last one.
+    /// Sends a new frame on each connection that has finished writing its previous one.
     fn send(&mut self, now: Nanos) {
         let is_due = now >= self.send_at;
         for (at, line) in self.lines.iter_mut().enumerate() {
@@ -328,7 +338,7 @@ impl IoThread {
                 let mut table = self.inner.table.lock();
                 let mut outgoing = table.take_requests(at, now);
                 outgoing.encoded.extend(table.take_questions(at, &self.inner.routing_table.map()));
-                // Parked polls are not a load that frames should gather for.
+                // Parked polls are idle, so they do not count as load that is worth batching for.
                 let under_way = table.usage.requests.calls;
                 if outgoing.message_count() > 0 && under_way >= GATHER_FROM {
                     self.send_at = now + (under_way as Nanos * GATHER_EACH_NS).min(GATHER_MAX_NS);
@@ -342,7 +352,8 @@ impl IoThread {
         }
     }
 
-    /// When the thread has something to do, if nobody wakes it.
+    /// Returns when the thread next has work to do. If it has nothing to send, also marks it as asleep, so that the
+    /// next caller wakes it.
     fn wake_at(&self, table: &mut Table, now: Nanos) -> Nanos {
         let has_frame = self.wires().any(|(at, wire)| wire.writer.is_empty() && table.links[at].has_frame());
         if has_frame || now < self.send_at {
@@ -357,7 +368,7 @@ impl IoThread {
             .fold(table.tick_at().min(self.identify_at).min(self.hear_all_until), Nanos::min)
     }
 
-    /// Waits for something to do. Returns the links from which something has come.
+    /// Waits for I/O, a timer or a wake-up. Returns the links that have data to read.
     fn wait(&self) -> Vec<usize> {
         let now = clock::now();
         let limit = self.wake_at(&mut self.inner.table.lock(), now).saturating_sub(now);
@@ -376,12 +387,14 @@ impl IoThread {
         self.wires().zip(readable).filter_map(|((at, _), is_readable)| is_readable.then_some(at)).collect()
     }
 
-    /// Takes in what a node has sent. The error says why the connection has ended.
+    /// Reads and processes what a node has sent. An error means that the connection has ended, and gives the
+    /// reason.
     fn receive(&mut self, at: usize) -> Result<(), String> {
         let Some(wire) = &mut self.lines[at].wire else { return Ok(()) };
         let mut frames = Vec::new();
         let read = wire.reader.read(&wire.socket, &mut self.buffer, &mut frames);
         wire.moved_at = clock::now();
+        // Process the complete frames even if the read then failed, because they may hold the outcomes of writes.
         for frame in frames {
             match frame {
                 Frame::Batch(batch) => {

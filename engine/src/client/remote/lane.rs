@@ -1,4 +1,5 @@
-//! [`Lane`]: one table of requests, with its own thread and its own connection to each node.
+//! [`Lane`] is one independent pipeline of a remote client: a request table, an I/O thread and a connection to each
+//! node. Several lanes spread a client's load over several CPUs.
 
 use super::call::deliver;
 use super::io_thread::IoThread;
@@ -17,14 +18,14 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
-/// How long [`Lane::connect`] waits for the first node.
+/// How long [`Lane::connect`] waits for the first node to respond.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 
-/// Dropping it ends the thread and the connections.
+/// Dropping a lane stops its thread, closes its connections and fails its pending calls.
 pub(super) struct Lane(pub(super) Arc<Inner>);
 
 impl Lane {
-    /// Connects. Returns when a node has told the first ranges.
+    /// Connects, and returns when a node has reported the first ranges.
     pub(super) fn connect(
         connector: Connector,
         routing_table: Arc<RoutingTable>,
@@ -58,7 +59,8 @@ impl Lane {
         Ok(lane)
     }
 
-    /// A node may answer a hello and then hang. If an endpoint's name stands for others, too, they are asked as well.
+    /// A node may respond to a hello and then hang. If its endpoint's name resolves to several addresses, try all
+    /// of them.
     fn dial_all_addresses(&self) {
         let table = self.0.table.lock();
         let silent =
@@ -86,8 +88,8 @@ impl Lane {
         Ok(())
     }
 
-    /// Adds a call of `size` bytes to the table, if there is room for it, and has the I/O thread look.
-    /// `parks` says whether it is a poll that may wait for long.
+    /// Adds a call of `size` bytes to the table if there is room, and wakes the I/O thread if it is asleep. `parks`
+    /// says whether the call is a long poll, which has a separate budget.
     pub(super) fn admit<T>(
         &self,
         size: usize,

@@ -1,15 +1,16 @@
-//! [`Leaders`]: which node leads each shard, as far as a remote client has heard.
+//! [`Leaders`] is a remote client's cache of each shard's leader. A wrong entry is harmless, because nodes forward
+//! requests.
 
 use floe_shard::{NodeId, ShardId};
 use std::collections::BTreeMap;
 
-/// Ids of shards are given in order, so those below this one index a list. The bound keeps a faulty node from making
-/// that list huge.
+/// Shard ids are allocated sequentially, so those below this one index a vector. The bound prevents a faulty node
+/// from making that vector huge.
 const LISTED_MAX: u64 = 1 << 20;
 
 #[derive(Default)]
 pub(super) struct Leaders {
-    /// By shard; 0 = not known.
+    /// The leader of each shard, or 0 if it is unknown.
     listed: Vec<u64>,
     others: BTreeMap<ShardId, u64>,
 }
@@ -21,7 +22,7 @@ impl Leaders {
         node.filter(|node| **node > 0).map(|node| NodeId(*node))
     }
 
-    /// Notes a shard's leader as a node names it: 0 = not known.
+    /// Records a shard's leader. Node 0 means that it is unknown.
     pub(super) fn set(&mut self, shard: ShardId, node: u64) {
         if shard.0 < LISTED_MAX {
             self.listed.resize(self.listed.len().max(shard.0 as usize + 1), 0);

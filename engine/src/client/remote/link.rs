@@ -1,4 +1,5 @@
-//! How a client connects to one node, and how it asks a question over a connection of its own.
+//! Connects to a single node, and exchanges blocking requests with it over a dedicated connection (`Conversation`).
+//! Administrative queries use this instead of a client's I/O thread.
 
 use super::Connector;
 use super::map_pages::MapPages;
@@ -17,41 +18,41 @@ use std::io::{self, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// A question gets at least this long for its answer.
+/// The minimum timeout for a response.
 const LIMIT_MIN: Duration = Duration::from_millis(10);
 
 pub(super) const MISFIT: &str = "the node's answer doesn't fit the question";
 
-/// Why a client has no connection to a cluster.
+/// The reason why a client could not connect to a cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
     /// The list of endpoints is empty.
     #[error("no endpoints: name at least one node's address, as 127.0.0.1:7401")]
     NoEndpoints,
-    /// None of the endpoints answered as a node of Floe.
+    /// None of the endpoints responded as a Floe node.
     #[error("no node answers at {}; {}", listed(.0), advice(.0))]
     NoNode(
-        /// Each endpoint, and what came of it.
+        /// Each endpoint, and the reason why it failed.
         Vec<(String, String)>,
     ),
-    /// The endpoints lead to several clusters, and to none more often than to any other.
+    /// The endpoints belong to several clusters, and none of them has more endpoints than the others.
     #[error("the endpoints belong to different clusters: {}; name nodes of one cluster only", listed(.0))]
     SeveralClusters(
-        /// Each endpoint that has answered, and its cluster.
+        /// Each endpoint that responded, and its cluster.
         Vec<(String, String)>,
     ),
-    /// The system gives no thread.
+    /// The operating system could not start the client's I/O thread.
     #[error("can't start a thread: {0}")]
     Thread(io::Error),
-    /// The files for TLS can't be used.
+    /// The TLS files cannot be used.
     #[error("TLS: {0}")]
     Tls(#[from] TlsError),
 }
 
 impl ConnectError {
-    /// Whether connecting again may succeed: some endpoint was down, out of reach or full. It is `false` if TLS failed
-    /// with every endpoint.
+    /// Whether connecting again may succeed, because some endpoint was down, unreachable or full. It is `false` if
+    /// TLS failed with every endpoint.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::NoNode(failures) => !failures.iter().all(|(_, reason)| is_about_tls(reason)),
@@ -60,7 +61,7 @@ impl ConnectError {
         }
     }
 
-    /// The reason alone if there was only one endpoint; otherwise the whole message.
+    /// Returns only the reason if there was a single endpoint, and otherwise the whole message.
     pub fn reason(&self) -> String {
         match self {
             Self::NoNode(failures) if failures.len() == 1 => failures[0].1.clone(),
@@ -79,7 +80,8 @@ fn advice(failures: &[(String, String)]) -> &'static str {
     }
 }
 
-/// Whether a node runs, but there can be no connection with it.
+/// Whether the failure shows that a node is running but rejects this client, because it is full or because TLS
+/// failed.
 pub(super) fn is_turned_away(reason: &str) -> bool {
     is_full(reason) || is_about_tls(reason)
 }
@@ -98,7 +100,7 @@ fn listed(failures: &[(String, String)]) -> String {
 }
 
 impl Connector {
-    /// Connects and exchanges hellos. The caller is yet to [`recognise`](Self::recognise) the node.
+    /// Connects and exchanges hellos. The caller must still [`recognise`](Self::recognise) the node.
     pub(super) fn dial(
         &self,
         address: &str,
@@ -115,7 +117,7 @@ impl Connector {
         Ok((channel, hello))
     }
 
-    /// Sends one control request, in the encoding that the node knows.
+    /// Sends one control request over a new connection, in an encoding that the node understands.
     pub(super) fn ask_node(
         &self,
         endpoint: &str,
@@ -125,7 +127,7 @@ impl Connector {
         self.converse(endpoint, limit).and_then(|node| node.request(request)).map_err(failure_at(endpoint))
     }
 
-    /// Opens a connection for questions to one node. Each answer may keep the caller waiting for `limit`.
+    /// Opens a connection for requests to one node. `limit` is the timeout for each response.
     pub(super) fn converse(&self, endpoint: &str, limit: Duration) -> Result<Conversation, String> {
         let (channel, hello) = self.dial(endpoint, 0, false)?;
         self.recognise(&hello, false)?;
@@ -133,7 +135,7 @@ impl Connector {
     }
 }
 
-/// A connection of its own to one node, on the caller's thread.
+/// A dedicated, blocking connection to one node.
 pub(super) struct Conversation {
     limit: Duration,
     pub(super) hello: Hello,
@@ -141,7 +143,7 @@ pub(super) struct Conversation {
     cipher: Option<Cipher>,
     reader: FrameReader,
     buffer: Vec<u8>,
-    /// Frames that have come and aren't taken yet.
+    /// Frames that have been received but not yet consumed.
     frames: Vec<Frame>,
 }
 
@@ -170,6 +172,8 @@ impl Conversation {
             };
             return Ok(reply);
         }
+
+        // Nodes up to protocol 5 have no control frames, so wrap the request in a batch frame.
         let Some(message) = v5::encode(message, NodeId(0)) else {
             return Ok(Err(ControlError::Unsupported));
         };
@@ -227,7 +231,7 @@ impl Conversation {
         Ok(listing)
     }
 
-    /// The node's status, from its pages. An older node sends it in one frame.
+    /// Fetches the node's status page by page. An older node sends it in one frame.
     pub(super) fn status(mut self) -> Result<NodeStatus, String> {
         if !self.hello.has_control_frames() {
             let Info::Status(status) = self.ask(&Info::AskStatus)? else { return Err(MISFIT.into()) };
@@ -246,7 +250,7 @@ impl Conversation {
         }
     }
 
-    /// The node's whole map, from its pages. An older node sends it in one frame.
+    /// Fetches the node's whole shard map page by page. An older node sends it in one frame.
     pub(super) fn map(mut self) -> Result<MapInfo, String> {
         if !self.hello.has_control_frames() {
             let Info::Map(map) = self.ask(&Info::AskMap { known: 0 })? else { return Err(MISFIT.into()) };
@@ -260,7 +264,8 @@ impl Conversation {
         }
         let (descriptors, leaders): (Vec<_>, _) = pages.shards.into_iter().unzip();
         let shards = descriptors.iter().map(|shard| shard.encode().to_vec()).collect();
-        // This comes last, because the node tells each change of its members from then on.
+        // Ask for the members last, because the node then also sends every later change of membership, which would
+        // be mistaken for a page.
         self.send(Lookup::Members.encode())?;
         let Listing::Members(members) = self.receive_listing()? else { return Err(MISFIT.into()) };
         let (nodes, addresses) = members.nodes.into_iter().unzip();

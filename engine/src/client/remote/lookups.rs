@@ -1,7 +1,8 @@
-//! The calls of a remote client that wait for ranges.
+//! The calls of a remote client that are waiting for a range lookup, because the routing table does not cover their
+//! key.
 //!
-//! One page is under way at a time, for the call that has waited longest. It ends the wait of every call whose key it
-//! covers. A page stays within one gap of the client's map, so no range is fetched twice.
+//! One page is requested at a time, for the call that has waited longest, and its response resumes every call whose
+//! key it covers. A page stays within one gap of the client's map, so no range is fetched twice.
 
 use floe_core::protocol::control::listing::Lookup;
 use floe_core::routing::routing_table::Position;
@@ -11,10 +12,10 @@ use floe_shard::{KeyRange, ShardMap};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// A call that waits for ranges.
+/// A call that is waiting for a range lookup.
 pub(super) struct Waiter {
     pub(super) position: Position,
-    /// It waits for all ranges from there up, also for those that the client knows.
+    /// The call waits for all ranges from `position` upwards, including those that the client already knows.
     pub(super) is_sweep: bool,
     /// The size of its request.
     pub(super) bytes: usize,
@@ -22,7 +23,7 @@ pub(super) struct Waiter {
     pub(super) slot: Arc<Slot>,
 }
 
-/// The calls that wait, the oldest first.
+/// The waiting calls, oldest first.
 #[derive(Default)]
 pub(super) struct Lookups {
     waiting: VecDeque<Waiter>,
@@ -38,7 +39,7 @@ impl Lookups {
         self.waiting.is_empty()
     }
 
-    /// Bytes of the requests that wait.
+    /// The total size of the waiting requests.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -48,7 +49,7 @@ impl Lookups {
         self.waiting.push_back(waiter);
     }
 
-    /// What to ask for next, and the position that the page must cover.
+    /// Returns the next lookup to send, and the position that its page must cover.
     pub(super) fn next(&self, map: &ShardMap) -> Option<(Lookup, Position)> {
         let Waiter { position, is_sweep, .. } = self.waiting.front()?;
         let KeyRange { start, end } = &position.entry_in(map)?.range;
@@ -62,7 +63,8 @@ impl Lookups {
         Some((lookup, position.clone()))
     }
 
-    /// The ranges of `span` are learned. Returns the slots of the calls that can go on. O(calls that wait).
+    /// Called when the ranges in `span` have been learned. Returns the slots of the calls that can continue. Takes
+    /// time linear in the number of waiting calls.
     pub(super) fn on_page(&mut self, span: &KeyRange) -> Vec<Arc<Slot>> {
         let mut done = Vec::new();
         for waiter in self.take(|waiter| waiter.position.lies_in(span)) {
@@ -74,7 +76,7 @@ impl Lookups {
         done
     }
 
-    /// Takes out the calls that are `over`.
+    /// Removes and returns the calls that satisfy `is_over`.
     pub(super) fn take(&mut self, is_over: impl Fn(&Waiter) -> bool) -> VecDeque<Waiter> {
         if !self.waiting.iter().any(&is_over) {
             return VecDeque::new();

@@ -1,7 +1,9 @@
-//! How a client keeps away from lost nodes that serve on (`placement/recovery/losses.rs`).
+//! Keeps a client away from nodes that a recovery has declared lost, but that are still running and serving old
+//! data (`placement/recovery/losses.rs`).
 //!
-//! A node's reply to a hello says when its last recovery was. If that is news, the client asks for the list of lost
-//! nodes before it uses the connection. A connector, its clones and their clients share the later list.
+//! A node's response to a hello includes the time of the last recovery that it knows of. If that differs from what
+//! the client knows, the two exchange their lists of lost nodes before the connection is used. A connector, its
+//! clones and their clients share the most recent list.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,11 +20,12 @@ use floe_core::protocol::control::{ControlReply, ControlRequest};
 
 const ASK_LIMIT: Duration = Duration::from_secs(2);
 
-/// The list of each cluster that has had a recovery, by its origin.
+/// The list of lost nodes for each cluster that has had a recovery, keyed by origin.
 pub(super) type KnownLosses = Arc<Mutex<BTreeMap<u128, Losses>>>;
 
 impl Connector {
-    /// Shows a list to the node at an address, if that is of this `origin`. Returns the node and its list.
+    /// Sends a list of lost nodes to the node at an address, provided that it belongs to the cluster `origin`.
+    /// Returns that node's id and its own list.
     pub(crate) fn compare_losses(
         &self,
         address: &str,
@@ -43,7 +46,7 @@ impl Connector {
         }
     }
 
-    /// Compares lists with a node whose hello names another recovery than the known one.
+    /// Exchanges lists with a node if its hello names a different recovery than the client knows.
     pub(super) fn maybe_compare_losses(&self, address: &str, hello: &Hello) {
         let known = self.expected.losses.lock().get(&hello.origin).cloned().unwrap_or_default();
         if hello.origin != 0
@@ -54,7 +57,7 @@ impl Connector {
         }
     }
 
-    /// Refuses a node that is known to be lost.
+    /// Rejects a node that is known to be lost.
     pub(super) fn check_not_lost(&self, hello: &Hello) -> Result<(), String> {
         match self.expected.losses.lock().get(&hello.origin) {
             Some(losses) if losses.nodes.contains(&hello.node.0) => Err(given_up(hello.node)),

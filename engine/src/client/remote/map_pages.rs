@@ -1,5 +1,7 @@
-//! Joins the pages of a node's map. Shards may split and merge between two pages, so a page may begin before the key
-//! that was asked for. It then replaces the shards that it overlaps.
+//! Assembles a node's shard map from its pages.
+//!
+//! Shards may split and merge between two pages, so a page may start before the requested key. It then replaces the
+//! shards that it overlaps.
 
 use super::link::MISFIT;
 use crate::MapInfo;
@@ -7,19 +9,19 @@ use bytes::Bytes;
 use floe_core::protocol::control::listing::{Page, span_of};
 use floe_shard::{Descriptor, KeyRange, ShardMap};
 
-/// How often pages are asked for again, because they no longer fit their successor.
+/// How many times the listing may step back because a page no longer lines up with the earlier ones.
 const SETBACKS_MAX: usize = 64;
 
-/// Shards from the first key on, without a gap or an overlap.
+/// The shards collected so far, from the first key on, without gaps or overlaps.
 #[derive(Default)]
 pub(super) struct MapPages {
-    /// Each with the node that leads it.
+    /// Each shard, with the node that leads it.
     pub(super) shards: Vec<(Descriptor, u64)>,
     setbacks: usize,
 }
 
 impl MapPages {
-    /// The key whose page is needed next; `None` = the map is whole.
+    /// The key at which the next page must start, or `None` if the map is complete.
     pub(super) fn next_key(&self) -> Option<Bytes> {
         Some(self.end()).filter(|end| !end.is_empty() || self.shards.is_empty())
     }
@@ -28,7 +30,7 @@ impl MapPages {
         self.shards.last().map_or_else(Bytes::new, |(last, _)| last.range.end.clone())
     }
 
-    /// Takes the page of [`MapPages::next_key`].
+    /// Adds the page that was requested for [`MapPages::next_key`].
     pub(super) fn add(&mut self, page: &Page) -> Result<(), String> {
         let shards = page.descriptors()?;
         let span = span_of(&shards).filter(|span| span.contains(&self.end())).ok_or(MISFIT)?;
@@ -37,7 +39,8 @@ impl MapPages {
             self.shards.extend(shards.into_iter().zip(page.shards.iter().map(|(_, leader)| *leader)));
             return Ok(());
         }
-        // The page begins within a shard of an earlier one, so that shard has changed, too.
+        // The page starts inside a shard of an earlier page, so that shard has changed too. It was removed above,
+        // and is fetched again.
         self.setbacks += 1;
         if self.setbacks > SETBACKS_MAX {
             return Err("the shards change faster than they can be listed: ask again".into());
@@ -46,11 +49,11 @@ impl MapPages {
     }
 }
 
-/// The shard map that an older node has sent whole. `None` if the node has left it out, because the client knows it
-/// already.
+/// Decodes the whole shard map that an older node has sent. Returns `None` if the node has omitted it because the
+/// client already has it.
 ///
 /// # Errors
-/// The shards don't cover every key, or can't be read.
+/// The shards cannot be decoded, or do not cover every key exactly once.
 pub(super) fn map_of(info: &MapInfo, known: u64) -> Result<Option<ShardMap>, String> {
     let is_known = info.shards.is_empty() && known > 0;
     if info.nodes.len() != info.addresses.len() || !(is_known || info.shards.len() == info.leaders.len()) {

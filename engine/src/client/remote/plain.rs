@@ -1,4 +1,5 @@
-//! The calls of [`Connector`] as functions, in plain text. Their errors are the same.
+//! Free functions that call the methods of a default [`Connector`], which does not use TLS. They return the same
+//! errors as those methods.
 
 use super::{ConnectError, Connector};
 use crate::client::Client;
@@ -9,37 +10,37 @@ use floe_core::protocol::control::{Notice, SettingStatus};
 use floe_shard::NodeId;
 use std::time::Duration;
 
-/// [`Connector::connect_to_administer`] in plain text.
+/// Calls [`Connector::connect_to_administer`] without TLS.
 pub fn connect_to_administer(endpoints: &[String]) -> Result<Client, ConnectError> {
     Connector::default().connect_to_administer(endpoints)
 }
 
-/// [`Connector::ask_status`] in plain text.
+/// Calls [`Connector::ask_status`] without TLS.
 pub fn ask_status(endpoint: &str, limit: Duration) -> Result<NodeStatus, ConnectError> {
     Connector::default().ask_status(endpoint, limit)
 }
 
-/// [`Connector::ask_map`] in plain text.
+/// Calls [`Connector::ask_map`] without TLS.
 pub fn ask_map(endpoint: &str, limit: Duration) -> Result<MapInfo, ConnectError> {
     Connector::default().ask_map(endpoint, limit)
 }
 
-/// [`Connector::ask_notice`] in plain text.
+/// Calls [`Connector::ask_notice`] without TLS.
 pub fn ask_notice(endpoint: &str, limit: Duration) -> Result<Option<Notice>, ConnectError> {
     Connector::default().ask_notice(endpoint, limit)
 }
 
-/// [`Connector::ask_to_forget_store`] in plain text.
+/// Calls [`Connector::ask_to_forget_store`] without TLS.
 pub fn ask_to_forget_store(endpoint: &str, node: NodeId, limit: Duration) -> Result<(), String> {
     Connector::default().ask_to_forget_store(endpoint, node, limit)
 }
 
-/// [`Connector::ask_cluster`] in plain text.
+/// Calls [`Connector::ask_cluster`] without TLS.
 pub fn ask_cluster(endpoint: &str, limit: Duration) -> Result<ClusterStatus, ClusterError> {
     Connector::default().ask_cluster(endpoint, limit)
 }
 
-/// [`Connector::ask_settings`] in plain text.
+/// Calls [`Connector::ask_settings`] without TLS.
 pub fn ask_settings(
     endpoint: &str,
     changes: &[(&str, &str)],
@@ -48,7 +49,7 @@ pub fn ask_settings(
     Connector::default().ask_settings(endpoint, changes, limit)
 }
 
-/// [`Connector::ask_to_tune`] in plain text.
+/// Calls [`Connector::ask_to_tune`] without TLS.
 pub fn ask_to_tune(
     endpoint: &str,
     changes: &[(&str, &str)],

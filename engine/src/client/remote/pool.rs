@@ -1,11 +1,12 @@
-//! The connection pool of a remote client: which nodes it knows, and which of them it wants a connection to. Plain
-//! data: the I/O thread dials and closes.
+//! The connection pool of a remote client: the nodes that it knows, and those that it wants a connection to. This
+//! module does no I/O. The I/O thread opens and closes the connections.
 //!
-//! - The endpoints are dialed at once. Any other node is dialed when a request would go there, and that request takes
-//!   another connection meanwhile.
-//! - All nodes are dialed while no member of the cluster is connected, or while no connection can take a request.
-//! - A node that has left the cluster is forgotten. An endpoint is kept as a last resort, since its name may lead to
-//!   another node later.
+//! - The endpoints are connected immediately. Any other node is connected when a request would go there, and that
+//!   request uses another connection in the meantime.
+//! - All nodes are connected while there is no connection to a member of the cluster, or none that can take a
+//!   request.
+//! - A node that has left the cluster is forgotten. An endpoint is kept as a last resort, because its name may
+//!   later resolve to another node.
 
 use floe_core::protocol::control::listing::Members;
 use floe_core::routing::routing_table::Position;
@@ -14,65 +15,68 @@ use floe_shard::{NodeId, ReplicaPlace, ShardId};
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 
-/// After this long without an answer to a heartbeat, a node gets no new requests, and its reads go elsewhere.
+/// After this long without a response to a heartbeat, a node gets no new requests, and its reads are retried
+/// elsewhere.
 pub(super) const SILENT_AFTER_NS: Nanos = 1_000_000_000;
 
-/// A stale read goes to a leader that is nearer than this, since that has the newest rows.
+/// A stale read goes to the leader if the round trip is no longer than this, because the leader has the newest
+/// rows.
 const FAR_NS: Nanos = 10_000_000;
 
-/// One connection, up or not.
+/// The state of the connection to one address, whether or not it is open.
 #[derive(Default)]
 pub(super) struct Link {
     pub(super) address: String,
-    /// The node at the other end. Without a connection, the one that is expected there.
+    /// The node at the other end or, without a connection, the one that is expected there.
     pub(super) node: Option<NodeId>,
     pub(super) state: State,
     is_endpoint: bool,
-    /// The link leads to no member of the cluster.
+    /// The link does not lead to a member of the cluster.
     is_gone: bool,
-    /// Whether the node answers lookups. An older one tells its whole map.
+    /// Whether the node supports paged lookups. An older node sends its whole map instead.
     pub(super) has_pages: bool,
-    /// The newest protocol version that the node speaks.
+    /// The newest protocol version that the node supports.
     pub(super) protocol: u16,
-    /// Why there is no connection; `None` while it is up, and until the first attempt has failed.
+    /// Why there is no connection. It is `None` while the link is up, and until the first attempt has failed.
     pub(super) failure: Option<String>,
+    /// The ids of the requests that wait to be sent.
     pub(super) queue: VecDeque<u64>,
-    /// Whether the next frame has a heartbeat.
+    /// Whether the next frame should carry a heartbeat.
     pub(super) asks: bool,
-    /// When a heartbeat was sent, while the answer is awaited.
+    /// When the unanswered heartbeat was sent, if there is one.
     pub(super) asked_at: Option<Nanos>,
     pub(super) asked_last: Nanos,
-    /// Of the last two heartbeats. The shorter one counts.
+    /// The round-trip times of the last two heartbeats. The shorter one is used.
     round_trips: [Option<Nanos>; 2],
-    /// The shards of the first requests that have left since the last heartbeat.
+    /// The shards of the first requests sent since the last heartbeat. The next heartbeat asks for their leaders.
     pub(super) used: Vec<ShardId>,
     pub(super) page: PageState,
-    /// When bytes last came or went. The bytes of an incomplete frame count, too.
+    /// When bytes were last sent or received, including those of an incomplete frame.
     pub(super) moved_at: Nanos,
-    /// Why the I/O thread is to close the connection.
+    /// If set, the I/O thread must close the connection for this reason.
     pub(super) given_up: Option<&'static str>,
 }
 
-/// How far a link is connected.
+/// The connection state of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum State {
-    /// Nothing needs it.
+    /// No connection is needed.
     #[default]
     Idle,
-    /// It is dialed as soon as its backoff is over.
+    /// The link will be connected as soon as its backoff has passed.
     Wanted,
     Dialing,
     Up,
 }
 
-/// How far a link is with a lookup of ranges.
+/// The state of a link's range lookup.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) enum PageState {
     #[default]
     None,
-    /// The next frame asks for a page.
+    /// The next frame should request a page.
     Due,
-    /// The page with this position was asked for.
+    /// The page that covers this position has been requested.
     Awaited(Position),
 }
 
@@ -81,8 +85,8 @@ impl Link {
         self.state == State::Up
     }
 
-    /// Whether an answer has been awaited for longer than `limit` while no bytes moved. As long as bytes move, the
-    /// answer may stand behind a long one on a slow link.
+    /// Whether a heartbeat has been unanswered for longer than `limit` with no traffic at all. While bytes are
+    /// moving, the response may simply be queued behind a large one on a slow link.
     pub(super) fn is_silent(&self, now: Nanos, limit: Nanos) -> bool {
         self.asked_at.is_some_and(|at| now.saturating_sub(at.max(self.moved_at)) > limit)
     }
@@ -102,7 +106,7 @@ impl Link {
         Some(self.round_trips[0]?.min(self.round_trips[1]?))
     }
 
-    /// Whether something waits to be sent.
+    /// Whether anything is waiting to be sent.
     pub(super) fn has_frame(&self) -> bool {
         self.asks || self.page == PageState::Due || !self.queue.is_empty()
     }
@@ -118,12 +122,13 @@ impl Link {
     }
 }
 
-/// All links. Each keeps its number; that of a forgotten one is used again.
+/// All links. Each keeps its index, and the index of a forgotten link is reused.
 #[derive(Default)]
 pub(super) struct Pool {
     links: Vec<Link>,
     members: Members,
     wants_all: bool,
+    /// A round-robin counter, for requests that any node can serve.
     turn: usize,
 }
 
@@ -159,7 +164,7 @@ impl Pool {
         self.match_members();
     }
 
-    /// Takes in which nodes there are, unless a newer list is known.
+    /// Updates the list of members, unless a newer list is already known.
     pub(super) fn on_members(&mut self, members: Members) {
         if members.version < self.members.version {
             return;
@@ -179,7 +184,7 @@ impl Pool {
         }
     }
 
-    /// Notes for each link which member it leads to, if any.
+    /// Determines for each link which member it leads to, if any.
     fn match_members(&mut self) {
         let members = &self.members.nodes;
         for link in self.links.iter_mut().filter(|_| !members.is_empty()) {
@@ -193,7 +198,7 @@ impl Pool {
         }
     }
 
-    /// The connections to nodes that have left the cluster, once there is one to a member.
+    /// The connections to nodes that have left the cluster. They are listed only once a member is connected.
     pub(super) fn spare(&self) -> Vec<usize> {
         let is_spare = |at: &usize| self.links[*at].is_up() && self.links[*at].is_gone && self.has_member();
         (0..self.links.len()).filter(is_spare).collect()
@@ -203,8 +208,8 @@ impl Pool {
         self.links.iter().any(|link| link.is_up() && !link.is_gone)
     }
 
-    /// The connection to the `best` node, which leads the shard or holds the view; otherwise one to any node that
-    /// works. The best node is dialed if need be.
+    /// Chooses the connection for a request: that of the `best` node, which leads the shard or holds the view, or
+    /// else any working one. Starts connecting to the best node if necessary.
     pub(super) fn choose(&mut self, now: Nanos, best: Option<NodeId>, avoid: Option<usize>) -> Option<usize> {
         let is_best = |link: &Link| best.is_some() && link.node == best;
         let links = &self.links;
@@ -212,6 +217,9 @@ impl Pool {
         if let Some(at) = working().find(|at| is_best(&links[*at])) {
             return Some(at);
         }
+
+        // Prefer members, in rotation, then nodes that have left, and finally the link that the request should
+        // avoid.
         self.turn = self.turn.wrapping_add(1);
         let members = || working().filter(|at| !links[*at].is_gone);
         let member = members().nth(self.turn % members().count().max(1));
@@ -221,7 +229,8 @@ impl Pool {
         chosen
     }
 
-    /// The nearest replica, if the leader is far and that takes less than half as long. All are dialed to find out.
+    /// Returns the nearest replica if the leader is far away and the replica's round trip is less than half as
+    /// long. Connects to all replicas in order to measure them.
     pub(super) fn much_nearer(&mut self, leader: NodeId, replicas: &[ReplicaPlace]) -> Option<NodeId> {
         let far = self.links.iter().filter(|link| link.node == Some(leader)).find_map(Link::round_trip);
         let (mut shortest, mut nearest) = (far.filter(|ns| *ns > FAR_NS)? / 2, None);
@@ -238,18 +247,19 @@ impl Pool {
         nearest
     }
 
-    /// Has every node dialed, because those that are connected don't know enough.
+    /// Requests connections to all nodes, because the connected ones do not know enough.
     pub(super) fn want_all(&mut self) {
         self.wants_all = true;
     }
 
-    /// Has the next member in turn dialed, which may know a leader that the connected ones don't.
+    /// Requests a connection to the next member in rotation, which may know a leader that the connected ones do
+    /// not.
     pub(super) fn want_another(&mut self) {
         let at = self.turn % self.links.len().max(1);
         self.links.get_mut(at).filter(|link| !link.is_gone).into_iter().for_each(Link::want);
     }
 
-    /// Settles which links are [`State::Wanted`]. A node gets no second connection under another address.
+    /// Updates which links are [`State::Wanted`]. A node never gets a second connection under another address.
     pub(super) fn settle(&mut self) {
         if std::mem::take(&mut self.wants_all) || !self.has_member() {
             self.links.iter_mut().for_each(Link::want);
@@ -283,7 +293,7 @@ mod tests {
         }
     }
 
-    /// A pool whose endpoint has led to node 1 of four.
+    /// A pool whose endpoint leads to node 1 of four.
     fn pool() -> Pool {
         let mut pool = Pool::default();
         pool.add_endpoint("endpoint".into());
@@ -292,7 +302,7 @@ mod tests {
         pool
     }
 
-    /// Dials the links that are wanted, in vain.
+    /// Simulates failed attempts to connect the wanted links.
     fn dialed(pool: &mut Pool) -> Vec<String> {
         pool.settle();
         let wanted = Vec::from_iter((0..pool.len()).filter(|at| pool[*at].state == State::Wanted));

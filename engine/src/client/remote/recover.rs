@@ -1,4 +1,5 @@
-//! The operator's side of a recovery: it asks each survivor what `placement/recovery.rs` says.
+//! The operator's side of a recovery from the loss of a majority. This module only performs the I/O: it surveys the
+//! surviving nodes, and sends them the steps that `Recoverer` (`placement/recovery.rs`) decides on.
 
 use super::connector::unanswered;
 use std::collections::BTreeMap;
@@ -15,19 +16,20 @@ use floe_core::placement::recovery::{
 use floe_core::protocol::control::{ControlError, ControlReply, ControlRequest};
 use floe_os::clock;
 
-/// How long a node may take for one request, and a lost one to show that it runs.
+/// The timeout for one request to a survivor, and for the probe that checks whether a lost node is still running.
 const ASK_LIMIT: Duration = Duration::from_secs(20);
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(25);
 const SURVEY_AGAIN_AFTER: Duration = Duration::from_millis(100);
-/// A recovery ends if no shard comes back for this long.
+/// A recovery gives up if no shard makes progress for this long.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 impl Connector {
-    /// Shows what [`Connector::recover`] would do, and changes nothing. One survivor among the `endpoints` is enough.
+    /// Returns what [`Connector::recover`] would do, without changing anything. It is enough if one of the
+    /// `endpoints` is a surviving node.
     ///
     /// # Errors
-    /// A node that isn't named as lost doesn't answer, or one that is does.
+    /// A node that is not listed as lost does not respond, or one that is listed does.
     pub fn plan_recovery(
         &self,
         endpoints: &[impl AsRef<str>],
@@ -36,13 +38,17 @@ impl Connector {
         Run::begin(self, endpoints, options).map(|(_, plan)| plan)
     }
 
-    /// Brings back the shards whose majorities lay on the lost nodes, and the meta shard. **Writes that only these
-    /// nodes had are lost**, even acknowledged ones. The nodes are barred for good. Keep them off: if they come
-    /// back, they serve on until they hear of the recovery.
+    /// Restores availability to the shards, including the meta shard, whose majority was on the lost nodes.
+    /// **Writes that only these nodes had are lost**, even acknowledged ones.
     ///
-    /// Each shard goes on with its best survivor as the only voter, and repair adds others. `on_progress` gets what is
-    /// left to do, and so does the caller in the end: the [missing](RecoveryPlan::missing) ranges. If no majority is
-    /// lost, nothing changes.
+    /// The lost nodes are barred from the cluster permanently. Keep them switched off, because if they come back,
+    /// they continue to serve requests until they learn of the recovery.
+    ///
+    /// Each affected shard continues with its best surviving replica as the only voter, and the cluster then adds
+    /// replicas automatically. If no majority was lost, nothing changes.
+    ///
+    /// `on_progress` receives the work that remains. So does the caller at the end, when all that can remain are
+    /// the [missing](RecoveryPlan::missing) ranges, of which no replica has survived.
     ///
     /// ```no_run
     /// let options = floe::RecoveryOptions::lost([2, 3]);
@@ -52,7 +58,8 @@ impl Connector {
     /// ```
     ///
     /// # Errors
-    /// As [`Connector::plan_recovery`], or nothing gets on for a minute. Call it again: it goes on where it was.
+    /// The same as for [`Connector::plan_recovery`], or there is no progress for a minute. Calling it again resumes
+    /// the recovery.
     pub fn recover(
         &self,
         endpoints: &[impl AsRef<str>],
@@ -95,9 +102,9 @@ impl Connector {
 struct Run<'a> {
     connector: &'a Connector,
     recoverer: Recoverer,
-    /// With their addresses.
+    /// The surviving nodes, with their addresses.
     survivors: BTreeMap<u64, String>,
-    /// The identity of their cluster; 0 while it isn't known.
+    /// The identity of their cluster, or 0 while it is unknown.
     origin: u128,
 }
 
@@ -127,6 +134,7 @@ impl<'a> Run<'a> {
         let runs = |node, address: &str| {
             refused(format!("node {node} answers at {address}: a lost node must be off"))
         };
+
         for address in endpoints.iter().map(AsRef::as_ref) {
             match node_at(address) {
                 Ok(node) if options.lost.contains(&node) => return Err(runs(node, address)),
@@ -134,14 +142,18 @@ impl<'a> Run<'a> {
                 Err(reason) => failure = reason,
             }
         }
+
         let surveys = run.survey_all(None)?;
         let members =
             &surveys.first().ok_or_else(|| refused(format!("no survivor answers: {failure}")))?.members;
+        // A lost node that is still running could keep accepting writes, so probe the addresses that the survivors
+        // know too.
         if let Some((node, address)) =
             members.iter().find(|(node, it)| options.lost.contains(node) && node_at(it).ok() == Some(*node))
         {
             return Err(runs(*node, address));
         }
+
         let plan = run.recoverer.assess(&surveys).map_err(refused)?;
         let is_missing = |key: &[u8]| plan.missing.iter().any(|range| range.start == key);
         match options.found_empty.iter().find(|key| !plan.is_begun && !is_missing(key)) {
@@ -153,7 +165,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Surveys the known survivors, and those that they know of.
+    /// Surveys the known survivors, and then any others that they know of.
     fn survey_all(&mut self, carries_out: Option<u64>) -> Result<Vec<Survey>, ClusterError> {
         let known = self.survivors.clone().into_iter().map(|(node, it)| self.survey(node, it, carries_out));
         let mut surveys = known.collect::<Result<Vec<_>, _>>()?;

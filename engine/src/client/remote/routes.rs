@@ -1,5 +1,16 @@
-//! The requests of a remote client, and where each of them goes. Plain data: time is an argument, and nothing here
-//! touches a socket.
+//! `Table` holds the pending requests of one lane of a remote client, and decides which connection each one uses.
+//! It is a pure state machine: time is passed in, and nothing here touches a socket. Callers and the I/O thread
+//! share it under one mutex.
+//!
+//! A request is *parked* (on no connection), *queued* on a connection, or *sent*. That state decides what happens
+//! after a failure. For example, when a connection breaks:
+//!
+//! - Its queued requests are routed again, because no node has seen them.
+//! - Its sent reads are routed again, because repeating a read is harmless.
+//! - Its sent writes fail with an unknown outcome, because the node may have applied them.
+//!
+//! If a node rejects a request because it cannot serve it, the request had no effect. It is then parked, and
+//! retried at the next tick, on another connection if there is one.
 
 use super::call::{Call, Done, SpareBuffers};
 use super::leaders::Leaders;
@@ -27,77 +38,77 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 const MS: Nanos = 1_000_000;
-/// Requests in one frame: a bigger one would only make its first request wait.
+/// The maximum number of requests in one frame. A larger frame would only delay its first request.
 const FRAME_REQUESTS_MAX: usize = 1024;
-/// The shortest time between two looks at the clock. Parked requests are tried again that often.
+/// The minimum interval between ticks. Parked requests are retried at this rate.
 const TICK_MIN_NS: Nanos = 10 * MS;
-/// The longest one while requests are under way.
+/// The maximum interval between ticks while requests are pending.
 const TICK_MAX_NS: Nanos = 250 * MS;
-/// How often each connection has a heartbeat while calls are under way. The answer says who leads, and shows that the
-/// node is alive.
+/// The heartbeat interval of each connection while calls are pending. The response shows that the node is alive,
+/// and reports the current leaders.
 const ASK_EVERY_NS: Nanos = 500 * MS;
-/// After this long without an answer to a heartbeat, a node's connection is closed.
+/// After this long without a response to a heartbeat, the connection is closed.
 const DEAD_AFTER_NS: Nanos = 10_000 * MS;
-/// How long the client waits beyond a request's deadline. The node itself answers at the deadline, and knows more about
-/// the outcome.
+/// How long the client waits beyond the deadline of a sent request. The node responds at the deadline itself, and
+/// knows more about the outcome than the client.
 const GRACE_NS: Nanos = 50 * MS;
 
-/// Where a request is.
+/// The state of a pending request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// In no queue: no node is in reach.
+    /// On no connection, because none is usable or the request is waiting to be retried.
     Parked,
-    /// In the queue of this connection; no node has seen it.
+    /// Queued on this connection, and not sent yet.
     Queued(usize),
     /// Sent on this connection.
     Sent(usize),
 }
 
-/// A request without an answer.
+/// A request that has not been answered yet.
 pub(super) struct Pending {
     call: Call,
     deadline: Nanos,
     place: Place,
-    /// The connection where it was refused or lost last.
+    /// The connection on which it was last rejected or lost.
     avoid: Option<usize>,
-    /// Why it was refused last: it surely had no effect there.
+    /// The last rejection, which guarantees that the request had no effect there.
     refusal: Option<Box<Refusal>>,
 }
 
-/// Everything that a client knows and waits for.
+/// A lane's pending requests, connections and cached leaders.
 #[derive(Default)]
 pub(super) struct Table {
     pub(super) requests: Slab<Pending>,
     pub(super) usage: Usage,
-    /// Where the answers to plain calls go.
+    /// The completion blocks that receive the results of plain calls.
     pub(super) places: Places,
     pub(super) spare_buffers: SpareBuffers,
     pub(super) lookups: Lookups,
     pub(super) links: Pool,
-    /// Whether a node has told any ranges yet.
+    /// Whether any node has reported ranges yet.
     pub(super) has_ranges: bool,
     pub(super) closed: bool,
-    /// The I/O thread must be woken for a new request.
+    /// The I/O thread is asleep, and must be woken for a new request.
     pub(super) is_asleep: bool,
-    /// The cluster of the first node that answered; 0 before that.
+    /// The cluster of the first node that responded, or 0 before that.
     pub(super) cluster: u128,
     leaders: Leaders,
-    /// As they were when the range was looked up. A node that has lost its replica since then forwards.
+    /// Each shard's replicas at the time of its lookup. A node that no longer has its replica forwards the request.
     replicas: BTreeMap<ShardId, Arc<[ReplicaPlace]>>,
-    /// The whole map that an older node has told last.
+    /// The last complete map that an older node has sent.
     pub(super) told: Arc<ShardMap>,
-    /// Its version; 0 = there is none.
+    /// The version of that map, or 0 if there is none.
     pub(super) version: u64,
-    /// When the clock was looked at last.
+    /// The time of the last tick.
     now: Nanos,
-    /// Lower bound of all deadlines.
+    /// A lower bound on all deadlines.
     earliest: Nanos,
-    /// If false, surely no request is parked.
+    /// If false, no request is parked. If true, some may be.
     has_parked: bool,
 }
 
 impl Table {
-    /// Takes a new call, and routes it.
+    /// Adds a new call, and routes it.
     pub(super) fn start(&mut self, call: Call, deadline: Nanos) {
         self.usage.add(&call);
         self.earliest = if self.requests.is_empty() { deadline } else { self.earliest.min(deadline) };
@@ -122,22 +133,27 @@ impl Table {
         self.remove(id).map(|pending| pending.call.end(answer, pending.deadline))
     }
 
-    /// Puts a request into the queue that suits, or parks it.
+    /// Queues a request on the most suitable connection, or parks it if there is none.
     fn route(&mut self, id: u64) {
         let Some(pending) = self.requests.get_mut(id) else { return };
-        // A plain request names no view, and nodes of all protocols know it.
+        // A plain request names no view, and nodes of every protocol version understand it.
         let request = if let Call::Op(request, _) = &pending.call { Some(request) } else { None };
         let (view, shard) = (request.and_then(|request| request.view()), pending.call.shard());
+        // A later page of a scan belongs on the node that holds its view. Anything else goes to the leader, except
+        // that the first try of a stale read may use a much nearer replica.
         let best = view.map(|view| view.node).or_else(|| {
             let leader = self.leaders.get(shard?)?;
             let may_go_nearer = pending.call.is_stale_read() && pending.avoid.is_none();
             let replicas = if may_go_nearer { self.replicas.get(&shard?) } else { None };
             replicas.and_then(|all| self.links.much_nearer(leader, all)).or(Some(leader))
         });
+
         let mut target = self.links.choose(self.now, best, pending.avoid);
         if best.is_none() && shard.is_some() {
             self.links.want_another();
         }
+
+        // If the chosen node is too old for this request, park it and look for a newer node.
         if let Some(at) = target
             && let Some(node) = self.links[at].node
             && let Some(Err(reason)) = request.map(|op| check_protocol(op, node, self.links[at].protocol))
@@ -146,6 +162,7 @@ impl Table {
             (pending.refusal, pending.avoid, target) = (Some(Box::new(refusal)), Some(at), None);
             self.links.want_all();
         }
+
         pending.place = Place::Parked;
         self.has_parked |= target.is_none();
         if let Some(at) = target {
@@ -154,11 +171,12 @@ impl Table {
         }
     }
 
-    /// Takes the requests that a connection sends next. From now on they count as sent.
+    /// Takes the requests for a connection's next frame. From now on they count as sent.
     pub(super) fn take_requests(&mut self, at: usize, now: Nanos) -> Outgoing {
         let (link, mut out) = (&mut self.links[at], Outgoing::default());
         let count = link.queue.len().min(FRAME_REQUESTS_MAX);
         for id in link.queue.drain(..count) {
+            // Skip a request that has expired or has been moved since it was queued.
             let Some(pending) = self.requests.get_mut(id).filter(|it| it.place == Place::Queued(at)) else {
                 continue;
             };
@@ -178,7 +196,8 @@ impl Table {
                     }
                     out.plain.request(id, remaining_ns, call.request, &call.payload);
                 }
-                // It must not overtake the messages before it.
+                // The section for plain requests comes first in the frame, so using it now would overtake the
+                // messages before this one.
                 Call::Plain(call) => {
                     out.messages.push(message(call.request.with(Bytes::copy_from_slice(&call.payload))));
                 }
@@ -196,7 +215,7 @@ impl Table {
         out
     }
 
-    /// Takes the frames with a connection's heartbeat and its lookup of ranges, as far as they are due.
+    /// Takes the frames for a connection's heartbeat and range lookup, if they are due.
     pub(super) fn take_questions(&mut self, at: usize, map: &ShardMap) -> Vec<Option<Vec<u8>>> {
         let (link, mut lookups) = (&mut self.links[at], Vec::new());
         if std::mem::take(&mut link.asks) {
@@ -212,20 +231,20 @@ impl Table {
                     PageState::Awaited(position)
                 });
         }
-        // An older node's map answers all of that.
+        // An older node answers all these lookups with its whole map.
         if !link.has_pages && !lookups.is_empty() {
             return vec![encode_info(&Info::AskMap { known: self.version })];
         }
         lookups.into_iter().map(Lookup::encode).collect()
     }
 
-    /// Has a call wait for ranges.
+    /// Makes a call wait for a range lookup.
     pub(super) fn look_up(&mut self, waiter: Waiter) {
         self.lookups.push(waiter);
         self.maybe_ask_for_page();
     }
 
-    /// Has a node asked for a page if calls wait, unless a node that works is asked already.
+    /// Requests a page of ranges if calls are waiting, unless a working node has already been asked.
     fn maybe_ask_for_page(&mut self) {
         let now = self.now;
         if self.lookups.is_empty()
@@ -247,16 +266,16 @@ impl Table {
         self.route_parked();
     }
 
-    /// The connection is gone. Requests that have not left go elsewhere, and so do reads. Writes that have left have an
-    /// unknown outcome.
+    /// Handles a lost connection. Unsent requests and reads are routed elsewhere. Writes that were sent fail with
+    /// an unknown outcome.
     pub(super) fn down(&mut self, at: usize, reason: String) -> Vec<Done> {
         self.links.down(at, reason);
         self.maybe_ask_for_page();
         self.on_link(at).into_iter().filter_map(|id| self.lose(id, at)).collect()
     }
 
-    /// The node there stops. It has answered all requests that it took in, and refused the rest. So the rest go to
-    /// other nodes, writes too.
+    /// Handles a node's farewell. The node has answered every request that it accepted, so the remaining ones were
+    /// not executed and can go to other nodes, even if they are writes.
     fn stops(&mut self, at: usize) {
         self.links[at].given_up = Some("the node stops");
         self.links[at].queue.clear();
@@ -277,7 +296,7 @@ impl Table {
         None
     }
 
-    /// The requests that are queued for a link, or were sent on it.
+    /// The requests that are queued on a link or were sent on it.
     fn on_link(&self, at: usize) -> Vec<u64> {
         self.requests.ids_of(|pending| pending.place == Place::Queued(at) || pending.place == Place::Sent(at))
     }
@@ -291,7 +310,7 @@ impl Table {
         }
     }
 
-    /// Takes in the answers of a frame. Returns what callers get.
+    /// Processes the responses in a frame, and returns the results for the callers.
     pub(super) fn on_answers(&mut self, at: usize, messages: Vec<ClientMessage>) -> Vec<Done> {
         let mut done = Vec::with_capacity(messages.len());
         let mut messages = messages.into_iter();
@@ -312,7 +331,7 @@ impl Table {
         done
     }
 
-    /// Whether the answer is that of a plain call which was sent on this connection last, and has succeeded.
+    /// Whether this is a successful response to a plain call that was last sent on this connection.
     fn is_success(&self, at: usize, id: u64, answer: &PlainAnswer) -> bool {
         self.requests.get(id).is_some_and(|it| it.place == Place::Sent(at) && it.call.succeeds_by(answer))
     }
@@ -328,7 +347,7 @@ impl Table {
         self.on_answer(at, id, answer.into())
     }
 
-    /// Takes in a farewell, or the reply to a meta request. Returns what its caller gets.
+    /// Processes a farewell or the response to a meta request, and returns the result for the caller.
     pub(super) fn on_control(&mut self, at: usize, message: ControlMessage) -> Option<Done> {
         if message == ControlMessage::Farewell {
             self.stops(at);
@@ -342,34 +361,37 @@ impl Table {
         self.on_answer(at, id, reply.into())
     }
 
-    /// Takes in what came of a transaction's request. Returns what its caller gets.
+    /// Processes the response to a transaction request, and returns the result for the caller.
     pub(super) fn on_transaction(&mut self, at: usize, message: TransactionMessage) -> Option<Done> {
         let TransactionMessage::Reply(id, result) = message else { return None };
         self.requests.get(id).filter(|pending| pending.call.lane() == Lane::Coordination)?;
         self.on_answer(at, id, result.into())
     }
 
-    /// Takes in an answer. Returns what the caller gets, or `None` if the request is tried elsewhere.
+    /// Processes a response. Returns the result for the caller, or `None` if the response is stale or the request
+    /// will be retried elsewhere.
     fn on_answer(&mut self, at: usize, id: u64, answer: Reply) -> Option<Done> {
         let pending = self.requests.get_mut(id).filter(|pending| pending.place == Place::Sent(at))?;
         let answer = match answer {
             answer if !pending.call.accepts(&answer) => bad_answer(pending),
             Reply::Refused(refusal @ (Refusal::Unavailable { .. } | Refusal::NotLeader { .. })) => {
                 pending.avoid = Some(at);
-                // `NotLeader` isn't kept: if no node finds a leader, the request ends as timed out.
+                // `NotLeader` is not remembered. If no node finds a leader, the request fails with a timeout.
                 pending.refusal = match refusal {
-                    // That text says that no retry helps, which holds only for a client inside the node.
+                    // That message says that retrying is useless, which is true only for a client embedded in the
+                    // node.
                     Refusal::Unavailable { reason } if reason == NODE_STOPPED => {
                         Some(Refusal::Unavailable { reason: "the node has shut down".into() }.into())
                     }
                     other => matches!(other, Refusal::Unavailable { .. }).then(|| other.into()),
                 };
-                // The request is parked first. If this is the only node, it would otherwise be asked without a pause.
+                // Park the request until the next tick. If this is the only node, it would otherwise be asked again
+                // in a tight loop.
                 pending.place = Place::Parked;
                 self.has_parked = true;
                 return None;
             }
-            // A near replica lags, and the leader doesn't.
+            // A nearby replica was too stale, so retry once elsewhere, which is normally the leader.
             Reply::Refused(Refusal::TooStale { .. })
                 if pending.avoid.is_none()
                     && pending
@@ -389,6 +411,7 @@ impl Table {
             }
             answer => answer,
         };
+        // An older node has no range lookups, so fetch its whole map with the next heartbeat.
         if let Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. }) = answer {
             self.links[at].asks |= !self.links[at].has_pages;
         }
@@ -408,7 +431,8 @@ impl Table {
         }
     }
 
-    /// Moves the time on. Returns the requests that nobody answered in time.
+    /// Advances the time: sends heartbeats, detects silent nodes and retries parked requests. Returns the requests
+    /// that have timed out.
     pub(super) fn tick(&mut self, now: Nanos) -> Vec<Done> {
         self.now = now;
         let busy = !self.is_idle();
@@ -428,7 +452,8 @@ impl Table {
         late
     }
 
-    /// Takes from silent nodes what can go elsewhere: reads, and requests that have not left.
+    /// Takes reads and unsent requests away from silent nodes. Sent writes stay, because they must not be resent
+    /// and the node may still answer.
     fn leave_silent(&mut self, now: Nanos) {
         for at in 0..self.links.len() {
             if !self.links[at].is_silent(now, SILENT_AFTER_NS) {
@@ -464,7 +489,7 @@ impl Table {
         late
     }
 
-    /// No request of these calls has left.
+    /// Fails the calls whose range lookup has timed out. Their requests were never sent, so they had no effect.
     fn expire_lookups(&mut self, now: Nanos) -> Vec<Done> {
         let late = self.lookups.take(|waiter| waiter.deadline <= now).into_iter();
         late.map(|waiter| {
@@ -474,7 +499,8 @@ impl Table {
         .collect()
     }
 
-    /// The reason if no node is in reach because they all serve as many clients as they may, or TLS fails.
+    /// If no node is connected, and one has rejected the client because it is full or TLS failed, returns that
+    /// reason.
     fn turned_away(&self) -> Option<Refusal> {
         if self.links.iter().any(|link| link.is_up()) {
             return None;
@@ -484,7 +510,7 @@ impl Table {
         Some(Refusal::Unavailable { reason })
     }
 
-    /// Takes out all requests without an answer, because the client is dropped.
+    /// Fails all pending requests, because the client is being dropped.
     pub(super) fn take_all(&mut self) -> Vec<Done> {
         let ids = self.requests.ids_of(|_| true);
         let mut all = self.expire_lookups(Nanos::MAX);
@@ -492,7 +518,7 @@ impl Table {
         all
     }
 
-    /// Takes in which nodes there are, and closes the unused connections to those that have left.
+    /// Updates the members, and closes the unused connections to nodes that have left.
     pub(super) fn on_members(&mut self, members: Members) {
         self.links.on_members(members);
         for at in self.links.spare() {
@@ -502,18 +528,20 @@ impl Table {
         }
     }
 
-    /// Takes in the answer to a heartbeat. The node was sent these shards' requests, so it counts more than others.
+    /// Processes the response to a heartbeat. It overrides the cached leaders, because this node has been receiving
+    /// the requests for these shards.
     pub(super) fn on_leaders(&mut self, at: usize, leaders: &[(u64, u64)], now: Nanos) {
         self.links[at].on_heartbeat_answer(now);
         for &(shard, leader) in leaders {
-            // Only the supposed leader's ignorance says anything.
+            // A node that knows no leader is informative only if it was believed to be the leader itself.
             if leader > 0 || self.leaders.get(ShardId(shard)) == self.links[at].node {
                 self.leaders.set(ShardId(shard), leader);
             }
         }
     }
 
-    /// Notes who leads the shards of a page. If the page's node doesn't know, a node with a replica stands in.
+    /// Records the leaders of the shards in a page. If the sender knows no leader, a node with a replica is used
+    /// instead.
     pub(super) fn note_leaders<'a>(&mut self, shards: impl Iterator<Item = (&'a Descriptor, u64)>) {
         for (descriptor, leader) in shards.filter(|(descriptor, _)| descriptor.epoch.range > 0) {
             self.replicas.insert(descriptor.shard, descriptor.replicas.clone());
@@ -527,10 +555,11 @@ impl Table {
         }
     }
 
-    /// A node has told the ranges of `span`, and `map` has learned them. Returns the calls that can go on.
+    /// Called when a node has reported the ranges in `span` and `map` has been updated. Returns the calls that can
+    /// continue.
     ///
     /// # Errors
-    /// The node was asked for other ranges.
+    /// The node was asked for different ranges.
     pub(super) fn on_ranges(
         &mut self,
         at: usize,
@@ -551,8 +580,8 @@ impl Table {
         Ok(done.into_iter().map(|slot| Done::Answer(slot, Box::new(Reply::Done))).collect())
     }
 
-    /// Takes in from an older node which nodes there are, and who leads the shards of `map`. What a node says of shards
-    /// that it leads itself counts more than what others say.
+    /// Records the members and the leaders of `map`, as an older node has reported them. A node is trusted most
+    /// about the shards that it leads itself.
     pub(super) fn learn(&mut self, at: usize, info: MapInfo, map: &ShardMap) {
         self.links[at].asked_at = None;
         let teller = self.links[at].node;
@@ -571,7 +600,7 @@ impl Table {
     }
 }
 
-/// The answer to a request whose time is over.
+/// Builds the result of a request that has timed out. Only a write that was sent has an unknown outcome.
 fn unanswered(pending: Pending) -> Done {
     let may_be_done = matches!(pending.place, Place::Sent(_)) && pending.call.changes_something();
     let answer = match pending.refusal {
@@ -582,7 +611,7 @@ fn unanswered(pending: Pending) -> Done {
     pending.call.end(answer, pending.deadline)
 }
 
-/// What the caller gets if a node's answer doesn't fit the request. Nobody knows what the node did with it.
+/// Builds the result for a response that does not match its request. The outcome of a write is then unknown.
 fn bad_answer(pending: &Pending) -> Reply {
     tracing::warn!(shard = ?pending.call.shard(), "a node's answer doesn't fit the request; is it faulty?");
     match pending.call.changes_something() {

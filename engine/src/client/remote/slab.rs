@@ -1,21 +1,22 @@
-//! [`Slab`]: the requests under way, by their ids on the wire.
+//! [`Slab`] stores the requests in flight under the ids that they have on the wire.
 //!
 //! ```text
-//! id = sequence number (46 bits) | place in the slab (18 bits)
+//! id = sequence number (46 bits) | index in the slab (18 bits)
 //! ```
 //!
-//! So an answer finds its request without a search, a late answer never finds a newer request, and ids sort by age.
+//! A response therefore finds its request without a search, a late response never matches a newer request at the
+//! same index, and ids sort by age.
 
 const PLACE_BITS: u32 = 18;
-/// The most values in a slab.
+/// The maximum number of values in a slab.
 pub(super) const LEN_MAX: usize = 1 << PLACE_BITS;
-/// The most places that an empty slab keeps.
+/// An empty slab frees its memory if it has more slots than this.
 const IDLE_PLACES_MAX: usize = 4096;
 
-/// Values under ids that the slab chooses. Each operation on one value is O(1).
+/// A map whose ids the slab assigns. Each operation on a single value takes constant time.
 pub(super) struct Slab<T> {
     places: Vec<Option<(u64, T)>>,
-    /// The place that was freed last is used first, while it is in the cache.
+    /// The most recently freed slot is reused first, because it is probably still in the CPU cache.
     free: Vec<u32>,
     inserted: u64,
 }
@@ -39,10 +40,10 @@ impl<T> Slab<T> {
         self.len() == 0
     }
 
-    /// Returns the value's id.
+    /// Inserts a value, and returns its id.
     ///
     /// # Panics
-    /// If the slab has [`LEN_MAX`] values already.
+    /// If the slab already has [`LEN_MAX`] values.
     #[inline]
     pub(super) fn insert(&mut self, value: T) -> u64 {
         let place = self.free.pop().unwrap_or_else(|| {
@@ -81,12 +82,12 @@ impl<T> Slab<T> {
         Some(value)
     }
 
-    /// All values, in no order.
+    /// All values, in no particular order.
     pub(super) fn values(&self) -> impl Iterator<Item = &T> {
         self.places.iter().flatten().map(|(_, value)| value)
     }
 
-    /// The ids of the values that match, the oldest first.
+    /// The ids of the values that match, oldest first.
     pub(super) fn ids_of(&self, matches: impl Fn(&T) -> bool) -> Vec<u64> {
         let matching = self.places.iter().flatten().filter(|(_, value)| matches(value));
         let mut ids = Vec::from_iter(matching.map(|(id, _)| *id));

@@ -1,14 +1,14 @@
-//! [`Usage`]: what the calls of a lane take up, and the bounds on that.
+//! [`Usage`] counts the calls in flight in one lane, and enforces the limits on them.
 //!
-//! An idle watch has one parked poll in each of its shards, so a few watches of a large cluster have tens of thousands.
-//! They only wait, so they have a budget of their own and never make a read or a write fail with `Busy`. A watch whose
-//! poll is rejected asks again a second later, without parking.
+//! An idle watch has one parked poll in each of its shards, so a few watches on a large cluster have tens of
+//! thousands. These only wait, so they have a separate budget and never make a read or a write fail with `Busy`. A
+//! watch whose poll is rejected polls again a second later, without parking.
 
 use super::call::Call;
 use super::slab;
 use floe_shard::BusyReason;
 
-/// The most calls and bytes of one kind.
+/// The limits for one kind of call.
 struct Budget {
     calls: usize,
     bytes: usize,
@@ -17,7 +17,7 @@ struct Budget {
 const REQUESTS: Budget = Budget { calls: 1 << 16, bytes: 256 << 20 };
 const POLLS: Budget = Budget { calls: slab::LEN_MAX - REQUESTS.calls, bytes: 64 << 20 };
 
-/// A number of calls, and their bytes.
+/// A number of calls, and their total size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
     pub(super) calls: usize,
@@ -55,12 +55,13 @@ impl Usage {
         tally.bytes -= call.size();
     }
 
-    /// Checks that there is room for one more call of `size` bytes. `lookups` are the calls that wait for a range.
+    /// Checks that there is room for one more call of `size` bytes. `lookups` counts the calls that wait for a
+    /// range.
     #[inline]
     pub(super) fn check_room(&self, size: usize, parks: bool, lookups: Tally) -> Result<(), BusyReason> {
         if parks {
             let fits = self.polls.calls < POLLS.calls && self.polls.bytes + size <= POLLS.bytes;
-            // A watch takes this reason as the signal to poll without parking.
+            // A watch treats this reason as the signal to poll without parking.
             return if fits { Ok(()) } else { Err(BusyReason::Requests) };
         }
         if self.requests.calls + lookups.calls >= REQUESTS.calls {

@@ -1,5 +1,5 @@
-//! [`Snapshot`]: one state of some ranges, across shards. Its views are read as the later pages of a scan are, on the
-//! nodes that hold them.
+//! [`Snapshot`], the public handle of a cross-shard snapshot. Its views are read like the later pages of a scan, on
+//! the nodes that hold them.
 
 use crate::client::call::{Waiting, complete};
 use crate::client::scan::{Pages, ScanOptions};
@@ -14,11 +14,12 @@ use floe_shard::{CommandError, KeyRange, Row};
 use std::fmt;
 use std::sync::Arc;
 
-/// One state of some ranges, across shards: [`Client::snapshot`]. It refuses other keys.
+/// A consistent, read-only state of some key ranges across shards, created by [`Client::snapshot`]. Reads of other
+/// keys are rejected.
 ///
-/// It lasts until its last clone, scan and transaction are dropped. It ends early if a node that holds a part of it
-/// stops, doesn't hear from this client for 30 s, or runs short of disk space or of memory for snapshots. Its reads
-/// then fail as [`ReadError::SnapshotGone`].
+/// The snapshot lasts until its last clone, scan and transaction are dropped. It ends early if a node that holds a
+/// part of it stops, does not hear from this client for 30 s, or runs short of disk space or of memory for
+/// snapshots. Its reads then fail with [`ReadError::SnapshotGone`].
 #[derive(Clone)]
 pub struct Snapshot {
     client: Client,
@@ -26,10 +27,12 @@ pub struct Snapshot {
 }
 
 impl Client {
-    /// Takes a snapshot of up to 256 ranges. It has every write that was acknowledged before the call, and all or
-    /// nothing of each transaction. Reading it conflicts with nothing, and has no limit of rows.
+    /// Takes a consistent snapshot of up to 256 ranges.
     ///
-    /// The writers of these ranges wait for about one round of consensus meanwhile.
+    /// The snapshot contains every write that was acknowledged before the call, and either all or none of each
+    /// transaction's writes. Reading it never conflicts, and there is no limit on the number of rows.
+    ///
+    /// Taking it pauses the writers of these ranges for about one round of consensus.
     ///
     /// ```no_run
     /// use floe::{KeyRange, ScanOptions};
@@ -41,20 +44,20 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// See [`ReadError`]. It times out if one of the shards has no leader, or a key stays locked.
+    /// See [`ReadError`]. The call times out if one of the shards has no leader, or if a key stays locked.
     pub async fn snapshot(&self, ranges: &[KeyRange]) -> Result<Snapshot, ReadError> {
         Ok(Snapshot { client: self.clone(), views: self.caller().snapshot(ranges.to_vec()).await? })
     }
 
-    /// [`Client::snapshot`] on this thread.
+    /// Blocking version of [`Client::snapshot`].
     ///
     /// # Errors
-    /// As [`Client::snapshot`].
+    /// The same as for [`Client::snapshot`].
     pub fn snapshot_blocking(&self, ranges: &[KeyRange]) -> Result<Snapshot, ReadError> {
         block_on(self.snapshot(ranges), self.deadline()).unwrap_or(Err(ReadError::TimedOut))
     }
 
-    /// The rows in the span of a backup's checkpoint.
+    /// Reads the rows of a backup's checkpoint.
     pub(crate) fn pages_of(&self, checkpoint: HeldView) -> Pages {
         let range = checkpoint.span.to_range();
         let pages = self.pages(ScanOptions::range(range.start, range.end));
@@ -63,7 +66,7 @@ impl Client {
 }
 
 impl Snapshot {
-    /// Reads a value.
+    /// Reads the value that a key has in the snapshot.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -71,7 +74,7 @@ impl Snapshot {
         Ok(self.scan(only(key.as_ref())?).await?.pop().map(|row| row.value.value))
     }
 
-    /// [`Snapshot::get`] on this thread.
+    /// Blocking version of [`Snapshot::get`].
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -79,7 +82,7 @@ impl Snapshot {
         Ok(self.scan_blocking(only(key.as_ref())?)?.pop().map(|row| row.value.value))
     }
 
-    /// Reads many keys. The result has a value or `None` for each key, in the order of the keys.
+    /// Reads many keys. Returns a value or `None` for each key, in the order of the keys.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -95,7 +98,7 @@ impl Snapshot {
         }
     }
 
-    /// [`Snapshot::get_many`] on this thread.
+    /// Blocking version of [`Snapshot::get_many`].
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -106,23 +109,24 @@ impl Snapshot {
         block_on(self.get_many(keys), self.client.deadline()).unwrap_or(Err(ReadError::TimedOut))
     }
 
-    /// [`Client::scan_range`] in this snapshot.
+    /// Like [`Client::scan_range`], but reads this snapshot.
     pub fn scan_range(&self, range: impl KeyBounds) -> Scan {
         self.client.scan_range(range).within(self.views.clone())
     }
 
-    /// [`Client::scan_prefix`] in this snapshot.
+    /// Like [`Client::scan_prefix`], but reads this snapshot.
     pub fn scan_prefix(&self, prefix: impl AsRef<[u8]>) -> Scan {
         self.client.scan_prefix(prefix).within(self.views.clone())
     }
 
-    /// A transaction that reads this snapshot, for code that is written against [`Transaction`]. It never conflicts.
-    /// A write fails its later reads and its commit.
+    /// Returns a read-only [`Transaction`] on this snapshot, so that code written for transactions can read it.
+    ///
+    /// The transaction never conflicts. A write makes its later reads and its commit fail.
     pub fn begin(&self) -> Transaction {
         self.client.caller().begin_in(self.views.clone())
     }
 
-    /// Reads a range into memory. One deadline holds for the whole scan.
+    /// Reads a range into memory. The timeout applies to the whole scan.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -130,7 +134,7 @@ impl Snapshot {
         self.pages_by_deadline(options).all(Waiting::Async).await
     }
 
-    /// [`Snapshot::scan`] on this thread.
+    /// Blocking version of [`Snapshot::scan`].
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -138,7 +142,8 @@ impl Snapshot {
         complete(self.pages_by_deadline(options).all(Waiting::Blocking))
     }
 
-    /// Reads a range in pages of up to 1 MiB. They never go on in another state: [`ReadError::SnapshotGone`] stays.
+    /// Reads a range in pages of up to 1 MiB. Unlike a client's scan, it never continues in a newer view, so
+    /// [`ReadError::SnapshotGone`] is permanent.
     pub fn pages(&self, options: ScanOptions) -> Pages {
         self.client.pages(options).within(self.views.clone())
     }
@@ -148,7 +153,7 @@ impl Snapshot {
     }
 }
 
-/// The scan of one key.
+/// The options for a scan of a single key.
 fn only(key: &[u8]) -> Result<ScanOptions, CommandError> {
     checked_key(key).map(|_| ScanOptions::range(&key, successor(key)))
 }
