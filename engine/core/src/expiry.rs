@@ -1,11 +1,22 @@
-//! `Expiry`: how the meta shard's leader lets rows expire, although no row has a time.
+//! `Expiry` implements TTLs on the placement driver, which is the meta shard's leader. Rows have no timestamps, so
+//! it maps versions to times instead.
 //!
-//! Each tenth of a TTL it asks the shards for the version of their last write. If that has risen it becomes a *mark*: a
-//! span, a version, and a time that was taken afterwards. While there are marks, one batch per interval, the *tick*,
-//! advances a clock and saves the new ones. When a mark is a TTL old, a *sweep* deletes its rows up to its version.
+//! About twelve times per TTL, a *survey* asks each shard under a rule for the version of its last write. If that
+//! has risen, it becomes a *mark*: a span, a version, and a time that was taken afterwards. Every row up to that
+//! version was written before that time. When a mark is one TTL old, a *sweep* deletes the rows in its span that
+//! still have such a version.
 //!
-//! The placement driver only schedules sweeps. The node that leads a shard reads and deletes its rows (`sweep.rs`), one
-//! slice per request (`leader_sweeps.rs`), so expiry scales with shards and nodes as writing does.
+//! For example, under a TTL of 60 s, a row is written with version 870 at second 98. The next survey finds version
+//! 900, and saves the mark (900, second 101). At second 161 on the same clock, the row is deleted. If the row had
+//! been written again in the meantime, its version would be above 900, and it would stay.
+//!
+//! Times come from a logical clock that is stored in the meta shard. While there are marks, a periodic write, the
+//! *tick*, advances the clock and saves the new marks.
+//!
+//! The placement driver only schedules sweeps. The node that leads a shard reads and deletes its rows (`sweep.rs`),
+//! one time slice per request (`leader_sweeps.rs`), so expiry scales with shards and nodes as writes do.
+//!
+//! The meta shard stores these rows:
 //!
 //! ```text
 //! "ttl/rules"                                  the rules and the clock
@@ -13,10 +24,12 @@
 //! ```
 //!
 //! Invariants:
-//! - The clock advances by 99 % of the time since this leader has read or set it. So no wall clock makes a row early.
-//! - Only a committed clock makes a mark due. So a deposed leader deletes only what was due before its rule was
-//!   removed.
-//! - A mark goes only when all its span is swept, when a newer due mark covers it, or with its rule.
+//!
+//! - The clock advances by 99 % of the monotonic time since this leader last read or set it. Neither a drift of
+//!   up to 1 % nor a wrong wall clock can therefore make a row expire early.
+//! - Only a committed clock value makes a mark due. A deposed leader therefore deletes only rows that were already
+//!   due before their rule was removed.
+//! - A mark is removed only when its whole span has been swept, when a newer due mark covers it, or with its rule.
 
 mod leader_sweeps;
 mod sweep;
@@ -40,17 +53,18 @@ use tasks::{Survey, Sweep};
 
 pub(crate) const RULES_KEY: &[u8] = b"ttl/rules";
 pub(crate) const MARKS_PREFIX: &[u8] = b"ttl/mark/";
-/// Sweeps at a time, of the shards that one node leads.
+/// The maximum number of concurrent sweeps among the shards that one node leads.
 const SWEEPS_MAX: usize = 16;
-/// The same while the placement driver does all sweeps itself, and so holds their pages in its own memory.
+/// The same limit while the placement driver runs all sweeps itself, and therefore holds their pages in its own
+/// memory.
 const DRIVER_SWEEPS_MAX: usize = 2;
-/// How many batches a sweep has in flight while it is on time, and at most.
+/// The number of batches that a sweep has in flight while it is on time, and the maximum.
 const WINDOW_MIN: usize = 2;
 const WINDOW_MAX: usize = 64;
-/// A tick saves no further mark beyond this, and deletes so many.
+/// A tick saves new marks up to this size, and deletes up to `TICK_DELETES` old ones.
 const TICK_BYTES: usize = 1 << 20;
 const TICK_DELETES: usize = 16_384;
-/// A little more than ten per TTL make up for the slow clock.
+/// Rows should be late by at most a tenth of the TTL. Slightly more than ten surveys make up for the slow clock.
 const SURVEYS_PER_TTL: Nanos = 12;
 
 /// How many batches a sweep may have in flight.
@@ -67,23 +81,25 @@ fn window(overdue_ns: Nanos, ttl_ns: Nanos) -> usize {
 /// A rule's id, a span, and a version.
 type Finding = (u64, Span, u64);
 
+/// States that all rows of a span up to `version` were written before `time`.
 struct Mark {
+    /// The mark's key in the meta shard.
     row: Bytes,
     version: u64,
     time: Nanos,
-    /// The time of the oldest mark that it has replaced.
+    /// The time of the oldest mark that this one has replaced, from which the delay is measured.
     waits_since: Nanos,
-    /// What is left to sweep.
+    /// The part of the span that has not been swept yet.
     rest: Span,
     failed_at: Nanos,
 }
 
-/// What is known of one rule in one span.
+/// The marks and the survey state of one rule in one span.
 #[derive(Default)]
 struct Track {
-    /// The oldest comes first.
+    /// Oldest first.
     marks: VecDeque<Mark>,
-    /// The newest version that was heard of, and when to ask again.
+    /// The highest version that a survey has reported, and when to ask again.
     version: u64,
     ask_at: Nanos,
     /// The [`window`] for the sweep of its oldest mark.
@@ -95,23 +111,24 @@ struct Track {
 /// The state of expiry in one term of the meta shard.
 #[derive(Default)]
 pub(crate) struct Expiry {
-    /// As they are committed.
+    /// The committed rules and clock.
     pub rules: Rules,
-    /// The clock as this leader has read or set it last, and when that was.
+    /// The clock value that this leader last read or set, and the local time at which it did.
     clock: (Nanos, Nanos),
     tracks: BTreeMap<(u64, Span), Track>,
+    /// The survey results that the next tick saves as marks.
     unsaved: Vec<Finding>,
-    /// The rows of marks that are gone.
+    /// The keys of removed marks, which the next tick deletes.
     dropped: Vec<Bytes>,
-    /// By rule.
+    /// When each rule next needs a survey.
     survey_at: BTreeMap<u64, Nanos>,
     surveys: BTreeMap<u64, (Nanos, Arc<Survey>)>,
-    /// Since when each survey of a rule has missed a shard. Its rows get no mark meanwhile.
+    /// For each rule, since when every survey has missed a shard. That shard's rows get no marks in the meantime.
     unheard_since: BTreeMap<u64, Nanos>,
-    /// Tracks with a due mark, by the node that leads. The next one comes last.
+    /// The tracks that have a due mark, grouped by the node that leads them. The next one to sweep comes last.
     due: BTreeMap<Option<u64>, Vec<(u64, Span)>>,
     sweeps: BTreeMap<(u64, Span), (Option<u64>, Arc<Sweep>)>,
-    /// By rule.
+    /// By how much the oldest due mark of each rule is late.
     overdue_ns: BTreeMap<u64, Nanos>,
 }
 
@@ -137,7 +154,8 @@ impl Expiry {
         self.clock.0 + (now - self.clock.1) / 100 * 99
     }
 
-    /// Takes the committed row. Sweeps under other rules end with their current slice.
+    /// Adopts the committed rules and clock. If the rules have changed, running sweeps stop after their current
+    /// slice.
     pub fn on_committed(&mut self, rules: Rules) {
         if rules.version != self.rules.version {
             (self.sweeps, self.survey_at, self.surveys, self.unheard_since) = Default::default();
@@ -146,7 +164,8 @@ impl Expiry {
         self.rules = rules;
     }
 
-    /// Finds the marks that are due, and drops those that aren't needed. O(tracks).
+    /// Finds the marks that are due, and drops those that are no longer needed. Takes time linear in the number of
+    /// tracks.
     pub fn review(&mut self, now: Nanos, leader_at: impl Fn(&[u8]) -> Option<u64>) {
         let ttls = BTreeMap::from_iter(self.rules.all.iter().map(|rule| (rule.id, rule.ttl_ns)));
         let clock = if Bug::DueBeforeTick.is_planted() { self.clock_at(now) } else { self.rules.clock };
@@ -159,6 +178,8 @@ impl Expiry {
             };
             let (is_due, is_swept) =
                 (|mark: &&Mark| clock.saturating_sub(mark.time) >= ttl_ns, self.sweeps.contains_key(id));
+            // A newer due mark covers all rows of an older one, so only the newest needs a sweep. The marks of a
+            // running sweep stay, because its result refers to the first one.
             while !is_swept
                 && marks.get(1).filter(is_due).is_some()
                 && let Some(covered) = marks.pop_front()
@@ -172,30 +193,36 @@ impl Expiry {
                 *most = overdue_ns.max(*most);
                 *own_window = window(overdue_ns, ttl_ns);
                 *due_through = marks.iter().take_while(is_due).last().unwrap_or(oldest).version;
-                // One that has failed goes behind the others, or two stuck shards would hold up their whole node.
+                // A track whose sweep has failed goes behind the others. Otherwise a few stuck shards could occupy
+                // all sweeps of their node.
                 due.extend(
                     (!is_swept).then(|| (std::cmp::Reverse(oldest.failed_at), overdue_ns, id.clone())),
                 );
             }
+            // A track without marks is kept for a while, because it remembers the last version and so avoids
+            // needless marks. It is dropped once it is no longer surveyed, for example after a split.
             !marks.is_empty() || now < ask_at.saturating_add(ttl_ns.saturating_mul(4))
         });
         due.sort_unstable();
         due.into_iter().for_each(|(.., id)| self.due.entry(leader_at(id.1.start())).or_default().push(id));
     }
 
-    /// By how much the rows of a rule are late, because a shard can't be swept or doesn't answer.
+    /// By how much a rule's rows are late, because a shard cannot be swept or does not respond.
     pub fn overdue_ns(&self, now: Nanos, rule: &Rule) -> Nanos {
         let unheard_ns = self.unheard_since.get(&rule.id).map_or(0, |since| now - since);
         unheard_ns.max(self.overdue_ns.get(&rule.id).copied().unwrap_or(0))
     }
 
-    /// Has `write` propose a tick, if there are marks. It says whether the batch has entered the log.
+    /// Proposes a tick if there are marks. `write` proposes the batch, and returns whether it has entered the log.
     pub fn maybe_tick(&mut self, now: Nanos, write: impl FnOnce(&mut WriteBatch) -> bool) {
         if self.unsaved.len() + self.dropped.len() == 0 && self.tracks.values().all(|it| it.marks.is_empty())
         {
             return;
         }
+
         let (clock, mut batch, mut rows, mut bytes) = (self.clock_at(now), WriteBatch::new(), Vec::new(), 0);
+        // New marks get the clock value of this tick, which is later than their survey, so they never understate
+        // when their rows were written.
         let time = if Bug::MarkStampedEarly.is_planted() { self.rules.clock } else { clock };
         for (finding, number) in self.unsaved.iter().zip(0_u32..) {
             let row = Bytes::from([MARKS_PREFIX, &clock.to_be_bytes(), &number.to_be_bytes()].concat());
@@ -207,6 +234,7 @@ impl Expiry {
                 break;
             }
         }
+
         let kept = self.dropped.len().saturating_sub(TICK_DELETES);
         self.dropped[kept..].iter().for_each(|row| _ = batch.delete(row.clone()));
         if write(batch.put(RULES_KEY, Rules { clock, ..self.rules.clone() }.encode())) {
@@ -217,7 +245,7 @@ impl Expiry {
         }
     }
 
-    /// Asks the shards whose time has come. One that doesn't answer is asked again with the next call.
+    /// Starts a survey of the shards that are due. A shard that does not respond is asked again on the next call.
     pub fn survey(&mut self, now: Nanos, map: &ShardMap, mut start: impl FnMut(ExpiryTask)) {
         for Rule { id, span, ttl_ns } in &self.rules.all {
             if self.survey_at.get(id).is_some_and(|at| now < *at) {
@@ -239,9 +267,9 @@ impl Expiry {
         }
     }
 
-    /// Takes in what tasks have brought, and begins the next sweeps. Returns how many rows were deleted.
+    /// Collects the results of surveys and sweeps, and starts the next sweeps. Returns the number of rows deleted.
     pub fn follow_tasks(&mut self, now: Nanos, sweeper: Sweeper, start: impl FnMut(ExpiryTask)) -> u64 {
-        // A task that was dropped has failed, and is begun again.
+        // A task that was dropped counts as failed, and is started again.
         let is_over = |survey: &Arc<Survey>| survey.found.get().is_some() || Arc::strong_count(survey) == 1;
         for (rule, (ask_at, survey)) in self.surveys.extract_if(.., |_, (_, it)| is_over(it)) {
             match survey.found.get().is_some_and(|found| found.len() == survey.shards.len()) {
@@ -254,6 +282,7 @@ impl Expiry {
                 (track.version, track.ask_at) = (track.version.max(*version), ask_at);
             }
         }
+
         let mut deleted = 0;
         self.sweeps.retain(|id, (_, sweep)| {
             let (has_task, rest) = (Arc::weak_count(sweep) > 0, sweep.rest.get());

@@ -1,7 +1,8 @@
-//! States of shards that threads read without asking a core.
+//! Views of shards, which are immutable states that any thread can read without involving a core.
 //!
-//! A core publishes each shard's newest state in a [`read_cell`]. Scans and snapshots read [`held_views`], backups read
-//! [`checkpoints`], and [`checks`] sum the rows of a replica. [`compactions`] are shared in the same way as checks.
+//! A core publishes the latest view of each shard in a [`read_cell`]. Scans and snapshots read [`held_views`],
+//! backups read [`checkpoints`], and [`checks`] compute the checksum of a replica's rows. [`compactions`] has no
+//! views, but is here because requests share it with the cores in the same way as checks.
 
 pub mod checkpoints;
 pub mod checks;
@@ -10,5 +11,5 @@ pub mod held_views;
 pub mod read_cell;
 mod snapshots;
 
-/// Most bytes of rows in one page.
+/// The maximum size of the rows in one page.
 pub const PAGE_BYTES_MAX: u32 = 1 << 20;

@@ -1,9 +1,13 @@
-//! A consumer's side of a watch. It pulls, through a [`Port`](crate::routing::port::Port), so no node keeps anything
-//! for it. `shard/src/changes.rs` has the other side.
+//! The consumer's side of a watch (a change feed). `shard/src/changes.rs` has the shard's side.
 //!
-//! - `cursor`: what the consumer has, as of the events that it was given.
-//! - `feed`: what one shard is asked next.
-//! - `stream`: sends the requests of all feeds, and turns their replies into events.
+//! The consumer pulls its events through a [`Port`](crate::routing::port::Port) and keeps its own position, so
+//! nodes store nothing for it except its parked polls. It first loads the range page by page. Each page comes with
+//! a version, and the consumer then polls for the changes above that version. If the shard no longer has them, the
+//! consumer reports a gap and loads those keys again.
+//!
+//! - `cursor`: the version that the consumer has reached in each part of the range.
+//! - `feed`: decides what to request next from one shard.
+//! - `stream`: sends the requests of all feeds, and turns the responses into events.
 
 mod cursor;
 mod feed;
@@ -19,64 +23,66 @@ use bytes::Bytes;
 use floe_shard::{KeyRange, Row};
 use std::fmt;
 
-/// What a watch yields.
+/// An event of a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// All rows of a range. Drop any others that you have in it. All later changes of these keys follow, once and in
-    /// order, until a gap.
+    /// All rows in a part of the watched range. Discard any other rows that you have in that part. Every later
+    /// change to these keys follows exactly once and in order, until there is a gap.
     Rows {
-        /// The keys.
+        /// The part of the range.
         range: KeyRange,
-        /// Their rows, in order.
+        /// Its rows, in key order.
         rows: Vec<Row>,
     },
-    /// What one log entry of one shard wrote. Shards have no common order.
+    /// The changes that one log entry made in one shard. Changes in different shards have no common order.
     Changes {
-        /// The version that the rows have got.
+        /// The version of the written rows.
         version: u64,
-        /// In the order in which they took effect.
+        /// The changes, in the order in which they were applied.
         changes: Vec<Change>,
     },
-    /// Changes may be lost, and [`Event::Rows`] follow.
+    /// Changes to some keys may have been missed. [`Event::Rows`] for those keys follow, unless the watch yields
+    /// only changes.
     Gap {
-        /// The keys.
+        /// The affected keys.
         range: KeyRange,
     },
-    /// Comes once: you have all that was acknowledged before the stream began.
+    /// You have received every write that was acknowledged before the stream started. This event occurs once.
     CaughtUp,
-    /// The cursor has moved. It comes at most once a second.
+    /// The cursor has advanced, so this is a good time to save it. This event occurs at most once a second.
     Progress,
 }
 
-/// One write.
+/// A single write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Change {
-    /// A put, or an addition with its sum.
+    /// A put, or an addition with its result.
     Put {
         /// The key.
         key: Bytes,
-        /// Its new value. It shares a buffer of up to 1 MiB with other changes, so copy it to keep it for long.
+        /// The new value. It shares a buffer of up to 1 MiB with other changes, so copy it if you keep it for long.
         value: Bytes,
     },
-    /// A delete, also by expiry.
+    /// A delete, which may be the result of a TTL.
     Delete {
-        /// The key, which may have been absent.
+        /// The key, which may not have existed.
         key: Bytes,
     },
     /// A range delete.
     DeleteRange {
-        /// Those of its keys that are watched.
+        /// The part of the deleted range that is being watched.
         range: KeyRange,
     },
 }
 
-/// A watch that hasn't begun: `Client::watch`. Iterate over it, or call [`Watch::stream`].
+/// A watch that has not started yet, created by `Client::watch`. Iterate over it, or call [`Watch::stream`] in
+/// async code.
 #[must_use = "a watch does nothing until it is iterated or streamed"]
 pub struct Watch {
     caller: Caller,
-    /// `None` = it is empty.
+    /// `None` if the range is empty.
     range: Option<KeyRange>,
     cursor: Option<Cursor>,
     with_rows: bool,
@@ -89,19 +95,21 @@ impl Caller {
 }
 
 impl Watch {
-    /// Goes on where an earlier watch of the same range and cluster was. Any other cursor ends the stream as
-    /// [`ReadError::Refused`].
+    /// Continues from the cursor of an earlier watch on the same range and cluster. Any other cursor ends the
+    /// stream with [`ReadError::Refused`].
     pub fn resume(self, cursor: Cursor) -> Self {
         Self { cursor: Some(cursor), ..self }
     }
 
-    /// Yields no [`Event::Rows`]. A new stream then begins with [`Event::CaughtUp`]. It has its new position before it
-    /// yields a gap, so whatever you read afterwards misses no change.
+    /// Omits [`Event::Rows`], so that a new stream starts with [`Event::CaughtUp`].
+    ///
+    /// Read the rows that you need after that event, and again after each gap. You then miss no change, because the
+    /// stream establishes its new position before it yields either event.
     pub fn changes_only(self) -> Self {
         Self { with_rows: false, ..self }
     }
 
-    /// The events, for any executor.
+    /// Returns the events as a stream, which works with any executor.
     pub fn stream(self) -> WatchStream {
         WatchStream::new(self)
     }
@@ -122,7 +130,7 @@ impl IntoIterator for Watch {
     }
 }
 
-/// A [`WatchStream`] that blocks its thread until the next event.
+/// A blocking iterator over the events of a [`WatchStream`].
 #[derive(Debug)]
 pub struct WatchIter(WatchStream);
 

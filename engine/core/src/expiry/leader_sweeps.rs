@@ -1,8 +1,8 @@
-//! [`LeaderSweeps`]: the slices of sweeps that the placement driver has asked the leaders on one core for.
+//! [`LeaderSweeps`] tracks the sweep slices that the placement driver has requested from the leaders on one core.
 //!
-//! A `Sweep` request is routed like any request to a leader. Once the replica has confirmed that it leads, the request
-//! stays open while a background task does the slice. Nothing is replicated: if the request is lost, the driver sends
-//! it again, and deleting twice is harmless because each delete is conditional.
+//! A `Sweep` request is routed like any request to a leader. Once the replica has confirmed that it leads, the
+//! request stays open while a background task runs the slice. None of this is replicated: if the request is lost,
+//! the driver sends it again, and deleting twice is harmless because each delete is conditional.
 
 use super::tasks::Sweep;
 use super::{ExpiryTask, SWEEPS_MAX, WINDOW_MAX};
@@ -13,7 +13,7 @@ use floe_shard::{LeaderReply, LeaderRequest, Refusal, RequestId};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The driver keeps to a lower bound per node, but its idea of who leads may be out of date.
+/// The driver applies a lower limit per node, but its information about leaders may be outdated.
 const RUNNING_MAX: usize = 2 * SWEEPS_MAX;
 
 #[derive(Default)]
@@ -26,7 +26,7 @@ impl LeaderSweeps {
         matches!(op, Op::Leader(_, request) if matches!(**request, LeaderRequest::Changes(ChangesRequest::Sweep { .. })))
     }
 
-    /// Returns the task that does the op's slice. `None` = too many are running.
+    /// Returns the task that runs the op's slice, or `None` if too many are already running.
     pub fn start(&mut self, id: RequestId, op: &Op) -> Option<ExpiryTask> {
         let Op::Leader(_, request) = op else { return None };
         let LeaderRequest::Changes(ChangesRequest::Sweep { span, through, window }) = &**request else {
@@ -41,8 +41,8 @@ impl LeaderSweeps {
         Some(task)
     }
 
-    /// Returns the replies of the slices that have ended, and stops those whose request is no longer open.
-    /// Deleted rows are counted here, because a reply may be lost or find the placement driver gone.
+    /// Returns the responses for the slices that have ended, and stops those whose request is no longer open.
+    /// Deleted rows are counted here, because a response may be lost or the placement driver may have changed.
     pub fn take_replies(
         &mut self,
         metrics: &CoreMetrics,
@@ -50,7 +50,8 @@ impl LeaderSweeps {
     ) -> Vec<(RequestId, Reply)> {
         let mut replies = Vec::new();
         self.running.retain(|(id, sweep)| {
-            // This is read first, because a task sets `rest` before it ends.
+            // Read this before `rest`. A task sets `rest` before it ends, so the other order could mistake a task
+            // that has just finished for one that was dropped.
             let has_task = Arc::weak_count(sweep) > 0;
             let rest = sweep.rest.get();
             add(&metrics.ttl_deleted_rows, sweep.deleted.swap(0, Relaxed));

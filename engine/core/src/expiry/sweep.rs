@@ -22,25 +22,26 @@ use std::collections::VecDeque;
 use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// A *slice* of a sweep begins no new page after this time. The placement driver then learns how far it got, and
+/// A *slice* of a sweep starts no new page after this time. The placement driver then learns how far it got, and
 /// decides whether to continue.
 const SLICE_NS: Nanos = 2000 * MS;
 const BATCH_ROWS: usize = 1024;
 /// No further batch is sent while this many bytes are in flight.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
-/// Writers queue behind the batches in flight. So a slice begins with at most this many, even if its window is larger,
-/// and adds one for each batch that is applied within [`PROMPT_NS`]. It takes one away for each that is slower.
+/// Writers queue behind the batches in flight, so a slice uses slow start. It begins with at most this many, even
+/// if its window is larger. It adds one for each batch that is applied within [`PROMPT_NS`], and removes one for
+/// each that is slower.
 const SLOW_START_BATCHES: usize = 8;
 const PROMPT_NS: Nanos = 500 * MS;
 
-/// Keys that are yet to be read.
+/// A range whose keys have yet to be read.
 struct Unread {
     range: KeyRange,
     /// How many of their rows go into one batch.
     batch_rows: usize,
 }
 
-/// Expired rows of one shard, in the order of their keys. There is at least one.
+/// Expired rows of one shard, in key order. There is at least one.
 struct Batch {
     route: Route,
     rows: Vec<(SmallBytes, u64)>,
@@ -69,16 +70,16 @@ struct Slice<'a> {
     sweep: &'a Weak<Sweep>,
     ends_at: Nanos,
     unread: Option<KeyRange>,
-    /// The keys of batches that were rejected.
+    /// The ranges of failed batches, which have to be read again.
     retries: Vec<Unread>,
     ready: VecDeque<Batch>,
     in_flight: VecDeque<InFlight>,
-    /// How many batches the shard has shown that it applies promptly.
+    /// The slow-start limit on batches in flight.
     prompt_batches: usize,
     backoff: Backoff,
 }
 
-/// Sweeps for about two seconds. Returns the part of `range` that is left.
+/// Sweeps for about two seconds. Returns the part of `range` that remains, if any.
 pub(super) async fn sweep_slice(port: &dyn Port, range: KeyRange, sweep: &Weak<Sweep>) -> Option<KeyRange> {
     let mut slice = Slice {
         port,
@@ -103,13 +104,13 @@ pub(super) async fn sweep_slice(port: &dyn Port, range: KeyRange, sweep: &Weak<S
 }
 
 impl Slice<'_> {
-    /// Returns when the span is swept, the time is over, a request has failed, or nobody waits for the sweep any more.
+    /// Returns when the span is swept, the time is up, a request has failed, or the sweep has been cancelled.
     async fn run(&mut self) -> Option<()> {
         loop {
             let window = self.sweep.upgrade()?.window.load(Relaxed).clamp(1, self.prompt_batches);
             let in_flight_bytes: usize = self.in_flight.iter().map(|batch| batch.bytes).sum();
             let has_room = self.in_flight.len() < window && in_flight_bytes < IN_FLIGHT_BYTES_MAX;
-            // Pages are read only when `ready` is empty, so it holds one page at most.
+            // Pages are read only when `ready` is empty, so it holds at most one page.
             let may_read = self.ready.is_empty();
             if has_room && !may_read {
                 self.send_next()?;
@@ -130,7 +131,8 @@ impl Slice<'_> {
         }
     }
 
-    /// Queues the expired rows of the range's first page, and returns the rest of the range. `None` = it has failed.
+    /// Queues the expired rows of the range's first page, and returns the rest of the range. The outer `None` means
+    /// that the read failed.
     async fn read_page(&mut self, range: KeyRange, batch_rows: usize) -> Option<Option<KeyRange>> {
         let port = self.port;
         let through = self.sweep.upgrade()?.through.load(Relaxed);
@@ -171,7 +173,7 @@ impl Slice<'_> {
         Some(())
     }
 
-    /// Waits for a batch's outcome. `None` = the slice has to end.
+    /// Waits for a batch's outcome. `None` means that the slice has to end.
     async fn settle(&mut self, InFlight { range, rows, sent_at, reply, .. }: InFlight) -> Option<()> {
         match reply.await {
             Reply::Written { .. } => {
@@ -187,7 +189,7 @@ impl Slice<'_> {
             }
             failure => {
                 self.retries.push(Unread { range, batch_rows: rows });
-                // Writers that overload the shard try again, so the sweep has to as well, or it would fall behind them.
+                // Writers that overload the shard retry, so the sweep must retry too, or it would fall behind them.
                 let is_busy = matches!(failure, Reply::Refused(Refusal::Busy(_)));
                 if !is_busy && !failure.is_of_routing() {
                     return None;

@@ -1,5 +1,8 @@
-//! What expiry asks of the shards. A sweep deletes by ordinary batches, so locks, pauses, watches and full disks treat
-//! it as they treat any delete.
+//! The asynchronous tasks of expiry: surveys and sweeps. `Expiry` and `LeaderSweeps` start them, and poll the state
+//! that they share with them.
+//!
+//! A sweep deletes with ordinary batches, so replicas need no code for expiry, and locks, pauses, watches and full
+//! disks treat it like any other delete.
 
 use super::sweep::sweep_slice;
 use crate::op::{Outcome, Reply};
@@ -12,16 +15,17 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 
-/// Shards that are asked at a time.
+/// The maximum number of shards that a survey asks at once.
 const ASKED_MAX: usize = 1024;
 
+/// A request for the last written version of some shards, and its result.
 pub struct Survey {
     pub(super) shards: Vec<(Route, Span)>,
-    /// The last version of those that have answered.
+    /// The version of each shard that has responded. It is set when the survey ends.
     pub(super) found: OnceLock<Vec<(Span, u64)>>,
 }
 
-/// What the task of a sweep shares with the core that waits for it. The task stops when the core drops this.
+/// The state that a sweep's task shares with the core that waits for it. The task stops when the core drops this.
 pub struct Sweep {
     /// Rows up to this version are deleted. It rises when newer marks fall due during the sweep, so that a long pass
     /// does not read past rows that have expired in the meantime.
@@ -29,7 +33,7 @@ pub struct Sweep {
     /// How many batches may be in flight.
     pub(super) window: AtomicUsize,
     pub(super) deleted: AtomicU64,
-    /// Is set at its end: the keys that it has not swept.
+    /// The keys that the sweep has not reached. It is set when the task ends.
     pub(super) rest: OnceLock<Option<Span>>,
 }
 
@@ -42,7 +46,7 @@ impl Sweep {
 /// Which node reads and deletes the rows of a sweep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Sweeper {
-    /// The placement driver's node, because leaders of release 0.4 can't.
+    /// The placement driver's node, because leaders of release 0.4 cannot run sweeps.
     #[default]
     PlacementDriver,
     /// The node that leads the shard.
@@ -51,9 +55,9 @@ pub enum Sweeper {
 
 pub enum ExpiryTask {
     Survey(Arc<Survey>),
-    /// Has a span's expired rows deleted, slice by slice, until none is left or a slice gets nowhere.
+    /// Deletes a span's expired rows slice by slice, until none is left or a slice makes no progress.
     Sweep(Span, Sweeper, Weak<Sweep>),
-    /// One slice that the placement driver has asked this node for.
+    /// Runs one slice that the placement driver has requested from this node.
     Slice(Span, Weak<Sweep>),
 }
 
@@ -96,7 +100,7 @@ async fn last_writes(port: &dyn Port, shards: &[(Route, Span)]) -> Vec<(Span, u6
     found
 }
 
-/// Returns the keys that are left after a failure.
+/// Sweeps a range slice by slice. Returns the keys that remain if a slice makes no progress.
 async fn sweep_span(
     port: &dyn Port,
     mut range: KeyRange,
@@ -115,12 +119,12 @@ async fn sweep_span(
     }
 }
 
-/// Has the leader of the range's first shard sweep one slice. Returns the rest of the range. `None` = it has failed, or
-/// nobody waits for the sweep any more.
+/// Has the leader of the range's first shard sweep one slice, and returns the rest of the range. The outer `None`
+/// means that the request failed or the sweep was cancelled.
 async fn ask_for_slice(port: &dyn Port, range: &KeyRange, sweep: &Weak<Sweep>) -> Option<Option<KeyRange>> {
     let through = sweep.upgrade()?.through.load(Relaxed);
     let window = sweep.upgrade()?.window.load(Relaxed) as u32;
-    // The slice's last batch may be sent after its time is over, and then wait for its own deadline.
+    // The slice's last batch may be sent after its time is up, and may then take until its own deadline.
     let deadline = port.now() + 2 * UNAWAITED_NS;
     let span = Span::from(range.clone());
     let mut asked = range.clone();

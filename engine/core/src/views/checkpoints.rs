@@ -1,8 +1,8 @@
-//! The *checkpoints* that a node holds for a backup: views of shards that outlast restarts, moves and splits. This is
-//! the list of them. `engine/checkpoint_files.rs` makes them durable.
+//! The list of *checkpoints* that a node holds for a backup. These are views of shards that survive restarts, moves
+//! and splits. `engine/checkpoint_files.rs` makes them durable.
 //!
-//! A node holds those of one backup. A backup that runs asks for the list every few seconds, so one that hasn't for a
-//! while has ended, and gives way to the next.
+//! A node holds the checkpoints of only one backup. A running backup requests the list every few seconds, so one
+//! that has not done so for a while is assumed to have ended, and the next backup may replace it.
 
 use crate::protocol::transaction::HeldCheckpoints;
 use floe_raft::Nanos;
@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const MINUTE: Nanos = 60_000_000_000;
-/// Checkpoints that weren't used for this long give way to another backup's.
+/// Checkpoints that have been unused for this long may be replaced by those of another backup.
 const RUNNING_NS: Nanos = MINUTE;
-/// Checkpoints that weren't used for this long are dropped.
+/// Checkpoints that have been unused for this long are dropped.
 const UNUSED_NS_MAX: Nanos = 60 * MINUTE;
 
 /// A node's checkpoints.
@@ -25,9 +25,9 @@ pub struct Checkpoints(Mutex<List>);
 struct List {
     backup: u128,
     used_at: Nanos,
-    /// By the numbers of their views; `None` = not durable yet.
+    /// The checkpoints by view number. `None` means that one is not durable yet.
     states: BTreeMap<u64, Option<StateView>>,
-    /// Those whose files are to be removed.
+    /// The checkpoints whose files have yet to be removed.
     dropped: Vec<(u64, Option<StateView>)>,
 }
 
@@ -38,10 +38,10 @@ impl List {
 }
 
 impl Checkpoints {
-    /// Lists a checkpoint that is about to be saved.
+    /// Registers a checkpoint that is about to be saved.
     ///
     /// # Errors
-    /// Another backup runs.
+    /// Another backup is running.
     pub fn begin(&self, now: Nanos, backup: u128, number: u64) -> Result<(), String> {
         let mut list = self.0.lock();
         if list.backup != backup && !list.states.is_empty() {
@@ -63,7 +63,7 @@ impl Checkpoints {
         self.0.lock().states.contains_key(&number)
     }
 
-    /// A checkpoint is durable. Returns false if it was dropped meanwhile.
+    /// Makes a checkpoint readable once it is durable. Returns `false` if it was dropped in the meantime.
     pub fn serve(&self, number: u64, state: StateView) -> bool {
         self.0.lock().states.get_mut(&number).map(|place| *place = Some(state)).is_some()
     }
@@ -73,7 +73,7 @@ impl Checkpoints {
         list.states.get(&number)?.clone().inspect(|_| list.used_at = now)
     }
 
-    /// The backup's checkpoints, and whether each is durable.
+    /// Lists the backup's checkpoints, each with whether it is durable. This counts as a use.
     pub(crate) fn list(&self, now: Nanos, backup: u128) -> Vec<(u64, bool)> {
         let mut list = self.0.lock();
         if list.backup != backup {
@@ -83,7 +83,7 @@ impl Checkpoints {
         list.states.iter().map(|(number, state)| (*number, state.is_some())).collect()
     }
 
-    /// What operators see. That doesn't count as a use.
+    /// A summary for operators. This does not count as a use.
     pub fn held(&self, now: Nanos) -> Option<HeldCheckpoints> {
         let list = self.0.lock();
         (!list.states.is_empty()).then(|| HeldCheckpoints {
@@ -93,7 +93,7 @@ impl Checkpoints {
         })
     }
 
-    /// Drops some of a backup's checkpoints; `None` = all.
+    /// Drops some of a backup's checkpoints, or all of them if `numbers` is `None`.
     pub fn release(&self, backup: u128, numbers: Option<&[u64]>) {
         let list = &mut *self.0.lock();
         match numbers {
@@ -105,7 +105,8 @@ impl Checkpoints {
         }
     }
 
-    /// Takes out those that are to be removed. That is all of them if nobody uses them, or if the disk runs short.
+    /// Takes the checkpoints whose files should be removed. That includes all of them if they have been unused for
+    /// too long, or if the disk is nearly full.
     pub(crate) fn take_dropped(&self, now: Nanos, is_disk_short: bool) -> Vec<(u64, Option<StateView>)> {
         let mut list = self.0.lock();
         if !list.states.is_empty() && (is_disk_short || now >= list.used_at + UNUSED_NS_MAX) {

@@ -1,7 +1,8 @@
-//! A node's part in the checks that compare replicas (`client/check.rs`).
+//! A node's side of the consistency checks that compare replicas (`client/check.rs`).
 //!
-//! Cores take their orders here, and leave the states that they have at a check's entries. The thread that serves a
-//! [`CheckStep::Sum`] reads a part of those. So a node has no thread for checks, and whoever checks sets the pace.
+//! Cores pick up their orders here, and deposit the view that a replica has when it applies a check's log entry.
+//! The thread that serves a [`CheckStep::Sum`] then reads a part of those views. A node therefore needs no thread
+//! for checks, and the requester controls the pace.
 
 use crate::protocol::control::check::{CheckReply, CheckStep, Contents, ReplicaSum, SHARDS_MAX, Verdict};
 use bytes::Bytes;
@@ -11,16 +12,16 @@ use floe_shard::{CheckedState, Query, QueryResult, ShardId, StateView};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Checks at once: the scrubs of the node's peers, and those of operators.
+/// The maximum number of concurrent checks, including the scrubs of other nodes and those of operators.
 const CHECKS_MAX: usize = 64;
-/// A check ends when nobody has asked about it for this long.
+/// A check is abandoned after this long without a request.
 const UNUSED_NS: Nanos = 60_000_000_000;
-/// A step reads no further page after this time.
+/// A step starts no new page after this time.
 const STEP_NS: Nanos = 250_000_000;
-/// Odd, so that a page also ends after many deleted rows.
+/// An odd size requests resume markers, which let a page end early in a long run of deleted rows.
 const PAGE_BYTES: u32 = (256 << 10) + 1;
 
-/// The checks under way on a node, and what earlier ones have found.
+/// The checks in progress on a node, and the findings of earlier ones.
 #[derive(Default)]
 pub struct Checks(Mutex<State>);
 
@@ -28,30 +29,30 @@ pub struct Checks(Mutex<State>);
 struct State {
     running: BTreeMap<u128, Check>,
     orders: BTreeSet<(ShardId, CoreOrder)>,
-    /// The replicas that differ from others and stay, each with what its operator is told.
+    /// The replicas that differ from others and were not replaced, each with a message for the operator.
     differing: BTreeMap<ShardId, String>,
 }
 
 #[derive(Default)]
 struct Check {
     used_at: Nanos,
-    /// The shards whose entries are yet to be applied here.
+    /// The shards whose check entry has not been applied here yet.
     awaited: BTreeSet<ShardId>,
     unread: Vec<Reading>,
     sums: Vec<ReplicaSum>,
 }
 
-/// What a core is to do with a replica.
+/// An order for the core that owns a replica.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub enum CoreOrder {
-    /// It proposes this check's entry.
+    /// Propose the log entry of this check.
     Propose(u128),
-    /// It has the replica replaced, for this reason.
+    /// Have the replica replaced, for this reason.
     Replace(String),
 }
 
 impl Checks {
-    /// Does a step. That may wait for the disk.
+    /// Performs one step of a check. It may block on the disk.
     pub fn serve(&self, id: u128, step: CheckStep, clock: impl Fn() -> Nanos) -> Result<CheckReply, String> {
         let bytes = if let CheckStep::Sum(bytes_max) = step { self.read(id, bytes_max, &clock) } else { 0 };
         let mut state = self.0.lock();
@@ -73,6 +74,7 @@ impl Checks {
                 orders.extend(check.awaited.iter().map(|&shard| (shard, CoreOrder::Propose(id))))
             }
             CheckStep::End(mut verdicts) => {
+                // Accept a verdict only for a replica that has produced a checksum in this check.
                 verdicts.retain(|(shard, _)| reply.sums.iter().any(|sum| sum.shard == *shard));
                 for (shard, verdict) in verdicts {
                     differing.remove(&ShardId(shard));
@@ -82,7 +84,7 @@ impl Checks {
                         Verdict::Differs(why) => _ = differing.insert(ShardId(shard), why),
                     }
                 }
-                // Cores wait for the lock, and freeing a state takes time.
+                // Free the views after releasing the lock, because that takes time and cores wait for the lock.
                 let ended = running.remove(&id);
                 drop((state, ended));
             }
@@ -90,7 +92,7 @@ impl Checks {
         Ok(reply)
     }
 
-    /// Reads pages without the lock. Returns their bytes.
+    /// Reads pages without holding the lock, and returns their total size.
     fn read(&self, id: u128, bytes_max: u64, clock: &impl Fn() -> Nanos) -> u64 {
         let next = || self.0.lock().running.get_mut(&id)?.unread.pop();
         let (mut bytes, until) = (0, clock() + STEP_NS);
@@ -108,7 +110,7 @@ impl Checks {
         bytes
     }
 
-    /// Keeps a state if a check waits for it, and gives it back if not.
+    /// Keeps a replica's state if a check is waiting for it, and otherwise returns its view.
     pub fn offer(&self, state: CheckedState) -> Result<(), Option<StateView>> {
         let mut all = self.0.lock();
         let check = all.running.get_mut(&state.check).filter(|check| check.awaited.contains(&state.shard));
@@ -123,19 +125,19 @@ impl Checks {
         self.0.lock().orders.extract_if(.., |(shard, _)| owns(*shard)).collect()
     }
 
-    /// Ends the checks that were given up, and returns their states.
+    /// Ends the abandoned checks, and returns their views so that the caller can free them.
     pub fn take_unused(&self, now: Nanos) -> Vec<StateView> {
         let running = &mut self.0.lock().running;
         let unused = running.extract_if(.., |_, check| now >= check.used_at + UNUSED_NS);
         unused.flat_map(|(_, check)| check.unread).filter_map(|reading| reading.state.rows).collect()
     }
 
-    /// How the shard's replica here differs from others, if it does.
+    /// Describes how the local replica of the shard differs from the others, if it does.
     pub fn difference(&self, shard: ShardId) -> Option<String> {
         self.0.lock().differing.get(&shard).cloned()
     }
 
-    /// Counts a core's replicas that differ, and forgets those that are gone.
+    /// Counts a core's replicas that differ, and forgets those that no longer exist.
     pub fn count_differing(&self, owns: impl Fn(ShardId) -> bool, exists: impl Fn(ShardId) -> bool) -> usize {
         let differing = &mut self.0.lock().differing;
         differing.retain(|&shard, _| !owns(shard) || exists(shard));
@@ -143,10 +145,10 @@ impl Checks {
     }
 }
 
-/// A state whose rows are being summed.
+/// A view whose checksum is being computed.
 struct Reading {
     state: CheckedState,
-    /// The next page begins here.
+    /// The key at which the next page starts.
     start: Bytes,
     rows: u64,
     digest: Digest,
@@ -160,7 +162,7 @@ impl Reading {
         Self { state, start, rows: 0, digest }
     }
 
-    /// Sums the next page, and adds its size to `bytes`. Returns the contents after the last one.
+    /// Adds the next page to the checksum, and its size to `bytes`. Returns the result after the last page.
     fn read_page(&mut self, bytes: &mut u64) -> Option<Contents> {
         let Some(StateView { view, range }) = &self.state.rows else { return Some(Contents::Opaque) };
         let (start, end) = (self.start.clone(), range.end.clone());
@@ -173,6 +175,7 @@ impl Reading {
             Err(_) => return Some(Contents::Opaque),
         };
         *bytes += rows.iter().map(|row| (row.key.len() + row.value.value.len()) as u64).sum::<u64>();
+        // Resume markers depend on how each replica's files are laid out, so they must not affect the checksum.
         for row in rows.iter().filter(|row| !row.is_place()) {
             let head =
                 [row.key.len() as u64, row.value.value.len() as u64, row.value.version].map(u64::to_le_bytes);

@@ -1,5 +1,8 @@
-//! A node's part in `floe compact`. The operator's process asks again and again how far its order is. Meanwhile each
-//! core goes through its replicas by their ids, one at a time. So it also comes to a shard that splits off meanwhile.
+//! A node's side of `floe compact`.
+//!
+//! The operator's process sends its order repeatedly, both to keep it alive and to learn its progress. Meanwhile
+//! each core compacts its replicas one at a time, in the order of their ids. New shards have higher ids, so the
+//! core also reaches a shard that splits off in the meantime.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -12,25 +15,25 @@ use parking_lot::Mutex;
 use crate::protocol::control::{CompactOrder, Compacted};
 
 const ORDERS_MAX: usize = 16;
-/// An order ends when nobody has asked about it for this long. Merges under way go on.
+/// An order is abandoned after this long without a request. Compactions that have already started continue.
 const UNUSED_NS: Nanos = 60_000_000_000;
-/// Replicas that a core looks at in one turn.
+/// The maximum number of replicas that a core examines in one turn.
 const LOOKS_MAX: usize = 256;
-/// Failures that are named.
+/// The maximum number of failures that are reported.
 const FAILURES_MAX: usize = 16;
 
-/// The orders under way on a node.
+/// The compaction orders in progress on a node.
 #[derive(Default)]
 pub struct Compactions {
     orders: Mutex<BTreeMap<u64, Order>>,
-    /// Spares the cores the lock.
+    /// Lets the cores skip the lock when there are no orders.
     has_any: AtomicBool,
 }
 
 struct Order {
     range: KeyRange,
     used_at: Nanos,
-    /// Of each core that isn't done.
+    /// The position of each core that has not finished.
     walks: BTreeMap<u16, Walk>,
     so_far: Compacted,
 }
@@ -38,12 +41,12 @@ struct Order {
 #[derive(Default)]
 struct Walk {
     last_done: Option<ShardId>,
-    /// The shard at which the core is, and the index up to which that is compacted.
+    /// The shard that the core is working on, and the log index up to which it must be compacted.
     current: Option<(ShardId, Index)>,
 }
 
 impl Compactions {
-    /// Takes an order unless it is known, and says how far it is.
+    /// Registers an order unless it is already known, and returns its progress.
     pub fn serve(
         &self,
         now: Nanos,
@@ -67,7 +70,7 @@ impl Compactions {
         Ok(reply)
     }
 
-    /// A core's part. Called regularly.
+    /// Advances all orders on one core. Each core calls this regularly.
     pub fn carry_out(&self, now: Nanos, core: u16, multi: &mut MultiRaft) {
         if self.has_any.load(Relaxed) {
             let mut orders = self.orders.lock();

@@ -1,17 +1,17 @@
-//! States of shards that this node holds for scans that take more than one page, so that all pages of a shard are of
-//! one view.
+//! The views that this node holds for scans of more than one page, so that all pages of a shard show the same
+//! state.
 //!
-//! The core or caller's thread that reads a first page holds the state that it has read. The answer names this state
-//! ([`ViewId`]). Any thread of this node can then read later pages from it, without a lease and whoever leads the shard
-//! by then. Other nodes and remote clients send their requests for later pages here.
+//! The core or the calling thread that reads a first page registers its view here, and the response carries the
+//! [`ViewId`]. Any thread on this node can then read later pages from it, without a lease and regardless of who
+//! leads the shard by then. Other nodes and remote clients send their requests for later pages to this node.
 //!
-//! A state is released with the last page, and at the latest [`HELD_NS_MAX`] after it was taken, because it keeps in
-//! memory what writers have replaced since. Writers come first: while they are refused because the write buffer is
-//! full, no state is held.
+//! A view keeps the rows that writers have since replaced in memory. It is therefore released with the last page,
+//! and at the latest [`HELD_NS_MAX`] after it was taken. Writers have priority: while they are rejected because the
+//! write buffer is full, no scan views are held.
 //!
-//! The views of a snapshot across shards are counted apart (`snapshots.rs`). A backup's are [`Checkpoints`].
-//!
-//! At most [`VIEWS_MAX`] states are held. Released ones are freed in the background (`Core::housekeep`).
+//! At most [`VIEWS_MAX`] views are held for scans. Released views are freed in the background (`Core::housekeep`).
+//! The views of cross-shard snapshots are counted separately (`snapshots.rs`), and those of a backup are
+//! [`Checkpoints`].
 
 use super::checkpoints::Checkpoints;
 use super::snapshots::Snapshots;
@@ -23,20 +23,22 @@ use floe_shard::{NodeId, ShardId, StateView, ViewId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
-/// States held at once, by all scans on this node together. One more scan is refused as busy when it needs a second
-/// page.
+/// The maximum number of views that all scans on this node hold together. A further scan is rejected as busy if it
+/// needs a second page.
 pub const VIEWS_MAX: usize = 256;
-/// How long a state is held at most.
+/// The maximum time for which a scan's view is held. A snapshot's views are held this long after their last
+/// renewal.
 pub const HELD_NS_MAX: Nanos = 30_000_000_000;
 
-/// The request that releases a scan's view, wherever that is held. It asks for the last page, that of an empty range.
+/// Builds the request that releases a scan's view, wherever that is held. It reads an empty range, whose only page
+/// is the last one.
 pub fn release(shard: ShardId, range_epoch: u64, view: ViewId) -> Op {
     let [start, end] = [const { Bytes::from_static(b"\0") }; 2];
     let query = Query::Scan { start, end, limit: 0, bytes_max: 1, reverse: false, view: Some(view) };
     Op::Read { shard, range_epoch, query, consistency: Consistency::Linearizable, is_keys_only: false }
 }
 
-/// The states that a node holds.
+/// The views that a node holds for scans, snapshots and backups.
 pub struct HeldViews {
     node: NodeId,
     held: Mutex<ViewTable>,
@@ -46,18 +48,18 @@ pub struct HeldViews {
 
 #[derive(Default)]
 struct ViewTable {
-    /// The states by number, which is also the order of their age. Each has the time at which it was taken.
+    /// The views by number, which also orders them by age, each with the time at which it was taken.
     states: BTreeMap<u64, (Nanos, StateView)>,
     last: u64,
-    /// Released states that aren't freed yet.
+    /// Released views that have not been freed yet.
     gone: Vec<StateView>,
 }
 
 impl HeldViews {
-    /// Begins without a state. Each boot of a node needs another `seed`, so that views of earlier boots are known to be
-    /// gone.
+    /// Creates an empty set. Each boot of a node needs a different `seed`, so that a view id from an earlier boot
+    /// does not match a new view.
     pub fn new(node: NodeId, seed: u64) -> Self {
-        // The seed is the upper half of a number, and the lower half counts. No view has the number 0.
+        // The upper half of a view number is the seed, and the lower half is a counter. No view has the number 0.
         let last = (seed << 32).max(1 << 32);
         Self {
             node,
@@ -67,14 +69,14 @@ impl HeldViews {
         }
     }
 
-    /// The node that holds these states.
+    /// The node that holds these views.
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// Finishes an answer that was read here. If the scan goes on, the state that was read is held, and the answer
-    /// names it. `of` is the view that the page was read from, or `None` for a first page. The view is released after
-    /// its last page.
+    /// Completes a response that was read on this node. If the scan has more pages, its view is held and the
+    /// response names it. After the last page the view is released. `of` is the view that the page was read from,
+    /// or `None` for a first page.
     pub fn hold_rest(&self, now: Nanos, of: Option<ViewId>, answer: Reply) -> Reply {
         let Reply::Rows { rows, rest } = answer else { return answer };
         let rest = match (rest, of) {
@@ -105,7 +107,7 @@ impl HeldViews {
         Some(ViewId { node: self.node, number })
     }
 
-    /// Sets how much of replaced rows the views of snapshots may keep in memory.
+    /// Sets how much memory the views of snapshots may keep alive for rows that were replaced.
     pub fn set_snapshot_budget(&self, bytes: u64) {
         self.snapshots.lock().budget = bytes;
     }
@@ -136,7 +138,7 @@ impl HeldViews {
         Reply::Done
     }
 
-    /// A state that is held here.
+    /// Returns a view that is held here, whether for a scan, a snapshot or a backup.
     pub fn get(&self, now: Nanos, view: ViewId) -> Option<StateView> {
         let mut held = self.held.lock();
         held.expire(now);
@@ -146,7 +148,7 @@ impl HeldViews {
         state.or_else(|| self.checkpoints.get(now, view.number)).filter(|_| view.node == self.node)
     }
 
-    /// Reads a later page of a scan on this thread, from a view that is held here.
+    /// Reads a later page of a scan on the calling thread, from a view that is held here.
     pub fn read(&self, now: Nanos, view: ViewId, query: &Query) -> Reply {
         let Some(state) = self.get(now, view) else { return Reply::Refused(Refusal::ViewGone) };
         match state.read(query) {
@@ -155,7 +157,7 @@ impl HeldViews {
         }
     }
 
-    /// Releases a view.
+    /// Releases a scan's view.
     pub fn let_go(&self, view: ViewId) {
         let mut held = self.held.lock();
         if view.node == self.node
@@ -172,7 +174,7 @@ impl HeldViews {
         held.gone.extend(states.into_values().map(|(_, state)| state));
     }
 
-    /// Takes out the states that are to be freed: those released since the last call, and those that are too old.
+    /// Takes the views that should be freed: those released since the last call, and those that have expired.
     pub fn take_gone(&self, now: Nanos) -> Vec<StateView> {
         let mut held = self.held.lock();
         held.expire(now);

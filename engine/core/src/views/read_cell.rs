@@ -1,24 +1,34 @@
-//! Reads on callers' threads, from what the cores have published of their shards.
+//! Lease reads and stale reads on the caller's thread, from the views that the cores publish.
 //!
-//! The core publishes one [`Open`] per shard. It has a view of the replica's state, the range that the state covers, a
-//! time at which the view was up to date, and a shared *grant* with the time at which the lease ends.
+//! A core publishes one [`Open`] per shard. It contains a view of the replica's state, the range that the view
+//! covers, a time at which the view was known to be current, and a shared *grant* that says until when the leader's
+//! lease holds.
 //!
-//! - A linearizable reader takes the `Open`, *then* reads its clock, *then* the grant's end. If the clock is before
-//!   that end, nobody else led when the view was taken, so the view has every write that was acknowledged (see
-//!   `raft/src/lease.rs`). A grant is of one term and one range epoch. It is extended while both last, and ends for
-//!   good as soon as either does. So a view of an older term can't be read under the lease of a newer one.
-//! - A grant also names the supports of the leader's confirmed voters (`raft/src/support.rs`). While enough of them
-//!   run, the lease goes on without the core publishing anything. All shards share these supports.
-//! - A reader that accepts a stale state reads its clock after the load, and compares it with the time at which the
-//!   view was up to date. Each view has a time of its own, which moves on only until a newer view is published
-//!   (`raft/src/freshness.rs` says where it comes from). Every replica has such views, even without a lease.
+//! A linearizable read takes three steps, whose order matters:
 //!
-//! The core publishes before anything of its turn leaves: before writers are answered, and before anybody
-//! can make use of a vote, a TimeoutNow or a new descriptor that ends the grant.
+//! 1. It loads the `Open`.
+//! 2. It reads the clock.
+//! 3. It reads the end of the grant.
 //!
-//! A view makes later writes copy what it shares with the state. So a view is kept up to date only while somebody reads
-//! it. One that wasn't used since it was published is withdrawn with the next write. A reader that finds no view asks
-//! the core, and leaves a mark that a view is wanted.
+//! If the time is before that end, no other node was leader when the view was loaded, so the view contains every
+//! acknowledged write (`raft/src/lease.rs`). If the clock were read first, the thread could be descheduled past the
+//! end of the lease, and then read a view that a new leader has made stale.
+//!
+//! A grant belongs to one term and one range epoch. It is extended while both last, and ends permanently as soon as
+//! either does, so a view from an older term can never be read under the lease of a newer one. A grant also refers
+//! to the *supports* (store liveness) of the leader's confirmed voters (`raft/src/support.rs`), which all shards
+//! share. While enough of them are valid, the lease continues without the core publishing anything.
+//!
+//! A stale read also reads the clock after loading the view, and compares it with the time at which the view was
+//! current. That time advances only until a newer view is published (`raft/src/freshness.rs` says where it comes
+//! from). Every replica can publish such views, even without a lease.
+//!
+//! Invariant: a core publishes before anything from its turn leaves. That is before writers get their responses,
+//! and before any node can act on a vote, a `TimeoutNow` or a new descriptor that ends the grant.
+//!
+//! A view forces later writes to copy the data that it shares, so views are published only on demand. One that has
+//! not been read since it was published is withdrawn at the next write. A reader that finds no view sends its
+//! request to the core, and sets a flag that asks for one.
 
 mod planted;
 
@@ -36,27 +46,28 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// Ids of shards are given in order. Those from 2^24 on are always read through their cores.
+/// Shard ids are allocated sequentially. Shards from 2^24 on have no cell, and are always read through their cores.
 const SHELVES: usize = 24;
 
-/// Until when one shard may be read linearizably, in one term and range epoch.
+/// Permission to read one shard linearizably, within one term and one range epoch.
 struct Grant {
-    /// 0 = there is no lease, and never will be under this grant.
+    /// The lease's term, or 0 if there is no lease and never will be under this grant.
     term: Term,
     range_epoch: u64,
-    /// The lease holds until then by this node's clock, whatever the supports say; 0 for good once the grant has ended.
+    /// The lease holds until this time on the local clock, regardless of the supports. It is 0 permanently once the
+    /// grant has ended.
     until: AtomicU64,
-    /// It also holds while `needed` of these run.
+    /// The lease also holds while `needed` of these supports are valid.
     supports: Box<[Arc<Support>]>,
     needed: usize,
 }
 
-/// What a core can publish of a shard at the moment.
+/// What a core could publish for a shard right now.
 struct Current<'a> {
     multi: &'a MultiRaft,
     shard: ShardId,
     readable: Readable,
-    /// The term of its lease, even if the supports for that have lapsed; 0 = none.
+    /// The term of the lease, even if its supports have expired, or 0 if there is none.
     term: Term,
 }
 
@@ -67,12 +78,13 @@ impl<'a> Current<'a> {
         Some(Self { multi, shard, readable, term: term.unwrap_or(0) })
     }
 
-    /// A time in the past keeps a grant alive that rests on supports alone.
+    /// The value for `Grant::until`. A lease that relies only on supports gets 1, which is in the past but does not
+    /// mean that the grant has ended.
     fn until(&self) -> Nanos {
         self.readable.lease.map_or(Nanos::from(self.term > 0), |lease| lease.until)
     }
 
-    /// How many of which supports the lease needs.
+    /// The number of supports that the lease needs, and the supports to choose from.
     fn supports(&self) -> (usize, impl Iterator<Item = &'a Arc<Support>> + use<'a>) {
         let lease = self.multi.lease_supports(self.shard);
         (lease.as_ref().map_or(usize::MAX, |it| it.needed), lease.into_iter().flat_map(|it| it.supports))
@@ -86,6 +98,7 @@ impl Grant {
         Arc::new(Self { term: now.term, range_epoch: now.readable.range_epoch, until, supports, needed })
     }
 
+    /// Whether this grant is for the current term, range epoch and supports, so that it can be extended.
     fn is_of(&self, now: &Current<'_>) -> bool {
         let (needed, supports) = now.supports();
         let same_supports =
@@ -97,49 +110,52 @@ impl Grant {
     fn holds(&self, now: Nanos) -> bool {
         let until = self.until.load(Ordering::SeqCst);
         let running = self.supports.iter().filter(|support| now < support.until());
+        // Supports outlive grants, so they count only while this grant has not ended.
         now < until || until > 0 && running.take(self.needed).count() == self.needed
     }
 }
 
-/// A shard's state as it may be read now.
+/// A published view of a shard, with the conditions under which it may be read.
 pub struct Open {
     grant: Arc<Grant>,
     state: StateView,
-    /// Index of the last entry that is in the state.
+    /// The index of the last entry that the view includes.
     applied: Index,
-    /// When the view was up to date, by this node's clock; 0 = not known.
+    /// The latest local time at which the view is known to have been current, or 0 if that is unknown.
     fresh_at: AtomicU64,
-    /// Somebody has read it.
+    /// Whether the view has been read since it was published.
     used: AtomicBool,
 }
 
-/// Where one shard's core and its readers meet.
+/// The state that one shard's core shares with its readers.
 #[derive(Default)]
 struct Cell {
     open: ArcSwapOption<Open>,
-    /// Whether `open` has something. It is cheaper to look at, and only the core does.
+    /// Whether `open` is set. It is cheaper to check, and only the core uses it.
     is_open: AtomicBool,
-    /// Somebody found nothing to read linearizably.
+    /// A linearizable reader found no view with a lease.
     wanted_leased: AtomicBool,
-    /// Somebody found nothing to read at all.
+    /// A stale reader found no view.
     wanted: AtomicBool,
 }
 
-/// The cells of a node's shards. Each is written by the shard's core alone.
+/// The cells of a node's shards. Only a shard's own core publishes to its cell.
 pub struct ReadCells {
-    /// Shelf n has the cells of the shards from 2^n on. It is made for the first of them, and never moves.
+    /// A lock-free growable array. Shelf n holds the cells of the shards from 2^n up to 2^(n+1). It is allocated
+    /// for the first of them, and never moves.
     shelves: [OnceLock<Box<[Cell]>>; SHELVES],
-    /// Which shard has which keys.
+    /// Maps keys to shards.
     pub routing_table: RoutingTable,
-    /// The states that scans under way go on in.
+    /// The views that scans in progress continue to read.
     pub views: HeldViews,
-    /// The states that are being compared with those of other replicas.
+    /// The views that are being compared with those of other replicas.
     pub checks: Checks,
     pub compactions: Compactions,
 }
 
 impl ReadCells {
-    /// Empty cells, in a cluster that was founded with these shards. `seed`: see [`HeldViews::new`].
+    /// Creates empty cells for a cluster that was bootstrapped with these shards. See [`HeldViews::new`] for
+    /// `seed`.
     pub fn new(node: NodeId, seed: u64, shards: &[Descriptor]) -> Arc<Self> {
         let cells = Self {
             shelves: Default::default(),
@@ -154,8 +170,8 @@ impl ReadCells {
         Arc::new(cells)
     }
 
-    /// A key's value, if it can be read without a wait; `None` = post the read. `clock` is called once, after the view
-    /// was taken.
+    /// Reads a key if that needs no waiting. `None` means that the read must be sent as a request. `clock` is
+    /// called once, after the view is loaded.
     pub fn get_now(
         &self,
         (shard, range_epoch): (ShardId, u64),
@@ -167,7 +183,7 @@ impl ReadCells {
         open.as_ref()?.view_with(range_epoch, key, consistency, clock())?.get_now(key)
     }
 
-    /// A page of a scan, if it can be read without a wait; `None` = post the read.
+    /// Reads a page of a scan if that needs no waiting. `None` means that the read must be sent as a request.
     pub fn page_now(&self, request: &Op, clock: impl Fn() -> Nanos) -> Option<Reply> {
         let Op::Read { query, .. } = request else { return None };
         let state = self.state_for(request, &clock)?;
@@ -175,8 +191,9 @@ impl ReadCells {
         Some(self.views.hold_rest(clock(), request.view(), page.into()))
     }
 
-    /// The state that answers a read; `None` = ask the core. It may be read at any later time, because it was right at
-    /// a moment of the call. `clock` is called once, after the view was taken.
+    /// Returns the view that can serve a read, or `None` if the core must be asked. The view may be read at any
+    /// later time, because it was current at some moment during the call. `clock` is called once, after the view is
+    /// loaded.
     pub fn state_for(&self, request: &Op, clock: impl FnOnce() -> Nanos) -> Option<StateView> {
         let Op::Read { shard, range_epoch, query, consistency, .. } = request else { return None };
         if let Some(view) = request.view() {
@@ -188,8 +205,8 @@ impl ReadCells {
         (!is_foreign && open.may_be_read(*range_epoch, *consistency, clock())).then(|| open.state.clone())
     }
 
-    /// A key's value, read on this thread, which may wait for the disk; `None` = ask the core. `clock` is called once,
-    /// after the view was taken.
+    /// Reads a key on the calling thread, which may block on the disk. `None` means that the core must be asked.
+    /// `clock` is called once, after the view is loaded.
     pub fn get(
         &self,
         (shard, range_epoch): (ShardId, u64),
@@ -201,13 +218,13 @@ impl ReadCells {
         open.as_ref()?.get(range_epoch, key, consistency, clock())
     }
 
-    /// The answer to a read on this thread, which may wait for the disk; `None` = ask the core. `clock` is called once,
-    /// after the view was taken.
+    /// Serves a read on the calling thread, which may block on the disk. `None` means that the core must be asked.
+    /// `clock` is called once, after the view is loaded.
     pub fn read(&self, request: &Op, clock: impl FnOnce() -> Nanos) -> Option<Reply> {
         let Op::Read { shard, range_epoch, query, consistency, .. } = request else { return None };
         if let Some(view) = request.view() {
             let page = (view.node == self.views.node()).then(|| self.go_on_in(*shard, view, query, clock()));
-            // The core knows whether another replica can serve what this one can't read.
+            // Leave a failed read to the core, which knows whether another replica can serve it.
             return page.filter(|page| !matches!(page, Reply::Refused(Refusal::Unavailable { .. })));
         }
         let open = self.look(*shard, *consistency)?;
@@ -216,14 +233,15 @@ impl ReadCells {
         Some(self.views.hold_rest(now, None, answer))
     }
 
-    /// A later page of a scan, from the view that it names.
+    /// Reads a later page of a scan from the view that it names.
     fn go_on_in(&self, shard: ShardId, view: ViewId, query: &Query, now: Nanos) -> Reply {
         if_planted!(Planted::PageOfCurrentState => return self.read_current(shard, view, query, now));
         self.views.read(now, view, query)
     }
 
-    /// What a shard's core has published. The caller must read its clock after this call, and hand the time to
-    /// [`Open::get`] or [`Open::read`], as [`ReadCells::get`] and [`ReadCells::read`] do. `None` = ask the core.
+    /// Loads what a shard's core has published, or returns `None` if the core must be asked. The caller must read
+    /// its clock after this call, and pass the time to [`Open::get`] or [`Open::read`], as [`ReadCells::get`] and
+    /// [`ReadCells::read`] do.
     pub fn load(&self, shard: ShardId, consistency: Consistency) -> Option<Arc<Open>> {
         Guard::into_inner(self.look(shard, consistency)?)
     }
@@ -239,7 +257,8 @@ impl ReadCells {
         self.cell(shard)
     }
 
-    /// [`ReadCells::load`] without counting a reference: readers on many threads would fight for the counter.
+    /// Like [`ReadCells::load`], but without incrementing the reference count, on which many reader threads would
+    /// contend.
     fn look(&self, shard: ShardId, consistency: Consistency) -> Option<Guard<Option<Arc<Open>>>> {
         let cell = self.cell(shard)?;
         let open = cell.open.load();
@@ -251,7 +270,8 @@ impl ReadCells {
         Some(open)
     }
 
-    /// Publishes the state of one of this core's shards after a turn, before anything of that turn leaves.
+    /// Publishes the state of one of this core's shards. The core calls it after a turn, before anything from that
+    /// turn leaves.
     pub fn refresh(&self, shard: ShardId, multi: &MultiRaft) {
         let Some(cell) = self.cell_or_new(shard) else { return };
         let is_asked = cell.wanted.load(Ordering::Relaxed) || cell.wanted_leased.load(Ordering::Relaxed);
@@ -266,13 +286,14 @@ impl ReadCells {
         }
     }
 
-    /// The term of the lease under which a reader could read the shard at `now`, if any. For checkers.
+    /// The term of the lease under which the shard could be read at `now`, if any. The simulator's checkers use
+    /// this.
     pub fn leased_term(&self, shard: ShardId, now: Nanos) -> Option<Term> {
         let open = self.cell(shard)?.open.load();
         open.as_ref().filter(|open| open.grant.holds(now)).map(|open| open.grant.term)
     }
 
-    /// Withdraws what was published of these shards, because their core has ended.
+    /// Withdraws the views of these shards, because their core has stopped.
     pub fn close(&self, shards: impl Iterator<Item = ShardId>) {
         for cell in shards.filter_map(|shard| self.cell(shard)) {
             cell.close(cell.open.load_full());
@@ -281,9 +302,10 @@ impl ReadCells {
 }
 
 impl Cell {
-    /// Brings what is published up to date.
+    /// Updates a published view, or withdraws it if it is outdated and nobody reads it.
     fn renew(&self, now: &Current<'_>, open: Arc<Open>) {
         let goes_on = open.grant.is_of(now);
+        // Update or end the grant first, because readers may still hold the old `Open`.
         open.grant.until.store(if goes_on { now.until() } else { 0 }, Ordering::SeqCst);
         let is_same = goes_on && open.applied == now.readable.applied;
         if is_same && !open.state.view.is_outdated() {
@@ -296,7 +318,7 @@ impl Cell {
         }
     }
 
-    /// Whether somebody has looked for what could be published now.
+    /// Whether a reader has asked for a view that could be published now. Clears the flags that it can satisfy.
     fn is_wanted(&self, now: &Current<'_>) -> bool {
         let leased = now.term > 0 && self.wanted_leased.swap(false, Ordering::Relaxed);
         self.wanted.swap(false, Ordering::Relaxed) || leased
@@ -335,7 +357,7 @@ impl fmt::Debug for Open {
     }
 }
 
-/// Sets a flag. Most readers find it set and don't write, so they share its cache line.
+/// Sets a flag. Most readers find it already set and skip the write, so its cache line stays shared.
 fn raise(flag: &AtomicBool) {
     if !flag.load(Ordering::Relaxed) {
         flag.store(true, Ordering::Relaxed);
@@ -343,7 +365,7 @@ fn raise(flag: &AtomicBool) {
 }
 
 impl Open {
-    /// Whether the state may be read with this consistency at `now`, a time after it was loaded.
+    /// Whether the view may be read with this consistency. `now` must have been read after the view was loaded.
     fn may_be_read(&self, range_epoch: u64, consistency: Consistency, now: Nanos) -> bool {
         if range_epoch != self.grant.range_epoch {
             return false;
@@ -355,13 +377,13 @@ impl Open {
         may
     }
 
-    /// The greatest age that the state can have; `None` = not known.
+    /// An upper bound on the staleness of the view, or `None` if it is unknown.
     fn age_ns(&self, now: Nanos) -> Option<Nanos> {
         let fresh_at = self.fresh_at.load(Ordering::Relaxed);
         (fresh_at > 0).then(|| now.saturating_sub(fresh_at))
     }
 
-    /// A key's value. `now` was read from the clock after this was loaded; `None` = ask the core.
+    /// Reads a key. `now` must have been read after this was loaded. `None` means that the core must be asked.
     pub fn get(
         &self,
         range_epoch: u64,
@@ -369,11 +391,11 @@ impl Open {
         consistency: Consistency,
         now: Nanos,
     ) -> Option<Option<Versioned>> {
-        // What can't be read here is refused by the core, which says why.
+        // A failed read, for example of a locked key, is left to the core, which waits or reports the reason.
         self.view_with(range_epoch, key, consistency, now)?.get(key).ok()
     }
 
-    /// The view, if it has the key's range and may be read at `now`.
+    /// Returns the view if its range contains the key and it may be read at `now`.
     pub fn view_with(
         &self,
         range_epoch: u64,
@@ -385,7 +407,7 @@ impl Open {
         may.then_some(&*self.state.view)
     }
 
-    /// The answer to a query. `now` was read from the clock after this was loaded; `None` = ask the core.
+    /// Serves a query. `now` must have been read after this was loaded. `None` means that the core must be asked.
     pub fn read(
         &self,
         range_epoch: u64,
@@ -459,7 +481,7 @@ mod tests {
         cells.read(&request(), clock)
     }
 
-    /// A write is published while the reader looks at its clock.
+    /// A write is published while the reader is reading its clock.
     fn put(multi: &mut MultiRaft, cells: &ReadCells, at: Nanos) -> Nanos {
         let command = encode_put(1, b"a", b"1").expect("it is small");
         let id = RequestId(at);

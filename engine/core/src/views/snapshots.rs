@@ -1,7 +1,8 @@
-//! [`Snapshots`]: the views that a node holds for snapshots across shards. Several snapshots may share a view.
+//! [`Snapshots`] holds a node's views for cross-shard snapshots. Several snapshots may share a view.
 //!
-//! A snapshot lasts while its client renews it. A view keeps the unflushed rows of its moment in memory, so it is
-//! charged for those that the shard's next newer state doesn't share. Beyond the budget the youngest snapshots end.
+//! A snapshot lasts as long as its client renews it. A view keeps the rows that were unflushed at its time in
+//! memory, so it is charged for those that it does not share with the next newer state of its shard. If the charges
+//! exceed the budget, the youngest snapshots are ended.
 
 use super::held_views::HELD_NS_MAX;
 use floe_raft::{Bug, Nanos};
@@ -9,7 +10,7 @@ use floe_shard::transaction::Footprint;
 use floe_shard::{ShardId, StateView};
 use std::collections::BTreeMap;
 
-/// Snapshots that have views on one node at a time.
+/// The maximum number of snapshots that have views on one node.
 pub const SNAPSHOTS_MAX: usize = 4096;
 
 struct Snapshot {
@@ -23,7 +24,7 @@ struct Held {
     shard: ShardId,
     footprint: Footprint,
     charge: u64,
-    /// How many snapshots have it.
+    /// The number of snapshots that use the view.
     users: usize,
 }
 
@@ -31,12 +32,12 @@ struct Held {
 #[derive(Default)]
 pub(crate) struct Snapshots {
     by_id: BTreeMap<u128, Snapshot>,
-    /// By their numbers, so the oldest comes first.
+    /// The views by number, which also orders them from oldest to newest.
     views: BTreeMap<u64, Held>,
     pub(super) budget: u64,
     /// The sum of the views' charges.
     pub(crate) charged: u64,
-    /// Released states that aren't freed yet.
+    /// Released views that have not been freed yet.
     pub(super) gone: Vec<StateView>,
 }
 
@@ -49,7 +50,7 @@ impl Snapshots {
         self.views.get(&number).map(|held| held.state.clone())
     }
 
-    /// Holds a view under a new number. Returns false if there are too many snapshots.
+    /// Adds a view to a snapshot under a new number. Returns `false` if there are too many snapshots.
     pub(crate) fn hold(
         &mut self,
         now: Nanos,
@@ -77,9 +78,9 @@ impl Snapshots {
         self.by_id.entry(id).and_modify(|it| it.renewed_at = now);
     }
 
-    /// Replaces a snapshot by several. Returns false if they are too many.
+    /// Replaces one snapshot with several that share its views. Returns `false` if that would make too many.
     pub(super) fn share(&mut self, common: u128, shares: Vec<(u128, Vec<u64>)>) -> bool {
-        // The request may come twice.
+        // The request may be a duplicate.
         let Some(&Snapshot { taken_at, renewed_at, .. }) = self.by_id.get(&common) else { return true };
         let has_room = self.len() + shares.len() <= SNAPSHOTS_MAX;
         for (id, mut views) in shares.into_iter().filter(|_| has_room) {
@@ -102,7 +103,8 @@ impl Snapshots {
         }
     }
 
-    /// Ends the snapshots of silent clients. Views keep tables, so renewals don't count while the disk is nearly full.
+    /// Ends the snapshots that were not renewed. Views keep obsolete SSTables on disk, so renewals are ignored
+    /// while the disk is nearly full.
     pub(crate) fn expire(&mut self, now: Nanos, is_disk_short: bool) {
         let is_over =
             |it: &Snapshot| now > HELD_NS_MAX + if is_disk_short { it.taken_at } else { it.renewed_at };
@@ -110,9 +112,12 @@ impl Snapshots {
         over.into_iter().for_each(|id| self.release(id));
     }
 
-    /// Charges the views of the shards whose current states `current` knows, and keeps the budget. O(views).
+    /// Updates the charges of the views whose shards `current` knows, and enforces the budget. Takes time linear in
+    /// the number of views.
     pub(crate) fn charge(&mut self, current: impl Fn(ShardId) -> Option<Footprint>) {
         let mut newer = BTreeMap::new();
+        // Go from newest to oldest and compare each view with the next newer one, so that shared memory is charged
+        // only once.
         for held in self.views.values_mut().rev().filter(|_| !Bug::ViewNotCharged.is_planted()) {
             let Some(next) = newer.get(&held.shard).copied().or_else(|| current(held.shard)) else {
                 continue;
@@ -121,13 +126,14 @@ impl Snapshots {
             self.charged += held.charge;
             newer.insert(held.shard, held.footprint);
         }
+
         if self.charged > self.budget {
             let is_charged = |it: &Snapshot| it.views.iter().any(|number| self.views[number].charge > 0);
             let mut by_age = Vec::from_iter(
                 self.by_id.iter().filter(|it| is_charged(it.1)).map(|(id, it)| (it.taken_at, *id)),
             );
             by_age.sort_unstable();
-            // The oldest has fitted the write buffer.
+            // The oldest snapshot is always kept, because its rows once fitted in the write buffer.
             while self.charged > self.budget
                 && let [_, .., (_, youngest)] = by_age[..]
             {
@@ -143,7 +149,7 @@ mod tests {
     use super::*;
     use floe_shard::{KeyRange, MemoryStore, StateMachine};
 
-    /// Three snapshots, whose shard has flushed 40 bytes after each.
+    /// Three snapshots of a shard that has flushed 40 bytes after each.
     fn three() -> Snapshots {
         let mut all = Snapshots { budget: 100, ..Snapshots::default() };
         for at in 1..=3 {

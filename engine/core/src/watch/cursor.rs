@@ -1,7 +1,10 @@
-//! [`Cursor`], and its text. All in it is hexadecimal. A piece without a version has yet to be loaded.
+//! [`Cursor`] is the position of a watch. It divides the range into *pieces*, each with the version up to which the
+//! consumer has its changes. It names keys rather than shards, so it stays valid when shards split or move.
+//!
+//! In its text form, all fields are hexadecimal. A piece without a version has not been loaded yet.
 //!
 //! ```text
-//! floe1.origin.end.start-version.start-version.CRC-64 of all before its dot
+//! floe1.origin.end.start-version.start-version.CRC-64 of everything before this dot
 //! ```
 
 use bytes::Bytes;
@@ -14,18 +17,21 @@ use std::str::FromStr;
 
 const MAGIC: &str = "floe1.";
 
-/// How far a watch is. Save its text together with your state, and give it to `Watch::resume`. It outlasts restarts,
-/// splits and moves. Its size grows with the number of shards.
+/// The position of a watch.
+///
+/// Save its text form together with your own state, and pass the parsed cursor to `Watch::resume` to continue. It
+/// stays valid across restarts, splits and moves. Its size grows with the number of shards in the range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor {
-    /// The cluster's identity; 0 before the first reply.
+    /// The cluster's identity, or 0 before the first response.
     pub(super) origin: u128,
     pub(super) range: KeyRange,
-    /// By first key. Each reaches to the next, and neighbours differ.
+    /// The version of each piece, by its first key. Each piece extends to the next, and adjacent pieces have
+    /// different versions.
     pieces: BTreeMap<Bytes, Option<u64>>,
 }
 
-/// Why a text is no [`Cursor`].
+/// The reason why a string is not a valid [`Cursor`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the cursor {0}; watch without it, which loads all rows anew")]
 #[non_exhaustive]
@@ -44,7 +50,7 @@ impl Cursor {
         *self.pieces.range::<Bytes, _>(..=key).next_back()?.1
     }
 
-    /// The pieces of a part of the range.
+    /// Returns the pieces that overlap `range`, clipped to it.
     pub(super) fn within(&self, range: &KeyRange) -> Vec<(KeyRange, Option<u64>)> {
         let (mut all, mut last) = (Vec::new(), (range.clone(), self.at(&range.start)));
         for (start, version) in self.pieces.range::<Bytes, _>(bounds(range)).filter(|it| *it.0 > range.start)
@@ -59,6 +65,7 @@ impl Cursor {
         all
     }
 
+    /// Sets the version of a part of the range, merging it with equal neighbours. `None` marks it as not loaded.
     pub(super) fn set(&mut self, range: &KeyRange, version: Option<u64>) {
         if range.end != self.range.end {
             match self.at(&range.end) {
@@ -72,7 +79,7 @@ impl Cursor {
         }
     }
 
-    /// Moves the loaded pieces of a range forward. Returns whether any has moved.
+    /// Raises the loaded pieces in a range to `version`. Returns whether any has changed.
     pub(super) fn raise(&mut self, range: &KeyRange, version: u64) -> bool {
         let mut lower = self.within(range);
         lower.retain(|(_, own)| own.is_some_and(|own| own < version));
@@ -112,14 +119,14 @@ impl fmt::Display for Cursor {
 impl FromStr for Cursor {
     type Err = BadCursor;
 
-    /// White space around the text is ignored, and so is a byte order mark.
+    /// Parses a cursor, ignoring surrounding white space and a byte order mark.
     fn from_str(text: &str) -> Result<Self, BadCursor> {
         match text.trim_start_matches('\u{feff}').trim() {
             "" => Err(BadCursor("is empty")),
             text if !text.starts_with(MAGIC) => {
                 Err(BadCursor("doesn't begin with `floe1.`, so it is damaged or of a later release"))
             }
-            // Writing it again checks the checksum, and the order of the pieces.
+            // Formatting the result again verifies both the checksum and the order of the pieces.
             text => text
                 .rsplit_once('.')
                 .and_then(|(body, _)| Self::parse(body))

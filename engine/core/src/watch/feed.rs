@@ -1,5 +1,8 @@
-//! [`Feed`]: the part of a watch that lies in one shard. It has one request under way at a time. While rows are lacking
-//! it loads and polls in turn, so that loaded pieces don't fall below the floor.
+//! [`Feed`] is the part of a watch that falls into one shard. It has one request in flight at a time.
+//!
+//! While some of its rows are not loaded, it alternates between loading a page and polling for changes. Otherwise,
+//! during a long load, the first pages could fall below the floor of the shard's change buffer, and would have to
+//! be loaded again.
 
 use super::Cursor;
 use bytes::Bytes;
@@ -10,19 +13,21 @@ use floe_shard::transaction::Span;
 
 pub(super) struct Feed {
     pub range: KeyRange,
-    /// Tells it from earlier feeds with the same first key.
+    /// Distinguishes this feed from earlier ones with the same first key.
     pub number: u64,
-    /// Its loaded pieces have all that was acknowledged before the stream began.
+    /// Its loaded pieces include every write that was acknowledged before the stream started.
     pub is_fresh: bool,
-    /// Its last poll has brought little, so the next one may park.
+    /// Its last poll returned little, so the next one may be a long poll, whose response is limited to a small
+    /// size.
     pub may_park: bool,
-    /// A gap that is yielded once its keys have a new position, in a watch without rows.
+    /// In a watch without rows, a gap that is held back until its keys have a new position.
     pub lost: Option<KeyRange>,
-    /// The end of the last page. Loading goes on from there and wraps round, or a slow consumer never sees the last
-    /// keys.
+    /// The end of the last page. Loading continues from there and wraps around, because a slow consumer that always
+    /// restarted at the lowest missing key would never reach the last keys.
     pub load_from: Bytes,
+    /// The last response was a page, so a poll comes next.
     pub polls_next: bool,
-    /// Since when its requests fail, and how often they have.
+    /// Since when its requests have been failing, and how many times.
     pub failing: Option<(Nanos, u32)>,
 }
 
@@ -40,14 +45,14 @@ impl Feed {
         }
     }
 
-    /// Whether it holds `CaughtUp` back.
+    /// Whether this feed still delays `CaughtUp`.
     pub fn is_behind(&self, cursor: &Cursor) -> bool {
         !self.is_fresh
             || self.lost.is_some()
             || cursor.within(&self.range).iter().any(|(_, version)| version.is_none())
     }
 
-    /// The next request, and the keys that it is about.
+    /// Returns the next request, and the keys that it covers.
     pub fn request(
         &self,
         cursor: &Cursor,

@@ -1,7 +1,15 @@
-//! [`WatchStream`]: sends the requests of a watch's feeds, and turns their replies into events.
+//! [`WatchStream`] sends the requests of a watch's feeds, and turns the responses into events. There is one feed
+//! per shard, and the feeds are rebuilt when the routing table shows a split or a merge.
 //!
-//! Invariants: the feeds cover the range. A reply is looked at only when all events of the one before are yielded, and
-//! its feed asks again only after its own. So the one cursor is both what the consumer has and what is asked for.
+//! Memory stays bounded however many shards there are. An idle feed uses a long poll, whose response is small, and
+//! only `LONG_MAX` requests that may return a large response are in flight at a time.
+//!
+//! Invariants:
+//!
+//! - The feeds cover the watched range.
+//! - A response is processed only after all events of the previous one have been yielded, and a feed sends its next
+//!   request only after its own events have been. One cursor therefore describes both what the consumer has
+//!   received and what must be requested next.
 
 use super::feed::Feed;
 use super::{Change, Cursor, Event, Watch};
@@ -26,16 +34,17 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-/// Requests under way that may bring a long reply.
+/// The maximum number of requests in flight that may return a large response.
 const LONG_MAX: usize = 8;
 const SECOND: Nanos = 1000 * MS;
-/// Within this time every node hears that an upgrade is finished.
+/// Every node learns within this time that an upgrade has been finished.
 const NEWS_NS: Nanos = 2 * SECOND;
 
 type Item = Result<Event, ReadError>;
 /// A feed's first key and its number.
 type FeedId = (Bytes, u64);
 
+/// What the stream is waiting for: a feed's response, the end of a feed's backoff, or the timer for `Progress`.
 enum Awaited {
     Reply { feed: FeedId, range: KeyRange, parks: bool },
     Pause(FeedId),
@@ -48,7 +57,7 @@ struct Inbox {
     waker: Option<Waker>,
 }
 
-/// A poll's reply whose records are being yielded.
+/// The response to a poll, while its records are being yielded.
 struct Batch {
     feed: FeedId,
     range: KeyRange,
@@ -57,10 +66,10 @@ struct Batch {
     through: u64,
 }
 
-/// The events of a [`Watch`]. It asks for nothing unless it is polled.
+/// The events of a [`Watch`]. It sends requests only while it is being polled.
 ///
-/// A shard that misses the client's deadline yields an error that [is retryable](ReadError::is_retryable), and the
-/// stream goes on. Any other error ends it.
+/// If a shard does not respond within the client's timeout, the stream yields an error that [is
+/// retryable](ReadError::is_retryable), and continues. Any other error ends it.
 pub struct WatchStream {
     caller: Caller,
     with_rows: bool,
@@ -68,19 +77,19 @@ pub struct WatchStream {
     is_resumed: bool,
     feeds: BTreeMap<Bytes, Feed>,
     feeds_made: u64,
-    /// The first keys of the feeds that hold `CaughtUp` back; `None` after that event.
+    /// The first keys of the feeds that still delay `CaughtUp`, or `None` after that event.
     behind: Option<BTreeSet<Bytes>>,
-    /// Feeds whose next request parks, and the others.
+    /// The feeds that are ready to send a long poll, and those that are ready to send another request.
     to_park: Vec<FeedId>,
     to_ask: VecDeque<FeedId>,
     long_under_way: usize,
     inbox: Arc<Mutex<Inbox>>,
     batch: Option<Batch>,
-    /// A timer for the next `Progress` runs.
+    /// The cursor has moved, and the timer for the next `Progress` is running.
     has_moved: bool,
     /// No retryable error is yielded before this time.
     patient_until: Nanos,
-    /// It has ended, with this error if that is yet to be yielded.
+    /// Set once the stream has ended. It holds the final error if that has not been yielded yet.
     end: Option<Option<ReadError>>,
 }
 
@@ -120,12 +129,13 @@ impl WatchStream {
         stream
     }
 
-    /// The next event. Dropping the future loses none.
+    /// Returns the next event. This is cancel safe: dropping the future loses no event.
     pub async fn next(&mut self) -> Option<Result<Event, ReadError>> {
         std::future::poll_fn(|context| self.poll(context)).await
     }
 
-    /// The place right behind the events that were yielded. O(shards).
+    /// Returns the position directly after the events that have been yielded. Takes time linear in the number of
+    /// shards.
     pub fn cursor(&self) -> Cursor {
         let mut cursor = self.cursor.clone();
         self.batch.iter().for_each(|batch| _ = cursor.raise(&batch.range, batch.yielded));
@@ -157,7 +167,8 @@ impl WatchStream {
         }
     }
 
-    /// The next record of the reply that is being yielded.
+    /// Returns the next record of the response that is being yielded. After the last one, advances the cursor and
+    /// lets the feed continue.
     pub(super) fn next_at_hand(&mut self) -> Option<Item> {
         let batch = self.batch.as_mut()?;
         let (mut rest, own) = (Records(&batch.records), |bytes| batch.records.slice_ref(bytes));
@@ -181,7 +192,7 @@ impl WatchStream {
         Some(Ok(Event::Changes { version, changes }))
     }
 
-    /// A new stream without rows begins with `CaughtUp`.
+    /// Whether events are being held back, because a new stream without rows must start with `CaughtUp`.
     fn is_silent(&self) -> bool {
         !self.with_rows && !self.is_resumed && self.behind.is_some()
     }
@@ -215,7 +226,7 @@ impl WatchStream {
         self.queue((start, self.feeds_made));
     }
 
-    /// The feed has nothing under way any more.
+    /// Schedules a feed's next request. The feed must have none in flight.
     fn queue(&mut self, id: FeedId) {
         let Some(feed) = self.feeds.get(&id.0).filter(|feed| feed.number == id.1) else { return };
         let is_behind = feed.is_behind(&self.cursor);
@@ -245,9 +256,13 @@ impl WatchStream {
         let shard = map.locate(&id.0).expect("the map covers every key");
         let range =
             Span::from(shard.range.clone()).clip(&self.cursor.range).expect("both have the feed's first key");
+        // The shard has split or merged, so the feed no longer matches it.
         if shard.epoch.range > 0 && range != feed.range || !range.covers(&feed.range) {
             return self.reshape(range);
         }
+
+        // Before `CaughtUp`, wait for locks, because a transaction may be acknowledged while its part is still only
+        // prepared.
         let patience = match self.behind {
             _ if parks => Patience::Write,
             Some(_) => Patience::Locks,
@@ -263,7 +278,8 @@ impl WatchStream {
         self.expect(Awaited::Reply { feed: id, range, parks }, wait);
     }
 
-    /// Gives a shard one feed. Whatever its keys had under way is ignored from now on.
+    /// Replaces the feeds that overlap `range` with one feed for exactly that range, and with feeds for any
+    /// remainders. Responses to the old feeds are ignored from now on.
     fn reshape(&mut self, range: KeyRange) {
         let first = self
             .feeds
@@ -298,7 +314,8 @@ impl WatchStream {
                 self.long_under_way -= usize::from(!parks);
                 match reply.outcome().map(Reply::of_leader) {
                     Ok(Ok(LeaderReply::Changes(reply))) => self.on_reply(feed, range, *reply),
-                    // The shard has begun to record, its leader's tenure has ended, or the map has learned its range.
+                    // The shard has just started recording, its leader's tenure has ended, or a range lookup has
+                    // completed. In each case the request should simply be sent again.
                     Ok(_) => {
                         self.on_failure(feed, parks, Reply::Refused(Refusal::NotLeader { leader: None }))
                     }
@@ -360,11 +377,13 @@ impl WatchStream {
         event.map(Ok)
     }
 
+    /// Schedules a retry for a failed request, or ends the stream if a retry cannot help.
     fn on_failure(&mut self, id: FeedId, has_parked: bool, failure: Reply) -> Option<Item> {
         let (port, timeout_ns, now) =
             (self.caller.port.clone(), self.caller.timeout_ns, self.caller.port.now());
         let feed = self.feed(&id)?;
         let (since, tries) = feed.failing.unwrap_or((now, 0));
+        // If there is no room for another parked poll, fall back to polling once a second.
         let has_no_place = has_parked && failure == Reply::busy(BusyReason::Requests);
         (feed.failing, feed.may_park) = (Some((since, tries + 1)), feed.may_park && !has_no_place);
         let error = match port.mend_route(&Position::At(id.0.clone()), failure, self.caller.deadline()) {
@@ -377,11 +396,15 @@ impl WatchStream {
         if let Some(error) = error.clone().filter(|error| !error.is_retryable()) {
             return self.fail(error);
         }
+
         match tries {
             _ if has_no_place => self.expect(Awaited::Pause(id), port.sleep(SECOND)),
             0 => self.queue(id),
             _ => self.expect(Awaited::Pause(id), port.sleep(MS << (tries / 2).min(8))),
         }
+
+        // Report a feed that has been failing for a whole timeout, but at most once per timeout for the entire
+        // stream.
         let is_late = error == Some(ReadError::TimedOut) || now - since >= timeout_ns;
         (is_late && now >= self.patient_until).then(|| {
             self.patient_until = now.saturating_add(timeout_ns);
@@ -395,7 +418,7 @@ impl WatchStream {
     }
 }
 
-/// Whether a working node could have replied this.
+/// Whether a correct node could have sent this response.
 fn fits(found: &Found, asked: &KeyRange) -> bool {
     match found {
         Found::Nothing => true,

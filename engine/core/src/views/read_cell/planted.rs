@@ -1,4 +1,4 @@
-//! Wrong logic for planted bugs.
+//! Deliberately wrong code for the planted bugs, which test that the simulator's checkers detect them.
 
 use super::ReadCells;
 use crate::op::Reply;
