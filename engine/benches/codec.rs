@@ -1,4 +1,4 @@
-//! What the wire codec costs: encode and decode of a typical frame under load, and its checksums.
+//! Microbenchmarks of the wire codec: encoding, decoding and verifying the checksums of typical frames under load.
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
@@ -53,7 +53,7 @@ fn beat() -> PeerBatch {
     PeerBatch { beat: Some(beat), ..PeerBatch::default() }
 }
 
-/// Header and body as a reader has them.
+/// Returns a frame's header and its aligned body, as the receiving node holds them.
 fn received(batch: &PeerBatch) -> ([u8; HEADER_LEN], Bytes) {
     let wire = encode(batch).parts.concat();
     let header = *wire.first_chunk().expect("a frame is longer than its header");

@@ -1,4 +1,5 @@
-//! How fast frames are built: records appended, issued, and encoded into a buffer, without any disk.
+//! A microbenchmark of building WAL frames. It appends records, submits them and encodes them into a buffer,
+//! without any disk I/O.
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
@@ -10,7 +11,7 @@ use std::hint::black_box;
 
 const ENTRIES: u64 = 2048;
 
-/// A writer over a disk that is always done at once.
+/// A WAL on a fake disk that completes every call immediately.
 struct Stream {
     wal: Wal,
     calls: DiskCalls,
@@ -45,7 +46,7 @@ impl Stream {
         stream
     }
 
-    /// Issues, encodes and completes everything.
+    /// Submits the appended records, encodes the resulting frames, and completes all disk calls.
     fn turn(&mut self) {
         self.wal.submit(0, &mut self.calls);
         while let Some((id, call)) = self.calls.pop() {
@@ -87,7 +88,7 @@ fn frame_building(c: &mut Criterion) {
         let mut stream = Stream::new(64);
         group.bench_function(format!("{len}B_{per_record}_per_record"), |bencher| {
             bencher.iter_custom(|rounds| {
-                // Only appending, issuing and encoding is measured, not the making of the entries.
+                // Time only the appending, submitting and encoding, and not the creation of the entries.
                 let mut spent = std::time::Duration::ZERO;
                 for _ in 0..rounds {
                     let records = stream.records(per_record, &payload);

@@ -1,5 +1,7 @@
-//! How fast the core itself is: three replicas in memory, whose writes are durable at once. What it
-//! costs per entry to propose, replicate, commit and apply it on all three, and to take it on a follower.
+//! Microbenchmarks of the Raft core alone, with in-memory replicas whose writes are durable immediately.
+//!
+//! One measures the cost per entry of proposing, replicating, committing and applying on three replicas. The other
+//! measures the cost of handling an append on a follower.
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};

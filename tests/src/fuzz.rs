@@ -1,9 +1,14 @@
-//! What is fuzzed: every reader of bytes that come from a disk, a network or a person, each with what must hold
-//! whatever the bytes are. `fuzz/` gives these functions to libFuzzer; a test gives them examples with random damage.
+//! The fuzz targets. They cover the parsers of input that comes from a disk, the network or a user.
 //!
-//! None may panic, nor take memory that only a length field claims. Where a reader accepts bytes, writing what it read
-//! and reading that again must give the same. Checksums are made right first: they are no defence against a writer
-//! with a bug, and would keep a fuzzer from getting any further.
+//! The `fuzz/` crate runs these functions under libFuzzer. An ordinary test also runs them on randomly mutated
+//! copies of each target's examples.
+//!
+//! For any input, a parser must not panic, and must not allocate memory merely because a length field asks for it.
+//! If it accepts the input, then encoding the result and parsing it again must give the same value.
+//!
+//! Most targets fix up the input's checksums first. Otherwise nearly all mutations would be rejected at the
+//! checksum, and the code behind it would not be tested. That code matters because a checksum does not protect
+//! against a buggy writer.
 
 pub mod backup_manifest;
 pub mod csv;
@@ -38,17 +43,17 @@ use floe_wal::{Record, ShardState};
 use rkyv::util::AlignedVec;
 use std::time::Duration;
 
-/// One reader.
+/// A fuzz target.
 pub struct Target {
-    /// As in `cargo fuzz run NAME`.
+    /// The name to use in `cargo fuzz run NAME`.
     pub name: &'static str,
-    /// Reads the bytes; panics if something doesn't hold.
+    /// Parses the input, and panics if a property is violated.
     pub run: fn(&[u8]),
-    /// Bytes that it accepts.
+    /// Returns valid inputs, which serve as seeds for mutation.
     pub examples: fn() -> Vec<Vec<u8>>,
 }
 
-/// All of them.
+/// All fuzz targets.
 pub const TARGETS: &[Target] = &[
     Target { name: "frame", run: frame, examples: frames },
     Target { name: "hello", run: hello, examples: || vec![Hello::of_client(7).encode().to_vec()] },
@@ -73,12 +78,12 @@ fn aligned(bytes: &[u8]) -> Bytes {
     Bytes::from_owner(buffer)
 }
 
-/// The frame's header and body on the wire.
+/// Encodes a batch as a frame, including its header.
 fn on_the_wire(batch: &PeerBatch) -> Vec<u8> {
     encode(batch).parts.concat()
 }
 
-/// A frame: header and body, whose checksums and lengths are made right.
+/// Fuzzes a network frame, which is a header followed by a body. Both checksums are fixed up.
 pub fn frame(bytes: &[u8]) {
     let Some((header, body)) = bytes.split_first_chunk::<{ codec::HEADER_LEN }>() else { return };
     let _ = parse_client_header(header);
@@ -89,6 +94,8 @@ pub fn frame(bytes: &[u8]) {
     if let Ok((head, _)) = parse_client_header(&header) {
         let _ = check_body(&head, body);
     }
+
+    // Try the body as each kind of frame, whatever the header says.
     let body = aligned(body);
     if let Ok(batch) = decode(body.clone()) {
         let again = on_the_wire(&batch);
@@ -159,7 +166,7 @@ fn control_frames() -> [Vec<u8>; 2] {
     .map(|message| message.encode().expect("it is small"))
 }
 
-/// What both ends of a connection say first.
+/// Fuzzes the hello, which is the first message that each end of a connection sends.
 pub fn hello(bytes: &[u8]) {
     let Some(bytes) = bytes.first_chunk::<HELLO_LEN>() else { return };
     if let Ok(hello) = Hello::parse(bytes) {
@@ -167,7 +174,7 @@ pub fn hello(bytes: &[u8]) {
     }
 }
 
-/// A record of the log, whose length and checksum are made right; seed 0 leaves the bare CRC.
+/// Fuzzes a WAL record, after fixing up its length and checksum. With a seed of 0, the checksum is the plain CRC.
 pub fn wal_record(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
     bytes.resize(bytes.len().max(RECORD_HEAD).next_multiple_of(8), 0);
@@ -175,9 +182,10 @@ pub fn wal_record(bytes: &[u8]) {
     bytes[8..12].copy_from_slice(&len.to_le_bytes());
     let crc = codec::checksum(&bytes[4..]);
     bytes[..4].copy_from_slice(&crc.to_le_bytes());
+
     match parse_item(&bytes, 0) {
         Err(_) | Ok((Item::Skipped, ..)) => {}
-        // Nobody writes a record of no entries.
+        // The writer never produces a record with no entries, so it need not round-trip.
         Ok((Item::Record(Record::Entries { entries, .. }), ..)) if entries.is_empty() => {}
         Ok((item, _, read)) => {
             assert_eq!(read, bytes.len());
@@ -228,7 +236,7 @@ fn wal_records() -> Vec<Vec<u8>> {
     encoded.collect()
 }
 
-/// The file that says whose directory it is.
+/// Fuzzes the boot record, the file that identifies the node that owns a data directory.
 pub fn boot_record(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
     let _ = BootRecord::decode(&bytes);
@@ -257,7 +265,8 @@ fn a_boot_record() -> BootRecord {
     }
 }
 
-/// A snapshot, or the descriptor of a shard. A snapshot's checksum is kept: whatever is changed of one must be found.
+/// Fuzzes a snapshot and a shard descriptor. The snapshot's checksum is not fixed up, because this target checks
+/// that every change to a snapshot is detected.
 pub fn snapshot(bytes: &[u8]) {
     if let Ok((head, results, body)) = open_dump_with(&Bytes::copy_from_slice(bytes)) {
         assert_eq!(
@@ -288,7 +297,7 @@ fn a_snapshot() -> Vec<u8> {
     encode_dump_with(&head, &results.encode(), &Bytes::from_static(b"any body"))
 }
 
-/// A command of the built-in state machine, as a caller or a log holds it.
+/// Fuzzes a command of the built-in state machine, as it is sent by a client or stored in the Raft log.
 pub fn command(bytes: &[u8]) {
     let bytes = aligned(bytes);
     if let Some((_, payload)) = split_head(&bytes) {
@@ -310,7 +319,7 @@ fn commands() -> Vec<Vec<u8>> {
     ]
 }
 
-/// A node's settings.
+/// Fuzzes a node's configuration file.
 pub fn settings(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let Ok(config) = config_file::parse(text) else { return };
@@ -327,7 +336,7 @@ fn all_settings() -> Vec<Vec<u8>> {
     [config_file::defaults(), other].map(|config| config_file::explain(&config).into_bytes()).into()
 }
 
-/// A line of a file to import, in each format.
+/// Fuzzes one line of an import file, as both TSV and NDJSON.
 pub fn rows(bytes: &[u8]) {
     for (format, key, value) in [(Format::Tsv, "1", "2"), (Format::Ndjson, "key", "value")] {
         for value in [Some(value), None] {
@@ -349,7 +358,7 @@ fn all_rows() -> Vec<Vec<u8>> {
     [Format::Tsv, Format::Ndjson].into_iter().flat_map(of).map(|line| line.trim_end().into()).collect()
 }
 
-/// A history to be judged, in EDN or JSON.
+/// Fuzzes the linearizability checker's parser of EDN and JSON histories.
 pub fn history(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     for model in [Model::Register, Model::Map] {

@@ -1,8 +1,9 @@
-//! Ports of the loopback interface for nodes that are started by tests.
+//! Allocates loopback ports for the nodes that tests start.
 //!
-//! A port that the kernel chose and that was given back can be taken by any outgoing connection before its
-//! node listens on it. So these lie below the range from which the kernel chooses (32768 and up by
-//! default), and no two callers in one process get the same one.
+//! The usual trick of binding port 0 and closing the socket is racy, because any outgoing connection can take that
+//! port before the node listens on it. So these ports are below the kernel's ephemeral range, which starts at 32768
+//! by default. A shared counter hands them out in rotation, so concurrent callers in one process get different
+//! ports.
 
 use std::net::TcpListener;
 use std::os::fd::AsFd;
@@ -13,12 +14,12 @@ const COUNT: u16 = 7_000;
 
 static TAKEN: AtomicU32 = AtomicU32::new(0);
 
-/// So many ports on which nobody listens.
+/// Returns `count` ports on which nothing is listening.
 ///
 /// # Panics
-/// If there are not so many.
+/// If there are not enough free ports.
 pub fn free_ports(count: usize) -> Vec<u16> {
-    // Test processes that run side by side start far apart.
+    // Concurrent test processes have similar ids, so multiply to move their starting points apart.
     let start = std::process::id().wrapping_mul(97);
     let candidates = std::iter::repeat_with(|| start.wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed)))
         .map(|number| FIRST + (number % u32::from(COUNT)) as u16)
@@ -29,7 +30,8 @@ pub fn free_ports(count: usize) -> Vec<u16> {
     ports
 }
 
-/// To close it isn't enough: a process that another thread is starting has a copy of each descriptor for a moment.
+/// Shuts the socket down explicitly. Closing it is not enough, because a child process that another thread is
+/// spawning briefly holds a copy of every descriptor.
 fn stop_listening(listener: TcpListener) {
     floe_os::sys::shutdown(listener.as_fd());
 }
@@ -42,7 +44,7 @@ mod tests {
     fn a_port_is_free_while_another_thread_starts_processes() {
         let start = || std::process::Command::new("true").status().expect("it is installed");
         let starter = std::thread::spawn(move || std::iter::repeat_with(start).take(200).count());
-        // Half of the ports, so that none of another test comes up again.
+        // Use at most half of the range, so that the counter doesn't wrap around to another test's ports.
         for _ in (0..COUNT / 2).take_while(|_| !starter.is_finished()) {
             let listener = TcpListener::bind(("127.0.0.1", free_ports(1)[0]));
             assert!(listener.is_ok(), "{listener:?}");

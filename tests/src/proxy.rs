@@ -1,9 +1,12 @@
-//! A network fault for real processes: a proxy in user space between two ends of TCP connections.
+//! A user-space TCP proxy that injects network faults between real processes.
 //!
-//! It can hold back what goes one way or both (a cut: the bytes arrive once it is healed, if the connection still
-//! lives), delay, pass on only so much per second, and reset every connection. TCP hides single lost packets; what is
-//! left to see of those is delay. What it promises to prevent can be had as well: a piece of the stream that is lost,
-//! repeated or damaged ([`Spoil`]).
+//! The proxy can partition one or both directions, add latency, limit bandwidth, and close all connections. A
+//! partition (a *cut*) holds data back instead of dropping it, so the data arrives after healing if the connection
+//! is still open. There is no fault for packet loss, because TCP retransmits, and the application only sees a
+//! delay.
+//!
+//! It can also inject faults that TCP is supposed to prevent: a part of the stream can be lost, duplicated or
+//! corrupted ([`Spoil`]).
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -15,16 +18,16 @@ use std::time::{Duration, Instant};
 const POLL: Duration = Duration::from_millis(5);
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// What becomes of the next piece of data, in each direction, on whichever connection it comes first.
+/// A fault to inject into the next chunk of data in each direction, on whichever connection carries one first.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub enum Spoil {
-    /// It never arrives; what follows does.
+    /// The chunk is dropped, but later data still arrives.
     Lost = 1,
-    /// Its last byte arrives twice. (All of it would be whole requests as often as not, which then are done twice: no
-    /// protocol above TCP counts on that.)
+    /// The chunk's last byte is duplicated. Duplicating the whole chunk would often replay complete requests, and
+    /// protocols on top of TCP are not designed to handle that.
     Repeated = 2,
-    /// A bit is another one.
+    /// One bit of the chunk is flipped.
     Damaged = 3,
 }
 
@@ -36,25 +39,25 @@ pub struct Proxy {
 
 #[derive(Default)]
 struct State {
-    /// Nothing passes: towards the target, and back.
+    /// Whether each direction is partitioned: first towards the target, then back from it.
     cut: [AtomicBool; 2],
     delay_ms: AtomicU64,
-    /// Bytes per second of each connection in each direction; 0 = no bound.
+    /// The bandwidth limit for each direction of each connection, in bytes per second. 0 means unlimited.
     rate: AtomicU64,
-    /// A [`Spoil`] for the next piece of data, by direction; 0 = none.
+    /// The pending [`Spoil`] for each direction, or 0 for none.
     spoil: [AtomicU8; 2],
-    /// Connections that began under an older number are reset.
+    /// Incrementing this closes all connections that were accepted in an earlier generation.
     generation: AtomicU64,
     closed: AtomicBool,
-    /// Bytes passed on, both ways.
+    /// The total number of bytes forwarded in both directions.
     passed: AtomicU64,
 }
 
 impl Proxy {
-    /// Listens on `listen` and connects to `target` for everyone who comes.
+    /// Listens on `listen`, and forwards each incoming connection to `target`.
     ///
     /// # Errors
-    /// The port can't be had, or there can't be a thread.
+    /// The address cannot be bound, or the proxy's thread cannot be started.
     pub fn start(listen: &str, target: &str) -> std::io::Result<Self> {
         let listener = TcpListener::bind(listen)?;
         listener.set_nonblocking(true)?;
@@ -64,45 +67,45 @@ impl Proxy {
         Ok(Self { address, state })
     }
 
-    /// Where it listens.
+    /// The address on which the proxy listens.
     pub fn address(&self) -> String {
         self.address.to_string()
     }
 
-    /// Holds back what goes towards the target, and what comes back.
+    /// Sets whether data is held back on its way to the target (`there`) and on its way from it (`back`).
     pub fn cut(&self, there: bool, back: bool) {
         self.state.cut[0].store(there, Ordering::Release);
         self.state.cut[1].store(back, Ordering::Release);
     }
 
-    /// Each piece of data waits so long, in each direction.
+    /// Delays each chunk of data by `delay`, in both directions.
     pub fn delay(&self, delay: Duration) {
         self.state.delay_ms.store(delay.as_millis() as u64, Ordering::Release);
     }
 
-    /// Each connection passes so many bytes per second on, in each direction.
+    /// Limits the bandwidth of each connection in each direction. 0 removes the limit.
     pub fn throttle(&self, bytes_per_second: u64) {
         self.state.rate.store(bytes_per_second, Ordering::Release);
     }
 
-    /// Spoils the next piece of data, in each direction.
+    /// Injects a fault into the next chunk of data in each direction.
     pub fn spoil_next(&self, how: Spoil) {
         self.state.spoil.iter().for_each(|spoil| spoil.store(how as u8, Ordering::Release));
     }
 
-    /// Ends every connection there is.
+    /// Closes all current connections.
     pub fn reset(&self) {
         self.state.generation.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// No faults any more.
+    /// Removes the partition, the delay and the bandwidth limit.
     pub fn heal(&self) {
         self.cut(false, false);
         self.delay(Duration::ZERO);
         self.throttle(0);
     }
 
-    /// Bytes passed on so far, both ways.
+    /// The number of bytes forwarded so far, in both directions.
     pub fn passed(&self) -> u64 {
         self.state.passed.load(Ordering::Acquire)
     }
@@ -121,7 +124,7 @@ fn accept_all(listener: &TcpListener, target: &str, state: &Arc<State>) {
             thread::sleep(POLL);
             continue;
         };
-        // A target that isn't there looks to the client as it would without a proxy: closed.
+        // If the target is down, drop the client's connection so that it sees the failure.
         let Ok(server) = TcpStream::connect(target) else { continue };
         let generation = state.generation.load(Ordering::Acquire);
         for (way, from, to) in [(0, &client, &server), (1, &server, &client)] {
@@ -132,9 +135,9 @@ fn accept_all(listener: &TcpListener, target: &str, state: &Arc<State>) {
     }
 }
 
-/// Passes bytes on in one direction until either end or the proxy is done with the connection.
+/// Forwards data in one direction until either end closes the connection or the proxy resets it.
 fn pump(way: usize, mut from: &TcpStream, mut to: &TcpStream, generation: u64, state: &State) {
-    // One byte longer than what is read, for one that is repeated.
+    // The extra byte leaves room for `Spoil::Repeated`.
     let mut chunk = vec![0; CHUNK_BYTES + 1];
     let lives = || state.generation.load(Ordering::Acquire) == generation;
     let is_set = from.set_nonblocking(false).and_then(|()| from.set_read_timeout(Some(POLL)));
@@ -151,19 +154,21 @@ fn pump(way: usize, mut from: &TcpStream, mut to: &TcpStream, generation: u64, s
                 let delay = state.delay_ms.load(Ordering::Acquire);
                 thread::sleep(Duration::from_millis(delay));
                 if let rate @ 1.. = state.rate.load(Ordering::Acquire) {
-                    // It may have slept for a moment too long.
+                    // Give credit for up to `POLL` of oversleeping, so that it doesn't lower the rate.
                     let earliest = free_at.max(Instant::now() - POLL);
                     free_at = earliest + Duration::from_secs(got as u64) / rate as u32;
                     thread::sleep(free_at.saturating_duration_since(Instant::now()));
                 }
-                // Cut meanwhile: what is under way is held back, too.
+
+                // If a partition began in the meantime, it also holds back this chunk.
                 while state.cut[way].load(Ordering::Acquire) && lives() {
                     thread::sleep(POLL);
                 }
                 if !lives() {
                     break;
                 }
-                // Before they can be seen at the other end.
+
+                // Count the bytes before the other end can see them.
                 state.passed.fetch_add(got as u64, Ordering::AcqRel);
                 let spoil = state.spoil[way].swap(0, Ordering::AcqRel);
                 if to.write_all(spoilt(spoil, &mut chunk, got)).is_err() {
@@ -174,11 +179,12 @@ fn pump(way: usize, mut from: &TcpStream, mut to: &TcpStream, generation: u64, s
             Err(_) => break,
         }
     }
+
     let _ = from.shutdown(Shutdown::Both);
     let _ = to.shutdown(Shutdown::Both);
 }
 
-/// What arrives of the first `got` bytes.
+/// Applies the fault `how` to the first `got` bytes of `chunk`, and returns the bytes to forward.
 fn spoilt(how: u8, chunk: &mut [u8], got: usize) -> &[u8] {
     match how {
         0 => &chunk[..got],
@@ -204,7 +210,7 @@ mod tests {
         let proxy = Proxy::start("127.0.0.1:0", &target.local_addr().unwrap().to_string()).unwrap();
         let mut client = TcpStream::connect(proxy.address()).unwrap();
         let (mut server, _) = target.accept().unwrap();
-        // What never arrives must not be waited for without end.
+        // Time out instead of hanging if the data never arrives.
         server.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         for (how, arrives) in
             [(Spoil::Lost, &b"next"[..]), (Spoil::Repeated, b"pieceenext"), (Spoil::Damaged, b"pi\x75cenext")]
@@ -219,7 +225,7 @@ mod tests {
             let mut read = vec![0; arrives.len()];
             let end = server.read_exact(&mut read);
             assert_eq!(read, arrives, "{how:?}: {end:?}");
-            // Nothing was sent in the other direction: what was ordered for it is still due.
+            // Nothing was sent in the other direction, so its fault is still pending. Clear it.
             proxy.state.spoil[1].store(0, Ordering::Release);
         }
     }

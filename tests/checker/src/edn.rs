@@ -1,42 +1,44 @@
-//! A reader of the part of EDN that histories are printed in; with [`Syntax::Json`], of JSON.
+//! A parser for the subset of EDN that histories use. With [`Syntax::Json`], it also parses JSON.
 //!
-//! The two differ less than they seem: JSON is EDN with `null` for `nil`, and with colons between keys and
-//! values, which are read as white space like commas. So one reader serves both, knows the line of every
-//! form, and bounds how deep they nest. It is lenient: what a history needs is checked by who reads it.
+//! One parser handles both, because JSON is nearly a subset of EDN. It only has to accept `null` for `nil`, and to
+//! treat colons as whitespace, as EDN does with commas. The parser tracks line numbers for error messages, and
+//! limits the nesting depth. It is lenient, because `history.rs` validates the fields that it needs.
 //!
-//! Tagged forms (`#jepsen.history.Op{...}`) are read as what follows the tag; comments and `#_` are skipped.
+//! A *form* is EDN's term for a value. The tag of a tagged form such as `#jepsen.history.Op{...}` is ignored.
+//! Comments and forms that are discarded with `#_` are skipped.
 
 use std::fmt;
 
-/// How deep forms may nest: histories need 3, stack traces in their `:exception` some more.
+/// The maximum nesting depth. Histories need 3 levels, and the stack traces in their `:exception` fields a few
+/// more.
 pub const NESTING_MAX: usize = 64;
 
-/// Which of the two languages.
+/// The syntax of the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syntax {
-    /// As Clojure prints its data.
+    /// EDN, the notation in which Clojure prints data.
     Edn,
-    /// As everybody else does.
+    /// JSON.
     Json,
 }
 
-/// One form.
+/// A parsed value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Form {
     /// `nil` or `null`.
     Nil,
     /// A string.
     Text(String),
-    /// Anything else that isn't a collection, as it is printed: `7`, `:ok`, `true`, `1.5`.
+    /// Any other scalar, as it was written: `7`, `:ok`, `true` or `1.5`.
     Word(String),
     /// A vector, list or set.
     List(Vec<Form>),
-    /// A map, in its order.
+    /// A map, with its entries in input order.
     Map(Vec<(Form, Form)>),
 }
 
 impl Form {
-    /// A string's content or a word, without the colon of a keyword.
+    /// Returns the text of a string or a word, without the leading colon of a keyword.
     pub fn name(&self) -> Option<&str> {
         match self {
             Self::Text(text) | Self::Word(text) => Some(text.strip_prefix(':').unwrap_or(text)),
@@ -44,7 +46,8 @@ impl Form {
         }
     }
 
-    /// The value of a map's entry whose key has this name; `None` if there is none or this is no map.
+    /// Looks up the map entry whose key has this name. Returns `None` if there is no such entry or this is not a
+    /// map.
     pub fn get(&self, name: &str) -> Option<&Form> {
         let Self::Map(entries) = self else { return None };
         entries.iter().find(|(key, _)| key.name() == Some(name)).map(|(_, value)| value)
@@ -63,23 +66,23 @@ impl fmt::Display for Form {
     }
 }
 
-/// What can't be read.
+/// A parse error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadInput {
-    /// The line, from 1.
+    /// The line number, starting at 1.
     pub line: usize,
     /// What was expected there.
     pub expected: String,
 }
 
 impl BadInput {
-    /// Bad input in this line.
+    /// Creates an error for the given line.
     pub fn new(line: usize, expected: impl Into<String>) -> Self {
         Self { line, expected: expected.into() }
     }
 }
 
-/// Reads one form after the other.
+/// Parses a text into a sequence of forms.
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     rest: &'a str,
@@ -88,15 +91,15 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// A reader from the first line.
+    /// Creates a reader at the start of `text`.
     pub fn new(text: &'a str, syntax: Syntax) -> Self {
         Self { rest: text, line: 1, syntax }
     }
 
-    /// The next form and the line where it begins; `None` at the end.
+    /// Returns the next form and the line on which it begins, or `None` at the end of the input.
     ///
     /// # Errors
-    /// What isn't a form.
+    /// The input is not a valid form, or is nested too deeply.
     pub fn next_form(&mut self) -> Result<Option<(usize, Form)>, BadInput> {
         self.skip_blanks(0)?;
         if self.rest.is_empty() {
@@ -106,10 +109,10 @@ impl<'a> Reader<'a> {
         Ok(Some((line, self.form(0)?)))
     }
 
-    /// Steps over this character if it comes next.
+    /// Skips whitespace and comments, and then consumes `character` if it comes next. Returns whether it did.
     ///
     /// # Errors
-    /// A `#_` before it that skips what isn't a form.
+    /// A `#_` before the character is not followed by a valid form.
     pub fn skip(&mut self, character: char) -> Result<bool, BadInput> {
         self.skip_blanks(0)?;
         Ok(self.take_if(character))
@@ -167,6 +170,7 @@ impl<'a> Reader<'a> {
             Some('[') => Ok(Form::List(self.forms(']', depth)?)),
             Some('(') => Ok(Form::List(self.forms(')', depth)?)),
             Some('"') => self.text(),
+            // A character literal, such as `\a` or `\newline`.
             Some('\\') => {
                 self.take();
                 let first = self.take().map(String::from).unwrap_or_default();
@@ -198,7 +202,7 @@ impl<'a> Reader<'a> {
         Ok(Form::Map(entries))
     }
 
-    /// What is between an opening bracket and this closing one.
+    /// Parses the forms from the opening bracket at the current position up to `close`.
     fn forms(&mut self, close: char, depth: usize) -> Result<Vec<Form>, BadInput> {
         let (line, open) = (self.line, self.take());
         let mut forms = Vec::new();
@@ -218,7 +222,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// `#{...}` is a set, `#tag form` is its form.
+    /// Parses a form that starts with `#`: either a set `#{...}`, or `#tag form`, whose tag is dropped.
     fn tagged(&mut self, depth: usize) -> Result<Form, BadInput> {
         self.take();
         if self.rest.starts_with('{') {
@@ -230,7 +234,7 @@ impl<'a> Reader<'a> {
         self.form(depth + 1)
     }
 
-    /// Everything up to a blank, bracket or quote.
+    /// Consumes everything up to the next whitespace or delimiter.
     fn word(&mut self) -> &'a str {
         let ends = |at: char| {
             self.is_blank(at) || matches!(at, '(' | ')' | '[' | ']' | '{' | '}' | '"' | ';' | '\\')
@@ -254,7 +258,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The character that an escape in a string stands for.
+    /// Parses an escape sequence in a string, after its backslash.
     fn escaped(&mut self) -> Result<char, BadInput> {
         let line = self.line;
         match self.take() {
@@ -266,6 +270,7 @@ impl<'a> Reader<'a> {
             Some(itself @ ('"' | '\\' | '/')) => Ok(itself),
             Some('u') => {
                 let high = self.unit()?;
+                // A high surrogate combines with the next escape. Invalid surrogates become U+FFFD.
                 let is_pair = (0xd800..0xdc00).contains(&high) && self.rest.starts_with("\\u");
                 if !is_pair {
                     return Ok(char::from_u32(high).unwrap_or(char::REPLACEMENT_CHARACTER));
@@ -279,7 +284,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Four hexadecimal digits.
+    /// Parses a UTF-16 code unit, written as four hexadecimal digits.
     fn unit(&mut self) -> Result<u32, BadInput> {
         let digits = self.rest.get(..4).filter(|four| four.chars().all(|digit| digit.is_ascii_hexdigit()));
         let unit = digits.and_then(|digits| u32::from_str_radix(digits, 16).ok());

@@ -1,7 +1,8 @@
-//! Histories from outside: what Jepsen or a test harness of another store recorded, judged by the same
-//! search as the simulator's own ([`crate::linearizability`]).
+//! Checks histories that were recorded by Jepsen or by the test harness of another store. It uses the same search
+//! as the simulator ([`crate::linearizability`]).
 //!
-//! A history is one map per line, EDN or JSON (told apart by the first key), or one vector of them:
+//! A history is a sequence of maps, either one per line or enclosed in one vector. It may be in EDN or JSON, which
+//! is detected from the first key:
 //!
 //! ```text
 //! {:process 0 :type :invoke :f :write :value 3}
@@ -10,14 +11,19 @@
 //! {:process 1 :type :ok     :f :read  :value 3}
 //! ```
 //!
-//! - `:ok` happened between its `:invoke` and here. `:fail` surely did not happen. `:info`, or no completion
-//!   at all: unknown; it may happen at any time after its `:invoke`, or never. Such a read is dropped.
-//! - What a write sets is what its `:invoke` says, what a read saw is what its `:ok` says.
-//! - A number and a string of its digits are the same value. In a map, absence and `""` are the same.
-//! - Operations of the process `:nemesis` are skipped, and so are keys of the map that mean nothing here.
+//! The events are interpreted as follows:
 //!
-//! A failing history is cut to its shortest failing prefix: every beginning of a linearizable history is
-//! linearizable, if what is unanswered by then counts as unknown, so halving finds where it broke.
+//! - `:ok` means that the operation took effect between its `:invoke` and this event. `:fail` means that it
+//!   certainly did not take effect.
+//! - `:info`, or a missing completion, means that the outcome is unknown. The operation may take effect at any time
+//!   after its `:invoke`, or never. Reads with an unknown outcome are ignored.
+//! - The value of a write is taken from its `:invoke`, and the value of a read from its `:ok`.
+//! - A number and the string of its digits are the same value. In the map model, an absent key equals `""`.
+//! - Events of the process `:nemesis` are skipped, and so are unknown fields.
+//!
+//! If a history fails, the report shows its shortest failing prefix. Every prefix of a linearizable history is
+//! linearizable, provided that operations still in flight at its end count as unknown. So a binary search finds the
+//! first response that cannot be explained.
 
 use crate::edn::{BadInput, Form, Reader, Syntax};
 use crate::linearizability::{Operation, Verdict, check_texts};
@@ -26,19 +32,21 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// What the store under test claims to be.
+/// The data type that the store under test claims to implement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Model {
-    /// A register, or one for each `:key`: `:read`, `:write 3`, `:cas [3 4]`; nil at first.
+    /// A register, or one register per `:key`, which is initially nil. It supports `:read`, `:write 3` and `:cas [3
+    /// 4]`.
     Register,
-    /// A map of texts: `:get`, `:put`, `:append`, with `:key` and `:value` or with `:value ["key" "value"]`.
+    /// A map of strings with `:get`, `:put` and `:append`. An event has either `:key` and `:value`, or `:value
+    /// ["key" "value"]`.
     Map,
 }
 
-/// Which object of the history; ordered as one would list them.
+/// The object that an operation accesses. Numeric keys sort numerically, and before strings.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
-    /// The only register.
+    /// The single register of a history without keys.
     Only,
     Number(i64),
     Text(String),
@@ -60,10 +68,10 @@ impl fmt::Display for Key {
     }
 }
 
-/// A value as it was printed; `None` is nil.
+/// A value as it appears in the file. `None` is nil.
 type Content = Option<String>;
 
-/// What was asked.
+/// The request of an operation.
 #[derive(Clone, Debug)]
 enum Call {
     Read,
@@ -72,29 +80,29 @@ enum Call {
     Append(String),
 }
 
-/// What came of it.
+/// The outcome of an operation.
 #[derive(Clone, Debug)]
 enum Outcome {
-    /// It happened; a read saw this.
+    /// The operation succeeded. For a read, this holds the value that it returned.
     Ok(Content),
     Failed,
     Unknown,
 }
 
-/// The point where something was recorded.
+/// The position of an event in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Point {
-    /// Which of the recorded events, from 0.
+    /// The event's zero-based index, which the search uses as its timestamp.
     event: u64,
-    /// Where in the file.
+    /// The event's line in the file.
     line: usize,
 }
 
-/// One operation: a call and, perhaps, its completion.
+/// One operation: its invocation and, if it has one, its completion.
 #[derive(Clone, Debug)]
 struct Recorded {
     process: i64,
-    /// How the file names it.
+    /// The operation's name, from the `:f` field.
     f: String,
     call: Call,
     called: Point,
@@ -102,19 +110,20 @@ struct Recorded {
 }
 
 impl Recorded {
-    /// What is known of it when the history is cut after the event `last`.
+    /// The outcome as it is known in the prefix that ends with the event `last`.
     fn outcome(&self, last: u64) -> &Outcome {
         let known = self.completed.as_ref().filter(|(at, _)| at.event <= last);
         known.map_or(&Outcome::Unknown, |(_, outcome)| outcome)
     }
 
-    /// When it was answered for sure, if not after the event `last`.
+    /// The position of the operation's `:ok`, if that is in the prefix that ends with the event `last`.
     fn answered(&self, last: u64) -> Option<Point> {
         let is_ok = matches!(self.outcome(last), Outcome::Ok(_));
         self.completed.as_ref().filter(|_| is_ok).map(|(at, _)| *at)
     }
 
-    /// As the search takes it; `None` if it tells nothing.
+    /// Converts the operation for the search. Returns `None` if it failed or is a read with an unknown outcome,
+    /// because those don't constrain the order.
     fn operation(&self, last: u64, texts: &mut Texts) -> Option<Operation> {
         let mut number = |content: &Content| -> Value { content.as_ref().map(|text| texts.number(text)) };
         let action = match (&self.call, self.outcome(last)) {
@@ -125,11 +134,11 @@ impl Recorded {
             (Call::Append(piece), _) => Action::Append(texts.number(piece)),
         };
         let answered = self.answered(last).map(|at| at.event);
-        // Who called is told from the record, not from what the search shows.
+        // Reports take the process from `Recorded`, so the search does not need to know the client.
         Some(Operation { client: 0, called: self.called.event, answered, action })
     }
 
-    /// In words, as known after the event `last`.
+    /// Describes the operation as it is known after the event `last`.
     fn describe(&self, last: u64) -> String {
         let show = |content: &Content| content.clone().map_or("nil".to_owned(), |text| format!("{text:?}"));
         let asked = match &self.call {
@@ -150,37 +159,37 @@ impl Recorded {
     }
 }
 
-/// A history that was read, key by key.
+/// A parsed history, with its operations grouped by key.
 #[derive(Clone, Debug)]
 pub struct History {
     keys: BTreeMap<Key, Vec<Recorded>>,
 }
 
-/// What was found out about a history.
+/// The result of checking a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Judgement {
     /// Every key is linearizable.
     Linearizable,
-    /// The first key that isn't, and the operations around where it fails.
+    /// A key is not linearizable. The text names the first such key and the operations around the violation.
     NotLinearizable(String),
-    /// No key is known to fail, but these aren't known to pass.
+    /// No violation was found, but the search ran out of time or memory for some keys, which the text describes.
     Unknown(String),
 }
 
-/// Steps of the search between two looks at the clock.
+/// The number of search steps between two checks of the time and memory limits.
 const STEPS: u64 = 20_000;
 
-/// What the search of one key may remember, in words of 64 bits: 1 GiB.
+/// The memory limit for the search of one key, in 64-bit words. It equals 1 GiB.
 const REMEMBERED_MAX: usize = 1 << 27;
 
-/// Operations that are shown of a failing prefix.
+/// The maximum number of operations that a report shows from a failing prefix.
 const SHOWN_MAX: usize = 24;
 
 impl History {
-    /// Reads a history.
+    /// Parses a history.
     ///
     /// # Errors
-    /// The first line that isn't understood, and what was expected there.
+    /// Returns the first line that is invalid, along with what was expected there.
     pub fn read(text: &str, model: Model) -> Result<Self, BadInput> {
         let mut reader = Reader::new(text, syntax_of(text));
         let is_vector = reader.skip('[')?;
@@ -206,7 +215,7 @@ impl History {
         }
     }
 
-    /// How many operations of how many keys, and of how many the outcome is unknown.
+    /// Returns a line with the numbers of operations, keys and unknown outcomes.
     pub fn summary(&self) -> String {
         let all = || self.keys.values().flatten();
         let unknown = all().filter(|recorded| matches!(recorded.outcome(u64::MAX), Outcome::Unknown)).count();
@@ -214,7 +223,8 @@ impl History {
         format!("operations: {count}, keys: {keys}, unknown outcomes: {unknown}")
     }
 
-    /// Judges the history, in about this time. Every key gets an equal share of what is left of it.
+    /// Checks the history within roughly the time `limit`. Each key gets an equal share of the time that remains
+    /// when its turn comes.
     pub fn judge(&self, limit: Duration) -> Judgement {
         let started = Instant::now();
         let mut undecided = Vec::new();
@@ -231,6 +241,7 @@ impl History {
                 }
             }
         }
+
         if undecided.is_empty() {
             return Judgement::Linearizable;
         }
@@ -241,10 +252,10 @@ impl History {
     }
 }
 
-/// JSON begins with a string for a key, in a vector or not.
+/// Detects the syntax. A history is JSON if the first key of its first map is a string.
 fn syntax_of(text: &str) -> Syntax {
     let trim = |text: &'_ str| text.trim_start_matches(['\u{feff}', ' ', '\t', '\r', '\n']).to_owned();
-    // The beginning is enough, and cheap to copy.
+    // Only the beginning is needed, and it is cheap to copy.
     let beginning = trim(&text.chars().take(4096).collect::<String>());
     let first = trim(beginning.strip_prefix('[').unwrap_or(&beginning));
     match first.strip_prefix('{') {
@@ -253,7 +264,8 @@ fn syntax_of(text: &str) -> Syntax {
     }
 }
 
-/// Whether what was recorded until the event `last` is linearizable, as far as time allows.
+/// Checks the prefix that ends with the event `last`. Gives up when `has_time` returns false or the memory limit is
+/// reached.
 fn verdict(calls: &[Recorded], last: u64, has_time: &dyn Fn() -> bool) -> Verdict {
     let mut texts = Texts::default();
     let until = calls.iter().filter(|recorded| recorded.called.event <= last);
@@ -261,11 +273,14 @@ fn verdict(calls: &[Recorded], last: u64, has_time: &dyn Fn() -> bool) -> Verdic
     check_texts(&operations, texts, STEPS, &mut |words| words < REMEMBERED_MAX && has_time())
 }
 
-/// The shortest failing prefix of a failing history, in words.
+/// Finds the shortest failing prefix of a history that is known to fail, and describes it.
 fn explain(calls: &[Recorded], has_time: &dyn Fn() -> bool) -> String {
     let mut answers: Vec<Point> = calls.iter().filter_map(|recorded| recorded.answered(u64::MAX)).collect();
     answers.sort_unstable();
     assert!(!answers.is_empty(), "{} operations without an answer fail", calls.len());
+
+    // Binary search over the responses. `high` only moves to a prefix that is known to fail, so an undecided prefix
+    // can make the result longer than necessary, but never wrong.
     let (mut low, mut high, mut is_shortest) = (0, answers.len() - 1, true);
     while low < high {
         let middle = low + (high - low) / 2;
@@ -281,18 +296,20 @@ fn explain(calls: &[Recorded], has_time: &dyn Fn() -> bool) -> String {
     describe(calls, answers[high], is_shortest)
 }
 
-/// A failing prefix that ends with this answer, in words.
+/// Describes the failing prefix that ends with the response `broken`.
 fn describe(calls: &[Recorded], broken: Point, is_shortest: bool) -> String {
     let last = broken.event;
     let mut prefix: Vec<&Recorded> = calls.iter().filter(|recorded| recorded.called.event <= last).collect();
     let (count, all, line) = (prefix.len(), calls.len(), broken.line);
-    // What surely didn't happen explains nothing, and a read that saw nothing neither.
+
+    // Leave out failed operations and unanswered reads, because they explain nothing.
     prefix.retain(|recorded| recorded.operation(last, &mut Texts::default()).is_some());
-    // By the last that was recorded of each, so that the broken one, which comes last, is always shown.
+    // Sort by each operation's latest event, so that the unexplained one comes last and survives the truncation.
     prefix.sort_by_key(|recorded| recorded.answered(last).unwrap_or(recorded.called));
     let left_out = prefix.len().saturating_sub(SHOWN_MAX);
     let mut shown = prefix.split_off(left_out);
     shown.sort_by_key(|recorded| recorded.called);
+
     let which = if is_shortest { "the shortest failing prefix" } else { "a failing prefix" };
     let mut text = format!("no order of its operations explains line {line}\n");
     text.push_str(&format!("{which} ends there, with {count} of {all} operations:"));
@@ -306,12 +323,12 @@ fn describe(calls: &[Recorded], broken: Point, is_shortest: bool) -> String {
     text
 }
 
-/// Puts calls and completions together.
+/// Pairs each invocation with its completion while a history is parsed.
 struct Recorder {
     model: Model,
     events: u64,
     calls: Vec<(Key, Recorded)>,
-    /// The call, by its place in `calls`, that each process waits for.
+    /// For each process, the index in `calls` of the operation that it has in flight.
     open: BTreeMap<i64, usize>,
 }
 
@@ -416,7 +433,7 @@ impl Recorder {
         Ok(())
     }
 
-    /// Which object, and the value, if there is one.
+    /// Extracts an event's key, and its value if it has one.
     fn key_and_value<'a>(&self, form: &'a Form, line: usize) -> Result<(Key, Option<&'a Form>), BadInput> {
         let value = form.get("value");
         let (key, value) = match (form.get("key"), value, self.model) {

@@ -1,6 +1,10 @@
-//! Judges histories: did every read, write and conditional write take effect at one moment between its call and its
-//! answer? ([`linearizability`]) A library of its own: it knows nothing of Floe, and nothing of it is needed to
-//! judge another store's histories ([`history`]).
+//! A linearizability checker for histories of reads, writes and conditional writes.
+//!
+//! A history is linearizable if every operation appears to take effect at a single instant between its call and its
+//! response. Floe's simulator checks its histories with [`linearizability`]. The crate does not depend on Floe, so
+//! it can also check histories that were recorded from another store, for example by Jepsen ([`history`]).
+//!
+//! In this example, a write of 7 completes before a read begins. The read must therefore return 7:
 //!
 //! ```
 //! use floe_checker::linearizability::{Action, BUDGET, Operation, Verdict, check};
@@ -11,15 +15,22 @@
 //! assert!(matches!(check(&[write, read(None)], BUDGET), Verdict::NotLinearizable { .. }));
 //! ```
 //!
+//! The modules are:
+//!
 //! ```text
-//! linearizability   operations of a key, verdicts      search      orders in which they may have taken effect
-//! model             what a key does, one by one        reductions  what makes the search tractable
-//! zones             when a value stood                 history     histories from outside, to their shortest failure
-//! edn               their languages: EDN and JSON      random_history  known-good and known-bad ones, for tests
-//! random            a seeded generator of chance
+//! linearizability   the entry points, and the types for operations and verdicts
+//! model             the sequential specification of one key
+//! search            the depth-first search for a valid order of the operations
+//! reductions        the pruning rules that keep the search tractable
+//! zones             narrows the operations' time intervals before the search
+//! history           checks recorded histories, and finds the shortest prefix that fails
+//! edn               a parser for EDN and JSON
+//! random_history    generates valid and invalid histories to test the checker
+//! random            a seeded random number generator
 //! ```
 //!
-//! Not implemented: transactions over several keys, and models other than a register and a map of texts.
+//! The checker does not support transactions over several keys. Its only models are a register and a map of
+//! strings.
 
 pub mod edn;
 pub mod history;

@@ -1,14 +1,18 @@
-//! Is a history of reads, writes and conditional writes of *one key* linearizable?
+//! Checks whether a history of reads, writes and conditional writes is linearizable.
 //!
-//! The algorithm is Wing & Gong's (1993) with Lowe's memoisation (2017): depth first over the orders in
-//! which the operations may have taken effect, remembering every configuration (set of operations that
-//! took effect, resulting value) that was seen. Linearizability is local (Herlihy & Wing 1990), so a
-//! history of many keys is checked key by key ([`check_keys`]).
+//! The algorithm is that of Wing & Gong (1993) with Lowe's memoization (2017). It searches depth first through the
+//! orders in which the operations could have taken effect. It remembers every configuration that it has visited
+//! (the set of operations that took effect and the resulting value), so it never explores one twice.
+//! Linearizability is a local property (Herlihy & Wing 1990), which means that a history of many keys can be
+//! checked one key at a time ([`check_keys`]).
 //!
-//! What keeps histories with unknown outcomes tractable is in `reductions.rs`; the search itself
-//! in `search.rs`.
+//! An operation is called *answered* if the client received its response, and *unanswered* if its outcome is
+//! unknown, for example after a timeout. An unanswered operation may take effect at any time after its call, or
+//! never. `reductions.rs` describes the rules that keep such histories tractable, and `search.rs` contains the
+//! search.
 //!
-//! The search is bounded by a budget of steps. Out of budget is [`Verdict::Unknown`], which is *not* a pass.
+//! The search can take exponential time, so it has a budget of steps. If the budget runs out, the result is
+//! [`Verdict::Unknown`], which callers must not treat as a pass.
 
 pub use crate::model::{Action, Value};
 
@@ -21,13 +25,13 @@ use std::fmt;
 /// One operation of a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Who called, for evidence only.
+    /// The client that issued the operation. It is only used in failure reports.
     pub client: u32,
-    /// When it was called.
+    /// The time of the call. All operations of a history must use the same clock.
     pub called: u64,
-    /// When it was answered; `None` = the outcome isn't known.
+    /// The time of the response, or `None` if the outcome is unknown.
     pub answered: Option<u64>,
-    /// What.
+    /// What the operation did, including its result.
     pub action: Action,
 }
 
@@ -41,30 +45,33 @@ impl fmt::Display for Operation {
     }
 }
 
-/// What the checker found.
+/// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is an order that explains every answer.
+    /// Some order of the operations explains every response.
     Linearizable,
-    /// There is none.
+    /// No order of the operations explains every response.
     NotLinearizable {
-        /// The operations around the point beyond which no order goes.
+        /// A description of the violation, such as the operations around the furthest point that the search
+        /// reached.
         evidence: String,
     },
-    /// The budget ran out before an answer was found.
+    /// The budget ran out before the search reached a result.
     Unknown,
 }
 
-/// Steps after which [`check`] gives up; a step is one operation tried.
+/// The usual budget to pass to [`check`]. One step tries one operation or backtracks once.
 pub const BUDGET: u64 = 2_000_000;
 
-/// Checks the histories of independent keys, each within `budget`; the first that isn't linearizable
-/// decides, then the first that isn't known.
+/// Checks the histories of independent keys, allowing `budget` steps for each key.
+///
+/// Returns the verdict of the first key that is not linearizable. If there is no such key, the verdict is `Unknown`
+/// if any key ran out of budget, and `Linearizable` otherwise.
 pub fn check_keys<K: fmt::Debug>(keys: &BTreeMap<K, Vec<Operation>>, budget: u64) -> Verdict {
     check_keys_while(keys, budget, &mut |_| false)
 }
 
-/// Like [`check_keys`]; `goes_on` is asked as in [`check_texts`].
+/// Like [`check_keys`], but calls `goes_on` to ask for more budget, as [`check_texts`] does.
 pub fn check_keys_while<K: fmt::Debug>(
     keys: &BTreeMap<K, Vec<Operation>>,
     budget: u64,
@@ -83,13 +90,17 @@ pub fn check_keys_while<K: fmt::Debug>(
     verdict
 }
 
-/// Checks the history of one key, which is absent at the start. Its values are mere numbers: no appends.
+/// Checks the history of one key, which is initially absent.
+///
+/// Values are opaque numbers here, so the history must not contain appends. Use `check_texts` for those.
 pub fn check(operations: &[Operation], budget: u64) -> Verdict {
     check_texts(operations, Texts::default(), budget, &mut |_| false)
 }
 
-/// Like [`check`], of values that may be appended to. Whenever `budget` steps were made, `goes_on` is asked,
-/// with the number of words that the search remembers, whether to make as many again.
+/// Like [`check`], but values may be strings from `texts`, which allows appends.
+///
+/// After every `budget` steps, the search calls `goes_on` with its approximate memory use in 64-bit words. If that
+/// returns true, the search continues for another `budget` steps. Otherwise the verdict is `Unknown`.
 pub fn check_texts(
     operations: &[Operation],
     mut texts: Texts,
@@ -100,6 +111,7 @@ pub fn check_texts(
         Ok(prepared) => prepared,
         Err(evidence) => return Verdict::NotLinearizable { evidence },
     };
+
     let mut search = Search::new(&prepared, texts, budget);
     loop {
         match search.run() {
@@ -195,7 +207,7 @@ mod tests {
         assert!(verdict_of(&[first, unknown_cas, failed]));
     }
 
-    /// Tries every order: slow and obviously right.
+    /// A brute-force reference implementation that tries every order.
     fn brute_force(left: &[Operation], value: Value, texts: &mut Texts) -> bool {
         let Some(first_answer) = left.iter().filter_map(|o| o.answered).min() else { return true };
         left.iter().enumerate().any(|(i, operation)| {
@@ -233,7 +245,7 @@ mod tests {
         assert!(yes > 500 && no > 500, "one-sided: {yes} {no}");
     }
 
-    /// Values repeat and are appended to: none of the reductions for values that are written once holds.
+    /// These histories repeat values and append to them, so the reductions for unique values don't apply.
     #[test]
     fn small_histories_of_repeated_values_agree_with_brute_force() {
         let (mut yes, mut no) = (0, 0);

@@ -1,43 +1,46 @@
-//! The sequential models: what one key does when one operation comes after the other.
+//! The sequential specification: how one key behaves when its operations run one at a time.
 //!
-//! A key holds a value or nothing. The search ([`crate::linearizability`]) knows values by
-//! number only. Where values are texts, [`Texts`] gives them their numbers, and says what number an append
-//! leaves. It also keeps the number of states small: a text that is no beginning of any text that
-//! somebody saw or expected can't be told from another such text, whatever is appended to it, so all of
-//! them are [`UNSEEN`].
+//! A key either holds a value or is absent. The search ([`crate::linearizability`]) identifies values by number.
+//! When the values are strings, [`Texts`] interns them and computes the result of an append.
+//!
+//! It also keeps the state space small. If a string is not a prefix of any string that was read or expected, no
+//! further appends can turn it into one. No operation can tell such strings apart, so they are all represented by
+//! [`UNSEEN`]. For example, if the only read returned "ab", then "a" keeps its own number, but "b" and "ba" are
+//! both `UNSEEN`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A value that was written, by number. Absence is `None`.
+/// A value, identified by its number. `None` means that the key is absent.
 pub type Value = Option<u64>;
 
-/// Every value that nobody saw or expected.
+/// Stands for all values that no operation read or expected.
 pub const UNSEEN: Value = Some(u64::MAX);
 
-/// What an operation asked and, as far as it was answered, what came of it.
+/// The request of an operation and, if it was answered, its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Answered with this value. (Unanswered reads tell nothing and don't belong in a history.)
+    /// A read that returned this value. Unanswered reads carry no information and should be left out of a history.
     Read(Value),
-    /// Sets the value whatever it was; `None` deletes.
+    /// An unconditional write. `None` deletes the key.
     Write(Value),
-    /// Sets the value to `new` if it is `expected`.
+    /// A compare-and-set, which sets the value to `new` if it is currently `expected`.
     Cas {
-        /// The value that must be there.
+        /// The value that the key must have.
         expected: Value,
-        /// The value that takes its place.
+        /// The value that replaces it.
         new: Value,
     },
-    /// A conditional write that was answered with "it isn't `expected`".
+    /// A compare-and-set that was rejected because the value was not `expected`.
     CasFailed {
-        /// The value that wasn't there.
+        /// The value that the key did not have.
         expected: Value,
     },
-    /// Puts this text, by its number in [`Texts`], at the end of the value; absence is the empty text.
+    /// Appends the string with this number in [`Texts`]. An absent key counts as the empty string.
     Append(u64),
 }
 
-/// The value after `action`, and whether it may change anything; `None` if it doesn't fit.
+/// Applies `action` to `value`. Returns the new value and whether the action is a kind of write, or `None` if the
+/// action is impossible in this state, such as a read that returned another value.
 pub(crate) fn step(value: Value, action: Action, texts: &mut Texts) -> Option<(Value, bool)> {
     match action {
         Action::Read(read) => (read == value).then_some((value, false)),
@@ -48,19 +51,19 @@ pub(crate) fn step(value: Value, action: Action, texts: &mut Texts) -> Option<(V
     }
 }
 
-/// The texts of one key's history and their numbers.
+/// Interns the strings in one key's history, so that the search can refer to them by number.
 #[derive(Clone, Debug, Default)]
 pub struct Texts {
     texts: Vec<String>,
     numbers: BTreeMap<String, u64>,
-    /// What somebody saw or expected.
+    /// The strings that some operation read or expected.
     observed: BTreeSet<String>,
-    /// What appends left so far: the search asks for the same ones over and over.
+    /// Caches the results of appends, because the search repeats the same ones many times.
     appended: BTreeMap<(Value, u64), Value>,
 }
 
 impl Texts {
-    /// The number of a text, always the same.
+    /// Returns the number of a string, and assigns one if the string is new.
     pub fn number(&mut self, text: &str) -> u64 {
         if let Some(number) = self.numbers.get(text) {
             return *number;
@@ -71,15 +74,17 @@ impl Texts {
         number
     }
 
-    /// Somebody saw or expected this value. All of this is said before the search begins.
+    /// Records that an operation read or expected this value. All such calls must precede the search.
     pub(crate) fn observe(&mut self, value: Value) {
         let text = value.and_then(|number| self.texts.get(number as usize));
         self.observed.extend(text.cloned());
     }
 
-    /// Whether this value is, or can become by appends, what somebody saw or expected.
+    /// Whether this value is a prefix of an observed string, so that zero or more appends could produce that
+    /// string.
     pub(crate) fn leads_to_observed(&self, number: u64) -> bool {
         let text = self.text(number);
+        // In sorted order, the strings that start with `text` come first among those that are not less than it.
         self.observed.range(text.to_owned()..).next().is_some_and(|first| first.starts_with(text))
     }
 
@@ -92,9 +97,11 @@ impl Texts {
         if value == UNSEEN {
             return UNSEEN;
         }
+
         if let Some(known) = self.appended.get(&(value, piece)) {
             return *known;
         }
+
         let text = format!("{}{}", value.map_or("", |number| self.text(number)), self.text(piece));
         let number = (!text.is_empty()).then(|| self.number(&text));
         let after = if number.is_none_or(|number| self.leads_to_observed(number)) { number } else { UNSEEN };

@@ -1,8 +1,8 @@
-//! The only source of chance: xoshiro256** seeded by splitmix64, written out here so that a seed means the
-//! same run with every version of every dependency.
+//! The random number generator of the simulator and the checker's tests: xoshiro256**, seeded by splitmix64.
 //!
-//! Each part of the simulator forks its own generator ([`Random::fork`]), so that one more draw in one part
-//! doesn't change what the others draw.
+//! It is implemented here so that a seed reproduces the same run regardless of the versions of dependencies. Each
+//! component of the simulator has its own generator ([`Random::fork`]), so adding a draw to one component does not
+//! change the numbers that the others get.
 
 /// One step of splitmix64.
 fn splitmix64(state: &mut u64) -> u64 {
@@ -13,25 +13,25 @@ fn splitmix64(state: &mut u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// A deterministic generator of chance.
+/// A deterministic pseudorandom number generator.
 #[derive(Clone, Debug)]
 pub struct Random {
     state: [u64; 4],
 }
 
 impl Random {
-    /// The generator of a seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
         let mut mix = seed;
         Self { state: std::array::from_fn(|_| splitmix64(&mut mix)) }
     }
 
-    /// A generator that is independent of what this one draws from now on.
+    /// Creates a generator whose output is independent of later draws from this one.
     pub fn fork(&mut self) -> Self {
         Self::new(self.next_u64())
     }
 
-    /// Next 64 bits.
+    /// Returns the next 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
         let [a, b, c, d] = &mut self.state;
         let drawn = b.wrapping_mul(5).rotate_left(7).wrapping_mul(9);
@@ -45,7 +45,7 @@ impl Random {
         drawn
     }
 
-    /// Uniform in `0..bound`.
+    /// Returns a uniformly distributed number in `0..bound`.
     ///
     /// # Panics
     /// If `bound` is 0.
@@ -55,7 +55,7 @@ impl Random {
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// Uniform in `low..=high`.
+    /// Returns a uniformly distributed number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         assert!(low <= high, "an empty range {low}..={high}");
         match (high - low).checked_add(1) {
@@ -64,43 +64,45 @@ impl Random {
         }
     }
 
-    /// Uniform in `0..bound`, as an index.
+    /// Returns a uniformly distributed index in `0..bound`.
     pub fn index(&mut self, bound: usize) -> usize {
         self.below(bound as u64) as usize
     }
 
-    /// True in `ppm` of a million cases.
+    /// Returns true with a probability of `ppm` parts per million.
     pub fn chance_ppm(&mut self, ppm: u64) -> bool {
         self.below(1_000_000) < ppm
     }
 
-    /// True in `percent` of a hundred cases.
+    /// Returns true with a probability of `percent` in 100.
     pub fn percent(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    /// True in one case of `n`.
+    /// Returns true with a probability of 1 in `n`.
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 
-    /// One of `choices`.
+    /// Picks a random element of `choices`.
     ///
     /// # Panics
-    /// If there is none.
+    /// If `choices` is empty.
     pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
         &choices[self.index(choices.len())]
     }
 
-    /// Mostly up to `usual`, in one case of four up to twice that, in one of sixteen up to four times
-    /// and so on, up to 32 times: long tails without floating point, whose functions differ between
-    /// platforms.
+    /// Returns a number from a long-tailed distribution.
+    ///
+    /// The result is usually at most `usual`. It is doubled at least once in a quarter of the cases, at least twice
+    /// in a sixteenth, and so on, up to a factor of 32. This avoids floating-point functions, whose results differ
+    /// between platforms.
     pub fn skewed(&mut self, usual: u64) -> u64 {
         let doublings = (self.next_u64().trailing_zeros() / 2).min(5);
         self.between(0, usual) << doublings
     }
 
-    /// Brings `items` into a drawn order.
+    /// Shuffles `items` into a random order.
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
             items.swap(last, self.index(last + 1));

@@ -1,33 +1,33 @@
-//! Random histories whose verdict is known beforehand, to check the checker.
+//! Generates random histories whose verdict is known in advance, in order to test the checker.
 //!
-//! [`draw`] executes a real, sequential store: each operation takes effect at a drawn moment between its call
-//! and its answer, so the history is linearizable by construction. [`spoil`] then changes one answer such
-//! that a short argument shows it wrong, whatever the other operations did; every argument rests on
-//! values being written only once.
+//! [`draw`] runs operations against a sequential store. Each one takes effect at a random instant between its call
+//! and its response, so the history is linearizable by construction. [`spoil`] then changes one response in a way
+//! that is provably wrong, whatever the other operations did. These proofs rely on each value being written only
+//! once.
 
 use crate::linearizability::Operation;
 use crate::model::{Action, Value};
 use crate::random::Random;
 use std::collections::BTreeMap;
 
-/// What a history is like.
+/// The parameters of a generated history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shape {
-    /// Operations, over all keys.
+    /// The total number of operations on all keys.
     pub operations: u64,
-    /// Clients, each with one operation at a time.
+    /// The number of clients. Each waits for one operation at a time.
     pub clients: u32,
-    /// Keys, each used about equally.
+    /// The number of keys. They are chosen uniformly.
     pub keys: u32,
-    /// Of a hundred writes, how many are never answered.
+    /// The percentage of operations that are never answered. All of those are writes.
     pub unknown_percent: u64,
 }
 
 impl Shape {
-    /// A drawn shape of at most so many operations and clients: every fourth has as many of both.
+    /// Picks random parameters within the given limits. A quarter of the results use both maximums.
     ///
     /// # Panics
-    /// If either bound is 0.
+    /// If either limit is 0.
     pub fn draw(random: &mut Random, operations_max: u64, clients_max: u32) -> Self {
         let is_largest = random.percent(25);
         let operations = if is_largest { operations_max } else { random.between(1, operations_max) };
@@ -37,28 +37,29 @@ impl Shape {
     }
 }
 
-/// How a history was made wrong.
+/// The kind of violation that was injected into a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Spoilt {
-    /// A read sees what nobody wrote.
+    /// A read returns a value that was never written.
     ThinAir,
-    /// A read sees what was only written after its answer.
+    /// A read returns a value whose write began only after the read had completed.
     Future,
-    /// A read sees a value whose write was followed by another one, both before its call.
+    /// A read returns a value that had been overwritten before the read began.
     Stale,
-    /// Of three reads one after the other, the third sees what the first saw and the second did not.
+    /// Three consecutive reads return A, B and then A again.
     BackAgain,
-    /// Two conditional writes succeed on one value.
+    /// Two conditional writes that expect the same value both succeed.
     TwoWinners,
 }
 
 impl Spoilt {
-    /// Every way.
+    /// All kinds of violation.
     pub const ALL: [Self; 5] = [Self::ThinAir, Self::Future, Self::Stale, Self::BackAgain, Self::TwoWinners];
 }
 
-/// A linearizable history, key by key, each in the order in which operations took effect.
+/// Generates a linearizable history. Each key's operations are listed in the order in which they took effect.
 pub fn draw(random: &mut Random, shape: Shape) -> BTreeMap<u32, Vec<Operation>> {
+    // First choose when each operation is called, takes effect and is answered. Its action is filled in below.
     let mut free_at = vec![0; shape.clients as usize];
     let mut planned = Vec::with_capacity(shape.operations as usize);
     for number in 0..shape.operations {
@@ -68,7 +69,7 @@ pub fn draw(random: &mut Random, shape: Shape) -> BTreeMap<u32, Vec<Operation>> 
         let takes = if is_answered { 40 } else { 1_000 };
         let effect = called + random.between(0, takes);
         let answered = is_answered.then(|| effect + random.between(0, 40));
-        // Who gets no answer gives up after a while and goes on.
+        // A client that gets no response times out and starts its next operation.
         free_at[client] = answered.unwrap_or(called + 60) + 1;
         planned.push((
             effect,
@@ -76,6 +77,8 @@ pub fn draw(random: &mut Random, shape: Shape) -> BTreeMap<u32, Vec<Operation>> 
             Operation { client: client as u32, called, answered, action: Action::Read(None) },
         ));
     }
+
+    // Then execute the operations in the order in which they take effect.
     planned.sort_unstable_by_key(|(effect, number, _)| (*effect, *number));
     let mut keys: BTreeMap<u32, Key> = BTreeMap::new();
     for (_, number, operation) in planned {
@@ -89,13 +92,13 @@ pub fn draw(random: &mut Random, shape: Shape) -> BTreeMap<u32, Vec<Operation>> 
 #[derive(Default)]
 struct Key {
     value: Value,
-    /// What was ever there, the newest last.
+    /// Every value that the key has been changed to, with the newest last.
     values: Vec<Value>,
     history: Vec<Operation>,
 }
 
 impl Key {
-    /// Lets a drawn operation take effect; `number` is the value if it writes one.
+    /// Chooses a random action for the operation and executes it. If it writes a value, that value is `number`.
     fn execute(&mut self, random: &mut Random, number: u64, mut operation: Operation) {
         let is_answered = operation.answered.is_some();
         let new = (!random.percent(20)).then_some(number);
@@ -115,7 +118,8 @@ impl Key {
                 }
             }
         };
-        // Without an answer, it may as well never happen.
+
+        // An unanswered operation may also never take effect.
         let happens = is_answered || random.percent(50);
         let after = match operation.action {
             Action::Write(new) if happens => new,
@@ -126,11 +130,13 @@ impl Key {
             self.value = after;
             self.values.push(after);
         }
+
         self.history.push(operation);
     }
 }
 
-/// Makes a history wrong in a drawn way and at a drawn place; `None` if no answer can be made wrong.
+/// Injects one violation of a random kind at a random position. Returns `None` if the history offers no opportunity
+/// for any kind.
 pub fn spoil(random: &mut Random, keys: &mut BTreeMap<u32, Vec<Operation>>) -> Option<Spoilt> {
     let mut ways = Spoilt::ALL;
     random.shuffle(&mut ways);
@@ -148,12 +154,12 @@ pub fn spoil(random: &mut Random, keys: &mut BTreeMap<u32, Vec<Operation>>) -> O
     None
 }
 
-/// An answer that can't be right in place of the one that was given: which operation, and its new action.
+/// Finds a way to inject this kind of violation. Returns the index of the operation to change and its new action.
 fn wrong_answer(random: &mut Random, history: &[Operation], way: Spoilt) -> Option<(usize, Action)> {
     let is_read = |at: &usize| matches!(history[*at].action, Action::Read(_));
     let mut reads: Vec<usize> = (0..history.len()).filter(is_read).collect();
     random.shuffle(&mut reads);
-    // The search is quadratic at the least, and a few places are as good as all.
+    // Each attempt scans the history, so trying all reads would take quadratic time. A few are enough.
     reads.truncate(20);
     reads.into_iter().find_map(|at| {
         let read = &history[at];
@@ -167,7 +173,7 @@ fn wrong_answer(random: &mut Random, history: &[Operation], way: Spoilt) -> Opti
     })
 }
 
-/// The value that an operation writes for sure, if it takes effect.
+/// The value that an operation writes if it takes effect.
 fn written(operation: &Operation) -> Value {
     match operation.action {
         Action::Write(new) | Action::Cas { new, .. } => new,
@@ -180,12 +186,13 @@ fn precedes(first: &Operation, second: &Operation) -> bool {
     first.answered.is_some_and(|answered| answered < second.called)
 }
 
+/// Returns the value of the earliest write that was called after the read had been answered.
 fn future(history: &[Operation], read: &Operation) -> Option<u64> {
     let later = history.iter().filter(|later| precedes(read, later) && written(later).is_some());
     later.min_by_key(|later| later.called).and_then(written)
 }
 
-/// The last value that was surely overwritten before the read was called.
+/// Returns a recent value that had certainly been overwritten before the read was called.
 fn stale(history: &[Operation], read: &Operation) -> Option<u64> {
     let changes = |operation: &&Operation| matches!(operation.action, Action::Write(_) | Action::Cas { .. });
     let before = |than: &Operation, all: &dyn Fn(&Operation) -> bool| {
@@ -197,7 +204,7 @@ fn stale(history: &[Operation], read: &Operation) -> Option<u64> {
     written(&before(&overwriting, &|earlier| written(earlier).is_some())?)
 }
 
-/// What a read saw before another read, itself before this one, saw something else.
+/// Returns a value A such that two consecutive reads before `third` returned A and then something else.
 fn back_again(history: &[Operation], third: &Operation) -> Option<u64> {
     let last_read_before = |than: &Operation, sees: &dyn Fn(Value) -> bool| {
         let reads = history.iter().filter_map(|read| match read.action {
@@ -210,6 +217,7 @@ fn back_again(history: &[Operation], third: &Operation) -> Option<u64> {
     last_read_before(second, &|value| value.is_some() && value != seen)?.1
 }
 
+/// Changes one successful conditional write so that it expects the same value as another one.
 fn two_winners(random: &mut Random, history: &[Operation]) -> Option<(usize, Action)> {
     let wins = |(at, operation): (usize, &Operation)| match operation.action {
         Action::Cas { expected, new } if operation.answered.is_some() => Some((at, expected, new)),

@@ -1,41 +1,51 @@
-//! What makes the search of a history with unknown outcomes tractable.
+//! The reductions that keep the search tractable, and the preprocessing that they need.
 //!
-//! An operation without an answer may take effect at any time after its call, or never. The
-//! reductions that keep such histories tractable are exact, none guesses. Before the search:
-//! - intervals shrink to what the values seen in between allow ([`crate::zones`]), which also gives an
-//!   unanswered write whose value was seen a bound, so that it becomes an ordinary operation;
-//! - values that nobody ever saw or expected are all alike, and so are operations that differ only in such a value.
+//! An unanswered operation may take effect at any time after its call, or never, so each one multiplies the number
+//! of possible orders. All of the following reductions are exact: none of them can change the verdict.
 //!
-//! In the search ([`crate::search`]):
-//! - a value that only one operation writes and that somebody who hasn't taken effect yet must see is not
-//!   overwritten: it never comes back;
-//! - an operation that changes nothing and fits is taken at once, without an alternative;
-//! - of operations that are alike and may come next, the one that is answered first comes first (in any order that
-//!   explains the answers, the two can change places), and of unanswered ones the one that was called first;
-//! - an unanswered operation takes effect only where something fits at once that didn't before: otherwise it
-//!   is overwritten unseen, and the order without it is as good;
-//! - which of the unanswered conditional writes took effect is forgotten when what they expect can't come back.
+//! Two are applied before the search:
+//!
+//! - Each operation's time interval is narrowed to what the observed values allow ([`crate::zones`]). If a read
+//!   returned the value of an unanswered write, this also gives the write a deadline, which turns it into an
+//!   ordinary answered operation.
+//! - All values that were never read or expected are treated as one value. Operations that differ only in such a
+//!   value become identical.
+//!
+//! The others prune the search ([`crate::search`]):
+//!
+//! - A value that is written only once can never come back. So it is not overwritten while a remaining operation
+//!   still needs to observe it.
+//! - An operation that changes nothing and is consistent with the current value is linearized immediately, and no
+//!   alternative is tried.
+//! - If several identical operations could come next, only the one with the earliest response is tried, because
+//!   they can be swapped in any valid order. Among identical unanswered operations, the one with the earliest call
+//!   is tried.
+//! - An unanswered operation is linearized only where it could enable another operation. Otherwise its value would
+//!   be overwritten without being observed, and leaving the operation out works just as well.
+//! - The memoized configuration omits unanswered conditional writes whose expected value cannot come back, because
+//!   it no longer matters which of them took effect.
 
 use crate::linearizability::Operation;
 use crate::model::{Action, Texts, UNSEEN, Value};
 use crate::zones::narrow;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Operations in order of their calls, unanswered ones apart.
+/// A history that is ready for the search. The answered operations are sorted by the time of their calls.
 #[derive(Debug)]
 pub(crate) struct Prepared {
     pub(crate) answered: Vec<Operation>,
-    /// Groups of unanswered operations that are all alike, each in order of calls: first those that fit any value,
-    /// then conditional writes in order of what they expect.
+    /// The unanswered operations, in groups of identical ones that are each sorted by call time. Unconditional
+    /// writes and appends come first, followed by conditional writes in order of their expected value. The search
+    /// relies on this order for its binary searches.
     pub(crate) unanswered: Vec<Vec<Operation>>,
     /// Values that may have been written more than once.
     pub(crate) repeated: Repeated,
 }
 
-/// Which values can come back after they were overwritten.
+/// The set of values that can reappear after they have been overwritten.
 #[derive(Debug, Default)]
 pub(crate) struct Repeated {
-    /// Any: with appends, one text can be put together in many ways.
+    /// Whether every value can. This is the case with appends, because a string can be assembled in many ways.
     all: bool,
     values: BTreeSet<u64>,
 }
@@ -55,7 +65,7 @@ impl Repeated {
         repeated
     }
 
-    /// Whether any can, because there are appends.
+    /// Whether the history has appends, so that any value can reappear.
     pub(crate) fn any(&self) -> bool {
         self.all
     }
@@ -65,7 +75,7 @@ impl Repeated {
     }
 }
 
-/// What somebody saw or expected.
+/// Returns the values that some operation read or expected.
 fn observations(operations: &[Operation]) -> BTreeSet<u64> {
     let observed = operations.iter().filter_map(|operation| match operation.action {
         Action::Read(value) => value.filter(|_| operation.answered.is_some()),
@@ -75,26 +85,32 @@ fn observations(operations: &[Operation]) -> BTreeSet<u64> {
     observed.collect()
 }
 
-/// Narrows intervals, makes alike what can't be told apart, and sets unanswered operations apart.
+/// Prepares a history for the search: narrows the intervals, merges indistinguishable values, and groups the
+/// unanswered operations.
 ///
 /// # Errors
-/// Why there can't be any order, if that is plain.
+/// Returns a description of the violation if narrowing already proves that the history is not linearizable.
 pub(crate) fn prepare(operations: &[Operation], texts: &mut Texts) -> Result<Prepared, String> {
     let observed = observations(operations);
     let repeated = Repeated::of(operations);
     let mut operations = operations.to_vec();
+
+    // Narrowing relies on values that are written only once, so it is skipped when there are appends.
     if repeated.all {
         observed.iter().for_each(|number| texts.observe(Some(*number)));
     } else {
         narrow(&mut operations, &repeated.values)?;
     }
+
     let is_observed = |number: u64| match repeated.all {
         true => texts.leads_to_observed(number),
         false => observed.contains(&number),
     };
     let canonical = |value: Value| if value.is_none_or(is_observed) { value } else { UNSEEN };
+
     let mut prepared =
         Prepared { answered: Vec::new(), unanswered: Vec::new(), repeated: Repeated::default() };
+    // The first element of the key produces the order that `Prepared::unanswered` documents.
     let mut groups: BTreeMap<(u8, Value, Value), Vec<Operation>> = BTreeMap::new();
     for mut operation in operations {
         let new = match &mut operation.action {
@@ -116,6 +132,7 @@ pub(crate) fn prepare(operations: &[Operation], texts: &mut Texts) -> Result<Pre
             (None, Action::Read(_) | Action::CasFailed { .. }) => {}
         }
     }
+
     prepared.answered.sort_by_key(|operation| operation.called);
     prepared.unanswered = groups.into_values().collect();
     prepared.repeated = repeated;
@@ -123,7 +140,8 @@ pub(crate) fn prepare(operations: &[Operation], texts: &mut Texts) -> Result<Pre
     Ok(prepared)
 }
 
-/// The value that an answered operation must see, if it isn't absence.
+/// The value that an action must observe in order to succeed. Returns `None` if it needs no particular value, or
+/// needs the key to be absent.
 pub(crate) fn seen_by(action: Action) -> Option<u64> {
     match action {
         Action::Read(seen) | Action::Cas { expected: seen, .. } => seen,

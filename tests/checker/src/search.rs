@@ -1,91 +1,110 @@
-//! The search of [`crate::linearizability`]: depth first over the orders in which operations may
-//! have taken effect, never twice from the same configuration.
+//! The depth-first search behind [`crate::linearizability`].
 //!
-//! Calls and answers stand in one doubly linked list in order of time, as Lowe has it: what may come next, what is
-//! *open*, was called before the first answer in the list, and taking an operation unlinks both of its ends.
+//! The search builds a linearization one operation at a time, and backtracks when it is stuck. It memoizes each
+//! configuration (the linearized operations and the resulting value), so it never explores one twice.
+//! `reductions.rs` lists the pruning rules.
 //!
-//! In which order the choices are tried decides how far a wrong one leads. The first answer in the list is the
-//! next deadline: what writes the value that its operation must see is tried first, then what is answered
-//! soonest, then what was never answered.
+//! Following Lowe, the calls and responses of all answered operations are kept in one doubly linked list in
+//! chronological order. An operation is *open* if its call precedes the first response in the list. Only an open
+//! operation may be linearized next, because any other must wait for the operation with that response. To *take* an
+//! operation is to linearize it, which unlinks its call and its response. For example:
+//!
+//! ```text
+//! call A, call B, response A, call C, response B, response C    A and B are open
+//! call B, call C, response B, response C                        after taking A, B and C are open
+//! ```
+//!
+//! The order in which choices are tried determines how much work a wrong choice wastes. The first response in the
+//! list is the next deadline. So the search first tries the operations that write the value that this operation
+//! must observe. It then tries the other answered operations, earliest response first, and finally the unanswered
+//! ones.
 
 use crate::linearizability::{Operation, Verdict};
 use crate::model::{Action, Texts, Value, step};
 use crate::reductions::{Prepared, seen_by};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One end of an answered operation, in a doubly linked list in order of time.
+/// A node of the linked list: either the call or the response of an answered operation.
 #[derive(Clone, Copy, Debug)]
 struct End {
     operation: usize,
-    /// The other end if this is the call; `None` if this is the answer.
+    /// For a call, the index of the matching response. For a response, `None`.
     answer: Option<usize>,
     before: usize,
     after: usize,
 }
 
-/// What the search may take next, in the order in which it is tried.
+/// An operation that the search may take next. Choices are tried in the derived sort order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Choice {
-    /// Whether it does not write the value that the next deadline waits for.
+    /// False if the operation writes the value that is needed by the next deadline, which makes it sort first.
     is_idle: bool,
     candidate: Candidate,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Candidate {
-    /// The answered operation whose answer is this end of the list.
+    /// The answered operation whose response has this index in the list.
     Answered(usize),
     /// The next unanswered operation of this group.
     Group(usize),
 }
 
-/// One operation that was taken.
+/// An entry of the backtracking stack.
 #[derive(Clone, Copy, Debug)]
 struct Taken {
     choice: Choice,
     value_before: Value,
-    /// Whether there can be an alternative to it.
+    /// Whether the operation is a write. Only writes have alternatives that must be tried when backtracking.
     changes: bool,
 }
 
-/// Which operations took effect, and the value they left: answered ones as so many words of bits above a
-/// prefix of full words, then the counters of those groups of unanswered ones that matter later.
+/// The memoization key, as `(full_words, length, words, value)`.
+///
+/// The taken answered operations form a bit set. Its leading all-ones words are only counted, in `full_words`, and
+/// the next `length` words are at the start of `words`. The rest of `words` holds a `(group, count)` pair for each
+/// counted group of unanswered operations that has been used.
 type Configuration = (usize, usize, Vec<u64>, Value);
 
+/// The state of one search, which can be paused and resumed.
 pub(crate) struct Search<'a> {
     history: &'a Prepared,
     texts: Texts,
     ends: Vec<End>,
-    /// The end that is an answered operation's call.
+    /// For each answered operation, the index of its call in `ends`.
     calls: Vec<usize>,
+    /// The bit set of the answered operations that have been taken.
     bits: Vec<u64>,
+    /// The number of leading words in `bits` that are all ones.
     full_words: usize,
+    /// For each group of unanswered operations, how many have been taken.
     used: Vec<usize>,
-    /// Groups whose counter matters later. That of conditional writes of a value that can't come back doesn't:
-    /// once one of them was used, none fits any more.
+    /// The groups whose count is part of the configuration. Conditional writes that expect a value that is written
+    /// only once are left out, because after one of them has replaced that value, none can apply again.
     counted: Vec<usize>,
     value: Value,
     taken: Vec<Taken>,
     answered_left: usize,
-    /// For each value that can't come back, how many operations that haven't taken effect must see it.
+    /// For each value that is written only once, the number of remaining operations that must observe it.
     wanted: BTreeMap<u64, usize>,
     seen: BTreeSet<Configuration>,
-    /// Words of 64 bits in `seen`, about.
+    /// The approximate size of `seen`, in 64-bit words.
     remembered: usize,
     /// Steps left before the search pauses.
     budget: u64,
-    /// Where it goes on; `None` = it gives back.
+    /// The choice to try next, or `None` to backtrack.
     next: Option<Choice>,
-    /// The least number of answered operations that were ever left, and the answer that blocked there.
+    /// The furthest point reached, for the failure report: the smallest number of answered operations that
+    /// remained, and the operation with the next deadline at that point.
     best: (usize, usize),
 }
 
 /// Index of the list's head.
 const HEAD: usize = 0;
-/// After the last end.
+/// The null link, which marks the end of the list.
 const NONE: usize = usize::MAX;
 
-/// The value that a group of unanswered operations expects, if it is one of conditional writes.
+/// The value that a group of unanswered conditional writes expects, or `None` for any other group.
 fn expected_by(group: &[Operation]) -> Option<Value> {
     match group[0].action {
         Action::Cas { expected, .. } => Some(expected),
@@ -93,8 +112,10 @@ fn expected_by(group: &[Operation]) -> Option<Value> {
     }
 }
 
-/// Calls and answers as a list, and where each operation's call is in it. At equal times calls come first: the
-/// operations then overlap, which forbids less.
+/// Builds the linked list, and returns it with the index of each operation's call.
+///
+/// When times are equal, calls sort before responses. The operations then count as concurrent, which is the more
+/// permissive interpretation.
 fn list(history: &Prepared) -> (Vec<End>, Vec<usize>) {
     let count = history.answered.len();
     let mut order: Vec<(u64, bool, usize)> = Vec::with_capacity(2 * count);
@@ -104,6 +125,7 @@ fn list(history: &Prepared) -> (Vec<End>, Vec<usize>) {
         order.push((answered, true, number));
     }
     order.sort_unstable();
+
     let mut ends = vec![End { operation: NONE, answer: None, before: NONE, after: NONE }];
     let mut calls = vec![NONE; count];
     for (_, is_answer, operation) in order {
@@ -120,7 +142,7 @@ fn list(history: &Prepared) -> (Vec<End>, Vec<usize>) {
 }
 
 impl<'a> Search<'a> {
-    /// Nothing has taken effect yet; it may make `budget` steps.
+    /// Creates a search in which no operation has been taken yet, with a budget of `budget` steps.
     pub(crate) fn new(history: &'a Prepared, texts: Texts, budget: u64) -> Self {
         let count = history.answered.len();
         let (ends, calls) = list(history);
@@ -129,10 +151,12 @@ impl<'a> Search<'a> {
         for value in seen.filter(|value| !history.repeated.contains(*value)) {
             *wanted.entry(value).or_default() += 1;
         }
+
         let matters = |group: &usize| match expected_by(&history.unanswered[*group]) {
             None | Some(None) => true,
             Some(Some(value)) => history.repeated.contains(value),
         };
+
         let mut search = Self {
             history,
             texts,
@@ -158,13 +182,17 @@ impl<'a> Search<'a> {
         search
     }
 
-    /// Goes on until there is a verdict, or [`Verdict::Unknown`] when the budget is spent.
+    /// Runs until it has a verdict, or returns [`Verdict::Unknown`] when the budget is spent.
+    ///
+    /// The search succeeds as soon as all answered operations are taken, because unanswered ones are optional.
     pub(crate) fn run(&mut self) -> Verdict {
         while self.answered_left > 0 {
             if self.budget == 0 {
                 return Verdict::Unknown;
             }
             self.budget -= 1;
+
+            // When no choice is left, backtrack. If there is nothing to undo, every order has failed.
             let Some(choice) = self.next else {
                 let Some(taken) = self.give_back() else {
                     return Verdict::NotLinearizable { evidence: self.evidence() };
@@ -172,6 +200,7 @@ impl<'a> Search<'a> {
                 self.next = self.choice_after(Some(taken));
                 continue;
             };
+
             let is_taken = match choice.candidate {
                 Candidate::Answered(answer) => self.try_answered(choice, answer),
                 Candidate::Group(group) => self.try_group(choice, group),
@@ -185,23 +214,26 @@ impl<'a> Search<'a> {
         Verdict::Linearizable
     }
 
-    /// Words of 64 bits that it remembers, about.
+    /// The approximate size of the memoization table, in 64-bit words.
     pub(crate) fn remembered(&self) -> usize {
         self.remembered
     }
 
-    /// Lets it make so many steps from here on.
+    /// Sets the remaining budget, so that a paused search can continue.
     pub(crate) fn allow(&mut self, budget: u64) {
         self.budget = budget;
     }
 
-    /// Where to go on after something took effect: an open operation that fits and changes nothing; else the
-    /// first choice of all.
+    /// Returns the first choice to try after taking an operation.
+    ///
+    /// An open operation that changes nothing and is consistent with the current value is preferred, because taking
+    /// it cannot rule out any order.
     fn next(&mut self) -> Option<Choice> {
         let blocking = self.blocking();
         if self.answered_left < self.best.0 {
             self.best = (self.answered_left, self.ends[blocking].operation);
         }
+
         let mut end = self.ends[HEAD].after;
         while let Some(answer) = self.ends[end].answer {
             let action = self.history.answered[self.ends[end].operation].action;
@@ -213,14 +245,17 @@ impl<'a> Search<'a> {
         self.choice_after(None)
     }
 
-    /// The first choice of what changes something, or the one after this.
+    /// Returns the write to try after `last`, or the first one if `last` is `None`.
     fn choice_after(&self, last: Option<Choice>) -> Option<Choice> {
         let next_deadline = self.history.answered[self.ends[self.blocking()].operation].action;
         let needed = match next_deadline {
             Action::Read(seen) | Action::Cas { expected: seen, .. } => Some(seen),
             Action::Write(_) | Action::CasFailed { .. } | Action::Append(_) => None,
         };
+
         let answered = self.open().map(|(answer, action)| (Candidate::Answered(answer), action));
+        // A value that is written only once must not be overwritten while a remaining operation needs to observe
+        // it. A conditional write is itself one of the observers, so only the others can block it.
         let (is_wanted, is_wanted_by_others) = (self.is_wanted(0), self.is_wanted(1));
         let groups = self.fitting_groups().filter(|_| !is_wanted);
         let groups = groups.map(|at| (Candidate::Group(at), self.history.unanswered[at][0].action));
@@ -237,7 +272,7 @@ impl<'a> Search<'a> {
         choices.filter(|choice| last.is_none_or(|last| *choice > last)).min()
     }
 
-    /// What may come next of the answered operations: the ends that are their answers, and what they do.
+    /// Iterates over the open operations, yielding the index of each one's response and its action.
     fn open(&self) -> impl Iterator<Item = (usize, Action)> {
         let ends = std::iter::successors(Some(self.ends[HEAD].after), |end| Some(self.ends[*end].after));
         ends.map_while(|end| {
@@ -246,7 +281,7 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Groups whose operations fit the present value.
+    /// Iterates over the groups of unanswered operations that can apply to the current value.
     fn fitting_groups(&self) -> impl Iterator<Item = usize> {
         let groups = &self.history.unanswered;
         let unconditional = groups.partition_point(|group| expected_by(group).is_none());
@@ -255,21 +290,25 @@ impl<'a> Search<'a> {
         (0..unconditional).chain(conditional)
     }
 
-    /// Tries the operation with this answer; whether it was taken.
+    /// Tries to take the answered operation with this response, and returns whether it did.
     fn try_answered(&mut self, choice: Choice, answer: usize) -> bool {
         let operation = self.ends[answer].operation;
         let action = self.history.answered[operation].action;
         let Some((value, changes)) = step(self.value, action, &mut self.texts) else { return false };
-        // Of open operations that are alike, the one that is answered first comes first.
+
+        // Identical open operations are interchangeable, so only the one with the earliest response is tried.
         let is_later_alike = || self.open().any(|(other, alike)| other < answer && alike == action);
         if changes && is_later_alike() {
             return false;
         }
+
+        // Skip a configuration that has been explored before.
         self.flip(operation);
         if changes && !self.is_new(value) {
             self.flip(operation);
             return false;
         }
+
         self.taken.push(Taken { choice, value_before: self.value, changes });
         self.value = value;
         self.unlink(self.calls[operation]);
@@ -279,18 +318,21 @@ impl<'a> Search<'a> {
         true
     }
 
-    /// Tries the next unanswered operation of a group; whether it was taken.
+    /// Tries to take the next unanswered operation of a group, and returns whether it did.
     fn try_group(&mut self, choice: Choice, group: usize) -> bool {
         let Some(operation) = self.history.unanswered[group].get(self.used[group]) else { return false };
+        // The operation can't come next if it was called after the next deadline.
         let blocking = self.history.answered[self.ends[self.blocking()].operation];
         if operation.called > blocking.answered.unwrap_or(u64::MAX) {
             return false;
         }
+
         let stepped = step(self.value, operation.action, &mut self.texts);
         let stepped = stepped.filter(|(value, _)| *value != self.value);
         let Some((value, _)) = stepped.filter(|(value, _)| self.explains(*value, operation.action)) else {
             return false;
         };
+
         self.used[group] += 1;
         if !self.is_new(value) {
             self.used[group] -= 1;
@@ -301,13 +343,15 @@ impl<'a> Search<'a> {
         true
     }
 
-    /// Whether an unanswered operation that leaves `value` can be of any use now: something open must fit
-    /// then that doesn't now. Were it overwritten at once, it could as well never take effect. Nor is it
-    /// needed while an answered one that is alike is open, which must take effect anyhow.
+    /// Whether it is useful to take an unanswered operation that produces `value` now.
+    ///
+    /// It is only useful if another operation can then apply. If its value were overwritten immediately, it might
+    /// as well never take effect. It is also unnecessary while an identical answered operation is open, because
+    /// that one has to be taken anyway.
     fn explains(&self, value: Value, action: Action) -> bool {
         let groups = &self.history.unanswered;
         let is_expected = groups.binary_search_by(|group| expected_by(group).cmp(&Some(value))).is_ok();
-        // Appends fit everywhere and tell all values apart.
+        // An append can apply to any value, and its result depends on that value.
         let mut fits = is_expected || self.history.repeated.any();
         for (_, open) in self.open() {
             if open == action {
@@ -322,7 +366,8 @@ impl<'a> Search<'a> {
         fits
     }
 
-    /// Takes back the last operation that had alternatives, and answers which it was.
+    /// Backtracks: undoes operations up to and including the most recent write, and returns that write's choice.
+    /// Returns `None` if there is no write to undo.
     fn give_back(&mut self) -> Option<Choice> {
         loop {
             let Taken { choice, value_before, changes } = self.taken.pop()?;
@@ -330,6 +375,7 @@ impl<'a> Search<'a> {
             match choice.candidate {
                 Candidate::Answered(answer) => {
                     let operation = self.ends[answer].operation;
+                    // Relink in the reverse order of unlinking, so that the nodes' own links are still valid.
                     self.link(answer);
                     self.link(self.calls[operation]);
                     self.flip(operation);
@@ -344,12 +390,12 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether more than `by` operations must still see the present value.
+    /// Whether more than `by` remaining operations must observe the current value.
     fn is_wanted(&self, by: usize) -> bool {
         self.value.and_then(|value| self.wanted.get(&value)).is_some_and(|wanted| *wanted > by)
     }
 
-    /// Counts an operation that takes effect, or gives it back, among those that must see a value.
+    /// Updates `wanted` when an operation is taken (`takes_effect` is true) or undone.
     fn count_wanted(&mut self, operation: usize, takes_effect: bool) {
         let value = seen_by(self.history.answered[operation].action);
         if let Some(wanted) = value.and_then(|value| self.wanted.get_mut(&value)) {
@@ -357,7 +403,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The first answer in the list: its operation is the next that must take effect.
+    /// Returns the first response in the list, which is the next deadline.
     fn blocking(&self) -> usize {
         let mut end = self.ends[HEAD].after;
         while self.ends[end].answer.is_some() {
@@ -366,6 +412,7 @@ impl<'a> Search<'a> {
         end
     }
 
+    /// Removes a node from the list. The node keeps its own links, so that `link` can put it back.
     fn unlink(&mut self, end: usize) {
         let End { before, after, .. } = self.ends[end];
         self.ends[before].after = after;
@@ -382,6 +429,7 @@ impl<'a> Search<'a> {
         }
     }
 
+    /// Toggles an operation's bit, and updates `full_words`.
     fn flip(&mut self, operation: usize) {
         self.bits[operation / 64] ^= 1 << (operation % 64);
         self.full_words = self.full_words.min(operation / 64);
@@ -390,10 +438,10 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether nothing was tried yet from what took effect and this value; remembers it.
+    /// Memoizes the configuration of the taken operations and `value`. Returns false if it was already known.
     fn is_new(&mut self, value: Value) -> bool {
         let configuration = self.configuration(value);
-        // The tuple itself and its share of the tree are some nine words.
+        // The tuple and its share of the tree's nodes take about nine words.
         self.remembered += configuration.2.len() + 9;
         self.seen.insert(configuration)
     }
@@ -407,6 +455,7 @@ impl<'a> Search<'a> {
         (self.full_words, length, words, value)
     }
 
+    /// Describes the operation at the furthest point reached, along with the operations before and around it.
     fn evidence(&self) -> String {
         let (left, blocked) = self.best;
         let blocked = &self.history.answered[blocked];
@@ -443,7 +492,7 @@ mod tests {
         Operation { client: 1, called, answered: (answered > 0).then_some(answered), action }
     }
 
-    /// Far fewer steps than there are subsets of the operations.
+    /// A budget that is far smaller than the number of subsets of the operations.
     const FEW: u64 = 200_000;
 
     #[test]
@@ -466,8 +515,9 @@ mod tests {
 
     #[test]
     fn what_the_next_deadline_waits_for_is_tried_first() {
-        // Twenty times, a delete is seen and then that something was written: who spends the writes, which can't be
-        // told apart by time, before the first delete has none left.
+        // In each of twenty rounds, a read observes a delete and then a failed condition proves that something was
+        // written. All the writes have the same interval. A search that takes them all before the first delete has
+        // none left for the later rounds.
         for answered in [0, 450] {
             let mut history: Vec<_> = (0..40).map(|value| op(1, 400, Write(Some(value)))).collect();
             history.extend((0..40).map(|value| op(405, 490, CasFailed { expected: Some(value) })));
@@ -483,7 +533,8 @@ mod tests {
 
     #[test]
     fn conditional_writes_of_values_that_are_gone_are_forgotten() {
-        // What explains that a condition failed, the write that isn't answered or the next one, is all the same later.
+        // Each failed condition can be explained by the unanswered conditional write or by the next write. The
+        // choice makes no difference afterwards.
         let mut history = Vec::new();
         for value in 0..24 {
             let at = 10 * value;

@@ -1,49 +1,56 @@
-//! When did a value stand? What that says about everything else.
+//! Narrows the time intervals of operations by working out when each value must have been current.
 //!
-//! A value that only one operation writes stands once, without a gap: from its write until after the last
-//! operation that saw it. Of the operations that wrote or saw it, its *cluster*, let `f` be the first answer
-//! and `s` the last call. If `f < s`, the value stands from `f` to `s`: the cluster's *zone* (Gibbons &
-//! Korach 1997). It follows, without any search:
-//! - two zones don't overlap;
-//! - what can't happen while the value stands and was called within its zone, happens after it, and what was
-//!   answered within it, before it: the operation's interval shrinks;
-//! - a write comes before the first answer of its cluster, what saw the value after the write's call, and
-//!   a conditional write that replaces it after the last call.
+//! A value that is written only once is current for one unbroken period. Call the operations that wrote or observed
+//! it the value's *cluster*. Let `f` be the earliest response in the cluster, and `s` the latest call. The value
+//! was written by `f` and was still there at `s`. So if `f < s`, it is current for all of that time, which is the
+//! cluster's *zone* (Gibbons & Korach 1997). Three rules follow without any search:
 //!
-//! An interval only ever shrinks to what the order of the cluster implies, so no order is lost. Where nothing
-//! is left of one, the history is refuted. Shrinking is repeated: one zone's end moves another's.
+//! - Two zones cannot overlap.
+//! - An operation that is incompatible with the value cannot take effect inside the zone. If it was called there,
+//!   it takes effect after the zone. If it was answered there, it takes effect before the zone.
+//! - The write takes effect before the cluster's earliest response. An operation that observed the value takes
+//!   effect after the write's call, and a conditional write that replaces the value does so after the cluster's
+//!   latest call.
 //!
-//! Gibbons & Korach decide plain reads and writes of unique values by such rules alone. With conditional writes,
-//! deletions and repeated values they decide less, and the search does the rest.
+//! For example, suppose that a write of 1 is answered at time 10, and a read that is called at time 30 returns 1.
+//! The zone of 1 is then 10 to 30. A write of 2 that runs from 20 to 40 must take effect after the zone, so its
+//! interval shrinks to 30 to 40. If it had run from 20 to 25, its interval would be empty, and the history would
+//! not be linearizable.
+//!
+//! The rules only remove instants that are impossible, so no valid order is lost. They are applied repeatedly,
+//! because narrowing one operation can extend another value's zone.
+//!
+//! For plain reads and writes of unique values, Gibbons & Korach decide linearizability by such rules alone. With
+//! conditional writes, deletes and repeated values the rules are incomplete, and the search does the rest.
 
 use crate::linearizability::Operation;
 use crate::model::{Action, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How often intervals shrink at the most: each time makes the search easier, none is needed.
+/// The maximum number of narrowing rounds. Each round makes the search easier, but none is needed for correctness.
 const ROUNDS_MAX: usize = 8;
 
-/// What is known of a value that one operation writes.
+/// A summary of the operations that wrote or observed a value that is written only once.
 #[derive(Clone, Copy, Debug)]
 struct Cluster {
-    /// When its write was called.
+    /// The time at which the value's write was called.
     written: u64,
-    /// The first answer of those that wrote or saw it.
+    /// The earliest response in the cluster, or `u64::MAX` if there is none.
     first_answer: u64,
-    /// The last call of those that wrote or saw it.
+    /// The latest call in the cluster.
     last_call: u64,
-    /// Whether a conditional write replaced it.
+    /// Whether a successful conditional write replaced the value.
     is_replaced: bool,
 }
 
-/// While a value stands for certain: its first moment, its last, and the value.
+/// The period in which a value is certainly current, as `(start, end, value)`.
 type Zone = (u64, u64, u64);
 
-/// Shrinks the intervals of a key's operations as far as the values in `repeated`, which are written more
-/// than once, allow.
+/// Narrows the intervals of one key's operations in place. The values in `repeated` are written more than once, so
+/// they have no clusters.
 ///
 /// # Errors
-/// Why there can't be any order.
+/// Returns a description of the violation if the rules prove that the history is not linearizable.
 pub(crate) fn narrow(operations: &mut [Operation], repeated: &BTreeSet<u64>) -> Result<(), String> {
     for _ in 0..ROUNDS_MAX {
         let clusters = clusters(operations, repeated)?;
@@ -64,7 +71,7 @@ pub(crate) fn narrow(operations: &mut [Operation], repeated: &BTreeSet<u64>) -> 
     Ok(())
 }
 
-/// The value that an operation saw, if it surely took effect.
+/// The value that an operation observed. Returns `None` for an unanswered one, which may never have taken effect.
 fn seen(operation: &Operation) -> Value {
     match operation.action {
         Action::Read(seen) | Action::Cas { expected: seen, .. } => {
@@ -82,6 +89,8 @@ fn written(operation: &Operation) -> Value {
     }
 }
 
+/// Builds the cluster of each value that is written only once. Fails if an observed value was never written, or if
+/// two conditional writes replaced the same value.
 fn clusters(operations: &[Operation], repeated: &BTreeSet<u64>) -> Result<BTreeMap<u64, Cluster>, String> {
     let mut clusters = BTreeMap::new();
     for operation in operations {
@@ -90,6 +99,7 @@ fn clusters(operations: &[Operation], repeated: &BTreeSet<u64>) -> Result<BTreeM
             clusters.insert(value, Cluster { written, first_answer, last_call: written, is_replaced: false });
         }
     }
+
     for operation in operations {
         let Some(value) = seen(operation).filter(|value| !repeated.contains(value)) else { continue };
         let Some(cluster) = clusters.get_mut(&value) else {
@@ -105,7 +115,7 @@ fn clusters(operations: &[Operation], repeated: &BTreeSet<u64>) -> Result<BTreeM
     Ok(clusters)
 }
 
-/// The zones in order of time.
+/// Returns the zones in chronological order, or an error if two of them overlap.
 fn zones(clusters: &BTreeMap<u64, Cluster>) -> Result<Vec<Zone>, String> {
     let zone = |(value, cluster): (&u64, &Cluster)| (cluster.first_answer, cluster.last_call, *value);
     let mut zones: Vec<Zone> = clusters.iter().map(zone).filter(|(from, to, _)| from < to).collect();
@@ -121,12 +131,16 @@ fn zones(clusters: &BTreeMap<u64, Cluster>) -> Result<Vec<Zone>, String> {
     Ok(zones)
 }
 
-/// The operation with an interval as short as its value's cluster and the zones of others make it.
+/// Returns the operation with its interval narrowed by its own clusters and by the zones of incompatible values.
 fn narrowed(mut operation: Operation, clusters: &BTreeMap<u64, Cluster>, zones: &[Zone]) -> Operation {
+    // A write takes effect before anybody has seen its value. This also gives an unanswered write a deadline.
     if let Some(cluster) = written(&operation).and_then(|value| clusters.get(&value)) {
         let bound = Some(cluster.first_answer).filter(|first| *first < u64::MAX);
         operation.answered = operation.answered.into_iter().chain(bound).min();
     }
+
+    // A read follows the write of its value. A conditional write also follows all other observers of the value that
+    // it replaces.
     match operation.action {
         Action::Read(Some(value)) => {
             if let Some(cluster) = clusters.get(&value) {
@@ -140,6 +154,8 @@ fn narrowed(mut operation: Operation, clusters: &BTreeMap<u64, Cluster>, zones: 
         }
         _ => {}
     }
+
+    // Move both ends of the interval out of any zone in which the operation cannot take effect.
     if let Some((_, to, _)) = zone_around(operation.called, &operation, zones) {
         operation.called = to;
     }
@@ -151,7 +167,7 @@ fn narrowed(mut operation: Operation, clusters: &BTreeMap<u64, Cluster>, zones: 
     operation
 }
 
-/// The zone that a moment lies inside of, if the operation can't happen in it.
+/// Returns the zone that strictly contains `moment`, but only if the operation is incompatible with its value.
 fn zone_around(moment: u64, operation: &Operation, zones: &[Zone]) -> Option<Zone> {
     let after = zones.partition_point(|(from, _, _)| *from < moment);
     let zone = *zones.get(after.checked_sub(1)?)?;

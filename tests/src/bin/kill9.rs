@@ -1,9 +1,18 @@
-//! Kills a whole embedded cluster with SIGKILL in mid-write, again and again, and checks after each
-//! restart that every acknowledged write is there.
+//! A crash test. It repeatedly kills a whole embedded cluster with SIGKILL during writes, and checks after each
+//! restart that no acknowledged write was lost.
 //!
-//! The parent keeps the books: a child runs three members in one process and says on its standard
-//! output which write it is about to try (`t`), which was acknowledged (`a`), and what it reads back
-//! after a restart (`r`). A key's value must lie between the last acknowledged and the last tried.
+//! A child process runs three nodes. Each of its writers stores an increasing counter under its own key. The child
+//! reports to the parent on standard output, one line per event:
+//!
+//! | line | meaning |
+//! |---|---|
+//! | `r WRITER N` | After the restart, the writer's key holds N. |
+//! | `ready` | All keys have been read, and the writers are starting. |
+//! | `t WRITER N` | The writer is about to try writing N. |
+//! | `a WRITER N` | The write of N was acknowledged. |
+//!
+//! The parent survives the kills and tracks these lines. After a restart, each key's value must be between the last
+//! one that was acknowledged and the last one that was tried.
 
 use clap::{Parser, ValueEnum};
 use floe::{Client, Config, Engine, LsmSettings, Member, NodeId, Store};
@@ -59,6 +68,7 @@ fn main() -> ExitCode {
     }
 }
 
+/// The bounds on the value that one writer's key may hold.
 #[derive(Clone, Copy, Default)]
 struct Book {
     acknowledged: u64,
@@ -72,7 +82,8 @@ fn parent(args: &Args) -> Result<(), Box<dyn Error>> {
     let mut books: BTreeMap<u32, Book> = (0..args.writers).map(|writer| (writer, Book::default())).collect();
     let mut total = 0;
     for round in 0..=args.rounds {
-        // Every tenth restart has another core count.
+        // Switch the number of cores on every tenth restart, so that recovery from another core count is tested
+        // too.
         let cores = if round % 20 >= 10 { 2 } else { 1 };
         let mut child = spawn(args, cores)?;
         let stdout = child.stdout.take().ok_or("the child has no standard output")?;
@@ -110,7 +121,9 @@ fn spawn(args: &Args, cores: u16) -> Result<Child, Box<dyn Error>> {
         .spawn()?)
 }
 
-/// Reads what the child says, kills it `delay` after it began to write, and takes the rest from the pipe.
+/// Checks the child's output, and kills the child `delay` after it starts writing. It then drains the pipe, and
+/// returns the number of acknowledged writes. In the `last` round, the child is killed as soon as it has read all
+/// keys.
 fn follow(
     child: &mut Child,
     stdout: ChildStdout,
@@ -122,10 +135,11 @@ fn follow(
     let mut stdout = BufReader::new(stdout);
     loop {
         let mut line = String::new();
-        // A line without its end was cut by the kill.
+        // A line without a newline was truncated by the kill.
         if stdout.read_line(&mut line)? == 0 || !line.ends_with('\n') {
             break;
         }
+
         let mut words = line.trim_end().split(' ');
         let kind = words.next().unwrap_or_default();
         if kind == "ready" && last {
@@ -139,6 +153,7 @@ fn follow(
             child.kill()?;
             killed = true;
         }
+
         let (Some(Ok(writer)), Some(Ok(value))) =
             (words.next().map(str::parse::<u32>), words.next().map(str::parse::<u64>))
         else {
@@ -165,10 +180,12 @@ fn follow(
                 )
                 .into());
             }
+            // A value that has been read must survive later restarts, as if it had been acknowledged.
             "r" => *book = Book { acknowledged: value, tried: book.tried.max(value) },
             _ => {}
         }
     }
+
     child.wait()?;
     if !killed {
         return Err("the child ended by itself".into());
@@ -192,10 +209,12 @@ fn child(args: &Args) -> Result<(), Box<dyn Error>> {
         .into_iter()
         .map(|opener| opener.join().map_err(|_| "opening a member panicked")?.map_err(Into::into))
         .collect::<Result<_, Box<dyn Error>>>()?;
+
     let start: Vec<u64> =
         (0..args.writers).map(|writer| read(&engines[0].client(), writer)).collect::<Result<_, _>>()?;
     say(&start.iter().enumerate().map(|(writer, value)| format!("r {writer} {value}\n")).collect::<String>());
     say("ready\n");
+
     let writers: Vec<_> = (0..args.writers)
         .map(|writer| {
             let client = engines[writer as usize % engines.len()].client();
@@ -217,7 +236,7 @@ fn config(args: &Args, node: NodeId, members: &[Member]) -> Config {
         StoreKind::Memory => Store::Memory,
         StoreKind::Lsm => Store::Lsm(LsmSettings::default()),
     };
-    // Small enough that snapshots, truncation and recycling happen between the kills.
+    // These sizes are small enough that snapshots, log truncation and segment recycling happen between kills.
     config.flush_log_bytes = 64 << 10;
     config.wal.segment_bytes_min = 256 << 10;
     config.wal.segment_bytes_max = 1 << 20;
@@ -226,7 +245,7 @@ fn config(args: &Args, node: NodeId, members: &[Member]) -> Config {
 }
 
 fn key(writer: u32) -> Vec<u8> {
-    // Spread over the shards, which split the key space by its first bytes.
+    // Hash the prefix to spread the keys over the shards, which divide the key space by its first bytes.
     let mut key = (writer.wrapping_mul(0x9E37_79B9)).to_be_bytes().to_vec();
     key.extend_from_slice(format!("writer-{writer}").as_bytes());
     key
@@ -251,7 +270,7 @@ fn write(client: &Client, writer: u32, from: u64) {
     }
 }
 
-/// One whole line (or several) at once; a pipe takes up to 4 KiB atomically.
+/// Writes whole lines to the parent and flushes them. A pipe accepts up to 4 KiB atomically.
 fn say(lines: &str) {
     for chunk in lines.as_bytes().chunks(4096) {
         if std::io::stdout().lock().write_all(chunk).and_then(|()| std::io::stdout().flush()).is_err() {

@@ -1,4 +1,4 @@
-//! The manifest of a backup, whole or unfinished, without the line of its checksum.
+//! Fuzzes the manifest of a complete or unfinished backup, without its checksum line.
 
 use floe::backup::Manifest;
 use std::path::Path;
@@ -7,7 +7,7 @@ fn parse(bytes: &[u8]) -> Option<Manifest> {
     Manifest::parse(Path::new("monday"), bytes)
 }
 
-/// A backup that is resumed writes again what it has read.
+/// Checks that a manifest round-trips, because a resumed backup rewrites the manifest that it has read.
 pub fn run(bytes: &[u8]) {
     let Some(manifest) = parse(bytes) else { return };
     assert_eq!(parse(manifest.text().as_bytes()), Some(manifest), "a manifest changed when it was written");

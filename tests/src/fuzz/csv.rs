@@ -1,9 +1,10 @@
-//! The reader of CSV, and of the other records that `floe import` takes.
+//! Fuzzes the parser of CSV and of the other record formats that `floe import` accepts.
 
 use floe::cli::records::{Layout, Records, is_spaced, stray_quote};
 use std::io::{BufRead, BufReader};
 
-/// Reads a text in each layout.
+/// Parses the input in each layout. Lines and JSON values must parse the same with any buffer size, and CSV rows
+/// must round-trip.
 pub fn run(bytes: &[u8]) {
     for layout in [Layout::Lines, Layout::Values] {
         assert_eq!(read(bytes, layout), read(BufReader::with_capacity(3, bytes), layout), "buffers matter");
@@ -21,7 +22,7 @@ pub fn run(bytes: &[u8]) {
 
 type Row = Vec<Vec<u8>>;
 
-/// The rows that aren't blank, and how many bytes they were read from. Other records than CSV have one column.
+/// Returns the non-blank rows and the number of bytes consumed. In layouts other than CSV, each row has one column.
 fn read(text: impl BufRead, layout: Layout) -> Option<(Vec<Row>, u64)> {
     let (mut records, mut rows) = (Records::new(text, layout), Vec::new());
     while let Some(record) = records.next().ok()? {

@@ -1,4 +1,4 @@
-//! The text of a watch's cursor.
+//! Fuzzes the text form of a watch cursor.
 
 use floe::watch::Cursor;
 
@@ -6,7 +6,7 @@ fn with_checksum(body: &str) -> String {
     format!("{body}.{:016x}", floe_os::sys::crc64(body.as_bytes()))
 }
 
-/// Reads the text as it is, and with its checksum made right.
+/// Parses the input twice: once with its checksum fixed up, and once unchanged.
 pub fn run(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes).into_owned();
     for text in [with_checksum(text.rsplit_once('.').map_or(&text, |it| it.0)), text] {

@@ -1,11 +1,12 @@
-//! `peers.floe`: what a node remembers of its peers' directories and starts.
+//! Fuzzes `peers.floe`, the file in which a node records the data directories and boot epochs of its peers.
 
 use floe::NodeId;
 use floe::transport::{Hello, HelloIdentity};
 use floe_core::protocol::codec::checksum;
 use floe_core::protocol::incarnations::PeerIncarnations;
 
-/// Reads the file, whose checksum is made right, and uses it as a start and a hello do.
+/// Parses the file after fixing up its checksum. It then updates the result as a node's startup and a handshake
+/// would, and checks that the updated file can still be read.
 pub fn run(bytes: &[u8]) {
     _ = PeerIncarnations::decode(bytes);
     let body = &bytes[..bytes.len().saturating_sub(4)];

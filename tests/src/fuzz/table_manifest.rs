@@ -1,8 +1,8 @@
-//! The manifest with which a leader offers its tables to a follower.
+//! Fuzzes the manifest in which a leader lists the SSTables of a snapshot for a follower.
 
 use floe_store::manifest::{Content, Manifest, TableFile, TreeVersion};
 
-/// Reads a manifest.
+/// Checks that an accepted manifest lists no empty file, has a total size that doesn't overflow, and round-trips.
 pub fn run(bytes: &[u8]) {
     let Some(manifest) = Manifest::decode(bytes) else { return };
     let total = manifest.files().try_fold(0, |sum, file| file.len.checked_add(sum).filter(|_| file.len > 0));

@@ -1,4 +1,4 @@
-//! The messages of transactions, and the steps of a commit, which travel as commands.
+//! Fuzzes the transaction messages, and the steps of two-phase commit, which are sent as commands.
 
 use super::{a_descriptor, aligned};
 use floe_core::op::{HeldView, HolderRequest, Line, Op, Transact};
@@ -14,7 +14,7 @@ use floe_shard::transaction::{
 use floe_shard::{LeaderReply, LeaderRequest, split_head};
 use rkyv::rancor;
 
-/// Reads the body of a control frame, or the payload of a step.
+/// Parses the input both as the payload of a commit step and as the body of a control frame.
 pub fn run(bytes: &[u8]) {
     if let Some(step) = Step::decode(bytes) {
         assert_eq!(Step::decode(&payload_of(&step)), Some(step), "a step changed on its way");
@@ -40,7 +40,7 @@ pub fn run(bytes: &[u8]) {
     }
 }
 
-/// Replicas must be able to read each batch that passes its coordinator's check.
+/// Checks that replicas can decode every batch that passes the coordinator's validation.
 fn commit(Transact { batch, primary, .. }: &Transact) {
     if batch.check().is_ok() {
         batch.encode_plain(1).iter().for_each(|command| super::command(command));

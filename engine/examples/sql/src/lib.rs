@@ -1,13 +1,21 @@
-//! A SQL database on Floe: GlueSQL's storage traits on transactions. Tables and indexes may lie in any shards, and any
-//! number of processes may use them at once. Floe's transactions are all the protocol that this takes.
+//! A distributed SQL database that implements GlueSQL's storage traits with Floe's transactions.
+//!
+//! Tables and indexes may be spread over any shards, and any number of processes may use them concurrently. The
+//! example needs no coordination protocol of its own, because every read and write is part of a transaction.
+//!
+//! The data is laid out as follows:
 //!
 //! | key | value |
 //! |---|---|
-//! | `catalog/table/<table>` | its schema, and when it was created |
-//! | `catalog/function/<name>` | the function |
-//! | `catalog/unfilled/<table><index>` | the names of an index that writers keep up, and that queries can't use yet |
+//! | `catalog/table/<table>` | the table's schema and creation time |
+//! | `catalog/function/<name>` | a user-defined function |
+//! | `catalog/unfilled/<table><index>` | the table and index names of an index that is still being backfilled |
 //! | `rows/<table><row key>` | the row's key, its values, and the keys of its index entries |
 //! | `index/<table><index><value><row key>` | the key under which the row is stored |
+//!
+//! Outside an explicit transaction, `CREATE INDEX` runs online in three steps. It first adds the index to the
+//! schema and marks it as unfilled, so that writers maintain it but queries ignore it. It then backfills the
+//! existing rows in many small transactions. Finally it removes the mark.
 
 use floe::{Client, KeyRange, ScanOptions, TransactError};
 use gluesql_core::ast::{IndexOperator, OrderByExpr, Statement};
@@ -28,25 +36,27 @@ use std::cell::OnceCell;
 const TABLES: &[u8] = b"catalog/table/";
 const FUNCTIONS: &[u8] = b"catalog/function/";
 const UNFILLED: &[u8] = b"catalog/unfilled/";
-/// Rows that one transaction adds to a new index.
+/// The number of rows that each transaction of an index backfill processes.
 const FILL_ROWS: usize = 2_000;
 
+/// A table's schema and creation time.
 type Table = (Schema, NaiveDateTime);
+/// A row's key, its values, and the keys of its index entries.
 type StoredRow = (Key, Vec<Value>, Vec<Vec<u8>>);
 
 /// One connection to the database.
 pub struct Storage {
     client: Client,
     open: Option<floe::Transaction>,
-    /// The open transaction is that of one statement.
+    /// Whether the open transaction covers a single statement, as opposed to having been started by `BEGIN`.
     is_single: bool,
-    /// GlueSQL borrows functions, so each transaction keeps those that it has read.
+    /// A per-transaction cache of the user-defined functions. GlueSQL borrows them, so they have to be stored here.
     functions: OnceCell<Vec<Function>>,
-    /// Runs after each commit that GlueSQL asks for. The tests split shards there.
+    /// A hook that runs after each commit that GlueSQL requests. The tests use it to split shards.
     pub after_commit: Box<dyn Fn(&Self)>,
 }
 
-/// `transact` needs an error that its own ones convert into.
+/// Wraps GlueSQL's error, because `transact` needs an error type that implements `From<TransactError>`.
 struct Failed(Error);
 
 impl From<TransactError> for Failed {
@@ -59,7 +69,8 @@ fn failed(error: impl ToString) -> Error {
     Error::StorageMsg(error.to_string())
 }
 
-/// Appends parts so that keys sort by them, and none is a prefix of another.
+/// Builds a key with an order-preserving tuple encoding. A zero byte is escaped as `00 FF`, and each part ends with
+/// `00 01`. Keys therefore sort by their parts, and no encoded part is a prefix of a different one.
 fn key(prefix: &[u8], parts: &[&[u8]]) -> Vec<u8> {
     let mut key = prefix.to_vec();
     for part in parts {
@@ -69,12 +80,12 @@ fn key(prefix: &[u8], parts: &[&[u8]]) -> Vec<u8> {
     key
 }
 
-/// What the keys of a table's rows begin with.
+/// Returns the key prefix of a table's rows.
 pub fn rows_of(table: &str) -> Vec<u8> {
     key(b"rows/", &[table.as_bytes()])
 }
 
-/// What the keys of an index's entries begin with.
+/// Returns the key prefix of an index's entries.
 pub fn entries_of(table: &str, index: &str) -> Vec<u8> {
     key(b"index/", &[table.as_bytes(), index.as_bytes()])
 }
@@ -92,7 +103,7 @@ fn row_key(table: &str, row: &Key) -> Result<Vec<u8>> {
 }
 
 impl Storage {
-    /// A connection through this client.
+    /// Creates a connection that uses `client`, with exactly-once writes.
     pub fn new(client: &Client) -> Self {
         Self {
             client: client.exactly_once(),
@@ -103,8 +114,10 @@ impl Storage {
         }
     }
 
-    /// Runs statements, and returns the result of each. Outside of `BEGIN` and `COMMIT` each is a transaction of its
-    /// own, which runs again after a conflict. A query then reads a snapshot.
+    /// Runs SQL statements and returns the result of each, or the first error.
+    ///
+    /// Outside `BEGIN` and `COMMIT`, each statement runs in its own transaction, which is retried after a conflict.
+    /// A query reads from a snapshot instead, so it never conflicts.
     pub fn run(&mut self, sql: &str) -> Result<Vec<Payload>> {
         let parsed = gluesql_core::parse_sql::parse(sql)?;
         parsed.iter().map(|parsed| self.run_one(&gluesql_core::translate::translate(parsed)?)).collect()
@@ -122,6 +135,7 @@ impl Storage {
             Statement::CreateIndex { name, table_name, .. } => {
                 let created = self.transact(run)?;
                 let filled = self.fill_index(table_name, name);
+                // If the backfill fails, try to drop the incomplete index.
                 filled
                     .inspect_err(|_| drop(self.transact(|it| it.drop_index(table_name, name))))
                     .map(|()| created)
@@ -130,6 +144,7 @@ impl Storage {
         }
     }
 
+    /// Calls `run` with `transaction` as the open transaction of a single statement.
     fn within<T>(&mut self, transaction: floe::Transaction, run: impl FnOnce(&mut Self) -> T) -> T {
         (self.open, self.is_single, self.functions) = (Some(transaction), true, OnceCell::new());
         let result = run(self);
@@ -137,21 +152,27 @@ impl Storage {
         result
     }
 
+    /// Calls `run` in a new transaction and commits it, retrying after conflicts.
     fn transact<T>(&mut self, run: impl Fn(&mut Self) -> Result<T>) -> Result<T> {
         let result = self.client.clone().transact_blocking(|it| self.within(it, &run).map_err(Failed));
         result.map_err(|Failed(error)| error)
     }
 
-    /// Writes all rows anew, in steps. Each writer reads the schema, so none that commits from now on misses the index.
+    /// Backfills an index by rewriting all rows in batches, and then makes it visible to queries.
+    ///
+    /// Concurrent writers cannot miss the index. Each of them reads the schema in its transaction, so one that saw
+    /// the old schema can no longer commit.
     fn fill_index(&mut self, table: &str, index: &str) -> Result<()> {
         let mut rest = ScanOptions::prefix(rows_of(table)).limit(FILL_ROWS);
         while let Some(last) = self.transact(|storage| storage.rewrite(table, rest.clone()))? {
+            // Appending a zero byte gives the first key after the last row.
             rest.start = [row_key(table, &last)?, vec![0]].concat().into();
         }
         self.transact(|storage| storage.delete_all(unfilled(table, index)))
     }
 
-    /// Writes some rows anew, with all their index entries. Returns the last row's key.
+    /// Rewrites the rows in a range together with all their index entries. Returns the last row's key, or `None` if
+    /// the range is empty.
     fn rewrite(&self, table: &str, options: ScanOptions) -> Result<Option<Key>> {
         let (schema, mut last) = (self.schema(table)?, None);
         for (row, values, _) in self.scan::<StoredRow>(options)? {
@@ -160,7 +181,8 @@ impl Storage {
         Ok(last)
     }
 
-    /// GlueSQL's own `Glue` plans a statement before it begins a transaction. Each of those reads gets one of its own.
+    /// Returns the open transaction, or a new one for a single read. The fallback is needed because GlueSQL's own
+    /// `Glue` plans a statement before it begins a transaction.
     fn transaction(&self) -> floe::Transaction {
         self.open.clone().unwrap_or_else(|| self.client.begin())
     }
@@ -174,7 +196,7 @@ impl Storage {
         self.stream(options).collect()
     }
 
-    /// Reads page by page, so a query with a `LIMIT` reads little.
+    /// Scans lazily, one page at a time, so that a query with a `LIMIT` doesn't read the whole table.
     fn stream<T: DeserializeOwned>(&self, options: ScanOptions) -> impl Iterator<Item = Result<T>> + use<T> {
         let ScanOptions { start, end, limit, reverse } = options;
         let scan =
@@ -201,7 +223,7 @@ impl Storage {
         Ok(self.fetch_schema(table)?.ok_or_else(|| IndexError::TableNotFound(table.into()))?)
     }
 
-    /// The index entries that each of these rows has so far.
+    /// Returns the keys of the index entries that each of these rows currently has.
     fn entries<'a>(&self, schema: &Schema, rows: impl Iterator<Item = &'a Key>) -> Result<Vec<Vec<Vec<u8>>>> {
         if schema.indexes.is_empty() {
             return Ok(vec![Vec::new(); rows.count()]);
@@ -211,7 +233,8 @@ impl Storage {
         stored.into_iter().map(|it| it.map_or(Ok(Vec::new()), |it| Ok(decode::<StoredRow>(&it)?.2))).collect()
     }
 
-    /// Writes a row, and those of its index entries that aren't among the `former` ones.
+    /// Writes a row and updates its index entries. `former` lists the entries that the row had before, so only the
+    /// differences are written.
     fn put_row(&self, schema: &Schema, row: &Key, values: &[Value], former: &[Vec<u8>]) -> Result<()> {
         let (table, transaction) = (&schema.table_name, self.writer()?);
         let columns = Vec::from_iter(schema.column_defs.iter().flatten().map(|column| column.name.clone()));
@@ -222,6 +245,7 @@ impl Storage {
             entries
                 .push(key(&entries_of(table, name), &[&value.to_cmp_be_bytes()?, &row.to_cmp_be_bytes()?]));
         }
+
         former.iter().filter(|it| !entries.contains(it)).for_each(|entry| transaction.delete(entry));
         entries
             .iter()
@@ -264,6 +288,7 @@ impl StoreMut for Storage {
     }
 
     fn append_data(&mut self, table: &str, rows: Vec<Vec<Value>>) -> Result<()> {
+        // Rows without a primary key are numbered consecutively, continuing from the table's last row.
         let next = match self.scan::<StoredRow>(ScanOptions::prefix(rows_of(table)).reverse().limit(1))?.pop()
         {
             Some((Key::U64(last), ..)) => last + 1,
@@ -327,6 +352,7 @@ impl IndexMut for Storage {
         let (expr, created) = (column.expr.clone(), Utc::now().naive_utc());
         schema.indexes.push(SchemaIndex { name: index.into(), expr, order: SchemaIndexOrd::Both, created });
         self.insert_schema(&schema)?;
+        // A single statement backfills afterwards, in `fill_index`. An explicit transaction has to do it all now.
         match self.is_single {
             true => self.put(unfilled(table, index), &(table, index)),
             false => self.rewrite(table, ScanOptions::prefix(rows_of(table))).map(drop),
@@ -409,12 +435,14 @@ impl CustomFunctionMut for Storage {
 impl AlterTable for Storage {}
 
 impl Planner for Storage {
-    /// GlueSQL's own passes, and the one that chooses indexes.
+    /// Runs GlueSQL's default planning passes, plus the one that selects indexes.
     fn plan(&self, statement: StatementPlan) -> Result<StatementPlan> {
         let schemas = &mut planner::fetch_schema_map(self, &statement)?;
+        // Hide the indexes that are still being backfilled.
         for (table, index) in self.scan::<(String, String)>(ScanOptions::prefix(UNFILLED))? {
             schemas.entry(table).and_modify(|schema| schema.indexes.retain(|it| it.name != index));
         }
+
         planner::validate(schemas, &statement)?;
         let by_key = planner::plan_primary_key(schemas, planner::plan_schemaless(schemas, statement)?);
         Ok(planner::plan_aggregate(planner::plan_hash_join(schemas, planner::plan_index(schemas, by_key))))

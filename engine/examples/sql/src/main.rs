@@ -1,4 +1,4 @@
-//! A SQL prompt that is a node of its own database.
+//! An interactive SQL prompt with an embedded Floe node, which runs alone or as a member of a cluster.
 
 use floe::Engine;
 use floe_sql::Storage;
@@ -6,7 +6,8 @@ use gluesql_core::executor::Payload;
 use std::io::{IsTerminal, stdin};
 use std::process::ExitCode;
 
-/// A statement on a large table may need a second attempt, and others wait for it.
+/// The client's timeout. It is generous because a statement on a large table may need a second attempt, and other
+/// statements wait for it.
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(120);
 const USAGE: &str = "usage: floe-sql DIR                  one node
        floe-sql DIR ADDRESS          the first node of a cluster, which listens at HOST:PORT
@@ -35,7 +36,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the statements on the standard input, each when its `;` ends a line. Returns whether all have succeeded.
+/// Reads SQL from standard input, and runs it whenever a line ends with `;` and at the end of the input. Returns
+/// whether all statements succeeded.
 fn prompt(mut storage: Storage) -> bool {
     let (mut sql, mut is_sound) = (String::new(), true);
     loop {
