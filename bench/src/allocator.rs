@@ -1,9 +1,11 @@
-//! The allocator: mimalloc, as an embedder who needs speed would choose.
+//! The global allocator. It is mimalloc by default, which is what a performance-sensitive application would choose.
 //!
-//! Requests are allocated on callers' threads and freed on cores, which the system's allocator handles
-//! slowly. Entries are freed in bulk when a log is truncated, and as much memory is needed again within
-//! seconds: an allocator that gives such memory back at once has every page of it zeroed anew by the
-//! kernel, 8 % of the main job's processor time.
+//! Requests are allocated on the callers' threads and freed on Floe's cores, and the system allocator is slow at
+//! such cross-thread frees.
+//!
+//! This module also lengthens mimalloc's purge delay. Truncating a Raft log frees entries in bulk, and the same
+//! amount of memory is needed again within seconds. If the allocator returns that memory to the kernel right away,
+//! every page has to be zeroed again, which costs 8 % of the CPU time of the default put benchmark.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ffi::CStr;
@@ -13,12 +15,14 @@ use std::sync::LazyLock;
 use libmimalloc_sys::{mi_option_set, mi_option_t};
 use mimalloc::MiMalloc;
 
-/// If this variable is set, the process uses the system's allocator instead.
+/// If this environment variable is set, the process uses the system allocator instead.
 const SYSTEM: &CStr = c"FLOE_BENCH_SYSTEM_ALLOCATOR";
 
-// SAFETY: the name ends with a zero, and nothing changes the environment. Unlike `std::env`, this doesn't allocate.
+// SAFETY: the name is NUL-terminated, and nothing modifies the environment. Unlike `std::env`, `getenv` doesn't
+// allocate, so it can be called from the allocator.
 static IS_SYSTEM: LazyLock<bool> = LazyLock::new(|| !unsafe { libc::getenv(SYSTEM.as_ptr()) }.is_null());
 
+/// Forwards every call to mimalloc or to the system allocator, depending on `IS_SYSTEM`.
 struct Chosen;
 
 #[global_allocator]
@@ -28,13 +32,13 @@ macro_rules! pass_on {
     ($($call:ident($($name:ident: $type:ty),+) $(-> $result:ty)?;)+) => {$(
         #[inline]
         unsafe fn $call(&self, $($name: $type),+) $(-> $result)? {
-            // SAFETY: the caller has made the same promises.
+            // SAFETY: the caller upholds the contract of `GlobalAlloc`, which is the same for both allocators.
             unsafe { if *IS_SYSTEM { System.$call($($name),+) } else { MiMalloc.$call($($name),+) } }
         }
     )+};
 }
 
-// SAFETY: all calls of a process go to the same allocator.
+// SAFETY: `IS_SYSTEM` never changes, so memory is always freed by the allocator that allocated it.
 unsafe impl GlobalAlloc for Chosen {
     pass_on! {
         alloc(layout: Layout) -> *mut u8;
@@ -44,7 +48,8 @@ unsafe impl GlobalAlloc for Chosen {
     }
 }
 
-/// Begins the program anew on the system's allocator, unless it has that.
+/// Re-executes the program with the system allocator, unless that is already in use. It only returns if there is
+/// nothing to do or `exec` fails.
 pub fn change_to_system() -> std::io::Result<()> {
     if *IS_SYSTEM {
         return Ok(());
@@ -53,17 +58,18 @@ pub fn change_to_system() -> std::io::Result<()> {
     Err(again.arg0(words.next().unwrap_or_default()).args(words).env(&*SYSTEM.to_string_lossy(), "1").exec())
 }
 
-/// mimalloc's `mi_option_purge_delay`: how long freed pages are kept before the system gets them back. The
-/// crate doesn't name it; its place among the options is the same in versions 2 and 3.
+/// mimalloc's `mi_option_purge_delay`, which is how long freed pages are kept before they are returned to the
+/// kernel. The crate has no constant for it, but its index is the same in mimalloc 2 and 3.
 const PURGE_DELAY: mi_option_t = 15;
-/// In milliseconds; the default is 1,000. It is longer than the time between two truncations of a log under load.
+/// The purge delay in milliseconds. mimalloc's default is 1,000. This value is longer than the interval between two
+/// log truncations under load.
 const PURGE_DELAY_MS: std::ffi::c_long = 10_000;
 
-/// Sets the allocator's options, unless the environment does (`MIMALLOC_PURGE_DELAY`). Call it first.
+/// Sets the purge delay, unless `MIMALLOC_PURGE_DELAY` overrides it. Call this at the start of `main`.
 pub fn configure() {
     if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
-        // SAFETY: sets a number in the allocator's table of options, which it may do at any time; the index
-        // is one of that table's.
+        // SAFETY: this sets a number in mimalloc's option table, which is allowed at any time, and the index is
+        // valid.
         unsafe { mi_option_set(PURGE_DELAY, PURGE_DELAY_MS) };
     }
 }

@@ -1,5 +1,8 @@
-//! `floe-bench bank`: callers move money between accounts, by transactions. Meanwhile one auditor sums up a branch in a
-//! transaction, and another sums up all accounts in a snapshot. Every sum must be right.
+//! `floe-bench bank` measures transactions with the classic bank workload, and checks their isolation.
+//!
+//! Callers transfer money between two accounts of the same branch. Meanwhile one auditor sums a branch in a
+//! transaction, and another sums all accounts in a snapshot. Transfers never change these totals, so a wrong sum
+//! reveals a violation of atomicity or isolation.
 
 mod accounts;
 
@@ -83,13 +86,13 @@ struct Report<'a> {
 struct Load {
     ops_per_second: f64,
     ops_per_cpu_second: f64,
-    /// Attempts that have met a conflict.
+    /// The number of attempts that were retried after a conflict.
     conflicts: u64,
-    /// From the first attempt to the commit's answer.
+    /// The time from the start of the first attempt until the commit returned.
     latency_us: Latency,
-    /// Of the last attempt's commit alone.
+    /// The time of the final attempt's commit alone.
     commit_us: Latency,
-    /// The whole latency of those that were under way while a snapshot was taken.
+    /// The total latency of the operations that overlapped with the creation of a snapshot.
     paused_us: Latency,
     errors: BTreeMap<String, u64>,
 }
@@ -99,7 +102,8 @@ struct Audits {
     right: u64,
     wrong: u64,
     failed: u64,
-    /// Of a transaction; or of taking a snapshot, which is longer than any writer waits for it.
+    /// The duration of the audit transaction, or of taking the snapshot. The latter is longer than any writer has
+    /// to wait for the snapshot.
     latency_us: Latency,
 }
 
@@ -135,6 +139,7 @@ fn measure<'a>(
         said: format!("the bank can't open or close: {error}"),
     });
     accounts.open(client).map_err(failed)?;
+
     let until = Instant::now() + Duration::from_secs_f64(options.seconds);
     let (load, by_transaction, mut by_snapshot) = thread::scope(|scope| {
         let load = scope.spawn(|| transfer(options, accounts, site, cpu_time, until));
@@ -146,6 +151,7 @@ fn measure<'a>(
         meanwhile()
             .map(|()| (load.join().expect(sound), branches.join().expect(sound), all.join().expect(sound)))
     })?;
+
     match accounts.audit_all(client).map_err(failed)? {
         (true, _) => by_snapshot.right += 1,
         (false, _) => by_snapshot.wrong += 1,
@@ -164,6 +170,7 @@ fn transfer(
     let tally = &RefCell::new((histogram(), histogram(), histogram(), 0, BTreeMap::new()));
     let bar = Progress::new("bank", options.seconds.ceil() as u64);
     let progress = &bar;
+
     let caller = |number: u16| async move {
         let (mut random, mut turn) = (Random::new(u64::from(number) + 2), number.into());
         while Instant::now() < until {
@@ -176,6 +183,7 @@ fn transfer(
                 Ok((attempts, commit_begun)) => {
                     record(whole, begun);
                     record(commits, commit_begun);
+                    // The counter is odd while a snapshot is being taken, and changes when one begins or ends.
                     if edges % 2 == 1 || accounts.snapshot_edges.load(Relaxed) > edges {
                         record(paused, begun);
                     }
@@ -188,6 +196,7 @@ fn transfer(
             }
         }
     };
+
     executor::run((0..options.concurrency).map(caller), &Timers::default());
     let (whole, commits, paused, conflicts, errors) = tally.borrow().clone();
     let [ops_per_second, ops_per_cpu_second] =

@@ -1,7 +1,10 @@
-//! `floe-bench cluster`: a whole cluster under load, and every value verified.
+//! `floe-bench cluster` measures a whole cluster under load, and verifies every value.
 //!
-//! Open the cluster, wait for leaders; run each phase, and read every key back if it wrote; at the end close
-//! the cluster, open it again and read every key back once more. A sweep does all that for each number of shards.
+//! A run starts the cluster and waits until every shard has a leader. It then runs each phase, and reads all keys
+//! back after any phase that may have written. Finally it restarts the cluster and verifies all keys once more. A
+//! *sweep* repeats all of this for several shard counts.
+//!
+//! The subcommands `tables` and `ycsb` are the same benchmark with different defaults.
 
 mod options;
 mod report;
@@ -25,16 +28,19 @@ use crate::text::{micros, whole};
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// What opening the cluster, closing it and opening it again take together, roughly.
+/// Roughly how long it takes to start, stop and restart the cluster. It is used to estimate the run time.
 const START_SECONDS: f64 = 4.0;
-/// Keys that are loaded once and read back after each phase, roughly, on two processors.
+/// Roughly how many keys per second can be loaded and verified on two CPUs. It is used for the same estimate.
 const KEYS_PER_SECOND: f64 = 25_000.0;
-/// How often `cold-get` drops the files from the page cache. Dropped only once, they would be back within seconds.
+/// How often `cold-get` evicts the SSTables from the page cache. If they were evicted only once, they would be
+/// cached again within seconds.
 const DROP_EVERY: Duration = Duration::from_millis(100);
-/// How often it looks for new files. Doing so for each drop took 6 % of the phase's processor time.
+/// How often `cold-get` looks for new SSTables. Listing them for every eviction would cost 6 % of the phase's CPU
+/// time.
 const LIST_EVERY: Duration = Duration::from_secs(1);
 
-/// Runs the benchmark. Returns false if anything was lost or wrong, or a phase got nothing done.
+/// Runs the benchmark. Returns false if a value was lost or wrong, a phase completed no operations, or a soak check
+/// failed.
 pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
     options.setup.check_callers(options.concurrency)?;
     if let Some(every) = options.soak.filter(|every| options.seconds / every < SAMPLES_MIN as f64) {
@@ -46,6 +52,7 @@ pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
     if is_local && options.setup.running.are_named() {
         return Err(BenchError::NeedsOwnNodes("--soak, cold-get or a sweep over --shards"));
     }
+
     eprintln!("{:>14}  {}", "measures", plan(options));
     let (mut reports, mut details) = (Vec::new(), Page::default());
     for &shards in &options.setup.shards {
@@ -55,6 +62,7 @@ pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
         println!("\n{}", report.table());
         reports.push(report);
     }
+
     let (json, html) = (options.setup.output.json.as_deref(), options.setup.html.as_deref());
     if let [report] = &reports[..] {
         write_json(report, json)?;
@@ -89,7 +97,7 @@ fn measure(options: &ClusterOptions, page: &mut Page) -> Result<Report, BenchErr
     Ok(report)
 }
 
-/// What a run is about to do, and for how long.
+/// Describes what the run is about to do, with an estimate of its duration.
 fn plan(options: &ClusterOptions) -> String {
     let phases = options.phases.iter().map(Workload::to_string).collect::<Vec<_>>();
     let measured = phases.len() as f64 * (options.warmup + options.seconds);
@@ -128,7 +136,7 @@ fn new_report(options: &ClusterOptions, dir: &Path) -> Result<Report, BenchError
     Ok(Report { floor: Some(floor), ..report })
 }
 
-/// Loads what is missing, runs the phase, and reads everything back.
+/// Runs one phase. Unless the phase has only puts, it first loads the keys that have no value yet.
 fn phase(
     testbed: &mut Testbed<'_>,
     page: &mut Page,
@@ -144,12 +152,14 @@ fn phase(
         eprintln!("{:>14}  {wait:.0?} for --start-at", "waits");
         std::thread::sleep(wait);
     }
+
     let job = job(workload, options.distribution);
     let rate = options.rate.filter(|_| options.mode == Mode::Open);
     let plan = Plan { rate, ..Plan::new(job, options.concurrency, options.warmup, options.seconds) };
     let dirs = if let Host::Own(places, _) = &testbed.host { places.dirs().to_vec() } else { Vec::new() };
     let mut sampler =
         options.soak.map(|every| Sampler::new(dirs.clone(), Duration::from_secs_f64(every), plan.warmup));
+
     let (mut tables, mut next_listing, mut next_drop) = (Vec::new(), Duration::ZERO, Duration::ZERO);
     let mut keep_cold = |elapsed| {
         if workload != Workload::ColdGet || elapsed < next_drop {
@@ -163,6 +173,7 @@ fn phase(
         next_drop = elapsed + DROP_EVERY;
     };
     keep_cold(Duration::ZERO);
+
     let outcome = testbed.measure_with(&workload.to_string(), &plan, |elapsed, steps| {
         keep_cold(elapsed);
         sampler.as_mut()?.at(elapsed, steps).as_ref().map(describe)
@@ -172,7 +183,7 @@ fn phase(
     Ok(PhaseReport::new(workload, job, testbed.host.nodes().driver(), options, &outcome, soak))
 }
 
-/// What callers do in a workload. `chosen` replaces the usual distribution of a workload of YCSB.
+/// Returns the job for a workload. `chosen` overrides the default key distribution of a YCSB workload.
 fn job(workload: Workload, chosen: Option<Distribution>) -> Job {
     let usual = if workload == Workload::YcsbD { Distribution::Latest } else { Distribution::Zipfian };
     let distribution = chosen.unwrap_or(usual);

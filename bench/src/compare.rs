@@ -1,9 +1,10 @@
-//! `floe-bench compare`: what changed between runs, beyond the noise.
+//! `floe-bench compare` reports which results differ between two sets of runs by more than their noise.
 //!
-//! Only several runs show the noise ([`Change`]). The seconds of one run don't: they share the machine's
-//! state of the moment. With too few runs the noise is assumed, and every verdict says "maybe".
+//! The noise can only be estimated from several runs ([`Change`]). The samples within one run are not independent,
+//! because they share the state that the machine was in at the time. With too few runs, the noise is taken from
+//! `--noise`, and differences are reported as "maybe better" or "maybe worse".
 //!
-//! Reports are read as plain JSON, so those of other releases work as far as they have a figure.
+//! Reports are read as untyped JSON, so those from other releases work for whichever metrics they contain.
 
 use crate::error::BenchError;
 use crate::options::not_negative;
@@ -35,7 +36,7 @@ enum Kind {
     Bytes,
 }
 
-/// The name of each figure, and its place in a phase's JSON.
+/// The metrics to compare: each one's label, its JSON pointer within a phase, and its kind.
 const FIGURES: [(&str, &str, Kind); 7] = [
     ("ops/s", "/ops_per_second", Kind::Rate),
     ("ops per CPU second", "/ops_per_cpu_second", Kind::Rate),
@@ -45,12 +46,12 @@ const FIGURES: [(&str, &str, Kind); 7] = [
     ("resident memory", "/rss_bytes", Kind::Bytes),
     ("peak memory", "/rss_bytes_max", Kind::Bytes),
 ];
-/// Counts that are shown unless they are 0 in all runs.
+/// Counters of problems, which are shown unless they are 0 in all runs.
 const TROUBLES: [&str; 7] = ["elections", "hand_overs", "errors", "unknown", "unserved", "lost", "wrong"];
-/// Fields of a report or a phase that say what was measured.
+/// The fields of a report or a phase that describe its configuration. Differences in them are pointed out.
 const CIRCUMSTANCES: &str = "machine settings driver store nodes replicas cores shards payload_bytes keys \
     concurrency client_threads mode offered_per_second route remote_clients tls distribution";
-/// Tails are assumed to be so much noisier than other figures.
+/// Tail latencies are assumed to be this many times noisier than other metrics.
 const TAIL_NOISE: f64 = 3.0;
 
 /// A report, and its phases by name.
@@ -88,7 +89,7 @@ impl Run {
     }
 }
 
-/// Prints the comparison. What it finds doesn't change the exit status.
+/// Prints the comparison. A regression does not affect the exit status.
 pub fn run(options: &CompareOptions) -> Result<bool, BenchError> {
     let read = |paths: &str| paths.split(',').map(Run::read).collect::<Result<Vec<_>, _>>();
     print!("{}", compare(&read(&options.before)?, &read(&options.after)?, options.noise / 100.0)?);
@@ -120,7 +121,7 @@ fn compare(before: &[Run], after: &[Run], assumed: f64) -> Result<String, BenchE
     Ok(text)
 }
 
-/// A line for each circumstance that isn't the same in all objects.
+/// Returns a line for each configuration field that differs between the objects.
 fn differences(objects: &[&Value]) -> BTreeSet<String> {
     let differs = |name: &str| {
         let first = &objects[0][name];

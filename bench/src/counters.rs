@@ -1,5 +1,8 @@
-//! `floe-bench counters`: workers add 1 to a few counters, exactly once, while one of three processes after another is
-//! killed with `kill -9`. The sums that a counter's workers were told must be 1, 2, 3 and so on, up to what it holds.
+//! `floe-bench counters` checks that exactly-once writes survive node failures.
+//!
+//! Workers increment a few counters while three node processes are killed in turn with `kill -9`. Each increment
+//! returns the new value. The values returned for a counter must be exactly 1, 2, 3 and so on up to its final
+//! value, because a lost increment would cause a duplicate, and a repeated one would cause a gap.
 
 use crate::error::BenchError;
 use crate::home::Home;
@@ -18,7 +21,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
-/// The time until a killed node is started again.
+/// How long a killed node stays down before it is restarted.
 const AWAY: Duration = Duration::from_millis(500);
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -59,10 +62,10 @@ struct Report {
     is_exact: bool,
 }
 
-/// One addition: its counter, the sum, and how long it took.
+/// One increment: its counter, the resulting value, and its latency.
 type Addition = (u16, i64, Duration);
 
-/// Runs the benchmark. Returns false if a counter isn't exact.
+/// Runs the benchmark. Returns false if an increment was lost or applied twice.
 pub fn run(options: &CounterOptions) -> Result<bool, BenchError> {
     let (floe, home) =
         (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);
@@ -72,12 +75,15 @@ pub fn run(options: &CounterOptions) -> Result<bool, BenchError> {
     let mut all = add_under_kills(options, &client, &mut nodes)?;
     let (additions, per_second, mut is_exact) =
         (all.len(), all.len() as f64 / began.elapsed().as_secs_f64(), true);
+
     all.sort_unstable();
     for of_counter in all.chunk_by(|one, next| one.0 == next.0) {
+        // Adding 0 reads the counter's final value.
         let holds = add(&client, of_counter[0].0, 0).map_err(failed)?.1;
         is_exact &= of_counter.iter().map(|addition| addition.1).eq(1..=holds);
     }
     drop(nodes);
+
     all.sort_unstable_by_key(|addition| addition.2);
     let [p50_us, p99_us, max_us] =
         [50, 99, 100].map(|percent| all[(additions * percent).div_ceil(100) - 1].2.as_secs_f64() * 1e6);
@@ -85,6 +91,7 @@ pub fn run(options: &CounterOptions) -> Result<bool, BenchError> {
         ([p50_us, p99_us, max_us].map(micros), if is_exact { "exact" } else { "NOT exact" });
     println!("{additions} additions, {} per second, with {kills} kills: {verdict}", whole(per_second));
     println!("latency p50 {p50}, p99 {p99}, longest {max}");
+
     let head = Head::new("counters", home.path());
     let report =
         Report { head, workers, counters, kills, additions, per_second, p50_us, p99_us, max_us, is_exact };

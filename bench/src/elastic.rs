@@ -1,8 +1,11 @@
-//! `floe-bench elastic`: a cluster of processes grows, shrinks and loses a node, while a remote client reads and writes
-//! at a fixed rate. Then one large shard moves, beside a raw copy of as many bytes (`elastic/transfer.rs`).
+//! `floe-bench elastic` measures how scaling and repair affect a running workload.
 //!
-//! Three replicas need three nodes. So a new node joins when one of the last three is killed, and the repair goes
-//! there.
+//! A cluster of node processes grows from one node to five, shrinks to three, and then loses a node. Meanwhile a
+//! remote client reads and writes at a fixed rate. Three replicas need three nodes, so a new node joins when one of
+//! the last three is killed, and the lost replicas are rebuilt there.
+//!
+//! A second part compares the time to move one large shard with a raw copy of the same size
+//! (`elastic/transfer.rs`).
 
 mod transfer;
 
@@ -27,10 +30,11 @@ use std::time::{Duration, Instant};
 
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const TELL_EVERY: Duration = Duration::from_secs(10);
-/// A step is given up if nothing moves for this long.
+/// A step fails if the set of pending moves doesn't change for this long.
 const PATIENCE: Duration = Duration::from_secs(120);
 const DEAD_AFTER: Duration = Duration::from_secs(5);
-/// Writes are exactly-once in this step alone. Nobody could tell the outcome of a plain one that its node takes along.
+/// The name of the only step that uses exactly-once writes. A plain write that is in flight on the killed node
+/// would have an unknown outcome.
 const KILL: &str = "kill, repair";
 
 /// The options of `elastic`.
@@ -69,7 +73,7 @@ struct Report {
     #[serde(flatten)]
     head: Head,
     steps: Vec<Step>,
-    /// Values that were read: during the steps, and all keys afterwards.
+    /// The number of correct reads, both during the steps and in the final verification.
     verified: u64,
     lost: u64,
     wrong: u64,
@@ -85,7 +89,7 @@ struct Step {
     ops_per_second: f64,
     p99_us: f64,
     errors: BTreeMap<&'static str, u64>,
-    /// The size of each node that is up at the step's end.
+    /// The data size of each node that is up at the end of the step.
     bytes_per_node: Vec<u64>,
 }
 
@@ -111,13 +115,14 @@ pub fn run(options: &ElasticOptions) -> Result<bool, BenchError> {
 fn resize(options: &ElasticOptions, floe: &Floe, dir: &Path) -> Result<(Vec<Step>, Traffic), BenchError> {
     let mut nodes = Nodes::found(floe, dir, &format!("shards = {}", options.shards))?;
     let mut traffic = Traffic::fill(&nodes, options.megabytes)?;
-    // The load's own client: it knows the first node alone, and has to find the others.
+    // Use the same client as the load. It was only given the first node, and has to discover the others.
     let client = traffic.client();
     let mut policy = client.cluster().wait()?.policy;
     policy.dead_after = DEAD_AFTER;
     policy.move_bytes_per_second =
         options.move_rate.map_or(policy.move_bytes_per_second, |rate| u64::from(rate) << 20);
     client.set_policy(policy).wait()?;
+
     let mut step = |name, up: usize, act: &mut dyn FnMut() -> Result<(), BenchError>| {
         if name == KILL {
             traffic.write_exactly_once();
@@ -137,10 +142,12 @@ fn resize(options: &ElasticOptions, floe: &Floe, dir: &Path) -> Result<(Vec<Step
             bytes_per_node: up.map(|node| node.bytes).collect(),
         })
     };
+
     let drain = |nodes: &mut Nodes, node: usize| {
         floe.run(&["drain", "--endpoints", &nodes.endpoints(), &node.to_string()])
             .and_then(|_| nodes.stop(node))
     };
+
     let steps = vec![
         step("grow to 5", 5, &mut || (0..4).try_for_each(|_| nodes.join()))?,
         step("quiet", 5, &mut || {
@@ -154,7 +161,7 @@ fn resize(options: &ElasticOptions, floe: &Floe, dir: &Path) -> Result<(Vec<Step
     Ok((steps, traffic))
 }
 
-/// Waits until so many nodes are up, the others hold nothing, and nothing is left to move.
+/// Waits until `up` nodes are up, no shard is under-replicated, and nothing is left to move.
 fn await_rest(client: &Client, name: &str, up: usize) -> Result<ClusterStatus, BenchError> {
     let (progress, mut moves, mut moved_at) = (Progress::new(name, 1), Vec::new(), Instant::now());
     let mut told_at = moved_at;
@@ -185,7 +192,7 @@ fn await_rest(client: &Client, name: &str, up: usize) -> Result<ClusterStatus, B
 }
 
 impl Step {
-    /// By how many percent the fullest node exceeds the emptiest.
+    /// The percentage by which the fullest node's data exceeds that of the emptiest.
     fn spread(&self) -> f64 {
         let (least, most) = (self.bytes_per_node.iter().min(), self.bytes_per_node.iter().max());
         least.zip(most).map_or(0.0, |(&least, &most)| 100.0 * (most - least) as f64 / least.max(1) as f64)

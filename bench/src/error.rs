@@ -1,15 +1,16 @@
-//! Why a measurement couldn't be made, and the exit statuses.
+//! The errors that prevent a benchmark from running, and the exit statuses.
 
 use std::path::PathBuf;
 
-/// Something acknowledged was lost, a value was wrong, or something grew without end.
+/// A check failed. For example, an acknowledged write was lost, a value was wrong, or resource usage kept growing.
 pub const EXIT_UNSOUND: u8 = 1;
-/// The measurement couldn't be made.
+/// The benchmark could not run.
 pub const EXIT_FAILED: u8 = 2;
-/// A peer's program isn't installed.
+/// The program to compare with is not installed.
 pub const EXIT_NOT_INSTALLED: u8 = 3;
 
-/// Why a measurement couldn't be made. Errors of single operations are counted, not raised.
+/// An error that prevents a benchmark from running. Failures of individual operations are usually counted in the
+/// report instead.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say it")]
 pub enum BenchError {
@@ -82,7 +83,7 @@ pub enum BenchError {
 }
 
 impl BenchError {
-    /// For `map_err` on calls to the file system.
+    /// Returns a function for `map_err` that attaches `path` to an I/O error.
     pub fn file(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
         move |source| Self::File { path: path.into(), source }
     }

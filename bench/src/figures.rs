@@ -1,10 +1,13 @@
-//! `floe-bench figures`: measures every figure of the documents at one commit, and writes their tables.
+//! `floe-bench figures` measures all performance numbers in the documentation at one commit, and regenerates their
+//! tables.
 //!
-//! A round runs each of the [`jobs`] once, as a process of its own, so that no job inherits another's memory. Several
-//! rounds give medians and ranges. Since the rounds follow each other, a machine's drift meets all jobs alike. The
-//! [`results`] are saved after each run. [`tables`] says which figure stands where, and [`documents`] writes them.
+//! A round runs each of the [`jobs`] once. Every job runs in its own process, so that it doesn't inherit another's
+//! memory. Several rounds give medians and ranges. Because the jobs are interleaved in this way, a drift in the
+//! machine's speed affects them all alike.
 //!
-//! Only a complete run of a release build at a clean commit is published in the source tree.
+//! The [`results`] are saved after each run, so an interrupted session can resume. [`tables`] defines which number
+//! goes where, and [`documents`] writes them into the Markdown files. Results are only published to the source tree
+//! if they are complete and come from a release build of a clean commit.
 
 mod documents;
 mod jobs;
@@ -30,13 +33,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
-/// Where the results of a run stay until they are complete.
+/// The directory that holds the results until they are complete.
 const WORK: &str = "target/figures";
 const JSON: &str = "figures.json";
 const HTML: &str = "figures.html";
-/// Fewer runs have no median that is worth publishing.
+/// The minimum number of runs for a median that is worth publishing.
 const RUNS_MIN: u8 = 3;
-/// Seconds of a run with `--quick`, roughly.
+/// The approximate duration of one run with `--quick`, in seconds.
 const QUICK_SECONDS: u32 = 4;
 const POLL: Duration = Duration::from_millis(200);
 
@@ -79,7 +82,7 @@ fn job_name() -> PossibleValuesParser {
 /// How one run of a job ended.
 enum Ended {
     Measured(Value),
-    /// A peer isn't installed, as the text says.
+    /// The program to compare with is not installed. This holds the error message.
     Missing(String),
     /// The job lost data or read a wrong value.
     Unsound,
@@ -97,20 +100,24 @@ pub fn run(options: &FiguresOptions) -> Result<bool, BenchError> {
     if options.out.is_none() {
         check_publishable(&origin, options.runs)?;
     }
+
     let out = options.out.as_deref().unwrap_or(Path::new(WORK));
     fs::create_dir_all(out).map_err(BenchError::file(out))?;
     let is_chosen = |job: &&Job| options.only.is_empty() || options.only.iter().any(|name| name == job.name);
     let chosen = Vec::from_iter(JOBS.iter().filter(is_chosen));
     let mut results = starting_point(options, &chosen, origin, &out.join(JSON))?;
+
     let Some(failed) = run_rounds(options, &chosen, &mut results, home.path(), &out.join(JSON))? else {
         home.close(true);
         return Ok(false);
     };
+
     let mut head = Head::new("figures", home.path());
     head.command = "floe-bench figures".into();
     let note = "A bar is the median of a job's runs. The line on it goes from the lowest to the highest.";
     documents::page(&results).write(&head, note, Some(&out.join(HTML)))?;
     println!("{}\nThe plots are in {}.", documents::text(&results), out.join(HTML).display());
+
     if !failed.is_empty() {
         let failed = failed.join(",");
         return Err(BenchError::Figures(format!(
@@ -123,7 +130,7 @@ pub fn run(options: &FiguresOptions) -> Result<bool, BenchError> {
     Ok(true)
 }
 
-/// Refuses before the run what couldn't be published after it.
+/// Checks up front that the results can be published, so that a long run isn't wasted.
 fn check_publishable(origin: &Origin, runs: u8) -> Result<(), BenchError> {
     let obstacles = [
         (origin.is_trial, "this is no release build"),
@@ -140,7 +147,7 @@ fn check_publishable(origin: &Origin, runs: u8) -> Result<(), BenchError> {
     }
 }
 
-/// The earlier results that are kept.
+/// Loads the earlier results, and discards those that this run replaces or that came from another build or machine.
 fn starting_point(
     options: &FiguresOptions,
     chosen: &[&Job],
@@ -171,7 +178,8 @@ fn starting_point(
     Ok(results)
 }
 
-/// Makes the missing runs. Returns the jobs that failed, or `None` as soon as one is unsound.
+/// Performs the missing runs. Returns the names of the jobs that failed to run, or `None` as soon as a job fails
+/// its verification.
 fn run_rounds(
     options: &FiguresOptions,
     chosen: &[&'static Job],
@@ -185,12 +193,14 @@ fn run_rounds(
     if plan.iter().any(|(_, job)| job.needs_floe()) {
         Floe::find(options.floe.as_deref())?;
     }
+
     let seconds = |job: &Job| u64::from(if options.quick { QUICK_SECONDS } else { job.seconds });
     let total = plan.iter().map(|(_, job)| seconds(job)).sum::<u64>();
     let progress = Progress::new("figures", total);
     progress.say(&format!("{} runs, about {} min; keep the machine idle", plan.len(), total.div_ceil(60)));
     let (mut done, mut failed) = (0, Vec::new());
     results.write(file)?;
+
     for (round, job) in plan {
         let (name, begun, before) = (job.name, Instant::now(), done);
         done += seconds(job);
@@ -226,7 +236,7 @@ fn run_rounds(
     Ok(Some(failed))
 }
 
-/// Runs a job once, and calls `tick` while it lasts.
+/// Runs a job once in a child process, and calls `tick` periodically until it exits.
 fn run_job(options: &FiguresOptions, job: &Job, home: &Path, tick: &dyn Fn()) -> Result<Ended, BenchError> {
     let (json, log) = (home.join("job.json"), home.join("job.log"));
     let arguments = job.arguments(options.quick);
@@ -247,6 +257,7 @@ fn run_job(options: &FiguresOptions, job: &Job, home: &Path, tick: &dyn Fn()) ->
             std::thread::sleep(POLL);
         }
     };
+
     let status = run().map_err(BenchError::file(&log))?;
     let said = fs::read_to_string(&log).unwrap_or_default();
     let last = said.lines().next_back().unwrap_or_default().trim_start_matches("floe-bench: ");
@@ -256,10 +267,13 @@ fn run_job(options: &FiguresOptions, job: &Job, home: &Path, tick: &dyn Fn()) ->
         Some(EXIT_UNSOUND) => return Ok(Ended::Unsound),
         _ => return Ok(Ended::Failed(format!("{last} ({status})"))),
     }
+
     let report = fs::read(&json).and_then(|text| Ok(serde_json::from_slice::<Value>(&text)?));
     let mut report = report.map_err(BenchError::file(&json))?;
-    // The real command line has paths of this machine.
+    // Replace the recorded command line, because it contains local paths.
     report["command"] = format!("floe-bench {}", arguments.join(" ")).into();
+
+    // Check now that the report has the numbers that the tables need from this job.
     let rows = TABLES.iter().flat_map(|table| table.rows.iter().map(|row| (row, table.columns[0].1)));
     let mut wanted =
         rows.filter(|(row, _)| row.1 == job.name).map(|(row, column)| format!("{}{column}", row.2));
@@ -269,7 +283,8 @@ fn run_job(options: &FiguresOptions, job: &Job, home: &Path, tick: &dyn Fn()) ->
     })
 }
 
-/// Replaces the published results and the documents' tables, if no job lacks runs.
+/// Replaces the published results and the tables in the documentation, provided that every job has enough runs or
+/// was skipped.
 fn publish(results: &Results) -> Result<(), BenchError> {
     let lacking =
         Vec::from_iter(JOBS.iter().filter(|job| results.lacks(job, RUNS_MIN.into())).map(|job| job.name));

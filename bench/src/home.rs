@@ -4,11 +4,13 @@ use crate::error::BenchError;
 use std::path::Path;
 use tempfile::TempDir;
 
-/// A new directory. It is removed at the end, unless `--keep` was given or data was lost.
+/// A temporary data directory. It is removed at the end of the run, unless `--keep` was given or verification
+/// failed.
 pub struct Home(TempDir);
 
 impl Home {
-    /// Makes it below `dir`, or else ./target, or else the working directory. With `keep` it also outlives an error.
+    /// Creates the directory under `dir`. The default is `./target` if that exists, and otherwise the working
+    /// directory. With `keep`, the directory also survives an error.
     pub fn new(dir: Option<&Path>, keep: bool) -> Result<Self, BenchError> {
         let base = match dir {
             Some(dir) => dir,

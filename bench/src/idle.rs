@@ -1,9 +1,11 @@
-//! `floe-bench idle`: the cost of idle shards. Three nodes in this process, once per number of
-//! shards: open them, wait until the groups have gone quiet, and look at the clock, the counters and the memory.
+//! `floe-bench idle` measures the CPU time, network traffic and memory that idle shards cost.
 //!
-//! The nodes' fixed costs are those of the first, smallest number; memory per replica is what comes on top of it.
-//! Memory that a smaller cluster gave back is used again by the next, so all are measured in one process, in
-//! ascending order. A shard that lost its leader meanwhile makes the run unsound.
+//! For each number of shards, it starts three nodes in this process, waits until the Raft groups are quiescent, and
+//! then measures for a fixed time. The run fails if an election happens during the measurement.
+//!
+//! The smallest shard count gives the nodes' fixed costs, and the memory per replica is computed from the growth
+//! beyond that. All counts are measured in one process in ascending order, so each cluster reuses the memory that
+//! the previous, smaller one freed.
 
 use crate::error::BenchError;
 use crate::home::Home;
@@ -21,13 +23,14 @@ use serde::Serialize;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Groups go quiet a second after their last activity; before that, seconds may look alike.
+/// The initial wait. Groups become quiescent one second after their last activity, and before that the traffic may
+/// look steady although it is about to drop.
 const QUIET_AFTER: Duration = Duration::from_secs(2);
-/// Groups are quiet when two seconds, one after the other, differ by at most this part in bytes sent.
+/// Traffic is steady when the bytes sent in two consecutive seconds differ by at most this fraction.
 const STEADY: f64 = 0.02;
-/// The longest wait for the groups to go quiet.
+/// The maximum time to wait for the groups to become quiescent.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Leaders may stay as they are if the nodes' numbers of them differ by at most this.
+/// Leaders are balanced when the nodes' leader counts differ by at most this much.
 const EVEN: usize = 1;
 
 /// The options of `idle`.
@@ -46,13 +49,13 @@ pub struct IdleOptions {
     output: Output,
 }
 
-/// One number of shards.
+/// The results for one number of shards.
 #[derive(Clone, Debug, Serialize)]
 struct Figures {
     shards: u32,
     replicas: u64,
     seconds: f64,
-    /// Percent of one processor, for all nodes together.
+    /// The CPU usage of all nodes together, as a percentage of one CPU.
     cpu_percent: f64,
     frames_per_second: f64,
     bytes_per_frame: f64,
@@ -60,7 +63,7 @@ struct Figures {
     /// Elections during the measurement. An idle cluster should have none.
     elections: u64,
     rss_bytes: u64,
-    /// Growth since the first number of shards, per added replica; `None` for the first.
+    /// The memory growth per additional replica, relative to the smallest cluster. It is `None` for that cluster.
     rss_bytes_per_replica: Option<f64>,
 }
 
@@ -90,10 +93,11 @@ pub fn run(options: &IdleOptions) -> Result<bool, BenchError> {
                 .find(|it| !matches!(it, Ok(Event::Rows { .. } | Event::Progress)))
                 .transpose()
                 .map_err(floe::Error::from)?;
-            // The stream ends with the nodes.
+            // Keep consuming events. The thread exits when the nodes shut down.
             std::thread::spawn(|| events.map_while(Result::ok).count());
             await_quiet(&members);
         }
+
         let mut one = measure(&members, &cluster, Duration::from_secs_f64(options.seconds));
         one.rss_bytes_per_replica = figures.first().and_then(|first| per_replica(first, &one));
         members.close();
@@ -101,14 +105,15 @@ pub fn run(options: &IdleOptions) -> Result<bool, BenchError> {
         println!("{}", line(&one));
         figures.push(one);
     }
+
     let is_sound = figures.iter().all(|one| one.elections == 0);
     let head = Head::new("idle", options.output.dir.as_deref().unwrap_or(Path::new(".")));
     write_json(&Report { head, nodes: cluster.nodes, figures }, options.output.json.as_deref())?;
     Ok(is_sound)
 }
 
-/// Waits until the leaders have spread, and what is sent in a second doesn't get less any more. Groups that never go
-/// quiet are waited for in vain, and show in the figures.
+/// Waits until the leaders are balanced and the traffic is steady. If that never happens, it returns after
+/// `PATIENCE`, and the extra activity shows up in the results.
 fn await_quiet(members: &Members) {
     let begun = Instant::now();
     std::thread::sleep(QUIET_AFTER);

@@ -1,8 +1,8 @@
-//! `floe-bench import`: a data set into three processes while one after another is killed with `kill -9`, and out
-//! again.
+//! `floe-bench import` imports a data set while nodes are being killed, and checks it by exporting it again.
 //!
-//! The commands `floe node`, `floe import` and `floe export` are run as their users run them. After the import all
-//! nodes are killed at once, so that what is exported is what they recover; it is compared byte for byte.
+//! It runs the real commands `floe node`, `floe import` and `floe export`. During the import, the three nodes are
+//! killed in turn with `kill -9`. Afterwards they are all killed at once and restarted, so the export shows what
+//! they recovered from disk. The export is compared with the data set byte for byte.
 
 mod rows;
 
@@ -25,11 +25,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
-/// The time until a killed node is started again.
+/// How long a killed node stays down before it is restarted.
 const AWAY: Duration = Duration::from_millis(500);
 /// How often to check whether the import has ended.
 const POLL: Duration = Duration::from_millis(10);
-/// How often the nodes' memory and log space are sampled.
+/// How often the nodes' memory and WAL size are sampled.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// The options of `import`.
@@ -63,35 +63,35 @@ pub struct ImportOptions {
     output: Output,
 }
 
-/// The figures of a run.
+/// The results of a run.
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
     head: Head,
-    /// Processes on this machine; each shard has a replica on each.
+    /// The number of node processes. Each has a replica of every shard.
     nodes: usize,
     shards: u32,
     /// How many shards each node led when the import was over. Shards may have split.
     leads: Vec<u64>,
     store: Store,
     rows: u32,
-    /// The size of the file.
+    /// The size of the input file.
     bytes: u64,
-    /// From the end of one restart to the next kill.
+    /// The time from the end of one restart to the next kill.
     kill_every_seconds: f64,
     /// Nodes killed while the import ran.
     kills: usize,
     import_seconds: f64,
     import_mb_per_second: f64,
     import_rows_per_second: f64,
-    /// The most resident memory of any node meanwhile.
+    /// The peak resident memory of any node during the import.
     node_memory_peak_bytes: u64,
-    /// The most that any node's log took on disk meanwhile.
+    /// The peak WAL size of any node during the import.
     node_log_peak_bytes: u64,
-    /// From the restart of all nodes, which were killed at once, until all serve.
+    /// The time from restarting all nodes, after they were killed together, until all of them serve requests.
     recovery_seconds: f64,
     export_seconds: f64,
-    /// Processor time of all processes from start to end.
+    /// The total CPU time of all child processes.
     cpu_seconds: f64,
     #[serde(flatten)]
     found: Comparison,
@@ -131,20 +131,24 @@ fn measure(
     if options.kill_every > 0.0 && kills < NODES {
         return Err(BenchError::TooFewKills { kills, nodes: NODES });
     }
-    // An older `floe` doesn't report this.
+
+    // An older `floe` binary doesn't report this, so ignore errors.
     let leads =
         nodes.client()?.cluster().wait().iter().flat_map(|it| &it.nodes).map(|node| node.leads).collect();
+
     (1..=NODES).try_for_each(|node| nodes.kill(node))?;
     let begun = Instant::now();
     nodes.restart(1..=NODES)?;
     let recovered = begun.elapsed();
+
     let begun = Instant::now();
     let exported = dir.join("exported.tsv");
     let endpoints = nodes.endpoints();
     let output = exported.to_string_lossy();
     floe.run(&["export", "--values", "--endpoints", &endpoints, "--output", &output])?;
     let export_seconds = begun.elapsed().as_secs_f64();
-    // A process's processor time can be read only after it has ended.
+
+    // A child's CPU time is only counted after it has exited.
     drop(nodes);
     let file = File::open(&exported).map_err(BenchError::file(&exported))?;
     let found = rows.compare(&mut BufReader::new(file)).map_err(BenchError::file(&exported))?;
@@ -171,7 +175,7 @@ fn measure(
     })
 }
 
-/// How an import went.
+/// The measurements of an import.
 struct Imported {
     kills: usize,
     took: Duration,
@@ -179,7 +183,7 @@ struct Imported {
     log_peak: u64,
 }
 
-/// Imports the file, and kills nodes in turn until that is done.
+/// Imports the file, and kills the nodes in turn until the import has finished.
 fn import(nodes: &mut Nodes<'_>, floe: &Floe, dir: &Path, kill_every: f64) -> Result<Imported, BenchError> {
     let (file, endpoints) = (dir.join("rows.tsv"), nodes.endpoints());
     let file = file.to_string_lossy();

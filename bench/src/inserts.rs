@@ -1,5 +1,7 @@
-//! `floe-bench inserts`: a remote client writes new keys into one shard of three processes, whose rows lie in tables.
-//! Rounds with `if_absent` take turns with rounds without it.
+//! `floe-bench inserts` measures the cost of the `if_absent` condition.
+//!
+//! A remote client inserts new keys into one shard that is replicated on three node processes, and whose existing
+//! rows are in SSTables. Rounds with the condition alternate with rounds without it.
 
 use crate::error::BenchError;
 use crate::home::Home;
@@ -38,17 +40,18 @@ struct Report {
     head: Head,
     /// Writes per second in each round: without the condition, and with it.
     rounds: Vec<[f64; 2]>,
-    /// Conditions that were judged wrongly.
+    /// The number of conditions that were evaluated incorrectly.
     wrong: u64,
 }
 
-/// Runs the benchmark. Returns false if a condition was judged wrongly.
+/// Runs the benchmark. Returns false if a condition was evaluated incorrectly.
 pub fn run(options: &InsertOptions) -> Result<bool, BenchError> {
     let (floe, home) =
         (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);
     let nodes = Nodes::start(&floe, home.path(), 3, "shards = 1", Store::Lsm)?;
     let (client, rows, mut rounds, mut wrong) = (nodes.client()?, u64::from(options.rows), Vec::new(), 0);
     insert(&client, 0..4 * rows, false)?;
+
     for round in 0..ROUNDS {
         let mut rate = |if_absent: bool| {
             let (first, began) = ((4 + 2 * round + u64::from(if_absent)) * rows, Instant::now());
@@ -59,8 +62,11 @@ pub fn run(options: &InsertOptions) -> Result<bool, BenchError> {
         println!("{} writes per second, and {} with if_absent", whole(plain), whole(if_absent));
         rounds.push([plain, if_absent]);
     }
+
+    // These keys already exist, so none of the conditional inserts may succeed.
     wrong += insert(&client, 0..rows.div_ceil(10), true)?;
     println!("{wrong} conditions were judged wrongly");
+
     drop(nodes);
     write_json(
         &Report { head: Head::new("inserts", home.path()), rounds, wrong },
@@ -70,7 +76,7 @@ pub fn run(options: &InsertOptions) -> Result<bool, BenchError> {
     Ok(wrong == 0)
 }
 
-/// Returns how many of the rows were written.
+/// Inserts the rows, and returns how many of them were written.
 fn insert(client: &Client, rows: Range<u64>, if_absent: bool) -> Result<u64, BenchError> {
     let mut calls = rows.map(|row| {
         let (key, mut batch) = (row.reverse_bits().to_be_bytes(), WriteBatch::new());

@@ -1,4 +1,7 @@
-//! A cluster for transactions: three nodes in this process, three processes that are killed in turn, or a running one.
+//! Provides the cluster for the transaction benchmarks.
+//!
+//! By default it has three nodes in this process. With `--kills`, the nodes are child processes that are killed in
+//! turn. With `--endpoints`, an existing cluster is used.
 
 use crate::error::BenchError;
 use crate::load::members::{Members, Places};
@@ -16,13 +19,14 @@ use std::thread;
 use std::time::Duration;
 
 const NODES: usize = 3;
-/// The time until a killed node is started again. It outlasts a part's time to live, so the others must recover.
+/// How long a killed node stays down. This is longer than the time to live of a prepared transaction, so the other
+/// nodes have to recover the transactions that it left behind.
 const AWAY: Duration = Duration::from_secs(2);
 
-/// Does all kills within about so many seconds.
+/// A function that performs all kills, spread over roughly the given number of seconds.
 pub type Kill<'a> = &'a mut dyn FnMut(f64) -> Result<(), BenchError>;
 
-/// Reads the processor time of this process, and of a running cluster.
+/// A function that returns the CPU time of this process, plus that of the nodes when `--endpoints` is used.
 pub type CpuTime<'a> = &'a (dyn Fn() -> Duration + Sync);
 
 /// The options for kills.
@@ -41,7 +45,8 @@ pub struct Kills {
 }
 
 impl Kills {
-    /// Runs `measure` on a new cluster in `dir`.
+    /// Sets up the cluster that the options select, and runs `measure` on it. A new cluster keeps its data in
+    /// `dir`.
     pub fn with_cluster<T>(
         &self,
         dir: &Path,
@@ -54,6 +59,7 @@ impl Kills {
             let (visit, site) = Visit::begin(&setup)?;
             return measure(&site, &|| usage::cpu_time() + visit.counters().cpu, &mut |_| Ok(()));
         }
+
         if self.kills == 0 {
             let places = Places::choose(dir, &setup)?;
             let members = Members::open(&places, &setup, |_, _| {})?;
@@ -61,6 +67,7 @@ impl Kills {
             members.close();
             return measured;
         }
+
         let floe = Floe::find(self.floe.as_deref())?;
         let mut nodes = Nodes::start(&floe, dir, NODES, &format!("shards = {shards}"), Store::Lsm)?;
         let client = nodes.client_of_fixed_shards()?;

@@ -1,10 +1,15 @@
-//! Puts load on a cluster, and verifies every value.
+//! The load generator, which also verifies every value that it reads.
 //!
-//! A benchmark opens a [`testbed`]: the nodes ([`members`] in this process, or a [`visit`] to running ones) and the
-//! values that each key may hold ([`workload`]). It runs one [`phase`] after another there. [`shift`] is one thread's
-//! part of a phase. The thread's [`executor`] drives many closed-loop callers ([`caller`]) or one open loop
-//! ([`flood`]), and its [`tally`] counts the outcomes. The callers of [`ycsb`] share their keys, so a [`ledger`] checks
-//! what they read.
+//! A benchmark opens a [`testbed`], which combines the nodes with a record of the values that each key may hold
+//! ([`workload`]). The nodes either run in this process ([`members`]) or belong to an existing cluster ([`visit`]).
+//! The benchmark then runs one [`phase`] after another on the testbed.
+//!
+//! A phase runs on several threads, and each thread's share of it is a [`shift`]. The thread's [`executor`] drives
+//! either many callers that each wait for their response ([`caller`]), or one open loop that doesn't wait
+//! ([`flood`]). A [`tally`] counts the outcomes.
+//!
+//! Normally each key belongs to one caller, which makes reads easy to verify. The callers of [`ycsb`] share their
+//! keys, so a [`ledger`] verifies their reads instead.
 
 pub mod caller;
 pub mod executor;

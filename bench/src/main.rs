@@ -1,19 +1,28 @@
-//! `floe-bench`: measures Floe, and verifies every value that it wrote while measuring.
+//! `floe-bench` benchmarks Floe, and verifies the values that it writes along the way.
 //!
-//! Each subcommand is a module of its name, with its options, its report and a `run`. [`cluster`] runs if no subcommand
-//! is given. No benchmark imports another one. They share these modules, each of which imports only later ones:
+//! Each benchmark is a module with its own options, its report and a `run` function. [`cluster`] is the default,
+//! and also implements the subcommands `tables` and `ycsb`. Benchmarks never import each other. They share the
+//! following modules, each of which may only import those further down the list:
 //!
-//! - [`report`]: the head of every report, JSON files, HTML pages and plots;
-//! - [`kills`], [`records`]: a cluster for transactions, and a database's tables on it;
-//! - [`traffic`], [`processes`]: a steady load on nodes that run as processes, for the benchmarks that kill nodes;
-//! - [`program`]: other makers' programs, as child processes;
-//! - [`load`]: a cluster in this process, its callers, and the verification of what they read;
-//! - [`setup`], [`options`]: options that several benchmarks take;
-//! - [`measure`]: readings of machine, disk, processor time and memory;
-//! - [`text`], [`progress`]: numbers, tables and progress for a terminal.
+//! - [`report`]: the common header of all reports, JSON output, HTML pages and plots.
+//! - [`kills`], [`records`]: the cluster for the transaction benchmarks, and a mapping of relational tables onto
+//!   it.
+//! - [`traffic`], [`processes`]: a steady load on nodes that run as child processes, so that they can be killed.
+//! - [`program`]: runs third-party programs, such as etcd, as child processes.
+//! - [`load`]: the load generator, with an in-process cluster and the verification of reads.
+//! - [`setup`], [`options`]: command-line options that several benchmarks share.
+//! - [`measure`]: measurements of the machine, the disk, CPU time and memory.
+//! - [`text`], [`progress`]: number formatting, tables and progress bars for the terminal.
 //!
-//! Exit status: 0 = measured, and all data was there; 1 = an acknowledged write was lost, a value was wrong, or memory
-//! or log space kept growing; 2 = the benchmark couldn't run; 3 = a peer's program isn't installed.
+//! Throughout this crate, a *caller* is one concurrent stream of requests, and a *peer* is another system that Floe
+//! is compared with. A run is *sound* if it passed all its checks. The exit status is:
+//!
+//! | status | meaning |
+//! |---|---|
+//! | 0 | The benchmark ran, and all its checks passed. |
+//! | 1 | A check failed. For example, an acknowledged write was lost, a value was wrong, or memory or WAL space kept growing. |
+//! | 2 | The benchmark could not run. |
+//! | 3 | The peer's program is not installed. |
 
 mod allocator;
 mod bank;
@@ -168,6 +177,7 @@ fn main() -> ExitCode {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("warn"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+
     let measured = match Cli::parse().benchmark() {
         Benchmark::Cluster(options) | Benchmark::Tables(options) | Benchmark::Ycsb(options) => {
             cluster::run(&options)
@@ -195,6 +205,7 @@ fn main() -> ExitCode {
         Benchmark::Janitor => load::visit::janitor::run(),
         Benchmark::AwaitJanitor => load::visit::janitor::await_end(),
     };
+
     match measured {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => {

@@ -1,4 +1,4 @@
-//! Readings of the machine and of this process. None of them asks Floe.
+//! Measurements of the machine and of this process. They come from the operating system, not from Floe's metrics.
 
 pub mod floor;
 pub mod latency;

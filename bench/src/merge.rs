@@ -1,5 +1,7 @@
-//! `floe-bench merge`: a table grows into many shards by splits, and is dropped. Its shards then merge by themselves,
-//! while a remote client reads and writes a few rows in all of them.
+//! `floe-bench merge` measures automatic merges under load.
+//!
+//! It grows a table until it has split into many shards, and then deletes the table's rows. The nearly empty shards
+//! merge automatically, while a remote client reads and writes a small set of rows that is spread over all of them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,13 +21,13 @@ use crate::report::{Head, write_json};
 use crate::text::micros;
 use crate::traffic::{self, Traffic};
 
-/// The smallest size at which shards split, and a row of the table.
+/// The smallest allowed split threshold.
 const SPLIT_BYTES: u64 = 1 << 20;
 const ROW_BYTES: usize = 100 << 10;
-/// About what a shard has after its splits.
+/// Roughly how many rows a shard has after the splits.
 const ROWS_PER_SHARD: u32 = 7;
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// The splits, or the merges, are over if the number of shards stays for this long.
+/// Splitting or merging is considered finished when the number of shards has been stable for this long.
 const CALM: Duration = Duration::from_secs(5);
 
 /// The options of `merge`.
@@ -68,11 +70,13 @@ pub fn run(options: &MergeOptions) -> Result<bool, BenchError> {
         (traffic.client(), |error: floe::Error| BenchError::Command { said: error.to_string() });
     let ClusterStatus { shards: shards_before, mut policy, .. } =
         grow_and_drop(&client, options.shards).map_err(failed)?;
+
     (policy.split_bytes, policy.merge_after_seconds) = (0, 1);
     client.set_policy(policy).wait()?;
     let (after, tally) = traffic.during(options.rate, || await_shards(&client, "merging", 1));
     let (shards_after, seconds, p99_us) =
         (after.map_err(failed)?.shards, traffic.seconds(), traffic::p99_us(&tally));
+
     traffic.verify();
     traffic.found.say_samples();
     let errors = BTreeMap::from_iter(tally.errors.iter().map(|(kind, count)| (kind.name(), *count)));
@@ -85,6 +89,7 @@ pub fn run(options: &MergeOptions) -> Result<bool, BenchError> {
         "{failures} of {} requests have failed; {lost} values lost, {wrong} wrong",
         tally.ops() + failures
     );
+
     let head = Head::new("merge", home.path());
     write_json(
         &Report { head, shards_before, shards_after, seconds, p99_us, errors, lost, wrong },
@@ -95,7 +100,8 @@ pub fn run(options: &MergeOptions) -> Result<bool, BenchError> {
     Ok(lost + wrong == 0)
 }
 
-/// The table's rows lie evenly between those of the load.
+/// Writes the table, waits for its splits, and deletes its rows. They are interleaved evenly with the rows of the
+/// background load. Returns the cluster's status from before the deletion.
 fn grow_and_drop(client: &Client, shards: u32) -> Result<ClusterStatus, floe::Error> {
     let (client, rows) =
         (client.exactly_once().with_timeout(Duration::from_secs(60)), shards * ROWS_PER_SHARD);
@@ -113,7 +119,7 @@ fn grow_and_drop(client: &Client, shards: u32) -> Result<ClusterStatus, floe::Er
     Ok(grown)
 }
 
-/// Waits until so few shards are left, or until their number stays.
+/// Waits until at most `few` shards remain, or until the number of shards stops changing.
 fn await_shards(client: &Client, name: &str, few: u64) -> Result<ClusterStatus, floe::Error> {
     let (progress, mut shards, mut changed_at) = (Progress::new(name, 1), 0, Instant::now());
     loop {

@@ -1,4 +1,4 @@
-//! Options and parsers of values that several benchmarks share.
+//! Command-line options and value parsers that several benchmarks share.
 
 use crate::error::BenchError;
 use clap::Args;
@@ -15,14 +15,14 @@ pub struct Output {
     pub dir: Option<PathBuf>,
 }
 
-/// The largest number that is accepted. As seconds, it fits a `Duration`.
+/// The largest accepted number. It is small enough to fit in a `Duration` as seconds.
 const NUMBER_MAX: f64 = 1e9;
 
 pub fn shard_count() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=1_000_000)
 }
 
-/// Refuses a file in a missing directory before the run rather than after it.
+/// Parses the path of an output file. It rejects a missing directory now, so that the run doesn't fail at its end.
 pub fn new_file(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
     match path.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.is_dir()) {
@@ -66,6 +66,7 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
+    /// Whether `--endpoints` was given.
     pub fn are_named(&self) -> bool {
         !self.endpoints.is_empty()
     }

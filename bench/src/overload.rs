@@ -1,7 +1,8 @@
-//! `floe-bench overload`: what the cluster does when it is offered more puts than it can take.
+//! `floe-bench overload` measures how the cluster behaves when it is offered more puts than it can handle.
 //!
-//! Closed loops with several numbers of callers look for the peak. The best of them is measured again, so that a lucky
-//! run doesn't count. Two floods ([`crate::load::flood`]) follow: one at 90 % of the peak, one at a multiple of it.
+//! It first searches for the peak throughput by running closed loops with different numbers of callers. The best
+//! one is measured again, so that a lucky run doesn't set the peak. Two open loops ([`crate::load::flood`]) follow,
+//! one at 90 % of the peak and one at a multiple of it.
 
 use crate::error::BenchError;
 use crate::home::Home;
@@ -19,9 +20,9 @@ use clap::{Args, value_parser};
 use floe::{Config, Store};
 use serde::Serialize;
 
-/// The load that the overload is compared with, as a part of the peak.
+/// The load that the overload is compared with, as a fraction of the peak.
 const HIGH_LOAD: f64 = 0.9;
-/// A flood that made less than this part of its requests gets a note.
+/// The summary warns if the load generator sent less than this fraction of the intended requests.
 const OFFERED_ENOUGH: f64 = 0.95;
 
 /// The options of `overload`.
@@ -47,21 +48,21 @@ pub struct OverloadOptions {
 struct Report {
     #[serde(flatten)]
     head: Head,
-    /// The closed loops that looked for the peak.
+    /// The closed-loop runs that searched for the peak.
     search: Vec<Step>,
     peak_concurrency: u32,
     /// The peak, 90 % of it, and the overload.
     phases: [Step; 3],
-    /// The sum of the settings that bound memory, of all nodes.
+    /// The sum of the memory limits of all nodes.
     memory_settings_bytes: u64,
     after_reopen: Check,
 }
 
-/// The figures of one load. Errors, elections and memory include its warm-up.
+/// The results at one load level. Errors, elections and memory include the warm-up.
 #[derive(Serialize)]
 struct Step {
     workload: String,
-    /// What only an open loop has.
+    /// The metrics that only an open loop has.
     flood: Option<Flood>,
     /// Acknowledged puts per second: the goodput.
     ops_per_second: f64,
@@ -71,7 +72,7 @@ struct Step {
     cpu_seconds_by_part: Parts,
     elections: u64,
     unknown: u64,
-    /// Refusals other than `Busy`.
+    /// Rejections other than `Busy`.
     refused: u64,
     rss_bytes_max: u64,
     verified: u64,
@@ -84,7 +85,7 @@ struct Step {
 struct Flood {
     wanted_per_second: f64,
     offered_per_second: f64,
-    /// The part of the offered puts that was refused as `Busy`.
+    /// The fraction of the offered puts that were rejected as `Busy`.
     busy_share: f64,
     /// The longest time without an acknowledgement.
     stall_us: f64,
@@ -98,6 +99,7 @@ pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
         "{:>14}  puts at their peak, at 90 % of it and at {times} times it, for {seconds} s each",
         "measures"
     );
+
     let home = Home::new(setup.output.dir.as_deref(), setup.keep)?;
     let head = Head::announce("overload", home.path(), setup);
     if setup.running.are_named() {
@@ -106,6 +108,7 @@ pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
     let mut testbed = Testbed::open(setup, home.path())?;
     let Host::Own(places, _) = &testbed.host else { unreachable!("no endpoints are named") };
     let config = places.settings(0).config;
+
     let mut page = Page::default();
     let mut step = |name: &str, job, callers, seconds| {
         Step::measure(&mut testbed, &mut page, name, &Plan::new(job, callers, warmup, seconds))
@@ -116,12 +119,14 @@ pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
     let tried = search.iter().zip(&options.concurrency);
     let best = tried.max_by(|a, b| a.0.ops_per_second.total_cmp(&b.0.ops_per_second));
     let callers = *best.expect("--concurrency has at least one number").1;
+
     let peak = step("peak", puts, callers, seconds);
     if peak.ops_per_second == 0.0 {
         return Err(BenchError::NothingDone { seconds });
     }
     let high = step("90 %", Job::Flood { rate: HIGH_LOAD * peak.ops_per_second }, callers, seconds);
     let over = step("overload", Job::Flood { rate: times * peak.ops_per_second }, callers, seconds);
+
     let report = Report {
         head,
         search,
@@ -130,6 +135,7 @@ pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
         memory_settings_bytes: u64::from(setup.nodes) * memory_settings(&config),
         after_reopen: testbed.reopen()?.expect("the nodes are its own"),
     };
+
     let text = format!("{}\n{}", report.table(), report.summary());
     println!("\n{text}");
     write_json(&report, setup.output.json.as_deref())?;
@@ -138,7 +144,7 @@ pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
     Ok(report.is_sound())
 }
 
-/// The sum of the settings that bound one node's memory, in bytes.
+/// Returns the sum of the settings that limit one node's memory, in bytes.
 fn memory_settings(config: &Config) -> u64 {
     let cores = usize::from(config.cores);
     let peer_cores = cores * config.members.len().saturating_sub(1);

@@ -1,8 +1,8 @@
-//! `floe-bench peer`: another program on work like Floe's, with keys of 16 B and values of 128 B.
+//! `floe-bench peer` runs another system on a workload like Floe's, with 16-byte keys and 128-byte values.
 //!
-//! Servers are started on loopback ports, with their data in the run's directory. They are asked nothing before their
-//! own log says that they listen, so a stranger on the same port gets no request. The processor time of servers and
-//! clients is counted. A peer's values aren't verified.
+//! Servers listen on loopback ports and keep their data in the run's directory. No request is sent until the
+//! server's own log says that it is listening, so an unrelated process on the same port never receives one. The CPU
+//! time of both servers and clients is counted. The other system's values are not verified.
 
 mod etcd;
 mod grpc;
@@ -18,9 +18,10 @@ use crate::report::rate::{self, Rate};
 use clap::{Args, ValueEnum, value_parser};
 use std::path::Path;
 
-/// Requests that Redis gets per `--seconds`, since its benchmark takes a count.
+/// The number of Redis requests for each of `--seconds`, because `redis-benchmark` takes a count and not a
+/// duration.
 const REDIS_REQUESTS_PER_SECOND: f64 = 400_000.0;
-/// Bytes of `fio`'s file per key: three replicas of a row.
+/// The size of `fio`'s file per key, which corresponds to three replicas of a row.
 const FIO_BYTES_PER_KEY: u64 = 3 * 144;
 
 /// The options of `peer`.
@@ -54,7 +55,7 @@ enum Peer {
     Postgres,
 }
 
-/// Runs the benchmark. A peer that isn't installed is [`BenchError::NotInstalled`].
+/// Runs the benchmark. Fails with [`BenchError::NotInstalled`] if the other system is not installed.
 pub fn run(options: &PeerOptions) -> Result<bool, BenchError> {
     let home = Home::new(options.output.dir.as_deref(), false)?;
     let (dir, &PeerOptions { peer, seconds, keys, .. }) = (home.path(), options);
@@ -65,11 +66,13 @@ pub fn run(options: &PeerOptions) -> Result<bool, BenchError> {
         Peer::Fio => ("fio", fio),
         Peer::Postgres => ("pgbench", postgres::measure),
     };
+
     let (said, _) = run_to_end(dir, &format!("{program} --version"))?;
     let mut words = said.split(|letter: char| !letter.is_ascii_digit() && letter != '.');
     let version =
         format!("{program} {}", words.find(|word| word.contains('.')).unwrap_or("of unknown version"));
     eprintln!("{:>14}  {version}", "measures");
+
     let phases = measure(dir, seconds, keys)?;
     rate::report(Head::new("peer", dir), Some(&version), &phases, options.output.json.as_deref())?;
     Ok(true)

@@ -1,4 +1,4 @@
-//! Nodes as processes of their own, so that they can be killed, and the command `floe` run beside them.
+//! Runs nodes as child processes so that they can be killed, and runs other `floe` commands against them.
 
 use floe::Client;
 
@@ -15,11 +15,11 @@ use std::process::{Child, Command, Stdio};
 /// The text that a node prints once it serves requests.
 const READY: &str = "serves on";
 
-/// The command `floe`.
+/// The path of the `floe` binary.
 pub struct Floe(PathBuf);
 
 impl Floe {
-    /// The command at the given path, or else the one beside this program.
+    /// Finds the binary at the given path, or by default in the same directory as this program.
     pub fn find(path: Option<&Path>) -> Result<Self, BenchError> {
         let path = match path {
             Some(path) => path.into(),
@@ -28,7 +28,7 @@ impl Floe {
         if path.exists() { Ok(Self(path)) } else { Err(BenchError::NoCommand { path }) }
     }
 
-    /// Runs the command to its end, and returns its standard error.
+    /// Runs a `floe` command to completion, and returns its standard error.
     pub fn run<A: AsRef<OsStr>>(&self, arguments: &[A]) -> Result<String, BenchError> {
         let output = Command::new(&self.0).args(arguments).output().map_err(BenchError::file(&self.0))?;
         let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
@@ -36,7 +36,8 @@ impl Floe {
     }
 }
 
-/// The nodes of a cluster on this machine, numbered from 1, each with its data below one directory.
+/// The node processes of a local cluster, numbered from 1. Their data is under one directory, and dropping this
+/// kills them.
 pub struct Nodes<'a> {
     floe: &'a Floe,
     dir: &'a Path,
@@ -47,7 +48,8 @@ pub struct Nodes<'a> {
 }
 
 impl<'a> Nodes<'a> {
-    /// Writes the nodes' settings and starts the nodes. `shards` is the line that says what the first shards are.
+    /// Writes the configuration files and starts `count` nodes. `shards` is the TOML line that defines the initial
+    /// shards.
     pub fn start(
         floe: &'a Floe,
         dir: &'a Path,
@@ -71,16 +73,17 @@ impl<'a> Nodes<'a> {
         Ok(nodes)
     }
 
-    /// Starts one node with these lines in its settings, as `floe node --new` does.
+    /// Bootstraps a single-node cluster with `floe node --new`. `settings` holds extra lines for its configuration
+    /// file.
     pub fn found(floe: &'a Floe, dir: &'a Path, settings: &str) -> Result<Self, BenchError> {
         fs::create_dir_all(dir).map_err(BenchError::file(dir))?;
         let mut nodes = Self { floe, dir, addresses: Vec::new(), children: Vec::new(), flags: Vec::new() };
         nodes.add(settings, &["--new"]).map(|()| nodes)
     }
 
-    /// Starts one more node, as `floe node --join` does.
+    /// Adds a node to the cluster with `floe node --join`.
     pub fn join(&mut self) -> Result<(), BenchError> {
-        // A founder that others have joined restarts as they do.
+        // Once other nodes have joined, the first node must also restart with `--join` instead of `--new`.
         self.flags[0] = vec!["--join".into(), self.endpoints()];
         self.add("", &["--join", &self.endpoints()])
     }
@@ -112,7 +115,7 @@ impl<'a> Nodes<'a> {
             .map_err(BenchError::file(&self.floe.0))
     }
 
-    /// Stops a node cleanly: waiting for it closes its standard input.
+    /// Shuts a node down cleanly. Waiting for the child closes its standard input, which makes it exit.
     pub fn stop(&mut self, node: usize) -> Result<(), BenchError> {
         let Some(mut child) = self.children[node - 1].take() else { return Ok(()) };
         child.wait().map(drop).map_err(BenchError::file(&self.floe.0))
@@ -135,18 +138,18 @@ impl<'a> Nodes<'a> {
         text
     }
 
-    /// A remote client.
+    /// Connects a remote client.
     pub fn client(&self) -> Result<Client, BenchError> {
         Client::connect(&self.addresses).map_err(|source| BenchError::Connect { number: 1, source })
     }
 
-    /// A remote client, which has told the cluster to split no shard by itself.
+    /// Connects a remote client, and turns automatic splits off.
     pub fn client_of_fixed_shards(&self) -> Result<Client, BenchError> {
         let client = self.client()?;
         fix_shards(&client).map(|()| client)
     }
 
-    /// The nodes' addresses.
+    /// The nodes' addresses, separated by commas.
     pub fn endpoints(&self) -> String {
         self.addresses.join(",")
     }
@@ -157,7 +160,7 @@ impl<'a> Nodes<'a> {
         child.kill().and_then(|()| child.wait()).map(drop).map_err(BenchError::file(&self.floe.0))
     }
 
-    /// Starts these nodes in parallel, and waits until all serve.
+    /// Starts these nodes in parallel, and waits until they all serve requests.
     pub fn restart(&mut self, nodes: impl Iterator<Item = usize> + Clone) -> Result<(), BenchError> {
         for node in nodes.clone() {
             self.children[node - 1] = Some(self.spawn(node)?);
@@ -168,7 +171,7 @@ impl<'a> Nodes<'a> {
         Ok(())
     }
 
-    /// The highest peak memory of a running node, and the largest size of a node's log on disk now.
+    /// Returns the highest peak memory of any running node, and the current size of the largest WAL.
     pub fn peaks(&self) -> (u64, u64) {
         let memory = self.children.iter().flatten().map(|child| usage::peak_rss_bytes(child.id())).max();
         let logs = (1..=self.children.len()).map(|node| files_bytes(&self.data(node).join("wal"))).max();
@@ -206,7 +209,7 @@ impl Drop for Nodes<'_> {
     }
 }
 
-/// The size of all files below a directory. Files that are removed meanwhile don't count.
+/// Returns the total size of the files under a directory. Files that are removed concurrently are skipped.
 fn files_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let bytes = |entry: fs::DirEntry| match entry.metadata() {

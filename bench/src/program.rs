@@ -1,4 +1,4 @@
-//! The programs of a peer, as child processes that work in the run's directory.
+//! Runs third-party programs, such as etcd and `db_bench`, as child processes in the run's directory.
 
 use crate::error::BenchError;
 use crate::measure::{parts, usage};
@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The longest wait for a line in a server's log.
+/// The maximum time to wait for a line to appear in a server's log.
 const PATIENCE: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 
-/// Starts a line of words. Only `PATH` is passed on, since etcd takes settings and addresses from its environment.
+/// Starts a command line, which is split at whitespace. The environment is cleared except for `PATH`, because etcd
+/// takes settings and addresses from it.
 fn spawn(dir: &Path, line: &str, stdout: Stdio, stderr: Stdio) -> Result<Child, BenchError> {
     let (program, arguments) = line.split_once(' ').unwrap_or((line, ""));
     let mut command = Command::new(program);
@@ -25,7 +26,7 @@ fn spawn(dir: &Path, line: &str, stdout: Stdio, stderr: Stdio) -> Result<Child, 
     })
 }
 
-/// Runs a program. Returns its standard output and its processor time.
+/// Runs a program to completion. Returns its standard output and its CPU time.
 pub fn run_to_end(dir: &Path, line: &str) -> Result<(String, Duration), BenchError> {
     let before = usage::cpu_time_of_ended_children();
     let child = spawn(dir, line, Stdio::piped(), Stdio::piped())?;
@@ -40,7 +41,8 @@ pub fn unexpected(program: &str, said: &str) -> BenchError {
     BenchError::Command { said: format!("{program} printed no figures that are understood: {said}") }
 }
 
-/// The operations and the seconds in "readrandom : 3.078 micros/op 319642 ops/sec 5.006 seconds 1600128 operations;".
+/// Extracts the operation count and the duration from a `db_bench` result line, such as "readrandom : 3.078
+/// micros/op 319642 ops/sec 5.006 seconds 1600128 operations;".
 pub fn db_bench_result(said: &str, benchmark: &str) -> Result<(f64, f64), BenchError> {
     let words = Vec::from_iter(said.split_whitespace().skip_while(|word| *word != benchmark));
     let before = |unit: &str| words.windows(2).find(|pair| pair[1] == unit)?[0].parse::<f64>().ok();
@@ -52,7 +54,7 @@ fn failed(what: &str, log: &str) -> BenchError {
     BenchError::Command { said: format!("{what} has failed: {last}") }
 }
 
-/// A program that runs until it is dropped.
+/// A server process, which is killed when this is dropped.
 pub struct Server {
     name: String,
     child: Child,
@@ -67,7 +69,7 @@ impl Server {
         Ok(Self { name: name.into(), child, log })
     }
 
-    /// Its processor time so far.
+    /// The server's CPU time so far.
     pub fn cpu_time(&self) -> Duration {
         parts::cpu_time_of_process(self.child.id())
     }
@@ -81,7 +83,8 @@ impl Drop for Server {
     }
 }
 
-/// Waits until one of the servers has logged `text`, and returns its place. Fails if one of them ends.
+/// Waits until one of the servers has logged `text`, and returns its index. Fails if a server exits or the wait
+/// times out.
 pub fn await_log(servers: &mut [Server], text: &str) -> Result<usize, BenchError> {
     let begun = Instant::now();
     loop {

@@ -1,5 +1,5 @@
-//! A progress bar on a terminal; elsewhere one line per step, and one now and then while a step lasts. All on
-//! standard error.
+//! Reports progress on standard error. On a terminal it draws a progress bar. Otherwise it prints a line at the end
+//! of each step, and occasional lines during a long one.
 
 use indicatif::{ProgressBar, ProgressStyle};
 use std::cell::Cell;
@@ -20,7 +20,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// A step of `total` units.
+    /// Starts a step that consists of `total` units of work.
     pub fn new(label: impl Into<String>, total: u64) -> Self {
         let label = label.into();
         let live = std::io::stderr().is_terminal();
@@ -33,7 +33,7 @@ impl Progress {
         Self { bar, label, live, total, last_line: Cell::new(Instant::now()) }
     }
 
-    /// `position` units are done.
+    /// Reports that `position` units are done. `message` is only called if it will be displayed.
     pub fn at(&self, position: u64, message: impl FnOnce() -> String) {
         if self.live {
             self.bar.set_position(position);
@@ -44,13 +44,13 @@ impl Progress {
         }
     }
 
-    /// Prints a line that stays on the screen, while the step goes on.
+    /// Prints a permanent line without ending the step.
     pub fn say(&self, message: &str) {
         self.last_line.set(Instant::now());
         self.bar.suspend(|| eprintln!("{:>14}  {message}", self.label));
     }
 
-    /// Ends the step with a last line.
+    /// Ends the step, and prints a final line.
     pub fn finish(self, message: &str) {
         self.bar.finish_and_clear();
         eprintln!("{:>14}  {message}", self.label);

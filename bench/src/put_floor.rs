@@ -1,13 +1,17 @@
-//! `floe-bench put-floor`: the least processor time that the put job of `cluster` needs, without Floe.
+//! `floe-bench put-floor` estimates the minimum CPU time that the put workload of `cluster` needs. It is a
+//! bare-bones replicated store that doesn't use Floe, and serves as a baseline for it.
 //!
-//! One thread plays 1,024 callers, each with one put (16 B key, 128 B value) under way, on 100,000 keys in 48 shards. A
-//! leader thread makes a frame of per-shard runs with a CRC-32C, and sends it over loopback TCP to two follower
-//! threads. All three write it with `O_DIRECT | O_DSYNC`, and apply it to their shards ([`shard`]). At the end the
-//! replicas are compared with each other and with what was acknowledged.
+//! One thread simulates 1,024 callers, each with one put in flight. Keys have 16 bytes and values 128, and there
+//! are 100,000 keys in 48 shards. A leader thread groups the puts by shard into a frame with a CRC-32C, and sends
+//! it over loopback TCP to two follower threads. All three write the frame with `O_DIRECT | O_DSYNC`, and apply it
+//! to their shards ([`shard`]). At the end, the replicas are compared with each other and with the acknowledged
+//! writes.
 //!
-//! It leaves out elections, leases, deadlines, retries, validation, readers, table files, compaction and recovery. One
-//! frame is in flight, every frame is full, and the leader waits for both followers. So it measures processor time per
-//! put, not throughput or latency.
+//! It omits elections, leases, deadlines, retries, validation, reads, SSTable files, compaction and recovery. Only
+//! one frame is in flight, every frame is full, and the leader waits for both followers. So it measures CPU time
+//! per put, and its throughput and latency are not meaningful.
+//!
+//! A *run* holds the rows of one shard. The frame format is as follows, with sizes in bytes:
 //!
 //! ```text
 //! frame:  CRC 4 | length 4 | runs          run:  shard 4 | rows 4 | first index 8 | rows
@@ -34,10 +38,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const CALLERS: u32 = 1024;
-/// Puts per frame: about as many as Floe has in one write of its log.
+/// The number of puts per frame, which is about as many as Floe has in one WAL write.
 const BATCH: usize = 220;
 const BLOCK: usize = 4096;
-/// The log is one zero-filled file of this size, which is written in a circle.
+/// The size of the log, which is one zero-filled file that is used as a ring buffer.
 const LOG_BYTES: usize = 8 << 20;
 const FRAME_HEAD: usize = 8;
 const RUN_HEAD: usize = 16;
@@ -53,15 +57,15 @@ pub struct PutFloorOptions {
     output: Output,
 }
 
-/// The puts of one frame. It goes to the leader, comes back with their versions, and is used again.
+/// The puts of one frame. A batch goes to the leader, comes back with their versions, and is then reused.
 struct Batch {
-    /// The rows of each shard, each with the number of its key.
+    /// The rows for each shard, each with its key's id.
     runs: Vec<Vec<(u32, Row)>>,
-    /// The number of each key, and the version that its put got.
+    /// Each key's id, with the version that was assigned to its put.
     versions: Vec<(u32, u64)>,
 }
 
-/// Memory from which direct writes can be made.
+/// A frame buffer that is aligned for direct I/O.
 #[repr(align(4096))]
 struct Frame([u8; FRAME_BYTES]);
 
@@ -78,7 +82,7 @@ impl Frame {
         self.number(4)
     }
 
-    /// Takes the rows out of `batch`, and notes their versions there.
+    /// Moves the rows from `batch` into the frame, and records their versions in the batch.
     fn encode(&mut self, batch: &mut Batch, shards: &[Shard]) {
         let mut at = FRAME_HEAD;
         for (shard, run) in batch.runs.iter_mut().enumerate().filter(|(_, run)| !run.is_empty()) {
@@ -97,7 +101,7 @@ impl Frame {
         self.0[..FRAME_HEAD].copy_from_slice(&(u64::from(sum) | (at as u64) << 32).to_le_bytes());
     }
 
-    /// Reads the next frame. Returns false at the end of the connection.
+    /// Reads the next frame, and verifies its checksum. Returns false if the connection was closed.
     fn receive(&mut self, socket: &mut TcpStream) -> io::Result<bool> {
         let mut have = 0;
         while have < FRAME_HEAD || have < self.len() {
@@ -145,7 +149,8 @@ impl Replica {
         self.shards.into_iter().flat_map(Shard::into_rows).collect()
     }
 
-    /// The next frame, or the end of the connection, says that the last one is committed.
+    /// The follower's loop. It applies a frame when the next one arrives or the connection closes, because either
+    /// implies that the frame is committed.
     fn follow(mut self, mut socket: TcpStream) -> io::Result<Vec<Stored>> {
         let (mut frame, mut last) = (Frame::new(), Frame::new());
         loop {
@@ -181,7 +186,7 @@ impl Replica {
     }
 }
 
-/// What the callers saw.
+/// The measurements of the callers' thread.
 struct Called {
     puts: usize,
     elapsed: Duration,
@@ -190,13 +195,14 @@ struct Called {
     acknowledged: Vec<u64>,
 }
 
-/// Plays the callers, each on keys of its own, until the time is over or the leader has failed.
+/// Simulates the callers, each with its own keys, until the time is up or the leader has failed.
 fn call(length: Duration, batches: SyncSender<Batch>, answers: Receiver<Batch>) -> Called {
     let new_batch = || Batch { runs: vec![Vec::new(); SHARDS], versions: Vec::new() };
     let (mut open, mut filled, mut spare) = (new_batch(), 0, None);
     let (mut acknowledged, mut random, mut puts) = (vec![0; KEYS as usize], Random::new(0), 0);
     let mut turn = Vec::from_iter((0..CALLERS).map(|caller| (caller, 0u64)));
     let (begun, cpu) = (Instant::now(), usage::cpu_time());
+
     while begun.elapsed() < length {
         for (done, version) in turn.drain(..) {
             acknowledged[done as usize] = version;
@@ -208,7 +214,7 @@ fn call(length: Duration, batches: SyncSender<Batch>, answers: Receiver<Batch>) 
             open.runs[shard_of(key)].push((id, row));
             filled = (filled + 1) % BATCH;
             if filled == 0 {
-                // A leader that has failed is noticed below.
+                // If the leader has failed, `recv` below notices.
                 let _ = batches.send(std::mem::replace(&mut open, spare.take().unwrap_or_else(new_batch)));
             }
         }
@@ -219,7 +225,8 @@ fn call(length: Duration, batches: SyncSender<Batch>, answers: Receiver<Batch>) 
     Called { puts, elapsed: begun.elapsed(), cpu: usage::cpu_time() - cpu, acknowledged }
 }
 
-/// Returns what the callers saw, and whether every replica holds what was acknowledged.
+/// Runs the measurement. Returns the callers' results, and whether all replicas agree and hold every acknowledged
+/// put.
 fn measure(dir: &Path, length: Duration) -> io::Result<(Called, bool)> {
     let open = |node: u8| Replica::open(&dir.join(format!("{node}.log")));
     let (leader, second, third) = (open(1)?, open(2)?, open(3)?);
@@ -230,6 +237,7 @@ fn measure(dir: &Path, length: Duration) -> io::Result<(Called, bool)> {
     };
     let ((to_second, of_second), (to_third, of_third)) = (connect()?, connect()?);
     let [(batches, to_lead), (led, answers)] = [(); 2].map(|()| sync_channel(CALLERS as usize / BATCH));
+
     let threads = [
         thread::spawn(move || leader.lead([to_second, to_third], to_lead, led)),
         thread::spawn(move || second.follow(of_second)),
@@ -238,6 +246,7 @@ fn measure(dir: &Path, length: Duration) -> io::Result<(Called, bool)> {
     let called = call(length, batches, answers);
     let [rows, second, third] = threads.map(|thread| thread.join().expect("a replica doesn't panic"));
     let (second, third, rows) = (second?, third?, rows?);
+
     let is_held = |(id, &version): (u32, &u64)| {
         rows.binary_search_by_key(&key_number(id), |row| row.0).is_ok_and(|at| rows[at].1 >= version)
     };

@@ -1,7 +1,8 @@
-//! `floe-bench raft`: what the consensus core costs by itself. Three replicas in memory, a network without
-//! delay and disks without latency, on one thread: propose -> replicated -> committed -> applied on all three.
+//! `floe-bench raft` measures the cost of the Raft core alone.
 //!
-//! The figure is entries per second of *processor time*, so that it means the same on a busy machine.
+//! It runs three in-memory replicas on one thread, with no network or disk latency. Each entry is proposed,
+//! replicated, committed and applied on all three. The result is in entries per second of *CPU time*, so that it
+//! remains comparable on a busy machine.
 
 use crate::error::BenchError;
 use crate::measure::usage;
@@ -14,10 +15,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use trio::Trio;
 
-// A link to the file of `floe-raft`'s tests, so that it is packed with this crate.
+// This is a symlink to a file in `floe-raft`'s tests, so that the file is packaged with this crate.
 mod trio;
 
-/// Batches between two looks at the clock.
+/// The number of batches between two readings of the clock.
 const BATCHES: u64 = 500;
 
 /// The options of `raft`.
@@ -40,14 +41,14 @@ pub struct RaftOptions {
     json: Option<PathBuf>,
 }
 
-/// The figures of a run.
+/// The results of a run.
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
     head: Head,
     batch: u32,
     payload: u32,
-    /// Entries applied on all replicas per second of processor time, one figure per run, in order.
+    /// For each run in order, the entries that were applied on all replicas per CPU second.
     entries_per_cpu_second: Vec<f64>,
 }
 
@@ -57,6 +58,7 @@ pub fn run(options: &RaftOptions) -> Result<bool, BenchError> {
     let mut rates = Vec::new();
     for run in 1..=options.runs {
         let mut trio = Trio::new();
+        // Warm up.
         measure(&mut trio, options.batch, &payload, Duration::from_millis(300));
         let rate = measure(&mut trio, options.batch, &payload, Duration::from_secs_f64(options.seconds));
         if !trio.all_have_applied(trio.proposed(), payload.len()) {
@@ -75,7 +77,7 @@ pub fn run(options: &RaftOptions) -> Result<bool, BenchError> {
     Ok(true)
 }
 
-/// Entries per second of processor time, over about `time` of it.
+/// Runs for about `time` of CPU time, and returns the entries per CPU second.
 fn measure(trio: &mut Trio, batch: u32, payload: &Bytes, time: Duration) -> f64 {
     let (begun, first) = (usage::cpu_time(), trio.proposed());
     loop {

@@ -1,20 +1,24 @@
-//! A database's tables as keys and values. A row is one key, as in a SQL layer, and each table has a shard of its own.
+//! Maps relational tables onto keys and values, for the TPC-C and pgbench workloads.
+//!
+//! As in a SQL layer, each row is one key. The key consists of a byte for the table, followed by the primary key's
+//! columns as big-endian 32-bit integers. That byte places each table in its own shard.
 
 use crate::load::prefix;
 use crate::load::workload::Random;
 use floe::{Client, Error, Row, ScanOptions, WriteBatch};
 use std::collections::BTreeMap;
 
-/// The shards that a cluster needs. Its first shards divide the keys evenly.
+/// The number of shards that the cluster needs. They must divide the key space evenly, as a new cluster's shards
+/// do.
 pub const SHARDS: u16 = 11;
 const BATCH_BYTES: usize = 200_000;
 
-/// The columns that transactions compute with. The others are filler.
+/// The numeric columns that transactions use. The rest of a row is filler.
 pub type Columns = [i64; 4];
-/// Rows by the numbers in their keys.
+/// A table's rows, by primary key.
 pub type Records = BTreeMap<Vec<i64>, Columns>;
 
-/// A table's number, and the size of its rows.
+/// A table: its number, and the size of its rows in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Table(pub u16, pub usize);
 
@@ -28,12 +32,12 @@ impl Table {
             .collect()
     }
 
-    /// The rows whose keys begin with these numbers.
+    /// Returns a scan of the rows whose primary key starts with `id`.
     pub fn under(self, id: &[i64]) -> ScanOptions {
         ScanOptions::prefix(self.key(id))
     }
 
-    /// A row's value. Its filler doesn't compress.
+    /// Encodes a row's value, padded with incompressible filler.
     pub fn value(self, id: &[i64], columns: Columns) -> Vec<u8> {
         let mut random =
             Random::new(id.iter().fold(0, |seed: u64, part| seed.rotate_left(16) ^ *part as u64));
@@ -46,7 +50,8 @@ impl Table {
         value
     }
 
-    /// Reads rows that nobody writes meanwhile.
+    /// Reads the rows whose primary key starts with `id`. This is not a transaction, so nobody may write them
+    /// concurrently.
     pub fn read(self, client: &Client, id: &[i64]) -> Result<Records, Error> {
         client.scan_prefix(self.key(id)).into_iter().map(|row| Ok(record(&row?))).collect()
     }
@@ -65,17 +70,17 @@ pub fn record(row: &Row) -> (Vec<i64>, Columns) {
     (id.collect(), columns(&row.value.value))
 }
 
-/// The columns of the rows whose keys begin with these numbers.
+/// Iterates over the columns of the rows whose primary key starts with `id`.
 pub fn under<'a>(records: &'a Records, id: &'a [i64]) -> impl Iterator<Item = &'a Columns> {
     records.range(id.to_vec()..).take_while(|(key, _)| key.starts_with(id)).map(|(_, columns)| columns)
 }
 
-/// The sum of one column of those rows.
+/// Sums one column over the rows whose primary key starts with `id`.
 pub fn sum(records: &Records, id: &[i64], column: usize) -> i64 {
     under(records, id).map(|columns| columns[column]).sum()
 }
 
-/// Writes the first rows, in batches.
+/// Loads the initial rows in batches. Call `flush` after the last `put`.
 pub struct Filler(Client, BTreeMap<Table, WriteBatch>);
 
 impl Filler {

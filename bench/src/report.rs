@@ -1,5 +1,7 @@
-//! What all reports share: their head, and the JSON file. [`page`] and [`plot`] write the HTML page, and [`change`]
-//! compares runs. [`rate`] is the report of a peer and of the floor.
+//! The parts that all reports share: their header, and the JSON output.
+//!
+//! [`page`] and [`plot`] produce the HTML page, and [`change`] compares sets of runs. [`rate`] is the report format
+//! for other systems and for `put-floor`.
 
 pub mod change;
 pub mod page;
@@ -14,7 +16,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// The head of every report: what was measured, where and how.
+/// The header of every report, which records the benchmark, the machine and the command line.
 #[derive(Serialize)]
 pub struct Head {
     /// The name of the subcommand.
@@ -31,7 +33,7 @@ pub struct Head {
 }
 
 impl Head {
-    /// The head for this process, whose data is in `dir`.
+    /// Creates the header for this process, whose data is in `dir`.
     pub fn new(benchmark: &'static str, dir: &Path) -> Self {
         let command = std::env::args().collect::<Vec<_>>().join(" ");
         Self {
@@ -43,7 +45,7 @@ impl Head {
         }
     }
 
-    /// The head of a benchmark on a cluster. Prints the machine, and the disk below `dir`.
+    /// Creates the header for a benchmark on a cluster, and prints a description of the machine and the disk.
     pub fn announce(benchmark: &'static str, dir: &Path, setup: &Setup) -> Self {
         let head = Self { settings: setup.set.iter().cloned().collect(), ..Self::new(benchmark, dir) };
         let machine = &head.machine;
@@ -63,7 +65,7 @@ impl Head {
     }
 }
 
-/// Writes a report as JSON, if a file is named.
+/// Writes a report as JSON, if a path is given.
 pub fn write_json(report: &impl Serialize, path: Option<&Path>) -> Result<(), BenchError> {
     let Some(path) = path else { return Ok(()) };
     let mut text = serde_json::to_string_pretty(report).expect("numbers and strings always serialize");

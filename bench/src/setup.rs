@@ -1,4 +1,4 @@
-//! The options of every benchmark that puts load on a cluster.
+//! The options that configure the cluster and its clients, which `cluster`, `overload` and `tune` share.
 
 use crate::error::BenchError;
 use crate::options::{Endpoints, Output, new_file, positive, shard_count};
@@ -8,7 +8,8 @@ use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Spare connections for clients that connect again before the node has seen their old connection end.
+/// Extra room in `clients_max`, for clients that reconnect before the node notices that their old connection
+/// closed.
 const CLIENTS_SPARE: usize = 64;
 
 /// The cluster, its data, and the way in which callers reach it.
@@ -93,7 +94,7 @@ impl Default for Setup {
     }
 }
 
-/// Reads `NAME=VALUE`. Settings that the benchmark must know of are left to their own options.
+/// Parses `NAME=VALUE`. It rejects the settings that the benchmark chooses itself or has dedicated options for.
 fn setting(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("write NAME=VALUE, such as wal.frames_in_flight=2")?;
     match name {
@@ -110,7 +111,8 @@ fn setting(text: &str) -> Result<(String, String), String> {
 }
 
 impl Setup {
-    /// The settings that all nodes share. Name, directory and members are those that `floe config` prints.
+    /// Returns the settings that all nodes share. The node id, directory and members are still the placeholders
+    /// that `floe config` prints.
     pub fn settings(&self) -> Result<Settings, BenchError> {
         let mut config = floe::config_file::defaults();
         config.store = self.store.of_engine();
@@ -128,19 +130,19 @@ impl Setup {
         Ok(settings)
     }
 
-    /// The number of shards; in a sweep, the first one.
+    /// The number of shards, or the first number of a sweep.
     pub fn shards(&self) -> u32 {
         self.shards[0]
     }
 
-    /// How many threads drive so many callers.
+    /// The number of threads to use for `callers` callers.
     pub fn client_threads(&self, callers: usize) -> usize {
         let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let wanted = self.client_threads.map_or(processors / 4, usize::from);
         wanted.clamp(1, callers)
     }
 
-    /// Replicas of each shard, as far as there are nodes for them.
+    /// The replication factor, limited to the number of nodes.
     pub fn replicas(&self) -> u8 {
         self.replicas.min(self.nodes)
     }
@@ -150,7 +152,7 @@ impl Setup {
         self.remote.then_some(self.clients)
     }
 
-    /// Refuses more callers than keys.
+    /// Fails if there are more callers than keys, because each caller needs keys of its own.
     pub fn check_callers(&self, concurrency: u32) -> Result<(), BenchError> {
         if self.keys < concurrency {
             Err(BenchError::TooFewKeys { keys: self.keys, concurrency })
@@ -199,7 +201,7 @@ pub enum Store {
 }
 
 impl Store {
-    /// The engine's setting for it.
+    /// Converts this to the engine's setting.
     pub fn of_engine(self) -> floe::Store {
         match self {
             Self::Memory => floe::Store::Memory,

@@ -1,7 +1,11 @@
-//! `floe-bench split`: shards of three processes are split, one after another, while a remote client reads and writes
-//! at a fixed rate. Probes ask again and again for a key on each side of the boundary, and note their longest waits.
+//! `floe-bench split` measures how long requests stall while their shard splits.
 //!
-//! Disks stall now and then by themselves. So after each split the probes go on for as long again.
+//! It splits the shards of a three-process cluster one at a time, while a remote client reads and writes at a fixed
+//! rate. During each split, four probes repeatedly read or write a key on either side of the new boundary, and
+//! record their longest latency.
+//!
+//! Disks also stall occasionally for unrelated reasons. So after each split, the probes run again for the same
+//! length of time, as a control.
 
 use crate::error::BenchError;
 use crate::home::Home;
@@ -21,7 +25,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const PROBES: [&str; 4] = ["write, key moves", "read, key moves", "write, key stays", "read, key stays"];
-/// Between two calls of a probe. A wait may be longer by this much than a probe finds.
+/// The pause between two requests of a probe. A stall may be up to this much longer than the probe reports.
 const PAUSE: Duration = Duration::from_millis(3);
 
 /// The options of `split`.
@@ -57,7 +61,7 @@ struct Report {
     wrong: u64,
 }
 
-/// A probe's longest wait per split: the median and the 99th percentile over all splits.
+/// The median and the 99th percentile, over all splits, of one probe's longest latency per split.
 #[derive(Serialize)]
 struct Waits {
     probe: &'static str,
@@ -65,7 +69,7 @@ struct Waits {
     without_split_us: [f64; 2],
 }
 
-/// Each probe's longest wait.
+/// The longest latency of each probe.
 type Longest = [Duration; PROBES.len()];
 
 /// Runs the benchmark. Returns false if a value is lost or wrong.
@@ -78,6 +82,7 @@ pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
     let rounds = traffic.during(rate, || split_all(&client, splits)).0?;
     traffic.verify();
     drop(nodes);
+
     let quantiles = |probe: usize, when: usize| {
         let mut all = Vec::from_iter(rounds.iter().map(|round| round[when][probe]));
         all.sort_unstable();
@@ -86,6 +91,7 @@ pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
     let of =
         |(at, probe)| Waits { probe, during_split_us: quantiles(at, 0), without_split_us: quantiles(at, 1) };
     let (waits, found) = (Vec::from_iter(PROBES.into_iter().enumerate().map(of)), traffic.found);
+
     print!(
         "{}",
         table_row(
@@ -105,6 +111,7 @@ pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
     println!(
         "\n{splits} splits; {failed} failed requests; {verified} values right, {lost} lost, {wrong} wrong"
     );
+
     let report = Report {
         head: Head::new("split", home.path()),
         splits,
@@ -124,6 +131,7 @@ pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
 fn split_all(client: &Client, splits: u16) -> Result<Vec<[Longest; 2]>, BenchError> {
     let (progress, mut rounds) = (Progress::new("splitting", splits.into()), Vec::new());
     for number in 1..=splits {
+        // Bit reversal gives the boundaries 1/2, 1/4, 3/4, 1/8 and so on, so each one halves a largest shard.
         let (boundary, began) = (number.reverse_bits(), Instant::now());
         let (split, during) = probed(client, boundary, || client.split_blocking(boundary.to_be_bytes()))?;
         split?;
@@ -134,7 +142,7 @@ fn split_all(client: &Client, splits: u16) -> Result<Vec<[Longest; 2]>, BenchErr
     Ok(rounds)
 }
 
-/// Runs the probes for as long as `act` takes.
+/// Runs the probes while `act` runs. Returns its result, and their longest latencies.
 fn probed<T>(client: &Client, boundary: u16, act: impl FnOnce() -> T) -> Result<(T, Longest), BenchError> {
     let is_over = AtomicBool::new(false);
     let probe = |number: u16| {

@@ -1,6 +1,9 @@
-//! `floe-bench store`: one node as a storage engine, on the workloads of RocksDB's `db_bench`. If that is installed, it
-//! takes turns with Floe phase by phase. Both use the system's allocator, LZ4, filters, equal caches, one calling
-//! thread, and a sync for at most 1,024 rows. A phase that writes counts the compaction that follows it.
+//! `floe-bench store` measures a single node as a storage engine, using the workloads of RocksDB's `db_bench`.
+//!
+//! If `db_bench` is installed, each phase runs on Floe and then on RocksDB. To make the comparison fair, both use
+//! the system allocator, LZ4, Bloom filters, equally large caches and one calling thread, and by default both sync
+//! at least once per 1,024 rows. The CPU time and disk writes of a write phase include the compactions that follow
+//! it.
 
 mod figures;
 mod node;
@@ -106,23 +109,25 @@ struct Report {
     head: Head,
     /// The version of `db_bench`, if it ran.
     peer: Option<String>,
-    /// Until each shard had served a get.
+    /// The time from opening the node until every shard had served a get.
     open_seconds: f64,
     phases: Vec<Compared>,
 }
 
-/// Runs the benchmark. Returns false if a read has brought something wrong.
+/// Runs the benchmark. Returns false if a read returned a wrong result.
 pub fn run(options: &StoreOptions) -> Result<bool, BenchError> {
     if options.data.is_none() && !matches!(options.phases[0], Phase::Fill | Phase::FillAscending) {
         return Err(BenchError::Command {
             said: "--phases must begin with a fill, unless --data has the rows".into(),
         });
     }
+
     crate::allocator::change_to_system().map_err(BenchError::file("/proc/self/exe"))?;
     let home = Home::new(options.data.as_deref().or(options.output.dir.as_deref()), false)?;
     let dir = options.data.as_deref().unwrap_or(home.path());
     let mut node = Node::open(&dir.join("floe"), options)?;
     let peer = if options.alone { None } else { RocksDb::find(dir, options, &node)? };
+
     let (mut phases, mut page) = (Vec::new(), Page::default());
     for &phase in &options.phases {
         let floe = node.measure(phase)?;
@@ -133,6 +138,7 @@ pub fn run(options: &StoreOptions) -> Result<bool, BenchError> {
             peer.as_ref().and_then(|peer| peer.measure(phase)).transpose()?,
         ));
     }
+
     let (head, peer) = (Head::new("store", dir), peer.map(|peer| peer.version));
     let report = Report { head, peer, open_seconds: node.open_seconds, phases };
     let (text, is_sound) = (text_of(&report.phases), node.close());

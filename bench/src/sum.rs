@@ -1,4 +1,4 @@
-//! `floe-bench sum`: merges the reports of load machines that have measured one cluster at the same time.
+//! `floe-bench sum` combines the reports of several load machines that ran against one cluster at the same time.
 
 use crate::error::BenchError;
 use crate::measure::latency::{Latency, histogram, latency};
@@ -10,7 +10,7 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// All machines must have run during this part of each one's phase.
+/// The period in which all machines were running must cover at least this fraction of each one's phase.
 const TOGETHER_MIN: f64 = 0.8;
 
 /// The options of `sum`.
@@ -52,7 +52,7 @@ struct Sum {
     wrong: u64,
 }
 
-/// Prints the sums. Returns false if any machine has found a value lost or wrong.
+/// Prints the combined results. Returns false if any machine found a lost or wrong value.
 pub fn run(options: &SumOptions) -> Result<bool, BenchError> {
     let read = |path: &String| {
         let text = std::fs::read(path).map_err(BenchError::file(path))?;
@@ -84,11 +84,13 @@ fn sum(all: &[&Phase]) -> Result<Sum, BenchError> {
     if all.iter().any(|it| it.workload != workload || together < TOGETHER_MIN * it.seconds) {
         return Err(BenchError::NotTogether(workload));
     }
+
     let mut times = histogram();
     all.iter()
         .flat_map(|it| &it.share.latencies)
         .for_each(|&(ns, count)| times.saturating_record_n(ns, count));
-    // Each machine has counted all of the nodes' time.
+
+    // Every machine has counted the full CPU time of the nodes, so average that part and add up the rest.
     let processors = each(|it| it.share.nodes_cpu_seconds / it.seconds).sum::<f64>() / all.len() as f64
         + each(|it| (it.cpu_seconds - it.share.nodes_cpu_seconds) / it.seconds).sum::<f64>();
     let (ops_per_second, count) = (each(|it| it.ops_per_second).sum(), |of: fn(&Phase) -> u32| {

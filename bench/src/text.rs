@@ -1,11 +1,11 @@
-//! Numbers and tables as text.
+//! Formats numbers and tables for the terminal.
 
-/// One line of a table: a name, and cells that are aligned to the right.
+/// Formats one line of a table, with a name followed by right-aligned cells.
 pub fn table_row(name: &str, cells: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
     cells.into_iter().fold(format!("{name:<26}"), |line, cell| format!("{line} {cell:>13}")) + "\n"
 }
 
-/// "1,234,567".
+/// Formats a number with thousands separators, such as "1,234,567".
 pub fn whole(number: f64) -> String {
     let digits = format!("{number:.0}");
     let mut text = String::new();
@@ -18,7 +18,7 @@ pub fn whole(number: f64) -> String {
     text
 }
 
-/// "12.3 us", "1.23 ms", "4.56 s".
+/// Formats microseconds in a suitable unit, such as "12.3 us", "1.23 ms" or "4.56 s".
 pub fn micros(micros: f64) -> String {
     match micros {
         small if small < 1e3 => format!("{small:.1} us"),

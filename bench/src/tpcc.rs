@@ -1,4 +1,7 @@
-//! `floe-bench tpcc`: TPC-C's mix of transactions with more and more terminals, and then its consistency conditions.
+//! `floe-bench tpcc` runs TPC-C's transaction mix with different numbers of terminals, and then checks TPC-C's
+//! consistency conditions.
+//!
+//! The results are not tpmC, because terminals have no think or keying time, and text columns are filler.
 
 mod schema;
 mod transactions;
@@ -71,23 +74,23 @@ struct Run {
     terminals: u16,
     ops_per_second: f64,
     ops_per_cpu_second: f64,
-    /// Of whole calls, also of those that have failed.
+    /// The latency of whole calls, including their retries and those that failed.
     latency_us: Latency,
     kinds: BTreeMap<Kind, Tally>,
 }
 
-/// How the calls of one kind went.
+/// The outcomes of one kind of transaction.
 #[derive(Default, Serialize)]
 struct Tally {
     commits: u64,
     attempts: u64,
     p99_us: f64,
     errors: BTreeMap<String, u64>,
-    /// Calls that have seen an impossible state.
+    /// Transactions that observed an impossible state.
     wrong: u64,
-    /// What the commits have returned, in sum.
+    /// The sum of the values that committed transactions returned, such as the number of orders that they created.
     booked: i64,
-    /// Calls whose outcome is unknown.
+    /// Transactions whose outcome is unknown.
     in_doubt: i64,
 }
 
@@ -106,11 +109,13 @@ impl Tally {
     }
 }
 
-/// Runs the benchmark. Returns false if a condition is broken, or a run got nothing done.
+/// Runs the benchmark. Returns false if a consistency condition is violated, a transaction observed an impossible
+/// state, or a run committed nothing.
 pub fn run(options: &TpccOptions) -> Result<bool, BenchError> {
     let (home, scale) = (Home::new(options.output.dir.as_deref(), false)?, i64::from(options.scale));
     let size = Size { warehouses: options.warehouses.into(), items: 1_000 * scale, customers: 30 * scale };
     let most = options.terminals.iter().copied().max().unwrap_or(1);
+
     let (runs, broken_conditions) =
         options.kills.with_cluster(home.path(), SHARDS, most, |site, cpu_time, kill| {
             size.fill(&site.clients[0])?;
@@ -125,6 +130,7 @@ pub fn run(options: &TpccOptions) -> Result<bool, BenchError> {
             }
             Ok(size.broken_conditions(&site.clients[0], &booked(&runs)).map(|broken| (runs, broken))?)
         })?;
+
     let report = Report { head: Head::new("tpcc", home.path()), options, runs, broken_conditions };
     let text = text(&report);
     print!("{text}");
@@ -146,6 +152,7 @@ fn measure(
 ) -> Run {
     let (began, cpu, tallies) = (Instant::now(), cpu_time(), RefCell::new(BTreeMap::new()));
     let progress = Progress::new(format!("{terminals} terminals"), seconds.ceil() as u64);
+
     let terminal = async |number: u16| {
         let (client, w) =
             (&clients[usize::from(number) % clients.len()], i64::from(number) % size.warehouses + 1);
@@ -164,6 +171,7 @@ fn measure(
         }
     };
     executor::run((0..terminals).map(&terminal), &Timers::default());
+
     let (mut all_times, mut kinds) = (histogram(), BTreeMap::new());
     for (kind, (tally, times)) in tallies.take() {
         kinds.insert(kind, Tally { p99_us: latency(&times).p99, ..tally });

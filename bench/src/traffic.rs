@@ -1,4 +1,5 @@
-//! The callers of `elastic` and `split`. They share one remote client, and are counted second by second.
+//! The steady background load of `elastic`, `split` and `merge`. Its callers share one remote client, and their
+//! results are recorded for each second.
 
 use crate::error::BenchError;
 use crate::load::caller::{Book, Caller};
@@ -16,10 +17,10 @@ use std::time::{Duration, Instant};
 
 const PAYLOAD: usize = 1000;
 const CALLERS: usize = 256;
-/// The time limit of filling and of verifying is a minute, plus this for each key.
+/// Loading and verifying give up after a period without progress of one minute plus this much per key.
 const PER_KEY: Duration = Duration::from_millis(1);
 
-/// One second of load.
+/// The results for one second of load.
 #[derive(Serialize)]
 pub struct Second {
     /// The end of this second, counted from the start of the load.
@@ -33,7 +34,7 @@ pub struct Traffic {
     callers: Vec<Caller>,
     keys: u32,
     pub timeline: Vec<Second>,
-    /// Everything that was counted since the keys were filled.
+    /// The combined counts since the keys were loaded.
     pub found: Tally,
 }
 
@@ -42,7 +43,7 @@ pub fn p99_us(tally: &Tally) -> f64 {
 }
 
 impl Traffic {
-    /// Connects, and writes all keys. No shard splits by itself from now on.
+    /// Connects, turns automatic splits off, and writes all keys.
     pub fn fill(nodes: &Nodes, megabytes: u32) -> Result<Self, BenchError> {
         let client = nodes.client_of_fixed_shards()?;
         let site = Site { clients: vec![client], leaders: Vec::new(), route: Route::Any, payload: PAYLOAD };
@@ -62,17 +63,17 @@ impl Traffic {
         self.site.clients[0].clone()
     }
 
-    /// From now on a write whose node dies is sent again, and counts once.
+    /// Switches to exactly-once writes, so that a write whose node dies is retried safely.
     pub fn write_exactly_once(&mut self) {
         self.site.clients[0] = self.client().exactly_once();
     }
 
-    /// Seconds of load so far.
+    /// The total duration of the load so far, in seconds.
     pub fn seconds(&self) -> f64 {
         self.timeline.last().map_or(0.0, |last| last.seconds)
     }
 
-    /// Reads every key.
+    /// Reads and verifies every key.
     pub fn verify(&mut self) {
         let tally = self.visit_all("verifying", async |caller, shift| caller.verify(shift).await);
         self.found.add(&tally);
@@ -93,7 +94,7 @@ impl Traffic {
         })
     }
 
-    /// Keeps `rate` operations per second going for as long as `step` takes.
+    /// Runs `step` under a load of `rate` operations per second. Returns its result and the counts of that load.
     pub fn during<T>(&mut self, rate: u32, step: impl FnOnce() -> T) -> (T, Tally) {
         let (is_over, mut sum) = (AtomicBool::new(false), Tally::default());
         let result = thread::scope(|scope| {

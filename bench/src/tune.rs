@@ -1,8 +1,8 @@
-//! `floe-bench tune`: good settings for one workload on this machine.
+//! `floe-bench tune` searches for the best settings for one workload on this machine.
 //!
-//! One cluster runs throughout, and its settings change between trials. [`knobs`] lists what is tried, [`search`]
-//! decides on the trials and their winner, and [`findings`] shows them. "Defaults" are the settings that the cluster
-//! began with, so they include `--set`.
+//! It keeps one cluster running, and changes its settings between trials. [`knobs`] lists the settings to try,
+//! [`search`] schedules the trials and picks the winner, and [`findings`] presents the results. In these modules,
+//! the *defaults* are the settings that the cluster started with, including those from `--set`.
 
 mod findings;
 mod knobs;
@@ -29,7 +29,7 @@ use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Instant;
 
-/// The part of a trial in which the cluster gets used to its settings.
+/// The fraction of each trial that is a warm-up, in which the cluster adjusts to the new settings.
 const WARMUP_PART: f64 = 0.2;
 
 /// The options of `tune`.
@@ -61,12 +61,12 @@ struct Report {
     #[serde(flatten)]
     found: Found,
     after_reopen: Option<Check>,
-    /// For a running cluster.
+    /// The recommended timeouts, for a cluster that was given with `--endpoints`.
     #[serde(skip_serializing_if = "Option::is_none")]
     timeouts: Option<Timeouts>,
 }
 
-/// Runs the benchmark. Returns false if anything was lost or wrong; no settings are written then.
+/// Runs the benchmark. If a value was lost or wrong, it returns false and writes no configuration file.
 pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
     let setup = &options.setup;
     setup.check_callers(options.concurrency)?;
@@ -75,12 +75,13 @@ pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
     let mut testbed = Testbed::open(setup, home.path())?;
     let defaults =
         if let Host::Running(visit) = &testbed.host { visit.own_settings()? } else { setup.settings()? };
-    // Read before the first trial changes them.
+    // Read the settings before the first trial changes them.
     let running = if let Host::Running(visit) = &testbed.host { Some(visit.all_settings()?) } else { None };
     let mut candidates = knobs::candidates(&defaults, &setup.set);
-    // A trial must cost a running cluster no election.
+    // Don't change timeouts on an existing cluster, because that could cause elections.
     candidates.retain(|(name, _)| !setup.running.are_named() || !timeouts::NAMES.contains(name));
     eprintln!("{:>14}  up to {} changes of settings in {} s", "measures", candidates.len(), options.seconds);
+
     let before = testbed.host.nodes().counters();
     testbed.load()?;
     let (start, mut faults) = (Instant::now(), 0);
@@ -93,17 +94,20 @@ pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
         }
         Ok(trial(&mut testbed, options, seconds, &mut faults))
     })?;
+
     let sync_ms = latency(&testbed.host.nodes().counters().since(&before).latency).p999 / 1e3;
     let round_trip = if let Host::Running(visit) = &testbed.host { visit.longest_round_trip() } else { None };
     let timeouts = round_trip.map(|it| Timeouts::fitting(it.as_secs_f64() * 1e3, sync_ms));
     let report = Report { head, found, after_reopen: testbed.reopen()?, timeouts };
     let text = findings::text(&report.found) + &String::from_iter(report.timeouts.iter().map(Timeouts::text));
     println!("\n{}\n{text}", findings::plot_as_text(&report.found));
+
     let is_sound = faults + report.after_reopen.map_or(0, |it| it.lost + it.wrong) == 0;
     home.close((setup.keep || !is_sound) && !setup.running.are_named());
     if is_sound {
         write_node_file(options, running.as_deref(), &report.found.recommended)?;
     }
+
     write_json(&report, setup.output.json.as_deref())?;
     let mut page = Page::default();
     let caption = "p99 against throughput. Crosses are the defaults; the line is the front.";
@@ -112,7 +116,8 @@ pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
     Ok(is_sound)
 }
 
-/// `running` has the settings of the nodes that `--endpoints` has named.
+/// Writes the recommended configuration file. With `--endpoints`, `running` holds the original settings of the
+/// cluster's nodes.
 fn write_node_file(
     options: &TuneOptions,
     running: Option<&[Settings]>,
@@ -136,14 +141,14 @@ fn tune(members: &Members, settings: &Settings) -> Result<(), BenchError> {
     members.tune(&values.iter().map(|(name, value)| (*name, value.as_str())).collect::<Vec<_>>())
 }
 
-/// Measures the workload. Lost and wrong values are added to `faults`.
+/// Runs one trial. The number of lost and wrong values is added to `faults`.
 fn trial(testbed: &mut Testbed<'_>, options: &TuneOptions, seconds: f64, faults: &mut u64) -> Figures {
     let start = Instant::now();
     let (job, warmup) = (Job::Work { reads_percent: options.reads }, WARMUP_PART * seconds);
     let outcome = testbed.measure("trial", &Plan::new(job, options.concurrency, warmup, seconds - warmup));
     let tally = &outcome.tally;
     *faults += tally.lost + tally.wrong;
-    // A trial without any answer counts as one operation that took all of its time.
+    // A trial that completed nothing counts as one operation that took the whole time.
     let p99_us = if tally.ops() == 0 { seconds * 1e6 } else { latency(&tally.latencies()).p99 };
     Figures {
         ops_per_second: outcome.rate().max(1.0 / seconds),

@@ -1,4 +1,5 @@
-//! `floe-bench watch`: what watches cost the main job's puts, how soon events come, and how fast rows expire.
+//! `floe-bench watch` measures how much watches slow down puts, how quickly they deliver events, and how fast rows
+//! with a TTL expire.
 
 use crate::error::BenchError;
 use crate::home::Home;
@@ -17,11 +18,12 @@ use floe::{Client, Error};
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
-/// The key of single puts. The callers have none as short.
+/// The key for individual puts. It cannot collide with the callers' keys, which are longer.
 const KEY: &str = "watched";
-/// The phases of puts take turns of this length at most, since a machine's speed drifts by more than a watch costs.
+/// The variants alternate in turns of at most this length, because the machine's speed drifts by more than a watch
+/// costs.
 const TURN_SECONDS: f64 = 2.0;
-/// Expiry has failed if rows stay for so long.
+/// The benchmark fails if rows have not expired after this long.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 /// The options of `watch`.
@@ -47,15 +49,15 @@ pub struct WatchOptions {
 struct Report {
     #[serde(flatten)]
     head: Head,
-    /// Unwatched, beside a consumer that has stopped, and beside one that takes all.
+    /// The results with no watch, with a stalled consumer, and with a consumer that reads all events.
     puts_per_cpu_second: [f64; 3],
-    /// That the last one has met.
+    /// The number of gaps that the active consumer saw.
     gaps: u64,
-    /// Of a scan, and of a watch's first rows.
+    /// The throughput of a scan, and that of a watch's initial rows.
     rows_per_second: [f64; 2],
-    /// From a put's answer to its event.
+    /// The time from a put's acknowledgement until its event arrives.
     delay_us: Latency,
-    /// Processor time per event, where all watchers have one key.
+    /// The CPU time per delivered event, when all watchers watch the same key.
     event_cpu_us: f64,
     expired_per_cpu_second: f64,
 }
@@ -99,6 +101,7 @@ pub fn run(options: &WatchOptions) -> Result<bool, BenchError> {
         Home::new(options.output.dir.as_deref(), false)?,
         Setup { shards: vec![shards], keys, ..Setup::default() },
     );
+
     let open = |name| {
         let dir = home.path().join(name);
         std::fs::create_dir(&dir).map_err(BenchError::file(&dir))?;
@@ -107,6 +110,7 @@ pub fn run(options: &WatchOptions) -> Result<bool, BenchError> {
     let (mut unwatched, mut testbed, mut missing) = (open("unwatched")?, open("watched")?, 0);
     let (puts_per_cpu_second, gaps) = put_in_turns(&mut unwatched, &mut testbed, options, &mut missing)?;
     unwatched.close();
+
     let (client, [unwatched, stopped, consumed]) = (&testbed.client().exactly_once(), puts_per_cpu_second);
     let report = Report {
         head: Head::new("watch", home.path()),
@@ -118,6 +122,7 @@ pub fn run(options: &WatchOptions) -> Result<bool, BenchError> {
         expired_per_cpu_second: f64::from(keys) / expire(client)?.as_secs_f64(),
     };
     testbed.close();
+
     let ([scanned, loaded], delay) = (report.rows_per_second.map(whole), report.delay_us);
     println!("puts per CPU second: {} unwatched", whole(unwatched));
     println!("  {:.2} of that beside a consumer that has stopped", stopped / unwatched);
@@ -132,8 +137,8 @@ pub fn run(options: &WatchOptions) -> Result<bool, BenchError> {
     Ok(missing == 0)
 }
 
-/// Returns the three rates of puts, and the consumer's gaps. A shard goes on recording after a watch, so the unwatched
-/// puts have a cluster of their own.
+/// Returns the three put rates, and the number of gaps that the consumer saw. A shard keeps recording changes after
+/// a watch ends, so the unwatched puts use a separate cluster.
 fn put_in_turns(
     unwatched: &mut Testbed,
     watched: &mut Testbed,
@@ -143,9 +148,10 @@ fn put_in_turns(
     let turns = (options.seconds / TURN_SECONDS).ceil();
     let (client, seconds) = (&watched.client().exactly_once(), options.seconds / turns);
     let plan = Plan::new(Job::Work { reads_percent: 0 }, options.concurrency, seconds / 10.0, seconds);
-    // One consumer must keep up for a whole phase: a slow one could last a turn on the buffers.
+    // One consumer has to keep up for a whole phase, because buffering could hide a slow one during a short turn.
     let whole = Plan::new(Job::Work { reads_percent: 0 }, options.concurrency, 0.0, options.seconds);
     let (mut gaps, mut unseen) = (0, 0);
+
     let mut measure = |testbed: &mut Testbed, name, plan: &Plan| {
         let outcome = testbed.measure(name, plan);
         *missing += outcome.tally.lost + outcome.tally.wrong;
@@ -156,9 +162,11 @@ fn put_in_turns(
         unseen += if seen.gaps == 0 { puts.saturating_sub(seen.changes) } else { 0 };
         (puts, cpu)
     };
+
     count_events(beside_consumer(client, || measure(watched, "one consumer", &whole))?);
-    // Both clusters are equally worn afterwards.
+    // Give the other cluster the same amount of load, so that both are in a comparable state.
     measure(unwatched, "no consumer", &whole);
+
     let mut sums = [(0, Duration::ZERO); 3];
     for _ in 0..turns as u64 {
         let alone = measure(unwatched, "unwatched", &plan);
@@ -177,16 +185,17 @@ fn changes_of(client: &Client, prefix: &str) -> Result<WatchIter, Error> {
     Seen::default().take_until(&mut events, is_caught_up).map(|()| events)
 }
 
+/// Runs `work` while another thread consumes all events. A put of `KEY` afterwards tells that thread to finish.
 fn beside_consumer<T>(client: &Client, work: impl FnOnce() -> T) -> Result<(T, Seen), Error> {
     let (mut events, mut seen, own) = (changes_of(client, "")?, Seen::default(), client.clone());
     let consumer = std::thread::spawn(move || {
         seen.take_until(&mut events, is_of_key)?;
-        // The other shards may have more.
+        // Other shards may still have undelivered events.
         let mut rest = own.watch(..).changes_only().resume(events.cursor()).into_iter();
         seen.take_until(&mut rest, is_caught_up).map(|()| seen)
     });
     let done = work();
-    // A gap may swallow this put.
+    // Repeat the put, because its event may be lost in a gap.
     while !consumer.is_finished() {
         client.put_blocking(KEY, "")?;
     }
@@ -206,7 +215,8 @@ fn first_rows(client: &Client, missing: &mut u64) -> Result<[f64; 2], Error> {
     Ok(times.map(|time| rows as f64 / time.as_secs_f64()))
 }
 
-/// The next poll leaves only after the put's answer here, so a consumer that waits has its event sooner.
+/// Measures the delay from a put's acknowledgement to its event. The watch is only polled after the acknowledgement
+/// here, so a consumer that is already waiting would get the event sooner.
 fn delay(client: &Client, puts: u32) -> Result<Latency, Error> {
     let (mut events, mut delays) = (changes_of(client, KEY)?, latency::histogram());
     for _ in 0..puts {
@@ -217,7 +227,8 @@ fn delay(client: &Client, puts: u32) -> Result<Latency, Error> {
     Ok(latency::latency(&delays))
 }
 
-/// Each put follows when all watchers have the event of the one before.
+/// Measures the CPU microseconds per event with many watchers of one key. Each put is sent after all watchers have
+/// received the previous event.
 fn one_key(client: &Client, watchers: u32, puts: u32) -> Result<f64, Error> {
     let (cursor, before) = (&changes_of(client, KEY)?.cursor(), usage::cpu_time());
     let mut streams =
@@ -241,7 +252,7 @@ fn one_key(client: &Client, watchers: u32, puts: u32) -> Result<f64, Error> {
     Ok((usage::cpu_time() - before).as_secs_f64() * 1e6 / f64::from(watchers) / f64::from(puts))
 }
 
-/// The processor time in which all rows expire, from tables.
+/// Compacts all rows into SSTables, sets a TTL of one second, and returns the CPU time until they have all expired.
 fn expire(client: &Client) -> Result<Duration, BenchError> {
     client.admin().compact_blocking(.., |_| {}).map_err(Error::from)?;
     let (began, before) = (Instant::now(), usage::cpu_time());

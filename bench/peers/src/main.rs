@@ -1,8 +1,10 @@
-//! Floe's consensus core beside raft-rs: the same work, in turns, in one process, on one thread. Propose ->
-//! replicated -> committed -> applied on all three replicas, in memory. `floe-bench-peers [JSON]` prints a table, and
-//! writes the same figures to a file if one is named.
+//! Compares Floe's Raft core with raft-rs.
 //!
-//! The figure is entries per second of *processor time*. The runs take turns because machines drift.
+//! Both run the same workload in memory on one thread: entries are proposed, replicated, committed and applied on
+//! three replicas. The result is in entries per second of *CPU time*. The implementations take turns, so that a
+//! drift in the machine's speed affects them equally.
+//!
+//! `floe-bench-peers [JSON]` prints a table, and also writes the results to the file if one is given.
 
 use bytes::Bytes;
 use std::time::Duration;
@@ -14,22 +16,22 @@ mod trio;
 const RUNS: usize = 7;
 const BATCH: u64 = 64;
 const PAYLOAD: usize = 128;
-/// Batches of one run; the first tenth isn't counted.
+/// The number of measured batches in one run. A further tenth as many run beforehand as a warm-up.
 const BATCHES: u64 = 20_000;
 const NAMES: [&str; 3] = ["floe-raft", "raft-rs 0.7.0, batch_append", "raft-rs 0.7.0"];
 
-/// Processor time of this process.
+/// The CPU time of this process.
 fn cpu_time() -> Duration {
-    // SAFETY: `rusage` is plain numbers, for which all zeros is a value.
+    // SAFETY: `rusage` consists of integers, so all zeros is a valid value.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
-    // SAFETY: the pointer is to a live `rusage` of ours, which the call fills.
+    // SAFETY: the pointer refers to a valid local `rusage`, which the call fills in.
     let result = unsafe { libc::getrusage(libc::RUSAGE_SELF, &mut usage) };
     assert_eq!(result, 0, "getrusage of this process fails only on a bad pointer");
     let of = |time: libc::timeval| Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1000);
     of(usage.ru_utime) + of(usage.ru_stime)
 }
 
-/// Entries per CPU-second of one run.
+/// Performs one run, and returns its entries per CPU second.
 fn rate(mut batch: impl FnMut()) -> f64 {
     (0..BATCHES / 10).for_each(|_| batch());
     let begun = cpu_time();
@@ -60,6 +62,7 @@ fn main() {
         rates[2].push(raft_rs(&payload, false));
         eprintln!("run {run} of {RUNS}");
     }
+
     println!("entries of {PAYLOAD} B in batches of {BATCH}, millions per CPU-second, {RUNS} runs in turns");
     println!("{:<30}{:>8}{:>8}{:>8}", "", "median", "least", "most");
     let mut rows = Vec::new();
@@ -71,6 +74,7 @@ fn main() {
             "    {{ \"name\": \"{name}\", \"median\": {median:.3}, \"least\": {least:.3}, \"most\": {most:.3} }}"
         ));
     }
+
     if let Some(path) = std::env::args().nth(1) {
         let json = format!(
             "{{\n  \"benchmark\": \"raft beside peers\",\n  \"unit\": \"million entries per CPU-second\",\n  \

@@ -1,5 +1,5 @@
-//! The crate `raft` (raft-rs), driven as its documentation says: three replicas in memory, a network without
-//! delay and disks without latency.
+//! Drives the `raft` crate (raft-rs) as its documentation describes. There are three in-memory replicas, with no
+//! network or disk latency.
 
 use raft::eraftpb::{Entry, Message};
 use raft::storage::MemStorage;
@@ -7,7 +7,7 @@ use raft::{Config, RawNode};
 use std::collections::VecDeque;
 
 const REPLICAS: usize = 3;
-/// Entries after which a replica compacts its log; as for Floe.
+/// A replica compacts its log after this many entries, the same as on Floe's side.
 const COMPACT_EVERY: u64 = 4096;
 
 struct Replica {
@@ -17,7 +17,7 @@ struct Replica {
     compacted: u64,
 }
 
-/// Three replicas, of which the first leads.
+/// A group of three replicas, in which the first is the leader.
 pub struct Trio {
     replicas: Vec<Replica>,
     net: VecDeque<Message>,
@@ -25,8 +25,8 @@ pub struct Trio {
 }
 
 impl Trio {
-    /// A group that has elected its first replica. With `batch_append`, proposals made between two turns
-    /// leave as one append.
+    /// Creates a group and elects its first replica. With `batch_append`, raft-rs combines pending proposals into
+    /// one append message.
     pub fn new(batch_append: bool) -> Self {
         let start = |id| {
             let config = Config {
@@ -51,7 +51,7 @@ impl Trio {
         trio
     }
 
-    /// Proposes so many entries at once, and returns when all three have applied them.
+    /// Proposes `entries` entries at once, and returns when all three replicas have applied them.
     pub fn batch(&mut self, entries: u64, payload: &[u8]) {
         for _ in 0..entries {
             let proposed = self.replicas[0].node.propose(Vec::new(), payload.to_vec());
@@ -81,7 +81,7 @@ impl Trio {
         self.proposed
     }
 
-    /// Whether all three have applied all that was proposed, of `payload_len` bytes each.
+    /// Whether all three replicas have applied every proposed entry, given that each has `payload_len` bytes.
     pub fn all_have_applied_all(&self, payload_len: usize) -> bool {
         let bytes = self.proposed * payload_len as u64;
         self.replicas.iter().all(|replica| replica.applied_bytes == bytes)

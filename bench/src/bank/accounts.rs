@@ -1,4 +1,7 @@
-//! The bank's accounts, and what callers and auditors do with them. Accounts 2n and 2n + 1 share a shard.
+//! The bank's accounts, and the operations of its callers and auditors.
+//!
+//! Accounts 2n and 2n + 1 are in the same shard, which lets the benchmark control whether a transfer crosses
+//! shards.
 
 use crate::load::prefix;
 use crate::load::workload::Random;
@@ -10,9 +13,9 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// Accounts in a branch.
+/// The number of accounts in a branch.
 pub(super) const BRANCH: u32 = 10;
-/// What each account holds at first.
+/// The initial balance of each account.
 const OPENING: i64 = 1000;
 
 type Key = [u8; 6];
@@ -33,17 +36,17 @@ pub(super) enum Work {
 pub(super) struct Accounts {
     pub(super) count: u32,
     pub(super) shards: u32,
-    /// Counts beginnings and ends of the calls that take snapshots, so it is odd during one.
+    /// Incremented before and after each call that takes a snapshot, so it is odd while one is in progress.
     pub(super) snapshot_edges: AtomicU64,
 }
 
-/// An account that is lost or garbled spoils every sum.
+/// Parses a balance. A missing or corrupt account gets a huge negative balance, so that every sum over it is wrong.
 fn balance(value: Option<Bytes>) -> i64 {
     value.and_then(|value| number(&value)).unwrap_or(i32::MIN.into())
 }
 
 impl Work {
-    /// Returns the number of attempts, and when the last one began to commit.
+    /// Runs one operation. Returns the number of attempts, and the time at which the last one began to commit.
     pub(super) async fn run(self, client: &Client, [from, to]: [Key; 2]) -> Result<(u64, Instant), Error> {
         let (attempts, begun) = (Cell::new(0), Instant::now());
         let beside = |key: &[u8], name: &[u8]| [prefix::get().as_bytes(), key, name].concat();
@@ -81,7 +84,8 @@ impl Accounts {
         account / 2 % self.shards
     }
 
-    /// The first shards divide the first two bytes evenly.
+    /// Returns an account's key. The initial shards divide the first two bytes of the key space evenly, so the key
+    /// starts with the midpoint of the account's shard.
     pub(super) fn key(&self, account: u32) -> Key {
         let middle = (2 * self.shard_of(account) + 1) * (1 << 15) / self.shards;
         let ([a, b], [c, d, e, f]) = ((middle as u16).to_be_bytes(), account.to_be_bytes());
@@ -97,9 +101,9 @@ impl Accounts {
         Ok(())
     }
 
-    /// Two accounts of one branch.
+    /// Picks two accounts of the same branch, which are in different shards in `cross_percent` of the cases.
     pub(super) fn pair(&self, random: &mut Random, skew: f64, cross_percent: u8) -> [u32; 2] {
-        // The inverse of the distribution whose density falls with this power of the rank.
+        // Inverse transform sampling of a distribution whose density is proportional to rank^-skew.
         let (power, count) = (1.0 - skew, f64::from(self.count));
         let rank = (1.0 + random.fraction() * ((count + 1.0).powf(power) - 1.0)).powf(1.0 / power);
         let from = (rank as u32).clamp(1, self.count) - 1;
@@ -110,7 +114,8 @@ impl Accounts {
         [from, to]
     }
 
-    /// Whether some branch has its money, and how long the transaction took.
+    /// Sums a random branch in a transaction. Returns whether the total is right, and how long the transaction
+    /// took.
     pub(super) fn audit_branch(
         &self,
         client: &Client,
@@ -125,12 +130,14 @@ impl Accounts {
         Ok((sum == OPENING * i64::from(BRANCH), begun.elapsed()))
     }
 
-    /// Whether the bank has its money, and how long it took to take the snapshot.
+    /// Sums all accounts in a snapshot. Returns whether the total is right, and how long it took to take the
+    /// snapshot.
     pub(super) fn audit_all(&self, client: &Client) -> Result<(bool, Duration), Error> {
         let (begun, mut sum) = (Instant::now(), 0);
         self.snapshot_edges.fetch_add(1, Relaxed);
         let snapshot = client.snapshot_blocking(&[prefix::range()]);
         self.snapshot_edges.fetch_add(1, Relaxed);
+
         let (mut pages, took) = (snapshot?.pages(ScanOptions::prefix(prefix::get())), begun.elapsed());
         while let Some(rows) = pages.next_blocking() {
             let accounts =

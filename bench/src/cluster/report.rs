@@ -1,4 +1,5 @@
-//! The report of `cluster` and `ycsb`: one JSON object, and a table with a column per phase.
+//! The report of `cluster`, `tables` and `ycsb`. It is written as JSON, and printed as a table with one column per
+//! phase.
 
 use super::options::{ClusterOptions, Mode, Workload};
 use crate::load::nodes::Counters;
@@ -19,13 +20,13 @@ use crate::text::{micros, table_row, whole};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// A run of the cluster benchmark.
+/// The results of one run of the cluster benchmark.
 #[derive(Serialize)]
 pub struct Report {
     /// What was measured, where and how.
     #[serde(flatten)]
     pub head: Head,
-    /// What disk and loopback cost by themselves, in the same run.
+    /// The raw disk and loopback latencies, measured in the same run.
     pub floor: Option<Floor>,
     /// How many shards each node led at the start.
     pub leaders_per_node: Vec<usize>,
@@ -35,113 +36,114 @@ pub struct Report {
     pub after_reopen: Option<Check>,
 }
 
-/// One phase and its circumstances.
+/// The configuration and the results of one phase.
 #[derive(Serialize)]
 pub struct PhaseReport {
-    /// What callers did.
+    /// The workload.
     pub workload: Workload,
-    /// How a workload of YCSB chose its keys.
+    /// The key distribution, for a YCSB workload.
     pub distribution: Option<Distribution>,
-    /// What an acknowledgement means: `synced` = on the disks of a majority, synced.
+    /// What an acknowledgement guarantees. `synced` means that the write is synced to disk on a majority.
     pub durability: &'static str,
     /// The nodes' I/O driver.
     pub driver: String,
-    /// State machine.
+    /// The kind of store.
     pub store: Store,
-    /// Nodes.
+    /// The number of nodes.
     pub nodes: u8,
     /// Replicas of each shard.
     pub replicas: u8,
     /// Cores per node.
     pub cores: u16,
-    /// Shards.
+    /// The number of shards.
     pub shards: u32,
-    /// Bytes of a key.
+    /// The size of a key.
     pub key_bytes: usize,
-    /// Bytes of a value.
+    /// The size of a value.
     pub payload_bytes: u32,
-    /// Different keys.
+    /// The number of distinct keys.
     pub keys: u32,
-    /// Callers.
+    /// The number of callers.
     pub concurrency: u32,
     /// Threads that drive the callers.
     pub client_threads: usize,
     /// Closed or open loop.
     pub mode: Mode,
-    /// Operations per second that fell due, in an open loop.
+    /// The target rate of an open loop.
     pub offered_per_second: Option<f64>,
-    /// Where requests entered.
+    /// How the node that received each request was chosen.
     pub route: Route,
     /// Clients that connected over TCP, with `--remote`.
     pub remote_clients: Option<u16>,
-    /// Whether all connections had TLS. Reports of older builds have no such field, so `false` is left out.
+    /// Whether all connections used TLS. It is omitted when false, to match reports from older builds.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tls: bool,
-    /// Length of the measured part.
+    /// The length of the measured window.
     pub seconds: f64,
-    /// Operations done in the measured part.
+    /// The operations that completed in the measured window.
     pub ops: u64,
     /// Operations per second.
     pub ops_per_second: f64,
-    /// Operations per second of processor time of this whole process: nodes, callers and verification.
+    /// Operations per second of `cpu_seconds`.
     pub ops_per_cpu_second: f64,
-    /// Processor time of this whole process.
+    /// The CPU time of this whole process, including nodes, callers and verification. With `--endpoints`, the
+    /// remote nodes' CPU time is added.
     pub cpu_seconds: f64,
     /// The same time by kind of thread.
     pub cpu_seconds_by_part: Parts,
-    /// The part of `cpu_seconds` in which callers checked the rows of scans.
+    /// The part of `cpu_seconds` that callers spent verifying the rows of scans.
     pub scan_check_cpu_seconds: f64,
-    /// Like `ops_per_cpu_second`, but without that part; `None` in a phase without scans.
+    /// Like `ops_per_cpu_second`, but excluding that part. It is `None` for a phase without scans.
     pub ops_per_cpu_second_without_scan_checks: Option<f64>,
-    /// Bytes that the whole process had fetched from the disk, per operation.
+    /// The bytes that the whole process read from disk, per operation.
     pub disk_bytes_per_op: Option<f64>,
-    /// Bytes that the threads which poll the callers had fetched from the disk themselves, warm-up included.
+    /// The bytes that the callers' own threads read from disk, including the warm-up.
     pub caller_disk_bytes: u64,
-    /// From the call (closed) or the due time (open) to the answer.
+    /// The latency, measured from the call in a closed loop and from the due time in an open loop.
     pub latency_us: Latency,
     /// Latency of puts alone.
     pub put_latency_us: Option<Latency>,
     /// Latency of gets alone.
     pub get_latency_us: Option<Latency>,
-    /// Operations that fell due and never got a caller.
+    /// Open-loop operations that were due but never started, because all callers were busy.
     pub unserved: u64,
-    /// Synced writes of all logs.
+    /// Synced writes per second, summed over all WALs.
     pub wal_writes_per_second: f64,
-    /// Log entries per synced write; each put is an entry of every replica.
+    /// Raft log entries per WAL write. Each put produces one entry on every replica.
     pub entries_per_wal_write: Option<f64>,
-    /// Bytes of all logs per byte of key and value put.
+    /// The bytes written to all WALs, per byte of the keys and values that were put.
     pub wal_bytes_per_user_byte: Option<f64>,
-    /// Latency of a synced write.
+    /// The latency of a synced WAL write.
     pub wal_write_us: Latency,
     /// How long the durable store took to apply a command. Every eighth command is measured.
     pub apply_us: Latency,
-    /// Elections that no leader asked for; 0 unless something was too slow.
+    /// Elections other than leadership transfers. This is 0 unless something was too slow.
     pub elections: u64,
-    /// Elections that a leader asked for, to spread the leaders.
+    /// Leadership transfers, which balance the leaders.
     pub hand_overs: u64,
-    /// Resident memory of this process at the phase's end.
+    /// The resident memory of this process and of any remote nodes at the end of the phase.
     pub rss_bytes: u64,
     /// Failed operations, warm-up included.
     pub errors: u64,
     /// Failed operations by kind.
     pub errors_by_kind: BTreeMap<&'static str, u64>,
-    /// Reads that were right: of the phase, and of all keys after it.
+    /// Reads that returned the expected value, both during the phase and in the verification after it.
     pub verified: u64,
-    /// Reads that showed less than what was acknowledged.
+    /// Reads that missed an acknowledged write.
     pub lost: u64,
-    /// Reads that returned a value that was never written, or whose write was refused.
+    /// Reads that returned a value that was never written, or whose write was rejected.
     pub wrong: u64,
-    /// Memory and log space over the phase, with `--soak`.
+    /// Memory and WAL space during the phase, with `--soak`.
     pub soak: Option<Soak>,
-    /// Throughput over the measured part.
+    /// The throughput over time during the measured window.
     pub timeline: Vec<Point>,
-    /// With `--endpoints`.
+    /// With `--endpoints`, the raw data that `floe-bench sum` needs to combine several load machines.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub share: Option<Share>,
 }
 
 impl PhaseReport {
-    /// Puts a phase's figures and circumstances together.
+    /// Builds the report of a phase from its options and its outcome.
     pub fn new(
         workload: Workload,
         job: Job,
@@ -211,7 +213,7 @@ impl PhaseReport {
         }
     }
 
-    /// Whether the phase did something, everything was there, and nothing grew without end.
+    /// Whether the phase completed some operations, found no lost or wrong values, and passed the soak check.
     pub fn is_sound(&self) -> bool {
         let is_bounded = self.soak.as_ref().is_none_or(|soak| soak.bounded);
         self.ops > 0 && self.lost == 0 && self.wrong == 0 && is_bounded
@@ -230,20 +232,20 @@ fn bytes_per_user_byte(wal: &Counters, tally: &Tally, options: &ClusterOptions) 
 }
 
 impl Report {
-    /// Whether everything was there, now and after reopening.
+    /// Whether all phases were sound, and no value was lost or wrong after the restart.
     pub fn is_sound(&self) -> bool {
         self.phases.iter().all(PhaseReport::is_sound)
             && self.after_reopen.is_none_or(|check| check.lost == 0 && check.wrong == 0)
     }
 
-    /// The table: a column per phase.
+    /// Formats the results as a table with one column per phase.
     pub fn table(&self) -> String {
         let phases: Vec<_> = self.phases.iter().collect();
         table_row("", phases.iter().map(|phase| phase.workload.to_string())) + &figures(&phases)
     }
 }
 
-/// The rows of a table with a column per phase.
+/// Formats the rows of that table, without its heading.
 pub fn figures(phases: &[&PhaseReport]) -> String {
     let mut table = String::new();
     let mut row = |name: &str, cell: &dyn Fn(&PhaseReport) -> String| {
@@ -292,7 +294,7 @@ fn optional(number: Option<f64>) -> String {
     number.map_or_else(|| "-".into(), |number| format!("{number:.2}"))
 }
 
-/// A time, or "-" if nothing was measured.
+/// Formats a time, or returns "-" if nothing was measured.
 fn optional_micros(time: f64) -> String {
     if time > 0.0 { micros(time) } else { "-".into() }
 }

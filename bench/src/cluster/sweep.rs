@@ -1,4 +1,4 @@
-//! The figures of a sweep: the same phases on clusters with different numbers of shards.
+//! The report of a sweep, which runs the same phases on clusters with different numbers of shards.
 
 use super::report::{PhaseReport, Report, figures};
 use crate::load::testbed::Check;
@@ -8,7 +8,7 @@ use crate::report::{Head, plot};
 use crate::text::{micros, table_row, whole};
 use serde::Serialize;
 
-/// Characters of the longest bar.
+/// The width of the longest bar, in characters.
 const BAR_WIDTH: f64 = 40.0;
 
 /// A run of the cluster benchmark with several numbers of shards.
@@ -16,14 +16,14 @@ const BAR_WIDTH: f64 = 40.0;
 pub struct Sweep<'a> {
     #[serde(flatten)]
     head: &'a Head,
-    /// Measured before the first cluster started.
+    /// The raw disk and loopback latencies, measured before the first cluster started.
     floor: &'a Option<Floor>,
     clusters: Vec<Cluster<'a>>,
-    /// The phases of one cluster after the other.
+    /// The phases of all clusters, grouped by cluster.
     phases: Vec<&'a PhaseReport>,
 }
 
-/// What a [`Report`] says of one cluster besides its phases.
+/// The fields of a [`Report`] that describe the cluster and not a phase.
 #[derive(Serialize)]
 struct Cluster<'a> {
     shards: u32,
@@ -32,7 +32,7 @@ struct Cluster<'a> {
 }
 
 impl<'a> Sweep<'a> {
-    /// Joins the reports of at least one cluster. All have the same phases, and at least one.
+    /// Combines the reports of one or more clusters. They must all have the same, non-empty list of phases.
     pub fn new(reports: &'a [Report]) -> Self {
         let cluster = |report: &'a Report| Cluster {
             shards: report.phases[0].shards,
@@ -47,13 +47,13 @@ impl<'a> Sweep<'a> {
         }
     }
 
-    /// Each phase, as it went on all clusters.
+    /// For each phase, yields its results on all clusters.
     fn series(&self) -> impl Iterator<Item = Vec<&PhaseReport>> {
         let count = self.phases.len() / self.clusters.len();
         (0..count).map(move |place| self.phases.iter().copied().skip(place).step_by(count).collect())
     }
 
-    /// For each phase a table with a column per cluster. Below them, the bars of all phases.
+    /// Formats a table for each phase, with one column per cluster, followed by a bar chart for each phase.
     pub fn text(&self) -> String {
         let table = |series: Vec<&PhaseReport>| {
             let shards = series.iter().map(|phase| format!("{} shards", phase.shards));
@@ -84,7 +84,7 @@ impl<'a> Sweep<'a> {
     }
 }
 
-/// A bar for each cluster's operations per second of processor time, and their share of the first cluster's.
+/// Draws a bar for each cluster's operations per CPU second, with its percentage of the first cluster's result.
 fn bars(series: &[&PhaseReport]) -> String {
     let first = series[0].ops_per_cpu_second.max(1.0);
     let most = series.iter().map(|phase| phase.ops_per_cpu_second).fold(1.0, f64::max);

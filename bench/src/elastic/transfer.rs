@@ -1,7 +1,8 @@
-//! One large shard moves from one idle node to another. Beside that stands a raw copy of as many bytes: from a file,
-//! over loopback, into a file on the same disk, with one sync at the end. The nodes' rate limits are lifted.
+//! Measures how long it takes to move one large shard between two idle nodes, with their rate limits lifted.
 //!
-//! Moves and copies take turns, three times. The shard then moves once more, under kills on both sides.
+//! The baseline is a raw copy of the same size, from a file over loopback to another file on the same disk, with
+//! one sync at the end. Moves and copies alternate three times. The shard then moves once more while both nodes are
+//! killed repeatedly, which shows how much data has to be sent again.
 
 use super::await_rest;
 use crate::error::BenchError;
@@ -22,19 +23,21 @@ use std::{fmt, thread};
 const MEGABYTE: usize = 1_000_000;
 const CUTS: u64 = 5;
 const LOOK_EVERY: Duration = Duration::from_millis(25);
-/// A node whose files keep their size for this long is done with its compactions and removals.
+/// A node is assumed to have finished compacting and deleting files when their total size is stable for this long.
 const CALM: Duration = Duration::from_secs(2);
 
 #[derive(Serialize)]
 pub struct Transfer {
     megabytes: u32,
-    /// The medians. A move lasts from the order until the cluster says that the shard's only voter is the new one.
+    /// The median duration of a move, from the request until the new node is reported as the shard's only voter.
     move_seconds: f64,
+    /// The median duration of a raw copy.
     copy_seconds: f64,
-    /// By how much a sender's files grew meanwhile, at the most.
+    /// The largest growth of the sender's files during a move.
     extra_megabytes: f64,
-    /// How often the last move was cut, and what went over loopback during it.
+    /// How many kills interrupted the last move.
     cuts: u64,
+    /// How much data was sent over loopback during the last move.
     travelled_megabytes: f64,
 }
 
@@ -51,7 +54,7 @@ impl fmt::Display for Transfer {
     }
 }
 
-/// Also returns what a reading of all keys found afterwards.
+/// Runs the measurement. Returns its results, and those of verifying all keys afterwards.
 pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tally), BenchError> {
     let mut nodes = Nodes::found(floe, dir, "shards = 1\nreplication = 1")?;
     let mut traffic = Traffic::fill(&nodes, megabytes)?;
@@ -79,6 +82,8 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
         seconds.sort_by(f64::total_cmp);
         seconds[1]
     });
+
+    // Kill the two nodes alternately, at evenly spaced points in the transfer.
     let (before, mut cuts) = (loopback_bytes()?, 0);
     move_shard(&client, [2, 1], || {
         if cuts < CUTS
@@ -90,6 +95,7 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
         }
         Ok(())
     })?;
+
     let extra_megabytes = extras.into_iter().fold(0.0, f64::max);
     let travelled_megabytes = (loopback_bytes()? - before) as f64 / MEGABYTE as f64;
     traffic.verify();
@@ -100,7 +106,7 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
     ))
 }
 
-/// Moves the shard, and calls `look` regularly meanwhile. Returns the seconds that it took.
+/// Moves the shard, and calls `look` periodically until it has arrived. Returns the duration in seconds.
 fn move_shard(
     client: &Client,
     [from, to]: [u64; 2],
@@ -127,7 +133,7 @@ fn await_calm(nodes: &Nodes) {
     }
 }
 
-/// All that this machine has sent over loopback, with headers.
+/// Returns the total number of bytes that this machine has sent over loopback, including packet headers.
 fn loopback_bytes() -> Result<u64, BenchError> {
     let path = "/proc/net/dev";
     let count = |text: String| text.split_once(" lo:")?.1.split_whitespace().next()?.parse().ok();
@@ -142,6 +148,7 @@ fn raw_copy(dir: &Path, megabytes: u32) -> io::Result<f64> {
     let mut original = File::create(&from)?;
     (0..megabytes).try_for_each(|_| original.write_all(&piece))?;
     original.sync_all()?;
+
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let (mut original, mut copy) = (File::open(&from)?, File::create(&to)?);
     let (mut socket, began) = (TcpStream::connect(listener.local_addr()?)?, Instant::now());

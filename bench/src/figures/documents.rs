@@ -1,6 +1,6 @@
-//! Turns results into the tables of the documents, and into one HTML page.
+//! Renders the results as the tables in the documentation, and as one HTML page.
 //!
-//! A document shows a generated block between the lines `<!-- figures: NAME -->` and `<!-- end -->`.
+//! In a Markdown file, each generated block is between the lines `<!-- figures: NAME -->` and `<!-- end -->`.
 
 use super::jobs::JOBS;
 use super::results::{Origin, Results};
@@ -13,13 +13,14 @@ use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The published results, below the root of the source.
+/// The directory of the published results, relative to the repository root.
 pub const RESULTS: &str = "bench/results";
 const END: &str = "<!-- end -->";
 
 type Cells = Vec<Vec<String>>;
 
-/// The text of each document below `root`, with its blocks made from `results`.
+/// Returns the new text of each document under `root`, with its blocks regenerated from `results`. It writes
+/// nothing, and fails if a marker is missing.
 pub fn rewritten(root: &Path, results: &Results) -> Result<Vec<(PathBuf, String)>, BenchError> {
     let block = |table: &Table| (table.name, markdown(&cells(table, results), "---:"));
     let about = [("method", markdown(&method(results), "---")), ("jobs", markdown(&jobs(results), "---"))];
@@ -44,7 +45,7 @@ pub fn rewritten(root: &Path, results: &Results) -> Result<Vec<(PathBuf, String)
     documents.into_iter().map(rewrite).collect()
 }
 
-/// All tables, each with plots of its first two columns.
+/// Builds the HTML page, which has every table along with plots of its first two columns.
 pub fn page(results: &Results) -> Page {
     let mut page = Page::default();
     page.add("Method", &[]);
@@ -53,7 +54,7 @@ pub fn page(results: &Results) -> Page {
         let plot = |&Column(title, pointer, unit): &Column| {
             let bar = |row: &Row| Some((plain(row.0), results.spread(row, pointer)?));
             let bars = Vec::from_iter(table.rows.iter().filter_map(bar));
-            // A table of one column mixes units.
+            // The rows of a single-column table have different units, so they can't share a plot.
             let is_drawn = !bars.is_empty() && table.columns.len() > 1;
             is_drawn.then(|| (title, plot::ranges(&bars, unit.unwrap_or(table.rows[0].3))))
         };
@@ -70,7 +71,7 @@ pub fn page(results: &Results) -> Page {
     page
 }
 
-/// The tables that have a figure, for a terminal.
+/// Formats the tables that have results, for the terminal.
 pub fn text(results: &Results) -> String {
     let has_run = |table: &&Table| table.rows.iter().any(|row| !results.of(row.1).is_empty());
     let text = |table: &Table| format!("\n{}\n{}", table.title, markdown(&cells(table, results), "---:"));
@@ -81,7 +82,7 @@ fn plain(markdown: &str) -> String {
     markdown.replace(['*', '`'], "")
 }
 
-/// The first row is the head. `rule` aligns all columns but the first.
+/// Formats a Markdown table whose first row is the heading. `rule` sets the alignment of all columns but the first.
 fn markdown(rows: &Cells, rule: &str) -> String {
     let mut lines = Vec::from_iter(rows.iter().map(|row| format!("| {} |\n", row.join(" | "))));
     lines.insert(1, format!("|---|{}\n", format!("{rule}|").repeat(rows[0].len() - 1)));
@@ -112,7 +113,8 @@ fn method(results: &Results) -> Cells {
         return vec![head, row("commit", "not measured".into())];
     };
     let versions = Vec::from_iter(results.runs.values().filter_map(|runs| runs.first()?["version"].as_str()));
-    // Overload is meant to fail calls, and its report has no `errors`.
+    // The overload benchmark causes failures on purpose. It is not counted, because its report has no `errors`
+    // field.
     let phases = || results.runs.values().flatten().filter_map(|run| run["phases"].as_array()).flatten();
     let sum = |field: &str| phases().filter_map(|phase| phase[field].as_u64()).sum::<u64>().to_string();
     let gigabytes = machine.memory_bytes as f64 / 1e9;

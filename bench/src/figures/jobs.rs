@@ -1,9 +1,9 @@
-//! What `figures` runs. Each job is a command line of `floe-bench`.
+//! The jobs that `figures` runs. Each one is a `floe-bench` command line.
 
-/// A command, which is run several times.
+/// A benchmark command, which runs once in each round.
 pub struct Job {
     pub name: &'static str,
-    /// Seconds that one run takes on two processors, roughly.
+    /// The approximate duration of one run on two CPUs.
     pub seconds: u32,
     pub line: &'static str,
 }
@@ -12,7 +12,8 @@ const fn job(name: &'static str, seconds: u32, line: &'static str) -> Job {
     Job { name, seconds, line }
 }
 
-/// The jobs, in the order of a round. Those that are compared with each other run side by side in time.
+/// The jobs, in the order in which a round runs them. Jobs that are compared with each other are close together, so
+/// that they see similar conditions.
 pub const JOBS: [Job; 24] = [
     job("floor", 6, "put-floor --seconds 4"),
     job("puts", 37, "cluster --phases put --seconds 30"),
@@ -41,7 +42,7 @@ pub const JOBS: [Job; 24] = [
 ];
 
 impl Job {
-    /// The words after `floe-bench`. `is_quick` replaces all sizes and times by tiny ones.
+    /// Returns the arguments for `floe-bench`. If `is_quick` is set, sizes and durations are replaced by tiny ones.
     pub fn arguments(&self, is_quick: bool) -> Vec<&'static str> {
         let mut words = Vec::from_iter(self.line.split(' '));
         let tiny = match words[0] {
@@ -65,7 +66,7 @@ impl Job {
         words
     }
 
-    /// Whether it runs nodes as processes of the command `floe`.
+    /// Whether the job needs the `floe` binary, because it runs nodes as child processes.
     pub fn needs_floe(&self) -> bool {
         ["split", "merge", "elastic", "import"].iter().any(|command| self.line.starts_with(command))
     }

@@ -1,4 +1,5 @@
-//! The reports of all runs so far, as one JSON file. Every table and plot is made from this file alone.
+//! The reports of all runs so far, stored in one JSON file. All tables and plots are generated from this file
+//! alone.
 
 use super::jobs::Job;
 use super::tables::Row;
@@ -10,12 +11,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-/// What all runs in one file have in common.
+/// The build and the machine that produced all runs in one file.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct Origin {
     pub machine: Machine,
     pub commit: String,
-    /// Whether the sizes were tiny, or the build had no optimisation. Such figures mean nothing.
+    /// Whether this was a `--quick` run or a debug build, whose numbers are meaningless.
     pub is_trial: bool,
 }
 
@@ -30,7 +31,7 @@ pub struct Results {
 }
 
 impl Results {
-    /// A file that doesn't exist has no runs.
+    /// Reads the results. A missing file gives empty results.
     pub fn read(path: &Path) -> Result<Self, BenchError> {
         if !path.exists() {
             return Ok(Self::default());
@@ -38,7 +39,7 @@ impl Results {
         fs::read(path).and_then(|text| Ok(serde_json::from_slice(&text)?)).map_err(BenchError::file(path))
     }
 
-    /// Replaces the file at once, so that an interrupted run can resume.
+    /// Replaces the file atomically, so that an interrupted run can resume from it.
     pub fn write(&self, path: &Path) -> Result<(), BenchError> {
         let text = serde_json::to_string(self).expect("numbers and strings always serialize") + "\n";
         let new = path.with_extension("new");
@@ -54,7 +55,7 @@ impl Results {
         self.of(job.name).len() < runs && !self.skipped.contains_key(job.name)
     }
 
-    /// The lowest value, the median and the highest value of a figure, if any run has it.
+    /// Returns the minimum, median and maximum of a metric over a job's runs, or `None` if no run has it.
     pub fn spread(&self, &Row(_, job, at, _): &Row, pointer: &str) -> Option<[f64; 3]> {
         let pointer = format!("{at}{pointer}");
         let mut values =

@@ -1,8 +1,11 @@
-//! The tables of the documents: which figure of which job stands where.
+//! Defines the tables in the documentation, by mapping each cell to a metric in one job's report.
+//!
+//! A cell's JSON pointer is that of its row followed by that of its column. For example, the row `/phases/0` and
+//! the column `/latency_us/p99` select the p99 latency of the job's first phase.
 
 use crate::text::whole;
 
-/// A table. A document shows it between the markers of its name.
+/// A table. `name` identifies the markers between which it appears in a document.
 pub struct Table {
     pub name: &'static str,
     pub title: &'static str,
@@ -10,16 +13,16 @@ pub struct Table {
     pub rows: &'static [Row],
 }
 
-/// A title, a JSON pointer that continues that of each row, and the unit.
+/// A column: its title, the JSON pointer to append to each row's pointer, and an optional unit.
 pub struct Column(pub &'static str, pub &'static str, pub Option<Unit>);
 
-/// A label, a job, a JSON pointer into the job's report, and the unit for columns that name none.
+/// A row: its label, its job, a JSON pointer into the job's report, and the unit for columns that have none.
 pub struct Row(pub &'static str, pub &'static str, pub &'static str, pub Unit);
 
-/// Writes a number.
+/// A function that formats a number with its unit.
 pub type Unit = fn(f64) -> String;
 
-/// Three digits are all that runs agree on.
+/// Formats a count with three significant digits, because runs don't agree on more.
 fn count(number: f64) -> String {
     let step = 10f64.powi(number.max(100.0).log10() as i32 - 2);
     whole((number / step).round() * step)
@@ -37,7 +40,7 @@ fn megabytes(number: f64) -> String {
     bytes(number * 1e6)
 }
 
-/// A time with at most three digits, like a count.
+/// Formats a time with at most three significant digits.
 fn micros(number: f64) -> String {
     let (number, unit) = match number {
         ..99.95 => return format!("{number:.1} us"),
@@ -49,7 +52,7 @@ fn micros(number: f64) -> String {
     format!("{number:.decimals$} {unit}")
 }
 
-/// For steps whose end is measured only to the second.
+/// Formats a duration that is only measured to the nearest second.
 fn whole_seconds(number: f64) -> String {
     format!("{number:.0} s")
 }
@@ -62,7 +65,7 @@ fn percent(number: f64) -> String {
     format!("{number:.1} %")
 }
 
-/// A row of counts, except in columns that have a unit of their own.
+/// Creates a row whose default unit is a plain count.
 const fn row(label: &'static str, job: &'static str, at: &'static str) -> Row {
     Row(label, job, at, count)
 }
@@ -97,7 +100,7 @@ pub const HEADLINE: Table = Table {
     ],
 };
 
-/// The tables of the page on performance.
+/// The tables in `docs/src/performance.md`.
 pub const TABLES: [Table; 15] = [
     Table {
         name: "puts",

@@ -1,18 +1,19 @@
-//! A data set of rows as lines, made from a seed, and what an export of it must hold.
+//! Generates the data set for `floe-bench import`, and verifies an export of it.
 //!
-//! A row is a function of the seed and its number, so neither the data set nor what is expected has to be kept:
+//! Each row is a deterministic function of the seed and the row's number, so the expected rows don't have to be
+//! stored. A row is one line:
 //!
 //! ```text
 //! key (11 digits of base 64) TAB number TAB text of 58 to 118 bytes LF
 //! ```
 //!
-//! Keys are in no order in the file, as keys of real data mostly are. An export is in order of keys.
+//! The file's keys are in random order, as is typical of real data. An export is sorted by key.
 
 use crate::load::workload::{Random, mix};
 use serde::Serialize;
 use std::io::{self, BufRead, Write};
 
-/// In order of their bytes, so that keys are in the order of the numbers that they stand for.
+/// The base-64 digits in byte order, so that keys sort in the same order as the numbers that they encode.
 const DIGITS: &[u8; 64] = b"-0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ_abcdefghijklmnopqrstuvwxyz";
 const KEY_LEN: usize = 11;
 const TEXT: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz      ";
@@ -22,17 +23,17 @@ const TEXT_BYTES: std::ops::Range<u32> = 58..119;
 pub struct Rows {
     seed: u64,
     count: u32,
-    /// Bytes of text that each row has in addition.
+    /// The number of extra bytes of text in each row.
     pub padding: u16,
 }
 
 impl Rows {
-    /// A data set of this many rows. Each seed gives other rows.
+    /// Creates a data set of `count` rows. Each seed gives different rows.
     pub fn new(seed: u64, count: u32) -> Self {
         Self { seed: mix(seed), count, padding: 0 }
     }
 
-    /// The setting that gives so many shards equal parts of the keys.
+    /// Returns a `boundaries` setting that divides the keys evenly among `shards` shards.
     pub fn boundaries(shards: u32) -> String {
         let key = |shard: usize| {
             String::from_iter(
@@ -43,15 +44,15 @@ impl Rows {
         format!("boundaries = \"{}\"", Vec::from_iter((1..shards as usize).map(key)).join(","))
     }
 
-    /// What a row's key stands for: different for each number, as `mix` is a bijection.
+    /// Returns the number that a row's key encodes. It is unique, because `mix` is a bijection.
     fn id(&self, number: u32) -> u64 {
         mix(self.seed.wrapping_add(u64::from(number)))
     }
 
-    /// Adds a row's line, its end included.
+    /// Appends a row's line, including the newline.
     fn append(&self, number: u32, line: &mut Vec<u8>) {
         let id = self.id(number);
-        // 66 bits, of which an id has the upper 64: so the first digit is spread over all of them, too.
+        // The key has 66 bits. The id fills the upper 64, so that the first digit takes all 64 values too.
         let digit = |place: usize| ((u128::from(id) << 2) >> (6 * (KEY_LEN - 1 - place))) as usize & 63;
         line.extend((0..KEY_LEN).map(|place| DIGITS[digit(place)]));
         write!(line, "\t{number}\t").expect("a Vec takes everything");
@@ -85,10 +86,10 @@ impl Rows {
         })
     }
 
-    /// Compares an export, whole lines in order of their keys, byte for byte.
+    /// Compares an export with the data set byte for byte. The export must be sorted by key.
     ///
     /// # Errors
-    /// If the export can't be read.
+    /// The export cannot be read.
     pub fn compare(&self, exported: &mut impl BufRead) -> io::Result<Comparison> {
         let mut expected = self.in_order_of_keys().peekable();
         let (mut found, mut line) = (Comparison::default(), Vec::new());
@@ -114,14 +115,14 @@ fn key_of(line: &[u8]) -> &[u8] {
     &line[..line.len().min(KEY_LEN)]
 }
 
-/// What an export holds of what was imported.
+/// The result of comparing an export with the imported data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Comparison {
-    /// Rows that are there, byte for byte.
+    /// Rows that match exactly.
     pub right: u64,
     /// Rows that are missing.
     pub lost: u64,
-    /// Lines with other bytes than their key's row has, out of order, twice, or of no row.
+    /// Lines that have the wrong contents, are out of order or duplicated, or belong to no row.
     pub wrong: u64,
 }
 

@@ -1,8 +1,8 @@
-//! One concurrent caller: a plain loop of operations, each awaited, on keys of its own.
+//! A caller, which runs one operation at a time on keys that only it uses.
 //!
-//! A phase deals all keys out to its callers ([`Book::deal`]) and takes them back, with what became
-//! known of them, at its end. While it lasts nobody else touches a caller's keys, so that each read can
-//! be judged at once.
+//! At the start of a phase, the keys are distributed among the callers ([`Book::deal`]). At its end they are
+//! collected again, along with their updated state. Because nobody else writes a caller's keys in between, the
+//! caller can verify each read immediately.
 
 use crate::load::prefix;
 use crate::load::shift::Shift;
@@ -14,14 +14,14 @@ use std::time::Instant;
 pub struct Caller {
     /// The keys that only this caller touches.
     pub keys: Vec<KeyState>,
-    /// Writes of these keys whose outcome isn't known.
+    /// The writes to these keys whose outcome is unknown.
     pub unknown: UnknownWrites,
     random: Random,
     turn: usize,
 }
 
 impl Caller {
-    /// Reads and writes random keys until the window's end.
+    /// Reads and writes random keys until the phase ends.
     pub async fn work(&mut self, reads_percent: u32, shift: &Shift<'_>) {
         let count = u32::try_from(self.keys.len()).expect("--keys is a u32");
         let operate = async || {
@@ -66,7 +66,7 @@ impl Caller {
         }
     }
 
-    /// Writes every key that was never written, with retries until the thread gives up.
+    /// Writes every key that has no value yet. Failed writes are retried until the thread gives up.
     pub async fn load(&mut self, shift: &Shift<'_>) {
         for place in 0..self.keys.len() {
             while self.keys[place].current == 0 && self.put(place, shift).await.is_err() {
@@ -80,7 +80,8 @@ impl Caller {
         }
     }
 
-    /// Reads every key once, with retries until the thread gives up.
+    /// Reads and verifies every key once. Failed reads are retried until the thread gives up, and a key that cannot
+    /// be read counts as lost.
     pub async fn verify(&mut self, shift: &Shift<'_>) {
         for place in 0..self.keys.len() {
             while self.get(place, shift).await.is_err() {
@@ -97,7 +98,7 @@ impl Caller {
     }
 }
 
-/// A value's first bytes, for a message.
+/// Formats the start of a value for an error message.
 fn head(value: Option<&[u8]>) -> String {
     match value {
         None => "no value".into(),
@@ -105,16 +106,16 @@ fn head(value: Option<&[u8]>) -> String {
     }
 }
 
-/// All keys, between phases.
+/// The expected state of all keys, which is carried from one phase to the next.
 pub struct Book {
-    /// The keys, in the order of their numbers.
+    /// The state of each key, ordered by id.
     pub keys: Vec<KeyState>,
-    /// Writes whose outcome isn't known.
+    /// The writes whose outcome is unknown.
     pub unknown: UnknownWrites,
 }
 
 impl Book {
-    /// `count` keys that were never written; `shard_of` gives a key's place in the table of shards.
+    /// Creates `count` keys that have never been written. `shard_of` returns the index of a key's shard.
     pub fn new(count: u32, shard_of: impl Fn(&[u8]) -> u32) -> Self {
         let keys = (0..count).map(|id| KeyState::new(id, shard_of(&key(id)))).collect();
         Self { keys, unknown: UnknownWrites::new() }
@@ -130,7 +131,7 @@ impl Book {
         self.keys.iter().filter(|key| key.current == 0).count()
     }
 
-    /// Deals the keys out to `count` callers for as long as `work` takes.
+    /// Distributes the keys among `count` callers, runs `work` on them, and then takes the keys back.
     pub fn lend<T>(&mut self, count: usize, work: impl FnOnce(&mut [Caller]) -> T) -> T {
         let mut callers = self.deal(count);
         let result = work(&mut callers);
@@ -138,7 +139,7 @@ impl Book {
         result
     }
 
-    /// Deals the keys out to `count` callers, as evenly as possible.
+    /// Distributes the keys evenly among `count` callers. There are fewer callers if there are not enough keys.
     pub fn deal(&mut self, count: usize) -> Vec<Caller> {
         let keys = std::mem::take(&mut self.keys);
         let mut callers: Vec<_> = (0..count.clamp(1, keys.len().max(1)))

@@ -1,11 +1,11 @@
-//! Drives one thread's callers.
+//! A minimal single-threaded executor that drives one thread's callers.
 //!
-//! A caller is one boxed future for a whole phase, with one waker, so that an operation costs no
-//! allocation here. A waker puts its caller's number into a list, once, and unparks the thread
-//! only if it sleeps; the thread takes the whole list at a time.
+//! Each caller is one boxed future with one waker for the whole phase, so the executor allocates nothing per
+//! operation. A waker pushes its caller's index onto a ready list, and unparks the thread only if it is asleep. The
+//! thread takes the whole list at once.
 //!
-//! Invariant: a caller's number stands in the list at most once (`Wakeup::queued`), so the list is
-//! never longer than there are callers.
+//! Invariant: an index is in the ready list at most once (`Wakeup::queued`), so the list is never longer than the
+//! number of callers.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Instant;
 
-/// The callers that were woken and are to be polled.
+/// The ready list, which holds the indexes of the futures that were woken and need to be polled.
 struct Ready {
     list: Mutex<Vec<u32>>,
     asleep: AtomicBool,
@@ -31,7 +31,8 @@ impl Ready {
 
     fn push(&self, index: u32) {
         self.list().push(index);
-        // The thread sets its flag before it checks the list. So it sees the new entry, or the waker sees the flag.
+        // The executor sets `asleep` before it checks the list. So either it sees the new entry or this thread sees
+        // the flag, and no wakeup is lost.
         if self.asleep.load(Ordering::SeqCst) && self.asleep.swap(false, Ordering::SeqCst) {
             self.thread.unpark();
         }
@@ -50,6 +51,7 @@ impl Ready {
     }
 }
 
+/// The waker of one slot. `queued` is set while the slot's index is in the ready list.
 struct Wakeup {
     index: u32,
     queued: AtomicBool,
@@ -68,26 +70,26 @@ impl Wake for Wakeup {
     }
 }
 
-/// The sleeping callers of one thread, by the time they want to be woken.
+/// The timers of one thread, ordered by deadline.
 #[derive(Default)]
 pub struct Timers {
     waiting: RefCell<BTreeMap<(Instant, u64), Waker>>,
 }
 
 impl Timers {
-    /// Completes at `at`.
+    /// Returns a future that completes at `at`.
     pub fn sleep_until(&self, at: Instant) -> Sleep<'_> {
         Sleep { timers: self, at, armed: false }
     }
 
     fn add(&self, at: Instant, waker: Waker) {
         let mut waiting = self.waiting.borrow_mut();
-        // Timers of the same instant fire in the order in which they were set.
+        // Timers with the same deadline fire in the order in which they were set.
         let last = waiting.range((at, 0)..=(at, u64::MAX)).next_back().map(|((_, order), _)| *order);
         waiting.insert((at, last.map_or(0, |order| order + 1)), waker);
     }
 
-    /// Wakes the callers that are due, and returns the time of the next one.
+    /// Wakes the timers that have expired, and returns the next deadline.
     fn wake_due(&self) -> Option<Instant> {
         let mut waiting = self.waiting.borrow_mut();
         let now = if waiting.is_empty() { return None } else { Instant::now() };
@@ -101,7 +103,7 @@ impl Timers {
     }
 }
 
-/// A wait for a time, on a thread that runs [`run`] with the same [`Timers`].
+/// A future that waits until a deadline. It must be polled by [`run`] with the same [`Timers`].
 pub struct Sleep<'a> {
     timers: &'a Timers,
     at: Instant,
@@ -129,7 +131,7 @@ struct Slot<F, T> {
     waker: Waker,
 }
 
-/// Any number of futures under way on this thread, each with a tag. Slots and their wakers are used again.
+/// A set of in-flight futures on this thread, each with a tag. Slots and their wakers are reused.
 pub struct Pool<F, T> {
     ready: Arc<Ready>,
     slots: Vec<Slot<F, T>>,
@@ -138,7 +140,7 @@ pub struct Pool<F, T> {
 }
 
 impl<F: Future + Unpin, T> Pool<F, T> {
-    /// An empty pool of this thread.
+    /// Creates an empty pool that belongs to the current thread.
     pub fn new() -> Self {
         let ready =
             Ready { list: Mutex::default(), asleep: AtomicBool::new(false), thread: std::thread::current() };
@@ -150,7 +152,7 @@ impl<F: Future + Unpin, T> Pool<F, T> {
         self.free.len() == self.slots.len()
     }
 
-    /// Takes a future in and polls it. Returns its output if it finishes at once.
+    /// Adds a future and polls it once. Returns its output and tag if it completes immediately.
     pub fn start(&mut self, future: F, tag: T) -> Option<(F::Output, T)> {
         let index = self.free.pop().unwrap_or_else(|| {
             let index = u32::try_from(self.slots.len()).expect("memory ends before 2^32 futures");
@@ -163,11 +165,11 @@ impl<F: Future + Unpin, T> Pool<F, T> {
         self.poll(index)
     }
 
-    /// Polls the futures that were woken, and hands over the output of those that finish.
+    /// Polls the futures that were woken, and calls `finished` for each one that completes.
     pub fn poll_woken(&mut self, mut finished: impl FnMut(F::Output, T)) {
         let mut turn = std::mem::replace(&mut *self.ready.list(), std::mem::take(&mut self.turn));
         for index in turn.drain(..) {
-            // Before the poll: a wake-up during it must queue the task again.
+            // Clear the flag before polling, so that a wakeup during the poll queues the task again.
             self.slots[index as usize].wakeup.queued.store(false, Ordering::Release);
             if let Some((output, tag)) = self.poll(index) {
                 finished(output, tag);
@@ -192,7 +194,7 @@ impl<F: Future + Unpin, T> Pool<F, T> {
     }
 }
 
-/// Runs all tasks to their end on this thread.
+/// Runs all tasks to completion on the current thread.
 pub fn run(tasks: impl Iterator<Item = impl Future<Output = ()>>, timers: &Timers) {
     let mut pool = Pool::new();
     for task in tasks {
@@ -211,7 +213,7 @@ mod tests {
     use std::sync::mpsc;
     use std::time::Duration;
 
-    /// Ready when polled the second time; the waker goes to another thread in between.
+    /// A future that is ready on its second poll. In between, its waker is handed to another thread.
     struct Elsewhere(Option<mpsc::Sender<Waker>>);
 
     impl Future for Elsewhere {

@@ -1,11 +1,11 @@
-//! A truly open loop of puts: requests leave at a fixed rate, however many are under way.
+//! An open-loop load of puts, which sends at a fixed rate no matter how many requests are in flight.
 //!
-//! A refused request is counted and dropped. Latency counts from the call. No call waits for an answer, so a slow
-//! cluster can't hold the load back. A thread that can't keep up with the rate leaves requests out, and the tally says
-//! how many it really made.
+//! Nothing waits for a response, so a slow cluster cannot slow the load down. A rejected request is counted and not
+//! retried. Latency is measured from the moment of sending. If the thread itself cannot keep up with the rate, it
+//! skips requests, and the tally records how many it actually sent.
 //!
-//! Several writes of one key may be under way at once. The key must then hold the one that was acknowledged with the
-//! highest of the engine's versions.
+//! Several writes to one key may be in flight at once. The key must then end up with the acknowledged write to
+//! which Floe assigned the highest version.
 
 use crate::load::caller::Caller;
 use crate::load::executor::Pool;
@@ -14,22 +14,22 @@ use crate::load::tally::{ErrorKind, Operation};
 use floe::WriteError;
 use std::time::{Duration, Instant};
 
-/// Time between two bursts. A wake-up for each request would cost more than the request.
+/// The time between two bursts. Waking up for each request would cost more than the request itself.
 const PAUSE: Duration = Duration::from_micros(250);
-/// Most requests between two looks at the answers.
+/// The maximum number of requests to send before processing responses again.
 const BURST_MAX: u64 = 256;
-/// Requests that are later than this are left out.
+/// Requests that are overdue by more than this are skipped.
 const LATE_MAX: Duration = Duration::from_millis(50);
 
-/// Says how many requests are due.
+/// Computes how many requests are due.
 struct Schedule {
     rate: f64,
-    /// Requests that were made or left out.
+    /// The number of requests that were sent or skipped so far.
     passed: u64,
 }
 
 impl Schedule {
-    /// The size of the burst that leaves `elapsed` after the start.
+    /// Returns how many requests to send now, at `elapsed` after the start.
     fn take(&mut self, elapsed: Duration) -> u64 {
         let due_by = |time: Duration| (time.as_secs_f64() * self.rate) as u64;
         self.passed = self.passed.max(due_by(elapsed.saturating_sub(LATE_MAX)));
@@ -39,9 +39,9 @@ impl Schedule {
     }
 }
 
-/// A request under way.
+/// A request in flight.
 struct Sent {
-    /// The key's place among the owner's keys.
+    /// The key's index in the owner's keys.
     place: usize,
     version: u32,
     at: Instant,
@@ -51,17 +51,19 @@ struct Sent {
 struct Flood<'a> {
     owner: &'a mut Caller,
     shift: &'a Shift<'a>,
-    /// Per key, the highest of the engine's versions that was acknowledged.
+    /// For each key, the highest version that Floe has returned in an acknowledgement.
     newest: Vec<u64>,
     last_success: Instant,
 }
 
-/// Offers `rate` puts per second to the keys of `owner` until the window's end, then waits for the last answers.
+/// Sends `rate` puts per second to the keys of `owner` until the phase ends, and then waits for the remaining
+/// responses.
 pub fn run(owner: &mut Caller, rate: f64, shift: &Shift<'_>) {
     let (window, keys) = (shift.window, owner.keys.len());
     let mut flood = Flood { owner, shift, newest: vec![0; keys], last_success: window.begin };
     let mut schedule = Schedule { rate, passed: 0 };
     let (mut pool, mut places, mut turn) = (Pool::new(), (0..keys).cycle(), 0);
+
     while let at = Instant::now()
         && at < window.end
     {
@@ -79,6 +81,7 @@ pub fn run(owner: &mut Caller, rate: f64, shift: &Shift<'_>) {
         }
         pool.poll_woken(|outcome, sent| flood.book(outcome, &sent));
     }
+
     flood.end_stall(window.end);
     while !pool.is_empty() {
         pool.sleep(None);

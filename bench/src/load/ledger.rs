@@ -1,8 +1,16 @@
-//! What keys may hold while many callers write and read them at once.
+//! Verifies reads of keys that many callers write concurrently.
 //!
-//! Writes that overlap may take effect in any order. The engine names the order that it chose: each acknowledgement
-//! and each value read carries the engine's version, here called *order*. A caller notes what is known of a key
-//! before it calls ([`Known`]). The answer must not be older than that.
+//! Concurrent writes may take effect in any order, so the benchmark cannot predict a key's value. It uses two
+//! numbers instead. A *version* is the benchmark's own counter of a key's writes, which is embedded in the value.
+//! An *order* is Floe's version of the row, which comes with every acknowledgement and every read, and reveals the
+//! order that Floe chose.
+//!
+//! Before each call, a caller takes a snapshot of what is known about the key ([`Known`]). Linearizability requires
+//! that the response is not older than that snapshot.
+//!
+//! For example, suppose that versions 5 and 6 are written concurrently, and are acknowledged with orders 91 and 90.
+//! Then version 5 is the current value. A read that starts afterwards and returns version 6 is stale, and counts as
+//! a lost write.
 
 use crate::load::caller::Book;
 use crate::load::tally::ErrorKind;
@@ -11,12 +19,12 @@ use floe::{Row, Versioned};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use std::collections::BTreeSet;
 
-/// What was known of a key when a call began. The default is that of a key that nobody had written.
+/// What was known about a key when a call began. The default describes a key that has never been written.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Known {
-    /// The newest version that was acknowledged or read; 0 = none.
+    /// The most recent version that was acknowledged or read, or 0 if there is none.
     version: u32,
-    /// The order of that version; 0 = not seen yet.
+    /// The order of that version, or 0 if it has not been observed yet.
     order: u64,
     /// The oldest version that could still take effect.
     open_from: u32,
@@ -26,9 +34,9 @@ struct Entry {
     state: KeyState,
     /// The order of `state.current`.
     order: u64,
-    /// Versions that are under way or of unknown outcome.
+    /// The versions that are in flight or whose outcome is unknown.
     open: BTreeSet<u32>,
-    /// Versions that must never show.
+    /// The versions whose writes were rejected, and which must therefore never be read.
     refused: BTreeSet<u32>,
 }
 
@@ -42,8 +50,10 @@ impl Entry {
         Known { version: self.state.current, order: self.order, open_from }
     }
 
-    /// Learns that `version` took effect as `order`, unless that contradicts what is known.
+    /// Records that `version` took effect at position `order`. Returns `Wrong` if that contradicts what is known.
     fn learn(&mut self, version: u32, order: u64) -> Verdict {
+        // The current version must always have the same order. Another version is either older, or is an open write
+        // that has now superseded the current one.
         let fits = if version == self.state.current {
             self.order == 0 || self.order == order
         } else {
@@ -59,24 +69,24 @@ impl Entry {
     }
 }
 
-/// All keys during a phase, for any thread.
+/// The state of all keys during a phase, shared between threads.
 pub struct Ledger {
-    /// The keys that the phase began with.
+    /// The keys that existed at the start of the phase.
     loaded: Vec<Mutex<Entry>>,
-    /// The keys with the numbers after them.
+    /// The keys inserted during the phase. Their ids follow those of the loaded keys.
     inserted: Mutex<Vec<Entry>>,
     payload: usize,
 }
 
 impl Ledger {
-    /// Begins with what `book` knows.
+    /// Creates a ledger from the state in `book`.
     pub fn new(book: &Book, payload: usize) -> Self {
         let open = |id| book.unknown.get(&id).into_iter().flatten().copied().collect();
         let loaded = book.keys.iter().map(|&state| Mutex::new(Entry::new(state, open(state.id)))).collect();
         Self { loaded, inserted: Mutex::default(), payload }
     }
 
-    /// What is known once all calls have ended.
+    /// Converts the ledger back into a book, after all calls have finished.
     pub fn into_book(self) -> Book {
         let mut book = Book::new(0, |_| 0);
         let entries = self.loaded.into_iter().map(Mutex::into_inner).chain(self.inserted.into_inner());
@@ -90,7 +100,7 @@ impl Ledger {
         book
     }
 
-    /// Adds a key without a value, and returns its number.
+    /// Adds a key that has no value yet, and returns its id.
     pub fn add(&self, shard_of: impl FnOnce(u32) -> u32) -> u32 {
         let mut inserted = self.inserted.lock();
         let id = u32::try_from(self.loaded.len() + inserted.len()).expect("memory ends before 2^32 keys");
@@ -109,7 +119,7 @@ impl Ledger {
         self.find(id).expect("callers choose among the ledger's keys")
     }
 
-    /// Issues a key's next version.
+    /// Allocates the key's next version for a write. The result must be passed to `end_write`.
     pub fn begin_write(&self, id: u32) -> (KeyState, Known) {
         let entry = &mut *self.entry(id);
         entry.state.issued += 1;
@@ -117,13 +127,16 @@ impl Ledger {
         (entry.state, entry.known())
     }
 
-    /// Judges the outcome of a write.
+    /// Records and verifies the outcome of a write, which is its order if it succeeded.
     pub fn end_write(&self, (sent, before): (KeyState, Known), outcome: Result<u64, ErrorKind>) -> Verdict {
         let mut entry = self.entry(sent.id);
         let verdict = match outcome {
+            // The version stays open, because the write may still take effect.
             Err(ErrorKind::Unknown) => return Verdict::Right,
+            // A write must be ordered after everything that was known when it began.
             Ok(order) if order <= before.order => Verdict::Lost,
             Ok(order) => entry.learn(sent.issued, order),
+            // The write was rejected, yet a read has returned its value.
             Err(_) if entry.state.current == sent.issued => Verdict::Wrong,
             Err(_) => {
                 entry.refused.insert(sent.issued);
@@ -134,13 +147,13 @@ impl Ledger {
         verdict
     }
 
-    /// The key's shard, and what is known of the key now.
+    /// Returns the key's shard and a snapshot of what is known about the key, to pass to `end_read`.
     pub fn begin_read(&self, id: u32) -> (u32, Known) {
         let entry = self.entry(id);
         (entry.state.shard, entry.known())
     }
 
-    /// Judges what a linearizable read found.
+    /// Verifies the result of a linearizable read.
     pub fn end_read(&self, id: u32, before: Known, found: Option<&Versioned>) -> Verdict {
         let Some(&Versioned { version: order, ref value }) = found else {
             return if before.version == 0 { Verdict::Right } else { Verdict::Lost };
@@ -149,6 +162,7 @@ impl Ledger {
         else {
             return Verdict::Wrong;
         };
+
         if version > entry.state.issued || entry.refused.contains(&version) {
             Verdict::Wrong
         } else if version != before.version && (order <= before.order || version < before.open_from) {
@@ -158,8 +172,10 @@ impl Ledger {
         }
     }
 
-    /// Judges the rows of a scan. `expected` holds the first `limit` keys from `start` on that existed when the scan
-    /// began. Newer keys may push the last of them out.
+    /// Verifies the rows of a scan.
+    ///
+    /// `expected` holds the first `limit` keys at or after `start` that existed when the scan began. Keys that were
+    /// inserted since then may also appear, and may push the last expected keys beyond the limit.
     pub fn end_scan(
         &self,
         start: &[u8],
@@ -171,18 +187,22 @@ impl Ledger {
         if rows.len() > limit || begins_early || !rows.is_sorted_by(|a, b| a.key < b.key) {
             return Verdict::Wrong;
         }
+
         let mut expected = expected.iter().peekable();
         for row in rows {
             let Some(id) = id_of(&row.key) else { return Verdict::Wrong };
             let verdict = match expected.next_if(|(key, _)| key[..] <= *row.key) {
+                // The scan skipped a key that must exist.
                 Some((key, _)) if key[..] != *row.key => Verdict::Lost,
                 Some((_, before)) => self.end_read(id, *before, Some(&row.value)),
+                // The key was inserted during the scan.
                 None => self.end_read(id, Known::default(), Some(&row.value)),
             };
             if verdict != Verdict::Right {
                 return verdict;
             }
         }
+
         if rows.len() < limit && expected.peek().is_some() { Verdict::Lost } else { Verdict::Right }
     }
 }
@@ -193,7 +213,7 @@ mod tests {
     use crate::load::workload::{fill_value, key};
     use Verdict::{Lost, Right, Wrong};
 
-    /// Four keys that hold version 2.
+    /// A ledger of four keys that each hold version 2.
     fn ledger() -> Ledger {
         let mut book = Book::new(4, |_| 0);
         book.keys.iter_mut().for_each(|state| (state.current, state.issued) = (2, 2));

@@ -1,4 +1,4 @@
-//! The cluster's nodes, embedded in this process: each with its own directory, log and port.
+//! Runs a cluster inside the benchmark's process. Each node has its own data directory, WAL and TCP port.
 
 use crate::error::BenchError;
 use crate::load::nodes::{Counters, Nodes};
@@ -16,29 +16,29 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 const CLUSTER_ID: u128 = 0xF10E;
-/// Opening fails if no further shard gets a leader for so long.
+/// Startup fails if no additional shard elects a leader for this long.
 const LEADERS_WAIT: Duration = Duration::from_secs(30);
 const LEADERS_POLL: Duration = Duration::from_millis(20);
-/// Below the range from which the kernel takes ports of outgoing connections: a node's own reconnecting
-/// neighbour could otherwise sit on its port.
+/// These ports are below the kernel's ephemeral range. Otherwise a node that is reconnecting could happen to take
+/// another node's port for its outgoing connection.
 const PORTS: std::ops::Range<u16> = 17_000..32_000;
-/// Open files that a node needs besides those of its clients, roughly.
+/// Roughly how many open files a node needs, apart from its client connections.
 const FILES_OF_NODE: u64 = 300;
 
-/// The nodes' directories, addresses and settings. They stay the same when the cluster is opened again.
+/// The directories, addresses and settings of the nodes. They are reused when the cluster is reopened.
 pub struct Places {
     /// One directory per node.
     dirs: Vec<PathBuf>,
-    /// One address per node; none if there is only one node and no remote client.
+    /// One address per node. It is empty for a single node without remote clients.
     members: Vec<Member>,
     /// The settings that all nodes share.
     shared: Settings,
-    /// With TLS: the files of each node, and then those of the clients.
+    /// With TLS, the certificate files of each node, followed by those that the clients share.
     tls: Vec<Tls>,
 }
 
 impl Places {
-    /// Directories below `dir` and free ports on the loopback interface.
+    /// Chooses directories under `dir` and free loopback ports, and creates certificates if TLS is enabled.
     pub fn choose(dir: &Path, options: &Setup) -> Result<Self, BenchError> {
         let nodes = options.nodes;
         if options.remote {
@@ -80,7 +80,7 @@ impl Places {
         (1..=count).map(connect).collect()
     }
 
-    /// The settings of the node at `place`.
+    /// Returns the settings of the node with index `place`.
     pub fn settings(&self, place: usize) -> Settings {
         let mut settings = self.shared.clone();
         let config = &mut settings.config;
@@ -95,7 +95,7 @@ impl Places {
     }
 }
 
-/// Makes a CA below `dir`, a certificate for each node, and one for the clients.
+/// Creates a CA under `dir`, and issues a certificate for each node and one for the clients.
 fn certify(dir: &Path, nodes: u8) -> Result<Vec<Tls>, String> {
     const LASTS_S: i64 = 365 * DAY_S;
     let authority = Authority::create(&dir.join("certs"), LASTS_S)?;
@@ -104,25 +104,25 @@ fn certify(dir: &Path, nodes: u8) -> Result<Vec<Tls>, String> {
     holders.map(|holder| authority.issue(&holder, &[], LASTS_S)).collect()
 }
 
-/// Raises the limit of open files, for both ends of a connection between each client and each node.
+/// Raises the open file limit. This process holds both ends of a connection between every client and every node.
 fn raise_open_files(options: &Setup) -> Result<(), BenchError> {
     let needed = u64::from(options.nodes) * (FILES_OF_NODE + 2 * u64::from(options.clients));
     match floe::open_files::raise_limit() {
         Ok(limit) if limit < needed => Err(BenchError::TooFewFiles { needed, limit }),
-        // A limit that can't be raised may suffice. If it doesn't, the nodes say so.
+        // If the limit can't be raised, it may still be enough. Otherwise the nodes will report it.
         _ => Ok(()),
     }
 }
 
-/// Nodes are numbered from 1, their places in tables from 0.
+/// Converts a node's index, which starts at 0, to its id, which starts at 1.
 fn node_id(place: usize) -> NodeId {
     NodeId(place as u64 + 1)
 }
 
-/// Ports that nobody listens on at the moment. All are held until all are found, so that they differ.
+/// Returns `count` ports that are currently free. They all stay bound until the last one has been found.
 pub fn free_ports(count: usize) -> Result<Vec<u16>, BenchError> {
     let span = PORTS.end - PORTS.start;
-    // Runs side by side have numbers close to each other: they start far apart.
+    // Concurrent runs have similar process ids, so multiply to move their starting points apart.
     let first = (std::process::id().wrapping_mul(97) % u32::from(span)) as u16;
     let candidates = (0..span).map(|step| PORTS.start + (first + step) % span);
     let bind = |port: u16| TcpListener::bind(("127.0.0.1", port));
@@ -142,31 +142,31 @@ pub fn fix_shards(client: &Client) -> Result<(), BenchError> {
     Ok(client.set_policy(policy).wait()?)
 }
 
-/// What all nodes have sent so far, and how often they woke up.
+/// Cumulative activity counters, summed over all nodes.
 #[derive(Clone, Copy)]
 pub struct Activity {
-    /// Frames to other nodes.
+    /// The number of frames sent to other nodes.
     pub frames: u64,
-    /// Their size in bytes.
+    /// The total size of those frames.
     pub bytes: u64,
-    /// Turns of all cores.
+    /// The number of event loop iterations (turns) of all cores.
     pub turns: u64,
-    /// Elections, hand-overs included.
+    /// The number of elections, including leadership transfers.
     pub elections: u64,
 }
 
 /// The running cluster.
 pub struct Members {
     engines: Vec<Engine>,
-    /// In order; a shard's place here is its number in tables.
+    /// The shard ids, sorted. Other tables refer to a shard by its index in this list.
     shards: Vec<ShardId>,
-    /// [`Self::leader_changes`] at the last [`Self::refresh`].
+    /// The value of [`Self::leader_changes`] at the last [`Self::refresh`].
     changes_seen: AtomicU64,
 }
 
 impl Members {
-    /// Starts every node, side by side, and waits until every shard has a leader. `progress` is told how
-    /// many of how many have.
+    /// Starts all nodes in parallel, and waits until every shard has a leader. `progress` receives the number of
+    /// shards that have a leader, and the total.
     pub fn open(
         places: &Places,
         options: &Setup,
@@ -211,18 +211,18 @@ impl Members {
                 let missing = shards.saturating_sub(led).max(1);
                 return Err(BenchError::NoLeaders { seconds: LEADERS_WAIT.as_secs(), missing, shards });
             }
-            // Listing very many shards takes long, and the nodes need the processors.
+            // Listing a very large number of shards is slow, so back off to leave the CPUs to the nodes.
             std::thread::sleep(LEADERS_POLL.max(10 * looked_at.elapsed()));
         }
     }
 
-    /// A number that rises whenever a node learns of another leader.
+    /// A counter that increases whenever a node learns of a new leader.
     pub fn leader_changes(&self) -> u64 {
         self.engines.iter().map(Engine::leader_changes).sum()
     }
 
-    /// The leading node's place per shard: the one that says so of itself, else the one that another
-    /// takes for it.
+    /// Returns the index of each shard's leader. A node that claims to lead takes precedence over what other nodes
+    /// believe.
     fn leaders(&self) -> BTreeMap<ShardId, Option<usize>> {
         let mut leaders = BTreeMap::new();
         for (place, engine) in self.engines.iter().enumerate() {
@@ -237,10 +237,10 @@ impl Members {
         leaders
     }
 
-    /// Makes the clients and the table of leaders that callers use.
+    /// Creates the clients and the leader table that callers use.
     pub fn site(&self, places: &Places, options: &Setup) -> Result<Site, BenchError> {
         let (clients, route) = match options.remote_clients() {
-            // A remote client finds the leader by itself.
+            // A remote client routes to the leader on its own.
             Some(count) => (places.connect(count)?, Route::Any),
             None => (self.engines.iter().map(Engine::client).collect(), options.route),
         };
@@ -262,17 +262,17 @@ impl Members {
         }
     }
 
-    /// Changes settings of all nodes while they run.
+    /// Changes settings on all nodes at runtime.
     pub fn tune(&self, changes: &[(&str, &str)]) -> Result<(), BenchError> {
         Ok(self.engines.iter().try_for_each(|engine| engine.tune(changes))?)
     }
 
-    /// The shards, in the order of their numbers.
+    /// The shard ids, in ascending order.
     pub fn shards(&self) -> &[ShardId] {
         &self.shards
     }
 
-    /// What the nodes have sent and done so far.
+    /// Returns the nodes' cumulative activity counters.
     pub fn activity(&self) -> Activity {
         let mut sum = Activity { frames: 0, bytes: 0, turns: 0, elections: 0 };
         for metrics in self.engines.iter().map(Engine::metrics) {
@@ -284,7 +284,7 @@ impl Members {
         sum
     }
 
-    /// Stops every node, side by side.
+    /// Shuts all nodes down in parallel.
     pub fn close(self) {
         std::thread::scope(|scope| {
             for engine in self.engines {
@@ -324,8 +324,8 @@ impl Nodes for Members {
         u32::try_from(place).expect("--shards is a u32")
     }
 
-    /// It looks at the shards only if a leader has changed, since its
-    /// processor time is measured along with that of the nodes.
+    /// Lists the shards only if a leader has changed, because this thread's CPU time is included in the
+    /// measurement.
     fn refresh(&self, site: &Site) {
         let changes = self.leader_changes();
         if self.changes_seen.swap(changes, Ordering::Relaxed) != changes {

@@ -1,4 +1,5 @@
-//! [`Nodes`]: what a measurement needs of its nodes, in this process or elsewhere.
+//! [`Nodes`] is the interface through which a measurement observes the cluster, whether its nodes run in this
+//! process or elsewhere.
 
 use crate::load::shift::Site;
 use crate::measure::latency::histogram;
@@ -6,38 +7,39 @@ use hdrhistogram::Histogram;
 use std::time::Duration;
 
 pub trait Nodes: Sync {
+    /// Returns the cumulative counters, summed over all nodes.
     fn counters(&self) -> Counters;
 
-    /// The driver that the nodes run on.
+    /// The name of the nodes' I/O driver.
     fn driver(&self) -> String;
 
     /// How many shards each node leads.
     fn spread(&self) -> Vec<usize>;
 
-    /// The place of the key's shard in the site's table of leaders. Remote clients need none.
+    /// The index of the key's shard in the leader table of `Site`. Remote clients don't use that table.
     fn shard_of(&self, _key: &[u8]) -> u32 {
         0
     }
 
-    /// Brings that table up to date.
+    /// Updates the leader table of `Site`.
     fn refresh(&self, _site: &Site) {}
 }
 
-/// What nodes have done so far.
+/// Cumulative metrics, summed over all nodes.
 pub struct Counters {
-    /// Synced writes of their logs, and the bytes and entries in them.
+    /// The number of synced WAL writes. `bytes` and `entries` count their contents.
     pub writes: u64,
     pub bytes: u64,
     pub entries: u64,
-    /// Nanoseconds per write.
+    /// The latency of WAL writes, in nanoseconds.
     pub latency: Histogram<u64>,
-    /// Nanoseconds per command that the durable store applied, of a sample.
+    /// The time that the durable store took to apply a command, in nanoseconds. Only a sample is timed.
     pub apply: Histogram<u64>,
-    /// Leaderships that began, hand-overs included.
+    /// The number of elections that were started, including those for leadership transfers.
     pub leaderships: u64,
-    /// Elections that a leader asked for.
+    /// The number of elections that a leader requested in order to transfer its leadership.
     pub hand_overs: u64,
-    /// Of nodes in other processes.
+    /// The CPU time of nodes in other processes. Like `rss_bytes`, it is 0 for nodes in this process.
     pub cpu: Duration,
     pub rss_bytes: u64,
 }
@@ -58,7 +60,7 @@ impl Counters {
         }
     }
 
-    /// Adds one node's metrics, by their names.
+    /// Adds one node's metrics. `metric` looks up a counter by name.
     pub fn add(&mut self, metric: impl Fn(&str) -> u64) {
         self.writes += metric("wal_writes");
         self.bytes += metric("wal_bytes");
@@ -67,7 +69,7 @@ impl Counters {
         self.hand_overs += metric("hand_overs");
     }
 
-    /// What was added since `before`.
+    /// Returns the increase since the earlier reading `before`.
     pub fn since(mut self, before: &Self) -> Self {
         self.writes -= before.writes;
         self.bytes -= before.bytes;
@@ -80,7 +82,7 @@ impl Counters {
         self
     }
 
-    /// Elections that no leader asked for.
+    /// The number of elections that were not leadership transfers.
     pub fn elections(&self) -> u64 {
         self.leaderships.saturating_sub(self.hand_overs)
     }

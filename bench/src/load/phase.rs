@@ -1,4 +1,7 @@
-//! Runs all callers for one phase, and measures around them.
+//! Runs one phase of a benchmark, which is a warm-up followed by a measured window.
+//!
+//! The callers are divided among worker threads. Meanwhile the main thread samples the throughput, keeps the leader
+//! table up to date, and reads CPU time and the nodes' counters at both ends of the measured window.
 
 use crate::load::caller::Book;
 use crate::load::nodes::{Counters, Nodes};
@@ -14,23 +17,23 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-/// How often leaders are looked up and the progress is shown.
+/// How often the leader table and the progress display are updated.
 const TICK: Duration = Duration::from_millis(50);
-/// Most points of a timeline.
+/// The maximum number of points in a timeline.
 const POINTS_MAX: u32 = 100;
 
-/// What a phase lets its callers do.
+/// The work that the callers do in a phase.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Job {
     /// Write every key that was never written.
     Load,
     /// Read every key once.
     Verify,
-    /// Read and write keys of their own.
+    /// Read and write random keys, which are partitioned among the callers.
     Work { reads_percent: u32 },
-    /// Do a workload of YCSB, on keys that all of them share.
+    /// Run a YCSB workload on keys that all callers share.
     Ycsb(Mix),
-    /// Put at this rate per second, without waiting for answers.
+    /// Send this many puts per second without waiting for responses.
     Flood { rate: f64 },
 }
 
@@ -40,23 +43,23 @@ pub struct Plan {
     pub job: Job,
     /// The number of callers.
     pub callers: usize,
-    /// Time before the measured part.
+    /// The length of the warm-up.
     pub warmup: Duration,
-    /// Length of the measured part, or how long to try without any success.
+    /// The length of the measured window. For `Load` and `Verify`, it is how long to keep trying without a success.
     pub length: Duration,
-    /// Operations per second of an open loop.
+    /// The target rate of an open loop, in operations per second.
     pub rate: Option<f64>,
 }
 
 impl Plan {
-    /// A plan without a rate; the times are seconds.
+    /// Creates a plan without a target rate. The times are in seconds.
     pub fn new(job: Job, callers: u32, warmup: f64, length: f64) -> Self {
         let [warmup, length] = [warmup, length].map(Duration::from_secs_f64);
         Self { job, callers: callers as usize, warmup, length, rate: None }
     }
 }
 
-/// The throughput between the point before and this one.
+/// A point in a timeline, with the throughput since the previous point.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Point {
     /// Time since the end of the warm-up.
@@ -67,24 +70,24 @@ pub struct Point {
 
 /// The results of a phase.
 pub struct Outcome {
-    /// What callers counted.
+    /// The combined counts of all callers.
     pub tally: Tally,
-    /// Real length of the measured part.
+    /// The actual length of the measured window.
     pub elapsed: Duration,
     pub began: SystemTime,
-    /// Processor time of this process and the nodes in the measured part.
+    /// The CPU time of this process and of any remote nodes during the measured window.
     pub cpu: Duration,
-    /// Bytes that the whole process had fetched from the disk in the measured part.
+    /// The bytes that this process read from disk during the measured window.
     pub disk_bytes: u64,
-    /// The logs' counters for the measured part.
+    /// The increase in the nodes' counters, including those of the WAL, during the measured window.
     pub wal: Counters,
-    /// Resident memory at its end.
+    /// The resident memory of this process and of any remote nodes at the end of the phase.
     pub rss_bytes: u64,
-    /// The most resident memory that was seen during the whole phase.
+    /// The highest resident memory of this process that was sampled during the whole phase.
     pub rss_bytes_max: u64,
-    /// The parts of `cpu`.
+    /// The breakdown of `cpu` by kind of thread.
     pub parts: Parts,
-    /// Throughput over the measured part.
+    /// The throughput over time during the measured window.
     pub timeline: Vec<Point>,
 }
 
@@ -95,7 +98,7 @@ impl Outcome {
     }
 }
 
-/// A reading of everything that is measured around callers.
+/// A snapshot of the counters that are read at both ends of the measured window.
 struct Gauges {
     at: Instant,
     cpu: Duration,
@@ -118,15 +121,15 @@ impl Gauges {
 
 /// A phase that is about to run.
 pub struct Phase<'a> {
-    /// What is to be done.
+    /// What to run.
     pub plan: &'a Plan,
-    /// Threads that drive the callers.
+    /// The number of threads that drive the callers.
     pub threads: usize,
     /// The cluster as callers see it.
     pub site: &'a Site,
     /// The nodes.
     pub nodes: &'a dyn Nodes,
-    /// This function is told the time since the start and the steps done.
+    /// Called periodically with the elapsed time and the number of completed steps.
     pub progress: &'a mut dyn FnMut(Duration, u64),
 }
 
@@ -137,7 +140,7 @@ impl Phase<'_> {
         match job {
             Job::Load => book.lend(callers, |all| self.drive(all, async |one, shift| one.load(shift).await)),
             Job::Verify => {
-                // In the order of the keys, each block of a table is read once.
+                // Reading in key order means that each SSTable block is read only once.
                 book.keys.sort_by_cached_key(|state| key(state.id));
                 book.lend(callers, |all| self.drive(all, async |one, shift| one.verify(shift).await))
             }
@@ -158,7 +161,7 @@ impl Phase<'_> {
         }
     }
 
-    /// Runs `task` once for each caller, all at the same time.
+    /// Runs `task` concurrently for all callers.
     fn drive<C: Send>(self, callers: &mut [C], task: impl AsyncFn(&mut C, &Shift<'_>) + Sync) -> Outcome {
         self.measure(callers, |crew, shift| {
             executor::run(crew.iter_mut().map(|caller| task(caller, shift)), &shift.timers);
@@ -166,7 +169,7 @@ impl Phase<'_> {
         })
     }
 
-    /// Divides the callers among the threads, runs `work` on each thread, and measures until all are done.
+    /// Divides the callers among the threads, runs `work` on each thread, and measures until all have finished.
     fn measure<C: Send>(self, callers: &mut [C], work: impl Fn(&mut [C], &Shift<'_>) + Sync) -> Outcome {
         let Self { plan, site, .. } = self;
         let start = Instant::now();
@@ -174,18 +177,20 @@ impl Phase<'_> {
         let crews = callers.chunks_mut(callers.len().div_ceil(self.threads));
         let steps: Vec<_> = (0..crews.len()).map(|_| Steps::default()).collect();
         let (working, exit) = (AtomicUsize::new(steps.len()), Mutex::new(()));
+
         let work_shift = &|number: usize, crew: &mut [C]| {
             usage::precise_timers();
             let pacer = plan.rate.map(|rate| Pacer::new(&window, rate, number, steps.len()));
             let shift = Shift::new(site, &steps[number].0, window, pacer);
             work(crew, &shift);
-            // The thread was started for this phase, so its count began at 0.
+            // The thread was spawned for this phase, so its counter started at 0.
             shift.tally.borrow_mut().disk_bytes = usage::disk_bytes_of_thread();
             working.fetch_sub(1, Ordering::Relaxed);
-            // The thread stays until its processor time has been read.
+            // Keep the thread alive until the main thread has read its CPU time and released `exit`.
             drop(exit.lock());
             shift.tally.into_inner()
         };
+
         std::thread::scope(|scope| {
             let closed = exit.lock();
             let spawn = |(number, crew)| {
@@ -195,6 +200,7 @@ impl Phase<'_> {
                     .expect("the system has a thread left")
             };
             let threads: Vec<_> = crews.enumerate().map(spawn).collect();
+            // No thread can exit normally while `exit` is held, so one that has finished has panicked.
             let has_panicked = || threads.iter().any(|thread| thread.is_finished());
             let watch = Watch { phase: self, steps: &steps, window, rss_bytes_max: 0 };
             let mut outcome = watch.until(&|| working.load(Ordering::Relaxed) == 0 || has_panicked());
@@ -207,12 +213,12 @@ impl Phase<'_> {
     }
 }
 
-/// One thread's count of steps, on a cache line of its own.
+/// One thread's step counter, aligned to avoid false sharing.
 #[derive(Default)]
 #[repr(align(128))]
 struct Steps(AtomicU64);
 
-/// The main thread during a phase.
+/// The state of the main thread, which monitors a phase while it runs.
 struct Watch<'a, 'b> {
     phase: Phase<'a>,
     steps: &'b [Steps],
@@ -221,27 +227,30 @@ struct Watch<'a, 'b> {
 }
 
 impl Watch<'_, '_> {
-    /// Measures from the window's begin to its end, or to the end of the work if that is earlier. The outcome's tally
-    /// is still empty.
+    /// Measures from the end of the warm-up until the window ends or the work finishes, and then waits for the
+    /// callers. The tally of the returned outcome is still empty.
     fn until(mut self, is_finished: &dyn Fn() -> bool) -> Outcome {
         let Window { begin, end, .. } = self.window;
         self.wait(begin, is_finished);
         let mut last = (Instant::now(), self.steps());
         let before = Gauges::read(self.phase.nodes);
+
         let every = TICK.max((end - begin) / POINTS_MAX);
         let mut timeline = Vec::new();
         while last.0 < end && !is_finished() {
-            // The last point takes the remainder along: a very short interval would show a wild rate.
+            // The last interval absorbs the remainder, because a very short one would give a noisy rate.
             self.wait(if last.0 + 2 * every > end { end } else { last.0 + every }, is_finished);
             let now = (Instant::now(), self.steps());
             let ops_per_second = ((now.1 - last.1) as f64 / (now.0 - last.0).as_secs_f64()).round();
             timeline.push(Point { seconds: (now.0 - begin).as_secs_f64(), ops_per_second });
             last = now;
         }
+
         let after = Gauges::read(self.phase.nodes);
         while !is_finished() {
             self.tick(Instant::now() + TICK);
         }
+
         let (cpu, wal) = (after.cpu - before.cpu, after.wal.since(&before.wal));
         let mut parts = after.threads.since(&before.threads, cpu);
         parts.extend((!wal.cpu.is_zero()).then_some((parts::NODES, wal.cpu.as_secs_f64())));
@@ -278,7 +287,8 @@ impl Watch<'_, '_> {
     }
 }
 
-/// Counts the operations that no caller was free for. Their latency is at least their age at the end.
+/// Records the open-loop operations that were due but never started, because all callers were busy. Their age at
+/// the end of the phase is a lower bound on their latency.
 fn count_unserved(shift: &Shift<'_>) {
     let Some(pacer) = &shift.pacer else { return };
     let mut tally = shift.tally.borrow_mut();

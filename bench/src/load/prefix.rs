@@ -1,4 +1,5 @@
-//! The prefix of all keys that this process writes and reads. It is empty unless the cluster is somebody else's.
+//! The prefix of all keys that this process reads and writes. It is empty unless the benchmark runs against an
+//! existing cluster (`--endpoints`), where it keeps the benchmark's rows apart from the application's.
 
 use bytes::Bytes;
 use floe::KeyRange;
@@ -15,7 +16,7 @@ pub fn get() -> &'static str {
     PREFIX.get().map_or("", String::as_str)
 }
 
-/// The key as the cluster has it.
+/// Prepends the prefix to a key.
 #[inline]
 pub fn before(key: &[u8]) -> Cow<'_, [u8]> {
     PREFIX.get().map_or(key.into(), |prefix| [prefix.as_bytes(), key].concat().into())

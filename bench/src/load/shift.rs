@@ -1,4 +1,5 @@
-//! One thread's part of a phase: when its operations begin, where they go, and how they are counted.
+//! One thread's share of a phase, called a *shift*. It decides when operations start and which node they are sent
+//! to, and it records their results.
 
 use crate::load::executor::Timers;
 use crate::load::prefix;
@@ -16,18 +17,18 @@ const BACK_OFF: Duration = Duration::from_millis(1);
 
 /// The cluster as callers see it.
 pub struct Site {
-    /// A client of each node, or the remote clients.
+    /// One embedded client per node, or the remote clients.
     pub clients: Vec<Client>,
-    /// The leading node of each shard, as its place in `clients`. Kept fresh during phases.
+    /// For each shard, the index in `clients` of its leader. The main thread updates this during a phase.
     pub leaders: Vec<AtomicU8>,
-    /// Where requests enter.
+    /// How to choose the node that receives a request.
     pub route: Route,
-    /// Bytes of a value.
+    /// The size of a value in bytes.
     pub payload: usize,
 }
 
 impl Site {
-    /// The client for the next request to `shard`; `turn` is the caller's place in the round of clients.
+    /// Returns the client for the next request to `shard`. `turn` is the caller's round-robin position.
     pub fn client(&self, shard: u32, turn: &mut usize) -> &Client {
         let node = match self.route {
             Route::Leader => usize::from(self.leaders[shard as usize].load(Ordering::Relaxed)),
@@ -40,19 +41,21 @@ impl Site {
     }
 }
 
-/// When a phase begins, when its measured part does, and when it ends.
+/// The times that delimit a phase and its measured window.
 #[derive(Clone, Copy, Debug)]
 pub struct Window {
-    /// The first operation.
+    /// The start of the warm-up.
     pub start: Instant,
-    /// The end of the warm-up.
+    /// The end of the warm-up, and the start of the measured window.
     pub begin: Instant,
-    /// The end. No operation begins after it.
+    /// The end of the phase. No operation starts after it.
     pub end: Instant,
 }
 
-/// The times at which an open loop's operations are due, of one thread: evenly spaced, taken by
-/// whichever caller is free.
+/// One thread's schedule in an open loop. Operations are due at evenly spaced times, and whichever caller is free
+/// takes the next one.
+///
+/// Latency is measured from the due time, and not from the actual start, which avoids coordinated omission.
 pub struct Pacer {
     next: Cell<u64>,
     start: Instant,
@@ -61,15 +64,15 @@ pub struct Pacer {
 }
 
 impl Pacer {
-    /// `rate` operations per second from `start` to `end`; those of thread number `thread` lie
-    /// between the others'.
+    /// Creates the schedule of one of `threads` threads that together send `rate` operations per second. The
+    /// schedules are staggered so that they interleave evenly.
     pub fn new(window: &Window, rate: f64, thread: usize, threads: usize) -> Self {
         let interval = Duration::from_secs_f64(threads as f64 / rate);
         let start = window.start + interval.mul_f64(thread as f64 / threads as f64);
         Self { next: Cell::new(0), start, end: window.end, interval }
     }
 
-    /// The next operation's time, unless it lies behind the end.
+    /// Takes the next operation's due time, or returns `None` if that is not before the end of the phase.
     pub fn take(&self) -> Option<Instant> {
         let number = self.next.get();
         let due = self.start + self.interval.mul_f64(number as f64);
@@ -78,10 +81,10 @@ impl Pacer {
     }
 }
 
-/// Decides when work of any length is given up: when none of it has succeeded for a while.
+/// A no-progress timeout for work of unknown length. It expires when nothing has succeeded for a while.
 pub struct Patience {
     lasts: Duration,
-    /// When something last succeeded; `None` once the work is given up.
+    /// The time of the last success, or `None` once the timeout has expired.
     succeeded_at: Cell<Option<Instant>>,
 }
 
@@ -90,19 +93,20 @@ impl Patience {
         Self { lasts, succeeded_at: Cell::new(Some(now)) }
     }
 
-    /// Something has succeeded.
+    /// Restarts the timeout after a success, unless it has already expired.
     pub fn renew(&self, now: Instant) {
         self.succeeded_at.set(self.succeeded_at.get().map(|_| now));
     }
 
-    /// Whether to give up after a failure. The answer is final, or each further key would be waited for as long.
+    /// Whether to give up after a failure. Expiry is permanent, because otherwise the full timeout would be spent
+    /// again on each remaining key.
     pub fn has_run_out(&self, now: Instant) -> bool {
         self.succeeded_at.set(self.succeeded_at.get().filter(|&at| now < at + self.lasts));
         self.succeeded_at.get().is_none()
     }
 }
 
-/// One thread's part of a phase, shared by its callers.
+/// The state that all callers on one thread share during a phase.
 pub struct Shift<'a> {
     /// The cluster.
     pub site: &'a Site,
@@ -110,20 +114,20 @@ pub struct Shift<'a> {
     pub timers: Timers,
     /// This thread's counts.
     pub tally: RefCell<Tally>,
-    /// Steps done, for the progress bar; only this thread writes it.
+    /// The number of completed steps, for the progress bar and the timeline. Only this thread writes it.
     pub steps: &'a AtomicU64,
     /// The times of the phase.
     pub window: Window,
-    /// In an open loop, when operations are due.
+    /// The schedule, if this is an open loop.
     pub pacer: Option<Pacer>,
-    /// When loading and verifying give up: after as long without progress as the window lasts.
+    /// The no-progress timeout of loading and verifying. It is as long as the measured window.
     pub patience: Patience,
-    /// A buffer for one value. All callers share it, so it stays in the processor's cache.
+    /// A buffer for building values. All callers share it, so it stays in the CPU cache.
     value: RefCell<Vec<u8>>,
 }
 
 impl<'a> Shift<'a> {
-    /// A shift that has counted nothing yet.
+    /// Creates a shift with an empty tally.
     pub fn new(site: &'a Site, steps: &'a AtomicU64, window: Window, pacer: Option<Pacer>) -> Self {
         let value = RefCell::new(vec![0; site.payload]);
         let patience = Patience::new(window.start, window.end - window.begin);
@@ -131,7 +135,8 @@ impl<'a> Shift<'a> {
         Self { site, timers, tally, steps, window, pacer, patience, value }
     }
 
-    /// One caller's loop until the window's end: an operation begins when the last one is done, and when it is due.
+    /// Runs one caller's loop until the phase ends. Each operation starts after the previous one has finished, and
+    /// in an open loop no earlier than its due time.
     pub async fn repeat(&self, mut operate: impl AsyncFnMut() -> Result<Operation, ErrorKind>) {
         let mut now = Instant::now();
         while now < self.window.end {
@@ -141,6 +146,7 @@ impl<'a> Shift<'a> {
                 due = next;
                 self.timers.sleep_until(due).await;
             }
+
             let outcome = operate().await;
             if outcome.is_err() {
                 self.back_off().await;
@@ -158,7 +164,7 @@ impl<'a> Shift<'a> {
         self.timers.sleep_until(Instant::now() + BACK_OFF).await;
     }
 
-    /// Sends the version of a key that was issued last.
+    /// Sends a put of the key's most recently issued version.
     pub fn put(&self, state: &KeyState, turn: &mut usize) -> Call<u64, WriteError> {
         let mut value = self.value.borrow_mut();
         fill_value(state.id, state.issued, &mut value);
@@ -183,7 +189,7 @@ impl<'a> Shift<'a> {
         kind
     }
 
-    /// Does a part of a scan's check, and counts its processor time apart.
+    /// Runs a part of a scan's verification, and accounts for its CPU time separately.
     pub fn check_scan<T>(&self, check: impl FnOnce() -> T) -> T {
         let before = usage::cpu_time_of_thread();
         let result = check();
@@ -198,8 +204,11 @@ impl<'a> Shift<'a> {
         self.steps.store(self.steps.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
-    /// Counts a success. Throughput counts what was done within the window. Latency belongs, in a closed
-    /// loop, to the same operations; in an open one to all that were due in the window.
+    /// Records a successful operation.
+    ///
+    /// Throughput counts the operations that completed within the measured window. In a closed loop, latency covers
+    /// the same operations. In an open loop it covers all that were due within the window, even if they completed
+    /// later.
     fn record(&self, operation: Operation, due: Instant, done: Instant) {
         let in_window = done >= self.window.begin && done <= self.window.end;
         let mut tally = self.tally.borrow_mut();

@@ -1,4 +1,4 @@
-//! What one thread's callers count during a phase.
+//! The counters and latency histograms that each thread keeps during a phase.
 
 use crate::load::workload::Verdict;
 use hdrhistogram::Histogram;
@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// How many errors and wrong values are kept as text.
+/// The maximum number of errors and wrong values that are kept as examples.
 const SAMPLES_MAX: usize = 5;
-/// Bounds of a latency, in nanoseconds.
+/// The range of the latency histograms, in nanoseconds.
 const LATENCY_NS: (u64, u64) = (1_000, 1_000_000_000_000);
 
 /// The kind of an operation.
@@ -23,13 +23,13 @@ pub enum Operation {
 /// How an operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ErrorKind {
-    /// A bound was reached: surely not done.
+    /// The request was rejected as `Busy`, and is guaranteed not to have been applied.
     Busy,
-    /// A write that was surely not done, for any other reason.
+    /// A write failed for another reason, and is guaranteed not to have been applied.
     Refused,
-    /// A write that may or may not have been, or be, done.
+    /// A write's outcome is unknown. It may have been applied, or may still be applied later.
     Unknown,
-    /// A read that gave no answer.
+    /// A read failed for a reason other than `Busy`.
     Read,
 }
 
@@ -45,7 +45,7 @@ impl ErrorKind {
     }
 }
 
-/// Counts and latencies; of several threads, added up with [`Tally::add`].
+/// The counts and latencies of one thread. [`Tally::add`] combines those of several threads.
 pub struct Tally {
     /// Latencies of puts, in nanoseconds.
     pub puts: Histogram<u64>,
@@ -55,28 +55,28 @@ pub struct Tally {
     pub puts_done: u64,
     /// Gets that were answered in the measured window.
     pub gets_done: u64,
-    /// Ages, at its end, of operations that fell due in the measured window of an open loop and never got a
-    /// caller, in nanoseconds: the least that their latencies would have been.
+    /// The open-loop operations that were due in the measured window but never started. Each is recorded with its
+    /// age in nanoseconds at the end of the window, which is a lower bound on its latency.
     pub unserved: Histogram<u64>,
-    /// Requests that a flood made in the measured window.
+    /// The requests that a flood sent in the measured window.
     pub offered: u64,
-    /// Those of them that were refused as `Busy`.
+    /// How many of those were rejected as `Busy`.
     pub offered_busy: u64,
-    /// The longest time in a flood's measured window in which one thread saw no success.
+    /// The longest period in a flood's measured window during which one thread saw no success.
     pub stall: Duration,
-    /// Processor time that the checks of scans took in the measured window.
+    /// The CPU time spent verifying scans in the measured window.
     pub scan_checks: Duration,
-    /// Bytes that the callers' own threads had fetched from the disk in the whole phase.
+    /// The bytes that the callers' own threads read from disk during the whole phase.
     pub disk_bytes: u64,
     /// Failed operations of the whole phase, warm-up included.
     pub errors: BTreeMap<ErrorKind, u64>,
-    /// Values read that were right.
+    /// Reads that returned the expected value.
     pub verified: u64,
-    /// Reads that showed less than what was acknowledged, and keys that couldn't be read at all.
+    /// Reads that missed an acknowledged write, and keys that could not be read at all.
     pub lost: u64,
-    /// Reads that returned a value that was never written, or whose write was refused.
+    /// Reads that returned a value that was never written, or whose write was rejected.
     pub wrong: u64,
-    /// Some of the errors, and of what was lost or wrong, as text.
+    /// A few example messages for errors and for lost or wrong values.
     pub samples: Vec<String>,
 }
 
@@ -107,7 +107,7 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// Counts an operation done in the measured window.
+    /// Counts an operation that completed in the measured window.
     pub fn done(&mut self, operation: Operation) {
         match operation {
             Operation::Put => self.puts_done += 1,
@@ -123,7 +123,7 @@ impl Tally {
         }
     }
 
-    /// Counts an operation that never got a caller.
+    /// Records an open-loop operation that was due but never started.
     pub fn unserved(&mut self, age: Duration) {
         self.unserved.saturating_record(nanos(age));
     }
@@ -137,7 +137,7 @@ impl Tally {
         }
     }
 
-    /// Counts the verdict on a read. `describe` is called for a read that wasn't right.
+    /// Counts the verdict on a read. If the read was not right, `describe` may be called for an example message.
     pub fn verdict(&mut self, verdict: Verdict, describe: impl FnOnce() -> String) {
         match verdict {
             Verdict::Right => self.verified += 1,
@@ -155,12 +155,12 @@ impl Tally {
         }
     }
 
-    /// Prints the errors and wrong values that were kept as text.
+    /// Prints the example messages.
     pub fn say_samples(&self) {
         self.samples.iter().for_each(|sample| eprintln!("{:>14}  {sample}", ""));
     }
 
-    /// All latencies together.
+    /// Returns the latencies of puts, gets and unserved operations in one histogram.
     pub fn latencies(&self) -> Histogram<u64> {
         let mut sum = self.puts.clone();
         for part in [&self.gets, &self.unserved] {
@@ -169,7 +169,7 @@ impl Tally {
         sum
     }
 
-    /// Operations done in the measured window.
+    /// The number of operations that completed in the measured window.
     pub fn ops(&self) -> u64 {
         self.puts_done + self.gets_done
     }

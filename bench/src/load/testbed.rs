@@ -1,4 +1,7 @@
-//! A running cluster and the book of its keys. Each measurement that writes ends with reading every key back.
+//! A running cluster together with the expected state of its keys.
+//!
+//! Benchmarks run their phases through a `Testbed`. After every phase that may have written, it reads all keys back
+//! and verifies them.
 
 use crate::error::BenchError;
 use crate::load::caller::Book;
@@ -15,25 +18,25 @@ use serde::Serialize;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Loading and verification give up after so long without any success.
+/// Loading and verification give up if nothing succeeds for this long.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Callers for loading and verification, where nothing is measured.
+/// The number of callers for loading and verification, which are not measured.
 const HELPERS: usize = 1024;
 
 /// The result of reading all keys back from a reopened cluster.
 #[derive(Clone, Copy, Serialize)]
 pub struct Check {
-    /// From the opening of the cluster to its last leader elected.
+    /// The time from starting the nodes until every shard had a leader.
     pub open_seconds: f64,
     /// Keys that held the expected value.
     pub verified: u64,
-    /// Keys that held less than what was acknowledged.
+    /// Keys that had lost an acknowledged write.
     pub lost: u64,
-    /// Keys that held a value that was never written, or whose write was refused.
+    /// Keys that held a value that was never written, or whose write was rejected.
     pub wrong: u64,
 }
 
-/// Where the nodes are.
+/// Where the nodes run: in this process, or in an existing cluster that `--endpoints` names.
 pub enum Host {
     Own(Box<Places>, Members),
     Running(Box<Visit>),
@@ -48,7 +51,7 @@ impl Host {
     }
 }
 
-/// A running cluster and what is known of its keys.
+/// A running cluster and the expected state of its keys.
 pub struct Testbed<'a> {
     options: &'a Setup,
     pub host: Host,
@@ -57,7 +60,8 @@ pub struct Testbed<'a> {
 }
 
 impl<'a> Testbed<'a> {
-    /// Founds a cluster in `dir`, and waits for its leaders. With `--endpoints` it visits that cluster instead.
+    /// Bootstraps a cluster in `dir`, and waits for its leaders. With `--endpoints`, it connects to that cluster
+    /// instead.
     pub fn open(options: &'a Setup, dir: &Path) -> Result<Self, BenchError> {
         if options.running.are_named() {
             let (visit, site) = Visit::begin(options)?;
@@ -71,7 +75,7 @@ impl<'a> Testbed<'a> {
         let places = Places::choose(dir, options)?;
         let (members, _) = open_members(&places, options, "opening")?;
         let site = members.site(&places, options)?;
-        // The book of keys goes by the first shards.
+        // The book stores each key's shard, so the shards must not split.
         fix_shards(&site.clients[0])?;
         let book = Book::new(options.keys, |key| members.shard_of(key));
         Ok(Self { options, host: Host::Own(places.into(), members), site, book })
@@ -81,12 +85,13 @@ impl<'a> Testbed<'a> {
         &self.site.clients[0]
     }
 
-    /// Runs a phase, and reads every key back unless the phase has only gets.
+    /// Runs a phase, and then verifies all keys unless the phase had only gets.
     pub fn measure(&mut self, label: &str, plan: &Plan) -> Outcome {
         self.measure_with(label, plan, |_, _| None)
     }
 
-    /// Like [`Self::measure`]. `remark` is told the time and the steps so far, and may return a line to print.
+    /// Like [`Self::measure`], but periodically calls `remark` with the elapsed time and the number of completed
+    /// steps. If that returns a line, it is printed.
     pub fn measure_with(
         &mut self,
         label: &str,
@@ -105,6 +110,7 @@ impl<'a> Testbed<'a> {
             outcome.tally.add_checks(&self.verify(&format!("verify {label}")));
         }
         outcome.tally.say_samples();
+        // Keep the rows as evidence.
         if let Host::Running(visit) = &self.host
             && outcome.tally.lost + outcome.tally.wrong > 0
         {
@@ -133,7 +139,7 @@ impl<'a> Testbed<'a> {
         self.helpers(Job::Verify, label)
     }
 
-    /// An unmeasured job over all keys.
+    /// Runs an unmeasured job over all keys.
     fn helpers(&mut self, job: Job, label: &str) -> Tally {
         let plan = Plan { job, callers: HELPERS, warmup: Duration::ZERO, length: PATIENCE, rate: None };
         let start = Instant::now();
@@ -158,7 +164,7 @@ impl<'a> Testbed<'a> {
         Phase { plan, threads, site: &self.site, nodes: self.host.nodes(), progress }.run(&mut self.book)
     }
 
-    /// Ends the clients, then the nodes.
+    /// Closes the clients, and then stops the nodes if they run in this process.
     pub fn close(self) {
         drop(self.site);
         if let Host::Own(_, members) = self.host {
@@ -166,16 +172,19 @@ impl<'a> Testbed<'a> {
         }
     }
 
-    /// Closes the cluster, opens it again and reads everything back. A running cluster is only left.
+    /// Restarts the cluster, verifies all keys, and shuts the cluster down. For an existing cluster it only cleans
+    /// up, and returns `None`.
     pub fn reopen(self) -> Result<Option<Check>, BenchError> {
         let Self { options, host: Host::Own(places, members), site, book } = self else { return Ok(None) };
         let shards = members.shards().to_vec();
         drop(site);
         members.close();
+
         let (members, open_seconds) = open_members(&places, options, "reopening")?;
         if members.shards() != shards {
             return Err(BenchError::ShardsChanged);
         }
+
         let site = members.site(&places, options)?;
         let mut again = Self { options, host: Host::Own(places, members), site, book };
         let tally = again.verify("verify again");
@@ -185,7 +194,7 @@ impl<'a> Testbed<'a> {
     }
 }
 
-/// The cluster, and how long it took until every shard had a leader.
+/// Starts the nodes, and returns them with the number of seconds until every shard had a leader.
 pub fn open_members(places: &Places, options: &Setup, label: &str) -> Result<(Members, f64), BenchError> {
     let start = Instant::now();
     let progress = Progress::new(label, u64::from(options.shards()));

@@ -1,7 +1,11 @@
-//! [`Visit`]: a benchmark's stay in a cluster that runs already.
+//! Runs a benchmark against an existing cluster (`--endpoints`), which is called a [`Visit`].
 //!
-//! It writes only below a prefix that was empty. However it ends, the nodes get their settings back, the rows are
-//! deleted, and the shards of the prefix are merged again (`cleanup`, [`janitor`]).
+//! The cluster may hold real data, so the benchmark only writes under a new, empty prefix. However the benchmark
+//! ends, its changes are undone: the nodes' settings are restored, the rows are deleted, and the prefix's shards
+//! are merged again. `cleanup` does that work, and the [`janitor`] process runs it if the benchmark is killed. The
+//! rows and their shards stay if `--keep` was given or verification failed.
+//!
+//! Invariant: the janitor is told about each change before the change is made.
 
 mod cleanup;
 pub mod janitor;
@@ -24,21 +28,23 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::Duration;
 
-/// How long a node may take to tell its figures, or to change its settings.
+/// The timeout for fetching a node's metrics, or for reading or changing its settings.
 const ASK_LIMIT: Duration = Duration::from_secs(5);
 const SET_UP_LIMIT: Duration = Duration::from_secs(120);
 
+/// A benchmark's session with an existing cluster. Dropping it undoes the benchmark's changes.
 pub struct Visit {
     connector: Connector,
     client: Client,
     status: ClusterStatus,
     /// The nodes that were up at the beginning.
     nodes: Vec<ClusterNode>,
-    /// The last figures of each start of each node. So the sums never fall, even if a node stops or restarts.
+    /// The latest metrics for each node and boot epoch. Keeping earlier epochs ensures that the sums never
+    /// decrease, even if a node stops or restarts.
     figures: Mutex<BTreeMap<(u64, u64), NodeFigures>>,
     footprint: Mutex<Footprint>,
     janitor: Janitor,
-    /// What `--set` has changed.
+    /// The settings from `--set`, which apply throughout the visit.
     fixed: Vec<(String, String)>,
 }
 
@@ -52,21 +58,26 @@ fn warn(text: impl Display) {
 
 fn connector(cluster: &Endpoints) -> Result<Connector, BenchError> {
     let connector = cluster.tls()?.as_ref().map(Connector::with_tls).transpose().map_err(failed)?;
-    // Seen from this machine, a member's address may lead into another cluster.
+    // From this machine, an address that a node advertises could belong to a different cluster.
     Ok(connector.unwrap_or_default().for_one_cluster())
 }
 
 impl Visit {
-    /// Call it while the process has one thread, so that all threads leave its signals alone.
+    /// Connects to the cluster, chooses a prefix, and splits it into shards.
+    ///
+    /// Call this while the process still has only one thread. It blocks the stop signals, and all later threads
+    /// must inherit that mask.
     pub fn begin(setup: &Setup) -> Result<(Self, Site), BenchError> {
         let [shards] = setup.shards[..] else {
             return Err(BenchError::NeedsOwnNodes("a sweep over --shards"));
         };
+
         let signals = StopSignals::block().map_err(failed)?;
         let connector = connector(&setup.running)?;
         let janitor = Janitor::start(&setup.running, signals)
             .map_err(|error| failed(format!("can't start the cleanup process: {error}")))?;
-        // If the limit is too low, connecting says so.
+
+        // If the limit is still too low, connecting will report it.
         _ = floe::open_files::raise_limit();
         let connect = |_| {
             Ok(connector.connect(&setup.running.endpoints).map_err(failed)?.with_timeout(setup.timeout()))
@@ -74,9 +85,11 @@ impl Visit {
         let clients = (0..setup.clients).map(connect).collect::<Result<Vec<_>, BenchError>>()?;
         let (client, status) = (clients[0].with_timeout(SET_UP_LIMIT), clients[0].admin().status().wait()?);
         let nodes = Vec::from_iter(status.nodes.iter().filter(|it| it.state == NodeState::Up).cloned());
+
         prefix::set(key_prefix::choose_prefix(&client, &status, &setup.running, shards)?);
         eprintln!("{:>14}  {} nodes are up; keys begin with {}", "cluster", nodes.len(), prefix::get());
         shards::check_role(&client, shards)?;
+
         let footprint = Footprint {
             prefix: prefix::get().into(),
             shards,
@@ -94,13 +107,14 @@ impl Visit {
             janitor,
             fixed: setup.set.clone(),
         };
+
         visit.ask_figures().map_err(failed)?;
         visit.tune(&[])?;
         shards::prepare(&visit.client, shards, visit.nodes.len())?;
         Ok((visit, Site { clients, leaders: Vec::new(), route: Route::Any, payload: setup.payload as usize }))
     }
 
-    /// The options with what the cluster has in their place, for a report.
+    /// Returns the options for the report, with the cluster's actual topology in place of the defaults.
     pub fn describe(&self, setup: &Setup) -> Setup {
         let is_in_memory = self.own_settings().is_ok_and(|it| matches!(it.config.store, floe::Store::Memory));
         Setup {
@@ -133,25 +147,27 @@ impl Visit {
                 settings.set(&status.name, &status.value)?;
             }
         }
-        // A node doesn't report its `members`, so the nodes that are up stand in for them.
+        // A node doesn't report its `members` setting, so use the nodes that are up instead.
         let members = self.nodes.iter();
         settings.config.members =
             members.map(|node| Member { node: NodeId(node.node), address: node.address.clone() }).collect();
         Ok(settings)
     }
 
-    /// From now on the nodes have their own settings, but for `--set` and these changes.
+    /// Sets every node to its original settings plus `--set` and `changes`. This reverts the changes of earlier
+    /// calls.
     pub fn tune(&self, changes: &[(&str, &str)]) -> Result<(), BenchError> {
         let fixed = self.fixed.iter().map(|(name, value)| (&**name, &**value));
         let changes = Vec::from_iter(fixed.chain(changes.iter().copied()));
         self.nodes.iter().try_for_each(|node| self.tune_node(node, &changes))
     }
 
-    /// Undoes the node's earlier changes, and makes these.
+    /// Reverts the earlier changes on one node, and applies `changes`.
     fn tune_node(&self, node: &ClusterNode, changes: &[(&str, &str)]) -> Result<(), BenchError> {
         let node_failed = |why| failed(format!("node {}: {why}", node.node));
         let mut footprint = self.footprint.lock();
         let former = footprint.settings.entry(node.address.clone()).or_default();
+        // Before a setting is changed for the first time, save its original value and tell the janitor.
         if changes.iter().any(|(name, _)| !former.contains_key(*name)) {
             for status in self.connector.ask_settings(&node.address, &[], ASK_LIMIT).map_err(node_failed)? {
                 if changes.iter().any(|(name, _)| *name == status.name) {
@@ -160,6 +176,7 @@ impl Visit {
             }
             self.janitor.record(&footprint)?;
         }
+
         let undone = footprint.settings[&node.address].iter().map(|(name, value)| (&**name, &**value));
         let all = Vec::from_iter(undone.chain(changes.iter().copied()));
         if !all.is_empty() {
@@ -176,7 +193,7 @@ impl Visit {
         self.janitor.record(&footprint).unwrap_or_else(warn);
     }
 
-    /// The round trip of the two nodes that are furthest apart, if they have measured one.
+    /// The longest round-trip time between two nodes, if any has been measured.
     pub fn longest_round_trip(&self) -> Option<Duration> {
         let figures = self.figures.lock();
         figures
@@ -187,7 +204,7 @@ impl Visit {
             .max()
     }
 
-    /// Asks all nodes at once.
+    /// Fetches the metrics of all nodes in parallel.
     fn ask_figures(&self) -> Result<(), String> {
         let ask = |ClusterNode { node, address, .. }: &ClusterNode| {
             let told = self

@@ -1,7 +1,7 @@
-//! Keys, values, and what a key may hold.
+//! Generates keys and values, and verifies what reads return.
 //!
-//! A value is a function of its key and its version, so that verification needs to remember one
-//! number per key:
+//! A value is a deterministic function of its key and its version, so verification only has to remember one number
+//! per key. Its layout is as follows, with sizes in bytes:
 //!
 //! ```text
 //! +-----------+----------+------------------------------------------+
@@ -9,46 +9,46 @@
 //! +-----------+----------+------------------------------------------+
 //! ```
 //!
-//! Versions count a key's writes from 1. A key belongs to one caller, which has one operation under
-//! way at a time: so the order of a key's writes is known, and a linearizable read has exactly one
-//! right answer, but for writes whose outcome isn't known.
+//! A *version* here is the benchmark's own count of a key's writes, starting at 1. Each key belongs to one caller,
+//! which has one operation in flight at a time. The order of a key's writes is therefore known, and a linearizable
+//! read has exactly one correct result, unless a write's outcome is unknown.
 
 use std::collections::BTreeMap;
 
-/// Bytes of a key.
+/// The size of a key in bytes.
 pub const KEY_LEN: usize = 16;
-/// Bytes of a value before its filler.
+/// The size of a value's header, which precedes the filler.
 const HEAD_LEN: usize = 8;
-/// Odd, with a good spread of bits: 2^64 divided by the golden ratio.
+/// 2^64 divided by the golden ratio. It is odd, and its bits are well distributed.
 const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// The finaliser of splitmix64, a bijection.
+/// The finalizer of splitmix64, which is a bijection.
 pub const fn mix(mut z: u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     z ^ (z >> 31)
 }
 
-/// A caller's random numbers: splitmix64.
+/// A splitmix64 random number generator.
 pub struct Random(u64);
 
 impl Random {
-    /// A sequence of its own for each seed.
+    /// Creates a generator. Each seed gives a different sequence.
     pub fn new(seed: u64) -> Self {
         Self(mix(seed))
     }
 
-    /// A number below `bound`, which isn't 0.
+    /// Returns a number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: u32) -> u32 {
         (((self.next() >> 32) * u64::from(bound)) >> 32) as u32
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: i64, high: i64) -> i64 {
         low + i64::from(self.below((high - low + 1) as u32))
     }
 
-    /// A number from 0 to 1.
+    /// Returns a number between 0 and 1.
     pub fn fraction(&mut self) -> f64 {
         self.next() as f64 / u64::MAX as f64
     }
@@ -59,7 +59,7 @@ impl Random {
     }
 }
 
-/// The bytes of a key: spread evenly over the key space, so that every shard has its part.
+/// Returns the key with this id. It starts with a hash, so that keys spread evenly over all shards.
 pub fn key(id: u32) -> [u8; KEY_LEN] {
     let mut key = [0; KEY_LEN];
     key[..8].copy_from_slice(&mix(u64::from(id).wrapping_add(GOLDEN)).to_be_bytes());
@@ -67,7 +67,7 @@ pub fn key(id: u32) -> [u8; KEY_LEN] {
     key
 }
 
-/// The number of a key, or `None` if these bytes are no [`key`].
+/// Returns the id of a key, or `None` if the bytes were not produced by [`key`].
 pub fn id_of(bytes: &[u8]) -> Option<u32> {
     let id = u32::from_be_bytes(*bytes.last_chunk()?);
     (key(id) == bytes).then_some(id)
@@ -81,19 +81,19 @@ fn filler(id: u32, version: u32) -> impl Iterator<Item = u64> {
     })
 }
 
-/// Writes the value of `version` over `value`, whose length stays.
+/// Fills `value` with the contents for this key and version.
 pub fn fill_value(id: u32, version: u32, value: &mut [u8]) {
     let (head, rest) = value.split_at_mut(HEAD_LEN);
     head[..4].copy_from_slice(&version.to_le_bytes());
     head[4..].copy_from_slice(&id.to_le_bytes());
-    // Whole words first: a copy of unknown length is a function call.
+    // Copy whole words first, because a copy of variable length compiles to a function call.
     let (chunks, tail) = rest.as_chunks_mut::<8>();
     let mut words = filler(id, version).map(u64::to_le_bytes);
     chunks.iter_mut().zip(&mut words).for_each(|(chunk, word)| *chunk = word);
     tail.iter_mut().zip(words.flatten()).for_each(|(byte, filler)| *byte = filler);
 }
 
-/// The version of a value, or `None` if these bytes were never written to this key.
+/// Returns the version in a value, or `None` if the bytes are not a valid value for this key.
 pub fn version_of(id: u32, value: &[u8], payload: usize) -> Option<u32> {
     if value.len() != payload {
         return None;
@@ -104,38 +104,39 @@ pub fn version_of(id: u32, value: &[u8], payload: usize) -> Option<u32> {
     same.then_some(version)
 }
 
-/// Compares word by word. A comparison of slices would take a third of a get's time.
+/// Checks the filler word by word. Comparing slices instead would take a third of the time of a get.
 fn is_filler(bytes: &[u8], mut words: impl Iterator<Item = u64>) -> bool {
     let (chunks, rest) = bytes.as_chunks::<8>();
     let whole = chunks.iter().zip(&mut words).all(|(chunk, word)| u64::from_le_bytes(*chunk) == word);
     whole && words.next().is_some_and(|word| *rest == word.to_le_bytes()[..rest.len()])
 }
 
-/// What a read showed.
+/// The result of verifying a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The expected value.
     Right,
-    /// Less than what was acknowledged: an older version, or nothing.
+    /// An acknowledged write is missing: the read returned an older version or no value.
     Lost,
-    /// A value that was never written, or whose write was refused.
+    /// A value that was never written, or whose write was rejected.
     Wrong,
 }
 
-/// What is known of a key.
+/// The expected state of a key.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyState {
-    /// The key's number.
+    /// The key's id.
     pub id: u32,
     /// The index of the key's shard in the cluster's table of shards.
     pub shard: u32,
-    /// The version it holds, unless a write of unknown outcome took effect since; 0 = none.
+    /// The version that the key holds, unless a write with an unknown outcome has been applied since. 0 means that
+    /// it has no value.
     pub current: u32,
     /// The highest version ever sent.
     pub issued: u32,
 }
 
-/// Per key, the versions of which it isn't known whether, or when, they take effect. Seldom any.
+/// For each key, the versions whose writes have an unknown outcome and may still take effect. It is usually empty.
 pub type UnknownWrites = BTreeMap<u32, Vec<u32>>;
 
 impl KeyState {
@@ -144,8 +145,10 @@ impl KeyState {
         Self { id, shard, current: 0, issued: 0 }
     }
 
-    /// Judges what a linearizable read found. A version of unknown outcome that shows is known from
-    /// then on: what was there before it must not come back.
+    /// Verifies the result of a linearizable read.
+    ///
+    /// If the read returns a version whose outcome was unknown, that version becomes the current one. The previous
+    /// value must then never reappear.
     pub fn judge(&mut self, value: Option<&[u8]>, payload: usize, unknown: &mut UnknownWrites) -> Verdict {
         let Some(value) = value else {
             return if self.current == 0 { Verdict::Right } else { Verdict::Lost };
@@ -159,7 +162,7 @@ impl KeyState {
         }
     }
 
-    /// Notes that `version` took effect, if its outcome was unknown.
+    /// If the outcome of `version` was unknown, makes it the current version and returns true.
     fn settle(&mut self, version: u32, unknown: &mut UnknownWrites) -> bool {
         let Some(versions) = unknown.get_mut(&self.id) else { return false };
         let Some(place) = versions.iter().position(|&other| other == version) else { return false };

@@ -1,6 +1,7 @@
-//! The core workloads of the Yahoo! Cloud Serving Benchmark (YCSB). All callers share all keys.
+//! The core workloads of the Yahoo! Cloud Serving Benchmark (YCSB), in which all callers share all keys.
 //!
-//! A record is one value, so an update writes all of it. A scan counts as one get, and a read-modify-write as one put.
+//! A record is stored as a single value, so an update rewrites all of it. In the results, a scan counts as one get,
+//! and a read-modify-write as one put.
 
 use crate::load::caller::Book;
 use crate::load::ledger::Ledger;
@@ -19,9 +20,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The exponent of YCSB's zipfian distribution.
 const SKEW: f64 = 0.99;
-/// YCSB draws from so many ranks and hashes them onto the keys, whatever their number is.
+/// YCSB's scrambled zipfian distribution draws from this many ranks, regardless of the number of keys, and hashes
+/// each rank to a key.
 const RANKS: f64 = 1e10;
-/// A scan asks for 1 to so many rows.
+/// A scan requests between 1 and this many rows.
 const SCAN_ROWS_MAX: u32 = 100;
 
 /// How YCSB's workloads choose keys.
@@ -36,7 +38,7 @@ pub enum Distribution {
     Uniform,
 }
 
-/// An operation of YCSB.
+/// A YCSB operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Reads a key.
@@ -54,18 +56,20 @@ pub enum Action {
 /// A workload: two actions and the way in which their keys are chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mix {
-    /// The share of `first` among all operations.
+    /// The percentage of operations that are `first`.
     pub percent: u32,
-    /// The action that only reads.
+    /// The read-only action.
     pub first: Action,
-    /// The action of all other operations.
+    /// The action of the remaining operations.
     pub second: Action,
     /// How keys are chosen.
     pub distribution: Distribution,
 }
 
-/// Draws rank k of 1 to `ranks` with a weight of k^-[`SKEW`], by rejection-inversion: a point of the area below
-/// x^-[`SKEW`] names a rank, and counts if it lies in a part of that rank's strip that is as large as its weight.
+/// Draws a rank k between 1 and `ranks`, with a probability proportional to k^-[`SKEW`].
+///
+/// This is rejection-inversion sampling. A random point in the area under the curve x^-[`SKEW`] falls into the
+/// strip of one rank. It is accepted if it is in the part of the strip whose area equals that rank's weight.
 fn zipf(ranks: f64, random: &mut Random) -> u64 {
     const RISE: f64 = 1.0 - SKEW;
     let area = |x: f64| x.powf(RISE) / RISE;
@@ -74,39 +78,39 @@ fn zipf(ranks: f64, random: &mut Random) -> u64 {
         let point = low + (high - low) * random.fraction();
         let x = (point * RISE).powf(1.0 / RISE);
         let rank = x.round().clamp(1.0, ranks);
-        // Only the strip's first tenth can lie outside of that part.
+        // Only the first tenth of a strip can be outside the accepted part, so the exact test is rarely needed.
         if rank - x <= 0.4 || point >= area(rank + 0.5) - rank.powf(-SKEW) {
             return rank as u64;
         }
     }
 }
 
-/// Chooses one of `keys` keys, of which the phase began with `loaded`.
+/// Chooses one of `keys` keys. The first `loaded` of them existed at the start of the phase.
 fn choose(distribution: Distribution, loaded: u32, keys: u32, random: &mut Random) -> u32 {
     match distribution {
         Distribution::Uniform => random.below(keys),
-        // Among the loaded keys only: otherwise each insert would make other keys popular.
+        // Choose only among the loaded keys. Otherwise every insert would change which keys are popular.
         Distribution::Zipfian => (mix(zipf(RANKS, random)) % u64::from(loaded)) as u32,
         Distribution::Latest => keys - zipf(f64::from(keys), random) as u32,
     }
 }
 
-/// What the callers of a phase share.
+/// The state that all callers share during a YCSB phase.
 pub struct Table<'a> {
     mix: Mix,
     nodes: &'a dyn Nodes,
     ledger: Ledger,
     loaded: u32,
-    /// The inserts of all keys below this number have ended. Callers choose among these keys.
+    /// The inserts of all keys with lower ids have finished. Callers only choose among those keys.
     settled: AtomicU32,
-    /// Higher keys whose inserts have ended.
+    /// The ids above `settled` whose inserts finished out of order.
     ahead: Mutex<BTreeSet<u32>>,
-    /// The numbers of the keys that a scan must find; `None` in a workload without scans.
+    /// The keys that a scan must find, with their ids. It is `None` if the workload has no scans.
     sorted: Option<RwLock<BTreeMap<[u8; KEY_LEN], u32>>>,
 }
 
 impl<'a> Table<'a> {
-    /// Begins with the keys of `book`, which all have a value.
+    /// Creates the state from `book`, whose keys must all have a value.
     pub fn new(mix: Mix, book: &Book, payload: usize, nodes: &'a dyn Nodes) -> Self {
         let loaded = u32::try_from(book.len()).expect("a key's number is a u32");
         let sorted =
@@ -115,7 +119,7 @@ impl<'a> Table<'a> {
         Self { mix, nodes, ledger, loaded, settled: loaded.into(), ahead: Mutex::default(), sorted }
     }
 
-    /// What is known of all keys at the phase's end.
+    /// Returns the state of all keys at the end of the phase.
     pub fn into_book(self) -> Book {
         self.ledger.into_book()
     }
@@ -145,7 +149,7 @@ impl<'a> Caller<'a> {
         Self { table, random: Random::new(number as u64), turn: number }
     }
 
-    /// Does operations until the window's end.
+    /// Runs operations until the phase ends.
     pub async fn work(&mut self, shift: &Shift<'_>) {
         shift.repeat(async || self.operate(shift).await).await;
     }
@@ -199,11 +203,13 @@ impl<'a> Caller<'a> {
         let known = |(key, &id): (&[u8; KEY_LEN], &u32)| (*key, ledger.begin_read(id).1);
         let expected =
             shift.check_scan(|| Vec::from_iter(sorted.read().range(start..).take(limit).map(known)));
+
         let options =
             ScanOptions::range(prefix::before(&start).into_owned(), prefix::range().end).limit(limit);
         let call = shift.site.client(ledger.begin_read(id).0, &mut self.turn).scan(options);
         let mut rows = call.await.map_err(|error| shift.read_failed(&error))?;
         rows.iter_mut().for_each(|row| row.key.advance(prefix::get().len().min(row.key.len())));
+
         let verdict = shift.check_scan(|| ledger.end_scan(&start, limit, &expected, &rows));
         let describe = || format!("a scan for {limit} rows from key {id}, which returned {}", rows.len());
         shift.tally.borrow_mut().verdict(verdict, describe);
@@ -215,7 +221,7 @@ impl<'a> Caller<'a> {
 mod tests {
     use super::*;
 
-    /// The key that is chosen most often among `keys`, and its share in percent.
+    /// Returns the most frequently chosen of `keys` keys, and its share in percent.
     fn favourite(distribution: Distribution, keys: u32) -> (usize, u32) {
         let (mut counts, mut random) = (vec![0; keys as usize], Random::new(1));
         (0..100_000).for_each(|_| counts[choose(distribution, 1000, keys, &mut random) as usize] += 1);
@@ -223,7 +229,7 @@ mod tests {
         (id, (count + 500) / 1000)
     }
 
-    /// The first of n ranks has the share 1 / (1^-0.99 + ... + n^-0.99).
+    /// The first of n ranks has a probability of 1 / (1^-0.99 + ... + n^-0.99).
     #[test]
     fn each_distribution_has_its_favourite_key() {
         assert_eq!(favourite(Distribution::Uniform, 1000).1, 0);

@@ -1,7 +1,7 @@
-//! The floor under every latency: what the disk and the loopback interface cost without Floe.
+//! Measures the raw latency of the disk and of the loopback interface, as a baseline for Floe's latency.
 //!
-//! Measured in the same run, with as many concurrent synchronous writers as the cluster has logs on
-//! this disk.
+//! The baseline is measured in the same run as the benchmark. It uses one concurrent synchronous writer for each
+//! WAL that the cluster has on this disk.
 
 use crate::error::BenchError;
 use crate::measure::latency::{Latency, histogram, latency, record};
@@ -21,18 +21,18 @@ const DISK_TIME: Duration = Duration::from_millis(700);
 const ROUND_TRIPS: usize = 5000;
 const MESSAGE: usize = 64;
 
-/// The latencies of disk and loopback, which bound those of Floe from below.
+/// The raw disk and loopback latencies, which are lower bounds for those of Floe.
 #[derive(Clone, Debug, Serialize)]
 pub struct Floor {
-    /// Concurrent writers.
+    /// The number of concurrent writers.
     pub writers: usize,
-    /// A synced write of 4 KiB over written space.
+    /// The latency of a synced 4 KiB write that overwrites existing data.
     pub disk_write_us: Latency,
-    /// 64 bytes there and back between two threads.
+    /// The round-trip time of a 64-byte message between two threads.
     pub loopback_round_trip_us: Latency,
 }
 
-/// Measures the floor. The files are in `dir` and are removed.
+/// Measures the baseline, using temporary files in `dir`.
 pub fn measure(dir: &Path, writers: usize) -> Result<Floor, BenchError> {
     let disk = disk_writes(dir, writers)?;
     let loopback = round_trips().map_err(BenchError::Loopback)?;
@@ -43,7 +43,7 @@ fn disk_writes(dir: &Path, writers: usize) -> Result<Histogram<u64>, BenchError>
     let one = |number: usize| {
         let path = dir.join(format!("floor-{number}"));
         let result = write_synced(&path);
-        // A file that stays behind does no harm.
+        // It does no harm if the file can't be removed.
         let _ = std::fs::remove_file(&path);
         result.map_err(BenchError::file(path))
     };
@@ -58,12 +58,14 @@ fn disk_writes(dir: &Path, writers: usize) -> Result<Histogram<u64>, BenchError>
 }
 
 fn write_synced(path: &Path) -> std::io::Result<Histogram<u64>> {
+    // Fill the file first, so that the timed writes don't have to allocate blocks.
     let mut file = File::create(path)?;
     for _ in 0..FILE_BLOCKS {
         file.write_all(&[0; BLOCK])?;
     }
     file.sync_all()?;
     drop(file);
+
     let file = OpenOptions::new().write(true).custom_flags(libc::O_DSYNC).open(path)?;
     let mut latencies = histogram();
     let start = Instant::now();

@@ -1,10 +1,10 @@
-//! Latencies: their histograms and percentiles.
+//! Latency histograms and their percentiles.
 
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::time::Instant;
 
-/// Percentiles in microseconds; all 0 if nothing was measured.
+/// Latency percentiles in microseconds. They are all 0 if nothing was measured.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[allow(missing_docs, reason = "the names say it")]
 pub struct Latency {
@@ -14,7 +14,7 @@ pub struct Latency {
     pub max: f64,
 }
 
-/// Percentiles of a histogram of nanoseconds.
+/// Computes the percentiles of a histogram of nanoseconds.
 pub fn latency(nanos: &Histogram<u64>) -> Latency {
     let micros = |nanos: u64| (nanos as f64 / 100.0).round() / 10.0;
     let at = |quantile: f64| micros(nanos.value_at_quantile(quantile));

@@ -1,25 +1,25 @@
-//! The machine and the commit that a report names.
+//! Identifies the machine and the source commit for a report.
 
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::process::Command;
 
-/// The machine.
+/// A description of the machine that runs the benchmark.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
-    /// Model name of the first processor.
+    /// The model name of the first CPU.
     pub cpu: String,
-    /// Processors that this process may use.
+    /// The number of CPUs that this process may use.
     pub cores: usize,
-    /// Release of the kernel.
+    /// The kernel release.
     pub kernel: String,
-    /// Bytes of memory.
+    /// The total amount of memory.
     pub memory_bytes: u64,
     /// File system and device of the data directory.
     pub disk: Disk,
 }
 
-/// Where the data directory lies.
+/// The storage that holds the data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
     /// Type of the file system.
@@ -29,7 +29,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Whether a sync costs nothing here.
+    /// Whether the file system is in memory, so that syncs cost nothing.
     pub fn is_memory(&self) -> bool {
         matches!(self.file_system.as_str(), "tmpfs" | "ramfs")
     }
@@ -60,7 +60,8 @@ fn field(text: &str, name: &str) -> Option<String> {
     Some(value.trim().into())
 }
 
-/// The mount that holds `dir`: the last one with the longest mount point above it.
+/// Finds the mount that contains `dir`. It is the one with the longest matching mount point, or the last of them if
+/// there are several.
 fn disk_of(mountinfo: &str, dir: &Path) -> Disk {
     let mut best = (0, Disk::default());
     for line in mountinfo.lines() {
@@ -79,8 +80,8 @@ fn disk_of(mountinfo: &str, dir: &Path) -> Disk {
     best.1
 }
 
-/// The commit of the source in the working directory, marked if there are changes on top of it. Documents and results
-/// don't count, since `figures` writes them.
+/// Returns the Git commit of the working directory, with `-dirty` appended if there are uncommitted changes.
+/// Markdown files and benchmark results are ignored, because `figures` writes them.
 pub fn commit() -> String {
     let git = |arguments: &[&str]| {
         let output =

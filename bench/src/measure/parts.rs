@@ -1,21 +1,22 @@
-//! Processor time by part of the program. A thread's name says to which part it belongs.
+//! Breaks CPU time down by component (*part*), such as cores or compaction. Threads are assigned to parts by their
+//! names.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The name of the threads that drive callers, and of their part.
+/// The name of the threads that drive the callers, and of their part.
 pub const CALLERS: &str = "callers";
-/// The part of nodes in other processes.
+/// The part for nodes that run in other processes.
 pub const NODES: &str = "nodes";
-/// The part of all other threads, and of those that ended between two readings.
+/// The part for all other threads, including those that exited between two readings.
 const OTHER: &str = "other";
 /// The unit of times in `/proc`: Linux's `USER_HZ`.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Seconds of processor time per part.
+/// CPU seconds per part.
 pub type Parts = BTreeMap<&'static str, f64>;
 
-/// Each thread's part and ticks so far, by its id.
+/// A snapshot of each thread's part and cumulative CPU ticks, by thread id.
 pub struct Threads(BTreeMap<u32, (&'static str, u64)>);
 
 impl Threads {
@@ -29,7 +30,7 @@ impl Threads {
         )
     }
 
-    /// Divides `total`, the process's time since `before`, among the parts.
+    /// Divides `total`, which is the process's CPU time since `before`, among the parts.
     pub fn since(&self, before: &Self, total: Duration) -> Parts {
         let mut parts = Parts::new();
         for (id, (part, ticks)) in &self.0 {
@@ -42,13 +43,13 @@ impl Threads {
     }
 }
 
-/// The processor time of another process so far; 0 if it is gone.
+/// Returns the cumulative CPU time of another process, or 0 if it no longer exists.
 pub fn cpu_time_of_process(id: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
     Duration::from_secs_f64(parse(&stat).map_or(0.0, |(_, (_, ticks))| ticks as f64 / TICKS_PER_SECOND))
 }
 
-/// Reads `id (name) state ...`, whose fields 14 and 15 are the ticks in user and kernel mode.
+/// Parses a `stat` line of the form `id (name) state ...`. Fields 14 and 15 are the user and kernel ticks.
 fn parse(stat: &str) -> Option<(u32, (&'static str, u64))> {
     let (id, rest) = stat.split_once(" (")?;
     let (name, fields) = rest.rsplit_once(") ")?;

@@ -1,8 +1,9 @@
-//! `--soak`: whether memory and log space stay bounded while a phase lasts.
+//! Implements `--soak`, which checks that memory and WAL space stay bounded during a phase.
 //!
-//! Both grow at first: logs in memory up to their bounds, segments up to theirs. So the two halves of the
-//! measured part are compared: the second one's highest sample may exceed the first one's by [`GROWTH_MAX`] and
-//! [`SLACK_BYTES`]. What leaks by more than that in half a run is found; the longer the run, the slower a leak.
+//! Both are expected to grow at first, until the in-memory logs and the WAL segments reach their limits. So the
+//! check compares the two halves of the measured window. The peak of the second half may exceed that of the first
+//! by at most [`GROWTH_MAX`] plus [`SLACK_BYTES`]. This finds any leak that grows by more than that in half a run,
+//! so longer runs find slower leaks.
 
 use crate::measure::usage;
 use serde::Serialize;
@@ -14,19 +15,19 @@ use std::time::Duration;
 const GROWTH_MAX: f64 = 0.10;
 /// Tolerated growth in bytes, because allocators and logs grow in steps.
 const SLACK_BYTES: u64 = 32 << 20;
-/// Fewer samples show no trend.
+/// The minimum number of samples that is needed to detect a trend.
 pub const SAMPLES_MIN: usize = 6;
 
-/// What was in use at one moment.
+/// The resource usage at one point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Sample {
-    /// Since the phase's start, warm-up included.
+    /// The time since the start of the phase, including the warm-up.
     pub seconds: f64,
-    /// Steps done until then.
+    /// The number of operations completed so far.
     pub ops: u64,
     /// Resident memory of this process.
     pub rss_bytes: u64,
-    /// Bytes of all files of all nodes' logs.
+    /// The total size of all nodes' WAL files.
     pub wal_bytes: u64,
 }
 
@@ -39,7 +40,7 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// Samples the nodes in these directories, first after `warmup`.
+    /// Creates a sampler for the nodes in these directories. It takes its first sample after `warmup`.
     pub fn new(dirs: Vec<PathBuf>, every: Duration, warmup: Duration) -> Self {
         Self { dirs, every, next: warmup, samples: Vec::new() }
     }
@@ -62,7 +63,7 @@ impl Sampler {
     }
 }
 
-/// What the samples of a phase showed.
+/// The samples of a phase, and the verdict on them.
 #[derive(Clone, Debug, Serialize)]
 pub struct Soak {
     /// The samples, oldest first.
@@ -73,9 +74,9 @@ pub struct Soak {
     pub slack_bytes: u64,
     /// Growth of memory from the first half's highest sample to the second half's.
     pub rss_growth: f64,
-    /// The same for log space.
+    /// The same for WAL space.
     pub wal_growth: f64,
-    /// Whether both stayed within their bounds, and there were samples enough to tell.
+    /// Whether both stayed within the tolerance, and there were enough samples to tell.
     pub bounded: bool,
 }
 
@@ -102,7 +103,7 @@ impl Soak {
     }
 }
 
-/// Bytes of the files in a directory and those below it. Files that are removed meanwhile don't count.
+/// Returns the total size of the files under a directory. Files that are removed concurrently are skipped.
 fn bytes_below(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let bytes = entries.map(|entry| match entry.metadata() {

@@ -1,5 +1,5 @@
-//! Processor time, memory and disk reads of processes, and the benchmark's other calls into C. These make it `unsafe`,
-//! as in `allocator.rs`.
+//! Reads the CPU time, memory and disk I/O of processes, and wraps the benchmark's other libc calls. Like
+//! `allocator.rs`, this module needs `unsafe`.
 
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
@@ -7,28 +7,28 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// Processor time of all threads, in user and kernel mode.
+/// The user and kernel CPU time of all threads of this process.
 pub fn cpu_time() -> Duration {
     cpu_time_of(libc::RUSAGE_SELF)
 }
 
-/// Processor time of child processes that have ended and were waited for, and of their own children.
+/// The CPU time of the child processes that have exited and been waited for, including their own children.
 pub fn cpu_time_of_ended_children() -> Duration {
     cpu_time_of(libc::RUSAGE_CHILDREN)
 }
 
-/// Processor time of this thread.
+/// The CPU time of the current thread.
 pub fn cpu_time_of_thread() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the pointer is to a live `timespec` of ours, which the call fills.
+    // SAFETY: the pointer refers to a valid local `timespec`, which the call fills in.
     unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
 fn cpu_time_of(whom: libc::c_int) -> Duration {
-    // SAFETY: `rusage` is plain numbers, for which all zeros is a value.
+    // SAFETY: `rusage` consists of integers, so all zeros is a valid value.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
-    // SAFETY: the pointer is to a live `rusage` of ours, which the call fills.
+    // SAFETY: the pointer refers to a valid local `rusage`, which the call fills in.
     let result = unsafe { libc::getrusage(whom, &mut usage) };
     assert_eq!(result, 0, "getrusage({whom}) fails only on a bad pointer or for somebody unknown");
     of_timeval(usage.ru_utime) + of_timeval(usage.ru_stime)
@@ -40,16 +40,17 @@ fn of_timeval(time: libc::timeval) -> Duration {
     Duration::from_secs(seconds) + Duration::from_micros(micros)
 }
 
-/// Lets this thread's timers fire on time instead of up to 50 us late.
+/// Reduces this thread's timer slack, so that its timers fire on time instead of up to 50 us late.
 pub fn precise_timers() {
-    // SAFETY: takes numbers only, and concerns this thread only. A failure leaves the default.
+    // SAFETY: the call takes no pointers and only affects this thread. If it fails, the default stays in effect.
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1_000 as libc::c_ulong) };
 }
 
-/// Has the kernel kill the command's process when this thread ends, so that a killed benchmark leaves no server behind.
+/// Makes the kernel kill the command's process when this thread exits, so that a killed benchmark leaves no server
+/// behind.
 pub fn end_with_this_thread(command: &mut Command) {
     let ask = || {
-        // SAFETY: takes numbers only.
+        // SAFETY: the call takes no pointers.
         unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as libc::c_ulong) };
         Ok(())
     };
@@ -57,27 +58,27 @@ pub fn end_with_this_thread(command: &mut Command) {
     unsafe { command.pre_exec(ask) };
 }
 
-/// Bytes that this process has had fetched from a disk; 0 if the kernel doesn't tell.
+/// The bytes that this process has read from disk, or 0 if the kernel doesn't report it.
 pub fn disk_bytes() -> u64 {
     proc_number("self/io", "read_bytes:")
 }
 
-/// Bytes that this process and its ended children have sent to a disk.
+/// The bytes that this process and its exited children have written to disk.
 pub fn written_bytes() -> u64 {
     proc_number("self/io", "write_bytes:")
 }
 
-/// The system calls by which they have read.
+/// The number of read system calls that this process and its exited children have made.
 pub fn read_calls() -> u64 {
     proc_number("self/io", "syscr:")
 }
 
-/// The part of [`disk_bytes`] that this thread has asked for. It includes read-ahead that the thread didn't wait for.
+/// The current thread's share of [`disk_bytes`]. It includes read-ahead that the thread didn't wait for.
 pub fn disk_bytes_of_thread() -> u64 {
     proc_number("thread-self/io", "read_bytes:")
 }
 
-/// The files of all tables below `dir`.
+/// Lists the SSTable files under `dir`.
 pub fn table_files(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     if dir.ends_with("tables") {
@@ -87,20 +88,20 @@ pub fn table_files(dir: &Path) -> Vec<PathBuf> {
     dirs.flat_map(|entry| table_files(&entry.path())).collect()
 }
 
-/// Drops a file's synced pages from the page cache, unless the file is gone.
+/// Evicts a file's clean pages from the page cache. It does nothing if the file no longer exists.
 pub fn drop_from_page_cache(path: &Path) {
     if let Ok(file) = std::fs::File::open(path) {
-        // SAFETY: takes numbers only, and the file is open. A failure shows in `disk_bytes`.
+        // SAFETY: the call takes no pointers, and the descriptor is open. A failure would show up in `disk_bytes`.
         unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
     }
 }
 
-/// Resident memory in bytes; 0 if the kernel doesn't tell.
+/// The resident memory of this process in bytes, or 0 if the kernel doesn't report it.
 pub fn rss_bytes() -> u64 {
     status_bytes("self", "VmRSS:")
 }
 
-/// The most resident memory that a process ever had, in bytes; 0 if it is gone.
+/// The peak resident memory of a process in bytes, or 0 if it no longer exists.
 pub fn peak_rss_bytes(process: u32) -> u64 {
     status_bytes(&process.to_string(), "VmHWM:")
 }
@@ -109,7 +110,7 @@ fn status_bytes(process: &str, name: &str) -> u64 {
     proc_number(&format!("{process}/status"), name) * 1024
 }
 
-/// The number after `name` in a file below `/proc`, or 0.
+/// Returns the number that follows `name` in a file under `/proc`, or 0 if there is none.
 fn proc_number(file: &str, name: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{file}")).unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix(name));

@@ -1,7 +1,8 @@
-//! Three members of etcd under puts and linearizable gets.
+//! Measures puts and linearizable gets on a three-member etcd cluster.
 //!
-//! The distributions don't pack etcd's own benchmark, and `etcdctl check perf` limits its rate. The JSON gateway would
-//! cost etcd processor time that its users don't pay. So the calls go through a small gRPC client ([`super::grpc`]).
+//! Linux distributions don't package etcd's own benchmark tool, and `etcdctl check perf` is rate limited. The JSON
+//! gateway would cost etcd CPU time that its users normally don't pay. So the requests go through a minimal gRPC
+//! client ([`super::grpc`]).
 
 use super::grpc::Connection;
 use crate::error::BenchError;
@@ -35,6 +36,7 @@ pub fn measure(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchEr
     let mut members = (0..MEMBERS).map(start).collect::<Result<Vec<_>, _>>()?;
     let leader = await_log(&mut members, "became leader")?;
     await_log(&mut members[leader..=leader], "ready to serve client requests")?;
+
     let failed = |error| BenchError::Command { said: format!("a call to etcd has failed: {error}") };
     let mut connection = Connection::open(ports[leader]).map_err(failed)?;
     let cpu_time = || usage::cpu_time() + members.iter().map(Server::cpu_time).sum::<Duration>();
@@ -56,7 +58,8 @@ pub fn measure(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchEr
         );
         Ok(rate.with_latency(latency.p50, latency.p99))
     };
-    // Puts take the keys in turn, so that gets know which keys exist.
+
+    // Puts write the keys in sequence, so that the gets know which keys exist.
     let (mut puts, mut random) = (0, Random::new(0));
     let put = phase("put", "/etcdserverpb.KV/Put", 1, &mut || {
         puts += 1;
@@ -67,12 +70,13 @@ pub fn measure(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchEr
     Ok(vec![put, get])
 }
 
-/// The protobuf message whose field 1 is the key.
+/// Encodes a protobuf message with the key in field 1.
 fn range_request(id: u32) -> Vec<u8> {
     [&[0x0a, KEY_LEN as u8][..], &key(id)].concat()
 }
 
-/// The protobuf message whose field 1 is the key, and whose field 2 is the value. Its length is a varint.
+/// Encodes a protobuf message with the key in field 1 and the value in field 2. The value's length is a two-byte
+/// varint.
 fn put_request(id: u32) -> Vec<u8> {
     let mut value = [0; VALUE];
     fill_value(id, 1, &mut value);

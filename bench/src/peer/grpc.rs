@@ -1,6 +1,7 @@
-//! As much of gRPC over plain HTTP/2 (RFC 9113) as many small unary calls on one connection need.
+//! A minimal gRPC client over cleartext HTTP/2 (RFC 9113), for many small unary calls on one connection.
 //!
-//! The headers of answers aren't decoded. A call that fails has no message, so it shows as an answer of 0 bytes.
+//! It doesn't decode response headers. A failed call carries no message, so it appears as a response of 0 bytes.
+//! The wire formats are as follows, with sizes in bytes:
 //!
 //! ```text
 //! frame:  length 3 | type 1 | flags 1 | stream 4 | payload          message:  compressed 1 | length 4 | protobuf
@@ -18,27 +19,27 @@ const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 const WINDOW_UPDATE: u8 = 8;
-/// The flag `END_STREAM` of data and headers, and the flag `ACK` of settings and pings.
+/// The `END_STREAM` flag of data and header frames. The `ACK` flag of settings and pings has the same value.
 const END: u8 = 1;
 const END_HEADERS: u8 = 4;
 const FRAME_HEAD: usize = 9;
-/// The bytes of data that each side may send at first.
+/// HTTP/2's initial flow-control window, in bytes.
 const FIRST_WINDOW: usize = 65_535;
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A connection to a server on this machine.
 pub struct Connection {
     socket: BufReader<TcpStream>,
-    /// Frames that are sent before the next wait.
+    /// Buffered frames, which are sent before the next blocking read.
     out: Vec<u8>,
     next_stream: u32,
-    /// The calls under way, by stream: when each began, and the bytes of its answer so far.
+    /// The calls in flight by stream id, each with its start time and the response bytes received so far.
     calls: BTreeMap<u32, (Instant, usize)>,
-    /// Messages that wait for `window`, each with its stream.
+    /// Request messages that are waiting for room in `window`, each with its stream id.
     unsent: VecDeque<(u32, Vec<u8>)>,
-    /// Bytes of data that the server will still take.
+    /// The connection's flow-control window, which is how many more bytes of data the server will accept.
     window: usize,
-    /// Bytes of data that were received since the server's window was last raised.
+    /// The bytes of data received since this side last sent a window update.
     received: u32,
 }
 
@@ -60,7 +61,7 @@ impl Connection {
         self.calls.len()
     }
 
-    /// Begins a call. The method's path has less than 127 bytes.
+    /// Starts a call. The method's path must be shorter than 127 bytes.
     pub fn call(&mut self, method: &str, request: &[u8]) {
         let stream = self.next_stream;
         self.next_stream += 2;
@@ -73,18 +74,20 @@ impl Connection {
         self.calls.insert(stream, (Instant::now(), 0));
     }
 
-    /// Waits for the end of any call. Returns when it began, and the bytes of its answer.
+    /// Waits for any call to finish. Returns its start time and the size of its response.
     pub fn next_answer(&mut self) -> io::Result<(Instant, usize)> {
         loop {
             if self.socket.buffer().len() < FRAME_HEAD {
                 self.send()?;
             }
+
             let mut head = [0; FRAME_HEAD];
             self.socket.read_exact(&mut head)?;
             let [high, middle, low, kind, flags, stream @ ..] = head;
             let (len, stream) = (u32::from_be_bytes([0, high, middle, low]), u32::from_be_bytes(stream));
             let mut payload = vec![0; len as usize];
             self.socket.read_exact(&mut payload)?;
+
             match kind {
                 DATA => {
                     self.calls.entry(stream).and_modify(|call| call.1 += payload.len());
@@ -98,6 +101,8 @@ impl Connection {
                 GOAWAY => return Err(io::ErrorKind::ConnectionAborted.into()),
                 _ => {}
             }
+
+            // A response ends with its trailers, or with a reset of its stream.
             let is_last = kind == RST_STREAM || kind == HEADERS && flags & END != 0;
             if is_last && let Some(call) = self.calls.remove(&stream) {
                 return Ok(call);

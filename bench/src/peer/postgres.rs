@@ -1,5 +1,8 @@
-//! pgbench's transaction, which adds to an account, a teller and a branch, and notes that. PostgreSQL runs it as
-//! serializable, with one copy of the rows. Floe keeps three copies, and has a shard for each table.
+//! Runs pgbench's transaction on both PostgreSQL and Floe.
+//!
+//! The transaction adds an amount to an account, a teller and a branch, and inserts a history row. PostgreSQL runs
+//! it at the serializable isolation level, without replication. Floe keeps three replicas, and has one shard per
+//! table.
 
 use crate::error::BenchError;
 use crate::kills::Kills;
@@ -16,14 +19,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Instant;
 
-/// The numbers of callers, each with the names of its two columns.
+/// The numbers of callers to measure, each with the column titles for PostgreSQL and for Floe.
 const RUNS: [(usize, &str, &str); 2] = [(1, "postgres x 1", "floe x 1"), (16, "postgres x 16", "floe x 16")];
 const ACCOUNTS_PER_BRANCH: u32 = 100_000;
-/// Branches, tellers and accounts, each with its rows per branch.
+/// The tables of branches, tellers and accounts, each with its number of rows per branch.
 const BALANCES: [(Table, u32); 3] =
     [(Table(0, 100), 1), (Table(1, 100), 10), (Table(2, 100), ACCOUNTS_PER_BRANCH)];
 const HISTORY: Table = Table(3, 50);
-/// PostgreSQL refuses to run as root.
+/// The user id to switch to when running as root, which PostgreSQL refuses to do.
 const NOBODY: u32 = 65_534;
 
 pub(super) fn measure(dir: &Path, seconds: f64, accounts: u32) -> Result<Vec<Rate>, BenchError> {
@@ -35,7 +38,7 @@ pub(super) fn measure(dir: &Path, seconds: f64, accounts: u32) -> Result<Vec<Rat
 }
 
 fn postgres(dir: &Path, seconds: f64, branches: u32) -> Result<Vec<Rate>, BenchError> {
-    // Debian keeps the server's programs out of `PATH`.
+    // Debian doesn't put the server's programs in `PATH`.
     let mut prefix =
         run_to_end(dir, "pg_config --bindir").map_or(String::new(), |(it, _)| format!("{}/", it.trim()));
     let (data, port) = (dir.join("data"), free_ports(1)?[0]);
@@ -47,7 +50,8 @@ fn postgres(dir: &Path, seconds: f64, branches: u32) -> Result<Vec<Rate>, BenchE
             format!("setpriv --reuid {NOBODY} --regid {NOBODY} --clear-groups --pdeathsig keep {prefix}");
     }
     run_to_end(dir, &format!("{prefix}initdb -D data -U bench -A trust --no-sync"))?;
-    // Each run has a server of its own, because the time of its many processes is known once it has ended.
+
+    // Each run starts its own server, because the CPU time of its many processes is only available after they exit.
     let pgbench = |name: &str, options: String| {
         let before = usage::cpu_time_of_ended_children();
         let line = format!(
@@ -62,6 +66,7 @@ fn postgres(dir: &Path, seconds: f64, branches: u32) -> Result<Vec<Rate>, BenchE
         drop(server);
         Ok::<_, BenchError>((said, usage::cpu_time_of_ended_children() - before))
     };
+
     pgbench("postgres", format!("-i -q -s {branches}"))?;
     let run = |(callers, name, _)| {
         let (said, cpu) = pgbench(name, format!("-n -M prepared --max-tries 0 -c {callers} -T {seconds}"))?;
@@ -81,6 +86,7 @@ fn floe(clients: &[Client], seconds: f64, branches: u32) -> Result<Vec<Rate>, Be
         (0..count.saturating_mul(branches)).try_for_each(|id| rows.put(table, &[id.into()], [0; 4]))?;
     }
     rows.flush()?;
+
     for (callers, _, name) in RUNS {
         let (began, cpu, first) = (Instant::now(), usage::cpu_time(), serial.get());
         let caller = async |client: &Client| {
@@ -99,6 +105,8 @@ fn floe(clients: &[Client], seconds: f64, branches: u32) -> Result<Vec<Rate>, Be
             usage::cpu_time() - cpu,
         )?);
     }
+
+    // The balances in each table must add up to the total of the history.
     let booked = sum(&HISTORY.read(&clients[0], &[])?, &[], 0);
     for (table, _) in BALANCES {
         if sum(&table.read(&clients[0], &[])?, &[], 0) != booked {

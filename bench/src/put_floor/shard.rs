@@ -1,5 +1,7 @@
-//! The floor's state machine. Rows are appended to a list, and each 2,048 of them get a hash index, by which a reader
-//! could find them. A flush sorts them and merges them into a table in memory.
+//! The state machine of `put-floor`, which imitates the work of a memtable.
+//!
+//! Rows are appended to a list. Every 2,048 rows get a hash index, which a reader could use to find them. A flush
+//! sorts the rows, and merges them into a sorted table in memory.
 
 use crate::load::workload::{KEY_LEN, key, mix};
 
@@ -7,7 +9,7 @@ pub const KEYS: u32 = 100_000;
 pub const SHARDS: usize = 48;
 const VALUE: usize = 128;
 pub const ROW: usize = KEY_LEN + VALUE;
-/// A shard is flushed after about 4 MiB of Floe's log entries, which have 244 bytes each.
+/// A shard is flushed after as many rows as would fill about 4 MiB of Floe's Raft log, at 244 bytes per entry.
 const FLUSH_ROWS: usize = (4 << 20) / 244;
 const CHUNK_ROWS: usize = 2048;
 
@@ -16,7 +18,7 @@ pub type Row = [u8; ROW];
 /// A key, its version and its value.
 pub type Stored = (u128, u64, [u8; VALUE]);
 
-/// The key of this number, in a form that is cheap to compare.
+/// Returns the key with this id as an integer, which is cheap to compare.
 pub fn key_number(id: u32) -> u128 {
     u128::from_be_bytes(key(id))
 }
@@ -33,15 +35,18 @@ pub struct Shard {
     /// Key and version of each row since the last flush.
     heads: Vec<(u128, u64)>,
     values: Vec<[u8; VALUE]>,
-    /// Open addressing, at most half full. A place holds half a hash, and a row's number plus one; 0 = free.
+    /// One hash index per chunk of rows, with open addressing and a load factor of at most one half. A slot holds
+    /// half of the hash and the row's index plus one, or 0 if it is empty.
     chunks: Vec<Vec<(u32, u32)>>,
-    /// What was flushed, in order.
+    /// The flushed rows, sorted by key.
     table: Vec<Stored>,
 }
 
 impl Shard {
-    /// A shard in the steady state: all keys are in its table, and its memory was touched. Each shard has gone another
-    /// part of the way to its next flush, so that any few seconds see their share of flushes.
+    /// Creates a shard in its steady state, with all keys in its table and its memory already paged in.
+    ///
+    /// Each shard starts at a different distance from its next flush, so that even a short run includes a
+    /// representative number of flushes.
     pub fn warm(shard: usize) -> Self {
         let keys = (0..KEYS).map(key_number).filter(|&key| shard_of(key) == shard);
         let mut table = Vec::from_iter(keys.map(|key| (key, 0, [0; VALUE])));
@@ -72,7 +77,7 @@ impl Shard {
         }
     }
 
-    /// Indexes the rows that no chunk has yet.
+    /// Builds the hash index for the rows that don't have one yet.
     fn index_chunk(&mut self) {
         let mut places = vec![(0, 0); 2 * CHUNK_ROWS];
         for (row, &(key, _)) in self.heads.iter().enumerate().skip(self.chunks.len() * CHUNK_ROWS) {
@@ -91,10 +96,11 @@ impl Shard {
     fn flush(&mut self) {
         self.index_chunk();
         let rows = self.chunks.drain(..).flatten().filter_map(|place| place.1.checked_sub(1));
-        // The inverted number puts the newest row of a key first.
+        // Inverting the row's index sorts the newest row of each key first, which is the one that `dedup` keeps.
         let mut rows = Vec::from_iter(rows.map(|row| (self.heads[row as usize].0, !row)));
         rows.sort_unstable();
         rows.dedup_by_key(|row| row.0);
+
         let mut old = std::mem::take(&mut self.table).into_iter().peekable();
         self.table.reserve(old.len());
         for (key, inverted) in rows {
@@ -108,7 +114,7 @@ impl Shard {
         self.values.clear();
     }
 
-    /// The newest row of each key, in order.
+    /// Returns the newest row of each key, sorted by key.
     pub fn into_rows(mut self) -> Vec<Stored> {
         self.flush();
         self.table

@@ -1,25 +1,27 @@
-//! Whether two sets of runs differ by more than their noise: Student's t-test on the logarithms of a figure.
+//! Tests whether two sets of runs differ significantly, using Student's t-test on the logarithms of a metric.
 
-/// The two-sided 95 % bound of Student's t, by degrees of freedom. Those in between take the more careful one.
+/// The two-sided 95 % critical values of Student's t, by degrees of freedom. Between two entries, the larger and
+/// more conservative value is used.
 const T_95: [(usize, f64); 9] =
     [(2, 4.30), (3, 3.18), (4, 2.78), (5, 2.57), (6, 2.45), (8, 2.31), (10, 2.23), (15, 2.13), (30, 2.04)];
-/// So many runs of both sides together show the noise. Both sides are taken to be equally noisy.
+/// The minimum total number of runs on both sides that is needed to estimate the noise. Both sides are assumed to
+/// have the same variance.
 pub const RUNS_MIN: usize = T_95[0].0 + 2;
 
-/// A figure before and after.
+/// The change in a metric between two sets of runs.
 #[derive(Clone, Copy, Debug, serde::Serialize)]
 pub struct Change {
     /// The geometric mean of the runs before.
     pub before: f64,
     /// The geometric mean of the runs after.
     pub after: f64,
-    /// Chance makes one mean exceed the other by more than this part in one of twenty cases. `None` with fewer than
-    /// [`RUNS_MIN`] runs.
+    /// The relative difference between the means that chance alone exceeds in 5 % of cases. It is `None` with fewer
+    /// than [`RUNS_MIN`] runs.
     pub noise: Option<f64>,
 }
 
 impl Change {
-    /// Compares two sets of values above 0. Neither is empty.
+    /// Compares two non-empty sets of positive values.
     pub fn between(before: &[f64], after: &[f64]) -> Self {
         let [(mean_a, squares_a), (mean_b, squares_b)] = [before, after].map(|runs| {
             let mean = runs.iter().map(|run| run.ln()).sum::<f64>() / runs.len() as f64;
@@ -34,13 +36,13 @@ impl Change {
         Self { before: mean_a.exp(), after: mean_b.exp(), noise }
     }
 
-    /// Whether one mean exceeds the other by more than the part `noise`.
+    /// Whether one mean exceeds the other by more than the fraction `noise`.
     pub fn exceeds(&self, noise: f64) -> bool {
         // Means of equal values may differ by rounding.
         (self.after / self.before).ln().abs() > noise.ln_1p() + 1e-9
     }
 
-    /// The change as text: "+12.3 %".
+    /// Formats the change as a percentage, such as "+12.3 %".
     pub fn percent(&self) -> String {
         format!("{:+.1} %", 100.0 * (self.after / self.before - 1.0))
     }

@@ -1,4 +1,4 @@
-//! `--html`: one page that needs no other file and no script.
+//! The output of `--html`, which is one self-contained page without scripts.
 
 use super::{Head, plot};
 use crate::error::BenchError;
@@ -15,7 +15,7 @@ tr:first-child { font-weight: bold }
 figcaption { text-align: center }
 svg { max-width: 100%; height: auto }";
 
-/// The plots of a run so far.
+/// An HTML page under construction.
 #[derive(Default)]
 pub struct Page {
     sections: String,
@@ -32,7 +32,7 @@ impl Page {
         self.add(name, &figures);
     }
 
-    /// Adds a heading, and below it figures: each a caption and its SVG.
+    /// Adds a heading followed by plots, each of which is a caption and an SVG image.
     pub fn add(&mut self, heading: &str, figures: &[(&str, String)]) {
         self.sections += &format!("<h2>{}</h2>\n", escape(heading));
         for (caption, svg) in figures {
@@ -40,19 +40,19 @@ impl Page {
         }
     }
 
-    /// Adds a table, whose first row is its head.
+    /// Adds a table whose first row is the heading.
     pub fn add_table(&mut self, rows: &[Vec<String>]) {
         let cell = |text: &String| format!("<td>{}", escape(text));
         let row = |cells: &Vec<String>| format!("<tr>{}\n", String::from_iter(cells.iter().map(cell)));
         self.sections += &format!("<table>\n{}</table>\n", String::from_iter(rows.iter().map(row)));
     }
 
-    /// Adds all that another page has.
+    /// Appends the contents of another page.
     pub fn append(&mut self, other: &Page) {
         self.sections += &other.sections;
     }
 
-    /// Writes the page, if a file is named. `text` is what the run has printed as its result.
+    /// Writes the page, if a path is given. `text` is the summary that the run printed to the terminal.
     pub fn write(&self, head: &Head, text: &str, path: Option<&Path>) -> Result<(), BenchError> {
         let Some(path) = path else { return Ok(()) };
         let Head { benchmark, machine, commit, command, .. } = head;
@@ -72,7 +72,7 @@ impl Page {
     }
 }
 
-/// Makes text safe between tags.
+/// Escapes text for use as the content of an HTML element.
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;")
 }

@@ -1,4 +1,4 @@
-//! The plots of a page, as SVG.
+//! Draws the SVG plots for HTML reports.
 
 use crate::load::phase::Point;
 use crate::measure::parts::Parts;
@@ -6,11 +6,11 @@ use crate::text::{micros, whole};
 use hdrhistogram::Histogram;
 use plotters::prelude::*;
 
-/// Three plots of this size fit beside each other.
+/// The size of a plot. Three of them fit side by side.
 const SIZE: (u32, u32) = (425, 280);
 const FONT: (&str, u32) = ("sans-serif", 14);
 const INK: RGBColor = RGBColor(31, 105, 170);
-/// Percentiles are drawn up to so many nines: 99.99.
+/// Percentiles are drawn up to this many nines, which is p99.99.
 const NINES_MAX: u32 = 4;
 
 type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;
@@ -31,7 +31,7 @@ fn axis(values: impl Iterator<Item = f64>) -> std::ops::Range<f64> {
     0.0..1.05 * values.fold(0.01, f64::max)
 }
 
-/// Operations per second over time.
+/// Plots operations per second over time.
 pub fn throughput(timeline: &[Point]) -> String {
     let points = || timeline.iter().map(|point| (point.seconds, point.ops_per_second));
     svg(SIZE, |builder| {
@@ -44,7 +44,7 @@ pub fn throughput(timeline: &[Point]) -> String {
     })
 }
 
-/// A figure for each count of `what`, on a logarithmic axis. `label` writes a value.
+/// Plots a metric against the number of `what`, which is on a logarithmic axis. `label` formats a value.
 pub fn by_count(what: &str, points: &[(u32, f64)], label: impl Fn(f64) -> String) -> String {
     let mut points: Vec<_> = points.iter().map(|&(count, value)| (f64::from(count).log10(), value)).collect();
     points.sort_by(|a, b| a.0.total_cmp(&b.0));
@@ -62,7 +62,7 @@ pub fn by_count(what: &str, points: &[(u32, f64)], label: impl Fn(f64) -> String
     })
 }
 
-/// A wide plot over time, with named moments. `label` writes a value.
+/// Draws a wide plot over time, with a labeled vertical line at each of `marks`. `label` formats a value.
 pub fn marked(points: &[(f64, f64)], marks: &[(f64, &str)], label: impl Fn(f64) -> String) -> String {
     svg((3 * SIZE.0, SIZE.1), |builder| {
         let top = 1.1 * axis(points.iter().map(|at| at.1)).end;
@@ -81,7 +81,7 @@ pub fn marked(points: &[(f64, f64)], marks: &[(f64, &str)], label: impl Fn(f64) 
     })
 }
 
-/// Latency by percentile, of a histogram of nanoseconds. Both axes are logarithmic.
+/// Plots latency by percentile from a histogram of nanoseconds. Both axes are logarithmic.
 pub fn percentiles(nanos: &Histogram<u64>) -> String {
     let quantile = |nines: f64| 1.0 - 0.1f64.powf(nines);
     let at = |nines: f64| (nanos.value_at_quantile(quantile(nines)) as f64 / 1e3).max(0.1).log10();
@@ -100,7 +100,7 @@ pub fn percentiles(nanos: &Histogram<u64>) -> String {
     })
 }
 
-/// A bar for each part's processor time.
+/// Draws a bar chart of CPU time by kind of thread.
 pub fn parts(parts: &Parts) -> String {
     let total = parts.values().sum::<f64>().max(1e-9);
     svg(SIZE, |builder| {
@@ -126,7 +126,7 @@ pub fn parts(parts: &Parts) -> String {
     })
 }
 
-/// A bar for each named median, with a line from the lowest to the highest value. `label` writes a value.
+/// Draws a bar for each median, with a line from the minimum to the maximum. `label` formats a value.
 pub fn ranges(bars: &[(String, [f64; 3])], label: impl Fn(f64) -> String) -> String {
     svg((3 * SIZE.0 / 2, 60 + 44 * bars.len() as u32), |builder| {
         builder.y_label_area_size(15);
@@ -145,7 +145,8 @@ pub fn ranges(bars: &[(String, [f64; 3])], label: impl Fn(f64) -> String) -> Str
     })
 }
 
-/// Trials as dots of throughput and p99 in microseconds. The dots of the front are joined, and numbered from 1.
+/// Draws a scatter plot of tuning trials, with throughput against p99 latency in microseconds. The points of the
+/// Pareto front are connected, and numbered from 1.
 pub fn front(all: &[(f64, f64)], defaults: &[(f64, f64)], front: &[(f64, f64)]) -> String {
     svg((2 * SIZE.0, 3 * SIZE.1 / 2), |builder| {
         let mut chart =
@@ -162,7 +163,7 @@ pub fn front(all: &[(f64, f64)], defaults: &[(f64, f64)], front: &[(f64, f64)]) 
     })
 }
 
-/// An axis that reaches a little beyond values above 0 on both sides.
+/// Returns an axis range that covers the values, which must be positive, with a margin on both sides.
 pub fn span(values: impl Iterator<Item = f64> + Clone) -> std::ops::Range<f64> {
     0.95 * values.clone().fold(f64::MAX, f64::min)..1.05 * values.fold(0.0, f64::max)
 }

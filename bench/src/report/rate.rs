@@ -1,4 +1,5 @@
-//! The report of work that isn't Floe's. Its phases have the field names of `cluster`, so both fit one table.
+//! The report format for other systems and for `put-floor`. Its phases use the same field names as those of
+//! `cluster`, so that both can appear in one table.
 
 use super::{Head, write_json};
 use crate::error::BenchError;
@@ -7,12 +8,12 @@ use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
 
-/// How fast one kind of operation went.
+/// The throughput and latency of one kind of operation.
 #[derive(Serialize)]
 pub struct Rate {
     workload: &'static str,
     ops_per_second: f64,
-    /// Counts the processor time of servers and clients.
+    /// This counts the CPU time of both servers and clients.
     ops_per_cpu_second: f64,
     latency_us: Option<Percentiles>,
 }
@@ -24,7 +25,7 @@ struct Percentiles {
 }
 
 impl Rate {
-    /// `ops` operations took so many seconds, and so much processor time.
+    /// Computes the rates from an operation count, the elapsed time and the CPU time. Fails if `ops` is 0.
     pub fn new(workload: &'static str, ops: f64, seconds: f64, cpu: Duration) -> Result<Self, BenchError> {
         if ops == 0.0 {
             return Err(BenchError::NothingDone { seconds });
@@ -39,7 +40,7 @@ impl Rate {
     }
 }
 
-/// Prints the rates as a table, and writes them as JSON if a file is named. `version` is that of a peer.
+/// Prints the rates as a table, and writes them as JSON if a path is given. `version` identifies the other system.
 pub fn report(
     head: Head,
     version: Option<&str>,

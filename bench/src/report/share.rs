@@ -1,4 +1,5 @@
-//! [`Share`]: what one load machine has done in a phase, in a form that can be added to that of others.
+//! A [`Share`] holds one load machine's raw results for a phase, which `floe-bench sum` combines with those of
+//! other machines.
 
 use crate::load::phase::Outcome;
 use serde::{Deserialize, Serialize};
@@ -6,10 +7,10 @@ use std::time::UNIX_EPOCH;
 
 #[derive(Serialize, Deserialize)]
 pub struct Share {
-    /// In seconds since 1970.
+    /// The start of the measured window, in seconds since the Unix epoch.
     pub began_at: f64,
     pub nodes_cpu_seconds: f64,
-    /// Nanoseconds, and how many operations took so long.
+    /// The latency histogram, as pairs of a latency in nanoseconds and a count.
     pub latencies: Vec<(u64, u64)>,
 }
 

@@ -1,4 +1,4 @@
-//! The figures of a phase, and their table.
+//! Collects the metrics of each phase of `floe-bench store`, and formats them as a table.
 
 use std::fmt;
 use std::fs::File;
@@ -17,19 +17,19 @@ use crate::text::{table_row, whole};
 
 const WARMED_BYTES_MAX: u64 = 4 << 30;
 
-/// A table that two shards share counts once.
+/// Returns the total size of these SSTables. A file that is hard-linked into several shards counts once.
 pub fn bytes_of(tables: &[PathBuf]) -> u64 {
     tables.iter().flat_map(|file| file.metadata()).map(|file| file.len() / file.nlink().max(1)).sum()
 }
 
-/// What is known of both engines.
+/// The metrics that are available for both engines.
 #[derive(Default, Serialize)]
 pub struct Figures {
     pub ops_per_second: f64,
     pub ops_per_cpu_second: f64,
-    /// Bytes that went to the disk per byte of the keys and values that were put, the log included.
+    /// The bytes written to disk, including the WAL, per byte of the keys and values that were put.
     pub write_amplification: Option<f64>,
-    /// System calls that read.
+    /// Read system calls per operation.
     pub reads_per_op: Option<f64>,
     pub table_bytes: u64,
 }
@@ -53,8 +53,10 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// A phase that reads begins with its tables in the page cache, unless they are too large. Otherwise the engine
-    /// whose turn was longer ago might find fewer of them there.
+    /// Starts measuring a phase.
+    ///
+    /// Before a read phase, this loads the SSTables into the page cache unless they are too large. Otherwise the
+    /// engine that ran less recently would be at a disadvantage.
     pub fn start(phase: Phase, tables: &[PathBuf]) -> Self {
         if !phase.puts() && bytes_of(tables) <= WARMED_BYTES_MAX {
             tables.iter().flat_map(File::open).for_each(|mut file| _ = io::copy(&mut file, &mut io::sink()));
@@ -88,19 +90,21 @@ impl Meter {
     }
 }
 
+/// The metrics of a phase on Floe, including those that RocksDB's side doesn't have.
 #[derive(Default, Serialize)]
 pub struct OfFloe {
     #[serde(flatten)]
     pub common: Figures,
     pub timeline: Vec<Point>,
     pub worst_second: Option<f64>,
-    /// How long tables went on changing after the last call.
+    /// How long the SSTables kept changing after the last request.
     pub settle_seconds: f64,
-    /// The most in any second.
+    /// The highest resident memory, sampled once per second.
     pub rss_bytes: u64,
     pub runs_max: u64,
-    /// Puts that were refused and made again, and reads that brought something wrong.
+    /// The number of puts that were rejected as busy and retried.
     pub busy: u64,
+    /// The number of reads that returned a wrong result.
     pub wrong: u64,
 }
 
@@ -110,7 +114,7 @@ pub struct Compared {
     #[serde(flatten)]
     floe: OfFloe,
     rocksdb: Option<Figures>,
-    /// Floe over RocksDB, per CPU second.
+    /// Floe's operations per CPU second, divided by RocksDB's.
     ratio: Option<f64>,
 }
 
@@ -148,7 +152,7 @@ const OF_FLOE: [(&str, Cell<OfFloe>); 6] = [
     ("wrong reads", |it| Some(it.wrong.to_string())),
 ];
 
-/// A column for each phase.
+/// Formats the results as a table with one column per phase.
 pub fn text_of(phases: &[Compared]) -> String {
     let row = |name: &str, cell: &dyn Fn(&Compared) -> Option<String>| match phases
         .iter()

@@ -1,4 +1,4 @@
-//! Floe's side: one node in this process, and what is measured around each phase.
+//! Floe's side of `floe-bench store`. It runs the phases on one embedded node, and measures them.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
@@ -21,8 +21,9 @@ use crate::text::whole;
 const SECOND: Duration = Duration::from_secs(1);
 /// The longest wait for compaction.
 const SETTLE_MAX: Duration = Duration::from_secs(600);
-/// So long no table may change. A node merges what it has deleted, and larger tables when it is idle, only after some
-/// seconds.
+/// How long the SSTables must stay unchanged before compaction counts as finished. The longer wait is used after a
+/// range delete or with more than `SMALL_BYTES` of data, because the node starts those compactions only after
+/// several seconds.
 const QUIET: [Duration; 2] = [SECOND, Duration::from_secs(13)];
 const SMALL_BYTES: u64 = 8 << 20;
 
@@ -59,6 +60,7 @@ impl<'a> Node<'a> {
         let Store::Lsm(settings) = engine.settings().config.store else {
             return Err(failed("this benchmark needs store.kind=lsm"));
         };
+
         let client = engine.client();
         for (_, range) in client.admin().shards() {
             client.get_blocking([&range.start[..], &[0]].concat()).map_err(failed)?;
@@ -69,10 +71,12 @@ impl<'a> Node<'a> {
             "Floe",
             client.admin().shards().len()
         );
-        // Shards split by size, as in a cluster. Splits by load gain nothing on one node.
+
+        // Let shards split by size, as in a cluster. Splitting by load would gain nothing on a single node.
         let mut policy = client.admin().status().wait()?.policy;
         (policy.split_bytes, policy.split_load) = (floe::Policy::new(policy.balance, 1).split_bytes, 0);
         client.admin().set_policy(policy).wait()?;
+
         let payload = options.payload as usize;
         let fitting =
             (settings.write_buffer_bytes.min(128 << 20) as usize / 8 / (KEY_BYTES + payload)).clamp(1, 1024);
@@ -90,17 +94,20 @@ impl<'a> Node<'a> {
             Workload { client: self.engine.client(), rows: &self.rows, window: self.window, tally };
         let (meter, begun, options, (running, ended)) =
             (Meter::start(phase, &usage::table_files(&self.dir)), Instant::now(), self.options, channel());
+
         let (mut figures, outcome) = thread::scope(|scope| {
             let caller = scope.spawn(move || (workload.run(phase, options), drop(running)).0);
             (self.watch(phase, tally, &ended, &progress), caller.join().expect("the caller doesn't panic"))
         });
         outcome.map_err(|error| failed(format!("{}: {error}", phase.name())))?;
         let (seconds, ops) = (begun.elapsed().as_secs_f64(), tally.done.load(Relaxed) as f64);
+
         if phase.puts() || phase == Phase::DeleteHalf {
             figures.settle_seconds = self
                 .settle(QUIET[usize::from(!phase.puts() || self.table_bytes() > SMALL_BYTES)], &progress)
                 .as_secs_f64();
         }
+
         figures.common = meter.stop(phase, options, ops, seconds, self.table_bytes());
         (figures.busy, figures.wrong) = (tally.busy.load(Relaxed), tally.wrong.load(Relaxed));
         self.wrong += figures.wrong;
@@ -108,7 +115,7 @@ impl<'a> Node<'a> {
         Ok(figures)
     }
 
-    /// Takes a sample each second, until the caller has ended.
+    /// Samples the throughput and memory every second until the caller has finished.
     fn watch(&self, phase: Phase, tally: &Tally, ended: &Receiver<()>, progress: &Progress) -> OfFloe {
         let (mut figures, begun, mut before) = (OfFloe::default(), Instant::now(), (0.0, 0.0));
         let length = match phase {
@@ -134,7 +141,8 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Waits until the tables have stayed as they are for some time. Returns when they changed last.
+    /// Waits until the SSTables have been unchanged for `quiet`, with no compaction backlog. Returns the time until
+    /// their last change.
     fn settle(&self, quiet: Duration, progress: &Progress) -> Duration {
         let (begun, mut changed, mut before) = (Instant::now(), Duration::ZERO, self.table_bytes());
         while begun.elapsed() < SETTLE_MAX.min(changed + quiet) {
@@ -162,7 +170,7 @@ impl<'a> Node<'a> {
         bytes_of(&usage::table_files(&self.dir))
     }
 
-    /// Returns whether all reads were right.
+    /// Shuts the node down, and returns whether all reads were correct.
     pub fn close(self) -> bool {
         self.engine.shutdown();
         self.wrong == 0

@@ -1,4 +1,4 @@
-//! RocksDB's side: one run of `db_bench` for each phase.
+//! RocksDB's side of `floe-bench store`. It runs `db_bench` once for each phase.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ pub struct RocksDb<'a> {
 }
 
 impl<'a> RocksDb<'a> {
-    /// `None` = it isn't installed.
+    /// Returns `None` if `db_bench` is not installed.
     pub fn find(dir: &'a Path, options: &'a StoreOptions, floe: &Node) -> Result<Option<Self>, BenchError> {
         let version = match run_to_end(dir, "db_bench --version") {
             Err(BenchError::NotInstalled { .. }) => {
@@ -29,7 +29,7 @@ impl<'a> RocksDb<'a> {
         Ok(Some(Self { dir, options, cache_bytes: floe.settings.cache_bytes, batch: floe.window, version }))
     }
 
-    /// `None` = it has no such phase.
+    /// Runs a phase. Returns `None` if `db_bench` has no equivalent.
     pub fn measure(&self, phase: Phase) -> Option<Result<Figures, BenchError>> {
         let &StoreOptions { rows, payload, seconds, overwrite_seconds, .. } = self.options;
         let (name, more, seconds) = match phase {
@@ -71,7 +71,8 @@ impl<'a> RocksDb<'a> {
             ..meter.stop(phase, self.options, ops, seconds, bytes_of(&self.tables()))
         };
         if phase.puts() {
-            // Its next start flushes what is in its log, and may compact. No phase pays for that.
+            // When RocksDB is next opened, it flushes its WAL and may compact. Trigger that now, so that it isn't
+            // charged to the next phase.
             run_to_end(self.dir, &format!("{line} --use_existing_db=1 --benchmarks=waitforcompaction"))?;
             figures.table_bytes = bytes_of(&self.tables());
         }

@@ -1,12 +1,14 @@
-//! Keys and values like those of `db_bench`. A row's value follows from its number, so every read is checked.
+//! Generates keys and values like those of `db_bench`. A value is a function of its row number, so every read can
+//! be verified.
 
 use std::hash::{BuildHasher, RandomState};
 
 pub const KEY_BYTES: usize = 16;
-/// Values are cut from pieces of this length, whose second half repeats the first.
+/// Values are built from pieces of this length. The second half of each piece repeats the first, so values compress
+/// to about half their size.
 const PIECE_BYTES: usize = 100;
 const PIECES: usize = 10_000;
-/// The fraction of the golden ratio. It is odd, so multiplying by it permutes.
+/// 2^64 divided by the golden ratio. It is odd, so multiplying by it is a permutation.
 const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
 fn mixed(number: u64) -> u64 {
@@ -34,14 +36,14 @@ impl Rows {
         &self.pieces[mixed(row) as usize % PIECES * PIECE_BYTES..][..self.value_bytes]
     }
 
-    /// Each row once, in a random order.
+    /// Yields every row number once, in a pseudorandom order.
     pub fn shuffled(&self) -> impl Iterator<Item = u64> {
         let mask = self.count.next_power_of_two() - 1;
         let permute = move |it: u64, _| (it ^ it >> (mask.count_ones() / 2 + 1)).wrapping_mul(GOLDEN) & mask;
         (0..=mask).map(move |number| (0..3).fold(number, permute)).filter(|row| *row < self.count)
     }
 
-    /// Rows without end, and others with each call.
+    /// Yields random row numbers without end. Each call gives a different sequence.
     pub fn drawn(&self) -> impl Iterator<Item = u64> {
         (RandomState::new().hash_one(0) / 2..).map(|number| mixed(number) % self.count)
     }

@@ -1,4 +1,4 @@
-//! What the one caller does in each phase.
+//! The operations that the single calling thread of `floe-bench store` performs in each phase.
 
 use std::collections::VecDeque;
 use std::sync::atomic::AtomicU64;
@@ -10,11 +10,12 @@ use floe::{Client, Error, WriteError};
 use super::rows::{Rows, key};
 use super::{Phase, StoreOptions};
 
-/// The pause after a put was refused as busy, and how long that may go on.
+/// The pause after a put is rejected as busy.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
+/// The phase fails if puts are rejected for this long without any success.
 const BUSY_MAX: Duration = Duration::from_secs(120);
 
-/// Only the caller writes these.
+/// The caller's counters. Only its thread writes them, so they need no atomic read-modify-write.
 #[derive(Default)]
 pub struct Tally {
     pub done: AtomicU64,
@@ -76,7 +77,7 @@ impl Workload<'_> {
             .map(|it| it.0)
     }
 
-    /// Returns whether the rows are the right ones.
+    /// Scans up to `limit` rows starting at `first`, and returns whether they are the expected ones.
     fn scan(&self, first: u64, limit: u64, on_row: impl Fn()) -> Result<bool, Error> {
         let (mut next, mut are_right) = (first, true);
         for row in self.client.scan_range(key(first)..).limit(limit as usize) {
@@ -88,6 +89,7 @@ impl Workload<'_> {
         Ok(are_right && next == self.rows.count.min(first + limit))
     }
 
+    /// Writes the rows with up to `window` puts in flight, and retries those that are rejected as busy.
     fn put(&self, rows: impl Iterator<Item = u64>) -> Result<(), Error> {
         let begin = |row, pauses| (row, pauses, self.client.put(key(row), self.rows.value(row)));
         let (mut rows, mut pauses, mut stalled) = (rows.fuse(), 0_u64, Duration::ZERO);
@@ -96,7 +98,7 @@ impl Workload<'_> {
             let next = match call.wait() {
                 Err(WriteError::Busy { .. }) if stalled < BUSY_MAX => {
                     count(&self.tally.busy, true);
-                    // One pause serves all that were under way together.
+                    // Pause only once for all puts that were in flight together.
                     if pauses_before == pauses {
                         std::thread::sleep(BUSY_PAUSE);
                         (pauses, stalled) = (pauses + 1, stalled + BUSY_PAUSE);

@@ -1,4 +1,4 @@
-//! TPC-C's tables, their first rows, and the conditions that they must keep.
+//! TPC-C's tables, their initial rows, and their consistency conditions.
 
 use crate::load::workload::Random;
 use crate::progress::Progress;
@@ -7,7 +7,8 @@ use floe::{Client, Error};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-// Each comment names the key, and then the columns. w is a warehouse, d a district, c a customer and o an order.
+// Each comment lists the table's key, and then its columns after a colon. w is a warehouse, d a district, c a
+// customer and o an order.
 pub const BY_NAME: Table = Table(0, 0); // w d name c
 pub const CUSTOMER: Table = Table(1, 655); // w d c: balance, paid, payments, deliveries
 pub const DISTRICT: Table = Table(2, 95); // w d: takings, next order
@@ -21,10 +22,10 @@ pub const STOCK: Table = Table(9, 306); // w item: quantity, sold, orders, remot
 pub const WAREHOUSE: Table = Table(10, 89); // w: takings
 
 pub const DISTRICTS: i64 = 10;
-/// What each customer has paid at the start, in cents.
+/// The amount that each customer has paid initially, in cents.
 const FIRST_PAYMENT: i64 = 1_000;
 
-/// The specification's NURand, from 1 to `high`.
+/// The specification's non-uniform random function NURand. It returns a number from 1 to `high`.
 pub fn skewed(random: &mut Random, mask: i64, high: i64) -> i64 {
     ((random.between(0, mask) | random.between(1, high)) + 123) % high + 1
 }
@@ -34,11 +35,12 @@ pub fn skewed(random: &mut Random, mask: i64, high: i64) -> i64 {
 pub struct Size {
     pub warehouses: i64,
     pub items: i64,
-    /// Per district. Each has one order at the start.
+    /// The number of customers per district. Each initially has one order.
     pub customers: i64,
 }
 
-/// What commits have done: from the acknowledged ones alone to those whose outcome is unknown, too.
+/// The possible numbers of committed orders, payments and deliveries. Each range starts at the acknowledged ones,
+/// and extends to include those whose outcome is unknown.
 pub struct Booked {
     pub orders: RangeInclusive<i64>,
     pub payments: RangeInclusive<i64>,
@@ -74,7 +76,7 @@ impl Size {
     }
 
     fn fill_order(self, [w, d, o]: [i64; 3], rows: &mut Filler, random: &mut Random) -> Result<(), Error> {
-        // The factor is prime, so each customer comes once.
+        // 1009 is prime, so this is a permutation that gives each customer one order.
         let (c, lines, is_delivered) =
             (o * 1009 % self.customers + 1, random.between(5, 15), o <= self.first_delivered());
         let name = if c <= self.names() { c } else { skewed(random, 255, self.names()) };
@@ -94,19 +96,24 @@ impl Size {
         if is_delivered { Ok(()) } else { rows.put(NEW_ORDER, &[w, d, o], [0; 4]) }
     }
 
-    /// The conditions of the specification's clause 3.3.2 that don't hold; 11 allows for deliveries. Two are added. By
-    /// 13 each acknowledged commit is there once, and by 14 the stock has sold what was ordered.
+    /// Returns the numbers of the consistency conditions that are violated.
+    ///
+    /// Conditions 1 to 12 are those of clause 3.3.2 of the specification, with 11 adjusted to allow for deliveries.
+    /// Two more are added: 13 requires that each acknowledged commit was applied exactly once, and 14 that the
+    /// stock sold equals the quantity ordered.
     pub fn broken_conditions(self, client: &Client, booked: &Booked) -> Result<BTreeSet<u8>, Error> {
         let mut broken = BTreeSet::new();
         let mut check = |number: u8, holds: bool| broken.extend((!holds).then_some(number));
         let (history, districts) = (HISTORY.read(client, &[])?, DISTRICT.read(client, &[])?);
         let (mut paid, mut all_orders, mut all_open, mut unsold) = (BTreeMap::<_, i64>::new(), 0, 0, 0);
         history.values().for_each(|row| *paid.entry(&row[1..]).or_default() += row[0]);
+
         for (id, [takings, ..]) in WAREHOUSE.read(client, &[])? {
             check(1, takings == sum(&districts, &id, 0));
             check(8, takings == sum(&history, &id, 0));
             unsold -= sum(&STOCK.read(client, &id)?, &id, 1);
         }
+
         for (id, &[takings, next, ..]) in &districts {
             let (orders, open, lines) =
                 (ORDER.read(client, id)?, NEW_ORDER.read(client, id)?, LINE.read(client, id)?);
@@ -132,6 +139,7 @@ impl Size {
             }
             (all_orders, all_open) = (all_orders + orders.len() as i64, all_open + open.len() as i64);
         }
+
         let [first, delivered] =
             [self.customers, self.first_delivered()].map(|it| it * self.warehouses * DISTRICTS);
         check(11, booked.delivered.contains(&(all_orders - all_open - delivered)));

@@ -1,4 +1,4 @@
-//! TPC-C's five transactions. They read in parallel where they can, and write their hottest key first.
+//! TPC-C's five transactions. They batch their reads where possible, and write their most contended key first.
 
 use super::schema::*;
 use crate::load::workload::Random;
@@ -17,10 +17,10 @@ pub enum Kind {
     StockLevel,
 }
 
-/// Why an attempt ends early.
+/// The reason why an attempt ended early.
 #[derive(Debug, thiserror::Error)]
 pub enum Stop {
-    /// One order in a hundred names an unknown item, and is rolled back.
+    /// One percent of the new orders contain an unknown item, and are rolled back.
     #[error("no such item")]
     NoSuchItem,
     #[error("WRONG: a row is missing")]
@@ -29,23 +29,23 @@ pub enum Stop {
     Floe(#[from] TransactError),
 }
 
-/// What a terminal has typed. All attempts get the same.
+/// The input of one transaction. Retries use the same input.
 pub struct Input {
     pub kind: Kind,
     w: i64,
     d: i64,
     c: i64,
-    /// The customer's last name, if it goes by that.
+    /// The customer's last name, if the customer is selected by name.
     name: Option<i64>,
-    /// The warehouse and the district of a customer who pays.
+    /// The warehouse and district of the paying customer.
     payer: [i64; 2],
     amount: i64,
-    /// Item, supplying warehouse and quantity.
+    /// The order lines, each with an item, a supplying warehouse and a quantity.
     lines: Vec<[i64; 3]>,
     serial: i64,
 }
 
-/// One attempt, in terms of tables.
+/// Wraps one attempt's transaction with helpers that access tables.
 struct Tables(Transaction);
 
 impl Tables {
@@ -65,7 +65,7 @@ impl Tables {
         self.0.put(table.key(id), table.value(id, columns));
     }
 
-    /// Adds to a row's columns, and returns the former ones.
+    /// Adds `by` to a row's columns, and returns their previous values.
     async fn raise(&self, table: Table, id: &[i64], by: Columns) -> Result<Columns, Stop> {
         let row = self.get(table, id).await?;
         self.put(table, id, std::array::from_fn(|at| row[at] + by[at]));
@@ -74,7 +74,7 @@ impl Tables {
 }
 
 impl Input {
-    /// The next input of a terminal at warehouse `w`. No two have the same `serial`.
+    /// Generates a random input for a terminal at warehouse `w`. `serial` must be unique.
     pub fn draw(size: Size, w: i64, serial: i64, random: &mut Random) -> Self {
         let kind = match random.below(100) {
             0..45 => Kind::NewOrder,
@@ -104,7 +104,8 @@ impl Input {
         }
     }
 
-    /// Returns how many orders or payments it books, or how many rows it reports.
+    /// Runs one attempt. Returns the number of orders, payments or deliveries that it made, or for a read-only
+    /// transaction the number of rows that it reports.
     pub async fn attempt(&self, transaction: Transaction) -> Result<i64, Stop> {
         let tx = &Tables(transaction);
         match self.kind {
@@ -187,7 +188,7 @@ impl Input {
             as i64)
     }
 
-    /// The customer's key. Of those with one name, the middle one is meant.
+    /// Returns the customer's key. When several customers have the requested last name, it selects the middle one.
     async fn customer(&self, tx: &Tables, [w, d]: [i64; 2]) -> Result<[i64; 3], Stop> {
         let Some(name) = self.name else { return Ok([w, d, self.c]) };
         let namesakes = tx.scan(BY_NAME.under(&[w, d, name])).await?;

@@ -1,22 +1,23 @@
-//! Shows a search: the front, each knob's effect, and the duel.
+//! Presents the results of a search: the Pareto front, the effect of each setting, and the final comparison (the
+//! *duel*).
 //!
-//! The front is made of the trials that no other trial beats in both throughput and p99.
+//! The Pareto front consists of the trials that no other trial beats in both throughput and p99 latency.
 
 use super::knobs::describe;
 use super::search::{Found, Trial, effect, effect_nearby, merit, with};
 use crate::report::plot;
 use crate::text::{micros, table_row, whole};
 
-/// Characters in a line of the plot.
+/// The width of the text plot, in characters.
 const COLUMNS: usize = 64;
-/// Lines of the plot.
+/// The height of the text plot, in lines.
 const ROWS: usize = 14;
 
 fn dot(trial: &Trial) -> (f64, f64) {
     (trial.figures.ops_per_second, trial.figures.p99_us)
 }
 
-/// The front, from the highest throughput to the lowest p99.
+/// Returns the Pareto front, ordered from the highest throughput to the lowest p99.
 fn front(trials: &[Trial]) -> Vec<&Trial> {
     let mut front: Vec<_> = trials.iter().collect();
     front.sort_by(|a, b| dot(b).0.total_cmp(&dot(a).0).then(dot(a).1.total_cmp(&dot(b).1)));
@@ -24,7 +25,7 @@ fn front(trials: &[Trial]) -> Vec<&Trial> {
     front
 }
 
-/// The dots of all trials, of the defaults, and of the front.
+/// Returns the points of all trials, of the trials with default settings, and of the Pareto front.
 fn dots(found: &Found) -> [Vec<(f64, f64)>; 3] {
     let defaults = found.sweep.iter().filter(|trial| trial.changes.is_empty());
     [
@@ -34,13 +35,13 @@ fn dots(found: &Found) -> [Vec<(f64, f64)>; 3] {
     ]
 }
 
-/// The plot for a page.
+/// Draws the trials for the HTML page.
 pub fn plot_as_svg(found: &Found) -> String {
     let [all, defaults, front] = dots(found);
     plot::front(&all, &defaults, &front)
 }
 
-/// The plot for a terminal.
+/// Draws the trials for the terminal.
 pub fn plot_as_text(found: &Found) -> String {
     let [all, defaults, front] = dots(found);
     let (rates, times) = (plot::span(all.iter().map(|at| at.0)), plot::span(all.iter().map(|at| at.1)));
@@ -62,7 +63,7 @@ pub fn plot_as_text(found: &Found) -> String {
     text + &format!("{0:10} +{0:-<COLUMNS$}\n{0:12}{low:<half$}{high:>half$} ops/s\n", "")
 }
 
-/// The tables and the verdict.
+/// Formats the tables and the recommendation.
 pub fn text(found: &Found) -> String {
     let mut text = format!("front{:>12}{:>12}  settings\n", "ops/s", "p99");
     for (number, Trial { changes, figures }) in (1..).zip(front(&found.sweep)) {
@@ -72,7 +73,7 @@ pub fn text(found: &Found) -> String {
     format!("{text}\n{}\n{}Recommended: {}\n", knobs(found), duel(found), describe(&found.recommended))
 }
 
-/// Each change alone against the defaults, the best one first.
+/// Formats a table that compares each individual change with the defaults, best first.
 fn knobs(found: &Found) -> String {
     let Found { sweep, goal, untried, .. } = found;
     let mut alone: Vec<_> = sweep.iter().filter(|trial| trial.changes.len() == 1).collect();

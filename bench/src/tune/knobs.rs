@@ -1,12 +1,13 @@
-//! The settings that are swept, and their values. All of them can change while a node runs.
+//! The settings that `tune` tries, and their candidate values. All of them can be changed at runtime.
 
 use floe::{ConfigError, Settings};
 
 /// A setting's name and a value for it.
 pub type Assignment = (&'static str, &'static str);
 
-/// The knobs that are most likely to matter come first: a short sweep doesn't get to the last ones. No election
-/// timeout is longer than the default upper one, because a healthy cluster can't show what that would cost.
+/// The settings and their values. Those that are most likely to matter come first, because a short run doesn't
+/// reach the last ones. No election timeout exceeds the default maximum, because a healthy cluster cannot show the
+/// cost of a slower failover.
 const KNOBS: [(&str, &[&str]); 13] = [
     ("wal.frames_in_flight", &["1", "2", "4", "8"]),
     ("wal.frame_gap", &["0s", "4ms"]),
@@ -23,7 +24,7 @@ const KNOBS: [(&str, &[&str]); 13] = [
     ("election_timeout_min", &["225ms"]),
 ];
 
-/// The changes that are worth a trial: valid ones, to another value, of settings that aren't `fixed`.
+/// Returns the changes to try. It skips those that are invalid, equal the default, or affect a setting in `fixed`.
 pub fn candidates(defaults: &Settings, fixed: &[(String, String)]) -> Vec<Assignment> {
     let is_free = |name| fixed.iter().all(|(other, _)| other != name);
     let differs = |name, settings: Settings| settings.get(name).ok() != defaults.get(name).ok();
@@ -38,14 +39,14 @@ fn all() -> impl Iterator<Item = Assignment> {
     KNOBS.into_iter().flat_map(|(name, values)| values.iter().map(move |value| (name, *value)))
 }
 
-/// The defaults with these changes.
+/// Applies the changes to the defaults, and validates the result.
 pub fn changed(defaults: &Settings, changes: &[Assignment]) -> Result<Settings, ConfigError> {
     let mut settings = defaults.clone();
     changes.iter().try_for_each(|(name, value)| settings.set(name, value))?;
     settings.validate().map(|()| settings)
 }
 
-/// Changes in the form that `--set` and `floe tune set` take.
+/// Formats changes in the syntax of `--set` and `floe tune set`.
 pub fn describe(changes: &[Assignment]) -> String {
     let texts: Vec<_> =
         changes.iter().map(|(name, value)| format!("{name}={}", value.replace(' ', ""))).collect();

@@ -1,4 +1,5 @@
-//! The configuration file that `tune` writes. Apart from the recommended changes, it must not alter a node.
+//! Generates the configuration file that `tune` writes. Using the file must not change anything about a node other
+//! than the recommended settings.
 
 use super::knobs::{self, Assignment};
 use crate::error::BenchError;
@@ -6,8 +7,8 @@ use crate::setup::Setup;
 use floe::Settings;
 use floe::config_file::explain_settings;
 
-/// The file after a run on the benchmark's own nodes. Their small fixed budgets would shrink the cache of a real node,
-/// so the file leaves these at "auto", as `floe config` does.
+/// Generates the file after a run on the benchmark's own nodes. Their small, fixed memory budgets would shrink the
+/// cache of a real node, so the file leaves those at "auto", as `floe config` does.
 pub fn for_new_node(setup: &Setup, changes: &[Assignment]) -> Result<String, BenchError> {
     let mut settings = setup.settings()?;
     settings.set_auto_budgets();
@@ -17,7 +18,8 @@ pub fn for_new_node(setup: &Setup, changes: &[Assignment]) -> Result<String, Ben
     text(&settings, changes, "")
 }
 
-/// The file after a run on a cluster: all settings of its first node, and a list of where the other nodes differ.
+/// Generates the file after a run on an existing cluster. It has all settings of the first node, and comments that
+/// list how the other nodes differ.
 pub fn for_running_nodes(nodes: &[Settings], changes: &[Assignment]) -> Result<String, BenchError> {
     let (first, others) = nodes.split_first().expect("a visited cluster has a node that is up");
     let mut notes = format!("# All other values are those that node {} ran with.\n", first.config.node.0);

@@ -1,9 +1,9 @@
-//! Which trials are made in the given time, and which settings win.
+//! Schedules the trials within the time budget, and picks the winning settings.
 //!
-//! 1. The sweep tries each change alone. Trials of the defaults in between show the noise.
-//! 2. The best changes are tried together.
-//! 3. The best of many trials is partly luck. So it meets the defaults in a duel of new trials, in turns. It is
-//!    recommended only if it wins them by more than their noise.
+//! 1. The *sweep* tries each change on its own. Trials of the defaults are interleaved to measure the noise.
+//! 2. The best changes are tried in combination.
+//! 3. The best of many noisy trials is partly lucky. So that *challenger* is measured again in a *duel*, in which
+//!    it alternates with the defaults. It is recommended only if it wins by more than the noise.
 
 use super::knobs::Assignment;
 use crate::error::BenchError;
@@ -11,18 +11,20 @@ use crate::report::change::Change;
 use clap::ValueEnum;
 use serde::Serialize;
 
-/// The defaults are measured before every so many changes.
+/// The defaults are measured again after this many changes.
 const DEFAULTS_EVERY: usize = 4;
-/// The best two changes are tried together, then the best three, up to so many.
+/// The best two changes are tried together, then the best three, and so on up to this number.
 const COMBINED_MAX: usize = 4;
-/// Whose turn it is in the duel; true is the challenger's. A steady drift of the machine favours neither side.
+/// The order of the trials in the duel, where true means the challenger. This order cancels out a steady drift in
+/// the machine's speed.
 const DUEL: [bool; 8] = [false, true, true, false, true, false, false, true];
-/// Time is divided into slots. The warm-up and each trial of the duel get so many, other trials one.
+/// The time budget is divided into slots. The warm-up and each trial of the duel get this many slots, and other
+/// trials get one.
 const LONG: usize = 2;
-/// No trial is shorter; changes are left out instead.
+/// The minimum length of a trial. If time is short, changes are skipped instead.
 const SECONDS_MIN: f64 = 0.2;
 
-/// Measures the defaults with these changes for so many seconds.
+/// A function that runs a trial with the given changes to the defaults, for the given number of seconds.
 pub type Measure<'a> = dyn FnMut(&[Assignment], f64) -> Result<Figures, BenchError> + 'a;
 
 /// What `tune` looks for.
@@ -37,16 +39,16 @@ pub enum Goal {
     Balanced,
 }
 
-/// What a trial showed.
+/// The results of a trial.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Figures {
-    /// The throughput; above 0.
+    /// The throughput, which is always positive.
     pub ops_per_second: f64,
-    /// The 99th percentile of latency; above 0.
+    /// The p99 latency, which is always positive.
     pub p99_us: f64,
-    /// Elections and unknown outcomes.
+    /// The number of elections plus the number of writes with an unknown outcome.
     pub troubles: u64,
-    /// The trial's whole time, with its verification.
+    /// The total duration of the trial, including its verification.
     pub seconds: f64,
 }
 
@@ -66,7 +68,7 @@ impl Figures {
 pub struct Trial {
     /// How the settings differed from the defaults.
     pub changes: Vec<Assignment>,
-    /// The trial's figures.
+    /// The trial's results.
     #[serde(flatten)]
     pub figures: Figures,
 }
@@ -82,20 +84,20 @@ pub struct Found {
     pub untried: Vec<Assignment>,
     /// The best changes of the sweep.
     pub challenger: Vec<Assignment>,
-    /// The trials of the duel; none without a challenger.
+    /// The trials of the duel. It is empty if there was no challenger.
     pub duel: Vec<Trial>,
-    /// The challenger if it has won; else no change.
+    /// The challenger if it won the duel, and otherwise empty.
     pub recommended: Vec<Assignment>,
 }
 
-/// How a figure of the trials with `changes` differs from that of the trials of the defaults.
+/// Compares a metric between the trials with `changes` and the trials of the defaults.
 pub fn effect(trials: &[Trial], changes: &[Assignment], figure: impl Fn(&Figures) -> f64) -> Change {
     let [before, after] = [&[], changes].map(|side| with(trials, side).map(&figure).collect::<Vec<_>>());
     Change::between(&before, &after)
 }
 
-/// Like [`effect`], but against the two trials of the defaults around the trial, because machines drift. The noise is
-/// still that of all trials of the defaults.
+/// Like [`effect`], but the baseline is only the nearest trial of the defaults on either side, to compensate for
+/// drift. The noise is still estimated from all trials of the defaults.
 pub fn effect_nearby(sweep: &[Trial], changes: &[Assignment], figure: impl Fn(&Figures) -> f64) -> Change {
     let (earlier, later) = sweep.split_at(sweep.iter().take_while(|trial| trial.changes != changes).count());
     let around = with(earlier, &[]).last().into_iter().chain(with(later, &[]).next());
@@ -103,23 +105,23 @@ pub fn effect_nearby(sweep: &[Trial], changes: &[Assignment], figure: impl Fn(&F
     Change { noise: overall.noise, ..Change::between(&around, &[overall.after]) }
 }
 
-/// A trial's score as a multiple of that of the defaults around it.
+/// Returns a trial's score relative to the nearest trials of the defaults.
 pub fn merit(sweep: &[Trial], trial: &Trial, goal: Goal) -> f64 {
     let change = effect_nearby(sweep, &trial.changes, |figures| figures.score(goal));
     change.after / change.before
 }
 
-/// The figures of the trials that had exactly these changes.
+/// Iterates over the results of the trials that had exactly these changes.
 pub fn with<'a>(trials: &'a [Trial], changes: &'a [Assignment]) -> impl Iterator<Item = &'a Figures> {
     trials.iter().filter(move |trial| trial.changes == changes).map(|trial| &trial.figures)
 }
 
-/// Divides the time that is left among the trials that are left.
+/// Divides the remaining time among the remaining trials.
 struct Budget<'a, 'b> {
     measure: &'a mut Measure<'b>,
     seconds: f64,
     slots: usize,
-    /// How much longer than its load the last trial took.
+    /// The seconds that the last trial took beyond its requested length.
     overhead: f64,
 }
 
@@ -139,7 +141,8 @@ impl Budget<'_, '_> {
     }
 }
 
-/// Searches for `seconds`. The first change and the duel are measured even if that takes longer.
+/// Runs the search for about `seconds`. The first change and the duel are always measured, even if that takes
+/// longer.
 pub fn run(
     goal: Goal,
     candidates: &[Assignment],
@@ -148,7 +151,8 @@ pub fn run(
 ) -> Result<Found, BenchError> {
     let of_sweep = candidates.len() + candidates.len().div_ceil(DEFAULTS_EVERY) + COMBINED_MAX;
     let mut budget = Budget { measure, seconds, slots: of_sweep + LONG * (1 + DUEL.len()), overhead: 0.0 };
-    // A new cluster has nothing to flush yet, so its first trial doesn't count.
+
+    // Discard the first trial, because a new cluster has nothing to flush yet.
     budget.trial(&[], LONG)?;
     let (mut sweep, mut untried) = (Vec::new(), Vec::new());
     for (number, &change) in candidates.iter().enumerate() {
@@ -162,12 +166,14 @@ pub fn run(
         sweep.push(budget.trial(&[change], 1)?);
     }
     sweep.push(budget.trial(&[], 1)?);
+
     let gainers = gainers(&sweep, goal);
     for count in 2..=gainers.len().min(COMBINED_MAX) {
         if budget.has_room() {
             sweep.push(budget.trial(&gainers[..count], 1)?);
         }
     }
+
     let challenger = ranked(&sweep, goal).first().map(|best| best.changes.clone()).unwrap_or_default();
     let mut found = Found { goal, sweep, untried, challenger, duel: Vec::new(), recommended: Vec::new() };
     if !found.challenger.is_empty() {
@@ -176,7 +182,7 @@ pub fn run(
     Ok(found)
 }
 
-/// The trials that beat the defaults without any trouble, the best one first.
+/// Returns the trials that beat the defaults and had no elections or unknown outcomes, best first.
 fn ranked(sweep: &[Trial], goal: Goal) -> Vec<&Trial> {
     let mut trials: Vec<_> = sweep.iter().filter(|trial| !trial.changes.is_empty()).collect();
     trials.retain(|trial| trial.figures.troubles == 0 && merit(sweep, trial, goal) > 1.0);
@@ -184,7 +190,7 @@ fn ranked(sweep: &[Trial], goal: Goal) -> Vec<&Trial> {
     trials
 }
 
-/// The best value of each knob that gained, the best knob first.
+/// Returns the best value of each setting that beat the defaults, best first.
 fn gainers(sweep: &[Trial], goal: Goal) -> Vec<Assignment> {
     let mut seen = std::collections::BTreeSet::new();
     ranked(sweep, goal).iter().map(|trial| trial.changes[0]).filter(|(name, _)| seen.insert(*name)).collect()
@@ -211,7 +217,7 @@ mod tests {
     const CANDIDATES: [Assignment; 5] =
         [("wide", "1"), ("deep", "1"), ("quick", "1"), ("rash", "1"), ("lucky", "1")];
 
-    /// Searches on a made-up machine with 4 % of noise. Returns the time spent as well.
+    /// Runs a search on a simulated machine with 4 % noise. It also returns the time spent.
     fn search(goal: Goal, candidates: &[Assignment], seconds: f64) -> (Found, f64) {
         let (mut count, mut spent, mut luck) = (0, 0.0, 3.0);
         let found = run(goal, candidates, seconds, &mut |changes, seconds| {

@@ -1,11 +1,13 @@
-//! [`Timeouts`] that fit a cluster's network and disks. No trial can find them, since nothing fails in one.
+//! Derives [`Timeouts`] from a cluster's network and disk latencies. Trials cannot find good timeouts, because no
+//! node fails during a trial.
 
 use serde::Serialize;
 
 pub const NAMES: [&str; 2] = ["election_timeout_min", "heartbeat_interval"];
-/// The default. Below it, a busy processor looks like a dead node.
+/// The lowest election timeout to recommend, which is the default. Below it, a busy CPU looks like a dead node.
 const LEAST_MS: f64 = 150.0;
-/// An election takes two round trips and two syncs. Elections collide unless they are short beside the timeout.
+/// An election takes two round trips and two syncs. The timeout must be several times that long, or elections will
+/// collide.
 const ROUND_TRIPS: f64 = 10.0;
 const SLOW_SYNCS: f64 = 4.0;
 

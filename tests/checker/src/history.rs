@@ -35,11 +35,11 @@ use std::time::{Duration, Instant};
 /// The data type that the store under test claims to implement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Model {
-    /// A register, or one register per `:key`, which is initially nil. It supports `:read`, `:write 3` and `:cas [3
-    /// 4]`.
+    /// A register, or one register per `:key`, which is initially nil.
+    /// It supports `:read`, `:write 3` and `:cas [3 4]`.
     Register,
-    /// A map of strings with `:get`, `:put` and `:append`. An event has either `:key` and `:value`, or `:value
-    /// ["key" "value"]`.
+    /// A map of strings with `:get`, `:put` and `:append`.
+    /// An event has either `:key` and `:value`, or `:value ["key" "value"]`.
     Map,
 }
 

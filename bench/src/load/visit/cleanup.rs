@@ -1,4 +1,4 @@
-//! [`Footprint`]: everything that a benchmark changes in a running cluster, and how to undo it.
+//! A [`Footprint`] records everything that a benchmark changes in an existing cluster, and can undo it.
 
 use super::{ASK_LIMIT, SET_UP_LIMIT, shards};
 use floe::remote::Connector;
@@ -12,26 +12,29 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const MERGES_AT_ONCE: usize = 32;
-/// How long writes that were in flight when the benchmark stopped get to arrive, and the pause between two polls.
+/// How long to wait for writes that were still in flight when the benchmark stopped. It is also the polling
+/// interval.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// The former values of settings, by a node's address and the setting's name.
+/// The original values of changed settings, by node address and setting name.
 pub(super) type FormerSettings = BTreeMap<String, BTreeMap<String, String>>;
 
-/// Each change is recorded here before it is made. Undoing a change that never happened is harmless.
+/// The changes that a benchmark has made to a cluster. Each one is recorded before it is made, which is safe
+/// because undoing a change that never happened is harmless.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Footprint {
-    /// The prefix of all the benchmark's rows and shard boundaries. It was empty, and contains a random number.
+    /// The prefix of all of the benchmark's rows and shard boundaries. It contains a random number, and was empty
+    /// at the start.
     pub prefix: String,
     /// The number of shards that the prefix is split into.
     pub shards: u32,
-    /// The rows and their shards stay, on request or as evidence of a wrong value.
+    /// Whether to keep the rows and their shards, either on request or as evidence of a wrong value.
     pub keeps_rows: bool,
     pub settings: FormerSettings,
 }
 
 impl Footprint {
-    /// Undoes as much as possible, and prints what is left.
+    /// Undoes as much as possible, and prints a warning for whatever remains.
     pub fn undo(&self, connector: &Connector, client: Result<Client, String>) {
         let mut left = self.restore_settings(connector);
         let removed = match client {
@@ -42,7 +45,7 @@ impl Footprint {
         if let Err(why) = &removed {
             left.push(format!("the cleanup is incomplete: {why}"));
         }
-        // Printing comes last and may fail, because the terminal may be gone or a pipe may be full.
+        // Print last and ignore errors, because the terminal may be gone or a pipe may be full.
         let mut stderr = std::io::stderr();
         for warning in left {
             _ = writeln!(stderr, "{:>14}  {warning}", "WARNING");
@@ -53,7 +56,7 @@ impl Footprint {
         }
     }
 
-    /// Returns a warning for each node that failed.
+    /// Restores the original settings, and returns a warning for each node on which that failed.
     fn restore_settings(&self, connector: &Connector) -> Vec<String> {
         let mut warnings = Vec::new();
         for (address, former) in self.settings.iter().filter(|(_, former)| !former.is_empty()) {
@@ -67,24 +70,28 @@ impl Footprint {
         warnings
     }
 
+    /// Deletes the benchmark's rows, and merges its shards.
     fn remove(&self, client: &Client, warnings: &mut Vec<String>) -> Result<(), Box<dyn Error>> {
         let range = KeyRange::prefix(self.prefix.clone().into());
         delete_rows(client, &range)?;
-        // A split that was ordered before the benchmark stopped would bring its boundary back after the merges.
+
+        // Wait for pending splits, because one that finishes after the merges would leave a boundary behind.
         let began = Instant::now();
         let mut status = client.admin().status().wait()?;
         while status.splits_pending > 0 && began.elapsed() < SET_UP_LIMIT {
             thread::sleep(PAUSE);
             status = client.admin().status().wait()?;
         }
-        // The listing includes automatic splits, but may lag behind the most recent ones of the benchmark itself.
+
+        // The listing includes automatic splits, but it may lag behind the benchmark's own, so add those too.
         let starts = client.admin().shards().into_iter().map(|(_, shard)| shard.start);
         let mut boundaries = BTreeSet::from_iter(starts.filter(|key| range.contains(key)));
         boundaries.extend(shards::boundaries(&self.prefix, self.shards).into_iter().map(Bytes::from));
         if boundaries.is_empty() {
             return Ok(());
         }
-        // A merge would finish the cluster's upgrade, which is for the operator to decide.
+
+        // A merge would finalize the cluster's upgrade, which is the operator's decision.
         if status.version < ClusterVersion::V0_4 {
             let count = boundaries.len();
             warnings.push(format!("{count} boundaries stay, because merges need `floe upgrade finish`"));
@@ -94,6 +101,7 @@ impl Footprint {
     }
 }
 
+/// Deletes the range repeatedly until it stays empty, because late writes may still arrive.
 fn delete_rows(client: &Client, range: &KeyRange) -> Result<(), Box<dyn Error>> {
     let began = Instant::now();
     while began.elapsed() < SET_UP_LIMIT {
@@ -106,16 +114,19 @@ fn delete_rows(client: &Client, range: &KeyRange) -> Result<(), Box<dyn Error>> 
     Err("rows keep arriving below the prefix".into())
 }
 
-/// Removes the boundaries in rounds. A shard takes part in one merge at a time, so a round takes every other one.
+/// Removes the boundaries in rounds. A shard can only take part in one merge at a time, so each round removes every
+/// second boundary.
 fn merge_all(
     client: &Client,
     mut boundaries: BTreeSet<Bytes>,
     warnings: &mut Vec<String>,
 ) -> Result<(), ClusterError> {
-    // A boundary that can't be removed now, or a killed cleanup, then leaves the merge to the cluster.
+    // First mark the boundaries as automatic. If a merge fails or the cleanup is killed, the cluster can then merge
+    // the shards later on its own.
     for keys in Vec::from_iter(boundaries.iter().map(|key| key.to_vec())).chunks(shards::AT_ONCE) {
         client.make_automatic(keys).wait()?;
     }
+
     let merge = |key: &Bytes| client.admin().merge_blocking(key);
     while !boundaries.is_empty() {
         let round = Vec::from_iter(boundaries.iter().step_by(2).take(MERGES_AT_ONCE).cloned());

@@ -1,13 +1,14 @@
-//! [`Janitor`]: a second process that cleans up the cluster if the benchmark doesn't reach its end.
+//! The [`Janitor`] is a second process that cleans up the cluster if the benchmark does not finish.
 //!
-//! The benchmark can't do that itself. SIGKILL or a crash gives it no chance, and after Ctrl-C its callers would keep
-//! writing while it deletes. So it starts `floe-bench janitor`, and sends it the [`Footprint`] over a pipe before each
-//! change. The kernel closes that pipe however the benchmark ends, and the janitor then undoes the last footprint.
+//! The benchmark cannot do this itself. SIGKILL or a crash gives it no chance, and after Ctrl-C its callers would
+//! keep writing while it deletes. So it starts `floe-bench janitor`, and sends it the [`Footprint`] over a pipe
+//! before each change. The kernel closes that pipe however the benchmark ends, and the janitor then undoes the last
+//! footprint that it received.
 //!
-//! | the benchmark | who cleans up |
+//! | if the benchmark | the cleanup is done by |
 //! |---|---|
-//! | finishes, or fails with an error | the benchmark itself, which then dismisses the janitor |
-//! | gets SIGINT or SIGTERM | the janitor; the benchmark replaces itself with a process that only waits for it |
+//! | finishes, or fails with an error | the benchmark itself, which then kills the janitor |
+//! | gets SIGINT or SIGTERM | the janitor, while the benchmark replaces itself with a process that waits for it |
 //! | is killed, or crashes | the janitor, in the background |
 
 use super::cleanup::Footprint;
@@ -24,14 +25,14 @@ use std::sync::Arc;
 
 const EXIT_INTERRUPTED: i32 = 130;
 
-/// One line on the pipe.
+/// A message to the janitor, which is sent as one line of JSON.
 #[derive(Serialize, Deserialize)]
 struct Orders {
     cluster: Endpoints,
     footprint: Footprint,
 }
 
-/// The benchmark's handle of its janitor. Dropping it dismisses the janitor.
+/// The benchmark's handle to the janitor process. Dropping it kills the janitor.
 pub(super) struct Janitor {
     process: Child,
     cluster: Endpoints,
@@ -41,20 +42,21 @@ pub(super) struct Janitor {
 }
 
 impl Janitor {
-    /// Starts the process, and a thread that hands over to it when one of `signals` arrives.
+    /// Starts the janitor process, and a thread that hands the cleanup over to it when one of `signals` arrives.
     pub fn start(cluster: &Endpoints, signals: StopSignals) -> io::Result<Self> {
         let program = std::env::current_exe()?;
         let mut command = Command::new(&program);
-        // In a process group of its own, it isn't hit by signals that a shell sends to the whole job.
+        // A separate process group protects the janitor from signals that a shell sends to the whole job.
         command.arg("janitor").process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn()?;
         let until_done: ChildStdout = process.stdout.take().expect("it is piped");
+
         let change_lock = Arc::new(Mutex::new(()));
         let janitor = Self { process, cluster: cluster.clone(), change_lock: change_lock.clone() };
         std::thread::Builder::new().name("bench-signals".into()).spawn(move || {
             if signals.wait().is_ok() {
                 let _no_changes = change_lock.lock();
-                // `exec` ends all callers and closes the janitor's pipe. If it fails, exiting does the same.
+                // `exec` stops all callers and closes the janitor's pipe. If it fails, exiting has the same effect.
                 _ = Command::new(program).arg("await-janitor").stdin(until_done).exec();
                 std::process::exit(EXIT_INTERRUPTED);
             }
@@ -62,7 +64,7 @@ impl Janitor {
         Ok(janitor)
     }
 
-    /// Tells the janitor what to undo from now on.
+    /// Sends the janitor the current footprint, which replaces the previous one.
     pub fn record(&self, footprint: &Footprint) -> Result<(), BenchError> {
         let orders = Orders { cluster: self.cluster.clone(), footprint: footprint.clone() };
         let line = serde_json::to_string(&orders).map_err(failed)? + "\n";
@@ -79,12 +81,13 @@ impl Drop for Janitor {
     }
 }
 
-/// The janitor's process: waits until the benchmark is gone, and cleans up.
+/// The janitor's main function. It waits until the benchmark has gone, and then cleans up.
 pub fn run() -> Result<bool, BenchError> {
     // A service manager signals all processes of a unit, but this one has to outlive the benchmark.
     StopSignals::block().map_err(failed)?;
     ignore_hangup();
-    // The last line is incomplete if the benchmark died while writing it. That change was never made.
+    // If the benchmark died while writing a line, that line doesn't parse. Skipping it is safe, because the change
+    // that it announces was never made.
     let lines = io::stdin().lock().lines().map_while(Result::ok);
     if let Some(Orders { cluster, footprint }) =
         lines.filter_map(|line| serde_json::from_str(&line).ok()).last()
@@ -96,14 +99,15 @@ pub fn run() -> Result<bool, BenchError> {
     Ok(true)
 }
 
-/// What an interrupted benchmark turns into. Its standard input ends when the janitor exits.
+/// The main function of the process that replaces an interrupted benchmark. Its standard input is the janitor's
+/// standard output, so it reaches EOF when the janitor exits.
 pub fn await_end() -> Result<bool, BenchError> {
     let signals = StopSignals::block().map_err(failed)?;
     std::thread::spawn(|| {
         _ = io::copy(&mut io::stdin(), &mut io::sink());
         std::process::exit(EXIT_INTERRUPTED);
     });
-    // On its own thread, because standard error may be a full pipe.
+    // Print from another thread, because standard error may be a full pipe.
     std::thread::spawn(|| {
         writeln!(
             io::stderr(),

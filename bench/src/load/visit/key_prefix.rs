@@ -1,8 +1,9 @@
-//! Chooses the prefix below which a benchmark writes.
+//! Chooses the key prefix under which a benchmark writes in an existing cluster.
 //!
-//! When the benchmark splits its prefix, its last shard also gets the cluster's own rows from there to the end of the
-//! original shard. A merge can only absorb a small shard, so with many such rows the last boundary would be permanent,
-//! and the application's batches across it would fail. The prefix must therefore lie near the end of a shard.
+//! When the benchmark splits its prefix, its last shard also receives the application's rows from the prefix to the
+//! end of the original shard. A merge can only absorb a small shard. If there are many such rows, the last boundary
+//! could never be removed, and the application's batches across it would fail. The prefix must therefore be near
+//! the end of a shard.
 
 use super::{failed, warn};
 use crate::error::BenchError;
@@ -10,12 +11,15 @@ use crate::options::Endpoints;
 use floe::{Client, ClusterStatus, ClusterVersion, KeyRange, ReadError};
 use std::hash::{BuildHasher, RandomState};
 
-/// Tried in turn unless `--prefix` is given. The second sorts after all keys that begin with a letter or a digit.
+/// These are tried in order unless `--prefix` is given. The second sorts after all keys that start with a letter or
+/// a digit.
 const DEFAULT_PREFIXES: [&str; 2] = ["floe-bench/", "~floe-bench/"];
-/// Half of what a merge can absorb, because sizes are estimates and the rows may grow during the run.
+/// The most data that may follow the prefix in its shard. This is half of what a merge can absorb, because sizes
+/// are estimates and the data may grow during the run.
 const ROWS_BEHIND_BYTES_MAX: u64 = 4 << 20;
 
-/// Returns an empty prefix whose boundaries can be removed afterwards, or fails unless the user accepts that they stay.
+/// Returns an unused prefix whose shard boundaries can be removed afterwards. If they can't be, it fails, unless
+/// there is only one shard or `--leave-boundaries` was given.
 pub(super) fn choose_prefix(
     client: &Client,
     status: &ClusterStatus,
@@ -32,6 +36,7 @@ pub(super) fn choose_prefix(
             break;
         }
     }
+
     let obstacle = if status.version < ClusterVersion::V0_4 {
         Some("merges need `floe upgrade finish`")
     } else if suitable.is_none() {
@@ -51,6 +56,7 @@ pub(super) fn choose_prefix(
         Some(why) => warn(format!("if the benchmark's prefix is split, a boundary will stay, because {why}")),
         None => {}
     }
+
     let prefix = suitable.unwrap_or(&candidates[0]);
     if client.scan_prefix(prefix).limit(1).into_iter().next().transpose().map_err(failed)?.is_some() {
         return Err(failed(format!("the prefix {prefix} has rows already: run again")));
@@ -63,7 +69,8 @@ fn has_few_rows_behind(client: &Client, prefix: &str) -> Result<bool, ReadError>
     let shard = admin.shards().into_iter().find(|(_, range)| range.contains(prefix.as_bytes()));
     let end = shard.map(|(_, range)| range.end).unwrap_or_default();
     match admin.size_of_blocking(KeyRange { start: prefix.to_owned().into(), end }) {
-        // A role that is limited to a prefix can't see other rows. It can't merge either, so the run won't split.
+        // A role that is limited to a prefix can't see other rows. It can't merge either, so the run won't split
+        // anything.
         Err(ReadError::Denied(_)) => Ok(true),
         size => Ok(size?.bytes <= ROWS_BEHIND_BYTES_MAX),
     }

@@ -1,4 +1,4 @@
-//! Divides a benchmark's prefix into shards, as a new cluster divides all keys.
+//! Splits a benchmark's prefix evenly into shards, just as a new cluster pre-splits the whole key space.
 
 use super::{SET_UP_LIMIT, warn};
 use crate::load::prefix;
@@ -7,10 +7,10 @@ use floe::{Client, ClusterError, NodeId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Boundaries that are asked for at a time.
+/// The maximum number of boundaries in one request.
 pub(super) const AT_ONCE: usize = 256;
 
-/// The keys at which a prefix is split into so many shards.
+/// Returns the keys at which to split the prefix into `shards` shards.
 pub(super) fn boundaries(prefix: &str, shards: u32) -> Vec<Vec<u8>> {
     if shards == 1 {
         return Vec::new();
@@ -19,7 +19,8 @@ pub(super) fn boundaries(prefix: &str, shards: u32) -> Vec<Vec<u8>> {
     (0..shards).map(|shard| [prefix.as_bytes(), &suffix(shard)].concat()).collect()
 }
 
-/// Fails if the client could split but not merge, like a role that is limited to a prefix. It changes nothing.
+/// Fails if the client's role could split shards but not merge them again, as with a role that is limited to a
+/// prefix. The check changes nothing in the cluster.
 pub(super) fn check_role(client: &Client, shards: u32) -> Result<(), ClusterError> {
     if shards == 1 {
         return Ok(());
@@ -27,7 +28,7 @@ pub(super) fn check_role(client: &Client, shards: u32) -> Result<(), ClusterErro
     client.make_automatic(&[]).wait().inspect_err(|_| warn("--shards 1 needs no split"))
 }
 
-/// Returns when the shards and their leaders have spread.
+/// Splits the prefix, waits for the replicas to be rebalanced, and spreads the leaders over the nodes.
 pub(super) fn prepare(client: &Client, shards: u32, nodes: usize) -> Result<(), ClusterError> {
     if shards == 1 {
         return Ok(());
@@ -38,6 +39,7 @@ pub(super) fn prepare(client: &Client, shards: u32, nodes: usize) -> Result<(), 
         admin.split_all_blocking(some).inspect_err(|_| warn("--shards 1 needs no split"))?;
         client.make_automatic(some).wait()?;
     }
+
     let began = Instant::now();
     while let status = admin.status().wait()?
         && !status.is_settled
@@ -49,14 +51,17 @@ pub(super) fn prepare(client: &Client, shards: u32, nodes: usize) -> Result<(), 
         progress.at(shards.into(), || format!("{} moves", status.moves.len()));
         std::thread::sleep(Duration::from_millis(200));
     }
+
+    // Give each shard to the voter that leads the fewest of the benchmark's shards so far.
     let (own, mut leads) = (prefix::range(), BTreeMap::<u64, u32>::new());
     for (shard, _) in admin.shards().into_iter().filter(|(_, range)| own.covers(range)) {
         let voters = admin.explain(shard).wait()?.voters;
         let Some(node) = voters.into_iter().min_by_key(|node| leads.get(node)) else { continue };
         *leads.entry(node).or_default() += 1;
-        // The report shows who leads in the end.
+        // Ignore failures, because the report shows the actual distribution of leaders.
         _ = admin.transfer_leadership(shard, NodeId(node)).wait();
     }
+
     progress.finish(&format!("{shards} shards"));
     if leads.len() < nodes.min(shards as usize - 1) {
         warn(format!("only {} of {nodes} nodes lead these shards: see `floe balance`", leads.len()));

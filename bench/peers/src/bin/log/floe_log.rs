@@ -1,4 +1,4 @@
-//! The work on Floe's log with its default settings, on one thread.
+//! Runs the workload on Floe's WAL, with its default settings and one thread.
 
 use crate::work::{BATCH, GROUPS, LOG_BYTES_MAX, Latencies, Outcome, Work};
 use floe::driver::LogDisk;
@@ -18,7 +18,7 @@ fn replica() -> ReplicaId {
     ReplicaId::new(1).expect("1 isn't 0")
 }
 
-/// Writes, then recovers the log and checks every entry in it.
+/// Runs the workload, and then recovers the WAL and verifies every entry in it.
 pub fn run(dir: &Path, work: &Work) -> Outcome<Latencies> {
     let mut last = [0; GROUPS as usize];
     let latencies = write(dir, work, &mut last)?;
@@ -35,7 +35,7 @@ pub fn run(dir: &Path, work: &Work) -> Outcome<Latencies> {
     Ok(latencies)
 }
 
-/// `last` holds each group's last index.
+/// Writes until the measured window ends, and then seals the WAL. It updates `last` with each group's last index.
 fn write(dir: &Path, work: &Work, last: &mut [u64]) -> Outcome<Latencies> {
     let (mut disk, mut calls, mut latencies) = (LogDisk::open(dir)?, DiskCalls::new(), Latencies::new(3)?);
     let mut wal = Wal::new(config(), None, clock::now(), &mut calls);
@@ -52,7 +52,9 @@ fn write(dir: &Path, work: &Work, last: &mut [u64]) -> Outcome<Latencies> {
             }
             idle.push(group);
         }
+
         if now < window.end {
+            // Release the groups that pin the oldest segments, so that the WAL stays within its size.
             for shard in wal.pinning(LOG_BYTES_MAX) {
                 wal.append(base(shard, last[shard.0 as usize]));
             }
@@ -64,6 +66,7 @@ fn write(dir: &Path, work: &Work, last: &mut [u64]) -> Outcome<Latencies> {
         } else {
             wal.seal(now, &mut calls);
         }
+
         wal.tick(now, &mut calls);
         wal.submit(now, &mut calls);
         for (op, result) in disk.turn(&mut calls)? {
@@ -77,7 +80,7 @@ fn write(dir: &Path, work: &Work, last: &mut [u64]) -> Outcome<Latencies> {
     Ok(latencies)
 }
 
-/// The entries that follow index `last`.
+/// Builds a record with the batch of entries that follows index `last`.
 fn batch(shard: ShardId, last: u64, payload: &Bytes) -> Record {
     let entry = |index| Entry {
         mark: Mark::new(1, index),
@@ -88,7 +91,7 @@ fn batch(shard: ShardId, last: u64, payload: &Bytes) -> Record {
     Record::Entries { shard, replica: replica(), entries: (last + 1..=last + BATCH).map(entry).collect() }
 }
 
-/// Gives up a group's entries up to index `last`, as a flush does.
+/// Builds a record that discards a group's entries up to index `last`, as a flush does.
 fn base(shard: ShardId, last: u64) -> Record {
     Record::ShardReset(Box::new(ShardState {
         shard,

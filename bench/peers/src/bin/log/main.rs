@@ -1,4 +1,4 @@
-//! Floe's write-ahead log beside raft-engine: the same [`work`] on a real disk, in turns.
+//! Compares Floe's write-ahead log with raft-engine. They take turns running the same [`work`] on a real disk.
 
 mod floe_log;
 mod raft_engine_log;
@@ -71,7 +71,7 @@ fn run(options: &Options) -> Outcome<()> {
     Ok(())
 }
 
-/// The rates and the p99s of each log's runs. Another log goes first in each round.
+/// Runs all rounds, and returns each log's throughputs and p99 latencies. The order of the logs rotates each round.
 fn in_turns(options: &Options, payload: u32) -> Outcome<[[Vec<f64>; 2]; LOGS.len()]> {
     let work = Work::new(payload, options.warmup, options.seconds);
     let mut figures: [[Vec<f64>; 2]; LOGS.len()] = Default::default();
@@ -81,7 +81,7 @@ fn in_turns(options: &Options, payload: u32) -> Outcome<[[Vec<f64>; 2]; LOGS.len
             let dir = tempfile::tempdir_in(&options.dir)?;
             let latencies = run(dir.path(), &work).map_err(|error| format!("{name}: {error}"))?;
             dir.close()?;
-            // The next run must not pay for the removal.
+            // Sync now, so that the next run doesn't pay for deleting this one's files.
             std::fs::File::open(&options.dir)?.sync_all()?;
             let rate = latencies.len() as f64 / f64::from(options.seconds);
             let p99 = latencies.value_at_quantile(0.99) as f64 / 1e6;

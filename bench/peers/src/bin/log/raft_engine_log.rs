@@ -1,4 +1,5 @@
-//! The work on raft-engine. Its writes block, so each writer thread puts all of its groups into one synced batch.
+//! Runs the workload on raft-engine. Its writes block, so each writer thread combines all of its groups into one
+//! synced batch.
 
 use crate::work::{BATCH, GROUPS, LOG_BYTES_MAX, Latencies, Outcome, Work};
 use floe_os::clock;
@@ -9,9 +10,9 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
-/// How often the log's size is looked at.
+/// How often the log's size is checked.
 const PURGE_EVERY: Duration = Duration::from_millis(50);
-/// An entry's index takes the place of the payload's first bytes.
+/// An entry's index overwrites this many bytes at the start of its payload.
 const INDEX_LEN: usize = 8;
 
 struct Indexed;
@@ -24,16 +25,17 @@ impl MessageExt for Indexed {
     }
 }
 
-/// Writes, then opens the log again and checks each group's last entry.
+/// Runs the workload, and then reopens the log and verifies each group's last entry.
 pub fn run(dir: &Path, work: &Work, writers: u64) -> Outcome<Latencies> {
     let config = Config {
         dir: dir.to_str().ok_or("the directory's name isn't UTF-8")?.into(),
-        // Floe's log doesn't compress, and all entries are alike.
+        // Turn compression off, because Floe's WAL has none and all entries have the same payload.
         batch_compression_threshold: ReadableSize(0),
-        // Entries are given up long before the engine would write them anew.
+        // With this threshold, entries are discarded long before raft-engine would rewrite them.
         purge_threshold: ReadableSize(4 * LOG_BYTES_MAX),
         ..Config::default()
     };
+
     let groups = |writer| writer * GROUPS / writers..(writer + 1) * GROUPS / writers;
     let written = {
         let (engine, window) = (&Engine::open(config.clone())?, &work.window());
@@ -47,6 +49,7 @@ pub fn run(dir: &Path, work: &Work, writers: u64) -> Outcome<Latencies> {
                 .collect::<Outcome<Vec<_>>>()
         })?
     };
+
     let (engine, mut all) = (Engine::open(config)?, Latencies::new(3)?);
     for (writer, (latencies, last)) in (0..).zip(written) {
         all.add(latencies)?;
@@ -60,7 +63,7 @@ pub fn run(dir: &Path, work: &Work, writers: u64) -> Outcome<Latencies> {
     Ok(all)
 }
 
-/// One writer's loop. Returns the last index of its groups as well.
+/// One writer's loop. Returns its latencies, and the last index that it wrote to each of its groups.
 fn write(
     engine: &Engine,
     groups: Range<u64>,
@@ -87,7 +90,7 @@ fn write(
     Ok((latencies, last))
 }
 
-/// Keeps the log at its size until `end`.
+/// Until `end`, discards old entries whenever the log exceeds its size limit.
 fn purge(engine: &Engine, end: Nanos) -> Outcome<()> {
     while clock::now() < end {
         std::thread::sleep(PURGE_EVERY);
