@@ -1,16 +1,16 @@
-//! Who answers at an address, and how nodes find each other.
+//! Network addresses and peer discovery.
 //!
-//! A node connects to the address that its cluster state has for a peer. Founders from a list keep theirs. Other nodes
-//! come back at each other's addresses, at those of dead nodes, or at new ones. A node of another cluster, a
-//! *stranger*, may get the address that they have left. Besides, any address may lead elsewhere for a while, as an
-//! outdated name does.
+//! A node dials the address that its cluster state has for a peer. Founders that are listed in `members` keep their
+//! addresses. Other nodes may restart at each other's addresses, at those of dead nodes, or at new ones. A node of
+//! another cluster, called a *stranger*, may take over an address that they have left. In addition, any address may
+//! temporarily lead to the wrong node, as a stale DNS name does. That is called a *detour*.
 //!
-//! Each node swaps node infos with those that it misses, at the addresses that the real cluster state names. The
-//! address to join at leads to the oldest other node that lives.
+//! Each node periodically exchanges node infos with the peers that it is missing, at the addresses that the
+//! production `ClusterState` chooses. The seed address for joining leads to the oldest other live node.
 //!
-//! Checked here: a stranger is refused for its cluster alone, and changes nothing that a node knows.
-//!
-//! Not tried, since nobody could tell: a stranger that meets a node which doesn't know its own origin yet.
+//! This module checks that a stranger is rejected because it belongs to another cluster, and that it changes
+//! nothing that a node knows. A stranger never meets a node that does not know its own cluster's origin yet,
+//! because that node could not tell the difference.
 
 use crate::checker::Violation;
 use crate::cluster::{Cluster, Event, index};
@@ -29,21 +29,21 @@ use std::sync::Arc;
 /// The strangers' origin, and the directory id of their first node. No simulated node has it.
 const FOREIGN: u128 = u128::MAX;
 
-/// Who answers at an address.
+/// The party that listens at an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Party {
     Node(usize),
     Stranger,
 }
 
-/// What addresses lead to, besides the nodes that listen at them.
+/// The addresses that lead somewhere other than to the node that listens at them.
 #[derive(Debug, Default)]
 pub(crate) struct Addresses {
     /// Where an address leads instead, and until when.
     detours: BTreeMap<String, (Party, Nanos)>,
-    /// Addresses that strangers have got for good.
+    /// The addresses that strangers have taken over permanently.
     foreign: BTreeSet<String>,
-    /// New addresses so far.
+    /// The number of new addresses issued so far.
     issued: u64,
 }
 
@@ -53,12 +53,13 @@ impl Addresses {
     }
 }
 
-/// The address that a node has at first.
+/// Returns a node's initial address.
 pub(crate) fn first_address(node: NodeId) -> String {
     format!("first-{}", node.0)
 }
 
-/// A node of a cluster with the same settings, the same numbers and a newer registry.
+/// Creates the state of a node in another cluster that has the same settings, the same node ids and a newer
+/// registry.
 fn stranger(node: NodeId, founding: Founding) -> Arc<ClusterState> {
     let node_info = NodeInfo {
         node: node.0,
@@ -89,14 +90,14 @@ fn stranger(node: NodeId, founding: Founding) -> Arc<ClusterState> {
 }
 
 impl Cluster {
-    /// Where a node looks for a peer; `None` = it knows of no such member.
+    /// Returns the address that a node has for a peer, or `None` if it knows no such member.
     pub(crate) fn address_of(&self, node: usize, peer: NodeId) -> Option<String> {
         self.nodes[node]
             .cluster_state()
             .map_or(Some(first_address(peer)), |cluster_state| cluster_state.members().remove(&peer))
     }
 
-    /// Whom a node reaches at an address.
+    /// Returns the party that a node reaches at an address, if any.
     pub(crate) fn who_answers(&self, caller: usize, address: &str) -> Option<Party> {
         let detour = self.addresses.detours.get(address).filter(|(_, until)| self.now() < *until);
         let party = (detour.map(|(party, _)| *party))
@@ -107,7 +108,7 @@ impl Cluster {
         (process.is_some() && self.network.reach(self.nodes[caller].id, *id)).then_some(party)
     }
 
-    /// For a while the addresses of two nodes lead to each other, or that of one leads to a stranger.
+    /// Temporarily swaps the addresses of two nodes, or makes one node's address lead to a stranger.
     pub(crate) fn detour(&mut self, node: usize, lasts: Nanos) {
         let other = (node + 1 + self.random.index(self.nodes.len() - 1)) % self.nodes.len();
         let detours = if self.random.percent(30) {
@@ -123,8 +124,8 @@ impl Cluster {
         self.pump_network();
     }
 
-    /// Nodes end, and come back elsewhere: several at each other's addresses, or one at an address that no living node
-    /// has. A stranger may get the one that it leaves.
+    /// Crashes nodes and restarts them at other addresses. Either several nodes rotate their addresses, or one
+    /// takes an address that no live node has. In the second case, a stranger may take over its old one.
     pub(crate) fn change_addresses(&mut self, node: usize, down: Nanos) {
         let may_move = |node: &&Node| !node.is_condemned && !self.plan.lists(node.id);
         let mut moving = Vec::from_iter(self.nodes.iter().filter(may_move).map(|node| index(node.id)));
@@ -153,7 +154,8 @@ impl Cluster {
         }
     }
 
-    /// Mostly the address of a node that is gone for good, if there is one. Others may still look for it there.
+    /// Usually takes the address of a permanently dead node, if there is one. Peers may still look for that node
+    /// there.
     pub(crate) fn maybe_take_dead_address(&mut self) -> Option<String> {
         let is_dead =
             |node: &&mut Node| node.is_condemned && node.process.is_none() && !node.address.is_empty();
@@ -161,7 +163,8 @@ impl Cluster {
         Some(std::mem::take(&mut dead.address))
     }
 
-    /// What a node's own threads do regularly: they dial the members that are down, too, and swap node infos.
+    /// Runs one round of what a real node's background threads do: dial the members that are down, and exchange
+    /// node infos.
     pub(crate) fn look_for_peers(&mut self, node: usize, incarnation: u64, round: usize) {
         let Node { id, incarnation: current, paused_until, .. } = self.nodes[node];
         let Some(cluster_state) =
@@ -173,11 +176,13 @@ impl Cluster {
         if !self.nodes[node].is_started() || paused_until > self.now() {
             return;
         }
+
         for peer in cluster_state.members().into_keys().filter(|peer| *peer > id) {
             if self.nodes.get(index(peer)).is_none_or(|peer| peer.process.is_none()) {
                 self.dial(node, peer);
             }
         }
+
         let oldest = self.nodes.iter().find(|other| {
             other.id != id && !other.is_condemned && !self.disaster.returned.contains(&index(other.id))
         });
@@ -200,7 +205,8 @@ impl Cluster {
         }
     }
 
-    /// A node dials a peer, and a stranger with that peer's number answers. The stranger dials the node as well.
+    /// Handles a node that dials a peer and reaches a stranger with that peer's id. The stranger also dials the
+    /// node.
     pub(crate) fn greet_stranger(&mut self, node: usize, peer: NodeId) {
         let own = self.hello_to(node, peer);
         if own.origin == 0 {
@@ -237,7 +243,7 @@ impl Cluster {
         }
     }
 
-    /// A living node that the registry has at another address than its own.
+    /// Describes a live node whose address in the registry is wrong, if there is one.
     pub(crate) fn wrong_address(&self) -> Option<String> {
         let registry = self.elastic.registry.as_ref()?;
         self.nodes.iter().filter(|node| !node.is_condemned).find_map(|Node { id, address, .. }| {
@@ -247,7 +253,7 @@ impl Cluster {
     }
 }
 
-/// One node shows its node infos and its registry, and the other one answers with its own.
+/// Sends one node's node infos and registry to the other, which responds with its own.
 fn swap_node_infos(asker: &ClusterState, asked: &ClusterState) {
     for (from, to) in [(asker, asked), (asked, asker)] {
         let (node_infos, copy) = from.show();

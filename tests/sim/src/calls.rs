@@ -1,5 +1,5 @@
-//! How a client's call reaches a node: as a request in a core's inbox, or, for a read that a lease allows, past
-//! it, as the engine's client does.
+//! Delivers a client's call to a node, in the same ways as the engine's embedded client. A read that a published
+//! view can serve bypasses the core. Every other request goes into a core's inbox.
 
 use crate::client::{Call, ClientId};
 use crate::clock::{MS, US};
@@ -12,8 +12,10 @@ use floe_shard::{Refusal, RequestId};
 use std::sync::Arc;
 
 impl Cluster {
-    /// A client of this node reads by itself what it may, as the engine's client does, and asks the core
-    /// for the rest. Its thread may stand still between the load and the look at the clock.
+    /// Sends one attempt of a call to a node.
+    ///
+    /// The client serves a read from a published view if it can, and otherwise asks the core. Its thread may be
+    /// descheduled between loading the view and checking the clock, so a random pause separates these two steps.
     pub(crate) fn send_copy(&mut self, client: ClientId, node: usize, call: Call) {
         let Node { incarnation, clock, ref process, .. } = self.nodes[node];
         if let (Some(_), Some(process)) = (call.request.view(), process)
@@ -22,7 +24,7 @@ impl Cluster {
             return self.queue.after(0, Event::Answer(client, Some(answer)));
         }
         let open = match &call.request {
-            // A page of a view that another node holds is that node's to read.
+            // A page of a view that another node holds must be read by that node.
             Op::Read { shard, consistency, .. } if call.request.view().is_none() => {
                 process.as_ref().and_then(|process| process.cells.load(*shard, *consistency))
             }
@@ -39,6 +41,8 @@ impl Cluster {
         }
     }
 
+    /// Finishes a read from a view that was loaded earlier. Falls back to the core if the view cannot serve it by
+    /// now.
     pub(crate) fn read_here(
         &mut self,
         node: usize,

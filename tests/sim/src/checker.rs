@@ -1,5 +1,8 @@
-//! The checkers: what must hold of every run. They live outside of production code and know nothing of
-//! how it works, only what it promises. Whether what clients saw is linearizable is judged by `floe-checker`.
+//! The checkers, which state the properties that every run must have.
+//!
+//! They live outside the production code, and rely on what Floe promises rather than on how it works. Some inspect
+//! the replicas after every step (see `watch.rs`), some check each response, and some check the whole history at
+//! the end. Linearizability is checked by the separate crate `floe-checker`.
 
 pub mod durability;
 pub mod gaps;
@@ -16,12 +19,12 @@ pub mod votes;
 
 use std::fmt;
 
-/// A promise that was broken.
+/// A violation of one of Floe's promises.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which promise: a short name, the same for every way to break it.
+    /// A short name for the property, which is the same however it was violated.
     pub property: &'static str,
-    /// What was seen.
+    /// A description of what was observed.
     pub detail: String,
 }
 

@@ -1,9 +1,13 @@
-//! Closed-loop clients: each has one operation under way, on a small key space, to a drawn node. What they
-//! ask and learn is the history that the checkers judge.
+//! The plain clients, and the history that the checkers verify.
 //!
-//! A refused operation surely had no effect and is forgotten; an operation without an outcome stays open
-//! in the history. Every value written is unique and says which write it came from. Some ask the wrong shard, or by an
-//! outdated epoch, as with an old map, and must be told so.
+//! The clients are closed-loop: each has one operation in flight at a time, which it sends to a random node. The
+//! key space is small, so operations conflict often. This module only builds requests and checks responses.
+//! `calls.rs` delivers them.
+//!
+//! A rejected operation is guaranteed to have had no effect, so it is left out of the history. A write with an
+//! unknown outcome stays open in the history. Every written value is unique and identifies its write. A few
+//! requests deliberately go to the wrong shard or use a wrong range epoch, as with an outdated routing table, and
+//! must be rejected.
 
 use self::keys::Keys;
 use self::scans::Page;
@@ -35,13 +39,13 @@ mod writes;
 /// A client's number.
 pub type ClientId = u32;
 
-/// Range version of the pre-split shards' descriptors.
+/// The range epoch of the initial shards.
 const RANGE_EPOCH: u64 = 1;
 
-/// How long after its deadline a request is surely dropped: what clocks drift and queues delay.
+/// How long after its deadline a request is certain to have been dropped. This covers clock drift and queueing.
 const SLACK_NS: Nanos = 500 * MS;
 
-/// An operation under way.
+/// An operation in flight.
 #[derive(Clone, Debug)]
 enum Doing {
     Write {
@@ -54,7 +58,7 @@ enum Doing {
         consistency: Consistency,
     },
     Scan(Page),
-    /// Asked of a shard that doesn't serve the key, or not by this epoch; a write has a command.
+    /// A deliberately misrouted request. It has a command id if it is a write.
     Stray {
         command: Option<u64>,
     },
@@ -73,13 +77,13 @@ struct Pending {
 #[derive(Debug, Default)]
 struct Client {
     pending: Option<Pending>,
-    /// What it last saw of each key; `None` = that it doesn't exist.
+    /// What it last saw of each key. `None` means that the key did not exist.
     seen: BTreeMap<u32, Option<Stored>>,
-    /// The scan that it goes on with.
+    /// The next page of its scan.
     scan: Option<Page>,
-    /// What its scan has seen so far of the shard that it is in.
+    /// What its scan has seen so far of the current shard.
     scanned: Seen,
-    /// A write whose outcome it doesn't know, and will try again.
+    /// A write with an unknown outcome that it will retry.
     again: Option<Write>,
 }
 
@@ -88,16 +92,16 @@ struct Client {
 pub struct Call {
     /// The request.
     pub request: Op,
-    /// How long the client waits for the answer.
+    /// The client's timeout.
     pub patience_ns: Nanos,
 }
 
-/// What operations came to, over all clients.
+/// Counts of operations by outcome, over all clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Counts {
-    /// Begun, bursts left out.
+    /// Operations begun, not counting bursts.
     pub begun: u64,
-    /// Begun in bursts.
+    /// Operations begun in bursts.
     pub burst: u64,
     /// Reads answered.
     pub read: u64,
@@ -105,23 +109,23 @@ pub struct Counts {
     pub written: u64,
     /// Conditions that failed.
     pub failed_conditions: u64,
-    /// Refused.
+    /// Operations that were rejected.
     pub refused: u64,
-    /// Of these, because whoever was asked had too much to do.
+    /// The rejections because a node was busy.
     pub busy: u64,
-    /// Of these, because the disk was full.
+    /// The rejections because a disk was full.
     pub disk_full: u64,
-    /// Writes and other changes without an outcome.
+    /// Writes and other changes with an unknown outcome.
     pub unknown: u64,
-    /// Of these, writes and changes of members by clients that had a second or more.
+    /// Those of them that were writes or membership changes with a timeout of at least a second.
     pub unknown_in_time: u64,
-    /// Pages of scans after which another is asked for.
+    /// Scan pages that were followed by another page.
     pub pages: u64,
-    /// Changes of members that were carried out.
+    /// Membership changes that succeeded.
     pub changed_members: u64,
-    /// Writes tried again after an unknown outcome.
+    /// Writes that were retried after an unknown outcome.
     pub retried: u64,
-    /// Requests to the wrong shard, or by a wrong epoch, that were refused for it.
+    /// Deliberately misrouted requests that were rejected as such.
     pub rerouted: u64,
 }
 
@@ -132,21 +136,21 @@ pub struct Clients {
     load: Load,
     clients: BTreeMap<ClientId, Client>,
     keys: Keys,
-    /// Shards split, so routes grow old by themselves.
+    /// Whether shards split, so that routes can become outdated.
     pub(crate) meet_splits: bool,
     values: BTreeMap<u64, Value>,
     value_next: u64,
-    /// Until when a write whose outcome isn't known may still be on its way to a log.
+    /// The time until which a write with an unknown outcome may still reach a Raft log.
     pub open_until: Nanos,
-    /// Per key, what was asked and answered.
+    /// The history of each key, for the linearizability checker.
     pub history: BTreeMap<u32, Vec<Operation>>,
-    /// What every client learned about writes.
+    /// The checker of the writes' outcomes.
     pub durability: Durability,
-    /// What scans saw.
+    /// The checker of scans.
     pub snapshots: Snapshots,
-    /// What counters were seen to hold.
+    /// The checker of counters.
     pub totals: Totals,
-    /// Sums.
+    /// Counts of operations.
     pub counts: Counts,
 }
 
@@ -179,7 +183,7 @@ impl Clients {
         (0..self.keys()).map(|key| self.keys.name(key)).collect()
     }
 
-    /// A key, or a bound just before it.
+    /// Returns a boundary just before a key, or the key itself.
     pub(crate) fn boundary_at(&mut self, key: u32) -> Bytes {
         self.keys.bound(&mut self.random, key)
     }
@@ -189,12 +193,12 @@ impl Clients {
         self.keys.within(shard, &shard.range)
     }
 
-    /// From now on the clients route by these shards.
+    /// Updates the clients' routing table.
     pub(crate) fn remap(&mut self, shards: &[Descriptor]) {
         self.keys.remap(shards);
     }
 
-    /// What the shard of a client's get or write is found by, and the checker's number for a write.
+    /// Returns the routing key of a client's pending get or write, and the checker's id for a write.
     pub(crate) fn routing_key_of(&self, client: ClientId) -> Option<(RoutingKey, u64)> {
         match &self.clients.get(&client)?.pending.as_ref()?.doing {
             Doing::Write { write, command, .. } => Some(match write.effects[..] {
@@ -206,7 +210,7 @@ impl Clients {
         }
     }
 
-    /// The shard that had a key at first.
+    /// Returns the initial shard of a key.
     pub fn shard_of(&self, key: u32) -> ShardId {
         self.keys.shard_of(key)
     }
@@ -222,12 +226,12 @@ impl Clients {
         self.clients.iter().filter_map(since)
     }
 
-    /// Time until the next operation.
+    /// Draws the think time before a client's next operation.
     pub fn think(&mut self) -> Nanos {
         self.random.skewed(self.load.think_ns)
     }
 
-    /// The next operation of a client that waits for nothing.
+    /// Begins the next operation of an idle client.
     pub fn begin(&mut self, now: Nanos, client: ClientId) -> Call {
         let state = self.clients.entry(client).or_default();
         if let Some(page) = state.scan.take() {
@@ -254,7 +258,7 @@ impl Clients {
         }
     }
 
-    /// The only operation of a client that comes with many others: a write, as reads may pass the core by.
+    /// Begins the single operation of a burst client. It is a write, because reads may bypass the core.
     pub fn begin_in_burst(&mut self, now: Nanos, client: ClientId) -> Call {
         let key = self.random.below(u64::from(self.keys.len())) as u32;
         let call = self.put(now, client, key);
@@ -278,12 +282,12 @@ impl Clients {
         self.send(now, client, write)
     }
 
-    /// Asks for another leader.
+    /// Begins a request for a leadership transfer.
     pub fn transfer(&mut self, now: Nanos, client: ClientId, shard: ShardId, to: NodeId) -> Call {
         self.call(now, client, shard, Doing::Transfer, Op::TransferLeadership { shard, to })
     }
 
-    /// Asks for other members.
+    /// Begins a request for a membership change.
     pub fn change_members(
         &mut self,
         now: Nanos,
@@ -296,7 +300,7 @@ impl Clients {
         self.call(now, client, shard, Doing::Members, request)
     }
 
-    /// A read that may be a little stale.
+    /// Begins a read with bounded staleness.
     fn stale(&mut self, now: Nanos, client: ClientId, key: u32) -> Call {
         let max = Duration::from_millis(*self.random.pick(&[10, 80, 150, 400]));
         self.read(now, client, key, Consistency::Stale { max })
@@ -325,11 +329,11 @@ impl Clients {
         Call { request, patience_ns }
     }
 
-    /// A client has its answer, or (`None`) lost whom it asked. Answers whether the operation was
-    /// carried out, one way or the other.
+    /// Completes a client's operation with its response, or with `None` if the node has died. Returns whether the
+    /// operation was executed, which includes a failed condition.
     ///
     /// # Errors
-    /// An answer that can't be right.
+    /// Returns a violation if the response cannot be correct.
     pub fn end(
         &mut self,
         now: Nanos,
@@ -375,6 +379,7 @@ impl Clients {
         Ok(done)
     }
 
+    /// Checks the value that a read has returned, and adds the read to the key's history.
     #[allow(clippy::too_many_arguments)]
     fn saw(
         &mut self,
@@ -395,7 +400,8 @@ impl Clients {
         }
         if consistency != Consistency::ANY_AGE {
             let action = Action::Read(stored.map(|(value, _)| value));
-            // What a stale read returns was current at some moment from so long before the call on.
+            // A stale read may return any value that was current up to `max` before the call, so backdate its
+            // start.
             let called = match consistency {
                 Consistency::Stale { max } => pending.called.saturating_sub(stale_ns(max)),
                 Consistency::Linearizable | Consistency::LinearizableLocal => pending.called,
@@ -405,7 +411,8 @@ impl Clients {
         Ok(stored)
     }
 
-    /// Which write a value came from: it must be committed, whole, and of this key and version.
+    /// Identifies the write that a value came from. The value must be intact, belong to this key, and be committed
+    /// at this version.
     fn stored(
         &mut self,
         shard: ShardId,
@@ -448,8 +455,8 @@ fn odd(pending: &Pending, answer: &Option<Reply>) -> Violation {
     Violation::new("answer", format!("{:?} was answered with {answer:?}", pending.doing))
 }
 
-/// How old what is read may be in true time, if by the nodes' clocks it is `max` old: each of them
-/// drifts by up to 0.5 %, so two differ by 1 % at most; twice that is allowed.
+/// Converts a staleness bound on the nodes' clocks into true time. Each clock drifts by up to 0.5 %, so two differ
+/// by at most 1 %. This allows twice that.
 fn stale_ns(max: Duration) -> Nanos {
     let ns = u64::try_from(max.as_nanos()).unwrap_or(Nanos::MAX);
     ns.saturating_add(ns / 50)

@@ -1,4 +1,8 @@
-//! Virtual time: one queue of events in order of (time, sequence), and each node's own clock.
+//! Virtual time.
+//!
+//! `Queue` orders all events by time, and events with the same time by insertion, which makes their order
+//! deterministic. Time advances only when an event is popped. Nodes never see this *true time*. Each one reads a
+//! `NodeClock`, which has its own origin and drift.
 
 use floe_raft::Nanos;
 use std::cmp::Reverse;
@@ -37,7 +41,7 @@ impl<E> Ord for Entry<E> {
     }
 }
 
-/// What will happen, and true time, which no node knows.
+/// The event queue. It also holds the true time, which no node knows.
 #[derive(Debug)]
 pub struct Queue<E> {
     now: Nanos,
@@ -52,12 +56,12 @@ impl<E> Default for Queue<E> {
 }
 
 impl<E> Queue<E> {
-    /// True time.
+    /// Returns the true time.
     pub fn now(&self) -> Nanos {
         self.now
     }
 
-    /// Adds an event at a time; one that has passed means now.
+    /// Schedules an event at the given time, or now if that time has passed.
     pub fn at(&mut self, at: Nanos, event: E) {
         let at = (at.max(self.now), self.sequence);
         self.sequence += 1;
@@ -69,7 +73,7 @@ impl<E> Queue<E> {
         self.at(self.now.saturating_add(delay), event);
     }
 
-    /// Takes the next event and moves time to it.
+    /// Removes the next event, and advances the time to it.
     pub fn pop(&mut self) -> Option<E> {
         let Reverse(Entry { at, event }) = self.heap.pop()?;
         self.now = at.0;
@@ -77,7 +81,7 @@ impl<E> Queue<E> {
     }
 }
 
-/// A node's monotonic clock: it starts anywhere and runs a little too fast or too slow.
+/// A node's monotonic clock. It has an arbitrary origin, and runs slightly too fast or too slow.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeClock {
     started_at: Nanos,
@@ -100,7 +104,7 @@ impl NodeClock {
         self.origin + (elapsed * (MILLION + i128::from(self.drift_ppm)) / MILLION) as u64
     }
 
-    /// The first true time at which the clock reads at least `local`; `MAX` stays.
+    /// Returns the earliest true time at which the clock reads at least `local`. `Nanos::MAX` maps to itself.
     pub fn true_time(&self, local: Nanos) -> Nanos {
         if local == Nanos::MAX {
             return local;

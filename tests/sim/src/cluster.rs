@@ -1,8 +1,15 @@
-//! A whole cluster in one thread: nodes, their cores, disks, clocks, the network and the clients, moved by
-//! one queue of events. The workers are the real ones; so is all that is below them but the driver.
+//! `Cluster` owns the whole state of a run, and runs its event loop.
 //!
-//! An event makes a core runnable: its inputs are collected, it takes one step a little later, and what it
-//! wants done is carried out with drawn latencies. After each step the checkers look at its replicas.
+//! It holds the nodes with their cores, disks and clocks, the network, the clients and the checkers. Each core is a
+//! production `Worker`, and this module acts as its I/O driver:
+//!
+//! 1. An event puts an input into a core's inbox, and schedules a step a few microseconds later (`input`, `wake`).
+//! 2. The step passes the inbox to `Worker::step`, along with the time on the node's own clock (`run_core`).
+//! 3. The checkers inspect the core's replicas (`check_core` in `watch.rs`).
+//! 4. The step's effects, such as disk calls, frames and responses, become new events with random latencies
+//!    (`carry_out`).
+//!
+//! The first violation is recorded by `break_promise`, and ends the run when control returns to `run_until`.
 
 use crate::addresses::Addresses;
 use crate::checker::Violation;
@@ -36,60 +43,61 @@ use floe_shard::{CoreAddr, Descriptor, NodeId, RequestId, ShardId, pre_split};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// So many faults that were drawn in vain let as much load through as one that struck.
+/// When pacing the load, this many faults that were drawn but did not strike count as one that struck.
 const IN_VAIN: u64 = 10;
 
-/// Which operations clients begin by themselves.
+/// Whether clients begin operations on their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic {
-    /// They go on and on.
+    /// Each client begins a new operation after its previous one.
     Load,
-    /// They begin nothing.
+    /// Clients begin no new operations.
     None,
 }
 
 /// A running cluster.
 pub struct Cluster {
-    /// What it is like.
+    /// The configuration of the run.
     pub plan: Plan,
     pub(crate) random: Random,
     pub(crate) queue: Queue<Event>,
     pub(crate) nodes: Vec<Node>,
-    /// What is between the nodes.
+    /// The network between the nodes.
     pub network: Network,
-    /// The clients and what they learned.
+    /// The clients and their history.
     pub clients: Clients,
-    /// The checkers of every step.
+    /// The checker of Raft's safety properties, which also holds each shard's committed history.
     pub safety: RaftSafety,
     pub(crate) votes: Votes,
     pub(crate) recovery: Recovery,
     pub(crate) ranges: Ranges,
-    /// What happened.
+    /// The trace of the run.
     pub trace: Trace,
-    /// Shards of the cluster.
+    /// The current data shards, updated as splits and merges take effect.
     pub shards: Arc<Vec<Descriptor>>,
-    /// Those that it was founded with.
+    /// The shards that the cluster was bootstrapped with.
     pub(crate) founded: Arc<Vec<Descriptor>>,
-    /// Faults so far.
+    /// The faults that have struck so far.
     pub faults: Coverage,
     pub(crate) traffic: Traffic,
     pub(crate) faults_on: bool,
-    /// Faults so far, of all kinds; also those that the plan keeps from striking, so that a run goes on without
-    /// them as it did with them.
+    /// The number of faults so far. It includes those that the plan suppressed, so that a minimized run paces its
+    /// load as the original did.
     pub faults_total: u64,
-    /// Faults drawn so far, whether the plan let them strike or not.
+    /// The number of faults drawn so far, including those that the plan suppressed.
     pub faults_drawn: u64,
-    /// Clients of the harness that have asked for other leaders or members.
+    /// How many client ids have been given to the operator's requests, such as leadership transfers and membership
+    /// changes.
     pub(crate) operators: ClientId,
-    /// A new leader, by node, that is struck as soon as it commits more than this of its shard.
+    /// The node and shard of a new leader that will be struck as soon as its commit index exceeds this index.
     pub(crate) spared: Option<(usize, ShardId, Index)>,
-    /// A fault of several acts that is under way.
+    /// The multi-stage fault that is in progress.
     pub(crate) plot: Option<Plot>,
-    /// A kind of fault that waits for a candidate.
+    /// A fault that is waiting for a replica to become a candidate.
     pub(crate) armed: Option<FaultKind>,
-    /// Candidates are spared until then, or none would ever be elected.
+    /// No further fault waits for a candidate until this time, because otherwise no election would ever succeed.
     pub(crate) candidates_spared_until: Nanos,
-    /// Nodes whose disks may be damaged: never more than a shard can lose replicas.
+    /// The nodes whose disks may have lost durable data. They are few enough for every shard to keep a quorum.
     pub(crate) damaged: BTreeSet<usize>,
     pub(crate) addresses: Addresses,
     pub(crate) wipes: Wipes,
@@ -101,19 +109,19 @@ pub struct Cluster {
     pub(crate) transactions: Transactions,
     pub(crate) routed_requests: RoutedRequests,
     violation: Option<Violation>,
-    /// Whether the last call of each of the harness's own clients was carried out.
+    /// Whether the last call of each probe or operator client was executed.
     pub(crate) probes: BTreeMap<ClientId, bool>,
     /// Steps taken by all cores.
     pub steps: u64,
-    /// What starts of processes found.
+    /// Counts of rare events.
     pub found: Found,
 }
 
-/// Clients of one operation, that come many at once, have numbers from here on.
+/// The first id of burst clients, which arrive many at once and send a single operation each.
 pub const BURSTS: ClientId = 1 << 19;
-/// Clients of the harness itself have numbers from here on.
+/// The first id of probes, the clients that the simulator uses for its own checks.
 pub const PROBES: ClientId = 1 << 20;
-/// Those of them that ask for other leaders and members.
+/// The first id of the probes that ask for leadership transfers and membership changes.
 pub const OPERATORS: ClientId = 1 << 21;
 
 impl Cluster {
@@ -184,12 +192,12 @@ impl Cluster {
         [ShardId::META].into_iter().chain((0..shards.len()).map(move |at| shards[at].shard))
     }
 
-    /// True time.
+    /// Returns the true time.
     pub fn now(&self) -> Nanos {
         self.queue.now()
     }
 
-    /// Lets the plan's clients begin.
+    /// Starts the plan's clients.
     pub fn start_clients(&mut self) {
         self.traffic = Traffic::Load;
         self.start_transactions();
@@ -202,10 +210,11 @@ impl Cluster {
         }
     }
 
-    /// Handles events until `done`, at most for `within`. Answers whether it is done.
+    /// Handles events until `done` returns true, or until `within` has elapsed. Returns whether `done` returned
+    /// true.
     ///
     /// # Errors
-    /// A promise that was broken.
+    /// Returns the first violation that a checker has found.
     pub fn run_until(
         &mut self,
         within: Nanos,
@@ -229,14 +238,15 @@ impl Cluster {
         }
     }
 
-    /// Handles events for a while.
+    /// Handles events for the given duration.
     ///
     /// # Errors
-    /// A promise that was broken.
+    /// Returns the first violation that a checker has found.
     pub fn run_for(&mut self, time: Nanos) -> Result<(), Violation> {
         self.run_until(time, |_| false).map(|_| ())
     }
 
+    /// Records a violation. Only the first one is kept.
     pub(crate) fn break_promise(&mut self, violation: Violation) {
         let now = self.now();
         self.trace.note(now, &[0xBAD], || format!("VIOLATION {violation}"));
@@ -246,6 +256,7 @@ impl Cluster {
     fn handle(&mut self, event: Event) {
         let now = self.queue.now();
         match event {
+            // A connection is established only if the handshake succeeds. `agree` handles the failures.
             Event::Net(NetEvent::Connect(pair)) if self.network.meet(&pair) && !self.agree(pair) => {}
             Event::Net(event) => {
                 self.network.handle(now, event);
@@ -261,6 +272,7 @@ impl Cluster {
             Event::Timer(node, incarnation, core, at) => {
                 if let Some(process) = self.nodes[node].process_of(incarnation) {
                     let waiting = &mut process.cores[usize::from(core)];
+                    // Events cannot be cancelled, so ignore a timer that has since been set for another time.
                     if waiting.timer_at == at {
                         waiting.timer_at = Nanos::MAX;
                         self.wake(node, core);
@@ -313,7 +325,7 @@ impl Cluster {
         }
     }
 
-    /// Puts what the network wants later into the queue, and what it delivers into inboxes.
+    /// Moves the network's scheduled events into the queue, and its deliveries into the cores' inboxes.
     pub(crate) fn pump_network(&mut self) {
         for (at, event) in std::mem::take(&mut self.network.later) {
             self.queue.at(at, Event::Net(event));
@@ -334,7 +346,7 @@ impl Cluster {
 
     // ---- cores
 
-    /// Hands a core an input, if that process of its node still runs.
+    /// Delivers an input to a core, if that incarnation of its node is still running.
     pub fn input(&mut self, node: usize, incarnation: u64, core: u16, input: Input) {
         let Some(process) = self.nodes[node].process_of(incarnation) else { return };
         let Some(state) = process.cores.get_mut(usize::from(core)) else { return };
@@ -342,6 +354,7 @@ impl Cluster {
         self.wake(node, core);
     }
 
+    /// Schedules a step of a core, unless one is scheduled already.
     pub(crate) fn wake(&mut self, node: usize, core: u16) {
         let now = self.queue.now();
         let Node { incarnation, paused_until, ref mut process, .. } = self.nodes[node];
@@ -353,6 +366,7 @@ impl Cluster {
         }
     }
 
+    /// Runs one step of a core, checks its replicas, executes its effects, and schedules its next step or timer.
     fn run_core(&mut self, node: usize, incarnation: u64, core: u16) {
         let now = self.queue.now();
         let Node { id, paused_until, clock, ref mut process, incarnation: current, .. } = self.nodes[node];
@@ -360,10 +374,11 @@ impl Cluster {
         if paused_until > now {
             return self.queue.at(paused_until, Event::Run(node, incarnation, core));
         }
+
         let state = &mut process.cores[usize::from(core)];
         state.is_scheduled = false;
-        // A core that starts takes one input at a time: checkers look at what it has found before a new leader changes
-        // it.
+        // A starting core gets one input per step, so that the checkers see the state that it has recovered before
+        // a new leader changes it.
         let most = if state.worker.multi().is_some() { state.inbox.len() } else { 1 };
         let later = state.inbox.split_off(most.min(state.inbox.len()));
         let local = clock.local(now);
@@ -371,6 +386,8 @@ impl Cluster {
         for input in &state.inbox {
             self.trace.input(now, me, input);
         }
+
+        // Model the CPU time of the step: 2 µs, plus 1 µs per input.
         state.free_at = now + US * (2 + state.inbox.len() as u64);
         let Core { worker, inbox, effects, .. } = state;
         let hears_support = inbox.iter().any(|input| matches!(input, Input::Support { .. }));
@@ -378,13 +395,17 @@ impl Cluster {
         let has_more = !later.is_empty();
         inbox.extend(later);
         self.steps += 1;
+
         self.check_core(node, core, hears_support);
         self.carry_out(node, core);
+
+        // The effects may have ended the process.
         let Some(process) = self.nodes[node].process_of(incarnation) else { return };
         let state = &mut process.cores[usize::from(core)];
         if has_more || state.worker.has_work() {
             return self.wake(node, core);
         }
+
         let due = clock.true_time(state.worker.deadline());
         if due != Nanos::MAX && due != state.timer_at {
             state.timer_at = due;
@@ -393,7 +414,7 @@ impl Cluster {
         }
     }
 
-    /// Carries out what a core wants done.
+    /// Executes the effects of a core's last step.
     pub(crate) fn carry_out(&mut self, node: usize, core: u16) {
         let now = self.queue.now();
         let Node { id, incarnation, ref mut process, ref mut disk, ref mut writes, .. } = self.nodes[node];
@@ -401,6 +422,7 @@ impl Cluster {
         let state = &mut process.cores[usize::from(core)];
         let mut effects = std::mem::take(&mut state.effects);
         let me = CoreAddr { node: id, core };
+
         for (op, call) in effects.disk.drain(..) {
             let number = crate::disk::op_number(op);
             self.trace.core(now, me, &[3, number], || format!("-> {op:?} {call:?}"));
@@ -409,12 +431,15 @@ impl Cluster {
             let (ticket, latency) = disk.issue(core, op, call);
             self.queue.after(delay + latency, Event::Disk(node, ticket));
         }
+
         for (to, message) in effects.to_cores.drain(..) {
             self.trace.core(now, me, &[4, u64::from(to)], || format!("-> core {to} {message:?}"));
             let input = Box::new(Input::Core { from: core, message });
-            // Always delivered and in order: equal delays, and the queue keeps the order of equal times.
+            // Messages between cores are always delivered, and in order, because their delays are equal and the
+            // queue is FIFO for equal times.
             self.queue.after(5 * US, Event::Input(node, incarnation, to, input));
         }
+
         for (frames, is_urgent) in [(&mut effects.urgent_sends, true), (&mut effects.sends, false)] {
             for (to, frame) in frames.drain(..) {
                 self.trace.core(now, me, &[5, to.node.0, u64::from(to.core), frame.len() as u64], || {
@@ -423,19 +448,23 @@ impl Cluster {
                 self.network.send(now, me, to, &frame, is_urgent);
             }
         }
+
         for (peer, reason) in effects.disconnects.drain(..) {
+            // The simulated network never corrupts a frame, so a bad one is a bug in its sender or receiver.
             if let DisconnectReason::BadFrame(error) = reason {
                 self.violation
                     .get_or_insert(Violation::new("protocol", format!("{me} refuses {peer}: {error}")));
             }
             self.network.disconnect(now, me, peer);
         }
+
         let misrouted = effects.misrouted.drain(..).map(|(id, it)| (id, Reply::Refused(it.refusal)));
         let mut answers: Vec<_> = effects.answers.drain(..).chain(misrouted).collect();
         answers.sort_by_key(|(id, _)| state.clients.get(id).map(|(_, lane)| *lane));
         let events: Vec<_> = effects.events.drain(..).collect();
         let tasks = std::mem::take(&mut effects.tasks);
         state.effects = effects;
+
         self.follow_transactions(node, tasks);
         self.pump_network();
         answers.into_iter().for_each(|(id, answer)| self.on_answer(node, core, id, answer));
@@ -466,8 +495,10 @@ impl Cluster {
 
     // ---- clients
 
-    /// The load is spread over the faults that there must be at the least, so that each meets some of it. (Some kinds
-    /// need load to strike: what was drawn in vain counts a little, too.)
+    /// Whether the clients should wait for more faults.
+    ///
+    /// The load is spread over the minimum number of faults, so that each fault meets some of it. Faults that were
+    /// drawn but did not strike count a little too, because some kinds need load in order to strike.
     fn is_ahead_of_faults(&self) -> bool {
         let faults = self.faults_total.max(self.faults_drawn / IN_VAIN);
         let share = self.plan.load.operations * (faults + 1) / FAULTS_MIN;
@@ -491,7 +522,7 @@ impl Cluster {
         self.send_call(client, node, call);
     }
 
-    /// Whether the last call of one of the harness's own clients was carried out; `None` while it waits.
+    /// Returns whether a probe's last completed call was executed, or `None` if it has no result yet.
     pub fn outcome(&self, client: ClientId) -> Option<bool> {
         self.probes.get(&client).copied()
     }
@@ -501,23 +532,25 @@ impl Cluster {
         self.send_call(client, node, call);
     }
 
-    /// A node.
+    /// Returns the node with this index.
     pub fn node(&self, node: usize) -> &Node {
         &self.nodes[node]
     }
 
-    /// Sets how many cores a node has from its next start on.
+    /// Sets the number of cores that a node will have after its next start.
     pub fn set_cores(&mut self, node: usize, cores: u16) {
         self.nodes[node].cores_next = cores;
     }
 
+    /// Completes a client's operation, checks the response, and schedules the client's next operation.
     pub(crate) fn client_answer(&mut self, client: ClientId, answer: Option<Reply>) {
         let now = self.queue.now();
         match self.clients.end(now, client, answer, &self.safety) {
+            // These clients were checked before the disaster began, and their checkers cannot follow a recovery.
             Err(_) if self.disaster.has_begun => {}
             Err(violation) => self.break_promise(violation),
             Ok(done) if client < BURSTS => {
-                // Who is refused waits a little before he asks for more.
+                // A client whose operation was not executed backs off a little.
                 let back_off = if done { 0 } else { self.random.below(4 * self.plan.load.think_ns) };
                 let after = self.clients.think() + back_off;
                 self.queue.after(after, Event::Client(client));
@@ -530,7 +563,7 @@ impl Cluster {
     }
 }
 
-/// A node's place among the nodes.
+/// Converts a node id into an index into `Cluster::nodes`.
 pub(crate) fn index(node: NodeId) -> usize {
     node.0 as usize - 1
 }

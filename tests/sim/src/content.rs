@@ -1,4 +1,4 @@
-//! Bytes of a simulated file, by sectors that are shared between its live and its durable content.
+//! The contents of a simulated file, stored as sectors that the live and the durable version share.
 
 use bytes::Bytes;
 use floe_shard::state_machine::Dump;
@@ -7,14 +7,14 @@ use rkyv::util::AlignedVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What lands or doesn't as a whole.
+/// The unit of atomic writes, in bytes.
 pub const SECTOR: usize = 512;
 pub(super) const SECTOR_U64: u64 = SECTOR as u64;
 
-/// Shared until it is written.
+/// An immutable, shared sector. A write replaces it.
 pub(super) type Sector = Arc<[u8; SECTOR]>;
 
-/// Bytes of a file, by sectors; what isn't there is zero.
+/// The sparse contents of a file. Missing sectors read as zeros.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Content {
     pub(super) len: u64,
@@ -34,7 +34,7 @@ impl Content {
         content
     }
 
-    /// `None` = zeros.
+    /// Returns a sector, or `None` if it is all zeros.
     pub(super) fn sector(&self, sector: u64) -> Option<&Sector> {
         self.sectors.get(&sector)
     }
@@ -74,14 +74,14 @@ impl Content {
     }
 }
 
-/// The bytes of a write.
+/// Encodes the data of a write.
 pub(super) fn encoded(recipe: &dyn Recipe) -> Bytes {
     let mut buffer = vec![0; recipe.len()];
     recipe.encode_into(&mut buffer);
     buffer.into()
 }
 
-/// The bytes of a file that is saved.
+/// Serializes a file that is being saved.
 pub(super) fn written(snapshot: Box<dyn Dump>) -> Bytes {
     let mut bytes = Vec::new();
     snapshot.write(&mut bytes).expect("memory takes what it is given");

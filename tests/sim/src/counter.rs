@@ -1,9 +1,14 @@
-//! A state machine of a user's own, whose commands are no batches: counters. An addition takes what is there three
-//! times and adds its number, so what is left out, done twice or done in another order shows in every later value. It
-//! has no views: all reads go through the core, and each page of a scan is a view of its own.
+//! A custom state machine of counters, whose commands are not write batches.
 //!
-//! A command is `number (8 bytes, little-endian) | key`, a value `number of the last addition | total`. A reply is
-//! the new value, filled up to the longest that a reply may be.
+//! An addition multiplies the counter by three and adds its own number, so an addition that is skipped, repeated or
+//! reordered changes every later value. The machine has no views, so all reads go through the core, and each page
+//! of a scan sees its own state.
+//!
+//! ```text
+//! command  number (8 bytes, little-endian) | key
+//! value    number of the last addition | total
+//! reply    the new value, padded to the maximum length of a reply
+//! ```
 
 use crate::checker::durability::REPLY;
 use crate::checker::totals::added;
@@ -18,27 +23,27 @@ use std::sync::Arc;
 
 const VALUE_BYTES: usize = 16;
 
-/// The command that adds a number to a counter, as it is sent.
+/// Encodes the command that adds a number to a counter.
 pub(crate) fn addition(range_epoch: u64, number: u64, key: &[u8]) -> Bytes {
     [&range_epoch.to_le_bytes()[..], &number.to_le_bytes(), key].concat().into()
 }
 
-/// A value's total; `None` if it is no counter's.
+/// Returns the total in a value, or `None` if the value is not a counter.
 pub(crate) fn total(value: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(value.get(8..)?.try_into().ok()?))
 }
 
-/// The value in the reply to an addition; `None` if that is no such reply.
+/// Returns the value in the reply to an addition, or `None` if the reply is malformed.
 pub(crate) fn replied(reply: &Bytes) -> Option<Bytes> {
     (reply.get(VALUE_BYTES..)? == &REPLY[VALUE_BYTES..]).then(|| reply.slice(..VALUE_BYTES))
 }
 
-/// What makes a node's machines.
+/// Returns the factory for a node's state machines.
 pub(crate) fn factory() -> MachineFactory {
     Arc::new(|_| Box::new(Counters::default()))
 }
 
-/// The counters, and the value that the last addition made.
+/// The counters, and the value that the last addition produced.
 #[derive(Default)]
 struct Counters(MemoryStore, Vec<u8>);
 

@@ -1,28 +1,28 @@
-//! What faults met: how often each kind struck a node, and which roles its replicas had at that moment.
+//! Fault coverage: how often each kind of fault struck a node, and which Raft roles that node's replicas had.
 //!
-//! A node has replicas of several shards, so one strike can meet a leader, followers and a candidate at
-//! once; each role counts once per strike. A batch of [`BATCH_MIN`] seeds or more in which some kind never met
-//! some role is too weak to say anything about that pair, and fails.
+//! A node has replicas of several shards, so one strike can hit a leader, followers and a candidate at once. Each
+//! role counts once per strike. A batch of [`BATCH_MIN`] or more seeds fails if some kind of fault never hit some
+//! role, because it then says nothing about that combination.
 
 use crate::plan::FaultKind;
 use floe_raft::{Raft, RoleKind};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// From so many seeds on, an empty cell fails a batch: about four seeds of ten draw a kind, and a dozen or
-/// more of them meet the rarest role at least once.
+/// The batch size from which a missing combination is a failure. About four seeds in ten draw a given kind of
+/// fault, and a dozen or more of those hit the rarest role at least once.
 pub const BATCH_MIN: u64 = 200;
 
-/// What a replica of a struck node was.
+/// The Raft role of a replica on a node that a fault struck.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// It led its shard.
+    /// The leader of its shard.
     Leader,
-    /// It followed, or waited for a leader.
+    /// A follower, with or without a known leader.
     Follower,
-    /// It stood for election, or asked whether it could win one.
+    /// A candidate or pre-candidate.
     Candidate,
-    /// It followed without a vote.
+    /// A non-voting member.
     Learner,
 }
 
@@ -30,7 +30,7 @@ impl Role {
     /// Every role.
     pub const ALL: [Self; 4] = [Self::Leader, Self::Follower, Self::Candidate, Self::Learner];
 
-    /// What this replica is.
+    /// Returns a replica's role.
     pub fn of(raft: &Raft) -> Self {
         match raft.role() {
             RoleKind::Leader => Self::Leader,
@@ -44,15 +44,15 @@ impl Role {
 /// How often one kind of fault struck.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Hits {
-    /// In all, nodes that were down included.
+    /// All strikes, including those on nodes that were down.
     pub strikes: u64,
-    /// With a leader among the replicas of the node, or of one of the nodes.
+    /// Strikes that hit a leader on any affected node.
     pub leader: u64,
-    /// With a follower.
+    /// Strikes that hit a follower.
     pub follower: u64,
-    /// With a candidate.
+    /// Strikes that hit a candidate.
     pub candidate: u64,
-    /// With a learner.
+    /// Strikes that hit a learner.
     pub learner: u64,
 }
 
@@ -75,7 +75,7 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    /// Counts one strike on nodes whose replicas have these roles, repeated or not.
+    /// Counts one strike on nodes whose replicas have these roles. Duplicate roles count once.
     pub fn count(&mut self, kind: FaultKind, roles: &[Role]) {
         let hits = self.kinds.entry(kind).or_default();
         hits.strikes += 1;
@@ -85,7 +85,7 @@ impl Coverage {
         hits.learner += u64::from(roles.contains(&Role::Learner));
     }
 
-    /// Adds another run's.
+    /// Adds the coverage of another run.
     pub fn add(&mut self, other: &Self) {
         for (&kind, more) in &other.kinds {
             let hits = self.kinds.entry(kind).or_default();
@@ -107,7 +107,7 @@ impl Coverage {
         self.kinds.iter().map(|(kind, hits)| (format!("{kind:?}"), hits.strikes)).collect()
     }
 
-    /// Pairs that were met fewer than `least` times, but could have been.
+    /// Returns the reachable combinations that were hit fewer than `least` times.
     pub fn rarer_than(&self, least: u64) -> Vec<(FaultKind, Role)> {
         let hits = |kind| self.kinds.get(&kind).copied().unwrap_or_default();
         let pairs = FaultKind::ALL.into_iter().flat_map(|kind| Role::ALL.map(|role| (kind, role)));
@@ -117,10 +117,10 @@ impl Coverage {
     }
 }
 
-/// Why a kind of fault can't meet a role, if it can't.
+/// Returns the reason why a kind of fault is not expected to hit a role, if there is one.
 pub const fn unreachable(kind: FaultKind, role: Role) -> Option<&'static str> {
     match (kind, role) {
-        // They choose a leader for their victim; that it stands for election elsewhere is chance.
+        // These faults target a leader. Its node has a candidate in another shard only by chance.
         (
             FaultKind::IsolateLeader
             | FaultKind::NewLeader

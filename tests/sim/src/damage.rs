@@ -1,10 +1,13 @@
-//! Damage to what a disk holds: bytes that rot, writes that never landed, writes that landed elsewhere.
+//! Disk corruption: bit rot, lost writes and misdirected writes.
 //!
-//! Damage only strikes what can be told from a torn write (the one case of promise 4 that can't is rot in
-//! the last unsealed frames together with a crash): a frame of the log that a later, completed frame says was
-//! durable, a copy of a segment's header, a snapshot, the boot record. Nothing reads the log while a process runs,
-//! so a write that is lost the moment another one proves that it had been acknowledged is, to all who look,
-//! a write that never landed.
+//! Only data whose corruption can be distinguished from a torn write is struck: a WAL frame that a later, completed
+//! frame declares durable, one copy of a segment's header, a snapshot, or the boot record. Rot in the last unsealed
+//! frames, combined with a crash, looks exactly like a torn tail. Floe does not promise to detect that case, so it
+//! is not simulated.
+//!
+//! A lost write is simulated retroactively. `FrameLog` remembers what each frame overwrote, and the fault restores
+//! those bytes once a later frame proves that the write had been acknowledged. Nothing reads the WAL while a
+//! process is running, so this cannot be told from a write that never landed.
 
 use crate::content::{Content, SECTOR, SECTOR_U64, Sector};
 use crate::disk::{Disk, Inode};
@@ -12,21 +15,21 @@ use floe_checker::random::Random;
 use floe_wal::disk::{BLOCK, DiskPath};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Frames of a stream that are remembered.
+/// How many frames of each stream are remembered.
 const FRAMES_MAX: usize = 64;
-/// Of these, so many of the newest are struck: older ones are soon not needed any more.
+/// Only this many of the newest frames are struck, because older ones will soon be obsolete.
 const RECENT: usize = 16;
 
-/// How stored bytes go bad.
+/// A kind of corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Damage {
     /// A few bits flip.
     BitRot,
-    /// The same, but only in a snapshot. Beside a damaged log, no start gets as far as to read one.
+    /// Bit rot in a snapshot only. If the WAL is corrupt as well, a start fails before it reads any snapshot.
     SnapshotRot,
-    /// A write that was acknowledged left what had been there before.
+    /// An acknowledged write left the previous contents in place.
     LostWrite,
-    /// A write that was acknowledged went to another place: that one is spoiled too.
+    /// An acknowledged write landed at another offset, and corrupted the data there too.
     Misdirected,
 }
 
@@ -49,20 +52,20 @@ impl Stored {
 #[derive(Debug, Default)]
 struct Stream {
     frames: VecDeque<Stored>,
-    /// A frame on the disk says that everything up to here was durable.
+    /// The highest sequence number that a frame on the disk declares durable.
     proved: u64,
 }
 
-/// The frames of each stream, as far as they were written whole.
+/// The recent, completely written frames of each WAL stream.
 #[derive(Debug, Default)]
 pub(super) struct FrameLog {
     streams: BTreeMap<DiskPath, Stream>,
 }
 
 impl FrameLog {
-    /// A frame is about to be written over what `live` holds.
+    /// Records a write that is about to replace part of `live`, if it is a WAL frame.
     pub(super) fn written(&mut self, dir: &str, inode: Inode, offset: u64, data: &[u8], live: &Content) {
-        // The header begins with its magic number; so does a segment's, with more of it.
+        // A frame header starts with `floe`, and a segment header with `floewal`.
         if !data.starts_with(b"floe") || data.starts_with(b"floewal") {
             return;
         }
@@ -72,7 +75,7 @@ impl FrameLog {
         stream.proved = stream.proved.max(durable);
         let sectors = offset / SECTOR_U64..(offset + data.len() as u64) / SECTOR_U64;
         let before: Vec<_> = sectors.map(|sector| (sector, live.sector(sector).cloned())).collect();
-        // Recovery writes again what is there.
+        // Crash recovery rewrites frames with identical bytes. Losing such a write would change nothing.
         let is_new = before.iter().zip(data.chunks(SECTOR)).any(|((_, before), now)| {
             before.as_ref().map_or_else(|| now.iter().any(|byte| *byte != 0), |before| before[..] != *now)
         });
@@ -84,14 +87,14 @@ impl FrameLog {
         }
     }
 
-    /// A file got another name or none: whatever it held is not needed.
+    /// Forgets the frames of a file that was renamed, removed or replaced, because they are no longer needed.
     pub(super) fn forget(&mut self, inode: Inode) {
         for stream in self.streams.values_mut() {
             stream.frames.retain(|frame| frame.inode != inode);
         }
     }
 
-    /// Takes one of the newest frames that were surely durable, and its directory.
+    /// Removes and returns one of the newest frames that are proven durable, with its directory.
     fn take(&mut self, random: &mut Random) -> Option<(DiskPath, Stored)> {
         let mut candidates = Vec::new();
         for (dir, stream) in &self.streams {
@@ -107,7 +110,8 @@ impl FrameLog {
         Some((dir, frame))
     }
 
-    /// Whether a frame that nothing proves yet lies in these bytes: its loss could not be told.
+    /// Whether these bytes overlap a frame that is not yet proven durable. The loss of such a frame would be
+    /// undetectable.
     fn holds_unproved(&self, inode: Inode, from: u64, to: u64) -> bool {
         self.streams.values().any(|stream| {
             let overlaps = |frame: &Stored| {
@@ -117,7 +121,7 @@ impl FrameLog {
         })
     }
 
-    /// Frames that were overwritten.
+    /// Forgets the frames that overlap these overwritten bytes.
     fn forget_within(&mut self, inode: Inode, from: u64, to: u64) {
         for stream in self.streams.values_mut() {
             stream.frames.retain(|frame| {
@@ -128,7 +132,7 @@ impl FrameLog {
 }
 
 impl Disk {
-    /// Damages something that is stored. Answers which file, or `None` if there is nothing that may be struck.
+    /// Corrupts some stored data. Returns the affected file, or `None` if nothing is eligible.
     pub fn damage(&mut self, damage: Damage) -> Option<DiskPath> {
         let inode = match damage {
             Damage::BitRot => match self.random.below(20) {
@@ -148,17 +152,17 @@ impl Disk {
         self.names.iter().find(|(_, named)| **named == inode).map(|(path, _)| path.clone())
     }
 
-    /// Whether anything on it was ever damaged.
+    /// Whether the disk has been corrupted.
     pub fn is_damaged(&self) -> bool {
         !self.damaged.is_empty()
     }
 
-    /// The files that were damaged and have a name still.
+    /// Returns the corrupted files that still exist.
     pub fn damaged_files(&self) -> impl Iterator<Item = &DiskPath> {
         self.names.iter().filter(|(_, inode)| self.damaged.contains(inode)).map(|(path, _)| path)
     }
 
-    /// Replaces a sector, on the platter and in every cache.
+    /// Replaces a sector in both the live and the durable contents.
     fn put_sector(&mut self, inode: Inode, sector: u64, bytes: Option<Sector>) {
         let Some(file) = self.files.get_mut(&inode) else { return };
         for content in [&mut file.live, &mut file.durable] {
@@ -183,7 +187,7 @@ impl Disk {
         self.rot(frame.inode, frame.offset, frame.offset + frame.bytes)
     }
 
-    /// One copy of a segment's header.
+    /// Corrupts one of the two copies of a segment's header.
     fn rot_header(&mut self) -> Option<Inode> {
         let inode = self.pick_file(|path| path.ends_with(".seg"))?;
         let copy = self.random.below(2) * BLOCK as u64;
@@ -202,7 +206,7 @@ impl Disk {
         if matching.is_empty() { None } else { Some(*self.random.pick(&matching)) }
     }
 
-    /// Takes a frame back: what it replaced is there again. Answers its bytes.
+    /// Undoes the write of a frame by restoring what it overwrote. Returns its directory, the frame and its bytes.
     fn lose_frame(&mut self) -> Option<(DiskPath, Stored, Vec<Option<Sector>>)> {
         let (dir, frame) = self.frames.take(&mut self.random)?;
         let file = self.files.get(&frame.inode)?;
@@ -213,7 +217,7 @@ impl Disk {
         Some((dir, frame, bytes))
     }
 
-    /// A frame that was meant for one place lies in another of the same stream.
+    /// Moves a frame to a random offset in a file of the same stream.
     fn misdirect_frame(&mut self) -> Option<Inode> {
         let (dir, frame, bytes) = self.lose_frame()?;
         let inode =
@@ -247,7 +251,8 @@ mod tests {
         disk.complete(ticket).expect("nothing crashed").2.expect("nothing fails")
     }
 
-    /// A disk with one segment, and in it frames of one block each: sequence, durable sequence.
+    /// Builds a disk with one segment of one-block frames, each given as its sequence number and its durable
+    /// sequence number.
     fn disk(seed: u64, frames: &[(u64, u64)]) -> Disk {
         let mut disk = Disk::new(Random::new(seed), DiskProfile::default());
         call(&mut disk, DiskCall::Create { path: SEGMENT.into(), len: 8 * BLOCK as u64 });

@@ -1,15 +1,22 @@
-//! The last act of a run with merges: amid faults, splits, merges and transactions, any nodes but one are lost for
-//! good. An operator then recovers the cluster with the real planner. Its runs are cut, survivors lose their power, and
-//! the lost nodes come back.
+//! The disaster phase, which ends a run with merges: many nodes are lost permanently, and the cluster is recovered.
 //!
-//! A recovery breaks Raft's promises, so their checkers stop at the loss. Transactions run on, and are judged.
-//! Checked here, on rows that are only put:
+//! The nodes are lost in the middle of faults, splits, merges and transactions. At least one survives. The operator
+//! then runs the production planner of `floe recover`. Meanwhile its runs are interrupted, survivors lose power,
+//! and the lost nodes return.
+//!
+//! A recovery deliberately violates Raft's guarantees, so the Raft checkers stop at the loss. Transactions
+//! continue, and are still checked. This phase also puts to a separate set of rows, which are never deleted, and
+//! checks that:
+//!
 //! - A lost node that reaches a survivor stops serving.
-//! - No lost node gets a connection after the bar, and no order is carried out before all have stored its plan.
-//! - Each write that a surviving member had is there, and no key gets a version that a lost node has given.
-//! - In the end the ranges cover each key once, all shards serve and have their voters, and no lock stays.
+//! - No lost node gets a connection once it is barred, and no order is executed before all survivors have stored
+//!   its plan.
+//! - Every write that a surviving member had is still there, and no key gets a version that a lost node had
+//!   assigned.
+//! - In the end, the ranges cover each key exactly once, all shards serve and have their voters, and no lock
+//!   remains.
 //!
-//! A combined run loses nodes again for as long as two are left. Its watches and its expiry continue throughout.
+//! A combined run repeats this for as long as two nodes are left. Its watches and expiry continue throughout.
 
 mod fork;
 mod returns;
@@ -35,15 +42,17 @@ const PATIENCE_NS: Nanos = 120 * SEC;
 /// Only a recovery raises a term by this much.
 const FORCED_TERM: u64 = 1_000_000;
 
-/// What the simulator knows of the last act.
+/// The state of the disaster phase.
 #[derive(Default)]
 pub(crate) struct Disaster {
-    /// Its rows lie among those of the other clients, whose checkers are done.
+    /// Whether the phase has begun. Its rows are interleaved with those of the plain clients, whose checks are
+    /// complete.
     pub(crate) has_begun: bool,
+    /// Whether nodes have been lost and a recovery has started. The Raft checkers are off from then on.
     pub(crate) has_struck: bool,
-    /// No survivor had some range.
+    /// Whether some range had no surviving replica, and was recreated empty.
     pub(crate) has_founded_empty: bool,
-    /// Key, shard and version of each acknowledged put.
+    /// The key, shard and version of each acknowledged put.
     pub(crate) acknowledged: Vec<(Key, ShardId, u64)>,
     survivors: Vec<usize>,
     /// The lost nodes, once they have been started again.
@@ -79,17 +88,20 @@ impl Cluster {
 
     pub(super) fn recover_and_check(&mut self, lost: &[usize]) -> Result<(), Violation> {
         self.doubt_transactions()?;
-        // A meta shard that has kept its majority may have let a node join since the loss.
+        // A meta shard that has kept its majority may have admitted a new node since the loss.
         for node in 0..self.nodes.len() {
             if !self.nodes[node].is_condemned && !self.disaster.survivors.contains(&node) {
                 self.disaster.survivors.push(node);
             }
         }
+
+        // Remember the newest version of each row that has survived. The recovery must not lose it.
         let had = BTreeMap::from_iter(keys().map(|key| (key, self.newest_survived(&key))));
         self.disaster.has_struck = true;
         self.disaster.awaits_recovery = false;
         self.found.forked_logs = self.count_forked_logs();
         let commits = self.found.commits;
+
         self.spare_keys(keys());
         self.traffic = Traffic::Load;
         self.start_transactions();
@@ -100,6 +112,7 @@ impl Cluster {
         self.run_while(Self::disorder)?;
         self.demand_ends_of_transactions()?;
         self.found.commits_after_loss = self.found.commits - commits;
+
         for (key, had) in had {
             let leaders = self.multis().flat_map(|(_, multi)| {
                 multi.glances().filter_map(|it| it.leads_in.and(version_of(multi, it.descriptor.shard, &key)))
@@ -111,6 +124,8 @@ impl Cluster {
                 ));
             }
         }
+
+        // Finally, every key must accept a new write.
         let before = self.disaster.acknowledged.len();
         self.run_while(|cluster| {
             let is_written =
@@ -121,7 +136,8 @@ impl Cluster {
         })
     }
 
-    /// Returns the lost nodes, once the others run. Often one survivor has been away for all that time.
+    /// Runs load and faults for a while, and then loses all nodes but the chosen survivors. Often one survivor is
+    /// partitioned away beforehand, so that it lags. Returns the lost nodes once the survivors are running.
     fn lose_nodes(&mut self) -> Result<Vec<usize>, Violation> {
         self.plan
             .faults
@@ -135,6 +151,7 @@ impl Cluster {
         for _ in 0..self.random.between(1, survivors_max as u64) {
             self.disaster.survivors.push(lost.swap_remove(self.random.below(lost.len() as u64) as usize));
         }
+
         self.spare_keys(keys());
         self.start_transactions();
         self.start_faults();
@@ -151,7 +168,8 @@ impl Cluster {
             let pause = self.random.below(100 * MS);
             self.run_for(pause)?;
         }
-        // Forking a log needs the checkers' list of shards, which isn't kept up after a recovery.
+
+        // Forking a log needs the checkers' list of shards, which is not maintained after a recovery.
         if self.plan.voters == 5 && !self.disaster.has_struck && self.random.percent(50) {
             self.maybe_fork_log()?;
         } else if self.random.percent(20) {
@@ -160,7 +178,8 @@ impl Cluster {
             self.heal();
             self.run_for(5 * SEC)?;
         }
-        // A join that was due may have added a node.
+
+        // A pending join may have added a node meanwhile.
         lost = living(self);
         lost.retain(|node| !self.disaster.survivors.contains(node));
         self.disaster.awaits_recovery = true;
@@ -174,7 +193,8 @@ impl Cluster {
         self.wait_until_started().map(|()| lost)
     }
 
-    /// The newest version of a row in the state, or in the committed log, of a surviving member.
+    /// Returns the newest version of a row that a surviving member has in its state or in the committed part of its
+    /// log.
     fn newest_survived(&self, key: &Key) -> u64 {
         if self.disaster.has_struck {
             return self.newest_applied(key);
@@ -202,8 +222,9 @@ impl Cluster {
         newest.max().unwrap_or(0)
     }
 
-    /// The newest version of a row that a surviving member has applied. After a first recovery nobody knows any more
-    /// which entries are committed, or who is a member, so that is judged by the survivors' own descriptors.
+    /// Returns the newest version of a row that a surviving member has applied. After the first recovery, the
+    /// checkers no longer know which entries are committed or who is a member, so this relies on the survivors' own
+    /// descriptors.
     fn newest_applied(&self, key: &Key) -> u64 {
         let is_removed = |shard, id| {
             self.multis().any(|(_, multi)| multi.descriptor(shard).is_some_and(|it| it.has_removed(id)))
@@ -216,13 +237,14 @@ impl Cluster {
         versions.max().unwrap_or(0)
     }
 
+    /// Acts as `floe recover`: surveys the survivors and follows the planner's steps until it is done.
     fn recover(&mut self, lost: &[usize]) -> Result<(), Violation> {
         let mut options =
             RecoveryOptions::lost(self.nodes.iter().filter(|it| it.is_condemned).map(|it| it.id.0));
         let (end, mut recoverer) =
             (self.now() + PATIENCE_NS, Recoverer::new(options.clone(), self.operators_wall_clock()));
         let (mut carries_out, refused) = (None, |why| Violation::new("recovery", why));
-        // No replica may reach this term before a plan is carried out.
+        // No replica may reach this term before a plan is executed.
         let terms = self.multis().flat_map(|(_, multi)| multi.statuses()).map(|it| it.term);
         let mut forced_term = terms.max().unwrap_or(0) + FORCED_TERM;
         loop {
@@ -233,6 +255,7 @@ impl Cluster {
                 skipped: 0,
             }))?
             else {
+                // The run was interrupted. A new one starts with no memory of it.
                 recoverer = Recoverer::new(options.clone(), self.operators_wall_clock());
                 continue;
             };
@@ -256,6 +279,7 @@ impl Cluster {
                     if missing.is_empty() {
                         return Ok(());
                     }
+                    // Some ranges have no surviving replica. Run again, and ask for them to be recreated empty.
                     self.disaster.has_founded_empty = true;
                     options.found_empty = missing.iter().map(|range| range.start.to_vec()).collect();
                     recoverer = Recoverer::new(options.clone(), self.operators_wall_clock());
@@ -264,7 +288,7 @@ impl Cluster {
         }
     }
 
-    /// Also brings the lost nodes back, as soon as all survivors have barred them.
+    /// Checks one round of surveys. Also restarts the lost nodes as soon as all survivors have barred them.
     fn check_surveys(
         &mut self,
         surveys: &[Survey],
@@ -290,7 +314,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Asks one survivor after another. `None` = the operator's run is cut, and often a survivor's power, too.
+    /// Sends a request to each survivor in turn. Returns `None` to simulate an interruption of the operator's run,
+    /// which sometimes comes with a power failure on a survivor.
     fn ask_survivors(&mut self, request: &RecoveryRequest) -> Result<Option<Vec<Survey>>, Violation> {
         let mut surveys = Vec::new();
         for node in self.disaster.survivors.clone() {
@@ -308,6 +333,7 @@ impl Cluster {
                 self.run_for(15 * MS)?;
                 let cores = self.nodes[node].process.as_ref().map_or(0, |it| it.cores.len() as u16);
                 let Some(state) = self.nodes[node].cluster_state().cloned() else { continue };
+                // Save a pending plan, as a real node's background thread would.
                 if let Some(plan) = state.unsaved_plan() {
                     self.nodes[node].papers.recovery = Some(plan.clone());
                     state.on_plan_saved(plan, self.now());
@@ -326,7 +352,7 @@ impl Cluster {
         Ok(Some(surveys).filter(|_| !self.random.percent(3)))
     }
 
-    /// Runs until nothing is left.
+    /// Runs until `left` reports nothing. Fails with its last report if that takes too long.
     fn run_while(&mut self, left: impl Fn(&mut Self) -> Option<String>) -> Result<(), Violation> {
         let end = self.now() + PATIENCE_NS / 2;
         while let Some(what) = left(self) {
@@ -338,7 +364,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// What keeps the survivors from having each key in one shard that serves, with a replica on each of them.
+    /// Describes what is still wrong after a recovery. Returns `None` once every key is in exactly one serving
+    /// shard, and each shard has as many replicas as the survivors allow.
     fn disorder(&mut self) -> Option<String> {
         let mut shards = BTreeMap::<ShardId, Vec<&Descriptor>>::new();
         for (multi, glance) in self.multis().flat_map(|(_, multi)| multi.glances().map(move |it| (multi, it)))

@@ -1,15 +1,20 @@
-//! A node's disk: files and directories with live and durable contents apart.
+//! A node's simulated disk. It tracks the *live* contents, which reads see, separately from the *durable* contents,
+//! which survive a power failure.
 //!
-//! What survives a power cut, by kind:
-//! - A `Write` is durable when it completes. In flight, each of its 512-byte sectors may have landed.
-//! - What landed of a write in flight when the *process* was killed can be read by the next process, but
-//!   is not durable: a power cut may still take it away, sector by sector. (A device's volatile cache.)
-//! - A `Create` or `Save` syncs the file's bytes, not its directory entry.
-//! - Directory entries (of creations, renames, removals) are durable after a `SyncDir` that was issued
-//!   when they were complete. Until then any subset may have landed; a rename lands as a whole.
+//! The rules for durability are:
 //!
-//! Calls take effect when they complete. Contracts of [`DiskCall`] that a caller breaks (alignment, overlapping
-//! writes in flight) are panics: they are bugs of the caller. State machines' files lie beside these ([`Files`]).
+//! - A `Write` is durable when it completes. While it is in flight, any subset of its 512-byte sectors may have
+//!   landed.
+//! - If only the *process* is killed, the sectors that have landed are visible to the next process, but may not be
+//!   durable. A later power failure can still take them away, sector by sector. This models a device's volatile
+//!   cache.
+//! - A `Create` or `Save` syncs the file's contents, but not its directory entry.
+//! - Changes to directory entries (creations, renames and removals) are durable after a `SyncDir` that was issued
+//!   after they completed. Until then, any subset of them may survive. A rename is atomic.
+//!
+//! A call takes effect when it completes, not when it is issued. The disk panics if a caller breaks a contract of
+//! [`DiskCall`], such as by an unaligned write or by overlapping writes in flight, because that is a bug in the
+//! caller. The files of state machines are modeled separately, by [`Files`].
 
 mod copy;
 mod crash;
@@ -29,35 +34,35 @@ use floe_wal::disk::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// How a disk behaves; faults change it while it runs.
+/// A disk's behavior. Faults change it during a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskProfile {
-    /// Usual latency of a call in nanoseconds; larger ones have a long tail, and size counts on top.
+    /// The typical latency of a call. The distribution has a long tail, and the transfer time is added on top.
     pub latency_ns: u64,
-    /// Every latency is multiplied by it.
+    /// A factor that is applied to every latency.
     pub slowness: u64,
-    /// Of a million writes, creations, saves, syncs and jobs, how many fail with an I/O error.
+    /// How many writes, creations, saves, syncs and jobs per million fail with an I/O error.
     pub write_error_ppm: u64,
     /// Whether creations and saves fail for lack of space.
     pub full: bool,
-    /// Whether overwrites need free space, too, and wait for it until this ends.
+    /// Whether overwrites also need free space, and block until the fault ends.
     pub overwrites_wait: bool,
-    /// Whether no call returns until this ends.
+    /// Whether all calls block until the fault ends.
     pub stuck: bool,
 }
 
-/// Calls of one kind, of which one can be made to fail.
+/// The kinds of calls, for making a single call of one kind fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
     /// Writes into files.
     Write,
-    /// Creations of files and saves of whole ones, also by jobs.
+    /// Creations and saves of whole files, including long background jobs.
     Create,
     /// Renames.
     Rename,
     /// Syncs of directories.
     Sync,
-    /// Reads, also by jobs.
+    /// Reads, including short background jobs.
     Read,
     /// Listings and removals.
     Other,
@@ -100,7 +105,7 @@ pub(super) type Inode = u64;
 pub(super) struct File {
     pub(super) live: Content,
     pub(super) durable: Content,
-    /// Sectors in which the two may differ.
+    /// The sectors in which the live and the durable contents may differ.
     unsynced: BTreeSet<u64>,
 }
 
@@ -138,7 +143,7 @@ impl DirChange {
     }
 }
 
-/// A call in flight, resolved when it was issued.
+/// The work of a call in flight. The paths of reads and writes were resolved to inodes when it was issued.
 #[derive(Debug)]
 enum Work {
     List { dir: DiskPath },
@@ -153,7 +158,7 @@ enum Work {
     Fail(DiskError),
 }
 
-/// What does its work when its call completes.
+/// Wraps work that runs when its call completes, and gives it a `Debug` implementation.
 struct Later<T>(T);
 
 impl<T> fmt::Debug for Later<T> {
@@ -162,7 +167,7 @@ impl<T> fmt::Debug for Later<T> {
     }
 }
 
-/// What is known of a call in flight.
+/// A call in flight, with the error that was drawn for it.
 #[derive(Debug)]
 struct InFlight {
     core: u16,
@@ -175,9 +180,9 @@ struct InFlight {
 #[derive(Debug)]
 pub struct Disk {
     pub(super) random: Random,
-    /// How it behaves now.
+    /// The current behavior.
     pub profile: DiskProfile,
-    /// The n-th call of this kind from now on fails.
+    /// Makes the n-th call of this kind fail, counted from now.
     pub fails_at: Option<(CallKind, u64)>,
     pub(super) names: BTreeMap<DiskPath, Inode>,
     durable_names: BTreeMap<DiskPath, Inode>,
@@ -191,11 +196,11 @@ pub struct Disk {
     pub errors: u64,
     in_flight: BTreeMap<u64, InFlight>,
     pub(super) ticket_next: u64,
-    /// Calls that would be done if the disk weren't stuck.
+    /// The calls that would have completed if the disk were not stuck.
     held: Vec<u64>,
     pub(super) frames: FrameLog,
     pub(super) damaged: BTreeSet<Inode>,
-    /// What the node's state machines have there.
+    /// The files of the node's state machines.
     pub machine_files: Files,
 }
 
@@ -223,7 +228,7 @@ impl Disk {
         }
     }
 
-    /// Starts a call. Answers its ticket and after how many nanoseconds [`Self::complete`] is due.
+    /// Starts a call. Returns its ticket, and the delay in nanoseconds after which [`Self::complete`] is due.
     pub fn issue(&mut self, core: u16, op: OpId, call: DiskCall) -> (u64, u64) {
         let latency = self.latency(&call);
         let fault = self.draw_fault(&call);
@@ -235,8 +240,10 @@ impl Disk {
         (ticket, latency)
     }
 
-    /// Completes a call: it takes effect now. `None` if a crash took it, or the disk is stuck: then it is
-    /// among those of [`Self::take_held`].
+    /// Completes a call, which takes effect now.
+    ///
+    /// Returns `None` if a crash has cancelled the call, or if the disk is stuck. In the second case,
+    /// [`Self::take_held`] returns the ticket later.
     pub fn complete(&mut self, ticket: u64) -> Option<(u16, OpId, DiskResult)> {
         let is_write = |call: &InFlight| matches!(call.work, Work::Write { .. });
         let waits = self.profile.overwrites_wait && self.in_flight.get(&ticket).is_some_and(is_write);
@@ -248,6 +255,7 @@ impl Disk {
         let result = match fault {
             Some(kind) => {
                 self.errors += 1;
+                // A call that fails may still have had part of its effect.
                 self.land_partly(work, Crash::Process);
                 Err(DiskError { kind, message: format!("injected {kind:?}") })
             }
@@ -256,18 +264,18 @@ impl Disk {
         Some((core, op, result))
     }
 
-    /// Takes back the errors that are planned, or were drawn for calls in flight.
+    /// Cancels the planned error, and those that were drawn for calls in flight.
     pub(crate) fn cancel_errors(&mut self) {
         self.fails_at = None;
         self.in_flight.values_mut().for_each(|call| call.fault = None);
     }
 
-    /// Calls that a stuck disk held back, to be completed now that it isn't any more.
+    /// Returns the tickets that a stuck disk has held back, so that they can be completed now.
     pub fn take_held(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.held)
     }
 
-    /// Drops files that no name, change or call can reach.
+    /// Drops the files that no name, pending directory change or call in flight refers to.
     fn forget_unlinked(&mut self) {
         let names = self.names.values().chain(self.durable_names.values()).copied();
         let changes = self.changes.values().filter_map(inode_of);
@@ -361,7 +369,8 @@ impl Disk {
         }
     }
 
-    /// Two different writes in flight to the same bytes would leave either: no caller may rely on that.
+    /// Panics if two writes in flight put different data into the same bytes. Either could win, so no caller may do
+    /// that.
     fn assert_no_overlap(&self, new: &Work) {
         let Work::Write { inode, offset, data, .. } = new else { return };
         let end = offset + data.len() as u64;
@@ -446,7 +455,7 @@ impl Disk {
         }
     }
 
-    /// The file's inode, made and linked if it isn't there.
+    /// Returns the file's inode, creating the file if it does not exist.
     fn open(&mut self, path: &DiskPath) -> Inode {
         if let Some(&inode) = self.names.get(path) {
             return inode;
@@ -480,6 +489,7 @@ impl Disk {
         self.files.insert(inode, file);
     }
 
+    /// Makes the changes of a directory durable whose numbers are below `changes`.
     fn sync_dir(&mut self, dir: &str, changes: u64) {
         let synced: Vec<u64> = self
             .changes
@@ -495,7 +505,8 @@ impl Disk {
         self.forget_unlinked();
     }
 
-    /// Writes the sectors for which `lands` says so, live and durable.
+    /// Writes `data` sector by sector. For each sector, `lands` returns whether it becomes visible and whether it
+    /// also becomes durable.
     fn write(
         &mut self,
         inode: Inode,
@@ -539,7 +550,7 @@ fn not_found(path: &str) -> DiskError {
     DiskError { kind: DiskErrorKind::NotFound, message: format!("{path}: no such file or directory") }
 }
 
-/// A number for an op id, for traces.
+/// Converts an op id into a number for the trace hash.
 pub fn op_number(op: OpId) -> u64 {
     let owner = match op.owner {
         OpOwner::Boot => 0,

@@ -1,9 +1,13 @@
-//! A cluster that changes: nodes join, are drained, and are lost for good, replicas move, and the meta shard's leader
-//! is cut off. The operator asks the real placement driver. Other kinds of faults strike in between. Now and then the
-//! operator changes a shard's members by hand in the middle of a move: it adds a learner, and removes that again.
+//! A changing cluster: nodes join, are drained or are lost, replicas move, and the meta shard's leader is
+//! partitioned away.
 //!
-//! Bounds, so that healing brings every shard back: a node is lost only while each shard has three voters without the
-//! nodes that were lost before. Nodes join one at a time, because their numbers are their places in the simulator.
+//! The operator sends its requests to the production placement driver, while other faults strike in between.
+//! Occasionally it also changes a shard's members manually in the middle of a move, by adding a learner (a *guest*)
+//! and removing it again.
+//!
+//! Two limits apply. A node is lost only while every shard has three voters and no replica on a previously lost
+//! node, so that healing can bring every shard back. Nodes join one at a time, because their ids determine their
+//! indexes in the simulator.
 
 mod demands;
 
@@ -24,29 +28,29 @@ use floe_raft::Nanos;
 use floe_shard::{MemberChange, NodeId, ReplicaRole, Seat, ShardId};
 use std::sync::Arc;
 
-/// The client that asks for a newcomer's number, and the one that asks for everything else.
+/// The client id of join requests. All other requests to the placement driver use `OPERATOR`.
 pub(crate) const JOINER: ClientId = ClientId::MAX - 1;
 pub(crate) const OPERATOR: ClientId = ClientId::MAX;
 /// Time between two reports of a node.
 pub(crate) const REPORT_EVERY_NS: Nanos = 300 * MS;
-/// Nodes that run at a time.
+/// The maximum number of live nodes.
 const NODES_MAX: usize = 6;
-/// How many of the registries with orders are followed by a cancel.
+/// The chance that the operator cancels an order when it sees a new registry that has some.
 const CANCEL_PERCENT: u64 = 20;
 
-/// What the simulator knows of a changing cluster.
+/// The simulator's state for a changing cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Elastic {
     pub(crate) moves: Moves,
     /// The newest registry that some node has had.
     pub(crate) registry: Option<Arc<Registry>>,
     is_joining: bool,
-    /// The operator has begun to look for guests.
+    /// Whether the periodic removal of guests has been started.
     has_invited: bool,
 }
 
 impl Cluster {
-    /// Lets a fault of a changing cluster strike.
+    /// Injects one of the faults of a changing cluster.
     pub(crate) fn strike_elastic(&mut self, kind: FaultKind, node: usize, lasts: Nanos) {
         let (id, active) = (self.nodes[node].id.0, self.active_nodes());
         match kind {
@@ -77,7 +81,7 @@ impl Cluster {
         self.count_fault(kind, node);
     }
 
-    /// Adds a guest to a shard that has just got the learner of a move.
+    /// Sometimes adds a guest to a shard to which a move has just added a learner.
     fn maybe_meddle(&mut self, shard: ShardId) {
         let (Some(leader), Some(descriptor)) = (self.leader(shard), self.newest_descriptor(shard)) else {
             return;
@@ -95,7 +99,8 @@ impl Cluster {
         }
     }
 
-    /// Asks once that all guests go, and will again. Some go before the move's next step, and some long after.
+    /// Asks for all guests to be removed, and schedules the next attempt. Some guests go before the move's next
+    /// step, and some long after it.
     pub(crate) fn remove_guests(&mut self) {
         for (shard, place) in Vec::from_iter(self.elastic.moves.guests()) {
             // The checker doesn't follow a recovery, which may give a former guest's node another replica.
@@ -114,7 +119,8 @@ impl Cluster {
         self.queue.after(after, Event::RemoveGuests);
     }
 
-    /// A node is gone for good; or it comes back with an empty directory, or with an older copy, and is refused.
+    /// Loses a node permanently. It either stays down, or returns with an empty directory or an older copy and is
+    /// rejected.
     fn lose(&mut self, node: usize, lasts: Nanos) {
         match self.random.below(3) {
             0 => self.copy_directory(node, lasts),
@@ -129,7 +135,7 @@ impl Cluster {
         }
     }
 
-    /// Whether every node's copy of the registry knows the node's last start, also after a crash.
+    /// Whether every node's saved copy of the registry records this node's latest start.
     pub(crate) fn is_on_every_record(&self, node: usize) -> bool {
         let (id, epoch) = (self.nodes[node].id, self.nodes[node].boot_epoch.values().max().copied());
         let knows = |other: &Node| {
@@ -171,7 +177,7 @@ impl Cluster {
         active.filter(|&node| !self.is_lost_node(NodeId(node))).collect()
     }
 
-    /// Asks for a change once, whatever comes of it.
+    /// Sends a change to the placement driver once, and ignores the outcome.
     pub fn ask_for(&mut self, change: Change) {
         self.ask_placement_driver(OPERATOR, MetaRequest::Change(change));
     }
@@ -183,7 +189,7 @@ impl Cluster {
         self.ask_core(client, node, Call { request: Op::Meta(meta_request.into()), patience_ns: SEC });
     }
 
-    /// Lets one more node join, unless one is at it.
+    /// Makes one more node join, unless a join is already in progress.
     pub fn join(&mut self) {
         if !std::mem::replace(&mut self.elastic.is_joining, true) {
             self.ask_to_join();
@@ -200,12 +206,12 @@ impl Cluster {
         );
     }
 
-    /// Takes what came of a meta request, if anything. A newcomer may crash before it has noted its number, and then
-    /// asks again.
+    /// Handles the response to a meta request, or `None` if there is none. A joining node may crash before it has
+    /// saved its id, and then asks again.
     pub(crate) fn on_reply(&mut self, client: ClientId, reply: Option<MetaResult>) {
         match reply {
             _ if client == OPERATOR => {}
-            // The newcomer gives up: the simulator can't hold the numbers that nodes get after a recovery.
+            // Abandon the join, because the node ids that are assigned after a recovery cannot be used as indexes.
             _ if self.disaster.has_struck => {}
             Some(Ok(MetaReply::Changed(registry))) if self.random.percent(70) => {
                 let (id, cores) = (NodeId(self.nodes.len() as u64 + 1), self.random.between(1, 2) as u16);
@@ -231,8 +237,8 @@ impl Cluster {
         }
     }
 
-    /// Does after a step what a node's own threads do: keeps its copy of the registry, a little late. A node that was
-    /// drained is switched off at once.
+    /// Runs after each step. Saves the node's copy of the registry with a small delay, as a real node's background
+    /// thread does, and checks each new registry. A drained node is shut down immediately.
     pub(crate) fn follow_registry(&mut self, node: usize) -> Result<(), Violation> {
         if let Some(shard) = self.elastic.moves.take_added() {
             self.maybe_meddle(shard);
@@ -268,7 +274,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The operator cancels one of the orders in a new registry, now and then.
+    /// Sometimes cancels one of the orders in a new registry.
     fn maybe_cancel(&mut self, registry: &Registry) {
         let splits = registry.splits().map(|order| order.shard);
         let shards = Vec::from_iter(splits.chain(registry.moves().map(|order| order.shard)));

@@ -1,4 +1,4 @@
-//! [`Event`]: all that can happen in a simulated cluster.
+//! [`Event`], the entries of the simulator's event queue. `Cluster::handle` dispatches them.
 
 use crate::client::{Call, ClientId};
 use crate::fault::Fault;
@@ -11,79 +11,81 @@ use floe_core::views::read_cell::Open;
 use floe_raft::Nanos;
 use std::sync::Arc;
 
-/// Something that will happen.
+/// An event that is scheduled for some point in virtual time. A `usize` field is the index of a node.
 #[derive(Debug)]
 pub enum Event {
-    /// In the network.
+    /// An internal event of the network.
     Net(NetEvent),
-    /// A disk call of a node completes.
+    /// The disk call with this ticket completes on a node.
     Disk(usize, u64),
-    /// A core takes a step: node, its incarnation, core.
+    /// A core takes a step. The fields are the node, its incarnation and the core.
     Run(usize, u64, u16),
-    /// A core's own deadline: node, its incarnation, core, the time it was set for.
+    /// A core's timer fires. The fields are the node, its incarnation, the core, and the deadline that it was set
+    /// for.
     Timer(usize, u64, u16, Nanos),
-    /// Something arrives at a core from its own node.
+    /// A core receives an input from within its own node. The fields are the node, its incarnation and the core.
     Input(usize, u64, u16, Box<Input>),
-    /// A client goes on.
+    /// A client begins its next operation.
     Client(ClientId),
-    /// A client's answer arrives.
+    /// A client receives a response, or `None` if the node that it asked has died.
     Answer(ClientId, Option<Reply>),
-    /// What came of a meta request reaches its sender.
+    /// The response to a meta request reaches its sender.
     Reply(ClientId, Box<MetaResult>),
-    /// What came of a transaction's request reaches it.
+    /// The response to a transaction's request reaches the transaction.
     Result(ClientId, Reply),
-    /// What a transaction has asked for is due.
+    /// A job that a transaction's future has scheduled is due.
     Job(ClientId),
-    /// A client on this node in this incarnation, which has loaded what may be read, looks at the clock.
+    /// A client that has loaded a published view checks the lease against its node's clock, and reads. The first
+    /// fields are the node and its incarnation.
     ReadHere(usize, u64, ClientId, Box<(Arc<Open>, Call)>),
-    /// Shards get their first learners.
+    /// Some shards get their first learners.
     FirstLearners,
     /// The next fault is drawn.
     NextFault,
-    /// A node that has just become a leader is struck.
+    /// A fault strikes a node that has just become a leader.
     NewLeader(usize),
-    /// A node that has just taken a transferred state is struck.
+    /// A fault strikes a node that has just installed a snapshot.
     NewState(usize),
-    /// The second half of [`FaultKind::Usurp`](super::plan::FaultKind::Usurp): this leader loses these followers, which
-    /// restart, for so long.
+    /// The second stage of [`FaultKind::Usurp`](super::plan::FaultKind::Usurp): this leader is partitioned from
+    /// these followers for this long, and they restart.
     Usurp(usize, Vec<usize>, Nanos),
-    /// The second half of some [`FaultKind::SlowLine`](super::plan::FaultKind::SlowLine)s: nobody hears this node for
-    /// so long.
+    /// The second stage of some [`FaultKind::SlowLine`](super::plan::FaultKind::SlowLine) faults: everything that
+    /// this node sends is blocked for this long.
     Mute(usize, Nanos),
-    /// A fault of several acts looks whether it can go on.
+    /// A multi-stage fault checks whether its next stage can begin.
     Plot,
-    /// A fault that was to meet a candidate meets one.
+    /// The fault that was waiting for a Raft candidate strikes this node, which has one.
     Candidate(usize),
-    /// A fault that was to meet a candidate has waited long enough for one.
+    /// The fault that was waiting for a Raft candidate gives up, and strikes a random node.
     NoCandidate,
-    /// Some nodes get other settings, drawn from this seed.
+    /// Some nodes get new settings, which are drawn from this seed.
     Tune(u64),
-    /// A newcomer asks for its number once more.
+    /// A joining node asks for its node id again.
     AskToJoin,
-    /// The operator removes the learners that it has added by hand.
+    /// The operator removes the learners that it has added manually.
     RemoveGuests,
-    /// A node in this incarnation looks for its peers for the n-th time.
+    /// A node runs a round of peer discovery. The fields are the node, its incarnation and the round's number.
     Round(usize, u64, usize),
-    /// The operator asks for boundaries.
+    /// The operator asks for splits.
     AskForSplits,
-    /// A call for this key comes to this node, whose log has a split.
+    /// This node receives a call for this key, because the key's shard is being split or has just been frozen.
     Crowd(usize, u32),
-    /// Nodes are struck while a split isn't finished.
+    /// Nodes crash or restart while a split or merge is in progress.
     AmidSplit,
-    /// The operator asks for a boundary that a merge has removed.
+    /// The operator asks for a split at a boundary that a merge has removed.
     SplitAgain(Vec<u8>),
-    /// A client's routed request goes on.
+    /// A client's routed request is retried.
     RoutedRequest(ClientId),
     /// A fault ends.
     Undo(Fault),
-    /// A copy of a node's directory waits to be put back.
+    /// The next step of the fault that replaces a node's directory with an older copy.
     OlderCopy(usize, Step),
-    /// A node that ended in this incarnation starts again.
+    /// A node restarts, if it is down and this is still its latest incarnation.
     Restart(usize, u64),
-    /// A node waits to lose its directory, and to start again after so long.
+    /// Tries again to wipe a node's directory. The node then stays down for this long.
     Wipe(usize, Nanos),
-    /// The operator goes on bringing a node back that lost its directory.
+    /// The operator takes the next step in readmitting a node that has lost its directory.
     BringBack(usize),
-    /// A node that didn't stop in time is killed.
+    /// A node's process is killed, if this incarnation is still running.
     Kill(usize, u64),
 }

@@ -1,8 +1,12 @@
-//! What goes wrong: faults are drawn by the plan's mix, each with an end of its own. Some are aimed: at a
-//! node that leads, or kept back until some replica stands for election.
+//! Fault injection.
 //!
-//! Any number of nodes may be down at once, but every one comes back with all that was durable, except for
-//! damaged disks: those are so few that each shard keeps a quorum.
+//! Faults are drawn at random intervals from the plan's weighted mix, and most of them schedule their own end. Some
+//! are aimed at a node with a leader or a learner, or are held back until a replica becomes a candidate.
+//! `strike_at` dispatches on the kind of fault, and `heal` ends all of them.
+//!
+//! Any number of nodes may be down at once, but each one returns with everything that was durable. The exception is
+//! a node with a corrupt disk. Those are kept few enough for every shard to retain a quorum, so a healed cluster
+//! must always recover.
 
 mod ambush;
 mod disks;
@@ -26,30 +30,31 @@ use floe_os::space::Fill;
 use floe_raft::Nanos;
 use floe_shard::{CoreAddr, NodeId, PeerBatch, PeerMessage, ShardId};
 
-/// After so many faults the load gets to its end undisturbed.
+/// After this many faults, the rest of the load runs undisturbed.
 const FAULTS_MAX: u64 = 500;
-/// No fault lasts longer than about this, so that runs get somewhere.
+/// The approximate limit on a fault's duration, so that runs make progress.
 const LASTS_NS_MAX: Nanos = 8 * SEC;
 
-/// A fault that ends at some time.
+/// An active fault, with what `Cluster::undo` needs to end it.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// These directions are blocked, since all were opened for the n-th time.
+    /// These directions are blocked. The number is the value of `Network::openings` when the block began.
     Blocked(Vec<(NodeId, NodeId)>, u64),
     /// The network is slow or chaotic.
     Network,
     /// A node's disk is slow, stuck, faulty or full.
     Disk(usize),
-    /// Frames that aren't urgent are late in these directions.
+    /// Frames that are not urgent are delayed in these directions.
     SlowLines(Vec<(NodeId, NodeId)>),
-    /// Replicas of a node get no turn.
+    /// Some replicas of a node get no turn.
     PutOff(usize),
     /// A node has a broken replica until it restarts.
     Broken(usize),
 }
 
 impl Cluster {
-    /// Lets a node's core that owns the shard hear what its counterpart on another node never said.
+    /// Delivers forged messages to the core of `node` that owns the shard, as if its counterpart on `peer` had sent
+    /// them.
     pub fn forge(&mut self, node: usize, peer: usize, shard: ShardId, messages: Vec<PeerMessage>) {
         let addr = |node: &Node| {
             let cores = node.process.as_ref().map_or(1, |process| process.cores.len() as u16);
@@ -61,7 +66,7 @@ impl Cluster {
         self.input(node, incarnation, to.core, Input::Frame { from, body: receive(&frame) });
     }
 
-    /// Lets faults happen until [`Self::heal`].
+    /// Starts injecting faults, until [`Self::heal`] is called.
     pub fn start_faults(&mut self) {
         self.faults_on = true;
         self.start_tuning();
@@ -93,7 +98,7 @@ impl Cluster {
             }
             drawn -= weight;
         }
-        // A new cluster needs all its nodes once.
+        // Bootstrapping needs every node, so no node may be lost before the first election.
         let is_too_early = kind.damages() && self.safety.elections == 0;
         if self.plot.is_none() && self.lets_strike() && !is_too_early {
             if self.plan.spoils_states {
@@ -104,7 +109,7 @@ impl Cluster {
         self.schedule_fault();
     }
 
-    /// Counts a fault that was drawn; whether the plan lets it strike.
+    /// Counts a drawn fault, and returns whether the plan allows it to strike.
     fn lets_strike(&mut self) -> bool {
         let number = self.faults_drawn;
         self.faults_drawn += 1;
@@ -113,7 +118,7 @@ impl Cluster {
         may
     }
 
-    /// Lets a fault strike any node, one that leads, or the next one with a candidate.
+    /// Chooses a fault's target: a random node, one with a leader or a learner, or the next one with a candidate.
     fn aim(&mut self, kind: FaultKind) {
         let with = |role| -> Vec<usize> {
             (0..self.nodes.len()).filter(|node| self.roles(*node).contains(&role)).collect()
@@ -138,7 +143,7 @@ impl Cluster {
         }
     }
 
-    /// The fault that waits for a candidate has one, or waits no more.
+    /// Injects the fault that was waiting for a candidate. `None` means that the wait has timed out.
     pub(crate) fn strike_armed(&mut self, candidate: Option<usize>) {
         let is_candidate = |node: usize| self.roles(node).contains(&Role::Candidate);
         let may = self.faults_on && self.plot.is_none() && candidate.is_none_or(is_candidate);
@@ -148,7 +153,7 @@ impl Cluster {
         }
     }
 
-    /// What the replicas of a node are at the moment.
+    /// Returns the current Raft roles of a node's replicas.
     pub(crate) fn roles(&self, node: usize) -> Vec<Role> {
         let cores = self.nodes[node].process.iter().flat_map(|process| &process.cores);
         let multis = cores.filter_map(|core| core.worker.multi());
@@ -156,22 +161,22 @@ impl Cluster {
         rafts.map(Role::of).collect()
     }
 
-    /// Makes a fault of this kind happen now, its victim and duration drawn.
+    /// Injects a fault of this kind now, with a random target and duration.
     pub fn strike(&mut self, kind: FaultKind) {
         let mut node = self.random.index(self.nodes.len());
         if self.nodes[node].process.is_none() {
-            // One that is down is hardly worth a fault: draw once more.
+            // A fault on a node that is down achieves little, so draw once more.
             node = self.random.index(self.nodes.len());
         }
         self.strike_at(kind, node);
     }
 
-    /// Whether every node runs, and reaches all others.
+    /// Whether every node is running and connected to all others.
     pub(crate) fn is_whole(&self) -> bool {
         self.nodes.iter().all(Node::is_started) && self.is_connected()
     }
 
-    /// Whom a fault strikes that was to strike this node.
+    /// Returns the node that a fault aimed at `node` actually strikes.
     fn victim(&mut self, kind: FaultKind, node: usize) -> usize {
         match kind {
             FaultKind::Drift if !self.plan.drifts_apart => node,
@@ -184,6 +189,7 @@ impl Cluster {
                 self.leader(shard).unwrap_or(node)
             }
             kind if kind.damages() => {
+                // Only a minority of a shard's replicas may lose data. Beyond that, strike a node that already has.
                 let may_be_another = self.damaged.len() < self.plan.replication.saturating_sub(1) / 2;
                 let first = self.damaged.first().copied().unwrap_or(node);
                 if may_be_another || self.damaged.contains(&node) { node } else { first }
@@ -192,7 +198,7 @@ impl Cluster {
         }
     }
 
-    /// Makes a fault of this kind happen now, at this node unless the kind has victims of its own.
+    /// Injects a fault of this kind now. It strikes `node`, unless the kind chooses its own target.
     pub fn strike_at(&mut self, kind: FaultKind, node: usize) {
         let now = self.now();
         let kind = if kind.takes_two_nodes() && self.nodes.len() == 1 { FaultKind::Join } else { kind };
@@ -200,6 +206,7 @@ impl Cluster {
         if kind == FaultKind::Shutdown && !self.plan.stops_are_felt && !self.is_whole() {
             return;
         }
+
         let lasts = self.random.skewed(2 * self.plan.fault_for_ns).min(LASTS_NS_MAX) + MS;
         if !kind.may_do_nothing() {
             self.count_fault(kind, node);
@@ -207,15 +214,17 @@ impl Cluster {
         self.trace.note(now, &[20, kind as u64, node as u64, lasts], || {
             format!("fault {kind:?}, node {}, for {} us", node + 1, lasts / 1000)
         });
+
         match kind {
             FaultKind::Kill => self.crash_node(node, Crash::Process, lasts),
             FaultKind::PowerCut => self.crash_node(node, Crash::Power, lasts),
             FaultKind::PowerCutAll => self.power_cut_all(lasts),
             FaultKind::Partition => self.partition(lasts),
-            // NewLeader strikes by itself at elections; drawing it makes one.
+            // `NewLeader` normally strikes after an election (`ambush.rs`). Drawing it provokes one.
             FaultKind::IsolateLeader | FaultKind::NewLeader => self.isolate_somehow(node, lasts),
             FaultKind::Usurp => self.usurp(node, lasts),
-            // NewState strikes by itself when a state was taken; drawing it makes a node fall behind.
+            // `NewState` normally strikes after a snapshot install (`ambush.rs`). Drawing it makes a node fall
+            // behind.
             FaultKind::NewState => self.isolate(node, false, false, (4 * lasts).min(LASTS_NS_MAX)),
             FaultKind::OneWay => self.block_one_way(node, lasts),
             FaultKind::SlowLine => self.slow_some_lines(node, lasts),
@@ -276,7 +285,7 @@ impl Cluster {
         }
     }
 
-    /// What a node hears, what it says, or both is lost.
+    /// Blocks a node's incoming traffic, its outgoing traffic, or both.
     fn isolate_somehow(&mut self, node: usize, lasts: Nanos) {
         let (hears, says) = *self.random.pick(&[(false, false), (true, false), (false, true)]);
         if self.plan.drifts_apart && self.random.percent(50) {
@@ -285,7 +294,7 @@ impl Cluster {
         self.isolate(node, hears, says, lasts);
     }
 
-    /// A leader's clock gets as slow as it may be, all others as fast.
+    /// Makes a leader's clock as slow as allowed, and all others as fast. That is the worst case for its lease.
     fn drift_apart(&mut self, leader: usize) {
         let (now, most) = (self.now(), self.plan.drift_ppm_max as i64);
         for (at, node) in self.nodes.iter_mut().enumerate() {
@@ -308,23 +317,24 @@ impl Cluster {
     fn damage(&mut self, kind: FaultKind, node: usize, damage: Damage) {
         let now = self.now();
         if self.safety.elections == 0 {
-            return; // A new cluster needs all its nodes once.
+            return; // Bootstrapping needs every node.
         }
         if self.nodes[node].process.is_some() && !self.nodes[node].is_started() {
-            return; // What it has read was sound, so it would blame what comes before.
+            return; // A starting node has already read some data intact, and would blame what precedes it.
         }
         if let Some(path) = self.nodes[node].disk.damage(damage) {
             self.damaged.insert(node);
             self.count_fault(kind, node);
             self.trace.note(now, &[24, node as u64], || format!("{damage:?} in {path} of node {}", node + 1));
             if path.starts_with("dump/") && self.random.percent(50) {
-                // A newer one would take its place before anybody reads it.
+                // Restart the node now, because otherwise a newer snapshot would replace this one before it is
+                // read.
                 self.crash_node(node, Crash::Process, MS);
             }
         }
     }
 
-    /// More requests at once than a node's cores take in; each comes from a client of its own.
+    /// Sends a node more requests at once than its cores admit, each from a separate client.
     fn overload(&mut self, node: usize) {
         let Some(process) = &self.nodes[node].process else { return };
         let taken = process.cores.len() * self.plan.requests_max;
@@ -347,8 +357,9 @@ impl Cluster {
         self.faults_total += 1;
     }
 
-    /// A leader loses one follower, which will want to be elected; some time later it loses the others, and they
-    /// restart: whatever they have promised, a process that is gone has promised it.
+    /// Partitions a leader from one follower, which will then campaign. Some time later the leader also loses the
+    /// other followers, and they restart. They must still honor the promises that their previous processes made to
+    /// it.
     fn usurp(&mut self, leader: usize, lasts: Nanos) {
         let timeout = self.plan.election_timeout_ns();
         let lasts = lasts + 2 * timeout;
@@ -368,7 +379,7 @@ impl Cluster {
             self.part(leader, node, lasts);
             let down = self.random.skewed(5 * MS);
             if self.random.percent(50) {
-                // What it has promised, only the logs of its former cores know.
+                // With another core count, the promise is recorded only in the WAL streams of the former cores.
                 self.restart_with_other_cores(node, down);
             } else {
                 let crash = *self.random.pick(&[Crash::Process, Crash::Power]);
@@ -377,7 +388,7 @@ impl Cluster {
         }
     }
 
-    /// Two nodes don't reach each other for a while.
+    /// Partitions two nodes from each other for a while.
     pub(crate) fn part(&mut self, one: usize, other: usize, lasts: Nanos) {
         let (one, other) = (self.nodes[one].id, self.nodes[other].id);
         self.block(vec![(one, other), (other, one)], lasts);
@@ -390,7 +401,7 @@ impl Cluster {
         self.queue.after(down, Event::Restart(node, incarnation));
     }
 
-    /// The power of all nodes fails at once; each comes back within about `down`.
+    /// Cuts the power of all nodes at once. Each one restarts after about `down`.
     pub fn power_cut_all(&mut self, down: Nanos) {
         for node in 0..self.nodes.len() {
             let down = down + self.random.below(100 * MS);
@@ -398,17 +409,18 @@ impl Cluster {
         }
     }
 
-    /// Shuts a node down cleanly; it starts again some time after.
+    /// Shuts a node down cleanly, and restarts it some time later.
     pub fn restart_cleanly(&mut self, node: usize, down: Nanos) {
         self.shut_down(node);
         let incarnation = self.nodes[node].incarnation;
-        // Tried again and again: the restart only takes place when the process is gone.
+        // A restart is ignored while the old process is still running, so schedule several attempts.
         for seconds in 1..=30 {
             self.queue.after(down + seconds * SEC, Event::Restart(node, incarnation));
         }
     }
 
-    /// The connections from one node to another are stuck until somebody replaces them: [`Network::stick`].
+    /// Makes the connections from one node to another drop everything until they are replaced. See
+    /// [`Network::stick`].
     ///
     /// [`Network::stick`]: crate::network::Network::stick
     pub fn stick(&mut self, from: usize, to: usize) {
@@ -426,7 +438,8 @@ impl Cluster {
         self.queue.after(lasts, Event::Undo(fault));
     }
 
-    /// Cuts one node off from all others: what it hears, what it says, or both.
+    /// Partitions a node from all others. It can still receive if `hears` is true, and still send if `says` is
+    /// true.
     pub fn isolate(&mut self, node: usize, hears: bool, says: bool, lasts: Nanos) {
         let me = self.nodes[node].id;
         let others: Vec<NodeId> = self.nodes.iter().map(|other| other.id).filter(|id| *id != me).collect();
@@ -435,7 +448,7 @@ impl Cluster {
         self.block(inwards.chain(outwards).collect(), lasts);
     }
 
-    /// No node reaches any other for a while.
+    /// Partitions every node from every other for a while.
     fn isolate_all(&mut self, lasts: Nanos) {
         (0..self.nodes.len()).for_each(|node| self.isolate(node, true, false, lasts));
     }
@@ -459,7 +472,7 @@ impl Cluster {
         }
     }
 
-    /// Asks a node to have the leadership of a shard handed to some member.
+    /// Asks a node to transfer a shard's leadership to a random member.
     pub(crate) fn hand_over(&mut self, node: usize, shard: ShardId) {
         let members = self.descriptor(shard).replicas;
         let to = self.random.pick(&members).node;
@@ -472,18 +485,18 @@ impl Cluster {
         self.send_call(client, node, call);
     }
 
-    /// Whether a client of the harness that asked for another leader or other members waits for an answer.
+    /// Whether any of the operator's requests, such as a transfer or a membership change, is still in flight.
     pub(crate) fn operators_wait(&self) -> bool {
         self.clients.waiting().any(|(client, _)| client >= OPERATORS)
     }
 
-    /// A client of the harness that has asked for nothing yet.
+    /// Allocates a new client id for one of the operator's requests.
     pub(crate) fn operator(&mut self) -> ClientId {
         self.operators += 1;
         OPERATORS + self.operators
     }
 
-    /// Ends a pause: steps that were put off take place now.
+    /// Ends a pause, and runs the steps that it has delayed.
     fn resume(&mut self, node: usize) {
         let incarnation = self.nodes[node].incarnation;
         let was_paused = std::mem::take(&mut self.nodes[node].paused_until) > self.now();
@@ -498,7 +511,8 @@ impl Cluster {
     pub fn undo(&mut self, fault: &Fault) {
         let now = self.now();
         match fault {
-            // What all opened meanwhile, others may have blocked since.
+            // `open_all` has already lifted this block, and other faults may have blocked the same directions
+            // since.
             Fault::Blocked(_, since) if *since < self.network.openings => {}
             Fault::Blocked(directions, _) => {
                 for &(from, to) in directions {
@@ -519,7 +533,8 @@ impl Cluster {
         }
     }
 
-    /// A healed network stays without losses, also if a fault's time ends only afterwards.
+    /// Restores the plan's network profile. After healing there are no losses, even if a fault's end is due only
+    /// then.
     fn restore_network(&mut self) {
         self.network.profile = self.plan.network.clone();
         if !self.faults_on {
@@ -527,19 +542,23 @@ impl Cluster {
         }
     }
 
-    /// Ends every fault and draws no more. What is down starts; so does, once more, what runs on a damaged
-    /// disk, which must find out, and what has a broken replica.
+    /// Ends all faults, and draws no more.
+    ///
+    /// Nodes that are down are started. A node is also restarted if its disk is corrupt, so that it detects the
+    /// corruption, or if it has a broken replica or one that cannot be repaired.
     pub fn heal(&mut self) {
         let now = self.now();
         self.trace.note(now, &[21], || "heal".into());
         self.faults_on = false;
         self.end_tuning();
         (self.armed, self.plot) = (None, None);
+
         self.restore_network();
         self.network.slow_lines.clear();
         self.network.open_all(now);
         self.addresses.end_detours();
         self.pump_network();
+
         for node in 0..self.nodes.len() {
             self.nodes[node].disk.profile = self.plan.disk.clone();
             self.nodes[node].disk_space.set(Fill::Roomy, 0);
@@ -548,7 +567,7 @@ impl Cluster {
             if self.nodes[node].disk.is_damaged() || self.has_broken(node) || self.is_beyond_repair(node) {
                 self.end_node(node, Crash::Process);
             }
-            // What a slow disk holds back comes now.
+            // Complete the calls that a slow disk would take much longer for.
             for ticket in self.nodes[node].disk.in_flight().collect::<Vec<_>>() {
                 let after = self.random.between(0, 20 * MS);
                 self.queue.after(after, Event::Disk(node, ticket));

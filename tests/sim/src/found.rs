@@ -1,23 +1,23 @@
-//! Counts of what happened in a run.
+//! Counts of rare events in a run.
 
-/// What processes found and did, to see that the rare paths are taken.
+/// Counts of rare events. They show whether the seeds actually reach the rare code paths.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize)]
 pub struct Found {
     /// Starts of processes.
     pub starts: u64,
-    /// Cores that found a torn tail.
+    /// Cores that found a torn tail in their WAL.
     pub torn_tails: u64,
-    /// Replicas that came from streams of another core count.
+    /// Replicas that were recovered from the WAL streams of another core count.
     pub rehomed: u64,
-    /// Transferred snapshots installed.
+    /// Snapshots from leaders that were installed.
     pub installs: u64,
     /// Replicas that started from a checkpoint, on the disks that are left at the end.
     pub checkpoints: u64,
     /// Cores that failed because of their disk.
     pub failed_cores: u64,
-    /// Nodes that are gone for good: they refused their damaged disks, or were lost or drained.
+    /// Nodes that are permanently gone, because their disks were corrupt or they were lost or drained.
     pub condemned: u64,
-    /// Reads that clients did without the core, under a lease.
+    /// Lease reads that clients served without going through a core.
     pub reads_here: u64,
     /// Changes of a running node's settings.
     pub tunings: u64,
@@ -27,11 +27,11 @@ pub struct Found {
     pub drains: u64,
     /// Moves that were ordered.
     pub moves: u64,
-    /// Changes of members that were asked for in the middle of a move.
+    /// Manual membership changes that were requested in the middle of a move.
     pub meddlings: u64,
-    /// Hellos that reached another node than the one that was meant.
+    /// Handshakes that reached a different node than intended.
     pub strays: u64,
-    /// Meetings with a node of another cluster.
+    /// Contacts with a node of another cluster.
     pub strangers: u64,
     /// Splits that were committed.
     pub splits: u64,
@@ -41,23 +41,23 @@ pub struct Found {
     pub recovery_orders: u64,
     /// Shards that had lost their majority, and whose longest surviving log wasn't the newest.
     pub forked_logs: u64,
-    /// Transactions and batches that have committed while a recovery ran, or after it.
+    /// Transactions and batches that committed during or after a recovery.
     pub commits_after_loss: u64,
     /// Splits that were cancelled in time.
     pub cancelled_splits: u64,
     /// Exactly-once writes that were sent again because their outcome was unknown.
     pub second_copies: u64,
-    /// Committed expiries that ended sessions.
+    /// Committed expiry entries that ended client sessions.
     pub expiries: u64,
-    /// Committed writes that a full session table refused.
+    /// Committed writes that a full session table rejected.
     pub refused_at_bound: u64,
     /// Transactions and batches that have committed.
     pub commits: u64,
-    /// Snapshots of which several shards were read.
+    /// Cross-shard snapshots of which more than one shard was read.
     pub snapshots: u64,
-    /// Times that a leader has asked what became of a part.
+    /// Times that a leader asked the primary for the status of an overdue transaction part.
     pub overdue_parts: u64,
-    /// Events of watches that were checked.
+    /// Watch events that were checked.
     pub events: u64,
     /// Rows that have expired.
     pub expired_rows: u64,

@@ -1,8 +1,9 @@
-//! A 64-bit hash of our own for traces and for comparing entries: quick, frozen, no defence against malice.
+//! A fast 64-bit hash for traces and for comparing log entries. It is defined here so that its values never change.
+//! It is not cryptographic.
 
 const PRIME: u64 = 0x9E37_79B1_85EB_CA87;
 
-/// Folds words and bytes into 64 bits, order mattering.
+/// An incremental, order-sensitive hash of words and bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hash64(u64);
 
@@ -13,13 +14,13 @@ impl Default for Hash64 {
 }
 
 impl Hash64 {
-    /// Folds a word in.
+    /// Adds a word.
     pub fn word(&mut self, word: u64) {
         let product = u128::from(self.0 ^ word.wrapping_mul(PRIME)) * u128::from(PRIME);
         self.0 = (product as u64) ^ ((product >> 64) as u64).rotate_left(29) ^ self.0.rotate_left(17);
     }
 
-    /// Folds bytes and their length in.
+    /// Adds bytes and their length.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.word(bytes.len() as u64);
         let (words, rest) = bytes.as_chunks::<8>();

@@ -1,8 +1,10 @@
-//! What two nodes say when they connect, judged by the same code as in real nodes: each notes the other's directory and
-//! start ([`PeerIncarnations`]), and refuses another directory, or an older copy of it, under the same number.
+//! The handshake between nodes, checked by the production code.
 //!
-//! A hello goes to whoever answers at an address (`addresses.rs`). Any other node than the one that is meant must
-//! refuse it for that alone, since every other verdict is held against a node.
+//! Each node records its peer's directory id and latest start ([`PeerIncarnations`]). It rejects a peer that
+//! presents the same node id with a different directory, or with an older copy of the known one.
+//!
+//! A hello goes to whichever node listens at the address (`addresses.rs`). A node for which it was not meant must
+//! reject it for exactly that reason, because any other rejection would be held against a node.
 
 use crate::addresses::Party;
 use crate::checker::Violation;
@@ -12,18 +14,19 @@ use floe_core::protocol::incarnations::{Objection, PeerIncarnations, judge_by_re
 use floe_shard::{CoreAddr, NodeId};
 use std::sync::Arc;
 
-/// What `peers.floe` and the boot record of a directory say that hellos need.
+/// The files in a node's directory that concern its identity and its cluster. The simulator keeps them in memory.
+/// Handshakes need the contents of `peers.floe` and of the boot record.
 #[derive(Clone, Debug, Default)]
 pub struct Papers {
     pub(crate) incarnations: PeerIncarnations,
-    /// What `cluster.floe` says.
+    /// The contents of `cluster.floe`: the node's copy of the registry.
     pub(crate) copy: Option<Arc<floe_core::placement::Registry>>,
-    /// What `recovery.floe` says.
+    /// The contents of `recovery.floe`: the stored recovery plan.
     pub(crate) recovery: Option<Arc<floe_core::placement::recovery::Plan>>,
     boots: u64,
     /// How many directories the node had before this one.
     directory: u64,
-    /// It was put back.
+    /// Whether the directory was restored from an older copy.
     pub(crate) is_copy: bool,
 }
 
@@ -37,30 +40,30 @@ impl Papers {
         store_of(node, self.directory)
     }
 
-    /// A process starts on the directory; no other one has its number, on any node.
+    /// Records the start of a process, under a start number that is unique across all nodes.
     pub(crate) fn start(&mut self, node: NodeId, incarnation: u64) {
         self.boots += 1;
         self.incarnations.begin((node.0 << 20 | incarnation) as u32);
     }
 
-    /// An empty directory takes the place of this one.
+    /// Replaces the directory with an empty one.
     pub(crate) fn lose(&mut self) {
         *self = Self { directory: self.directory + 1, ..Self::default() };
     }
 
-    /// The same directory, put back as a copy.
+    /// Marks the directory as restored from a copy.
     pub(crate) fn into_copy(self) -> Self {
         Self { is_copy: true, ..self }
     }
 }
 
 impl Cluster {
-    /// What a node says to another one.
+    /// Returns the hello that one node sends to another.
     pub(crate) fn hello(&self, from: usize, to: usize) -> Hello {
         self.hello_to(from, self.nodes[to].id)
     }
 
-    /// The same to a node that may not have started yet.
+    /// Like `hello`, but for a target that may not exist yet.
     pub(crate) fn hello_to(&self, from: usize, target: NodeId) -> Hello {
         let (id, papers) = (self.nodes[from].id, &self.nodes[from].papers);
         let store_uuid = papers.store(id);
@@ -73,7 +76,7 @@ impl Cluster {
         self.hear(judge, self.hello(judged, judge))
     }
 
-    /// What a node says to a hello that reaches it.
+    /// Returns a node's verdict on a hello that it receives.
     fn hear(&self, judge: usize, peer: Hello) -> Result<(), Objection> {
         let own = self.hello_to(judge, peer.node);
         peer.check_meant_for(&own)?;
@@ -83,7 +86,7 @@ impl Cluster {
         record.map_or(Ok(()), |record| judge_by_registry(&record, &peer))
     }
 
-    /// A hello reaches a node that it isn't meant for, and is to be refused with this code.
+    /// Delivers a hello to a node for which it was not meant, and checks that the node rejects it with this code.
     pub(crate) fn stray(&mut self, node: usize, hello: Hello, wanted: RefusalCode) {
         let verdict = self.hear(node, hello);
         if !verdict.as_ref().is_err_and(|(code, _)| *code == wanted) {
@@ -92,7 +95,7 @@ impl Cluster {
         }
     }
 
-    /// A node says hello at the address that it has for a peer. Returns whether that peer answers there.
+    /// Sends a hello to the address that a node has for a peer. Returns whether that peer is listening there.
     pub(crate) fn dial(&mut self, node: usize, peer: NodeId) -> bool {
         match self.address_of(node, peer).and_then(|address| self.who_answers(node, &address)) {
             Some(Party::Node(other)) if other == index(peer) => return true,
@@ -112,31 +115,34 @@ impl Cluster {
         self.pump_network();
     }
 
-    /// Whether a node knows another one with another directory.
+    /// Whether `judge` rejects `judged` because it knows that node with a different directory.
     fn refuses(&self, judge: NodeId, judged: NodeId) -> bool {
         let verdict = self.judge(index(judge), index(judged));
         verdict.is_err_and(|(code, _)| code == RefusalCode::OtherStore)
     }
 
-    /// Whether another node knows this one with another directory.
+    /// Whether any other node knows this one with a different directory.
     pub(crate) fn is_refused(&self, node: NodeId) -> bool {
         self.nodes.iter().any(|other| other.id != node && self.refuses(other.id, node))
     }
 
-    /// Whether all nodes that run are connected, but those that refuse each other.
+    /// Whether all running nodes are connected, except those that reject each other.
     pub(crate) fn is_connected(&self) -> bool {
         self.network.is_whole(|one, other| self.refuses(one, other) || self.refuses(other, one))
     }
 
-    /// Whether two nodes that reach each other agree to be connected. If one has lost its directory, they try on; one
-    /// that turns out to run on an older copy stays down.
+    /// Runs the handshake between two cores that can reach each other, and returns whether it succeeds.
+    ///
+    /// If one node has lost its directory, they keep retrying. A node that turns out to run on an older copy stays
+    /// down.
     pub(crate) fn agree(&mut self, pair: [CoreAddr; 2]) -> bool {
         let ends = pair.map(|end| index(end.node));
-        // The lower number connects.
+        // The node with the lower id dials.
         if !self.dial(ends[0], pair[1].node) {
             self.try_later(pair);
             return false;
         }
+
         for [judge, judged] in [ends, [ends[1], ends[0]]] {
             let Err((code, why)) = self.judge(judge, judged) else { continue };
             let copy = if code == RefusalCode::OlderCopy { judged } else { judge };
@@ -151,13 +157,14 @@ impl Cluster {
             }
             return false;
         }
+
         let hellos = [self.hello(ends[0], ends[1]), self.hello(ends[1], ends[0])];
         self.nodes[ends[0]].papers.incarnations.note(&hellos[1]);
         self.nodes[ends[1]].papers.incarnations.note(&hellos[0]);
         for (end, peer) in [(ends[0], pair[1]), (ends[1], pair[0])] {
             let Some(cluster_state) = self.nodes[end].cluster_state() else { continue };
             cluster_state.on_hello(peer.node, self.release_of(index(peer.node)));
-            // Simulated nodes connect while they boot, too, when their node infos have no epoch yet.
+            // Simulated nodes also connect while they boot, when their node infos have no boot epoch yet.
             let peer = &self.nodes[index(peer.node)];
             peer.boot_epoch
                 .get(&peer.incarnation)

@@ -1,5 +1,5 @@
-//! Leaders that nobody asks for: a shard has one before its first client comes. Clients would hide what is wrong
-//! here, since whoever asks a quiet group wakes it.
+//! Checks that every shard gets a leader without any client asking for one. Clients would hide a bug here, because
+//! a request wakes a quiet Raft group.
 
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
@@ -11,7 +11,7 @@ use floe_shard::{ReplicaPlace, ReplicaRole, ShardId};
 
 /// How long groups may take to go quiet.
 const QUIET_NS_MAX: Nanos = 2 * SEC;
-/// How often it is looked whether they are.
+/// How often to check whether they are quiet.
 const LOOK_EVERY_NS: Nanos = 20 * MS;
 
 impl Cluster {
@@ -28,23 +28,25 @@ impl Cluster {
         Violation::new("unled", detail)
     }
 
-    /// A node that leads quiet groups starts again and again, and never lives long enough to be elected. The others
-    /// mustn't wait for it.
+    /// Restarts a node that leads quiet groups again and again, too quickly for it to be reelected. The other nodes
+    /// must elect new leaders rather than wait for it.
     ///
     /// # Errors
-    /// A shard that got no leader.
+    /// Returns a violation if a shard gets no leader.
     pub fn demand_leaders_beside_restarts(&mut self) -> Result<(), Violation> {
         self.traffic = Traffic::None;
         let quiet_by = self.now() + QUIET_NS_MAX;
         while self.now() < quiet_by && !self.is_quiet() {
             self.run_for(LOOK_EVERY_NS)?;
         }
+
         let shard = self.shards[self.random.index(self.shards.len())].shard;
         let Some(node) = self.leader(shard).filter(|_| self.is_whole()) else { return Ok(()) };
         let shards = self.led_without(node);
         let least = self.plan.shard.raft.election_timeout_min_ns;
         let within = LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
         let end = self.now() + within;
+
         loop {
             self.crash_node(node, Crash::Process, MS);
             self.run_until(SEC, |cluster| cluster.nodes[node].is_started())?;
@@ -61,7 +63,7 @@ impl Cluster {
         self.multis().all(|(_, multi)| multi.quiet_replicas() == multi.shards().count())
     }
 
-    /// Shards that a node leads, and whose other voters are a quorum.
+    /// Returns the shards that a node leads, and whose other voters form a quorum.
     fn led_without(&self, node: usize) -> Vec<ShardId> {
         let shards = self.shards.iter().map(|descriptor| descriptor.shard);
         let has_others = |shard: &ShardId| {

@@ -1,14 +1,17 @@
-//! At the end of a run every file on a node's disk is there for a reason.
+//! Checks that no node has an orphaned file at the end of a run. Only these files may exist:
 //!
-//! ```text
-//! node.floe   the boot record; beside it perhaps what an attempt to replace it has left, under a fixed name
-//! wal/        what a core's log needs or is going to use, spares included; streams of other core counts as long as
-//!             the boot record names them: that ends soon, unless peers refuse the node before it has decided its stage
-//! dump/       what a replica names as its newest snapshot
-//! trees       what such a snapshot names, if the state machines have files
-//! ```
-//! All else must go within [`PATIENCE_NS`]: whatever is still under way ends by then. Only where the disk has refused
-//! calls may something be left, and no longer than until the next start: such a node is started once more.
+//! | files | what is allowed |
+//! |---|---|
+//! | `node.floe` | the boot record, and a leftover `node.floe.new` from an attempt to replace it |
+//! | `wal/` | the segments that a core's WAL needs or will use, including spares |
+//! | `dump/` | each replica's newest snapshot |
+//! | trees | the trees that those snapshots name, if the state machines have files |
+//!
+//! The WAL streams of other core counts may also remain while the boot record names them. That ends soon after a
+//! start, unless the peers reject the node before it has decided its bootstrap stage.
+//!
+//! Everything else must disappear within [`PATIENCE_NS`], by which time any work in progress has ended. A file may
+//! be left behind only after disk errors, and only until the next start, so such a node is restarted once more.
 
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
@@ -21,16 +24,16 @@ use floe_core::worker::snapshots::snapshot_path;
 use floe_raft::Nanos;
 use std::collections::BTreeSet;
 
-/// How long files may be there that nothing names.
+/// How long orphaned files may exist.
 const PATIENCE_NS: Nanos = 10 * SEC;
-/// Time between two looks at them.
+/// The time between two checks.
 const LOOK_EVERY_NS: Nanos = 50 * MS;
 
 impl Cluster {
-    /// Demands that nothing is left on the nodes' disks.
+    /// Checks that no orphaned file is left on any node's disk.
     ///
     /// # Errors
-    /// Files that nothing names.
+    /// Returns a violation that lists the orphaned files.
     pub(crate) fn demand_no_leaks(&mut self) -> Result<(), Violation> {
         if self.wait_for_no_leaks()?.is_empty() {
             return Ok(());
@@ -47,7 +50,7 @@ impl Cluster {
         if left.is_empty() { Ok(()) } else { Err(Violation::new("leak", left.join("\n"))) }
     }
 
-    /// What is left after a while.
+    /// Waits for the orphaned files to disappear, and returns those that remain.
     fn wait_for_no_leaks(&mut self) -> Result<Vec<String>, Violation> {
         let end = self.now() + PATIENCE_NS;
         loop {
@@ -60,7 +63,7 @@ impl Cluster {
     }
 }
 
-/// Files that nothing on a running node names.
+/// Returns the files on a running node that nothing refers to.
 fn left_on(node: &Node) -> Vec<String> {
     let Some(process) = node.process.as_ref().filter(|_| node.is_started()) else { return Vec::new() };
     let mut named: BTreeSet<String> = ["node.floe", "node.floe.new"].map(str::to_owned).into();
@@ -82,7 +85,7 @@ fn left_on(node: &Node) -> Vec<String> {
     left.map(|file| format!("{}: {file}", node.id)).collect()
 }
 
-/// Directories of streams that a node which hasn't decided its stage still needs.
+/// Returns the directories of the old WAL streams that a node still needs because its bootstrap stage is undecided.
 fn old_streams(node: &Node) -> Vec<String> {
     let record = node.disk.content("node.floe").and_then(|bytes| BootRecord::decode(&bytes).ok());
     let Some(record) = record.filter(|record| record.stage.is_open()) else { return Vec::new() };

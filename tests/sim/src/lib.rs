@@ -1,32 +1,51 @@
-//! The simulator: whole clusters in one thread, on a simulated disk, network and clock.
+//! Deterministic simulation testing: whole Floe clusters run in one thread, on a simulated disk, network and clock.
 //!
-//! ```text
-//! plan       what a seed means: cluster, load, mix of faults
-//! theme      what it is about
-//! run        load and faults, healing, demands, judgement
-//! cluster    the queue of events, cores' steps, what they want done
-//! node       a disk that stays, processes that come and go
-//! lifecycle  how processes start, end, and fail where that is explained
-//! disk       live and durable bytes apart       content    bytes by sectors
-//! damage     what becomes of stored bytes       network    connections, blocks, cuts
-//! clock      virtual time, drifting clocks      client     operations and their history
-//! fault      what goes wrong                    coverage   what it met
-//! members    who is asked to be a member        watch      what is checked after each step
-//! machine    state machines, and their files    load       what clients ask for
-//! trace      the hash that makes runs comparable
-//! hellos     what nodes note of each other      wipe       directories that are lost
-//! older_copy directories that are put back      leaks      files that nothing names
-//! addresses  who answers where, and nodes of another cluster
-//! elastic    nodes that join and leave, and replicas that move
-//! splits     shards that split
-//! routed_requests  calls that follow splits, and exactly-once writes
-//! transactions  coordinators, and clients that work across shards
-//! counter    a state machine of a user's own    tuning     settings that change while nodes run
-//! support    what must hold of leases           trial      one more fault, in an idle cluster
-//! ```
+//! The workers, replicas, codec, WAL and crash recovery are the production code. The simulator takes the place of
+//! the I/O driver, injects faults, and checks invariants after every step of a core. `tests/sim/README.md` lists
+//! the faults, the modes and the checks.
 //!
-//! Everything is a function of the seed: one generator per part, ordered maps only, and no clock but
-//! the queue's. The workers, replicas, codec, log and recovery are the production code.
+//! A run is a pure function of its seed, so a failure can be replayed exactly at the same commit. To keep it that
+//! way, each component has its own random generator, all maps are ordered, and the only source of time is the event
+//! queue.
+//!
+//! Start reading at `run::run`, which drives one run, and at `Cluster`, which owns all of its state. Most other
+//! modules add methods to `Cluster`.
+//!
+//! | area | module | purpose |
+//! |---|---|---|
+//! | setup | `plan`, `theme`, `load` | derive the cluster, the workload and the fault mix from a seed |
+//! | main loop | `run` | the phases of a run: load with faults, healing, final checks |
+//! | | `cluster`, `event` | the event loop, which steps cores and executes their effects |
+//! | | `trace`, `hash` | the trace hash, which shows whether two runs were identical |
+//! | | `coverage`, `found` | count the faults that struck and the rare paths that were taken |
+//! | environment | `clock`, `network` | virtual time and drifting clocks; connections and partitions |
+//! | | `disk`, `content`, `damage` | files with separate live and durable contents; corruption |
+//! | | `node`, `lifecycle` | nodes, and how their processes start, stop and fail |
+//! | | `addresses`, `hellos` | peer discovery and the connection handshake |
+//! | | `machine`, `counter` | a model of the durable store; a custom state machine |
+//! | clients | `client`, `calls` | plain operations, their history, and how they reach a node |
+//! | | `routed_requests` | routing across splits, and exactly-once writes |
+//! | | `transactions` | transactions, cross-shard snapshots, watches and expiry |
+//! | faults | `fault`, `members`, `tuning` | fault injection, membership changes, live changes of settings |
+//! | | `wipe`, `older_copy` | data directories that are lost, or replaced by an older copy |
+//! | | `elastic`, `splits`, `merges` | nodes that join and leave; shards that move, split and merge |
+//! | | `disaster`, `upgrade` | the loss of a majority and its recovery; a rolling upgrade |
+//! | checks | `checker`, `watch` | the checkers, and the code that feeds them after each step |
+//! | | `support`, `idle`, `trial` | leases, and the behavior of idle Raft groups |
+//! | | `leaks` | no orphaned file is left at the end |
+//!
+//! # Terms
+//!
+//! - A *node* is usually identified by a `usize`, its index in `Cluster::nodes`. That is its `NodeId` minus one.
+//! - An *incarnation* numbers the processes of one node. Events carry it, so that a restarted process does not
+//!   receive events that were meant for its predecessor.
+//! - *True time* is the time of the event queue. Nodes see only their own drifting clocks.
+//! - To *heal* the cluster is to end all faults.
+//! - A `demand_*` method runs the cluster until some condition holds, and returns a `Violation` if that takes too
+//!   long.
+//! - The *operator* is the simulated administrator, who asks for moves, splits, membership changes and recoveries.
+//! - A *condemned* node is permanently gone, for example because its disk is corrupt or because it was drained.
+//! - A *planted* bug is a deliberate one, behind the Cargo feature `planted`, that tests the checkers themselves.
 
 mod addresses;
 mod calls;
@@ -72,6 +91,7 @@ mod upgrade;
 mod watch;
 pub mod wipe;
 
-/// The released way to plant a bug. The program that pins the API is built without the feature.
+/// Pins the signature of the released function that plants a bug. The program that pins the rest of the API cannot
+/// do so, because it is built without this feature.
 #[cfg(feature = "planted")]
 const _: fn(Option<floe_raft::Planted>) = floe_raft::plant;

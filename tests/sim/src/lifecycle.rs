@@ -1,5 +1,8 @@
-//! Processes come and go: they start on what their disk holds, end in several ways, and fail where that is
-//! explained. One that refuses a damaged disk by name is gone for good; its peers go on without it.
+//! Starts, stops and crashes the nodes' processes, and handles the events that their cores report.
+//!
+//! A core may fail only if an injected fault explains it. After disk errors, the node is restarted. If it reports a
+//! file that the simulator has corrupted, it is condemned and its peers continue without it. Any other failure is a
+//! violation.
 
 use crate::checker::Violation;
 use crate::clock::{MS, SEC, US};
@@ -11,7 +14,7 @@ use floe_core::seam::{Event as CoreEvent, Failure, Input};
 use floe_shard::{CoreAddr, Refusal};
 
 impl Cluster {
-    /// Starts a node's process on what its disk holds, unless that is known to be damaged.
+    /// Starts a node's process from the contents of its disk, unless the node is condemned.
     pub fn start_node(&mut self, node: usize) {
         if self.nodes[node].is_condemned {
             return;
@@ -34,7 +37,7 @@ impl Cluster {
         }
     }
 
-    /// Ends a node's process: everything in memory is gone, its clients lose their answers.
+    /// Ends a node's process. Everything in memory is lost, and its clients get no responses.
     pub fn end_node(&mut self, node: usize, crash: Crash) {
         let now = self.now();
         let Some(process) = self.nodes[node].process.take() else {
@@ -54,6 +57,7 @@ impl Cluster {
             let after = self.random.between(MS, 50 * MS);
             self.queue.after(after, Event::Answer(client, None));
         }
+        // A dead process has its sockets closed at once, but peers notice a power failure only after a timeout.
         let notice = match crash {
             Crash::Process => 5 * MS,
             Crash::Power => self.random.between(50 * MS, 3 * SEC),
@@ -84,6 +88,8 @@ impl Cluster {
                 process.started += 1;
                 self.found.torn_tails += u64::from(report.torn_bytes > 0);
                 self.found.rehomed += report.rehomed as u64;
+                // All cores of a process must report the same boot epoch, and it must be higher than all earlier
+                // ones.
                 let known = boot_epoch.entry(incarnation).or_insert(report.boot_epoch);
                 let (known, highest) =
                     (*known, boot_epoch.range(..incarnation).map(|(_, epoch)| *epoch).max());
@@ -115,7 +121,7 @@ impl Cluster {
         }
     }
 
-    /// What came in after a core's last turn is refused, as by `mailbox::Mailbox::refuse_posts`.
+    /// Rejects the requests that arrived after a core's last turn, as `mailbox::Mailbox::refuse_posts` does.
     fn refuse_late_requests(&mut self, node: usize) {
         let Some(process) = &mut self.nodes[node].process else { return };
         for core in &mut process.cores {
@@ -139,7 +145,8 @@ impl Cluster {
         self.queue.after(20 * 32 * MS + lives, Event::Restart(node, incarnation));
     }
 
-    /// A core can't go on. Whoever runs the node starts it again, unless its data is damaged.
+    /// Handles the failure of a core. The node is restarted as a supervisor would do it, unless its data is
+    /// corrupt.
     fn on_failure(&mut self, node: usize, me: CoreAddr, failure: &Failure, saw_errors: bool) {
         let text = failure.to_string();
         let names_damage = self.nodes[node].disk.damaged_files().any(|path| text.contains(&**path));
@@ -154,10 +161,10 @@ impl Cluster {
         }
     }
 
-    /// A node's data is damaged or too old, and it said so: it stays down.
+    /// Takes a node down permanently, for example because it has reported corrupt or outdated data.
     pub(crate) fn condemn(&mut self, node: usize, why: String) {
         if std::mem::replace(&mut self.nodes[node].is_condemned, true) {
-            return; // another core has said so already
+            return; // Another core has already reported it.
         }
         let (now, incarnation) = (self.now(), self.nodes[node].incarnation);
         self.trace.note(now, &[23, node as u64], || format!("node {} is gone: {why}", node + 1));

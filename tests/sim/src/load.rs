@@ -1,34 +1,36 @@
-//! What clients of a run ask for, how much of it, and how fast.
+//! The parameters of the plain clients' workload.
 
 use crate::clock::MS;
 use floe_checker::random::Random;
 use floe_raft::Nanos;
 
-/// The load.
+/// The workload of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Load {
-    /// Clients, each with one operation at a time.
+    /// The number of clients. Each has one operation in flight at a time.
     pub clients: u32,
-    /// Keys, spread evenly over the shards.
+    /// The number of keys, which are spread evenly over the shards.
     pub keys: u32,
-    /// Operations to begin before the faults end.
+    /// The minimum number of operations to begin before the faults end.
     pub operations: u64,
-    /// Usual time between an answer and the next operation.
+    /// The typical time between a response and the client's next operation.
     pub think_ns: Nanos,
-    /// Longest value.
+    /// The approximate maximum length of a value.
     pub value_bytes_max: u64,
-    /// How many more of the operations are reads that may be stale within a bound, in percent.
+    /// The percentage of bounded-staleness reads, on top of those in the basic mix.
     pub stale_percent: u64,
-    /// How many of the writes have several effects, and several conditions if they have any, in percent.
+    /// The percentage of writes with several effects. If they are conditional, they may also have several
+    /// conditions.
     pub several_percent: u64,
     /// Whether all writes are additions to counters (`counter.rs`).
     pub counts: bool,
-    /// Further clients make transactions. The others leave ranges and exactly-once writes to them.
+    /// Whether additional clients run transactions. The plain clients then leave scans, range deletes and
+    /// exactly-once writes to them.
     pub transacts: bool,
 }
 
 impl Load {
-    /// The swarm's.
+    /// Draws a random workload.
     pub(crate) fn draw(random: &mut Random) -> Self {
         Self {
             clients: random.between(10, 50) as u32,
@@ -43,7 +45,7 @@ impl Load {
         }
     }
 
-    /// A small one, for scenarios.
+    /// Returns a small workload for scenario tests.
     pub(crate) fn quiet() -> Self {
         Self {
             clients: 20,

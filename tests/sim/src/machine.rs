@@ -1,12 +1,15 @@
-//! State machines of simulated nodes.
+//! The state machines of simulated nodes.
 //!
-//! ```text
-//! shelf       a state machine with files of its own, like the durable store
-//! files       those files: of all the shelves of a node, on its disk
-//! stage       a leader's snapshot on its way into them
-//! export      a state as files, for a follower
-//! checkpoint  a snapshot that leaves them as they are
-//! ```
+//! The real durable store does its own file I/O, so it cannot run in the simulator. `Shelf` stands in for it: it
+//! keeps its rows in memory, but behaves towards the shard layer like a store with files.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `shelf` | the state machine |
+//! | `files` | the simulated files of all shelves on a node |
+//! | `stage` | receives a leader's snapshot into those files |
+//! | `export` | offers a state to a follower as a set of files |
+//! | `checkpoint` | a snapshot that does not flush to the files |
 
 mod checkpoint;
 mod export;
@@ -37,22 +40,25 @@ pub enum Machine {
 }
 
 impl Machine {
-    /// The swarm's.
+    /// Chooses the state machine of a seed.
     pub(crate) fn of_seed(seed: u64) -> Self {
         if seed % 2 == 1 { Self::Shelf } else { Self::Memory }
     }
 
-    /// Sets what a run with such machines needs, and what makes it worth while.
+    /// Adjusts a plan to what these state machines need, and to exercise them well.
     pub(crate) fn suit(self, plan: &mut Plan) {
         if plan.faults.iter().any(|(kind, _)| *kind == FaultKind::BitRot) {
-            // Bits rot in the snapshots on the disk: so the rows are to be there.
+            // Bit rot strikes snapshot files, so these must contain the rows. A shelf's snapshot usually only names
+            // a tree.
             plan.machine = Self::Memory;
         } else if self == Self::Shelf {
-            // Writes for which more than one row must be fetched.
+            // Include writes for which more than one row must be fetched.
             plan.load.several_percent = 50;
-            // A replica that comes back applies a log in which every sixth command waits for the disk.
+            // Limit the latency, because a returning replica applies a log in which every sixth command waits for
+            // the disk.
             plan.disk.latency_ns = plan.disk.latency_ns.min(MS);
-            // Often, files are flushed, and replaced by a leader's: who has just removed some is struck.
+            // In many seeds, flush often, replace trees with a leader's, and crash a node that has just removed
+            // one.
             if plan.seed % 4 == 1 && plan.stops_are_felt && !plan.faults.is_empty() {
                 plan.shard.flush_log_bytes = 4 << 10;
                 plan.shard.log_bytes_max = 4 << 10;
@@ -61,7 +67,7 @@ impl Machine {
         }
     }
 
-    /// What makes the machines of a process that starts on a disk with these files.
+    /// Returns the factory for the state machines of a process that starts on a disk with these files.
     pub(crate) fn factory(self, plan: &Plan, files: &Files) -> MachineFactory {
         match self {
             Self::Memory => Arc::new(|_| Box::new(MemoryStore::new())),
@@ -75,7 +81,7 @@ impl Machine {
     }
 }
 
-/// The tree that a snapshot's file names, if it names one.
+/// Returns the tree that a snapshot file names, if any.
 pub(crate) fn tree_of(snapshot: &Bytes) -> Option<u64> {
     let (_, body) = open_dump(snapshot).ok()?;
     shelf::Name::decode(&body).map(|name| name.tree).or_else(|| checkpoint::Checkpoint::decode(&body)?.tree)

@@ -1,8 +1,10 @@
-//! Membership changes as a fault. They are made by the requests that clients send, one at a time or through a joint
-//! configuration: while all is well, with the leader cut off, or during a leadership transfer.
+//! Membership changes as a fault. They use the same requests as real clients, and change one member or several
+//! through a joint configuration. They happen in a healthy group, with an isolated leader, or during a leadership
+//! transfer.
 //!
-//! Bounds, so that healing brings every shard back: with damaged disks in the mix as many voters stay as that
-//! damage leaves a quorum of; and the members stay as they are while one of them has lost its directory.
+//! Two limits ensure that healing can bring every shard back. If the run may corrupt disks, a shard keeps enough
+//! voters to have a quorum without the corrupt ones. And a shard's members do not change while one of them has lost
+//! its directory.
 
 use crate::client::ClientId;
 use crate::clock::MS;
@@ -12,7 +14,7 @@ use crate::plan::FaultKind;
 use floe_raft::Nanos;
 use floe_shard::{Descriptor, MemberChange, NodeId, ReplicaRole, Seat, ShardId};
 
-/// Votes now, or will.
+/// Whether a replica with this role is a voter, or is becoming one.
 fn votes(role: ReplicaRole) -> bool {
     matches!(role, ReplicaRole::Voter | ReplicaRole::Incoming)
 }
@@ -22,7 +24,7 @@ fn to(node: NodeId, to: Seat) -> MemberChange {
 }
 
 impl Cluster {
-    /// The newest descriptor of a shard that a running replica has applied; else the founders'.
+    /// Returns the newest descriptor of a shard that a running replica has applied, or else the one in `shards`.
     pub fn descriptor(&self, shard: ShardId) -> Descriptor {
         let newest = self.newest_descriptor(shard);
         let founded = || self.shards.iter().find(|descriptor| descriptor.shard == shard);
@@ -34,7 +36,7 @@ impl Cluster {
         applied.max_by_key(|descriptor| (descriptor.epoch.membership, descriptor.epoch.range))
     }
 
-    /// Asks a node for other members of a shard, as a client does.
+    /// Sends a membership change to a node, as a client would. Returns the client id of the request.
     pub fn ask_for_members(
         &mut self,
         node: usize,
@@ -52,13 +54,13 @@ impl Cluster {
         client
     }
 
-    /// Whether disks may be damaged in this run: what was acknowledged may be lost for good there.
+    /// Whether this run may corrupt disks, and so permanently lose acknowledged data on some nodes.
     pub(crate) fn may_damage(&self) -> bool {
         self.plan.faults.iter().any(|(kind, _)| kind.damages()) || !self.damaged.is_empty()
     }
 
-    /// A learner for about every second shard that a node has no replica of, so that faults meet learners from
-    /// the first one on.
+    /// Adds a learner to about half of the shards that have a spare node, so that even the first faults hit
+    /// learners.
     pub(crate) fn seat_learners(&mut self) {
         for shard in self.shards.iter().map(|descriptor| descriptor.shard).collect::<Vec<_>>() {
             let descriptor = self.descriptor(shard);
@@ -81,7 +83,7 @@ impl Cluster {
         let trouble = self.random.below(10);
         let mut has_asked = false;
         let asked = match leader {
-            // What is cut off still takes requests; what comes of them is cut from its log later.
+            // An isolated leader still accepts requests. The resulting entries are later truncated from its log.
             Some(leader) if trouble < 3 => {
                 let hears = self.random.percent(50);
                 self.isolate(leader, hears, false, lasts);
@@ -90,7 +92,8 @@ impl Cluster {
             Some(leader) if trouble < 6 => leader,
             _ => self.random.index(self.nodes.len()),
         };
-        // More than one at once: the leader must take the others only when the first is committed.
+        // Sometimes send several changes at once. The leader must not start the next until the previous one is
+        // committed.
         for _ in 0..*self.random.pick(&[1, 1, 2, 3]) {
             let of = if self.random.percent(70) { node } else { self.random.index(self.nodes.len()) };
             let id = self.nodes[of].id;
@@ -116,7 +119,8 @@ impl Cluster {
         }
     }
 
-    /// Changes of a node's membership, and maybe of others', that leave enough voters; `None` if none were drawn.
+    /// Draws a change of a node's membership, and possibly of another's. Returns `None` if that change is not
+    /// allowed.
     fn draw_changes(&mut self, shard: ShardId, node: NodeId) -> Option<Vec<MemberChange>> {
         let descriptor = self.descriptor(shard);
         let others = |wanted: fn(ReplicaRole) -> bool| -> Vec<NodeId> {
@@ -147,7 +151,7 @@ impl Cluster {
         self.may_be(&descriptor, &changes).then_some(changes)
     }
 
-    /// Whether every demand can still be met when the changes are made.
+    /// Whether the final checks can still pass after these changes.
     pub(crate) fn may_be(&self, descriptor: &Descriptor, changes: &[MemberChange]) -> bool {
         let seat = |node: NodeId| changes.iter().find(|change| change.node == node).map(|change| change.to);
         let place = |node: NodeId| descriptor.replica_on(node).map(|place| place.role);

@@ -1,10 +1,11 @@
-//! Shards that merge, by an operator's hand and by themselves, amid splits, moves and transactions. Callers crowd
-//! around each freeze, nodes crash then, and a frozen shard's state may come once more, long after.
+//! Shard merges, both manual and automatic, in the middle of splits, moves and transactions.
 //!
-//! Checked here:
-//! - A frozen shard never serves again, and has no locks.
-//! - No map shows a merge that no replica has applied.
-//! - After healing nothing is frozen, and no replica is left of a shard that was taken in.
+//! To provoke races, a burst of calls arrives around each freeze, and nodes crash at that time. A frozen shard's
+//! state may also be sent a second time, much later. This module checks that:
+//!
+//! - A frozen shard has no locks, and never serves again.
+//! - No routing table shows a merge before a replica has applied it.
+//! - After healing, no shard is frozen, and no replica of an absorbed shard is left.
 
 use floe_shard::Answer;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,20 +19,20 @@ use floe_core::placement::MetaRequest;
 use floe_shard::ownership::Service;
 use floe_shard::{Consistency, Descriptor, Query, RequestId, ShardId};
 
-/// The operator asks for no merge once there were so many.
+/// The operator stops asking for merges after this many.
 const MERGES_MAX: u64 = 16;
 const CROWD: u32 = 8;
 
-/// What the simulator knows of merges.
+/// The simulator's state for merges.
 #[derive(Default)]
 pub(crate) struct Merges {
     frozen: BTreeMap<ShardId, Descriptor>,
-    /// The shards that were taken in.
+    /// The shards that have been absorbed.
     pub(crate) over: BTreeSet<ShardId>,
 }
 
 impl Cluster {
-    /// The operator asks once that some boundaries go, whatever comes of it.
+    /// Asks once for some random shard boundaries to be removed, and ignores the outcomes.
     pub(crate) fn ask_for_merges(&mut self) {
         for shard in self.shards.clone().iter().filter(|shard| !shard.range.start.is_empty()) {
             if self.faults_on && self.found.merges < MERGES_MAX && self.random.percent(30) {
@@ -43,7 +44,7 @@ impl Cluster {
         }
     }
 
-    /// Follows what a core has applied in its last step.
+    /// Tracks and checks the freezes and merges that a core has applied in its last step.
     pub(crate) fn follow_merges(&mut self, node: usize, core: u16) -> Result<(), Violation> {
         let Some(process) = self.nodes[node].process.as_ref().filter(|_| self.plan.merges) else {
             return Ok(());
@@ -77,6 +78,7 @@ impl Cluster {
                 );
             }
         }
+
         for (at, own, report) in news {
             self.trace
                 .note(self.queue.now(), &[29, own.shard.0], || format!("{:?}: {own:?}", report.ownership));
@@ -90,16 +92,19 @@ impl Cluster {
                 _ => self.on_merged(&before, &own, report.ownership.version_offset),
             }
         }
+
         if self.shards.iter().any(|it| self.merges.over.contains(&it.shard)) {
             Arc::make_mut(&mut self.shards).retain(|it| !self.merges.over.contains(&it.shard));
         }
+
         let mut waiting = self.merges.frozen.values().filter(|it| !self.merges.over.contains(&it.shard));
         let shown = waiting
             .find_map(|frozen| map.locate(&frozen.range.start).filter(|owner| owner.supersedes(frozen)));
         shown.map_or(Ok(()), |owner| Err(Violation::new("shown before applied", format!("{owner:?}"))))
     }
 
-    /// Clients rarely ask under a frozen shard's own range epoch, so the simulator does.
+    /// Checks that a frozen shard rejects reads. Clients rarely use its new range epoch, so the simulator sends
+    /// such a read itself.
     fn check_refuses_reads(&mut self, node: usize, frozen: &Descriptor) -> Result<(), Violation> {
         let (shard, query) = (frozen.shard, Query::Get { key: frozen.range.start.clone() });
         let (id, route) = (RequestId(u64::MAX), frozen.route());
@@ -149,7 +154,7 @@ impl Cluster {
         }
     }
 
-    /// What is left of merges.
+    /// Describes a frozen shard that still has a replica, if there is one.
     pub(crate) fn merges_left(&self) -> Option<String> {
         let is_there = |shard: &&ShardId| {
             self.multis().any(|(node, multi)| !node.is_condemned && multi.raft(**shard).is_some())

@@ -1,12 +1,18 @@
-//! Connections between cores of different nodes, as TCP gives them: in order and without loss while a
-//! connection lasts; a loss is the end of a connection, which both ends notice at times of their own.
+//! The simulated network between cores of different nodes.
 //!
-//! A blocked direction (a one-way partition) holds frames back. If it opens soon, they all arrive, late; if not, the
-//! connection is cut. With *chaos*, which TCP never does but Raft must tolerate, the parts of a frame that belong to
-//! Raft are also lost without a word, or arrive once more, late and out of order.
+//! Connections behave like TCP: frames arrive in order and without loss for as long as a connection lasts. A lost
+//! frame breaks the connection, and the two ends notice that at different times. The one exception to the order is
+//! that urgent frames, such as heartbeats and votes, may overtake ordinary ones, as they do in the real transport.
 //!
-//! Cores connect if they can share a shard. They do so only once one
-//! has found the other's address (`addresses.rs`), and both have agreed (`hellos.rs`).
+//! A blocked direction (a one-way partition) holds frames back. If it opens soon enough, they all arrive late.
+//! Otherwise the connection is cut. With *chaos*, the Raft messages in a frame may also be dropped silently, or be
+//! duplicated and arrive out of order. TCP never does that, but Raft must tolerate it.
+//!
+//! Two cores connect if they can share a shard. One must first find the other's address (`addresses.rs`), and the
+//! handshake must succeed (`hellos.rs`).
+//!
+//! `Network` has no access to the event queue. It collects its output in `later` and `deliveries`, which
+//! `Cluster::pump_network` drains.
 
 use crate::clock::{MS, US};
 use bytes::Bytes;
@@ -19,20 +25,20 @@ use floe_shard::{CoreAddr, NodeId, PeerBatch, PeerMessage};
 use rkyv::util::AlignedVec;
 use std::collections::BTreeMap;
 
-/// How the network behaves; faults change it while it runs.
+/// The network's behavior. Faults change it during a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkProfile {
-    /// Usual latency of a frame; larger ones have a long tail.
+    /// The typical latency of a frame. The distribution has a long tail.
     pub latency_ns: Nanos,
-    /// Added to every latency.
+    /// Extra latency for all frames.
     pub delay_ns: Nanos,
-    /// Added to the latency of frames that aren't urgent, as if they waited behind a long one.
+    /// Extra latency for frames that are not urgent, as if they were queued behind a large frame.
     pub ordinary_delay_ns: Nanos,
-    /// What a byte takes on a connection, in each direction: 80 at 100 Mbit/s.
+    /// The transmission time of one byte, per connection and direction. For example, 80 means 100 Mbit/s.
     pub byte_ns: Nanos,
-    /// Of a million frames, how many end their connection.
+    /// How many frames per million break their connection.
     pub loss_ppm: u64,
-    /// Of a million frames, how many lose what Raft says in them, and as many have it arrive twice.
+    /// How many frames per million lose their Raft messages. The same share has them delivered twice.
     pub chaos_ppm: u64,
 }
 
@@ -49,16 +55,17 @@ impl Default for NetworkProfile {
     }
 }
 
-/// What an urgent frame waits for at the most: a piece of a long one, and what the kernel has taken already.
+/// The most bytes that an urgent frame waits for: one piece of a large frame, plus what the kernel has buffered.
 const NOT_OVERTAKEN_BYTES: u64 = (codec::PIECE_BYTES + (128 << 10)) as u64;
 
 /// Two cores of different nodes, the smaller address first.
 type Pair = [CoreAddr; 2];
 
-/// What a frame carries, and its body.
+/// A frame's kind and body.
 type Frame = (FrameKind, Bytes);
 
-/// What the network does later.
+/// An internal event of the network. The `u64` is the connection's generation, and the `usize` is a side of the
+/// pair.
 #[derive(Debug)]
 pub enum NetEvent {
     /// Tries to connect a pair.
@@ -73,49 +80,52 @@ pub enum NetEvent {
     Arrive(Pair, u64, usize, Frame),
 }
 
-/// What reaches a core.
+/// An input that the network delivers to a core.
 #[derive(Debug)]
 pub enum Delivery {
     /// A connection is up.
     Up {
-        /// Who learns it.
+        /// The core that is notified.
         to: CoreAddr,
         /// The other end.
         peer: CoreAddr,
-        /// Its node's cores.
+        /// The number of cores on the peer's node.
         cores: u16,
     },
     /// A connection is gone.
     Down {
-        /// Who learns it.
+        /// The core that is notified.
         to: CoreAddr,
         /// The other end.
         peer: CoreAddr,
     },
     /// A frame's body.
     Frame {
-        /// Who gets it.
+        /// The receiver.
         to: CoreAddr,
-        /// Who sent it.
+        /// The sender.
         from: CoreAddr,
-        /// The kind and the body, aligned.
+        /// The frame's kind and its aligned body.
         body: Frame,
     },
 }
 
+/// The state between one pair of cores. Arrays are indexed by the side of the pair.
 #[derive(Debug, Default)]
 struct Link {
+    /// Counts the connections between the pair, so that events of an earlier one can be ignored.
     generation: u64,
     connected: bool,
-    /// Which connection each side believes to be up.
+    /// The generation that each side believes to be up.
     known: [Option<u64>; 2],
-    /// By side, and whether urgent: nothing of that kind may arrive before this, as order is kept.
+    /// The latest scheduled arrival, by receiving side and by urgency. Later frames arrive no earlier, which keeps
+    /// the order.
     arrived_at: [[Nanos; 2]; 2],
-    /// Until when what was sent to a side takes to leave.
+    /// When the frames that were sent towards each side will have been transmitted.
     busy_until: [Nanos; 2],
-    /// Frames towards a side that is blocked, and whether they are urgent.
+    /// The frames that a block holds back from each side, and whether they are urgent.
     held: [Vec<(Frame, bool)>; 2],
-    /// The connection brings nothing to a side any more, and neither end is told.
+    /// Whether frames towards each side are dropped without either end noticing.
     stuck: [bool; 2],
 }
 
@@ -123,31 +133,31 @@ struct Link {
 #[derive(Debug)]
 pub struct Network {
     random: Random,
-    /// How it behaves now.
+    /// The current behavior.
     pub profile: NetworkProfile,
-    /// Running nodes and their cores.
+    /// The running nodes and their core counts.
     nodes: BTreeMap<NodeId, u16>,
     links: BTreeMap<Pair, Link>,
-    /// Directions that let nothing through: from, to.
+    /// How many faults block each direction, as `(from, to)`.
     blocked: BTreeMap<(NodeId, NodeId), u32>,
-    /// What is added to the latency of frames that aren't urgent, by direction: from, to.
+    /// Extra latency for frames that are not urgent, by direction, as `(from, to)`.
     pub slow_lines: BTreeMap<(NodeId, NodeId), Nanos>,
-    /// What is added to the latency of all frames between two nodes. The lower one comes first.
+    /// Extra latency for all frames between two nodes. The lower node id comes first.
     pub distances: BTreeMap<[NodeId; 2], Nanos>,
-    /// How often all directions were opened at once.
+    /// How often `open_all` has been called.
     pub openings: u64,
-    /// To be put into the queue of events: when and what.
+    /// Events for the cluster's queue, each with its time.
     pub later: Vec<(Nanos, NetEvent)>,
-    /// To be handed to cores now, in order.
+    /// Inputs to deliver to cores now, in order.
     pub deliveries: Vec<Delivery>,
-    /// What cores have sent over connections since somebody last set it to zero.
+    /// What cores have sent since this was last reset.
     pub sent: Sent,
 }
 
-/// Frames, counted.
+/// Statistics of sent frames.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sent {
-    /// How many.
+    /// The number of frames.
     pub frames: u64,
     /// The largest one's length, in bytes.
     pub bytes_max: usize,
@@ -178,9 +188,9 @@ impl Network {
         }
     }
 
-    /// A node's process runs and connects to the others.
+    /// Registers a node's new process, and schedules its connections to the other nodes.
     pub fn node_up(&mut self, now: Nanos, node: NodeId, cores: u16) {
-        // Whoever still believes in a connection to the old process is told so by the new one.
+        // The new process resets any connection that a peer still has to the old one.
         self.notice_all(now, node, 20 * MS);
         self.nodes.insert(node, cores);
         for (&other, &other_cores) in self.nodes.iter().filter(|(other, _)| **other != node) {
@@ -202,7 +212,7 @@ impl Network {
         self.notice_all(now, node, notice_ns);
     }
 
-    /// Blocks or opens a direction; blocks of several faults add up.
+    /// Blocks or unblocks a direction. Blocks are counted, so it opens only when every fault has unblocked it.
     pub fn block(&mut self, now: Nanos, from: NodeId, to: NodeId, blocks: bool) {
         let count = self.blocked.entry((from, to)).or_default();
         *count = if blocks { *count + 1 } else { count.saturating_sub(1) };
@@ -228,13 +238,13 @@ impl Network {
         }
     }
 
-    /// Connections that were made so far.
+    /// Returns the number of connections that have been established so far.
     pub fn connections_made(&self) -> u64 {
         self.links.values().map(|link| link.generation).sum()
     }
 
-    /// The connections from one node to another are stuck: nothing arrives on them in this direction until they are
-    /// replaced.
+    /// Makes the current connections from one node to another silently drop everything in that direction, until
+    /// they are replaced.
     pub fn stick(&mut self, from: NodeId, to: NodeId) {
         for (pair, link) in &mut self.links {
             if let (Some(_), Some(side)) = (side_of(pair, from), side_of(pair, to)) {
@@ -267,7 +277,7 @@ impl Network {
         self.cut_pair(now, pair_of(one, other));
     }
 
-    /// Sends a frame; it is lost if there is no connection. An urgent one overtakes others.
+    /// Sends a frame, or drops it if there is no connection. An urgent frame may overtake ordinary ones.
     pub fn send(&mut self, now: Nanos, from: CoreAddr, to: CoreAddr, frame: &OutFrame, is_urgent: bool) {
         let pair = pair_of(from, to);
         let Some(link) = self.links.get_mut(&pair) else { return };
@@ -275,12 +285,14 @@ impl Network {
         if !link.connected || link.stuck[side] || link.known[1 - side] != Some(link.generation) {
             return;
         }
+
         self.sent.frames += 1;
         self.sent.bytes_max = self.sent.bytes_max.max(frame.len());
         let body = receive_any(frame);
         if self.random.chance_ppm(self.profile.loss_ppm) {
             return self.cut_pair(now, pair);
         }
+
         let body = self.chaos(now, pair, side, body);
         let link = self.links.get_mut(&pair).expect("it was there above");
         if self.blocked.get(&(from.node, to.node)).is_some_and(|count| *count > 0) {
@@ -290,7 +302,7 @@ impl Network {
         }
     }
 
-    /// Carries out what was scheduled.
+    /// Handles a scheduled event.
     pub fn handle(&mut self, now: Nanos, event: NetEvent) {
         match event {
             NetEvent::Connect(pair) => self.connect(now, pair),
@@ -317,7 +329,8 @@ impl Network {
         }
     }
 
-    /// Whether every pair that should be connected is, as far as both sides know; nodes that are `apart` shouldn't.
+    /// Whether both sides of every pair that should be connected know their connection to be up. Nodes for which
+    /// `apart` returns true are exempt.
     pub fn is_whole(&self, apart: impl Fn(NodeId, NodeId) -> bool) -> bool {
         let nodes: Vec<(NodeId, u16)> = self.nodes.iter().map(|(node, cores)| (*node, *cores)).collect();
         let is_up = |pair: &Pair| {
@@ -341,7 +354,7 @@ impl Network {
         !blocked(one, other) && !blocked(other, one)
     }
 
-    /// Whether a pair that is to be connected reaches each other.
+    /// Whether a pair should be connected, is not yet, and is not partitioned.
     pub fn meet(&self, pair: &Pair) -> bool {
         self.is_wanted(pair) && !self.is_blocked(pair)
     }
@@ -353,7 +366,7 @@ impl Network {
         pairs(one, other).contains(pair) && !self.links.get(pair).is_some_and(|link| link.connected)
     }
 
-    /// Tries once more to connect a pair.
+    /// Schedules another attempt to connect a pair.
     pub fn connect_later(&mut self, now: Nanos, pair: Pair) {
         let again = now + self.random.between(20 * MS, 100 * MS);
         self.later.push((again, NetEvent::Connect(pair)));
@@ -383,6 +396,7 @@ impl Network {
         let cores = self.nodes.get(&pair[1 - side].node);
         let Some(&cores) = cores.filter(|_| link.connected && link.generation == generation) else { return };
         let (to, peer) = (pair[side], pair[1 - side]);
+        // A side that has not yet noticed the end of the previous connection learns of that first.
         if link.known[side].replace(generation).is_some() {
             self.deliveries.push(Delivery::Down { to, peer });
         }
@@ -404,7 +418,7 @@ impl Network {
         self.later.push((now + self.random.between(MS, 100 * MS), NetEvent::Connect(pair)));
     }
 
-    /// Everybody who believes in a dead connection to `node` notices soon.
+    /// Notifies, within the given time, every peer that still believes in a dead connection to `node`.
     fn notice_all(&mut self, now: Nanos, node: NodeId, within: Nanos) {
         for (pair, link) in &self.links {
             let Some(gone) = side_of(pair, node).filter(|_| !link.connected) else { continue };
@@ -415,6 +429,7 @@ impl Network {
         }
     }
 
+    /// Schedules the arrival of a frame at one side of a pair.
     fn schedule(&mut self, now: Nanos, pair: Pair, side: usize, body: Frame, is_urgent: bool) {
         let NetworkProfile { latency_ns: usual, delay_ns, byte_ns, .. } = self.profile;
         let slow_ns = self.slow_lines.get(&(pair[1 - side].node, pair[side].node)).unwrap_or(&0);
@@ -423,7 +438,9 @@ impl Network {
             + delay_ns
             + usual / 2
             + self.random.skewed(usual);
+
         let link = self.links.get_mut(&pair).expect("frames travel on links");
+        // Model the bandwidth: a frame waits for those ahead of it, but an urgent one skips most of that queue.
         let queued = link.busy_until[side].saturating_sub(now);
         let ahead = if is_urgent { queued.min(NOT_OVERTAKEN_BYTES * byte_ns) } else { queued };
         let takes = body.1.len() as u64 * byte_ns;
@@ -433,7 +450,7 @@ impl Network {
         self.later.push((*arrived_at, NetEvent::Arrive(pair, link.generation, side, body)));
     }
 
-    /// Loses or repeats what Raft says in a frame, if that is drawn.
+    /// Randomly drops or duplicates the Raft or support messages in a frame. Returns the frame to deliver.
     fn chaos(&mut self, now: Nanos, pair: Pair, side: usize, body: Frame) -> Frame {
         if self.profile.chaos_ppm == 0 {
             return body;
@@ -443,6 +460,8 @@ impl Network {
         if !lose && !repeat {
             return body;
         }
+
+        // Split the frame into the part that may be duplicated, and the part that survives a loss.
         let (again, rest) = match body.0 {
             FrameKind::Control => return body,
             FrameKind::Support => (Some(body.clone()), PeerBatch::default()),
@@ -455,6 +474,7 @@ impl Network {
                 (again, PeerBatch { messages: rest, ..PeerBatch::default() })
             }
         };
+
         if let Some(again) = again.filter(|_| repeat) {
             let at = now + self.random.between(0, 100 * MS);
             self.later.push((at, NetEvent::Arrive(pair, self.links[&pair].generation, side, again)));
@@ -463,12 +483,12 @@ impl Network {
     }
 }
 
-/// The body of a frame as a receiver has it: checked and in an aligned buffer.
+/// Returns a frame's body as a receiver gets it: verified, and in an aligned buffer.
 pub fn receive(frame: &OutFrame) -> Bytes {
     receive_any(frame).1
 }
 
-/// As [`receive`], with the kind of the frame.
+/// Like [`receive`], but also returns the frame's kind.
 pub fn receive_any(frame: &OutFrame) -> Frame {
     let mut header = [0; codec::HEADER_LEN];
     let mut filled = 0;
@@ -492,7 +512,7 @@ fn side_of(pair: &Pair, node: NodeId) -> Option<usize> {
     pair.iter().position(|end| end.node == node)
 }
 
-/// The pairs of cores that connect.
+/// Returns the pairs of cores that connect between two nodes.
 fn pairs((one, cores): (NodeId, u16), (other, other_cores): (NodeId, u16)) -> Vec<Pair> {
     let all = (0..cores).flat_map(|core| (0..other_cores).map(move |other_core| (core, other_core)));
     all.filter(|&(core, other_core)| floe_shard::may_share_shards((core, cores), (other_core, other_cores)))

@@ -1,4 +1,5 @@
-//! A node: its disk stays, its process comes and goes.
+//! A simulated node. `Node` holds what survives a restart, such as the disk. `Process` holds what does not: the
+//! cores and everything else in memory. `lifecycle.rs` starts and ends processes.
 
 use crate::addresses::first_address;
 use crate::client::ClientId;
@@ -31,17 +32,17 @@ pub struct Core {
     pub worker: Worker,
     /// The worker's metrics.
     pub metrics: Arc<CoreMetrics>,
-    /// What it will be given at its next step.
+    /// The inputs for the next step.
     pub inbox: Vec<Input>,
-    /// What it wants done; reused.
+    /// The effects of the last step. The buffers are reused.
     pub effects: Effects,
-    /// Whether its next step is in the queue.
+    /// Whether the next step is in the event queue.
     pub is_scheduled: bool,
-    /// When its timer is due; `MAX` = not set.
+    /// When the core's timer is due, or `Nanos::MAX` if it is not set.
     pub timer_at: Nanos,
-    /// Until when its last step takes.
+    /// When the last step ends. The next one starts no earlier.
     pub free_at: Nanos,
-    /// Who waits for which answer.
+    /// The client that waits for each request's response.
     pub clients: BTreeMap<RequestId, (ClientId, Lane)>,
     /// The next request's number.
     pub request_next: u64,
@@ -51,31 +52,32 @@ pub struct Core {
 pub struct Process {
     /// Its cores.
     pub cores: Vec<Core>,
-    /// What its clients read without them.
+    /// The published views and the routing table, which clients read without going through a core.
     pub cells: Arc<ReadCells>,
-    /// What it knows of its cluster.
+    /// The process's knowledge of its cluster. `None` in a run without a meta shard.
     pub cluster_state: Option<Arc<ClusterState>>,
-    /// How many have started.
+    /// The number of cores that have started.
     pub started: usize,
-    /// How many have stopped.
+    /// The number of cores that have stopped.
     pub stopped: usize,
-    /// It has failed or is being shut down.
+    /// Whether the process has failed or is shutting down.
     pub is_ending: bool,
-    /// A fault has broken one of its replicas.
+    /// Whether a `BreakLeader` fault has broken one of its replicas.
     pub has_broken: bool,
-    /// Disk errors before it began: more since then explain a failure.
+    /// The disk's error count when the process started. A higher count now explains a failure.
     pub disk_errors_before: u64,
 }
 
-/// The writes of a disk that takes only so many per second.
+/// Limits the number of writes per second on a disk.
 #[derive(Default)]
 pub struct Writes {
-    /// How many there were.
+    /// The number of writes so far.
     pub count: u64,
     free_at: Nanos,
 }
 
 impl Writes {
+    /// Returns how long a call has to wait if writes start at most once per `every_ns`.
     pub(crate) fn wait_ns(&mut self, now: Nanos, call: &DiskCall, every_ns: Nanos) -> Nanos {
         let DiskCall::Write { .. } = call else { return 0 };
         (self.count, self.free_at) = (self.count + 1, self.free_at.max(now) + every_ns);
@@ -89,29 +91,29 @@ pub struct Node {
     pub id: NodeId,
     /// Where its process listens.
     pub address: String,
-    /// Cores of its next process.
+    /// The number of cores for its next process.
     pub cores_next: u16,
     /// Its disk.
     pub disk: Disk,
-    /// The queue before it.
+    /// The queue of writes in front of the disk.
     pub writes: Writes,
-    /// What its cores are told of the disk's free space.
+    /// The free space that its cores are told about.
     pub disk_space: Arc<DiskSpace>,
-    /// Its clock, a new one with each process.
+    /// Its clock. Each process gets a new one.
     pub clock: NodeClock,
-    /// Counts processes.
+    /// The number of processes that have been started on it.
     pub incarnation: u64,
     /// The process, if it runs.
     pub process: Option<Process>,
     /// No core takes a step before this.
     pub paused_until: Nanos,
-    /// It refused its disk as damaged, and never starts again.
+    /// Whether the node is permanently gone, for example because it found its disk corrupt or was drained.
     pub is_condemned: bool,
-    /// Transferred states that the process was seen to have taken.
+    /// How many snapshot installs and tree removals the simulator has seen in this process.
     pub installs_seen: u64,
-    /// Boot epoch of each incarnation that started.
+    /// The boot epoch of each incarnation that has started.
     pub boot_epoch: BTreeMap<u64, u64>,
-    /// What its directory says of itself and of its peers.
+    /// The identity and the peer records that are stored in its directory.
     pub papers: Papers,
     /// An older copy of its directory.
     pub copy: Option<(DiskCopy, Papers)>,
@@ -141,12 +143,12 @@ impl Node {
         }
     }
 
-    /// The process, if it is still this one.
+    /// Returns the process, if this incarnation is still running.
     pub fn process_of(&mut self, incarnation: u64) -> Option<&mut Process> {
         self.process.as_mut().filter(|_| self.incarnation == incarnation)
     }
 
-    /// The cluster state of the process, if that runs.
+    /// Returns the cluster state of the running process.
     pub fn cluster_state(&self) -> Option<&Arc<ClusterState>> {
         self.process.as_ref()?.cluster_state.as_ref()
     }
@@ -196,24 +198,24 @@ impl Node {
         Some(state)
     }
 
-    /// Mostly as far off as it may be.
+    /// Draws a clock drift. Two times in three, it is one of the extremes.
     fn draw_drift(&mut self, ppm_max: u64) -> i64 {
         let anywhere = self.random.between(0, 2 * ppm_max);
         *self.random.pick(&[anywhere, 0, 2 * ppm_max]) as i64 - ppm_max as i64
     }
 
-    /// From now on its clock runs at another rate.
+    /// Gives the node's clock a new random rate.
     pub fn change_drift(&mut self, now: Nanos, ppm_max: u64) {
         let drift = self.draw_drift(ppm_max);
         self.set_drift(now, drift);
     }
 
-    /// From now on its clock runs so many millionths too fast.
+    /// Makes the node's clock run `ppm` parts per million too fast from now on.
     pub fn set_drift(&mut self, now: Nanos, ppm: i64) {
         self.clock = NodeClock::new(now, self.clock.local(now), ppm);
     }
 
-    /// Whether all cores run and mean to.
+    /// Whether all cores have started, and the process is not ending.
     pub fn is_started(&self) -> bool {
         let runs = |process: &Process| !process.is_ending && process.started == process.cores.len();
         self.process.as_ref().is_some_and(runs)
@@ -221,24 +223,25 @@ impl Node {
 }
 
 impl Process {
-    /// Transferred snapshots that its replicas have installed.
+    /// Returns how many snapshots from leaders its replicas have installed.
     pub fn installs(&self) -> u64 {
         self.cores.iter().filter_map(|core| core.worker.multi()).map(|multi| multi.stats().installs).sum()
     }
 
-    /// Whether it runs the core of a shard, and that core has no replica of it.
+    /// Whether the core that owns a shard is running and has no replica of it.
     pub fn has_destroyed(&self, shard: ShardId) -> bool {
         let core = &self.cores[usize::from(shard.core(self.cores.len() as u16))];
         core.worker.multi().is_some_and(|multi| multi.raft(shard).is_none())
     }
 
-    /// A new process of a node; its cores' first effects wait to be carried out.
+    /// Creates a new process for a node. The caller must execute the initial effects of its cores.
     pub fn start(node: &mut Node, now: Nanos, plan: &Plan, shards: &Arc<Vec<Descriptor>>) -> Self {
         node.incarnation += 1;
         node.papers.start(node.id, node.incarnation);
         node.installs_seen = 0;
         let drift = node.draw_drift(plan.drift_ppm_max);
         node.clock = NodeClock::new(now, node.random.between(1, 1_000) * SEC, drift);
+
         let cores = node.cores_next;
         let uuid = u128::from(node.random.next_u64()) << 64 | u128::from(node.id.0);
         let shard = draw_shard_config(node, plan);
@@ -251,6 +254,7 @@ impl Process {
         } else {
             plan.machine.factory(plan, &node.disk.machine_files)
         };
+
         let start = |core| {
             let metrics = Arc::new(CoreMetrics::default());
             let config = WorkerConfig {
@@ -301,7 +305,7 @@ impl Process {
     }
 }
 
-/// Each start may have another election timeout, and so make other promises.
+/// A process may start with a shorter election timeout than its predecessor, and so make shorter promises.
 fn draw_shard_config(node: &mut Node, plan: &Plan) -> ShardConfig {
     let mut shard = plan.shard.clone();
     let least = 2 * shard.raft.heartbeat_interval_ns + 1;

@@ -1,9 +1,12 @@
-//! A node's directory is lost, and an older copy of it is put back. Its peers must not take it (`hellos.rs`).
+//! The fault that replaces a node's directory with an older copy, as restoring it from a file-system backup would.
+//! The node's peers must reject it in the handshake (`hellos.rs`).
 //!
-//! The fault is aimed at what a copy has forgotten. While the copy ages, one of the peers is cut off, so that others
-//! have acknowledged what it lacks; and when the copy comes back, so is that peer, and a leader is cut off instead.
+//! The fault is arranged so that accepting the copy would lose data. While the copy ages, one peer is isolated, so
+//! writes are acknowledged by a quorum that includes this node but not that peer. When the copy is put back, that
+//! peer returns and a leader is isolated instead.
 //!
-//! Not tried, since nobody could tell: a copy that is put back although some peer wasn't connected since it was taken.
+//! The copy is put back only if every peer has been connected to the node since it was taken. Otherwise the peers
+//! could not detect it.
 
 use crate::clock::MS;
 use crate::cluster::{Cluster, Event};
@@ -12,12 +15,12 @@ use crate::node::Node;
 use crate::plan::Meta;
 use floe_raft::Nanos;
 
-/// What is next for a node with a copy of its directory.
+/// The next step for a node that has a copy of its directory.
 #[derive(Clone, Copy, Debug)]
 pub enum Step {
-    /// The copy begins to age: a peer is cut off.
+    /// A peer is isolated while the copy ages.
     Age,
-    /// It is put back.
+    /// The copy replaces the directory.
     PutBack,
 }
 
@@ -54,6 +57,7 @@ impl Cluster {
     }
 
     fn put_back(&mut self, node: usize, lasts: Nanos) {
+        // The node will be lost, so proceed only if every shard can afford that.
         let may_be_another = match self.plan.meta {
             Meta::Elastic => self.may_lose_a_node() && self.is_on_every_record(node),
             Meta::Absent | Meta::Idle => self.damaged.len() < self.plan.replication.saturating_sub(1) / 2,
@@ -62,6 +66,7 @@ impl Cluster {
         if !may_be_another && !self.damaged.contains(&node) {
             return;
         }
+
         self.damaged.insert(node);
         self.end_node(node, Crash::Process);
         let now = self.now();
@@ -69,6 +74,7 @@ impl Cluster {
         self.nodes[node].disk.put_back(disk);
         self.nodes[node].papers = papers.into_copy();
         self.nodes[node].boot_epoch.clear();
+
         let shard = self.shards[self.random.index(self.shards.len())].shard;
         if let Some(leader) = self.leader(shard) {
             self.isolate(leader, false, false, lasts);
@@ -77,7 +83,7 @@ impl Cluster {
         self.queue.after(MS, Event::Restart(node, incarnation));
     }
 
-    /// Whether all others have noted the start under way, or a later one than any copy knows.
+    /// Whether every other node has recorded a start of this node that the copy does not know.
     fn is_known_to_all(&self, node: usize) -> bool {
         let Some((_, copy)) = &self.nodes[node].copy else { return false };
         let is_concerned = |other: &usize| *other != node && !self.nodes[*other].is_condemned;

@@ -1,7 +1,10 @@
-//! What one run is like: everything drawn from its seed before it begins.
+//! `Plan` is the configuration of one run, drawn from its seed before the run begins.
 //!
-//! Swarm testing (Groce et al. 2012): each seed draws its own cluster, load and mix of faults, with some
-//! kinds of faults missing altogether. A mix of everything at once hides what a few kinds would show.
+//! This is swarm testing (Groce et al. 2012): each seed draws its own cluster, load and fault mix, and omits some
+//! kinds of faults entirely. A mix of everything at once would hide bugs that a few kinds together expose.
+//!
+//! `Plan::draw` builds the basic plan of a seed, and methods such as `make_elastic` apply the command line's modes
+//! on top of it. Scenario tests start from `Plan::quiet`.
 
 use crate::checker::durability::REPLY;
 use crate::clock::{MS, SEC, US};
@@ -25,106 +28,108 @@ pub use floe_raft::Bug;
 /// Kinds of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 pub enum FaultKind {
-    /// A process is killed.
+    /// A node's process is killed.
     Kill,
-    /// The power of one node fails.
+    /// One node loses power.
     PowerCut,
-    /// The power of all nodes fails at once.
+    /// All nodes lose power at once.
     PowerCutAll,
-    /// A shard's leader is cut off, in one direction or both.
+    /// A shard's leader is partitioned away, in one direction or in both.
     IsolateLeader,
-    /// The nodes fall into two sides.
+    /// The nodes are partitioned into two groups.
     Partition,
-    /// One node doesn't reach one other.
+    /// One direction between two nodes is blocked.
     OneWay,
-    /// Connections of a node break.
+    /// A node's connections break.
     CutConnections,
-    /// Everything takes longer.
+    /// The latency of the whole network rises.
     Delay,
-    /// Messages between replicas are lost, repeated and come out of order.
+    /// Messages between replicas are lost, duplicated and reordered.
     Chaos,
     /// A node's process is paused for a while.
     Pause,
-    /// A node's clock begins to run at another rate.
+    /// A node's clock changes its rate.
     Drift,
-    /// Far more requests at once than a node takes.
+    /// A node receives more requests at once than it can admit.
     Overload,
     /// A node's disk is slow.
     SlowDisk,
     /// No call to a node's disk returns for a while.
     StuckDisk,
-    /// Writes of a node's disk fail.
+    /// Writes to a node's disk fail.
     WriteErrors,
-    /// One call to a node's disk fails: the n-th of its kind.
+    /// A single disk call of a node fails: the n-th one of a given kind.
     FailedCall,
     /// A node's disk is full.
     FullDisk,
-    /// Stored bits of a node's disk flip.
+    /// Bits flip in data that is stored on a node's disk.
     BitRot,
-    /// An acknowledged write to a node's disk never landed.
+    /// A write that a node's disk has acknowledged is lost.
     LostWrite,
-    /// An acknowledged write to a node's disk landed elsewhere.
+    /// A write that a node's disk has acknowledged lands at the wrong place.
     Misdirected,
     /// A node is shut down cleanly and started again.
     Shutdown,
-    /// A node ends somehow and comes back with another number of cores.
+    /// A node crashes or shuts down, and restarts with a random number of cores.
     OtherCores,
-    /// Leadership of a shard is handed over.
+    /// A shard's leadership is transferred.
     Transfer,
     /// A node's membership in a shard changes: it joins, is promoted, demoted, removed, or swapped for another.
     Members,
-    /// Leaders are cut off or killed soon after their election: what Figure 8 of the paper is made of.
+    /// Leaders are isolated or killed soon after their election, as in Figure 8 of the Raft paper.
     NewLeader,
-    /// A leader loses a follower, then the others, which restart at once: who promised the leader time may have
-    /// forgotten it.
+    /// A leader is partitioned from one follower, and then from the others, which restart at once. A restarted
+    /// follower might have forgotten the promise on which the leader's lease rests.
     Usurp,
-    /// Nodes are cut off until they fall behind, and struck when they have just taken a transferred state.
+    /// Nodes are isolated until they fall behind, and crash just after they have installed a snapshot.
     NewState,
-    /// Two leaders, each with a change of members that the other doesn't know.
+    /// Two leaders each propose a membership change that the other does not know about.
     Rivals,
-    /// A member is cut off while another one's replica is removed and its node gets a new one; then it reaches only
-    /// that.
+    /// A voter is isolated while another voter's replica is removed and that node gets a new one. The first voter
+    /// can then reach only the new replica.
     Replaced,
-    /// A leader has a successor whose log replaces its own while its slow disk still writes; then its power fails.
+    /// A deposed leader's log is overwritten by its successor while its slow disk is still writing the old entries.
+    /// It then loses power.
     Outrun,
-    /// A node ends once more while it starts or settles, and comes back with other cores each time.
+    /// A node crashes again during or just after its start, and has a different number of cores each time.
     Unsettled,
-    /// Directories are lost: a node comes back with an empty one, or all that have no replicas do.
+    /// Data directories are lost. Either one node restarts with an empty directory, or all nodes without replicas
+    /// do.
     Wipe,
-    /// A node's directory is lost, and an older copy of it put back.
+    /// A node's directory is replaced by an older copy.
     OlderCopy,
-    /// For a while a node's address leads to another node, or to one of another cluster.
+    /// A node's address temporarily leads to another node, or to a node of another cluster.
     Detour,
-    /// Nodes come back at each other's addresses, at those of dead nodes, or at new ones.
+    /// Nodes restart at each other's addresses, at those of dead nodes, or at new ones.
     NewAddress,
-    /// One more node joins.
+    /// A new node joins.
     Join,
     /// A node is drained, or its drain is cancelled.
     Drain,
     /// The operator moves a replica.
     Move,
-    /// A node is away for so long that it counts as dead, and comes back.
+    /// A node is down for long enough to be declared dead, and then returns.
     Absence,
-    /// A node is gone for good, or its directory is.
+    /// A node or its directory is lost permanently.
     Loss,
-    /// The meta shard's leader is cut off.
+    /// The meta shard's leader is partitioned away.
     PlacementDriverCutOff,
-    /// On some connections only urgent frames are on time: heartbeats, releases and votes overtake the rest.
+    /// On some connections only urgent frames arrive on time, so heartbeats, releases and votes overtake the rest.
     SlowLine,
-    /// One replica gets no turn for a while, though its core goes on.
+    /// One replica gets no turn for a while, although its core keeps running.
     PutOff,
-    /// A leader breaks down, though its core goes on. Its node is restarted later.
+    /// A leader's replica fails, although its core keeps running. Its node is restarted later.
     BreakLeader,
 }
 
-/// What part the meta shard has in a run.
+/// The role of the meta shard in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Meta {
-    /// There is none.
+    /// There is no meta shard.
     Absent,
-    /// It is there, and moves only itself.
+    /// The meta shard exists, but the placement driver moves only the meta shard's own replicas.
     Idle,
-    /// It moves all replicas, and nodes come and go.
+    /// The placement driver moves the replicas of all shards, and nodes join and leave.
     Elastic,
 }
 
@@ -180,7 +185,7 @@ impl FaultKind {
         Self::NewAddress,
     ];
 
-    /// Whether it needs something that may not be there. It is counted where it is found.
+    /// Whether this fault has a precondition that may not hold. Such a fault is counted only when it does strike.
     pub(crate) fn may_do_nothing(self) -> bool {
         let is_plot = matches!(self, Self::Rivals | Self::Replaced | Self::Outrun | Self::Unsettled);
         is_plot
@@ -188,12 +193,12 @@ impl FaultKind {
             || matches!(self, Self::BitRot | Self::LostWrite | Self::Misdirected | Self::Members | Self::Wipe)
     }
 
-    /// Whether every batch of seeds with changing clusters or splits can be expected to draw it.
+    /// Whether every batch of seeds with changing clusters or splits can be expected to draw this fault.
     pub fn strikes_amid_changes(self) -> bool {
         Self::ELASTIC.contains(&self) || !self.may_do_nothing() && !self.damages()
     }
 
-    /// Whether what was acknowledged may be lost with it, and the node for good.
+    /// Whether this fault can destroy acknowledged data, and so take its node out permanently.
     pub(crate) fn damages(self) -> bool {
         matches!(self, Self::BitRot | Self::LostWrite | Self::Misdirected | Self::OlderCopy)
     }
@@ -203,84 +208,84 @@ impl FaultKind {
     }
 }
 
-/// One run.
+/// The configuration of one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// What everything was drawn from.
+    /// The seed from which everything was drawn.
     pub seed: u64,
-    /// Cores of each node; as many as there are nodes.
+    /// The number of cores of each initial node.
     pub cores: Vec<u16>,
-    /// Shards.
+    /// The initial number of shards.
     pub shards: u32,
-    /// Replicas of each.
+    /// The initial number of replicas per shard.
     pub replication: usize,
-    /// Voters that a changing cluster gives each shard, once it has the nodes.
+    /// The number of voters that a changing cluster gives each shard, once it has enough nodes.
     pub voters: usize,
-    /// The load.
+    /// The clients' workload.
     pub load: Load,
-    /// Kinds of faults and how often each is drawn, relative to the others.
+    /// The kinds of faults, each with its relative weight.
     pub faults: Vec<(FaultKind, u64)>,
-    /// Which of the faults that are drawn strike, by number from 0; `None` = all.
+    /// The numbers, counted from 0, of the drawn faults that may strike. `None` allows all of them.
     pub faults_only: Option<BTreeSet<u64>>,
-    /// Whether some faults wait until a replica stands for election.
+    /// Whether some faults wait until a replica becomes a candidate.
     pub aims_at_candidates: bool,
-    /// Whether a new leader that is struck gives way to whoever was cut off before it.
+    /// Whether striking a new leader also ends all partitions, so that a previously isolated leader can take over.
     pub alternates: bool,
-    /// Whether planned stops may leave outcomes unknown. Where they may not, nodes are stopped one at a time.
+    /// Whether clean shutdowns may leave outcomes unknown. If not, nodes are stopped one at a time.
     pub stops_are_felt: bool,
-    /// Usual time between two faults.
+    /// The typical time between two faults.
     pub fault_every_ns: Nanos,
-    /// Usual duration of a fault.
+    /// The typical duration of a fault.
     pub fault_for_ns: Nanos,
-    /// How the network is when nothing is wrong.
+    /// The network's behavior in the absence of faults.
     pub network: NetworkProfile,
-    /// Each pair of nodes has a delay of its own, up to this one.
+    /// The upper bound of the extra latency that is drawn for each pair of nodes.
     pub distance_ns_max: Nanos,
-    /// A disk begins a write no more often than this.
+    /// The minimum time between the starts of two writes on one disk.
     pub write_every_ns: Nanos,
-    /// How disks are when nothing is wrong.
+    /// The disks' behavior in the absence of faults.
     pub disk: DiskProfile,
-    /// Bound of the clocks' drift.
+    /// The maximum drift of a clock.
     pub drift_ppm_max: u64,
-    /// Whether processes start with lower election timeouts now and then, and so with shorter promises.
+    /// Whether some processes start with a lower election timeout, and therefore make shorter promises.
     pub retunes: bool,
-    /// Whether nodes get other settings while they run.
+    /// Whether settings change while nodes run.
     pub tunes_live: bool,
-    /// Which nodes take no part in support, as nodes of an older release.
+    /// Which nodes behave like an older release, and give no support (store liveness).
     pub older: Older,
-    /// What part the meta shard has.
+    /// The role of the meta shard.
     pub meta: Meta,
-    /// Shards split, and writes are exactly-once.
+    /// Whether shards split, and most writes are exactly-once.
     pub splits: bool,
-    /// Whether shards merge, too, and a majority is lost in the end.
+    /// Whether shards also merge, and the run ends with the loss of a majority.
     pub merges: bool,
     /// Whether all features run together: see [`Plan::combine`].
     pub combines: bool,
-    /// Bounds on the results of these writes.
+    /// The limits of the shards' session tables, which hold the results of exactly-once writes.
     pub sessions: SessionLimits,
-    /// Until this time nodes say that they don't know the expiry of sessions, so tables follow the older rules.
+    /// Until this time, nodes report a release without session expiry, so session tables follow the older rules.
     pub upgraded_at: Nanos,
-    /// Whether a clock that changes its rate is a leader's, which gets as slow as it may be, while all others get as
-    /// fast; and so does, in every second case, that of a leader that is cut off.
+    /// Whether drift is adversarial: a leader's clock becomes as slow as allowed, and all others as fast. This
+    /// applies to every `Drift` fault, and to half of the faults that isolate a leader.
     pub drifts_apart: bool,
-    /// Whether each fault also spoils a replica, which must then be repaired.
+    /// Whether each fault also marks a replica as corrupt, which must then be repaired.
     pub spoils_states: bool,
     /// The shards' state machines.
     pub machine: Machine,
-    /// Requests that a core takes in at once.
+    /// The number of requests that a core admits at once.
     pub requests_max: usize,
     /// Raft and shard settings; `cores` is set per node.
     pub shard: ShardConfig,
-    /// The log's settings.
+    /// The WAL's settings.
     pub wal: WalSettings,
-    /// What is planted.
+    /// The planted bug, if any.
     pub bug: Option<Bug>,
-    /// Whether to print a line for everything that happens.
+    /// Whether to print a line for every traced event.
     pub prints: bool,
 }
 
 impl Plan {
-    /// The release that the nodes say they run.
+    /// Returns the release that nodes report at this time.
     pub(crate) fn release_at(&self, now: Nanos) -> floe_core::placement::ClusterVersion {
         match self.older {
             _ if now < self.upgraded_at => floe_core::placement::ClusterVersion::V0_2,
@@ -289,7 +294,7 @@ impl Plan {
         }
     }
 
-    /// The swarm's plan of a seed.
+    /// Draws the plan of a seed.
     pub fn draw(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let mut plan = Self { older: Older::of_seed(seed), ..Self::quiet(seed, 3) };
@@ -301,6 +306,7 @@ impl Plan {
         plan.shards = random.between(1, 6) as u32;
         plan.replication = if random.percent(70) { 3 } else { nodes };
         plan.load = Load::draw(&mut random);
+
         let theme = Theme::draw(&mut random);
         let kinds = theme.kinds(&mut random);
         if kinds.contains(&FaultKind::Members) {
@@ -310,6 +316,7 @@ impl Plan {
             }
         }
         plan.faults = kinds.into_iter().map(|kind| (kind, random.between(1, 8))).collect();
+
         plan.aims_at_candidates = random.percent(40);
         plan.fault_every_ns = *random.pick(&[50 * MS, 200 * MS, 600 * MS]);
         plan.fault_for_ns = *random.pick(&[20 * MS, 200 * MS, SEC]);
@@ -319,42 +326,47 @@ impl Plan {
             (70 * MS, 300 * MS),
             (270 * MS, 300 * MS),
         ]);
+
         plan.network.latency_ns = *random.pick(&[50 * US, 200 * US, 2 * MS]);
         plan.network.loss_ppm = *random.pick(&[0, 0, 100, 2_000]);
         plan.network.chaos_ppm = *random.pick(&[0, 0, 1_000, 30_000]);
         plan.disk.latency_ns = *random.pick(&[20 * US, 100 * US, MS, 5 * MS]);
+
         plan.shard.flush_log_bytes = *random.pick(&[4 << 10, 32 << 10, 256 << 10]);
         plan.shard.log_bytes_max = plan.shard.flush_log_bytes * *random.pick(&[1, 2, 8]);
         plan.shard.dump_chunk_bytes = *random.pick(&[4 << 10, 64 << 10]);
         plan.shard.raft.append_bytes_max = *random.pick(&[1, 1 << 10, 1 << 20]);
         plan.shard.raft.inflight_messages_max = *random.pick(&[1, 1, 4, 64]);
         if plan.shard.raft.inflight_messages_max == 1 {
-            // One message per round trip: with a slow disk and a long tail that nobody else holds, a new leader
-            // takes longer to commit its first entry than liveness allows.
+            // With one message per round trip, a slow disk and a long unreplicated log tail, a new leader would
+            // take longer to commit its first entry than the liveness check allows.
             plan.disk.latency_ns = plan.disk.latency_ns.min(MS);
             plan.shard.raft.uncommitted_bytes_max = 32 << 10;
         }
+
         plan.requests_max = *random.pick(&[60, 100, 200]);
         plan.wal.segment_bytes_min = *random.pick(&[64 << 10, 128 << 10]);
         plan.wal.segment_bytes_max = plan.wal.segment_bytes_min * *random.pick(&[1, 4]);
         plan.wal.frames_in_flight = *random.pick(&[1, 2, 4, 8]);
         plan.wal.bytes_max = plan.wal.segment_bytes_max * random.between(4, 12);
-        // Groups that go quiet and are woken all the time, now and then, and hardly ever.
+        // Groups go quiet and are woken constantly, occasionally, or hardly ever.
         plan.shard.quiet_after_ns = *random.pick(&[0, 50 * MS, 300 * MS, SEC]);
+
         theme.sharpen(&mut random, &mut plan);
         plan.vary_in_turn();
         plan
     }
 
-    /// Sets what seeds take turns in.
+    /// Sets the options that rotate with the seed's number, rather than being drawn at random.
     fn vary_in_turn(&mut self) {
         let seed = self.seed;
-        // From a budget for all logs that two shards can fill to one that nobody notices; each holds some commands.
+        // The budget for a core's Raft logs ranges from one that two shards can fill to one that is never reached.
+        // Even the smallest holds several commands.
         let budget = self.shard.flush_log_bytes * [2, 8, 1 << 12][(seed % 3) as usize];
         self.shard.core_log_bytes_max = budget.max(32 * self.load.value_bytes_max as usize);
-        // From the first command of a turn to all there are.
+        // A turn applies anything from a single command to all of them.
         self.shard.turn_apply_bytes_max = [1, 4 << 10, 1 << 20][(seed / 3 % 3) as usize];
-        // Timeouts that don't fit together depose leaders, which leaves outcomes unknown.
+        // Mismatched election timeouts depose leaders, which leaves outcomes unknown.
         self.tunes_live = seed % 7 >= 5 && self.stops_are_felt;
         self.machine = Machine::of_seed(seed);
         self.machine.suit(self);
@@ -367,7 +379,8 @@ impl Plan {
         }
     }
 
-    /// More nodes than most shards need, with many and unequal cores, and a distance between each pair.
+    /// Gives the cluster more nodes than most shards need, or many cores, with unequal core counts and a separate
+    /// latency for each pair of nodes.
     fn widen(&mut self) {
         let mut random = Random::new(self.seed ^ 0x71DE);
         let (nodes, cores) = *random.pick(&[(3, [4, 8, 16]), (7, [1, 2, 4]), (9, [1, 1, 2])]);
@@ -375,8 +388,10 @@ impl Plan {
         (self.distance_ns_max, self.meta) = (*random.pick(&[MS, 4 * MS]), Meta::Idle);
     }
 
-    /// Replaces the faults by those that strain support between cores. Every third seed gets five voters, of which a
-    /// leader can hold a minority.
+    /// Concentrates on the faults that stress support between cores.
+    ///
+    /// In a changing cluster, they are added to the drawn faults. Otherwise they replace them, and every third seed
+    /// gets five voters, so that a leader can stay in contact with a minority of its followers.
     pub fn strain_support(&mut self) {
         use FaultKind as F;
         let mut random = Random::new(self.seed ^ 0x5099);
@@ -394,7 +409,8 @@ impl Plan {
         (self.stops_are_felt, self.alternates) = (true, false);
     }
 
-    /// Lets the cluster change. That takes the place of changes of members by hand, and of other lasting damage.
+    /// Makes nodes join and leave, and replicas move. These faults replace manual membership changes and the other
+    /// faults that cause permanent damage.
     pub fn make_elastic(&mut self) {
         if std::mem::replace(&mut self.meta, Meta::Elastic) == Meta::Elastic {
             return;
@@ -411,7 +427,7 @@ impl Plan {
                 .zip([8, 6, 10, 2, 4, 3, 6])
                 .map(|(kind, most)| (kind, random.between(1, most))),
         );
-        // A move takes some reports, and nodes that lead for a while.
+        // A move needs several reports to the placement driver, and leaders that last for a while.
         (self.fault_every_ns, self.fault_for_ns) =
             (*random.pick(&[300 * MS, 600 * MS]), self.fault_for_ns.min(400 * MS));
         let raft = &mut self.shard.raft;
@@ -420,7 +436,8 @@ impl Plan {
         (self.stops_are_felt, self.load.think_ns) = (true, self.load.think_ns.max(20 * MS));
     }
 
-    /// Lets shards split: mostly in a cluster that changes, else in one whose members are changed by hand.
+    /// Makes shards split. Three seeds in four get a changing cluster, and the others get manual membership
+    /// changes.
     pub fn make_splitting(&mut self) {
         if !self.seed.is_multiple_of(4) {
             self.make_elastic();
@@ -433,24 +450,26 @@ impl Plan {
         (self.splits, self.shards) = (true, self.shards.min(3));
         self.load.counts |= self.seed % 6 == 2;
         let mut random = Random::new(self.seed ^ 0x5E55);
-        // Sessions end before a late copy comes, or outlast it. Tables hold a few results, some dozens, or all.
+        // Sessions either expire before a late retry arrives, or outlast it. A session table holds a few results, a
+        // few dozen, or all of them.
         self.sessions.expire_after_ns = *random.pick(&[50 * MS, 200 * MS, 2 * SEC]);
         let result_bytes = if self.load.counts { REPLY.len() } else { 256 };
         self.sessions.shard_bytes_max = result_bytes * *random.pick(&[8, 32, 1024]);
         self.sessions.core_bytes_max = result_bytes * 64;
         self.upgraded_at = *random.pick(&[0, 0, 2 * SEC, Nanos::MAX]);
         if self.seed % 7 < 3 {
-            // A follower that was away needs a snapshot.
+            // Keep the Raft log so short that a follower that was away needs a snapshot.
             (self.shard.flush_log_bytes, self.shard.log_bytes_max) = (4 << 10, 4 << 10);
         }
     }
 
-    /// Adds merges to a changing cluster with transactions, and a recovery at its end. All shards come from one.
+    /// Adds merges, and a final loss and recovery, to a changing cluster with transactions. The cluster starts with
+    /// a single shard.
     pub fn add_merges(&mut self) {
         self.make_elastic();
         (self.merges, self.shards) = (true, 1);
         if (2..7).contains(&(self.seed % 13)) {
-            // Only then can two voters survive a lost majority.
+            // Two voters can survive the loss of a majority only if there were five.
             self.cores.resize(5, self.cores[0]);
             (self.replication, self.voters) = (5, 5);
         }
@@ -470,7 +489,7 @@ impl Plan {
     /// Adds transactions and snapshots across shards that split and move.
     pub fn make_transacting(&mut self) {
         self.make_splitting();
-        // Only this machine tells the checker what it applies.
+        // Only this state machine reports the commands that it applies to the checker.
         (self.load.transacts, self.load.counts, self.machine) = (true, false, Machine::Shelf);
         (self.shards, self.upgraded_at, self.older) = (self.shards.max(2), 0, Older::None);
         self.load.keys = self.load.keys.min(7);
@@ -503,7 +522,7 @@ impl Plan {
             distance_ns_max: 0,
             write_every_ns: 0,
             disk: DiskProfile::default(),
-            // Two clocks, one as much too fast as the other is too slow, are as far apart as leases allow for.
+            // The fastest and the slowest clock differ by exactly the drift that leases allow for.
             drift_ppm_max: 5_000,
             retunes: true,
             tunes_live: false,
@@ -534,7 +553,7 @@ impl Plan {
         }
     }
 
-    /// What the first shards are made from.
+    /// Returns the parameters with which the cluster is bootstrapped.
     pub(crate) fn founding(&self) -> Founding {
         let members = (1..=self.cores.len() as u64).map(NodeId).collect();
         Founding {
@@ -555,12 +574,14 @@ impl Plan {
         self.load.transacts && (self.combines || self.seed % 3 == 1)
     }
 
-    /// What the nodes call their machine. Only the rows of a built-in store expire.
+    /// Returns the kind of state machine that nodes report. Runs with expiry claim the durable store, because only
+    /// a built-in store's rows expire.
     pub(crate) fn machine_kind(&self) -> String {
         if self.watches() { floe_shard::kinds::LSM_KIND.into() } else { String::new() }
     }
 
-    /// The settings of a running core. Buffers of watches overflow often, rarely or never.
+    /// Returns the settings of a running core. Depending on the seed, watch buffers overflow often, rarely or
+    /// never.
     pub(crate) fn tuning(&self, shard: ShardConfig) -> CoreTuning {
         let mut tuning =
             CoreTuning { shard, wal: self.wal.clone(), sessions: self.sessions, ..CoreTuning::default() };
@@ -570,12 +591,12 @@ impl Plan {
         tuning
     }
 
-    /// Whether the run must meet a number of faults; not if some of them were taken away.
+    /// Whether the run must reach the minimum number of faults. That is not required if some faults are suppressed.
     pub fn demands_faults(&self) -> bool {
         !self.faults.is_empty() && self.faults_only.is_none()
     }
 
-    /// The upper bound of the randomized election timeout, which figures are stated in.
+    /// Returns the upper bound of the randomized election timeout. Most time limits are multiples of it.
     pub fn election_timeout_ns(&self) -> Nanos {
         self.shard.raft.election_timeout_max_ns
     }

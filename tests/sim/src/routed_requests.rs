@@ -1,5 +1,9 @@
-//! Where shards split, gets and writes are routed and retried as the engine's clients do it, by their node's routing
-//! table. Most writes are exactly-once. Their client sessions come and go, and have wrong clocks.
+//! Routing and retries for runs in which shards split.
+//!
+//! In such runs, gets and writes go through `RoutedRequest`, the production code that looks up a key's shard in the
+//! node's routing table and retries after a split. Most writes are exactly-once, so they are also retried when
+//! their outcome is unknown. Each attempt is called a *copy* of the request. To exercise the shards' session
+//! tables, client sessions are replaced often, and some of them have clocks that run ahead.
 
 use crate::client::{Call, ClientId};
 use crate::clock::{MS, SEC};
@@ -19,7 +23,7 @@ const HANDLES: u32 = 3;
 #[derive(Default)]
 pub(crate) struct RoutedRequests {
     under_way: BTreeMap<ClientId, UnderWay>,
-    /// Each with how far its clock is ahead.
+    /// The client sessions, each with how far its clock is ahead.
     handles: BTreeMap<u32, (Arc<Handle>, u64)>,
 }
 
@@ -28,27 +32,29 @@ struct UnderWay {
     node: usize,
     /// The routing table of the process that was asked last.
     cells: Arc<ReadCells>,
-    /// The checker's number for the write.
+    /// The durability checker's id for the write.
     command: u64,
-    /// The write is an addition whose caller wants its sum.
+    /// Whether the write is a counter addition whose caller wants the new total.
     wants_sum: bool,
 }
 
 impl Cluster {
     /// Sends a call to a node, as a routed request if shards split.
     pub(crate) fn send_call(&mut self, client: ClientId, node: usize, mut call: Call) {
+        // Other runs, other kinds of calls, and calls to a node that is down are sent once, without routing.
         let process = self.nodes[node].process.as_ref().filter(|_| self.plan.splits);
         let Some((cells, (routing_key, command))) =
             process.and_then(|it| Some((it.cells.clone(), self.clients.routing_key_of(client)?)))
         else {
             return self.send_copy(client, node, call);
         };
+
         let (mut once, mut wants_sum) = (None, false);
         if let Op::Write { command, .. } = &mut call.request
             && !self.plan.load.transacts
             && self.random.percent(70)
         {
-            // Counters have long replies, so their shards' tables are soon full.
+            // Replies to counter additions are long, so they quickly fill their shard's session table.
             let (head, payload) = CommandHead::split(command).expect("clients send commands");
             wants_sum = self.plan.load.counts;
             *command = CommandHead { wants_reply: wants_sum, ..head }.join(payload);
@@ -62,6 +68,7 @@ impl Cluster {
             }
             once = handle.0.open(self.queue.now() + handle.1);
         }
+
         let mut routed_request = RoutedRequest::new(call.request, routing_key, self.now() + call.patience_ns);
         once.into_iter().for_each(|write| routed_request.count_once(write));
         self.routed_requests
@@ -70,7 +77,7 @@ impl Cluster {
         self.route(client);
     }
 
-    /// Sends a routed request's next copy.
+    /// Routes a request again, and sends its next copy.
     pub(crate) fn route(&mut self, client: ClientId) {
         let now = self.now();
         let UnderWay { routed_request, node, cells, command, .. } =
@@ -81,13 +88,15 @@ impl Cluster {
             return self.client_answer(client, Some(answer));
         }
         let ((request, deadline), node) = (routed_request.copy(|| now), *node);
+        // A copy may carry another range epoch or a session stamp. The checker identifies commands by their bytes,
+        // so it must be told about each copy.
         if let Op::Write { command: copy, .. } = &request {
             self.clients.durability.copied(*command, copy);
         }
         self.send_copy(client, node, Call { request, patience_ns: deadline.saturating_sub(now) });
     }
 
-    /// Takes the answer to a copy; `None` = its node has died.
+    /// Handles the response to one copy of a request. `None` means that the node has died.
     pub(crate) fn on_copy_answered(&mut self, client: ClientId, answer: Option<Reply>) {
         if TRANSACTIONS.contains(&client) {
             return self.on_transaction_answer(client, answer);
@@ -95,7 +104,7 @@ impl Cluster {
         let Some(mut under_way) = self.routed_requests.under_way.remove(&client) else {
             return self.client_answer(client, answer);
         };
-        // A remote client's connection may break when all is done.
+        // A remote client can lose its connection even after the request has been executed.
         let answer = answer.filter(|_| !(self.faults_on && self.random.percent(3)));
         let answer = answer.unwrap_or(Reply::Unknown(UnknownReason::Disconnected));
         let is_in_doubt = matches!(answer, Reply::Unknown(_));

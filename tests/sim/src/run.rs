@@ -1,6 +1,14 @@
-//! One run: load and faults, then healing, then the demands: fresh writes on every shard within ten election
-//! timeouts, quiet groups before and after one more fault, every operation answered, every key readable, all
-//! replicas of a shard equal; then the history is judged.
+//! Drives one run from start to end, and reports its result.
+//!
+//! A run has three phases:
+//!
+//! 1. Clients send requests while faults strike. The checkers inspect the replicas after every step.
+//! 2. The cluster is healed and must recover. Every shard must accept a new write within ten election timeouts, and
+//!    its Raft group must become quiet, both before and after one more fault (`trial.rs`).
+//! 3. Every operation must have been answered, every key must be readable, and all replicas of a shard must be
+//!    equal. The clients' history is then checked for durability and linearizability.
+//!
+//! A run with merges continues with the loss of a majority and a recovery (`disaster.rs`).
 
 use crate::checker::Violation;
 use crate::checker::durability::{Changes, value_at};
@@ -15,48 +23,48 @@ use floe_raft::{Index, Mark, Nanos};
 use floe_shard::{MultiRaft, NodeId, ReplicaPlace, ShardId};
 use std::collections::BTreeMap;
 
-/// Probes that write have numbers from here on, then those that read.
+/// The first client id of the probes that write. `READS` is that of the probes that read.
 const WRITES: ClientId = PROBES;
 const READS: ClientId = PROBES + 100_000;
-/// Faults that a run with faults has at the least, if time allows.
+/// The minimum number of faults in a run that has any. The load continues until that many have struck.
 pub const FAULTS_MIN: u64 = 20;
-/// How long the load may take before the run goes on to heal.
+/// The time limit for the load phase. A run that exceeds it fails.
 const LOAD_NS_MAX: Nanos = 600 * SEC;
 /// How long restarts and connections may take after healing.
 const START_NS_MAX: Nanos = 60 * SEC;
-/// How long clients wait at the most, and then some.
+/// The longest timeout of a client, plus a margin.
 pub(crate) const IDLE_NS_MAX: Nanos = 10 * SEC;
-/// What leaders may have on its way to one node at the most, roughly.
+/// A rough upper bound on the bytes that leaders have in flight to one node.
 const BACKLOG_BYTES: u64 = 32 << 20;
-/// Fresh writes must succeed within so many election timeouts.
+/// After healing, new writes must succeed within this many election timeouts.
 pub(crate) const LIVENESS_TIMEOUTS: Nanos = 10;
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct Report {
-    /// Its seed.
+    /// The run's seed.
     pub seed: u64,
-    /// Hash of its trace, in hexadecimal.
+    /// The hash of the run's trace, in hexadecimal.
     pub hash: String,
-    /// Virtual nanoseconds.
+    /// The run's duration in virtual time.
     pub time_ns: Nanos,
-    /// Steps of cores.
+    /// The number of steps that cores took.
     pub steps: u64,
-    /// Log entries that the checker compared.
+    /// The number of log entries that the Raft safety checker compared.
     pub entries_checked: u64,
-    /// Elections won.
+    /// The number of elections that were won.
     pub elections: u64,
-    /// What processes found and did.
+    /// Counts of rare events.
     pub found: Found,
-    /// Operations.
+    /// Counts of client operations by outcome.
     pub operations: Counts,
-    /// Faults by kind and by the roles that they met.
+    /// The faults that struck, by kind and by the Raft roles that they hit.
     pub faults: Coverage,
-    /// Faults drawn, whether the plan let them strike or not.
+    /// The number of faults that were drawn, including those that the plan suppressed.
     pub faults_drawn: u64,
-    /// From the end of the last restart to the last shard's fresh write.
+    /// The time from the end of the last restart until every shard had accepted a new write.
     pub recovery_ns: Nanos,
-    /// Which promise was broken, and how.
+    /// The name of the violated property and the details, if the run failed.
     pub failure: Option<(String, String)>,
 }
 
@@ -99,6 +107,8 @@ fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation
         let detail = format!("{begun} operations of {operations} and {met} faults of {faults} in time");
         return Err(Violation::new("load", detail));
     }
+
+    // Stop the load and the faults. From here on, the cluster must make progress.
     cluster.traffic = Traffic::None;
     cluster.heal();
     cluster.demand_rest()?;
@@ -106,6 +116,7 @@ fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation
     cluster.demand_ends_of_transactions()?;
     *recovery_ns = cluster.demand_fresh_writes()?;
 
+    // Check that idle groups keep their leases and notice failures without the help of any client.
     cluster.demand_idle_leases()?;
     cluster.demand_quiet()?;
     cluster.run_some_trial()?;
@@ -126,10 +137,10 @@ fn plant(plan: &Plan) {
 }
 
 impl Cluster {
-    /// Waits until every node runs, but those whose disks are damaged, and every connection is up.
+    /// Waits until every node that is not condemned is running, and every connection is up.
     ///
     /// # Errors
-    /// They aren't in time.
+    /// Returns a liveness violation if that takes longer than a minute.
     pub fn wait_until_started(&mut self) -> Result<(), Violation> {
         let started = self.run_until(START_NS_MAX, |cluster| {
             cluster.nodes.iter().all(|node| node.is_started() || node.is_condemned) && cluster.is_connected()
@@ -150,11 +161,11 @@ impl Cluster {
         Err(Violation::new("liveness", detail))
     }
 
-    /// Demands that every shard has a leader before anybody asks for something, and then takes a write: all within ten
-    /// election timeouts. Answers after how long the last did.
+    /// Checks that every shard elects a leader without any request prompting it, and then accepts a write, all
+    /// within ten election timeouts. Returns how long that took.
     ///
     /// # Errors
-    /// Which shards had none, or took none.
+    /// Returns a violation that describes the shards without a leader or without a successful write.
     pub fn demand_fresh_writes(&mut self) -> Result<Nanos, Violation> {
         let begun_at = self.now();
         self.probes.clear();
@@ -182,7 +193,8 @@ impl Cluster {
         Err(Violation::new("liveness", detail))
     }
 
-    /// Begins a probe's call if it waits for none and hasn't succeeded; whether it has.
+    /// Returns whether a probe has succeeded. If it has not, and has no call in flight, sends the call to a random
+    /// node.
     fn probe(
         &mut self,
         client: ClientId,
@@ -208,10 +220,11 @@ impl Cluster {
         false
     }
 
-    /// Lets operations end, reads every key, waits for equal replicas, and judges the history.
+    /// Runs the final checks. Waits for open operations, reads every key, waits for the replicas to converge, and
+    /// checks the history.
     ///
     /// # Errors
-    /// The promise that was broken.
+    /// Returns the first violation that is found.
     pub fn finish(&mut self) -> Result<(), Violation> {
         self.traffic = Traffic::None;
         if !self.run_until(IDLE_NS_MAX, |cluster| cluster.clients.waiting().next().is_none())? {
@@ -221,13 +234,17 @@ impl Cluster {
             let detail = format!("operations (client, age in ms) without an answer: {waiting:?}");
             return Err(Violation::new("one answer", detail));
         }
+
         if !self.plan.stops_are_felt && self.clients.counts.unknown_in_time > 0 {
             let detail = format!("outcomes are unknown though a quorum lived on: {:?}", self.clients.counts);
             return Err(Violation::new("planned stop", detail));
         }
-        // A write without an outcome may come late: not after its deadline, though, and what its way to a quorum takes.
+
+        // A write with an unknown outcome may still take effect. Wait for its deadline, and for the time that it
+        // then needs to reach a quorum.
         self.run_until(IDLE_NS_MAX, |cluster| cluster.now() >= cluster.clients.open_until)?;
         self.run_for(BACKLOG_BYTES * self.plan.network.byte_ns)?;
+
         self.read_everything()?;
         self.demand_equal_replicas()?;
         self.compare_with_replay()?;
@@ -263,6 +280,8 @@ impl Cluster {
         };
         let shards: Vec<ShardId> = self.shards.iter().map(|shard| shard.shard).collect();
         let mut left = shards.clone();
+        // This closure runs after every event. To keep it cheap, compare all shards only once each of them has been
+        // seen to converge.
         let are_equal = |cluster: &mut Self| {
             while left.pop_if(|shard| equal(cluster, *shard)).is_some() {}
             left.is_empty() && shards.iter().all(|shard| equal(cluster, *shard))
@@ -275,7 +294,7 @@ impl Cluster {
         Err(Violation::new("convergence", format!("replicas differ:\n{}", replicas.join("\n"))))
     }
 
-    /// The final reads, and every answer before them, against the replayed history.
+    /// Replays the committed history, and compares all earlier responses and the final reads with it.
     fn compare_with_replay(&self) -> Result<(), Violation> {
         let mut changes = Changes::new();
         for shard in self.founded.iter() {
@@ -295,7 +314,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Every running core that has recovered its replicas.
+    /// Returns every running core that has recovered its replicas, with its node.
     pub fn multis(&self) -> impl Iterator<Item = (&crate::node::Node, &MultiRaft)> {
         self.nodes.iter().flat_map(|node| {
             let cores = node.process.iter().flat_map(|process| &process.cores);
@@ -303,8 +322,11 @@ impl Cluster {
         })
     }
 
-    /// Of all but the removed replicas that nobody has to tell. A learner asks for no votes. A voter whose peers have
-    /// all left can only be told by the placement driver, which a run without a meta shard lacks.
+    /// Returns the applied mark and the state hash of each replica of a shard.
+    ///
+    /// Removed replicas that may never learn of their removal are left out. A removed learner is one of these,
+    /// because it never asks for votes. So is a removed voter whose peers have all left, in a run without a meta
+    /// shard: only the placement driver could tell it.
     pub(crate) fn states(&self, shard: ShardId) -> Vec<(NodeId, (Mark, u64))> {
         let descriptor = self.descriptor(shard);
         let can_be_told = |multi: &MultiRaft| {
@@ -330,7 +352,7 @@ impl Cluster {
         replicas.collect::<Vec<_>>().join("\n")
     }
 
-    /// What processes have found and done so far.
+    /// Returns the counts of rare events so far.
     pub fn found(&self) -> Found {
         let running = self.nodes.iter().filter_map(|node| node.process.as_ref());
         Found {
@@ -342,7 +364,7 @@ impl Cluster {
         }
     }
 
-    /// The node whose replica leads a shard in the highest term, as of now.
+    /// Returns the node whose replica currently leads the shard in the highest term.
     pub fn leader(&self, shard: ShardId) -> Option<usize> {
         let leads = |(node, multi): (&crate::node::Node, &MultiRaft)| {
             let raft = multi.raft(shard).filter(|raft| raft.is_leader())?;

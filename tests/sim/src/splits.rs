@@ -1,11 +1,14 @@
-//! Shards that split: by an operator's hand, by size and by load. Callers crowd around each split, and nodes crash in
-//! the middle of it.
+//! Shard splits, triggered manually, by size and by load. To provoke races, a burst of calls arrives around each
+//! split, and nodes crash in the middle of it.
 //!
-//! Checked here:
-//! - No snapshot gets past a split before the child has committed an entry.
-//! - No replica names a snapshot of its own past a split before the child's replica on its node has applied an entry.
-//! - A child's versions go on behind the split.
-//! - After healing all splits end, and every node knows all ranges.
+//! Until a split is finished on a node, only the parent's log can recreate the child there after a crash. This
+//! module therefore checks that:
+//!
+//! - No snapshot of the parent is past a split before the child has committed an entry.
+//! - No replica adopts a snapshot of its own past a split before the child's replica on the same node has applied
+//!   an entry.
+//! - A child's versions continue from the split's.
+//! - After healing, all splits finish, and every node knows all ranges.
 
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
@@ -21,26 +24,26 @@ use floe_wal::disk::DiskCall;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The operator asks for no split once there were so many.
+/// The operator stops asking for splits after this many.
 const SPLITS_MAX: u64 = 8;
-/// Calls that come when a split has entered a log.
+/// The number of calls in the burst that arrives when a split has entered a log.
 const CROWD: u32 = 16;
 
-/// What the simulator knows of splits.
+/// The simulator's state for splits.
 #[derive(Default)]
 pub(crate) struct Splits {
     /// Children whose split was seen in some log.
     proposed: BTreeSet<ShardId>,
     /// Committed splits whose child has committed nothing.
     unfinished: Vec<(Index, Split)>,
-    /// Snapshots that were looked at meanwhile, by node and incarnation.
+    /// The snapshot files that have already been checked, by node and incarnation.
     snapshots_seen: BTreeSet<(usize, u64, String)>,
     crowd: u32,
     /// Each parent's children.
     births: BTreeMap<ShardId, Vec<Birth>>,
-    /// The snapshot that each node's replica of a parent named when it was last looked at.
+    /// The snapshot of each node's replica of a parent, as of the last observation.
     bases: BTreeMap<(usize, ShardId), Base>,
-    /// Until when a node's disk takes to save the snapshots of a child.
+    /// The time until which a node's disk delays saving the snapshots of a child.
     slow: BTreeMap<(usize, ShardId), Nanos>,
 }
 
@@ -54,13 +57,13 @@ struct Birth {
 
 struct Base {
     index: Index,
-    /// The process, the replica, and how many leaders' snapshots its core has installed. While these stay, a newer
-    /// snapshot is the replica's own.
+    /// The incarnation, the replica, and the number of leaders' snapshots that its core has installed. While these
+    /// are unchanged, a newer snapshot must have been taken by the replica itself.
     maker: (u64, ReplicaId, u64),
 }
 
 impl Splits {
-    /// How much longer than others a call to a node's disk takes.
+    /// Returns the extra delay for a call to a node's disk.
     pub(crate) fn delay_ns(&self, now: Nanos, node: usize, call: &DiskCall) -> Nanos {
         let DiskCall::Save { path, .. } = call else { return 0 };
         let shard = path.strip_prefix("dump/").and_then(snapshot_shard);
@@ -69,7 +72,8 @@ impl Splits {
 }
 
 impl Cluster {
-    /// The operator asks for some boundaries, and will again. Clients hear of earlier ones late.
+    /// Asks for some splits, and schedules the next round. Clients learn of earlier splits only here, so their
+    /// routes lag.
     pub(crate) fn ask_for_splits(&mut self) {
         self.clients.remap(&self.shards);
         if self.plan.merges {
@@ -86,7 +90,7 @@ impl Cluster {
         self.queue.after(after, Event::AskForSplits);
     }
 
-    /// Asks once for boundaries just before these keys, whatever comes of it.
+    /// Asks once for splits just before these keys, and ignores the outcome.
     pub fn split_at(&mut self, keys: &[u32]) {
         let keys = keys.iter().map(|&key| self.clients.boundary_at(key).to_vec()).collect();
         self.ask_placement_driver(OPERATOR, MetaRequest::Split(keys));
@@ -98,7 +102,7 @@ impl Cluster {
         }
     }
 
-    /// One of the calls around a split.
+    /// Sends one call of the burst around a split or a freeze.
     pub(crate) fn crowd_in(&mut self, node: usize, key: u32) {
         self.splits.crowd += 1;
         let (now, client) = (self.now(), BURSTS.midpoint(PROBES) + self.splits.crowd);
@@ -111,7 +115,7 @@ impl Cluster {
         }
     }
 
-    /// Follows the splits in all logs, after a step of a node.
+    /// Tracks and checks the splits in all logs, after a step of a node.
     pub(crate) fn follow_splits(&mut self, node: usize) -> Result<(), Violation> {
         self.follow_cancels();
         for (index, split, is_committed) in self.safety.open_splits() {
@@ -146,8 +150,8 @@ impl Cluster {
         self.check_bases(node)
     }
 
-    /// One follower's disk takes long to save a child's first snapshot, and the parent splits again meanwhile. So that
-    /// node has two unfinished splits, and finishes the second one first.
+    /// Sometimes delays a child's first snapshot on one follower, and splits the parent again meanwhile. That node
+    /// then has two unfinished splits, and finishes the second one first.
     fn maybe_overtake(&mut self, leader: usize, parent: &Descriptor, child: ShardId) {
         let keys = self.clients.keys_of_shard(parent);
         let members = self.descriptor(parent.shard).replicas;
@@ -165,7 +169,7 @@ impl Cluster {
         }
     }
 
-    /// A split that is cancelled in time raises its shard's range epoch.
+    /// Tracks the splits that were cancelled in time. A cancellation raises the shard's range epoch.
     fn follow_cancels(&mut self) {
         for at in (0..self.shards.len()).filter(|_| self.plan.splits) {
             let next = self.shards[at].epoch.range + 1;
@@ -190,7 +194,7 @@ impl Cluster {
         }
     }
 
-    /// Nodes that were away come back, and may need a snapshot, while others go.
+    /// Restarts the nodes that are down, which may then need a snapshot, and crashes some of the others.
     pub(crate) fn strike_amid_split(&mut self) {
         for node in (0..self.nodes.len()).filter(|_| self.faults_on).collect::<Vec<_>>() {
             if self.nodes[node].process.is_none() {
@@ -204,6 +208,7 @@ impl Cluster {
         }
     }
 
+    /// Checks that a node has no snapshot file of a parent at or past an unfinished split.
     fn check_snapshots(&mut self, node: usize) -> Result<(), Violation> {
         let Node { id, incarnation, ref disk, .. } = self.nodes[node];
         for (index, split) in &self.splits.unfinished {
@@ -226,7 +231,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Looks at the parents on a node that have just had a turn.
+    /// Checks that no parent on a node has adopted a snapshot of its own past a split while its local child has
+    /// applied nothing. Only parents that have just had a turn are examined.
     fn check_bases(&mut self, node: usize) -> Result<(), Violation> {
         let Node { id, incarnation, process: Some(process), .. } = &self.nodes[node] else { return Ok(()) };
         let workers = || process.cores.iter().map(|core| &core.worker);
@@ -258,13 +264,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// Turns splits by size and by load off, and waits until all others have ended and every node knows of them.
+    /// Turns automatic splits and merges off, and waits until the remaining ones have finished and every node knows
+    /// of them.
     ///
     /// # Errors
-    /// What is left after a minute.
+    /// Returns a violation that describes what is still unfinished after a minute.
     pub fn demand_end_of_splits(&mut self) -> Result<(), Violation> {
         let (end, mut calm) = (self.now() + 60 * SEC, 0);
-        // The operator's last question may be under way for a second.
+        // The operator's last request may be in flight for a second, so require 1.5 s of calm.
         while self.plan.splits && calm < 15 {
             self.run_for(100 * MS)?;
             calm = match self.splits_left().or_else(|| self.merges_left()) {
@@ -304,7 +311,7 @@ impl Cluster {
             .iter()
             .filter(|node| !node.is_condemned)
             .filter_map(|node| Some((node.id, node.process.as_ref()?.cells.routing_table.map())));
-        // Only callers learn the epoch that a cancel has raised.
+        // Do not compare range epochs, because only callers learn the epoch that a cancellation has raised.
         let knows = |map: &ShardMap, shard: &Descriptor| {
             map.locate(&shard.range.start)
                 .is_some_and(|it| (it.shard, &it.range) == (shard.shard, &shard.range) && it.epoch.range > 0)

@@ -1,4 +1,9 @@
-//! Support between cores: which nodes take part in it, and what must hold of the leases that rest on it.
+//! Checks support between cores, and the leases that rest on it.
+//!
+//! Support is Floe's form of store liveness. A core that answers another core's heartbeat promises that, for an
+//! election timeout, its followers of that core's leaders vote for nobody else. Idle Raft groups therefore keep
+//! their leases without sending messages of their own. This module also decides which nodes act as an older release
+//! without support.
 
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
@@ -8,21 +13,22 @@ use floe_core::protocol::codec::{PROTOCOL_VERSION, SUPPORT_VERSION};
 use floe_raft::{Nanos, Raft, Term};
 use floe_shard::{CoreAddr, MultiRaft, ShardId};
 
-/// A cluster is quiet when no replica has taken a turn for so many heartbeat intervals.
+/// A cluster is quiet when no replica has taken a turn for this many heartbeat intervals.
 const QUIET_INTERVALS: Nanos = 10;
-/// How long leaders may go on spreading, and sessions expiring.
+/// How long leader balancing and session expiry may keep a cluster from becoming quiet.
 const STIRS_NS_MAX: Nanos = 30 * SEC;
 
-/// Which nodes take no part in support. They run today's code, and their connections have an older protocol.
+/// Which nodes act as an older release without support. They run the current code, but their connections use an
+/// older protocol version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Older {
-    /// All take part.
+    /// No node is older.
     None,
-    /// The first node doesn't.
+    /// The first node is older.
     First,
-    /// A node takes part once it has restarted.
+    /// Each node is older until its first restart.
     UntilRestart,
-    /// No node does.
+    /// All nodes are older.
     All,
 }
 
@@ -57,8 +63,8 @@ impl Cluster {
         if is_older { SUPPORT_VERSION - 1 } else { PROTOCOL_VERSION }
     }
 
-    /// The term of the lease under which this node may read the shard as of now, by its own clock: on the core, or by
-    /// what that has published.
+    /// Returns the term of a lease under which this node may read the shard now, according to its own clock. Both
+    /// the core's lease and the one that it has published count, and the lower term is returned.
     pub(crate) fn leased_term(&self, node: usize, multi: &MultiRaft, shard: ShardId) -> Option<Term> {
         let local = self.nodes[node].clock.local(self.queue.now());
         let on_core = multi.readable(shard).and_then(|it| it.lease).filter(|lease| local < lease.until);
@@ -66,7 +72,7 @@ impl Cluster {
         on_core.map(|lease| lease.term).into_iter().chain(published).min()
     }
 
-    /// A voter that the newest leader counts on is bound for as long as the support of its core runs.
+    /// Checks that every voter on whose support the newest leader counts is actually bound by its promise.
     pub(crate) fn confirmed_are_bound(
         &self,
         node: usize,
@@ -83,7 +89,7 @@ impl Cluster {
         let counted =
             raft.confirmed().filter(|(id, it)| raft.membership().is_voter(*id) && local < it.until());
         for (id, _) in counted {
-            // An older copy of a directory may have forgotten its promise. Its peers refuse it.
+            // An older copy of a directory may have forgotten its promise, but its peers reject it.
             let sound = self.multis().filter(|(of, _)| !self.damaged.contains(&index(of.id)));
             let mut replicas = sound.filter_map(|(_, multi)| multi.raft(shard));
             if replicas.any(|voter| voter.id() == id && !voter.is_bound()) {
@@ -95,11 +101,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// Demands that, with no client, every shard gets a leader with a lease. An idle group with a member on an older
-    /// node has none.
+    /// Checks that every shard gets a leader with a lease, without any client. This is skipped if there are older
+    /// nodes, because an idle group with a member on one has no lease.
     ///
     /// # Errors
-    /// A shard that didn't.
+    /// Returns a violation that describes a shard without a lease.
     pub fn demand_idle_leases(&mut self) -> Result<(), Violation> {
         if self.has_older() {
             return Ok(());
@@ -132,11 +138,12 @@ impl Cluster {
         self.shards.iter().map(|descriptor| descriptor.shard).filter(is_sound).collect()
     }
 
-    /// Demands that, with no client, every sound shard gets a leader with a lease and level followers, and that none of
-    /// their replicas takes a turn then. A group sends its messages only in turns.
+    /// Checks that, without any client, every healthy shard gets a leader with a lease and caught-up followers, and
+    /// that none of its replicas takes a turn after that. A group sends messages only in turns, so it is then
+    /// silent.
     ///
     /// # Errors
-    /// A shard that didn't.
+    /// Returns a violation that describes a shard that did not become quiet.
     pub fn demand_quiet(&mut self) -> Result<(), Violation> {
         if self.has_older() {
             return Ok(());
@@ -144,6 +151,7 @@ impl Cluster {
         let shards = self.sound_shards();
         let quiet_ns = QUIET_INTERVALS * self.plan.shard.raft.heartbeat_interval_ns;
         let within = STIRS_NS_MAX + LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
+        // The time of the last sign of activity, and the shard that caused it.
         let mut stirred = (self.now(), None);
         let is_quiet = self.run_until(within, |cluster| {
             let turned = cluster.turned_among(&shards);
@@ -160,7 +168,7 @@ impl Cluster {
         Err(Violation::new("quiet", detail))
     }
 
-    /// One of these shards, of which a member took a turn in the last step of its core.
+    /// Returns one of these shards that had a member take a turn in its core's last step.
     fn turned_among(&self, shards: &[ShardId]) -> Option<ShardId> {
         self.nodes.iter().find_map(|node| {
             let cores = node.process.iter().flat_map(|process| &process.cores);
@@ -169,7 +177,7 @@ impl Cluster {
         })
     }
 
-    /// Whether the leader has a lease, and all members are confirmed and have applied as much as it has.
+    /// Whether the leader has a lease, and all members are confirmed and have applied its whole log.
     fn is_level(&self, shard: ShardId) -> bool {
         let Some(raft) = self.lease_holder(shard).and_then(|node| self.raft_on(node, shard)) else {
             return false;

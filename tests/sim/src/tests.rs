@@ -1,4 +1,5 @@
-//! Scenarios that need the simulator's inner parts. In most, it must keep its own bounds, or a checker miss nothing.
+//! Scenarios that need access to the simulator's internals. Most of them check that the simulator stays within its
+//! own limits on faults, or that a checker misses nothing.
 
 use crate::checker::Violation;
 use crate::clock::SEC;
@@ -13,7 +14,7 @@ use floe_shard::{MemberChange, MemoryStore, NodeId, Seat, ShardId};
 
 const S1: ShardId = ShardId(1);
 
-/// Else a directory could be lost that the new members count on.
+/// Otherwise the simulator could wipe a directory that the new members count on.
 #[test]
 fn members_are_changing_until_a_committed_change_is_applied() -> Result<(), Violation> {
     let mut cluster = Cluster::new(Plan { shards: 1, replication: 1, ..Plan::quiet(1, 3) });
@@ -143,7 +144,8 @@ fn a_recovery_salvages_the_half_of_a_child_whose_voter_was_created_empty() -> Re
     Ok(())
 }
 
-/// Such a peer shows its address to nobody once one of its cores is connected, which may not be the one for reports.
+/// Such a peer stops announcing its address once one of its cores is connected, which may not be the core for
+/// reports.
 #[test]
 fn a_founder_asks_the_other_members_for_a_peer_that_it_cannot_reach() -> Result<(), Violation> {
     let mut cluster = Cluster::new(Plan { shards: 1, meta: Meta::Elastic, ..Plan::quiet(1, 3) });
@@ -192,7 +194,7 @@ fn a_node_without_replicas_learns_of_a_merge_and_a_split_that_it_has_missed() ->
     cluster.demand_end_of_splits()
 }
 
-/// A peer forgets what an earlier start has shown it as soon as one pair of their cores is connected.
+/// A peer forgets what an earlier process has announced as soon as one pair of their cores is connected.
 #[test]
 fn a_node_shows_its_address_to_connected_peers_until_the_registry_has_it() -> Result<(), Violation> {
     let mut cluster = Cluster::new(Plan { shards: 1, meta: Meta::Elastic, ..Plan::quiet(1, 3) });
@@ -208,7 +210,7 @@ fn a_node_shows_its_address_to_connected_peers_until_the_registry_has_it() -> Re
     Ok(())
 }
 
-/// The export would hold the shard's tables, and put off its compactions, for ten minutes.
+/// The export would hold the shard's SSTables, and delay its compactions, for ten minutes.
 #[test]
 fn an_export_goes_with_the_learner_that_it_was_kept_for() -> Result<(), Violation> {
     let mut plan = Plan { shards: 1, machine: Machine::Shelf, ..Plan::quiet(1, 4) };

@@ -1,35 +1,38 @@
-//! What a seed is about. Among more than two dozen kinds of faults, what takes three or four of them in a row is rare.
-//! So a share of the seeds draws only what one part of Floe is broken by, and sets what makes that likely: slow
-//! links for elections, narrow timeouts for leases, many frames in flight for the log.
+//! Themes focus a seed on one part of Floe.
+//!
+//! With more than two dozen kinds of faults, a bug that needs three or four particular ones in a row is rarely hit.
+//! Most seeds therefore draw only the faults that threaten one subsystem, and use settings that make its bugs
+//! likely. For example, they use slow links for elections, narrow timeout ranges for leases, and many frames in
+//! flight for the WAL.
 
 use crate::clock::{MS, SEC, US};
 use crate::plan::{FaultKind, Plan};
 use floe_checker::random::Random;
 
-/// What a seed is about.
+/// The part of Floe that a seed concentrates on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Theme {
-    /// Everything, or a few kinds of it.
+    /// A random subset of all faults.
     Anything,
     /// Leaders that are struck as soon as they are elected.
     Elections,
-    /// Followers that help elect another leader while the old one may still read.
+    /// Followers that help elect a new leader while the old one may still serve lease reads.
     Leases,
-    /// Members that come and go while leaders are cut off.
+    /// Membership changes while leaders are isolated.
     Members,
-    /// Power that fails while much is on its way to the disk.
+    /// Power failures while many WAL writes are in flight.
     Log,
-    /// Processes that end while they start, and come back with other cores.
+    /// Processes that crash while they start, and return with a different core count.
     Restarts,
-    /// Followers that fall behind, and the states that they are sent.
+    /// Followers that fall behind and are sent snapshots.
     Transfers,
-    /// Disks that return other bytes than were written.
+    /// Disks that return different bytes than were written.
     Damage,
-    /// One node after another that is stopped as planned: nobody may feel it.
+    /// Clean shutdowns of one node after another, which must leave no outcome unknown.
     Stops,
-    /// Directories that are lost, while shards leave the nodes that founded them.
+    /// Lost directories, while shards move away from the nodes that bootstrapped them.
     Wipes,
-    /// Reads that may be stale within a bound, of replicas that lag, or whose leader was replaced or is new.
+    /// Bounded-staleness reads on replicas that lag, or whose leader is deposed or new.
     StaleReads,
 }
 
@@ -50,7 +53,7 @@ impl Theme {
         }
     }
 
-    /// The kinds of faults that a seed draws: always the first ones, and some of the others.
+    /// Draws a seed's kinds of faults: all of the theme's main ones, and each optional one with a chance of 50 %.
     pub(crate) fn kinds(self, random: &mut Random) -> Vec<FaultKind> {
         use FaultKind as F;
         let (always, others): (&[F], &[F]) = match self {
@@ -99,7 +102,7 @@ impl Theme {
         always.iter().chain(others).copied().collect()
     }
 
-    /// Sets what makes likely what the seed is about.
+    /// Adjusts the plan's settings so that the theme's bugs become likely.
     pub(crate) fn sharpen(self, random: &mut Random, plan: &mut Plan) {
         match self {
             Self::Anything => {}
@@ -111,7 +114,8 @@ impl Theme {
             Self::Members => {
                 plan.fault_every_ns = 50 * MS;
                 plan.cores.resize(5, plan.cores[0]);
-                // Of an even number of voters, two majorities may have nobody in common once each has lost one.
+                // With an even number of voters, two majorities may be disjoint once each side has removed one
+                // voter.
                 plan.replication = *random.pick(&[3, 4]);
             }
             Self::Wipes => {
@@ -138,7 +142,7 @@ impl Theme {
             }
             Self::Stops => {
                 plan.stops_are_felt = false;
-                // No node runs out of memory for its logs.
+                // Keep values small, so that no node runs out of memory for its Raft logs.
                 plan.load.value_bytes_max = plan.load.value_bytes_max.min(2_000);
                 let usual = Plan::quiet(plan.seed, plan.cores.len());
                 (plan.network, plan.disk, plan.wal) = (usual.network, usual.disk, usual.wal);
@@ -160,7 +164,7 @@ impl Theme {
     }
 }
 
-/// What is on its way to the disk often ends in another file than it begins in, and files are soon used again.
+/// Makes WAL segments so short that the writes in flight often span two files, and files are soon recycled.
 fn shorten_segments(random: &mut Random, plan: &mut Plan) {
     plan.wal.segment_bytes_min = 64 << 10;
     plan.wal.segment_bytes_max = 64 << 10;
@@ -170,28 +174,28 @@ fn shorten_segments(random: &mut Random, plan: &mut Plan) {
 }
 
 fn strike_new_leaders(plan: &mut Plan) {
-    // A new leader that commits what older ones left, entry by entry, is struck meanwhile, and whoever was
-    // struck before it takes over.
+    // A new leader replicates its predecessors' entries one at a time and is struck meanwhile. The leader that was
+    // struck before it then takes over.
     plan.alternates = true;
     plan.shards = plan.shards.min(2);
     plan.shard.raft.append_bytes_max = 1;
     plan.shard.raft.inflight_messages_max = 1;
     plan.network.latency_ns = 2 * MS;
     plan.load.think_ns = MS;
-    // Elections have time between them; who is cut off comes back when its successor is struck.
+    // Leave time between elections. An isolated leader returns when its successor is struck.
     plan.fault_every_ns = 600 * MS;
     plan.fault_for_ns = SEC;
     plan.disk.latency_ns = plan.disk.latency_ns.min(MS);
 }
 
-/// Few kinds at a time show what many would hide, and the other way round.
+/// Draws a small, medium or large subset of all faults, because each exposes bugs that the others hide.
 fn anything(random: &mut Random) -> Vec<FaultKind> {
     let share = *random.pick(&[8, 20, 45]);
     let mut kinds: Vec<_> = FaultKind::ALL.into_iter().filter(|_| random.percent(share)).collect();
     if kinds.is_empty() {
         kinds.push(*random.pick(&FaultKind::ALL));
     }
-    // Members that come and go among all other faults, in many seeds.
+    // Many seeds should have membership changes among their other faults.
     if !kinds.contains(&FaultKind::Members) && random.percent(40) {
         kinds.push(FaultKind::Members);
     }
@@ -200,21 +204,22 @@ fn anything(random: &mut Random) -> Vec<FaultKind> {
 
 /// See [`Theme::Leases`].
 fn sharpen_leases(random: &mut Random, plan: &mut Plan) {
-    // Whoever may vote does so at once, and a lease is long for what is taken from it.
+    // Narrow timeout ranges make a follower campaign as soon as it may. Long timeouts make a lease long in relation
+    // to its safety margin.
     let (least, most) = *random.pick(&[(1_500 * MS, 1_510 * MS), (600 * MS, 605 * MS), (150 * MS, 300 * MS)]);
     let raft = &mut plan.shard.raft;
     (raft.election_timeout_min_ns, raft.election_timeout_max_ns) = (least, most);
     raft.lease_slack_ns = *random.pick(&[0, MS]);
     plan.retunes = random.percent(30);
     plan.drifts_apart = true;
-    // Followers show their states only to who asks for stale ones.
+    // Only stale reads expose a follower's state.
     plan.load.stale_percent = 20;
     plan.network.latency_ns = 50 * US;
     plan.disk.latency_ns = 20 * US;
     plan.shards = plan.shards.min(3);
     plan.load.keys = plan.load.keys.min(12);
     plan.load.think_ns = MS;
-    // Long enough for an election, and the next fault when it is over.
+    // Each fault lasts long enough for an election, and the next one follows when that is over.
     plan.fault_every_ns = most;
     plan.fault_for_ns = 2 * most;
     plan.shard.quiet_after_ns = 0;
@@ -222,7 +227,8 @@ fn sharpen_leases(random: &mut Random, plan: &mut Plan) {
 
 /// See [`Theme::StaleReads`].
 fn sharpen_stale_reads(random: &mut Random, plan: &mut Plan) {
-    // A minority of two, of which one leads for a while; others are elected soon, and commit slowly.
+    // With five nodes, a minority of two can keep its old leader for a while. New leaders are elected quickly, but
+    // commit slowly.
     plan.cores.resize(5, plan.cores[0]);
     plan.replication = *random.pick(&[3, 5, 5]);
     let raft = &mut plan.shard.raft;

@@ -1,5 +1,6 @@
-//! The trace of a run: a hash over everything that was delivered to cores and that they wanted done, and
-//! readable lines if asked for. Equal seeds give equal hashes; a difference is a loss of determinism.
+//! The trace of a run: a hash over every input and effect of every core, and optionally a printed line for each.
+//!
+//! The same seed must always give the same hash. A difference means that something is not deterministic.
 
 use crate::clock::US;
 use crate::disk::op_number;
@@ -13,17 +14,17 @@ use floe_shard::CoreAddr;
 pub struct Trace {
     hash: Hash64,
     prints: bool,
-    /// Things noted.
+    /// The number of traced events.
     pub count: u64,
 }
 
 impl Trace {
-    /// A trace that also prints lines, or not.
+    /// Creates a trace, which also prints its events if `prints` is true.
     pub fn new(prints: bool) -> Self {
         Self { prints, ..Self::default() }
     }
 
-    /// Notes what came in at a core.
+    /// Records an input of a core.
     pub(crate) fn input(&mut self, now: Nanos, me: CoreAddr, input: &Input) {
         let words: [u64; 3] = match input {
             Input::Request { id, .. } => [10, id.0, 0],
@@ -57,7 +58,7 @@ impl Trace {
         });
     }
 
-    /// Notes that something happened at a core; `line` is only made if lines are printed.
+    /// Records an event on a core. `words` are hashed, and `line` is called only if the trace is printed.
     pub fn core(&mut self, now: Nanos, core: CoreAddr, words: &[u64], line: impl FnOnce() -> String) {
         self.hash.word(now);
         self.hash.word(core.node.0 << 16 | u64::from(core.core));
@@ -68,7 +69,7 @@ impl Trace {
         }
     }
 
-    /// Notes something that concerns no single core.
+    /// Records an event that concerns no single core.
     pub fn note(&mut self, now: Nanos, words: &[u64], line: impl FnOnce() -> String) {
         self.hash.word(now);
         words.iter().for_each(|word| self.hash.word(*word));

@@ -1,7 +1,16 @@
-//! Transactions in the simulator. The engine's own coordinator and its client's `Transaction` run here, over ports
-//! whose time and requests are the simulator's (`port.rs`). `workload.rs` has what they do. `calls.rs` has those that
-//! wait in line, and `races.rs` those that aim at one rule. Their keys lie between those of the other clients.
-//! Watches and expiry use the same ports: `consumers.rs`, `keeping_up.rs` and `expiry.rs`.
+//! Runs transactions, cross-shard snapshots, watches and expiry in the simulator.
+//!
+//! The coordinator and the client's `Transaction` are the production async code. They reach the cluster and the
+//! clock only through a `Port`, which `port.rs` implements on top of the event queue. The transactions' keys are
+//! interleaved with those of the plain clients.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `workload.rs` | the random mix of operations |
+//! | `calls.rs` | whole `transact` calls, which retry and queue for contended keys |
+//! | `races.rs` | interleavings that each target one rule |
+//! | `consumers.rs`, `keeping_up.rs` | consumers of watches |
+//! | `expiry.rs` | rows with a TTL |
 
 mod calls;
 mod consumers;
@@ -32,20 +41,20 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The numbers under which requests of transactions wait at cores.
+/// The client ids under which the requests of transactions wait at cores.
 pub(crate) const TRANSACTIONS: Range<ClientId> = 1 << 24..1 << 31;
 const CLIENTS: u64 = 10;
 
 #[derive(Default)]
 pub(crate) struct Transactions {
-    /// `None` = the run has no transactions.
+    /// `None` if the run has no transactions.
     world: Option<World>,
     jobs: BTreeMap<ClientId, Job>,
     awaited: BTreeMap<ClientId, Arc<Slot>>,
     numbers: ClientId,
-    /// Of each node's last process that has started, with its incarnation.
+    /// The coordinator of each node's most recently started process, with its incarnation and port.
     coordinators: BTreeMap<usize, (u64, Arc<Coordinator>, Arc<SimPort>)>,
-    /// Clients' operations without an outcome.
+    /// The number of client operations in flight.
     under_way: u64,
 }
 
@@ -67,12 +76,12 @@ impl Transactions {
 }
 
 impl Cluster {
-    /// Whether consumers watch ranges and rows expire. Only combined runs continue with that into the last act.
+    /// Whether consumers watch ranges and rows expire. Only combined runs continue these during the disaster phase.
     fn runs_watches(&self) -> bool {
         self.plan.watches() && (self.plan.combines || !self.disaster.has_begun)
     }
 
-    /// Runs what may wake the futures of transactions, and queues what they then ask for.
+    /// Runs code that may wake the transactions' futures, and then schedules the jobs that they have requested.
     fn with_world(&mut self, run: impl FnOnce(&mut Self, &World)) {
         let Some(world) = self.transactions.world.clone() else { return };
         world.set_time(self.now(), self.faults_on);
@@ -114,14 +123,14 @@ impl Cluster {
             .then(|| coordinator.clone())
     }
 
-    /// Tells the checker what a core's step has applied, and does the core's background tasks.
+    /// Reports the commands that a core's step has applied to the checkers, and runs the core's background tasks.
     pub(crate) fn follow_transactions(&mut self, node: usize, tasks: Vec<BackgroundTask>) {
         let applied = self.nodes[node].disk.machine_files.take_applied();
         self.with_world(|cluster, world| {
             for (version, state) in cluster.take_released(node) {
                 world.lock().on_released(cluster.now(), version, &state);
             }
-            // Lost nodes that come back have a history of their own, which no client sees.
+            // Lost nodes that return have a divergent history, which no client sees.
             let is_lost = cluster.disaster.returned.contains(&node);
             for Applied { shard, version: index, puts, range, rows } in applied {
                 let is_first = !is_lost
@@ -150,7 +159,7 @@ impl Cluster {
             BackgroundTask::Expiry(task) => spawn(task.run(port)),
             BackgroundTask::Merge(order) => spawn(merge::freeze(port, order)),
             BackgroundTask::Absorb(frozen) => {
-                // As from a leader that was cut off for long.
+                // Also send a late duplicate, as a leader would that was partitioned for a long time.
                 let (late, again) = (frozen.clone(), port.clone());
                 world.after(self.random.below(3 * SEC), move |_| spawn(merge::absorb(again, late)));
                 spawn(merge::absorb(port, frozen));
@@ -161,12 +170,13 @@ impl Cluster {
         }
     }
 
-    /// Lets what was begun before a loss end, and tells the checker that it may be undone.
+    /// Waits for the operations that began before a loss of nodes, and tells the checker that their writes may be
+    /// undone.
     pub(crate) fn doubt_transactions(&mut self) -> Result<(), Violation> {
         if !self.run_until(60 * SEC, |cluster| cluster.transactions.under_way == 0)? {
             return Err(Violation::new("one answer", "transactions outlast their deadlines after a loss"));
         }
-        // A coordinator may go on for so long after its client's connection has broken.
+        // A coordinator may keep working for this long after its client's connection has broken.
         self.run_for(3 * SEC)?;
         self.with_world(|_, world| {
             let keys = world.lock().keys;
@@ -175,7 +185,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Hands a node a put whose outcome nobody asks for.
+    /// Sends a put to a node, and ignores its outcome.
     pub(crate) fn put_unawaited(&mut self, node: usize, shard: &Descriptor, key: &[u8]) {
         let command = floe_shard::encode_put(shard.epoch.range, key, b"unawaited").expect("it is small");
         let number = self.transactions.next_number();
@@ -184,7 +194,7 @@ impl Cluster {
         self.ask_core(number, node, Call { request, patience_ns: 100 * MS });
     }
 
-    /// No transaction deletes these keys from now on.
+    /// Keeps the transactions' range deletes away from these keys from now on.
     pub(crate) fn spare_keys(&mut self, keys: impl Iterator<Item = super::disaster::Key>) {
         self.with_world(|_, world| {
             let foreign = &mut world.lock().foreign_keys;
@@ -193,7 +203,7 @@ impl Cluster {
         });
     }
 
-    /// Sends one copy of a put of the last act.
+    /// Sends a single attempt of a put for the disaster phase, and checks its version if it is acknowledged.
     pub(crate) fn put_last_row(&mut self, key: super::disaster::Key) {
         let floor = self.highest_version(&key);
         let put = move |port: Arc<SimPort>| async move {
@@ -222,7 +232,7 @@ impl Cluster {
         self.operate(raise, |_| {});
     }
 
-    /// Takes the answer to a request of a transaction; `None` = its node has died.
+    /// Handles the response to a transaction's request. `None` means that the node has died.
     pub(crate) fn on_transaction_answer(&mut self, number: ClientId, answer: Option<Reply>) {
         let answer = answer.unwrap_or(Reply::Unknown(UnknownReason::Disconnected));
         self.with_world(|cluster, _| {
@@ -248,7 +258,7 @@ impl Cluster {
         }
     }
 
-    /// Begins an operation of a client, if a node serves. `then` follows in any case.
+    /// Begins a client operation, if any node is serving. `then` runs afterwards in either case.
     fn operate<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         operation: impl FnOnce(Arc<SimPort>) -> F,
@@ -268,7 +278,8 @@ impl Cluster {
         });
     }
 
-    /// After healing, the lock tables empty without any client. Opposed transactions then all end, and all is there.
+    /// Checks transactions after healing. All lock tables must drain without help from any client. Conflicting
+    /// transactions must then all finish, and their reads must see everything that has committed.
     pub(crate) fn demand_ends_of_transactions(&mut self) -> Result<(), Violation> {
         if self.transactions.world.is_none() {
             return Ok(());
@@ -277,7 +288,7 @@ impl Cluster {
             self.demand_expiry()?;
             self.demand_no_locks()?;
             self.demand_no_gaps()?;
-            // The last polls end, and with them the recording, which wakes quiet groups.
+            // Let the last watch polls end. That stops the recording of changes, which wakes quiet groups.
             self.run_for(floe_shard::changes::PARKED_NS_MAX + SEC)?;
         }
         self.demand_no_locks()?;
@@ -295,8 +306,9 @@ impl Cluster {
         self.demand_no_locks()
     }
 
+    /// Waits until no operation is in flight and no replica holds a lock.
     pub(crate) fn demand_no_locks(&mut self) -> Result<(), Violation> {
-        // A replica that was removed may keep its table until it hears of that.
+        // A removed replica may keep its lock table until it learns of its removal.
         let locked = |cluster: &Self| {
             Vec::from_iter(
                 cluster

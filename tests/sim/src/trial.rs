@@ -1,5 +1,8 @@
-//! One more fault, when the cluster is healed and quiet. An idle group has no timers, so it relies on its cores to
-//! notice a failure. Under load, requests and further faults would hide that they don't.
+//! Trials: one more fault, injected after the cluster is healed and quiet.
+//!
+//! An idle Raft group has no timers, so it relies on its cores to notice a failure. Under load, requests and
+//! further faults would hide a failure that they miss. A trial therefore disturbs one idle shard, checks the
+//! required outcome, ends the fault, and checks that the cluster becomes quiet again.
 
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
@@ -13,29 +16,31 @@ use floe_shard::{MemberChange, ReplicaRole, Seat, ShardId};
 
 /// A fault of this length lasts until its trial ends it.
 const LONG_NS: Nanos = 3_600 * SEC;
-/// A leader tells a removed replica for fewer heartbeat intervals than this.
+/// A leader keeps notifying a removed replica for fewer heartbeat intervals than this.
 const FAREWELL_INTERVALS: Nanos = 80;
 
-/// What happens to an idle shard, and what must come of it.
+/// A fault on an idle shard, and its required outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trial {
-    /// The leader's node is cut off. Another one gets the lease.
+    /// The leader's node is isolated. Another node must get the lease.
     SilentLeader,
-    /// The leader's node hears nothing. Its followers are free within three election timeouts, and elect another one.
+    /// The leader's node receives nothing. Its followers must be free within three election timeouts, and elect a
+    /// new leader.
     DeafLeader,
-    /// The leader reaches only one follower, whose vote the others need. They get it. This takes four voters or more.
+    /// The leader reaches only one follower, whose vote the others need. They must get it. This needs at least four
+    /// voters.
     HeldMinority,
-    /// The leader breaks, and its first releases are lost with their connections. Another one gets the lease.
+    /// The leader fails, and its first releases are lost with their connections. Another node must get the lease.
     LostRelease,
-    /// The leader breaks, and its releases overtake its last append. Another one gets the lease.
+    /// The leader fails, and its releases overtake its last append. Another node must get the lease.
     LateAppend,
-    /// A follower is removed, and gets only urgent frames of its leader. It destroys itself.
+    /// A follower is removed, and receives only its leader's urgent frames. It must destroy itself.
     UntoldRemoval,
-    /// A follower is cut off and misses a write. It catches up.
+    /// A follower is isolated and misses a write. It must catch up.
     AbsentFollower,
-    /// All supports lapse, and the leader's resume first. The term stays.
+    /// All support lapses, and the leader's resumes first. The term must not change.
     Lapse,
-    /// All disks stall while a write waits. The term stays.
+    /// All disks stall while a write waits. The term must not change.
     Stall,
 }
 
@@ -58,21 +63,22 @@ impl Trial {
 struct Group {
     shard: ShardId,
     leader: usize,
-    /// Two or more, in a drawn order.
+    /// At least two followers, in random order.
     followers: Vec<usize>,
 }
 
 impl Cluster {
-    /// Runs a drawn trial. Not where older nodes keep timers, where the planner would replace a node that is cut off,
-    /// or where no outcome may be unknown.
+    /// Runs a random trial. It is skipped if older nodes keep per-group timers, if the placement driver would
+    /// replace an isolated node, or if the run allows no unknown outcomes.
     pub(crate) fn run_some_trial(&mut self) -> Result<(), Violation> {
         if self.has_older() || self.plan.meta == Meta::Elastic || !self.plan.stops_are_felt {
             return Ok(());
         }
-        // Few clusters have enough voters for a held minority.
+        // Few clusters have enough voters for `HeldMinority`, so prefer it in those that do.
         let is_large = self.plan.replication > 3 && self.random.percent(30);
         let trial = if is_large { Trial::HeldMinority } else { *self.random.pick(&Trial::ALL) };
-        // A read whose forwarded copy was lost would be sent again in the lapse, and its leader would miss the quorum.
+        // Wait for open requests first. A read whose forwarded copy was lost would be resent during the lapse, and
+        // its leader would then notice that it has no quorum.
         if trial == Trial::Lapse && !self.run_until(IDLE_NS_MAX, |cluster| !cluster.owes_answers())? {
             return Err(Violation::new("one answer", "a request is still open in a quiet cluster"));
         }
@@ -84,11 +90,11 @@ impl Cluster {
         cores.flat_map(|core| core.clients.values()).any(|(_, lane)| *lane == Lane::Shard)
     }
 
-    /// Runs a trial on some shard of a quiet cluster, ends its fault, and demands that the cluster is quiet again.
-    /// Returns whether a shard was fit for it.
+    /// Runs a trial on a random shard of a quiet cluster, ends its fault, and checks that the cluster becomes quiet
+    /// again. Returns whether any shard was suitable.
     ///
     /// # Errors
-    /// The promise that was broken.
+    /// Returns a violation if the required outcome does not occur, or if any other check fails.
     pub fn run_trial(&mut self, trial: Trial) -> Result<bool, Violation> {
         let Some(group) = self.group_fit_for(trial) else { return Ok(false) };
         let (now, Group { shard, leader, .. }) = (self.now(), &group);
@@ -139,7 +145,7 @@ impl Cluster {
     fn deafen_leader(&mut self, group: &Group) -> Result<(), Violation> {
         let deaf = self.raft_on(group.leader, group.shard).map(Raft::id);
         self.isolate(group.leader, false, true, LONG_NS);
-        // Sooner than its silent connections are closed, which frees the followers, too.
+        // This must happen before the silent connections are closed, because that would also free the followers.
         self.demand(group, "held", 3 * self.plan.election_timeout_ns(), |cluster| {
             let mut rafts = group.followers.iter().filter_map(|&node| cluster.raft_on(node, group.shard));
             !rafts.any(|raft| raft.is_supporting() && raft.tied_to().map(|(leader, _)| leader) == deaf)
@@ -148,6 +154,8 @@ impl Cluster {
     }
 
     fn hold_minority(&mut self, group: &Group) -> Result<(), Violation> {
+        // Leave the leader only the first follower, and isolate so many others that no majority can form without
+        // that one.
         let majority = group.followers.len().div_ceil(2) + 1;
         for &node in &group.followers[1..majority] {
             self.part(group.leader, node, LONG_NS);
@@ -167,7 +175,7 @@ impl Cluster {
     }
 
     fn overtake_append(&mut self, group: &Group) -> Result<(), Violation> {
-        // It arrives after the releases, and mostly before the followers' timers have run out.
+        // The append arrives after the releases, and usually before the followers' timers expire.
         let delay_ns = 2 * self.plan.shard.raft.heartbeat_interval_ns;
         self.slow_lines(self.lines_from(group.leader), delay_ns, LONG_NS);
         self.write_to(group);
@@ -198,7 +206,7 @@ impl Cluster {
         self.isolate(group.followers[0], false, false, LONG_NS);
         self.write_to(group);
         self.run_for(4 * self.plan.election_timeout_ns())?;
-        // What was held back is lost: the append, and the follower's pre-votes.
+        // Discard the frames that were held back: the append, and the follower's pre-votes.
         self.cut_connections(group.followers[0]);
         Ok(())
     }
@@ -208,7 +216,8 @@ impl Cluster {
         for (one, other) in (0..self.nodes.len()).flat_map(|one| (0..one).map(move |other| (one, other))) {
             self.part(one, other, if [one, other].contains(&group.leader) { lapse_ns } else { LONG_NS });
         }
-        // A leader that takes an entry in the lapse, as for sessions that expire, misses its quorum.
+        // A leader that appends an entry during the lapse, for example to expire sessions, notices that it has no
+        // quorum. It is excused.
         let last = self.raft_on(group.leader, group.shard).map(Raft::last_mark);
         self.demand_same_term(group, lapse_ns, |raft| Some(raft.last_mark()) != last)
     }
@@ -220,7 +229,8 @@ impl Cluster {
         self.demand_same_term(group, lasts + self.plan.election_timeout_ns(), |_| false)
     }
 
-    /// Demands that the leader has its lease after `lasts`, in the same term, unless it hands over or is excused.
+    /// Checks that the leader holds its lease in the same term after `lasts`, unless it transfers its leadership or
+    /// is excused.
     fn demand_same_term(
         &mut self,
         group: &Group,

@@ -1,5 +1,5 @@
-//! Nodes get other settings while they run, each its own, amid whatever else goes wrong. Healing gives them the plan's
-//! settings back. The draws have a generator of their own, and count as no fault of the plan's mix.
+//! Changes the settings of running nodes, separately for each node and alongside all other faults. Healing restores
+//! the plan's settings. The changes use their own random generator, and do not count as faults.
 
 #[cfg(test)]
 mod tests;
@@ -42,7 +42,7 @@ impl Cluster {
                 self.tune(node, |tuning| draw(&mut random, tuning));
             }
         }
-        // Often the change before isn't durable yet, or its promises still bind.
+        // Often the previous change is not durable yet, or the promises made under it are still binding.
         let within = *random.pick(&[2 * MS, self.plan.election_timeout_ns(), SEC]);
         self.queue.after(random.below(within), Event::Tune(random.next_u64()));
     }

@@ -1,8 +1,8 @@
-//! A rolling upgrade from release 0.4 in combined runs. The operator asks to finish it at random moments, also while
-//! a founder still says that it runs 0.4. The cluster version must never pass the release of a member.
+//! A rolling upgrade from release 0.4, in combined runs. The operator tries to finish the upgrade at random times,
+//! including while one founder still reports 0.4. The cluster version must never exceed the release of any member.
 //!
-//! All nodes run today's code, and only the release in their hellos differs. A real 0.4 node would never raise the
-//! version to 0.5, so a simulated one counts as upgraded from the moment that it leads the meta shard.
+//! All nodes run the current code, and differ only in the release that their hellos report. A real 0.4 node would
+//! never raise the version to 0.5, so a simulated one counts as upgraded as soon as it leads the meta shard.
 
 use floe_core::placement::{Change, ClusterVersion, MemberState};
 use floe_shard::ShardId;
@@ -14,9 +14,9 @@ use crate::plan::Plan;
 /// The founder that is upgraded last.
 #[derive(Default)]
 pub(crate) struct Upgrade {
-    /// Its place among the nodes, while it runs release 0.4.
+    /// Its index, for as long as it runs release 0.4.
     laggard: Option<usize>,
-    /// It is upgraded when it has started this often.
+    /// It is upgraded once it has started this many times.
     starts: u64,
 }
 

@@ -1,8 +1,12 @@
-//! What the checkers look at after each step of a core: its replicas one by one, and, across nodes, that nobody
-//! reads under a lease while another replica leads in a later term.
+//! Feeds the checkers after each step of a core. This module is unrelated to Floe's watch feature.
 //!
-//! In a cluster of many shards that would be the square of their number. There a step's checkers look at the replicas
-//! that took a turn in it, as nothing else changes one, and at all of them now and then.
+//! `check_core` passes the core's replicas to the checkers one by one. It also checks across nodes that nobody can
+//! read under a lease while another replica leads a later term, and it triggers the faults that wait for an
+//! election or a snapshot install.
+//!
+//! With many shards, checking every replica after every step would take quadratic time. In that case only the
+//! replicas that took a turn are checked, because nothing else changes a replica, and all of them are checked
+//! periodically.
 
 use crate::checker::votes::Ballot;
 use crate::checker::{Violation, recovery};
@@ -13,13 +17,14 @@ use crate::plan::Meta;
 use floe_raft::{Index, Mark, Raft};
 use floe_shard::{MultiRaft, ShardId};
 
-/// Up to so many shards, every replica of a core is looked at after each of its steps. No seed draws more.
+/// With up to this many shards, every replica of a core is checked after each of its steps. No seed draws more.
 const SHARDS_ALWAYS_LOOKED_AT: usize = 64;
-/// With more, every replica is looked at after one step of so many. So it is where shards split, and there also
-/// whenever support is heard of.
+/// With more shards, all replicas are checked only once in this many steps. The same holds in runs with splits,
+/// which also check all of them when the core has received support or has work left.
 const STEPS_PER_LOOK_AT_ALL: u64 = 256;
 
-/// A leader takes a change of members when the one before it is committed (thesis §4.1).
+/// Checks that a leader accepts a membership change only after the previous one is committed (§4.1 of the Raft
+/// thesis).
 fn one_change_at_a_time(shard: ShardId, raft: &Raft) -> Result<(), Violation> {
     let mut open = raft.membership_entries(raft.commit()).map(|entry| entry.mark);
     let (first, last) = (open.next(), open.last());
@@ -33,8 +38,8 @@ fn one_change_at_a_time(shard: ShardId, raft: &Raft) -> Result<(), Violation> {
 }
 
 impl Cluster {
-    /// Lets the checkers look at the replicas of a core that has taken a step. One that has heard of support may have
-    /// extended leases of replicas that took no turn.
+    /// Runs the checkers on a core that has taken a step. `has_heard_support` matters because support can extend
+    /// the leases of replicas that took no turn.
     pub(crate) fn check_core(&mut self, node: usize, core: u16, has_heard_support: bool) {
         if self.disaster.has_struck {
             return;
@@ -46,6 +51,7 @@ impl Cluster {
         let looks_at_all = self.shards.len() <= SHARDS_ALWAYS_LOOKED_AT
             && (has_heard_support || has_work || !self.plan.splits)
             || self.steps.is_multiple_of(STEPS_PER_LOOK_AT_ALL);
+
         if let Err(violation) = self
             .follow_merges(node, core)
             .and_then(|()| self.follow_registry(node))
@@ -60,6 +66,8 @@ impl Cluster {
         {
             self.break_promise(violation);
         }
+
+        // Trigger the faults that wait for a particular event.
         if self.safety.elections > elections {
             self.maybe_make_rival(node);
             self.maybe_strike_new_leader(node);
@@ -75,7 +83,8 @@ impl Cluster {
         }
     }
 
-    /// A leadership on this node under which nothing is committed yet, and what is committed there by then.
+    /// Finds a leader on this node that has not yet committed an entry of its own term. Returns the node, the shard
+    /// and its commit index.
     pub(crate) fn new_leadership(&self, node: usize) -> Option<(usize, ShardId, Index)> {
         let here = self.multis().filter(|(of, _)| index(of.id) == node);
         let rafts =
@@ -84,8 +93,8 @@ impl Cluster {
         rafts.filter(|(_, raft)| is_new(raft)).map(|(shard, raft)| (node, shard, raft.commit())).next()
     }
 
-    /// A new leader that was spared until it commits something has: what it commits first may be of an older term, and
-    /// its own entries may be nowhere else yet.
+    /// Strikes a spared new leader once its commit index advances. The first entries that it commits may be from an
+    /// older term, while its own entries are not replicated anywhere yet.
     fn maybe_strike_first_commit(&mut self, node: usize) {
         let Some((_, shard, before)) = self.spared.filter(|(of, ..)| *of == node) else { return };
         let commits = |(of, multi): (&Node, &MultiRaft)| {
@@ -97,10 +106,10 @@ impl Cluster {
         }
     }
 
-    /// Lets the checkers look at every replica.
+    /// Runs the checkers on every replica.
     ///
     /// # Errors
-    /// A promise that was broken.
+    /// Returns the first violation that is found.
     pub fn look_at_all(&mut self) -> Result<(), Violation> {
         for node in 0..self.nodes.len() {
             let cores = self.nodes[node].process.as_ref().map_or(0, |process| process.cores.len());
@@ -121,7 +130,7 @@ impl Cluster {
         for &shard in &shards {
             self.damage_has_a_cause(node, multi, shard)?;
             let (Some(raft), Some(state)) = (multi.raft(shard), state_of(multi, shard)) else { continue };
-            // Nothing of a split child is durable before its first record.
+            // Skip a new split child that has failed. Nothing of it is durable before its first WAL record.
             if self.safety.is_at_birth(shard, state.0.index)?
                 && raft.last_mark() == state.0
                 && !multi.is_damaged(shard)
@@ -129,12 +138,14 @@ impl Cluster {
             {
                 continue;
             }
-            // An older copy of the directory brings such replicas back. Its peers refuse it.
+            // A lost replica must never be recreated. An older copy of the directory does bring it back, but peers
+            // reject that.
             if self.is_lost(shard, raft.id()) && !self.nodes[node].papers.is_copy {
                 let detail =
                     format!("{id} has lost {} of {shard} with its directory, and made it anew", raft.id());
                 return Err(Violation::new("founded once", detail));
             }
+
             self.safety.observe_raft(id, shard, raft, state)?;
             one_change_at_a_time(shard, raft)?;
             let (term, vote) = (raft.hard_state().term, raft.hard_state().vote);
@@ -152,6 +163,7 @@ impl Cluster {
                 };
                 self.recovery.observe(id, shard, &view)?;
             }
+
             let Some(descriptor) = multi.descriptor(shard).filter(|_| state.1.is_some()) else { continue };
             if shard != ShardId::META {
                 self.ranges.observe(descriptor)?;
@@ -161,25 +173,28 @@ impl Cluster {
                 self.elastic.moves.observe(descriptor, raft, state.0.index)?;
             }
         }
+
         if self.plan.meta == Meta::Elastic && !self.damaged.contains(&node) {
             let is_own = |shard: &ShardId| shard.core(process.cores.len() as u16) == core;
             for shard in self.shard_ids().filter(is_own) {
                 self.elastic.moves.on_seen((id, incarnation, shard), multi.raft(shard).map(Raft::id))?;
             }
         }
+
         nothing_is_refused(id, core, multi)?;
         let is_new_leader = self.safety.elections > elections;
         shards.iter().try_for_each(|&shard| {
             self.confirmed_are_bound(node, multi, shard)?;
             self.leases_exclude(node, multi, shard)?;
-            // A new leader may be elected while another node still reads, even by what a destroyed replica published.
+            // A new leader may be elected while another node still serves reads, even from a view that a destroyed
+            // replica has published.
             let mut others = self.multis().filter(|_| is_new_leader);
             others.try_for_each(|(of, other)| self.leases_exclude(index(of.id), other, shard))
         })
     }
 
-    /// A lease means that nobody leads in a later term, and that the owner's state has all that was committed
-    /// in earlier ones.
+    /// Checks that if this node holds a lease, no later term has a leader, and the node has applied everything that
+    /// was committed in earlier terms.
     fn leases_exclude(&self, node: usize, multi: &MultiRaft, shard: ShardId) -> Result<(), Violation> {
         let Some(term) = self.leased_term(node, multi, shard) else { return Ok(()) };
         let (latest, committed) = self.safety.leadership(shard, term);
@@ -195,8 +210,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// All cores of a node have started: every replica that was durable there is there again, unless it was
-    /// removed.
+    /// Called when all cores of a node have started. Checks that every replica that was durable there is back,
+    /// unless it was removed.
     pub(crate) fn check_started(&mut self, node: usize) {
         let Node { id, incarnation, .. } = self.nodes[node];
         if self.damaged.contains(&node) || self.disaster.has_struck {
@@ -217,13 +232,14 @@ impl Cluster {
     }
 }
 
-/// What a replica has applied, and the hash of its state unless that is lost.
+/// Returns a replica's applied mark, and its state hash unless the state is lost.
 fn state_of(multi: &MultiRaft, shard: ShardId) -> Option<(Mark, Option<u64>)> {
     let known = multi.state_hash(shard).map(|(applied, hash)| (applied, Some(hash)));
     known.or_else(|| Some((multi.status(shard)?.applied, None)))
 }
 
-/// All nodes run the same code: what one of them refuses as nonsense, another really said.
+/// Checks that a core has rejected no message as invalid. All nodes run the same code, so that would be a bug in
+/// the sender or in the validation.
 fn nothing_is_refused(id: floe_shard::NodeId, core: u16, multi: &MultiRaft) -> Result<(), Violation> {
     let refused = multi.stats().messages_refused;
     if refused > 0 {

@@ -1,12 +1,16 @@
-//! Directories that are lost. The node comes back under its number with an empty one, and must found nothing by itself.
-//! The others refuse it until the operator has taken it out of every shard (`floe evict`) and they forget its former
-//! directory; then it may be given replicas anew (`floe admit`). Sometimes nobody does any of that.
+//! The fault that wipes a node's data directory, and the operator's procedure to readmit that node.
 //!
-//! With a meta shard the operator frees the number in the registry, too, and goes on after healing. Before the node
-//! gets replicas again, it is asked for those that it has lost, as by replicas that haven't heard of the eviction.
+//! The node restarts under its old id with an empty directory, and must not bootstrap any shard on its own. Its
+//! peers reject it until the operator has removed it from every shard (`floe evict`), and they have forgotten its
+//! former directory. It may then be given new replicas (`floe admit`). Sometimes the operator does none of this.
 //!
-//! Bounds: a node with replicas only while all others run and no change of members is under way, so that each shard
-//! keeps a quorum, and none more before it is taken out everywhere.
+//! With a meta shard, the operator also frees the node's id in the registry, and continues after healing. Before
+//! the node gets new replicas, it is asked to create the ones that it has lost, as it would be by replicas that
+//! have not heard of the eviction. It must not create them.
+//!
+//! So that every shard keeps a quorum, a node with replicas is wiped only while all others are running and no
+//! membership change is in progress. No further such node is wiped until the first has been removed from every
+//! shard.
 
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
@@ -21,45 +25,45 @@ use floe_shard::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How often the operator looks after a node that lost its directory.
+/// The time between two steps of the operator's procedure.
 const LOOK_EVERY_NS: Nanos = 50 * MS;
-/// How long a lost directory waits for a moment that the cluster bears.
+/// How long a wipe waits for a moment at which the cluster can tolerate it.
 const PATIENCE_NS: Nanos = 500 * MS;
-/// The same with a meta shard, whose own members change with every absence.
+/// The same limit for runs with a meta shard, whose members change whenever a node is away.
 const PATIENCE_WITH_META_NS: Nanos = 3 * SEC;
-/// For how long a node is asked for the replicas that it has lost. It waits two intervals before it creates one.
+/// How long a node is asked to create its lost replicas. A node waits two report intervals before it creates one.
 const ASKED_FOR_NS: Nanos = 4 * REPORT_EVERY_NS;
 /// How long the operator may take after healing.
 const RETURN_NS_MAX: Nanos = 60 * SEC;
 
-/// How far the operator is with a node.
+/// The stage of the operator's procedure for a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// It is taken out of all shards, and its directory is forgotten.
+    /// The node is removed from all shards, and its peers forget its directory.
     Evict,
-    /// The registry is to let it have replicas.
+    /// The node is admitted in the registry, so that it may get replicas.
     Admit,
-    /// Until then it is asked for the replicas that it has lost.
+    /// Until this time, the node is asked to create the replicas that it has lost.
     Asked(Nanos),
-    /// It gets replicas.
+    /// The node gets new replicas.
     Seat,
 }
 
-/// What directories were lost, and what is done about it.
+/// The lost directories, and the state of their nodes' readmission.
 #[derive(Debug, Default)]
 pub struct Wipes {
-    /// Replicas that went with them.
+    /// The replicas that were lost with the directories.
     lost: BTreeSet<(ShardId, ReplicaId)>,
     /// The descriptors that were in force when each node last lost its directory.
     outdated: BTreeMap<usize, Vec<Descriptor>>,
-    /// Nodes that the operator brings back.
+    /// The nodes that the operator is readmitting.
     returning: BTreeMap<usize, Stage>,
-    /// A node is to lose its directory, by then at the latest.
+    /// The deadline of a wipe that is waiting for a safe moment.
     wanted_until: Nanos,
 }
 
 impl Wipes {
-    /// A child lacks the replicas that its parent has lost, if they are its members.
+    /// Records that a child's replicas are lost if the corresponding replicas of its parent are.
     pub(crate) fn on_split(&mut self, child: &Descriptor, split: &Split) {
         let replicas = child.replicas.iter().map(|place| place.replica);
         let lost = Vec::from_iter(replicas.filter(|&replica| self.lost.contains(&(split.shard, replica))));
@@ -68,17 +72,17 @@ impl Wipes {
 }
 
 impl Cluster {
-    /// Strikes with lost directories as soon as that may be: see [`Self::lose_directories`].
+    /// Wipes directories as soon as that is safe. See [`Self::lose_directories`].
     pub(crate) fn want_wipe(&mut self, node: usize, lasts: Nanos) {
         let patience = if self.plan.meta == Meta::Absent { PATIENCE_NS } else { PATIENCE_WITH_META_NS };
         self.wipes.wanted_until = self.now() + patience;
         self.lose_directories(node, lasts);
     }
 
-    /// One node loses its directory, or at once all those do that have no replicas. If neither comes to be allowed, the
-    /// node loses its process alone.
+    /// Wipes one node's directory, or those of all nodes without replicas at once. If neither becomes safe in time,
+    /// only kills the node's process.
     pub(crate) fn lose_directories(&mut self, node: usize, lasts: Nanos) {
-        // A new cluster needs all its nodes once.
+        // Bootstrapping needs every node, so nothing is wiped before the first election.
         let has_meta = self.plan.meta != Meta::Absent;
         let is_busy = has_meta && !self.wipes.returning.is_empty();
         let may = self.safety.elections > 0 && !self.may_damage() && self.faults_on && !is_busy;
@@ -104,13 +108,13 @@ impl Cluster {
         self.wipes.wanted_until = 0;
     }
 
-    /// Whether the members of a shard may change: not while a directory is about to be lost, nor while one that is lost
-    /// is counted on.
+    /// Whether a shard's members may change. They may not while a wipe is pending, or while one of them is a lost
+    /// replica.
     pub(crate) fn may_change(&self, descriptor: &Descriptor) -> bool {
         self.wipes.wanted_until <= self.now() && !self.counts_on_lost(descriptor)
     }
 
-    /// Lets the operator bring a node back that has lost its directory.
+    /// Starts the operator's procedure to readmit a node that has lost its directory.
     pub fn bring_back(&mut self, node: usize) {
         self.wipes.returning.insert(node, Stage::Evict);
         self.queue.after(LOOK_EVERY_NS, Event::BringBack(node));
@@ -129,17 +133,19 @@ impl Cluster {
             let placed = descriptor.and_then(|it| it.replica_on(id)).map(|place| place.replica);
             self.wipes.lost.extend(replicas.into_iter().chain(placed).map(|replica| (shard, replica)));
         }
+
         self.end_node(node, Crash::Process);
         if let Some(stage) = self.wipes.returning.get_mut(&node) {
-            // The others know the directory that is lost by now, too.
+            // The peers may have recorded this directory as well, so the procedure starts over.
             *stage = Stage::Evict;
         }
         let now = self.now();
         self.trace.note(now, &[26, id.0], || format!("{id} has lost its directory"));
+
         let Disk { random, profile, .. } = &mut self.nodes[node].disk;
         let empty = Disk::new(random.fork(), profile.clone());
         let full = std::mem::replace(&mut self.nodes[node].disk, empty);
-        // What comes back late must meet no new call.
+        // Completion events of the old disk are still queued, so their tickets must not be reused.
         self.nodes[node].disk.ticket_next = full.ticket_next;
         self.nodes[node].disk.errors = full.errors;
         self.nodes[node].boot_epoch.clear();
@@ -149,7 +155,7 @@ impl Cluster {
         self.queue.after(down, Event::Restart(node, incarnation));
     }
 
-    /// A replica that went with its node's directory.
+    /// Whether this replica was lost with its node's directory.
     pub(crate) fn is_lost(&self, shard: ShardId, replica: ReplicaId) -> bool {
         self.wipes.lost.contains(&(shard, replica))
     }
@@ -159,7 +165,7 @@ impl Cluster {
         descriptor.replicas.iter().any(|place| self.is_lost(descriptor.shard, place.replica))
     }
 
-    /// The next step of the operator who brings a node back: one round of `floe evict` or `floe admit`.
+    /// Takes the next step in readmitting a node, which corresponds to one round of `floe evict` or `floe admit`.
     pub(crate) fn go_on_bringing_back(&mut self, node: usize) {
         let Some(&stage) = self.wipes.returning.get(&node) else { return };
         let (id, has_meta) = (self.nodes[node].id.0, self.plan.meta != Meta::Absent);
@@ -194,7 +200,7 @@ impl Cluster {
         self.queue.after(LOOK_EVERY_NS, Event::BringBack(node));
     }
 
-    /// Waits until the operator has ended, where that goes on after healing.
+    /// Waits until the operator has readmitted all nodes, in runs in which that continues after healing.
     pub(crate) fn demand_returns(&mut self) -> Result<(), Violation> {
         if self.run_until(RETURN_NS_MAX, |cluster| cluster.wipes.returning.is_empty())? {
             return Ok(());
@@ -203,7 +209,8 @@ impl Cluster {
         Err(Violation::new("liveness", detail))
     }
 
-    /// A former sibling of each lost replica shows the descriptor that it had then.
+    /// Sends the node the outdated descriptor of each replica that it has lost, as if from a former member of that
+    /// shard.
     fn ask_for_lost_replicas(&mut self, node: usize) {
         let (id, now) = (self.nodes[node].id, self.now());
         for descriptor in self.wipes.outdated[&node].iter().filter(|it| it.replica_on(id).is_some()) {
@@ -222,8 +229,8 @@ impl Cluster {
         self.pump_network();
     }
 
-    /// Asks that a node leave every shard; or, once it is out, that it join those that lack a voter. Returns whether
-    /// there was anything to ask for.
+    /// Asks for a node to be removed from every shard or, if `is_out`, to be added to those that lack a voter.
+    /// Returns whether there was anything to ask for.
     fn ask_for_seats(&mut self, node: usize, is_out: bool) -> bool {
         let id = self.nodes[node].id;
         let descriptors: Vec<_> = self.shards.iter().map(|shard| self.descriptor(shard.shard)).collect();
@@ -244,7 +251,8 @@ impl Cluster {
         left
     }
 
-    /// Every other node forgets a node's directory if none of its replicas counts on it; whether all have.
+    /// Makes each other node forget this node's directory, unless one of its replicas still counts on it. Returns
+    /// whether all of them have forgotten it.
     pub fn forget_directory(&mut self, node: usize) -> bool {
         let id = self.nodes[node].id;
         let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
@@ -263,7 +271,7 @@ impl Cluster {
         all
     }
 
-    /// Whether some replica on a node has a descriptor like this.
+    /// Whether any replica on a node has a descriptor that satisfies `wanted`.
     fn counts_on(&self, node: usize, wanted: impl Fn(&Descriptor) -> bool) -> bool {
         let here = self.multis().filter(|(of, _)| index(of.id) == node);
         let mut descriptors =
@@ -271,7 +279,7 @@ impl Cluster {
         descriptors.any(wanted)
     }
 
-    /// Whether no shard needs a node, as far as anybody knows.
+    /// Whether all nodes are running, and no replica anywhere considers this node a member.
     fn is_spare(&self, node: usize) -> bool {
         let id = self.nodes[node].id;
         self.nodes.iter().all(|other| other.is_started())
@@ -281,7 +289,7 @@ impl Cluster {
             && !self.is_changing()
     }
 
-    /// Whether each shard has a quorum without a node, whatever is elected or committed next.
+    /// Whether every shard keeps a quorum without this node, regardless of what is elected or committed next.
     fn is_dispensable(&self, node: usize) -> bool {
         let id = self.nodes[node].id;
         let bears = |descriptor: &Descriptor| {
@@ -307,7 +315,7 @@ impl Cluster {
             && self.multis().filter(is_current).count() == meta.replicas.len()
     }
 
-    /// Whether a change of members is asked for or waits, or some log holds a change that isn't applied everywhere.
+    /// Whether a membership change is requested or waiting, or is in some log but not yet applied everywhere.
     pub(super) fn is_changing(&self) -> bool {
         let epoch = |shard| self.descriptor(shard).epoch.membership;
         let is_behind = |shard: ShardId| {

@@ -1,13 +1,14 @@
-//! No acknowledged write is lost, none is applied twice, no refused one is applied, and nobody's answer
-//! contradicts the one committed history.
+//! Checks that no acknowledged write is lost, no write is applied twice, no rejected write is applied, and no
+//! response contradicts the committed history.
 //!
-//! Clients say what they send and what came back. An acknowledgement is checked at once against the
-//! canonical history ([`RaftSafety`]); at the end the whole history is replayed by a little model of the
-//! store, which gives what became of every key, which the final reads must find, and the outcome of every conditional
-//! write.
+//! Clients report each command that they send, and its outcome. An acknowledgement is checked immediately against
+//! the committed history in [`RaftSafety`]. At the end of the run, that history is replayed on a small model of the
+//! store. The replay yields the outcome of every conditional write, and the changes of every key, which the final
+//! reads must match.
 //!
-//! A shard stands for its family here: all that were split from it. A write may have several copies, by other routes or
-//! after a doubt, and they count as one that was sent once.
+//! In this module, a shard id stands for a *family*: an initial shard and all shards that were split from it. A
+//! write may be sent as several *copies*, because it was rerouted or retried after an unknown outcome. Together
+//! they count as one write that was sent once.
 
 use crate::checker::Violation;
 use crate::checker::intent::{Intent, Outcome, Stored};
@@ -20,25 +21,26 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug)]
 struct Sent {
     intent: Intent,
-    /// How often it was sent (only deletes look alike), and with what outcomes.
+    /// How often the command was sent. Only commands without puts can be identical, so this is usually 1.
     times: usize,
     outcomes: Vec<Outcome>,
 }
 
-/// What the committed history did to each key: at which index it set it to which value, or deleted it.
+/// The committed changes of each key, in order. Each is an index and the number of the new value, or `None` for a
+/// delete.
 pub type Changes = BTreeMap<u32, Vec<(Index, Option<u64>)>>;
 
-/// What stood under a key when everything up to an index was applied.
+/// Returns a key's value after everything up to the index `at` has been applied.
 pub fn value_at(changes: &Changes, key: u32, at: Index) -> Option<Stored> {
     let of_key = changes.get(&key)?;
     let (index, value) = of_key[..of_key.partition_point(|(index, _)| *index <= at)].last()?;
     Some(((*value)?, *index))
 }
 
-/// What a machine replies to a command that wants a reply.
+/// The reply of a state machine to a command that asks for one.
 pub const REPLY: &[u8] = &[7; 8 << 10];
 
-/// What a replay has found so far.
+/// The results of a replay so far.
 #[derive(Default)]
 struct Replayed {
     changes: Changes,
@@ -58,26 +60,26 @@ struct Position {
 #[derive(Debug, Default)]
 pub struct Durability {
     sent: BTreeMap<(ShardId, u64), Sent>,
-    /// For each copy: the number of its command, and its own head.
+    /// Maps the hash of each copy to the id of its command, and to the copy's own head.
     copies: BTreeMap<u64, (u64, CommandHead)>,
-    /// Commands that somebody was told are committed, before the checker saw it.
+    /// Commands that were reported as committed, but that could not be confirmed then. They are checked in the
+    /// replay.
     unseen: Vec<(ShardId, Index, u64)>,
-    /// Acknowledgements that were checked.
+    /// The number of acknowledgements that were checked.
     pub acknowledged: u64,
-    /// In a run with transactions: the entries that have reached a machine. Any other has met a lock. The logs then
-    /// also
-    /// have commands on other keys, which another checker judges.
+    /// In a run with transactions, the entries that have reached a state machine. Any other entry was blocked by a
+    /// lock. The logs of such a run also hold commands on other keys, which another checker covers.
     pub reached: Option<BTreeSet<(ShardId, Index)>>,
-    /// Shards merge. `reached` then has versions, which are no indexes.
+    /// Whether shards merge. If so, `reached` holds versions, which then differ from log indexes.
     pub has_merges: bool,
-    /// Expiries that have ended sessions, in all replays.
+    /// The number of expiry entries that ended sessions, over all replays.
     pub expiries: Cell<u64>,
-    /// Committed writes that a full session table has refused, in all replays.
+    /// The number of committed writes that a full session table rejected, over all replays.
     pub refused_at_bound: Cell<u64>,
 }
 
 impl Durability {
-    /// A client sends a command. Answers the number by which to report its outcome.
+    /// Records a command that a client sends. Returns the id under which to report its outcome.
     pub fn sent(&mut self, shard: ShardId, command: &[u8], intent: Intent) -> u64 {
         let hash = entry_hash(EntryKind::Command, command);
         let new = || Sent { intent: intent.clone(), times: 0, outcomes: Vec::new() };
@@ -87,21 +89,21 @@ impl Durability {
         hash
     }
 
-    /// A client sends a copy of a command.
+    /// Records a copy of a command that a client sends.
     pub fn copied(&mut self, command: u64, copy: &[u8]) {
         let (head, _) = CommandHead::split(copy).expect("a copy is a command");
         self.copies.insert(entry_hash(EntryKind::Command, copy), (command, head));
     }
 
-    /// The number of the command that an entry holds.
+    /// Returns the id of the command in an entry.
     fn command_in(&self, entry: &Committed) -> u64 {
         self.copies.get(&entry.hash).map_or(entry.hash, |(command, _)| *command)
     }
 
-    /// A client learned what came of a command.
+    /// Records the outcome that a client has received for a command.
     ///
     /// # Errors
-    /// An acknowledged command that isn't committed where the answer says.
+    /// Returns a violation if the command was acknowledged at an index where a different one is committed.
     pub fn answered(
         &mut self,
         shard: ShardId,
@@ -118,10 +120,10 @@ impl Durability {
         Ok(())
     }
 
-    /// Somebody was told that this command is committed at this index.
+    /// Checks a claim that this command is committed at this index.
     ///
     /// # Errors
-    /// Something else is.
+    /// Returns a violation if a different entry is committed there.
     pub fn must_be_committed(
         &mut self,
         shard: ShardId,
@@ -131,8 +133,10 @@ impl Durability {
     ) -> Result<(), Violation> {
         match history.committed(shard, index) {
             Some(committed) if self.command_in(&committed) == command => {}
+            // The command may be at this index in another shard of the family.
             Some(_) if !history.children(shard).is_empty() => self.unseen.push((shard, index, command)),
-            // A core that stops in the very step in which it commits is seen no more: judged at the end.
+            // A core that stops in the same step in which it commits is not observed again, so check this at the
+            // end.
             None => self.unseen.push((shard, index, command)),
             Some(committed) => {
                 let detail = format!(
@@ -145,10 +149,11 @@ impl Durability {
         Ok(())
     }
 
-    /// Replays a shard's committed history and compares every outcome with it. Answers what it did to each key.
+    /// Replays the committed history of a shard's family, and compares every reported outcome with it. Returns the
+    /// changes of each key.
     ///
     /// # Errors
-    /// What doesn't agree.
+    /// Returns a violation if an outcome contradicts the history.
     pub fn replay(&self, shard: ShardId, history: &RaftSafety) -> Result<Changes, Violation> {
         let (mut replayed, family) = (Replayed::default(), history.family(shard));
         let founded =
@@ -158,6 +163,7 @@ impl Durability {
             false => self.replay_from(shard, founded, history, &mut replayed)?,
         }
         let Replayed { changes, executed } = replayed;
+
         for (_, index, command) in self.unseen.iter().filter(|(of, _, _)| *of == shard && !self.has_merges) {
             let committed = history.committed(shard, *index);
             let mut of_family = family.iter().filter_map(|shard| history.committed(*shard, *index));
@@ -169,13 +175,15 @@ impl Durability {
                 return Err(Violation::new("durability", detail));
             }
         }
+
         for ((_, command), sent) in self.sent.iter().filter(|((of, _), _)| *of == shard) {
             agree(shard, sent, executed.get(command).map_or(&[][..], Vec::as_slice))?;
         }
         Ok(changes)
     }
 
-    /// Replays the commands that have reached the machines of a family. A key's versions must rise over all its owners.
+    /// Replays a family's commands in version order, for runs with merges. That is the order in which they affect
+    /// each key, because a key's versions must increase across all shards that have owned it.
     fn replay_by_version(&self, founder: ShardId, history: &RaftSafety, replayed: &mut Replayed) {
         let mut commands = BTreeSet::new();
         for shard in history.family(founder) {
@@ -193,7 +201,7 @@ impl Durability {
         }
     }
 
-    /// Replays one shard of a family from a position on, and the shards that are split from it.
+    /// Replays one shard of a family from a position, and recursively the shards that were split from it.
     fn replay_from(
         &self,
         founder: ShardId,
@@ -211,7 +219,9 @@ impl Durability {
                     format!("{shard}: nobody ever had the committed entry {}", at.index),
                 ));
             }
+
             at.range_epoch = at.range_epoch.max(range_epochs.get(&index).copied().unwrap_or(0));
+            // A child starts with a copy of its parent's session table.
             if let Some(&child) = children.get(&index) {
                 at.range_epoch += 1;
                 self.replay_from(founder, Position { shard: child, ..at.clone() }, history, replayed)?;
@@ -221,6 +231,7 @@ impl Durability {
                 at.results.expire(index, expiry);
                 self.expiries.update(|count| count + u64::from(at.results.memory_bytes() < before));
             }
+
             if committed.kind != EntryKind::Command
                 || self.reached.as_ref().is_some_and(|it| !it.contains(&(shard, index)))
             {
@@ -237,10 +248,13 @@ impl Durability {
                     format!("{shard}: nobody sent what is committed at {index}"),
                 ));
             };
+
+            // A copy that was routed under another range epoch is committed, but has no effect.
             let is_at_home =
                 sent.intent.is_at_home && head.is_none_or(|head| head.range_epoch == at.range_epoch);
             let CommandHead { stamp, wants_reply, .. } = head.unwrap_or_default();
-            // Which copies the table lets through is taken from the table. That it is one at most is judged afterwards.
+            // The production session table decides which copies take effect. `agree` then verifies that at most one
+            // did.
             if is_at_home && stamp.is_none_or(|stamp| at.results.recall(stamp).is_none()) {
                 if stamp.is_some_and(|stamp| !at.results.admit(stamp)) {
                     self.refused_at_bound.update(|count| count + 1);
@@ -257,7 +271,7 @@ impl Durability {
 }
 
 impl Replayed {
-    /// Returns whether the command's conditions hold.
+    /// Applies a command to the model if its conditions hold. Returns whether they do.
     fn execute(&mut self, index: Index, command: u64, intent: &Intent) -> bool {
         let failed = (0..)
             .zip(&intent.conditions)
@@ -271,9 +285,10 @@ impl Replayed {
     }
 }
 
-/// Whether what clients learned fits with what was executed.
+/// Checks that the outcomes that clients received match the executions of the command.
 fn agree(shard: ShardId, sent: &Sent, executed: &[Outcome]) -> Result<(), Violation> {
     let intent = &sent.intent;
+    // Each definite outcome must match a separate execution.
     let mut open = executed.to_vec();
     for &outcome in &sent.outcomes {
         match outcome {
@@ -290,7 +305,7 @@ fn agree(shard: ShardId, sent: &Sent, executed: &[Outcome]) -> Result<(), Violat
             },
         }
     }
-    // What is left must be of those whose outcome nobody learned.
+    // The remaining executions must belong to attempts whose outcome is unknown.
     let settled = sent.outcomes.iter().filter(|outcome| **outcome != Outcome::Unknown).count();
     let unknown = sent.times - settled;
     if open.len() <= unknown {
@@ -332,7 +347,7 @@ mod tests {
     /// The index of a shard's first command.
     const FIRST: Index = FOUNDED_AT.index + 1;
 
-    /// A history in which these commands are committed, in this order.
+    /// Builds a history in which these commands are committed in this order.
     fn committed(commands: &[&'static str]) -> RaftSafety {
         let last = FOUNDED_AT.index + commands.len() as u64;
         let term_at = |index: Index| Some(u64::from(index >= FIRST));
@@ -362,7 +377,8 @@ mod tests {
         history
     }
 
-    /// One client sends commands, each with what came back; what breaks when they are judged.
+    /// Sends commands with the given outcomes from one client, and returns the property that the checker finds
+    /// violated.
     fn broken(commands: &[&'static str], sent: &[(&str, Intent, Outcome)]) -> Option<&'static str> {
         let history = committed(commands);
         let mut durability = Durability::default();

@@ -1,17 +1,17 @@
-//! Every gap of a watch has a cause that the manual lists.
+//! Checks that every gap in a watch has one of the causes that the manual lists.
 //!
-//! Each cause makes some replica forget the changes of a range up to a version. The checker notes these *losses* as it
-//! observes the replicas, without looking at their buffers. A gap is explained if the consumer's version is below that
-//! of a loss in the same keys.
+//! Each cause makes some replica forget the changes of a key range up to some version. The checker records these
+//! *losses* by observing the replicas, without looking into their change buffers. A gap is explained if it overlaps
+//! a loss whose version is above the consumer's.
 //!
-//! | cause | the changes are lost up to |
+//! | cause | changes are lost up to |
 //! |---|---|
 //! | a replica starts, or installs a snapshot | its snapshot |
-//! | a merge, for the right shard's keys | the merge |
-//! | nobody has asked for `watch.keep_for` | the last entry that was not recorded |
+//! | a merge, for the keys of the right-hand shard | the merge |
+//! | no consumer has polled for `watch.keep_for` | the last entry that was not recorded |
 //!
 //! Two causes excuse any gap: a recovery, and a `watch.buffer_bytes` so small that the run's writes exceed it.
-//! `transactions/keeping_up.rs` checks what the manual promises even with such a budget.
+//! `transactions/keeping_up.rs` checks what the manual promises even with such a small budget.
 
 use bytes::Bytes;
 use floe_shard::changes::WatchLimits;
@@ -19,19 +19,19 @@ use floe_shard::transaction::Span;
 use floe_shard::{CoreAddr, KeyRange, MultiRaft, ShardId};
 use std::collections::BTreeMap;
 
-/// What was last seen of a core.
+/// The last observation of a core.
 struct Seen {
     incarnation: u64,
     installs: u64,
     ranges: BTreeMap<ShardId, KeyRange>,
 }
 
-/// What may explain a gap.
+/// The events that may explain a gap.
 #[derive(Default)]
 pub struct GapCauses {
     /// The buffers' budget is small enough to be exceeded.
     may_evict: bool,
-    /// `watch.keep_for` is short enough to pass.
+    /// Whether `watch.keep_for` is short enough to elapse during the run.
     may_stop_recording: bool,
     /// Nodes were lost, and the cluster is being recovered or has been.
     pub has_recovery: bool,
@@ -41,7 +41,8 @@ pub struct GapCauses {
 }
 
 impl GapCauses {
-    /// For a run whose nodes have these limits. No run writes enough or lasts long enough to reach the default ones.
+    /// Creates the checker for a run with these limits. No run writes enough or lasts long enough to reach the
+    /// defaults.
     pub fn new(limits: WatchLimits) -> Self {
         let defaults = WatchLimits::default();
         Self {
@@ -51,7 +52,7 @@ impl GapCauses {
         }
     }
 
-    /// Looks at a core after a step, in which the `turned` shards have had a turn.
+    /// Observes a core after a step in which the `turned` shards had a turn.
     pub fn observe(&mut self, core: CoreAddr, incarnation: u64, multi: &MultiRaft, turned: &[ShardId]) {
         let installs = multi.stats().installs;
         let before = self.cores.remove(&core).filter(|seen| seen.incarnation == incarnation);
@@ -67,11 +68,13 @@ impl GapCauses {
             };
             let range = &descriptor.range;
             if has_new_snapshots && let Some(status) = multi.status(shard) {
+                // Convert the snapshot's log index into a version.
                 self.lose(range, version - status.applied.index + status.flushed.index);
             }
             if self.may_stop_recording && !multi.is_recording(shard) {
                 self.lose(range, version);
             }
+            // The range has grown, so the shard has absorbed its right-hand neighbor.
             if let Some(former) = ranges.insert(shard, range.clone())
                 && !former.covers(range)
             {
@@ -91,7 +94,7 @@ impl GapCauses {
         self.may_evict || self.explain_without_eviction(gap, version)
     }
 
-    /// The same for a consumer that has kept up, so that full buffers are no excuse.
+    /// Like `explain`, but for a consumer that has kept up, so that full buffers are no excuse.
     pub fn explain_without_eviction(&self, gap: &KeyRange, version: u64) -> bool {
         let gap = Span::Range(&gap.start, &gap.end);
         let is_cause = |((start, end), lost): (&(Bytes, Bytes), &u64)| {

@@ -1,30 +1,33 @@
-//! What a command means, as the checkers know it: what it requires of keys and what it leaves under them; and what its
-//! answer says of each key.
+//! The checkers' model of a write command: the conditions that it requires, and the changes that it makes.
 //!
-//! A command takes effect at one moment, in one shard. So whoever learns its outcome learns something of every key that
-//! it touched, as if each had been written or read by itself at that moment ([`Intent::actions`]): a history of one key
-//! must be linearizable with these operations in it if the store is.
+//! A command takes effect atomically, in one shard. Its outcome therefore reveals something about every key that it
+//! touches, as if each key had been read or written on its own at that moment. [`Intent::actions`] derives these
+//! single-key operations. If the store is linearizable, then so is the history of each key with these operations in
+//! it.
+//!
+//! For example, take "if `a` is 1 and `b` is 2, put 3 into `c`". If the second condition fails, that counts as a
+//! read of 1 from `a`, and as a failed compare-and-swap on `b`.
 
 use floe_checker::linearizability::Action;
 use floe_raft::Index;
 use std::collections::BTreeMap;
 
-/// A value, by its number, and the index that wrote it.
+/// The unique number of a value, and the version at which it was written.
 pub type Stored = (u64, Index);
 
-/// A command requires that a key is as its client saw it.
+/// A condition that a key is still as its client last saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Condition {
     /// The key's number.
     pub key: u32,
-    /// The value that must be there; `None` = it must not exist.
+    /// The value that the key must have, or `None` if it must not exist.
     pub value: Option<u64>,
-    /// The log index of the key's last write, if the command names that and not the value.
+    /// The version that the key must have, if the command compares that instead of the value.
     pub version: Option<Index>,
 }
 
 impl Condition {
-    /// Whether it does when this is stored.
+    /// Whether the condition holds for a key with this content.
     pub fn holds(&self, stored: Option<Stored>) -> bool {
         match self.version {
             Some(version) => stored.is_some_and(|stored| stored.1 == version),
@@ -33,32 +36,34 @@ impl Condition {
     }
 }
 
-/// What a command means.
+/// The meaning of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Intent {
-    /// All must hold; looked at in this order.
+    /// The conditions, in the order of evaluation. All of them must hold.
     pub conditions: Vec<Condition>,
-    /// What it leaves under each key that it changes: a value, by a number that no other command uses, or nothing.
+    /// The new content of each changed key: the unique number of a value, or `None` for a delete.
     pub changes: BTreeMap<u32, Option<u64>>,
-    /// Whether it is asked of the shard that serves the keys, by its range epoch; else it must do nothing.
+    /// Whether the command is sent to the shard that owns its keys, with the right range epoch. If not, it must
+    /// have no effect.
     pub is_at_home: bool,
 }
 
 /// What a client learned about a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Applied at this index.
+    /// Applied with this version.
     Written(Index),
     /// The condition with this number, from 0, is the first that didn't hold.
     ConditionFailed(u32),
-    /// Surely not applied, now or ever.
+    /// Guaranteed not to be applied, now or later.
     Refused,
-    /// Not known.
+    /// The write may or may not be applied.
     Unknown,
 }
 
 impl Intent {
-    /// What the outcome says of each key. Of a write that may have happened, only what it may have changed.
+    /// Returns the single-key operations that an outcome implies. For an unknown outcome, these are only the writes
+    /// that may have happened.
     pub fn actions(&self, outcome: Outcome) -> Vec<(u32, Action)> {
         let held = match outcome {
             Outcome::Written(_) => self.conditions.len(),
@@ -101,7 +106,8 @@ mod tests {
         Intent { conditions: conditions.to_vec(), changes, is_at_home: true }
     }
 
-    /// Whether these writes can have had these outcomes, each between two times (0 = it has no answer).
+    /// Whether these writes can have had these outcomes. Each has a start and an end time, where 0 means no
+    /// response.
     fn is_linearizable(writes: &[(u64, u64, Intent, Outcome)]) -> bool {
         let mut history: BTreeMap<u32, Vec<Operation>> = BTreeMap::new();
         for (called, answered, intent, outcome) in writes {

@@ -1,11 +1,13 @@
-//! What a watch yields, and what expiry deletes, against the history of each row.
+//! Checks the events of watches, and the deletes of expiry, against the history of each row.
 //!
-//! The history comes from the machines' rows after each write, so it owes nothing to the shards' buffers.
+//! The history is taken from the state machines' rows after each write, so it is independent of the shards' change
+//! buffers. Each consumer applies its events to a `Mirror` of the watched rows. The properties are:
 //!
-//! - After each event, a mirror has each key as it was at the version that the cursor gives that key.
-//! - A cursor passes a key's change only with that change's event, and only once. Rows and gaps are the exceptions.
-//! - No event names a key that isn't watched.
-//! - No row expires early.
+//! - After each event, the mirror holds each key as it was at the cursor's version for that key.
+//! - The cursor passes a change of a key only with the event for that change, and only once. `Rows` and `Gap`
+//!   events are the exceptions.
+//! - No event names a key that is not watched.
+//! - No row expires early. `transactions/expiry.rs` checks this with the ages from `RowHistory`.
 
 use super::Violation;
 use bytes::Bytes;
@@ -15,14 +17,14 @@ use floe_shard::transaction::Span;
 use floe_shard::{KeyRange, Row, Versioned};
 use std::collections::BTreeMap;
 
-/// For each key and version, its row and when a machine has first had that. A row is older than its version here
-/// only if a recovery has brought it back.
+/// For each key and version, the row and the time at which a state machine first had it. A row's own version is
+/// lower than the version that it is filed under only if a recovery has brought it back.
 #[derive(Default)]
 pub struct RowHistory(BTreeMap<Bytes, BTreeMap<u64, (Option<Versioned>, Nanos)>>);
 
 impl RowHistory {
-    /// Takes all rows of a range after a write that no machine had applied before. Returns the keys that it has
-    /// deleted, each with the age of its row.
+    /// Records the rows of a range after a write that no state machine had applied before. Returns the keys that
+    /// the write has deleted, each with the age of its row.
     pub fn on_written(
         &mut self,
         now: Nanos,
@@ -45,7 +47,7 @@ impl RowHistory {
         deleted
     }
 
-    /// Takes all rows of a range that a recovery has rewound, and that continues from `version`.
+    /// Records the rows of a range that a recovery has rolled back, and that continues from `version`.
     pub fn on_rewound(&mut self, now: Nanos, version: u64, range: &KeyRange, rows: &[Row]) {
         for row in rows {
             self.0.entry(row.key.clone()).or_default();
@@ -53,7 +55,8 @@ impl RowHistory {
         for (key, history) in self.0.iter_mut().filter(|(key, _)| range.contains(key)) {
             let row = rows.iter().find(|row| row.key == key).map(|row| row.value.clone());
             if history.last_key_value().and_then(|(_, (last, _))| last.as_ref()) != row.as_ref() {
-                // A row that comes back is as old as its write. One that was never applied before may have any age.
+                // A restored row is as old as its original write. One that was never applied before may have any
+                // age.
                 let written_at =
                     row.as_ref().map_or(now, |row| history.get(&row.version).map_or(0, |it| it.1));
                 history.insert(version, (row, written_at));
@@ -68,17 +71,17 @@ impl RowHistory {
     }
 }
 
-/// What a consumer keeps.
+/// A consumer's copy of the rows that it watches.
 pub struct Mirror {
-    /// What it watches.
+    /// The watched range.
     pub range: KeyRange,
-    /// As of the cursor.
+    /// The rows as of the cursor.
     pub rows: BTreeMap<Bytes, Versioned>,
     /// The cursor's text; empty before the first event.
     pub cursor: String,
 }
 
-/// Reads a cursor's text. Returns what gives a key's version.
+/// Parses a cursor's text, and returns a function that gives the cursor's version for a key.
 fn versions_in(cursor: &str) -> impl Fn(&Bytes) -> Option<u64> {
     let pieces = Vec::from_iter(cursor.split('.').filter_map(|piece| piece.split_once('-')));
     move |key| {
@@ -97,10 +100,11 @@ pub fn lowest_version(cursor: &str, range: &KeyRange) -> Option<u64> {
 }
 
 impl Mirror {
-    /// Applies an event, after which the stream has this cursor.
+    /// Applies an event, and checks the mirror against the history. `cursor` is the stream's cursor after the
+    /// event.
     ///
     /// # Errors
-    /// The promise that was broken.
+    /// Returns a violation of one of the properties in the module's header.
     pub fn follow(&mut self, event: &Event, cursor: &Cursor, history: &RowHistory) -> Result<(), Violation> {
         let (named, former) = (self.apply(event), std::mem::replace(&mut self.cursor, cursor.to_string()));
         let broken = |property, what: String| {
@@ -109,9 +113,11 @@ impl Mirror {
         if let Some(stray) = named.iter().find(|range| !self.range.covers(range)) {
             return broken("only watched keys", format!("{stray:?}"));
         }
+
         let (before, after) = (versions_in(&former), versions_in(&self.cursor));
         for (key, changes) in history.0.iter().filter(|(key, _)| self.range.contains(key)) {
             let (before, after) = (before(key), after(key));
+            // These are the changes of this key that the cursor has just moved past.
             let mut passed =
                 changes.range(before.unwrap_or(0) + 1..).map(|it| *it.0).take_while(|it| Some(*it) <= after);
             let is_in_order = match event {
@@ -136,7 +142,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Returns the keys that the event names.
+    /// Applies an event to the rows, and returns the key ranges that it names.
     fn apply(&mut self, event: &Event) -> Vec<KeyRange> {
         let mut replace = |range: KeyRange, rows: &[Row]| {
             self.rows.retain(|key, _| !range.contains(key));

@@ -1,5 +1,12 @@
-//! Moves keep their promises, in a cluster whose members change in one other way only: an operator adds learners, its
-//! *guests*, and removes them again. And there is one meta shard.
+//! Checks replica moves, and that there is only one meta shard.
+//!
+//! - A new learner becomes a voter only after it has received a state.
+//! - Every learner was ordered by a move, and no move ends and leaves its learner behind.
+//! - All replicas of a shard, including the meta shard, agree on the descriptor of each membership epoch.
+//! - A destroyed replica never returns.
+//!
+//! The checker assumes that members change in only one other way: the operator adds learners manually, which are
+//! called *guests*, and removes them again.
 
 use crate::checker::Violation;
 use floe_raft::{Raft, ReplicaId};
@@ -11,13 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Moves {
     /// Replicas that were seen with a state.
     fed: BTreeSet<(ShardId, ReplicaId)>,
-    /// Replicas that came as learners.
+    /// Replicas that joined as learners.
     newcomers: BTreeSet<(ShardId, ReplicaId)>,
     /// The nodes on which the operator has asked for a guest of a shard.
     invited: BTreeSet<(ShardId, NodeId)>,
-    /// The learners that came of that.
+    /// The learners that these requests have created.
     guests: BTreeSet<(ShardId, ReplicaId)>,
-    /// The shard to which a move has added a learner last.
+    /// The shard to which a move has most recently added a learner.
     last_added: Option<ShardId>,
     /// The orders that some node has heard of, by shard and epoch.
     orders: BTreeMap<(ShardId, u64), Move>,
@@ -30,26 +37,26 @@ pub struct Moves {
 }
 
 impl Moves {
-    /// Notes an order.
+    /// Records a move order.
     pub fn note(&mut self, order: Move) {
-        // A removal may be withdrawn, and some node may hear of it after the order that took its place.
+        // A removal may be withdrawn, and a node may hear of it only after the order that replaced it.
         let known = self.orders.entry((order.shard, order.epoch)).or_insert(order);
         if order.to.is_some() {
             *known = order;
         }
     }
 
-    /// How many orders there were.
+    /// Returns the number of orders so far.
     pub fn count(&self) -> u64 {
         self.orders.len() as u64
     }
 
-    /// The operator asks for a guest.
+    /// Records that the operator has asked for a guest.
     pub fn invite(&mut self, shard: ShardId, node: NodeId) {
         self.invited.insert((shard, node));
     }
 
-    /// A child has the guests that its parent has at the split.
+    /// Records a split. The child inherits its parent's guests.
     pub fn on_split(&mut self, split: &Split) {
         let guests = self.guests().filter(|(shard, _)| *shard == split.shard);
         let inherited = Vec::from_iter(guests.map(|(_, place)| (split.child, place.replica)));
@@ -57,7 +64,7 @@ impl Moves {
         self.guests.extend(inherited);
     }
 
-    /// The shard was taken in by its neighbour.
+    /// Forgets a shard that was merged into its neighbor.
     pub fn on_over(&mut self, shard: ShardId) {
         self.descriptors.retain(|(of, _), _| *of != shard);
     }
@@ -77,20 +84,21 @@ impl Moves {
         place.role == ReplicaRole::Learner && self.guests.contains(&(shard, place.replica))
     }
 
-    /// The guests that are there.
+    /// Returns the current guests.
     pub fn guests(&self) -> impl Iterator<Item = (ShardId, ReplicaPlace)> {
         self.places().filter(|place| self.is_guest(place))
     }
 
-    /// A shard whose newest descriptor has a replica on the node that is no guest.
+    /// Returns a shard whose newest descriptor has a replica on the node, not counting guests.
     pub fn shard_on(&self, node: NodeId) -> Option<ShardId> {
         self.places().find(|it| it.1.node == node && !self.is_guest(it)).map(|(shard, _)| shard)
     }
 
-    /// Looks at the orders of a registry that is newer than all before.
+    /// Checks the orders of a registry that is newer than all earlier ones.
     ///
     /// # Errors
-    /// A move has ended, and left its learner behind. Nothing would ever promote or remove that.
+    /// Returns a violation if a move has ended and left its learner behind, because nothing would ever promote or
+    /// remove it.
     pub fn on_orders(&self, orders: &[Move]) -> Result<(), Violation> {
         let is_left = |it @ &(shard, place): &(ShardId, ReplicaPlace)| {
             place.role == ReplicaRole::Learner
@@ -102,10 +110,10 @@ impl Moves {
         })
     }
 
-    /// Notes which replica of a shard a node has in this incarnation.
+    /// Records which replica of a shard a node has in this incarnation.
     ///
     /// # Errors
-    /// A replica is back that was destroyed, with its votes.
+    /// Returns a violation if a destroyed replica has come back, because it could then vote again.
     pub fn on_seen(
         &mut self,
         at: (NodeId, u64, ShardId),
@@ -125,10 +133,10 @@ impl Moves {
         Ok(())
     }
 
-    /// Looks at a replica that has applied its log up to `applied`.
+    /// Checks a replica that has applied its log up to `applied`.
     ///
     /// # Errors
-    /// The promise that was broken.
+    /// Returns a violation of one of the properties in the module's header.
     pub fn observe(&mut self, descriptor: &Descriptor, raft: &Raft, applied: u64) -> Result<(), Violation> {
         let (shard, epoch) = (descriptor.shard, descriptor.epoch.membership);
         if applied > 0 {
@@ -142,6 +150,7 @@ impl Moves {
                 format!("{voter} of {shard} votes and holds nothing"),
             ));
         }
+
         match self.descriptors.get(&(shard, epoch)) {
             Some(known)
                 if (&known.replicas, known.next_replica_id, known.feature_level)

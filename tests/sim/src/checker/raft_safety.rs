@@ -1,18 +1,20 @@
-//! The five safety properties of Raft (paper, Figure 3), checked after every step of a core, and one
-//! canonical committed history per shard.
+//! Checks the five safety properties of Raft (Figure 3 of the paper) after every step of a core, and maintains the
+//! canonical committed history of each shard, which other checkers use.
 //!
-//! Everything is incremental: a replica that didn't change costs a few comparisons; otherwise only the
-//! entries that are new to its log, its commit index or its state are looked at. What is remembered:
-//! - per shard, every entry that was ever in anybody's log, by mark: its hash and the term of the entry
-//!   before it. Two logs that hold the same mark then agree on everything before it, by induction (Log
-//!   Matching), and a log read back from disk must agree with what it was.
-//! - per shard, the committed entries by index (State Machine Safety), with the lowest term in which each
-//!   is known to have been committed (Leader Completeness).
-//! - per replica and incarnation, what must not go back: term, commit, applied, a leader's log.
-//! - per entry, which replicas ever held it: what a leader commits, a majority holds, of each half of a
-//!   membership that was in force.
+//! The checks are incremental. An unchanged replica costs a few comparisons, and otherwise only the entries that
+//! are new in its log, below its commit index or in its state are examined. For that, the checker remembers:
 //!
-//! Of memberships: the newest in a replica's log is in force there, and no other (paper §6).
+//! - Per shard, every entry that was ever in any log, by its term and index, with its hash and the term of the
+//!   preceding entry. By induction, two logs that hold the same entry then agree on everything before it (Log
+//!   Matching). A log that is read back from disk must also agree with what it was.
+//! - Per shard, the committed entries by index (State Machine Safety), each with the lowest term in which it is
+//!   known to have been committed (Leader Completeness).
+//! - Per replica and incarnation, the values that must never decrease: the term, the commit index, the applied
+//!   index, and a leader's log (Leader Append-Only).
+//! - Per entry, the replicas that ever held it. An entry that a leader commits must be held by a majority of a
+//!   membership that was in force, and by a majority of each half if that membership is joint.
+//!
+//! It also checks that the membership in force on a replica is the newest one in its log (§6 of the paper).
 
 mod lineage;
 
@@ -24,27 +26,27 @@ use std::collections::BTreeMap;
 
 /// A replica's state after a step.
 pub struct View<'a> {
-    /// Which it is: a node may have several of a shard, one after another.
+    /// The replica's id. A node may have several replicas of one shard, one after another.
     pub replica: ReplicaId,
     /// Its term.
     pub term: Term,
-    /// Whether it leads it.
+    /// Whether it is the leader of that term.
     pub is_leader: bool,
     /// Its commit index.
     pub commit: Index,
     /// The mark that its state machine has applied, and the state's hash there.
     pub state: (Mark, u64),
-    /// Its state is lost, and with it the hash and the membership below its log.
+    /// Whether its state is lost. If so, the hash and the membership before its log are unknown.
     pub is_lost: bool,
-    /// First index of its log.
+    /// The first index of its log.
     pub first: Index,
-    /// End of its log.
+    /// The last entry of its log.
     pub last: Mark,
     /// The membership in force, and the index that it is in force from.
     pub membership: (Index, &'a Membership),
-    /// Term of the entry at an index; also right before the first.
+    /// Returns the term of the entry at an index. It also works for the index just before `first`.
     pub term_at: &'a dyn Fn(Index) -> Option<Term>,
-    /// Entries of a range, both ends included.
+    /// Returns the entries in an inclusive range of indexes.
     pub entries: &'a dyn Fn(Index, Index) -> Vec<Entry>,
 }
 
@@ -53,14 +55,15 @@ pub struct View<'a> {
 pub struct Committed {
     /// Its term.
     pub term: Term,
-    /// What it is for.
+    /// Its kind.
     pub kind: EntryKind,
     /// Hash of its kind and data: [`entry_hash`].
     pub hash: u64,
-    /// A term in which it is known to have been committed, or a later one.
+    /// The lowest term of any replica that was seen to have it committed. It was committed in that term or earlier.
     pub seen_in: Term,
 }
 
+/// An entry that was seen in some log.
 #[derive(Clone, Copy, Debug)]
 struct Known {
     kind: EntryKind,
@@ -75,7 +78,7 @@ struct Known {
 struct Replicas(u128);
 
 impl Replicas {
-    /// 0 for ids that don't fit: of those nothing is known.
+    /// Returns the replica's bit, or 0 if its id is too large. Such a replica is assumed to be in every set.
     fn bit(id: ReplicaId) -> u128 {
         u32::try_from(id.get()).ok().and_then(|id| 1_u128.checked_shl(id)).unwrap_or(0)
     }
@@ -103,21 +106,21 @@ struct Shard {
     entries: BTreeMap<(Index, Term), Known>,
     committed: BTreeMap<Index, Committed>,
     states: BTreeMap<Mark, u64>,
-    /// Who led each term, where its log ended when that was seen first, and what had been committed in earlier
-    /// terms by then.
+    /// For each term: its leader, the end of that leader's log when it was first seen, and the highest index that
+    /// had been committed in earlier terms by then.
     leaders: BTreeMap<Term, (ReplicaId, Mark, Index)>,
-    /// Memberships in entries.
+    /// The memberships in log entries.
     memberships: BTreeMap<(Index, Term), Membership>,
-    /// Expiries in entries.
+    /// The session expiries in log entries.
     expiries: BTreeMap<(Index, Term), Expiry>,
-    /// What replicas hold without having had its entries: a transferred state.
+    /// The index up to which each replica holds a snapshot. It may never have had those entries.
     bases: BTreeMap<ReplicaId, Index>,
     lineage: lineage::Lineage,
 }
 
 impl Shard {
-    /// The term of the entry at `index` in every log that holds the entry `end`, at or after it. Follows the
-    /// entries back one by one; `None` if there is none.
+    /// Returns the term of the entry at `index` in any log that holds the entry `end`, by following the entries
+    /// backwards. Returns `None` if `index` is after `end`, or if an entry on the way is unknown.
     fn term_before(&self, end: Mark, index: Index) -> Option<Term> {
         let mut at = end;
         while at.index > index {
@@ -127,7 +130,7 @@ impl Shard {
         (at.index == index).then_some(at.term)
     }
 
-    /// The membership of the newest committed entry up to `index`; `None` if there is none.
+    /// Returns the newest committed membership at or before `index`, if there is one.
     fn membership_at(&self, index: Index) -> Option<&Membership> {
         let is_committed = |((index, term), _): &(&(Index, Term), &Membership)| {
             self.committed.get(index).is_some_and(|committed| committed.term == *term)
@@ -136,19 +139,20 @@ impl Shard {
     }
 }
 
-/// What a replica's log was when it was last looked at, and what must not go back.
+/// A replica's log and its monotonic values, as of the last observation.
 #[derive(Debug, Default)]
 struct Replica {
     id: Option<ReplicaId>,
-    /// In force when it was looked at, and since which index.
+    /// The membership that was in force, and the index from which it applied.
     membership: (Index, Membership),
-    /// Where its log holds memberships.
+    /// The indexes of the membership entries in its log.
     changes: Vec<Index>,
     term: Term,
     is_leader: bool,
     commit: Index,
     applied: Index,
     base: Index,
+    /// The terms of the entries after `base`.
     terms: Vec<Term>,
 }
 
@@ -168,13 +172,13 @@ impl Replica {
 pub struct RaftSafety {
     shards: BTreeMap<ShardId, Shard>,
     replicas: BTreeMap<(NodeId, ShardId), Replica>,
-    /// Entries looked at, to see that the checker works.
+    /// The number of entries that were examined, which shows that the checker is doing something.
     pub checked: u64,
     /// Elections won.
     pub elections: u64,
 }
 
-/// What is compared of entries.
+/// Returns the hash by which entries are compared.
 pub fn entry_hash(kind: EntryKind, data: &[u8]) -> u64 {
     let mut hash = Hash64::default();
     hash.word(kind as u64);
@@ -188,10 +192,10 @@ impl RaftSafety {
         self.shards.get(&shard)?.expiries.get(&(index, term)).copied()
     }
 
-    /// Looks at a group's replica.
+    /// Checks a real `Raft` replica. `hash` is `None` if its state is lost.
     ///
     /// # Errors
-    /// The property that doesn't hold.
+    /// Returns the first property that is violated.
     pub fn observe_raft(
         &mut self,
         node: NodeId,
@@ -215,17 +219,18 @@ impl RaftSafety {
         self.observe(node, shard, &view)
     }
 
-    /// Looks at a replica.
+    /// Checks a replica against its previous observation, and against the shard's history.
     ///
     /// # Errors
-    /// The property that doesn't hold.
+    /// Returns the first property that is violated.
     pub fn observe(&mut self, node: NodeId, shard: ShardId, view: &View<'_>) -> Result<(), Violation> {
         let replica = self.replicas.entry((node, shard)).or_default();
         let fresh = replica.id != Some(view.replica);
         if fresh {
-            // It has started, or it is another one than was here before.
+            // The node has restarted, or this replica has replaced an earlier one.
             *replica = Replica { id: Some(view.replica), ..Replica::default() };
         }
+
         let history = self.shards.entry(shard).or_default();
         let (checked, elections) = (&mut self.checked, &mut self.elections);
         let mut look = Look { node, shard, view, replica, history, checked, elections };
@@ -241,6 +246,7 @@ impl RaftSafety {
         if !view.is_lost {
             look.membership()?;
         }
+
         let replica = look.replica;
         if replica.membership.0 != view.membership.0 || fresh {
             replica.membership = (view.membership.0, view.membership.1.clone());
@@ -252,7 +258,7 @@ impl RaftSafety {
         Ok(())
     }
 
-    /// A node's process is gone: what it keeps in memory may go back.
+    /// Forgets a node's replicas when its process ends, because their volatile state may regress.
     pub fn forget(&mut self, node: NodeId) {
         self.replicas.retain(|(of, _), _| *of != node);
     }
@@ -262,8 +268,8 @@ impl RaftSafety {
         self.shards.get(&shard)?.committed.get(&index).copied()
     }
 
-    /// The latest term of a shard that is known to have had a leader, and up to where entries had been committed
-    /// before the leader of `term` came.
+    /// Returns the latest term in which the shard is known to have had a leader, and the highest index that was
+    /// committed before the leader of `term` was elected.
     pub fn leadership(&self, shard: ShardId, term: Term) -> (Term, Index) {
         let leaders = self.shards.get(&shard).map(|shard| &shard.leaders);
         let latest = leaders.and_then(|leaders| leaders.last_key_value()).map_or(0, |(latest, _)| *latest);
@@ -272,7 +278,7 @@ impl RaftSafety {
         (latest, committed)
     }
 
-    /// The newest membership of a shard that is committed; `None` if it has never changed.
+    /// Returns a shard's newest committed membership, or `None` if it has never changed.
     pub fn members(&self, shard: ShardId) -> Option<&Membership> {
         self.shards.get(&shard)?.membership_at(Index::MAX)
     }
@@ -283,7 +289,7 @@ impl RaftSafety {
     }
 }
 
-/// One look at one replica.
+/// One observation of one replica. Its methods are the individual checks.
 struct Look<'a> {
     node: NodeId,
     shard: ShardId,
@@ -299,7 +305,7 @@ impl Look<'_> {
         Violation::new(property, format!("{} on {}: {detail}", self.shard, self.node))
     }
 
-    /// Whether the replica has led since the last look.
+    /// Whether the replica was the leader at the last observation, and still is in the same term.
     fn leads_on(&self) -> bool {
         self.replica.is_leader && self.view.is_leader && self.replica.term == self.view.term
     }
@@ -319,7 +325,7 @@ impl Look<'_> {
         Ok(())
     }
 
-    /// Log Matching, and Leader Append-Only.
+    /// Checks Log Matching and Leader Append-Only.
     fn log(&mut self, fresh: bool) -> Result<(), Violation> {
         let view = self.view;
         let base = view.first - 1;
@@ -330,6 +336,8 @@ impl Look<'_> {
         if unchanged {
             return Ok(());
         }
+
+        // Find the last index at which the log still agrees with the previous observation.
         let mut common = self.replica.last().min(view.last.index);
         while common > base && self.replica.term_at(common) != (view.term_at)(common) {
             common -= 1;
@@ -341,8 +349,12 @@ impl Look<'_> {
                 format!("the leader of term {} had entries to {end}, now its log ends at {last} and agrees to {common}", view.term),
             ));
         }
+
         self.replica.changes.retain(|index| *index <= common);
         self.new_entries(common.max(base))?;
+
+        // Update the remembered terms: drop the overwritten suffix, append the new entries, and drop the compacted
+        // prefix.
         let keep = common.saturating_sub(self.replica.base) as usize;
         self.replica.terms.truncate(keep);
         for index in self.replica.last().max(base) + 1..=view.last.index {
@@ -356,11 +368,14 @@ impl Look<'_> {
         self.replica.terms.drain(..gone as usize);
         self.replica.base = base;
         self.replica.changes.retain(|index| *index > base);
+
         let held = self.history.bases.entry(view.replica).or_default();
         *held = base.max(*held);
         Ok(())
     }
 
+    /// Records the entries after an index, and checks that each matches any entry seen before with the same term
+    /// and index.
     fn new_entries(&mut self, after: Index) -> Result<(), Violation> {
         let view = self.view;
         if after >= view.last.index {
@@ -404,7 +419,7 @@ impl Look<'_> {
         Ok(())
     }
 
-    /// State Machine Safety: one history of what is committed.
+    /// Checks State Machine Safety: all replicas agree on a single committed history.
     fn commit(&mut self, fresh: bool) -> Result<(), Violation> {
         let view = self.view;
         if view.commit > view.last.index {
@@ -442,12 +457,12 @@ impl Look<'_> {
                 self.later_leaders_have(index, term)?;
             }
         }
-        // The base is committed too: what lies before it was applied.
+        // The entry just before the log must be committed too, because everything up to it was applied.
         if base > known { self.base_is_committed(base) } else { Ok(()) }
     }
 
-    /// What a leader has committed since the last look, a majority holds: of each half of a membership that
-    /// was in force since then.
+    /// Checks that a majority holds what a leader has committed since the last observation. Any membership that was
+    /// in force since then counts.
     fn commit_has_a_quorum(&self) -> Result<(), Violation> {
         let (view, old) = (self.view, &*self.replica);
         if !self.leads_on() || view.commit <= old.commit {
@@ -468,7 +483,8 @@ impl Look<'_> {
         Err(self.broken("commit without a quorum", detail))
     }
 
-    /// The newest membership in the log is in force, or else the one that was at its base.
+    /// Checks that the membership in force is the newest one in the log, or the one at the log's base if the log
+    /// has none.
     fn membership(&self) -> Result<(), Violation> {
         let (since, is) = self.view.membership;
         let base = self.view.first - 1;
@@ -493,7 +509,7 @@ impl Look<'_> {
         Ok(())
     }
 
-    /// Leader Completeness, for a commit that becomes known when a later term has its leader already.
+    /// Checks Leader Completeness for a commit that becomes known only after a later term has elected its leader.
     fn later_leaders_have(&self, index: Index, term: Term) -> Result<(), Violation> {
         for (&later, &(leader, end, _)) in self.history.leaders.range(self.view.term + 1..) {
             if self.history.term_before(end, index) != Some(term) {
@@ -513,7 +529,7 @@ impl Look<'_> {
         let term = (self.view.term_at)(base);
         match self.history.committed.get(&base) {
             Some(known) if term == Some(known.term) => Ok(()),
-            // Where the shard was founded, or nothing at all: no leader has put anything there.
+            // Term 0 marks the bootstrap state or an empty replica. No leader has written an entry there.
             None if term == Some(0) => Ok(()),
             known => Err(self.broken(
                 "state machine safety",
@@ -522,14 +538,15 @@ impl Look<'_> {
         }
     }
 
-    /// Equal states at equal marks, of committed entries only.
+    /// Checks that only committed entries are applied, and that all replicas have the same state at the same entry.
     fn state(&mut self) -> Result<(), Violation> {
         let (mark, hash) = self.view.state;
-        // Term 0: the empty state that the shard was founded with, or that of a replica which holds nothing.
+        // Term 0 marks the empty bootstrap state, or a replica that holds nothing.
         if mark.index == self.replica.applied || mark.term == 0 {
             return Ok(());
         }
-        // A transferred state may be behind the commit index while its record is being written.
+        // An installed snapshot may be out of step with the replica's commit index while its WAL record is being
+        // written, so compare with the shard's history instead.
         let committed = self.history.committed.get(&mark.index).map(|committed| committed.term);
         if committed != Some(mark.term) {
             return Err(self.broken(
@@ -547,7 +564,7 @@ impl Look<'_> {
         Ok(())
     }
 
-    /// Election Safety and Leader Completeness.
+    /// Checks Election Safety and Leader Completeness.
     fn leader(&mut self) -> Result<(), Violation> {
         let view = self.view;
         if !view.is_leader {
@@ -561,7 +578,9 @@ impl Look<'_> {
         if !first_seen {
             return Ok(());
         }
+
         *self.elections += 1;
+        // By Log Matching, it is enough to check the newest entry that was committed in an earlier term.
         let earlier = |(_, committed): &(&Index, &Committed)| committed.seen_in < view.term;
         let newest = self.history.committed.iter().rev().find(earlier);
         let Some((&index, &committed)) = newest else {

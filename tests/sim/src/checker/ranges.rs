@@ -1,5 +1,7 @@
-//! Every key belongs to one shard: at the newest range version that any replica knows of each shard, no two ranges
-//! share a key. (That one *replica* of a shard answers at a time is the leases' and the elections' affair.)
+//! Checks that no key belongs to two shards. It takes each shard's range at the highest range epoch that any
+//! replica knows, and verifies that these ranges do not overlap.
+//!
+//! That only one *replica* of a shard serves at a time is covered by the checks of leases and elections.
 
 use crate::checker::Violation;
 use bytes::Bytes;
@@ -10,22 +12,23 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub struct Ranges {
     newest: BTreeMap<ShardId, (u64, KeyRange)>,
-    /// Where each of those begins, and whose it is. They share no key, so that another one meets its neighbours or
-    /// none.
+    /// The shards by the start of their newest range. These ranges are disjoint, so a new range only has to be
+    /// compared with its two neighbors.
     starts: BTreeMap<Bytes, ShardId>,
 }
 
 impl Ranges {
-    /// The shard owns no key any more.
+    /// Records that a shard is frozen for a merge, and no longer owns any key.
     pub fn on_frozen(&mut self, shard: ShardId) {
         self.starts.retain(|_, owner| *owner != shard);
         self.newest.insert(shard, (u64::MAX, KeyRange::all()));
     }
 
-    /// Looks at a replica's descriptor; a few comparisons unless it is news.
+    /// Checks a replica's descriptor. This takes only a few comparisons unless its range epoch is new.
     ///
     /// # Errors
-    /// A range that shares keys with another shard's, or differs from what this version of it was.
+    /// Returns a violation if the range overlaps another shard's, or differs from an earlier observation in the
+    /// same epoch.
     pub fn observe(&mut self, descriptor: &Descriptor) -> Result<(), Violation> {
         let (shard, version) = (descriptor.shard, descriptor.epoch.range);
         let range = &descriptor.range;

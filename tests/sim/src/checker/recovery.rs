@@ -1,8 +1,10 @@
-//! What was durable before a process ended is there in the next one: the replica itself, its term and vote, and its
-//! log, entry by entry up to where it said that it was durable. And what it had destroyed is gone for good.
+//! Checks crash recovery. Whatever was durable when a process ended must be present in the next one: the replica
+//! itself, its term and vote, and its log up to the index that it had reported as durable. A replica that was
+//! destroyed must not come back.
 //!
-//! Knows nothing of how anything is stored. Of a replica it remembers what it last said was durable; at the first look
-//! at the next process it compares. Not for damaged disks: what those lose, only a quorum brings back.
+//! The checker knows nothing about storage formats. It remembers what each replica last reported as durable, and
+//! compares that with its first observation in the next process. Nodes with corrupt disks are exempt, because only
+//! a quorum can restore what they lose.
 
 use crate::checker::Violation;
 use floe_raft::{Index, Mark, ReplicaId, Term};
@@ -11,19 +13,19 @@ use std::collections::BTreeMap;
 
 /// A replica after a step.
 pub struct View<'a> {
-    /// Which replica.
+    /// The replica's id.
     pub replica: ReplicaId,
-    /// Counts the processes of its node.
+    /// The incarnation of its node.
     pub incarnation: u64,
-    /// Term and vote, durable or not.
+    /// Its current term and vote, which may not be durable yet.
     pub ballot: (Term, Option<ReplicaId>),
-    /// Term and vote that are durable.
+    /// Its durable term and vote.
     pub durable_ballot: (Term, Option<ReplicaId>),
-    /// Up to where its log is durable.
+    /// The index up to which its log is durable.
     pub durable: Index,
-    /// First index of its log.
+    /// The first index of its log.
     pub first: Index,
-    /// Term of the entry at an index; also right before the first.
+    /// Returns the term of the entry at an index. It also works for the index just before `first`.
     pub term_at: &'a dyn Fn(Index) -> Option<Term>,
 }
 
@@ -44,10 +46,11 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Looks at a replica.
+    /// Checks a replica after a step.
     ///
     /// # Errors
-    /// What an earlier process had made durable, and this one lacks; or had destroyed, and this one has.
+    /// Returns a violation if it lacks something that an earlier process had made durable, or if an earlier process
+    /// had destroyed it.
     pub fn observe(&mut self, node: NodeId, shard: ShardId, view: &View<'_>) -> Result<(), Violation> {
         if self.destroyed.get(&(node, shard)).is_some_and(|last| *last >= view.replica) {
             let detail = format!("{} of {shard} was destroyed on {node}, and is back", view.replica);
@@ -68,7 +71,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// A node's process ends, which had destroyed its replicas of these shards.
+    /// Records which replicas a node's process has destroyed, when that process ends.
     pub fn end(&mut self, node: NodeId, incarnation: u64, has_destroyed: impl Fn(ShardId) -> bool) {
         let seen =
             self.replicas.iter().filter(|((of, _), kept)| *of == node && kept.incarnation == incarnation);
@@ -76,7 +79,8 @@ impl Recovery {
         self.destroyed.extend(gone.map(|(place, kept)| (*place, kept.replica)));
     }
 
-    /// Replicas that a node had made durable before this incarnation and that nobody has seen in it.
+    /// Returns the replicas that a node had made durable before this incarnation, but that have not been seen in
+    /// it.
     pub fn missing(&self, node: NodeId, incarnation: u64) -> impl Iterator<Item = (ShardId, ReplicaId)> {
         let of_node = self.replicas.iter().filter(move |((of, _), _)| *of == node);
         let was_durable = |kept: &Kept| kept.durable.index > FOUNDED_AT.index || kept.ballot.0 > 0;
@@ -84,7 +88,7 @@ impl Recovery {
         missing.map(|((_, shard), kept)| (*shard, kept.replica))
     }
 
-    /// Of a node nothing is demanded any more.
+    /// Drops all expectations of a node, for example because it has lost its directory.
     pub fn forget(&mut self, node: NodeId) {
         self.replicas.retain(|(of, _), _| *of != node);
         self.destroyed.retain(|(of, _), _| *of != node);
@@ -103,6 +107,7 @@ fn compare(node: NodeId, shard: ShardId, old: &Kept, view: &View<'_>) -> Result<
     }
     let Mark { term, index } = old.durable;
     let is = (view.term_at)(index);
+    // An entry before the start of the log is covered by a snapshot.
     if index >= view.first && is != Some(term) {
         return lost(format!("{}: at that index is {is:?}, the log begins at {}", old.durable, view.first));
     }
@@ -120,7 +125,8 @@ mod tests {
         ReplicaId::new(number).expect("not 0")
     }
 
-    /// A replica in this process with this ballot and a log of entries of these terms, all durable.
+    /// Observes a replica in this incarnation, with this term and vote and a durable log of entries with these
+    /// terms.
     fn see(recovery: &mut Recovery, incarnation: u64, ballot: (Term, u64), log: &[Term]) -> bool {
         let ballot = (ballot.0, ReplicaId::new(ballot.1));
         let term_at = |index: Index| match index {

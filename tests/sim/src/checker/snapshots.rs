@@ -1,8 +1,8 @@
-//! All rows that a scan finds in one shard stood at one moment of its log, however many pages it took.
+//! Checks that a scan sees each shard at a single log index, however many pages it takes.
 //!
-//! That every single row could be read at that time is the linearizability checker's to say. Two rows of one page can
-//! each be right by themselves and yet never have stood together: this looks for one index in the shard's committed
-//! history at which all of them did, and all keys without a row were absent.
+//! The linearizability checker verifies each row separately. But two rows can each be valid on their own, and yet
+//! never have existed at the same time. This checker therefore searches the shard's committed history for one index
+//! at which all returned rows existed, and all other keys in the range were absent.
 
 use crate::checker::Violation;
 use crate::checker::durability::{Changes, value_at};
@@ -21,18 +21,19 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// A scan of a shard has ended, or gave up, after it saw this.
+    /// Records what a scan saw of a shard before it finished or gave up.
     pub fn saw(&mut self, shard: ShardId, seen: Seen) {
         self.scans.push((shard, seen));
     }
 
-    /// Compares the scans of a shard with what its committed history did to each key.
+    /// Compares the scans of a shard with the committed changes of each key.
     ///
     /// # Errors
-    /// A scan whose rows never stood together.
+    /// Returns a violation if the rows of a scan never existed at the same time.
     pub fn judge(&self, shard: ShardId, changes: &Changes) -> Result<(), Violation> {
         for (_, seen) in self.scans.iter().filter(|(of, _)| *of == shard) {
             let of_key = |key: &u32| changes.get(key).into_iter().flatten().map(|(index, _)| *index);
+            // The rows change only at these indexes, so no others need to be tried.
             let mut moments: Vec<Index> = seen.keys().flat_map(of_key).collect();
             moments.push(FOUNDED_AT.index);
             let stood = |at: Index| seen.iter().all(|(key, row)| value_at(changes, *key, at) == *row);

@@ -1,11 +1,13 @@
-//! A counter holds what all additions to it made, each once and in the order of its shard's log.
+//! Checks the counters of `counter.rs`. Each must reflect all of its additions exactly once, in the order of its
+//! shard's log.
 
 use crate::checker::Violation;
 use crate::checker::durability::Changes;
 use floe_raft::Index;
 use std::collections::BTreeSet;
 
-/// What an addition makes of a total. In another order, or done twice, additions make something else.
+/// Applies an addition to a total. The operation is neither commutative nor idempotent, so reordered or repeated
+/// additions give a different result.
 pub fn added(total: u64, number: u64) -> u64 {
     total.wrapping_mul(3).wrapping_add(number)
 }
@@ -13,20 +15,20 @@ pub fn added(total: u64, number: u64) -> u64 {
 /// The checker.
 #[derive(Debug, Default)]
 pub struct Totals {
-    /// Key, the index of its last addition, and the total.
+    /// The observations, each with the key, the index of its last addition, and the total.
     seen: BTreeSet<(u32, Index, u64)>,
 }
 
 impl Totals {
-    /// Somebody read a counter that was last added to at this index.
+    /// Records a read of a counter whose last addition was at this index.
     pub fn saw(&mut self, key: u32, version: Index, total: u64) {
         self.seen.insert((key, version, total));
     }
 
-    /// Compares what was read with what the committed history added to each key.
+    /// Compares the observed totals with the committed additions to each key.
     ///
     /// # Errors
-    /// A total that is another one.
+    /// Returns a violation if a total differs.
     pub fn judge(&self, changes: &Changes) -> Result<(), Violation> {
         for &(key, version, total) in &self.seen {
             let until = |(index, _): &&(Index, Option<u64>)| *index <= version;

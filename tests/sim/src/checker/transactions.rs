@@ -1,14 +1,20 @@
-//! Transactions, batches, snapshots and plain calls on the same keys are strictly serializable together.
+//! Checks that transactions, batches, snapshots and plain calls on the same keys are strictly serializable
+//! together.
 //!
-//! The checker keeps the *committed state*, and knows nothing of locks. Each write puts a value with its number into
-//! its primary's shard. All of the write counts from the moment at which any machine applies such a value first.
+//! The checker knows nothing about locks. It maintains the *committed state*, and keeps every earlier one. A
+//! *moment* is an index into that sequence. Each write puts a value that contains the write's number into its
+//! primary's shard. The whole write takes effect in the committed state when any state machine first applies one of
+//! its values. The properties are:
 //!
-//! - What a write has read, or requires, holds just before that moment.
-//! - All that one call has read equals the committed state at one moment within the call, even if it aborts.
-//! - No write is applied twice, or after its caller was told that it surely isn't.
+//! - A write's reads and conditions hold in the state just before it takes effect.
+//! - All reads of one call match the committed state at a single moment during the call, even if the call aborts
+//!   (opacity).
+//! - No write is applied twice, or after its caller was told that it is guaranteed not to be applied.
 //!
-//! A recovery may undo any earlier write, or a part of it. So at a loss each key gets a *blank*, which stands for one
-//! unknown older value, or for none. The first read that can only have seen the blank fills it in. All rules hold on.
+//! A recovery may undo any earlier write, or a part of it. When a majority is lost, each key is therefore set to a
+//! *blank*, which stands for one unknown older value or for no value. The first read that can only have seen the
+//! blank determines it, and all properties continue to apply. For example, if a key is read as the value of write 7
+//! after the loss, then a later read that finds write 9 from before the loss is a violation.
 
 use super::Violation;
 use bytes::Bytes;
@@ -19,7 +25,7 @@ use floe_shard::transaction::Change;
 use std::collections::BTreeMap;
 
 const MARK: &str = "written by ";
-/// A blank begins with this. The moment at which it was made follows.
+/// The prefix of a blank. It is followed by the moment at which the blank was created.
 const BLANK: &str = "unknown since ";
 
 /// Keys and values.
@@ -36,7 +42,7 @@ pub fn writer_of(value: &[u8]) -> Option<usize> {
 struct Write {
     reads: Reads,
     changes: Vec<Change>,
-    /// Where each of its puts was applied.
+    /// The version at which each of its puts was applied.
     applied: BTreeMap<Bytes, Index>,
     is_refused: bool,
 }
@@ -45,9 +51,9 @@ struct Write {
 pub struct CommittedState {
     states: Vec<Rows>,
     writes: Vec<Write>,
-    /// So many writes were begun before a loss.
+    /// The number of writes that were begun before the latest loss.
     writes_in_doubt: usize,
-    /// The first promise that was broken.
+    /// The first violation.
     pub violation: Option<Violation>,
 }
 
@@ -72,14 +78,16 @@ fn is_blank(value: &Bytes) -> bool {
 }
 
 impl CommittedState {
-    /// A majority is lost, and no call is under way. `keys` are all that are ever written.
+    /// Records the loss of a majority. No call may be in flight, and `keys` must include every key that is ever
+    /// written.
     pub fn on_loss(&mut self, keys: impl Iterator<Item = Bytes>) {
         let blank = blank(self.states.len());
         self.states.push(keys.map(|key| (key, blank.clone())).collect());
         self.writes_in_doubt = self.writes.len();
     }
 
-    /// The blanks of a state that `reads` cover, each with its key and with what was read, if that is old enough.
+    /// Returns the blanks of a state that `reads` could fill in, as the key, the blank and the value that was read.
+    /// A value that was written after the loss cannot fill a blank.
     fn guesses(&self, state: &Rows, reads: &Reads) -> Vec<(Bytes, Bytes, Option<Bytes>)> {
         let guess = |(key, blank): (&Bytes, &Bytes)| {
             let read = reads.iter().find(|(range, _)| range.contains(key))?.1.get(key);
@@ -89,7 +97,8 @@ impl CommittedState {
         state.iter().filter(|(_, value)| is_blank(value)).filter_map(guess).collect()
     }
 
-    /// Whether all this can have been read in one state from the moment `since` on. Fills in what that shows.
+    /// Whether all of `reads` can have come from a single state at or after the moment `since`. Fills in the blanks
+    /// that this determines.
     fn explain(&mut self, since: usize, reads: &Reads) -> bool {
         let fill = |state: &mut Rows, (key, blank, read): &(Bytes, Bytes, Option<Bytes>)| {
             if state.get(key) == Some(blank) {
@@ -97,14 +106,19 @@ impl CommittedState {
                 state.extend(read.clone().map(|value| (key.clone(), value)));
             }
         };
+
         if self.states[since..].iter().rev().any(|state| agrees(state, reads)) {
             return true;
         }
+
+        // No state matches as it is. Find those that match once their blanks are filled in.
         let fitting = self.states[since..].iter().filter_map(|state| {
             let (guesses, mut state) = (self.guesses(state, reads), state.clone());
             guesses.iter().for_each(|guess| fill(&mut state, guess));
             agrees(&state, reads).then_some(guesses)
         });
+
+        // The read may have seen any of these states, so keep only the guesses that all of them share.
         let sure = fitting.reduce(|sure, other| sure.into_iter().filter(|it| other.contains(it)).collect());
         for guess in sure.iter().flatten() {
             self.states.iter_mut().for_each(|state| fill(state, guess));
@@ -112,7 +126,7 @@ impl CommittedState {
         sure.is_some()
     }
 
-    /// How many writes have committed.
+    /// Returns the current moment, which advances with each committed write.
     pub fn moment(&self) -> usize {
         self.states.len() - 1
     }
@@ -122,7 +136,7 @@ impl CommittedState {
         self.states[self.moment()].get(key).filter(|value| !is_blank(value)).cloned()
     }
 
-    /// A write is about to be sent. Its puts get their value here. Returns its number.
+    /// Registers a write that is about to be sent, and sets the values of its puts. Returns its number.
     pub fn begin(&mut self, reads: Reads, changes: &mut [Change]) -> usize {
         let number = self.writes.len();
         for change in &mut *changes {
@@ -134,7 +148,7 @@ impl CommittedState {
         number
     }
 
-    /// A machine has applied a put of this write.
+    /// Records that a state machine has applied one put of this write.
     pub fn on_applied(&mut self, writer: usize, key: Bytes, index: Index) {
         if writer < self.writes_in_doubt {
             return;
@@ -142,6 +156,8 @@ impl CommittedState {
         let is_first = self.writes[writer].applied.is_empty();
         let is_serial = is_first && self.explain(self.moment(), &self.writes[writer].reads.clone());
         let (mut state, write) = (self.states[self.moment()].clone(), &mut self.writes[writer]);
+        // Every replica reports each put, but always with the same version. Only the first report commits the
+        // write.
         let broken = match *write.applied.entry(key).or_insert(index) {
             other if other != index => Some("applied twice"),
             _ if !is_first => return,
@@ -152,6 +168,7 @@ impl CommittedState {
             self.violation
                 .get_or_insert(Violation::new(property, format!("{write:?} at {index}, in {state:?}")));
         }
+
         for change in write.changes.iter().cloned() {
             match change {
                 Change::Put(key, value) => drop(state.insert(key.to_bytes(), value.to_bytes())),
@@ -170,7 +187,7 @@ impl CommittedState {
         self.states.push(state);
     }
 
-    /// A write's caller has learned for sure whether it is done.
+    /// Records that a write's caller has learned for certain whether it was applied.
     pub fn on_outcome(&mut self, writer: usize, is_done: bool) {
         let write = &mut self.writes[writer];
         write.is_refused = !is_done;
@@ -180,7 +197,7 @@ impl CommittedState {
         }
     }
 
-    /// A call that began at the moment `since` has read all this.
+    /// Checks all reads of a call that began at the moment `since`.
     pub fn on_read(&mut self, property: &'static str, since: usize, reads: &Reads) {
         if !self.explain(since, reads) {
             let (now, last) = (self.moment(), self.states.last());
@@ -190,7 +207,7 @@ impl CommittedState {
         }
     }
 
-    /// A call that began at the moment `since` was told that this doesn't hold.
+    /// Checks that a condition that was reported as failed was false at some moment from `since` on.
     pub fn on_condition_failed(&mut self, since: usize, condition: &Reads) {
         if self.states[since..].iter().all(|state| agrees(state, condition)) {
             self.violation
@@ -203,8 +220,9 @@ impl CommittedState {
 mod tests {
     use super::*;
 
-    /// One write on two keys commits before a loss, and another one is begun after it. Each read names the writers that
-    /// it finds. The second write commits before the read with the number `commits_at`.
+    /// Whether the checker accepts these reads. One write on two keys commits before a loss, and a second one is
+    /// begun after it. Each read lists the writers that it finds. The second write commits just before the read
+    /// with the index `commits_at`.
     fn passes(reads: &[[Option<usize>; 2]], commits_at: usize) -> bool {
         let (mut checker, keys) = (CommittedState::default(), ["a", "b"]);
         let mut changes = keys.map(|key| Change::Put(key.into(), "".into()));

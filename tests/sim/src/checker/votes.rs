@@ -1,8 +1,9 @@
-//! Votes: a replica gives one per term, and whoever leads a term was elected by a majority of the voters, in each half
-//! of a joint membership (paper §5.2, §6).
+//! Checks that a replica votes at most once per term, and that each leader was elected by a majority of the voters,
+//! in both halves of a joint membership (§5.2 and §6 of the Raft paper).
 //!
-//! Fed with what every replica is after each of its steps. A vote that a replica gave in the very step in which it
-//! moved on to a later term can't be seen; such a voter counts for everybody in the terms between.
+//! The checker sees each replica only after a step. It therefore misses a vote that a replica casts in the same
+//! step in which it moves on to a later term. Such a voter counts as having voted for any candidate in the terms
+//! that it passed.
 
 use crate::checker::Violation;
 use crate::checker::raft_safety::is_quorum;
@@ -10,18 +11,18 @@ use floe_raft::{Membership, ReplicaId, Term};
 use floe_shard::ShardId;
 use std::collections::BTreeMap;
 
-/// What a replica is after a step.
+/// A replica's election state after a step.
 #[derive(Clone, Copy, Debug)]
 pub struct Ballot<'a> {
-    /// Which replica.
+    /// The replica's id.
     pub replica: ReplicaId,
-    /// Counts the processes of its node: what isn't durable may change between two.
+    /// The incarnation of its node. State that is not durable may change between two incarnations.
     pub incarnation: u64,
     /// Its term.
     pub term: Term,
     /// Its vote in that term.
     pub vote: Option<ReplicaId>,
-    /// The membership by which it leads, if it does.
+    /// Its membership, if it is the leader.
     pub leads: Option<&'a Membership>,
 }
 
@@ -36,9 +37,9 @@ struct Seen {
 struct Shard {
     seen: BTreeMap<ReplicaId, Seen>,
     votes: BTreeMap<(Term, ReplicaId), ReplicaId>,
-    /// Terms that a replica left or passed without being seen to vote: from, to before.
+    /// The half-open ranges of terms that each replica passed without being seen to vote.
     unseen: BTreeMap<ReplicaId, Vec<(Term, Term)>>,
-    /// Terms whose leader was judged.
+    /// The terms whose election has been checked, with their leaders.
     judged: BTreeMap<Term, ReplicaId>,
 }
 
@@ -49,17 +50,17 @@ pub struct Votes {
 }
 
 impl Votes {
-    /// Looks at a replica.
+    /// Checks a replica after a step.
     ///
     /// # Errors
-    /// A second vote in a term, or a leader without enough of them.
+    /// Returns a violation for a second vote in one term, or for a leader without a quorum of votes.
     pub fn observe(&mut self, shard: ShardId, ballot: Ballot<'_>) -> Result<(), Violation> {
         let of = self.shards.entry(shard).or_default();
         let Ballot { replica, incarnation, term, vote, leads } = ballot;
         let new = Seen { incarnation, term, vote };
         let old = of.seen.insert(replica, new);
         if old == Some(new) && (leads.is_none() || of.judged.contains_key(&term)) {
-            return Ok(()); // as it nearly always is
+            return Ok(()); // Nothing has changed, which is the common case.
         }
         if let Some(old) = old.filter(|old| old.term == term && old.incarnation == incarnation)
             && old.vote.is_some()
@@ -69,6 +70,7 @@ impl Votes {
                 format!("{shard}: {replica} voted for {:?}, then for {vote:?} in term {term}", old.vote);
             return Err(Violation::new("one vote", detail));
         }
+
         let left = old.map_or((0, None), |old| (old.term, old.vote));
         if term > left.0 {
             let from = left.0 + u64::from(left.1.is_some());
@@ -119,7 +121,7 @@ mod tests {
         ReplicaId::new(number).expect("not 0")
     }
 
-    /// Replica, incarnation, term, vote.
+    /// Observes a ballot, given as the replica, its incarnation, its term and its vote.
     fn see(
         votes: &mut Votes,
         (replica, incarnation, term, vote): (u64, u64, Term, u64),

@@ -1,12 +1,12 @@
-//! The keys that clients use, and where they lie among the shards. Ranges are drawn as people write them: from a key,
-//! from behind one, from between two, from a shard's boundary, from nowhere.
+//! The clients' keys, and their mapping to shards. Range bounds are drawn to cover the edge cases: exactly at a
+//! key, just after one, between two keys, at a shard boundary, or unbounded.
 
 use bytes::Bytes;
 use floe_checker::random::Random;
 use floe_shard::{Descriptor, KeyRange, ShardId, ShardMap};
 use std::ops::Range;
 
-/// Keys in order, each with the shard that had it at first; known by their number from 0.
+/// The keys in order, each with its initial shard. A key is identified by its index.
 #[derive(Debug)]
 pub(super) struct Keys {
     founded: ShardMap,
@@ -15,7 +15,8 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// So many, spread evenly. In every second shard the first one is the very key that its range begins with.
+    /// Spreads `count` keys evenly over the key space. In every second shard, the first key is the start of its
+    /// range.
     pub(super) fn spread(count: u32, shards: &[Descriptor]) -> Self {
         let map = ShardMap::new(shards.to_vec());
         let mut keys: Vec<(Bytes, ShardId)> = Vec::new();
@@ -47,12 +48,13 @@ impl Keys {
         self.map.locate(&self.keys[key as usize].0).expect("the shards cover every key")
     }
 
-    /// The clients hear of splits.
+    /// Updates the routing table after splits or merges.
     pub(super) fn remap(&mut self, shards: &[Descriptor]) {
         self.map = ShardMap::new(shards.to_vec());
     }
 
-    /// The shard that this one was split from at first, or itself. Checkers know a shard's family by it.
+    /// Returns the initial shard that this one descends from, or the shard itself. The checkers identify a family
+    /// by it.
     pub(super) fn founder_of(&self, shard: &Descriptor) -> ShardId {
         self.founded.locate(&shard.range.start).expect("the shards cover every key").shard
     }
@@ -71,12 +73,12 @@ impl Keys {
         from as u32..(from + self.keys[from..].iter().take_while(is_in).count()) as u32
     }
 
-    /// A range's bound that lies before key `at` and behind the one before it.
+    /// Draws a range bound that separates the key `at` from the previous key.
     pub(super) fn bound(&self, random: &mut Random, at: u32) -> Bytes {
         let at = at as usize;
         let next = self.keys.get(at).map(|(name, _)| name);
         let behind = self.keys[..at].last().map(|(before, _)| successor(before));
-        // No two keys begin with the same two bytes.
+        // No two keys share their first two bytes, so this prefix sorts after the previous key.
         let bounds = [next.cloned(), next.map(|name| name.slice(..2)), behind];
         let bounds: Vec<Bytes> = bounds.into_iter().flatten().collect();
         random.pick(&bounds).clone()

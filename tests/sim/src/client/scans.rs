@@ -1,8 +1,10 @@
-//! Scans of a few keys, forwards and in reverse, over one shard or several, some of them in many pages: between two of
-//! them others write. What is asked for is what `Client::scan` would ask for: what is left of the whole range, of the
-//! shard that has its beginning. All pages of a shard must be of the state that the first was read from, which is
-//! checked twice over: each row as a read that was done when the first page was ([`floe_checker`]), and all of them
-//! together as a view ([`crate::checker::snapshots`]).
+//! Scans over a few keys, forward or in reverse, in one shard or several. Some take many pages, and other clients
+//! write in between.
+//!
+//! The requests are those that `Client::scan` would send: the remainder of the whole range goes to the shard that
+//! owns its beginning. All pages of one shard must come from the same state as the first. That is checked in two
+//! ways. Each row counts as a read at the time of the first page ([`floe_checker`]), and all rows together must
+//! form one consistent view ([`crate::checker::snapshots`]).
 
 use super::keys::successor;
 use super::{Call, ClientId, Clients, Doing, Pending};
@@ -21,13 +23,13 @@ pub(super) struct Page {
     shard: Descriptor,
     /// What is left of the scan's range.
     range: KeyRange,
-    /// Rows that are left; 0 = all.
+    /// The remaining row limit, or 0 for no limit.
     limit: u32,
-    /// Of keys and values.
+    /// The limit on the bytes of keys and values in one page.
     bytes_max: u32,
     reverse: bool,
     consistency: Consistency,
-    /// The view that earlier pages were read from, and between when and when it was taken.
+    /// The view that earlier pages were read from, and the interval in which it was taken.
     earlier: Option<(ViewId, Nanos, Nanos)>,
 }
 
@@ -35,7 +37,7 @@ impl Clients {
     pub(super) fn scan(&mut self, now: Nanos, client: ClientId, key: u32) -> Call {
         let to = (key + self.random.below(7) as u32).min(self.keys.len());
         let [start, end] = [key, to].map(|at| self.keys.bound(&mut self.random, at));
-        // One from nowhere, or to nowhere, ends by its limit.
+        // A scan with an unbounded end always gets a row limit.
         let is_open = [10, 10].map(|percent| self.random.percent(percent));
         let start = if is_open[0] { Bytes::new() } else { start };
         let end = if is_open[1] { Bytes::new() } else { end.max(successor(&start)) };
@@ -59,8 +61,8 @@ impl Clients {
         self.page(now, client, page)
     }
 
-    /// Goes on with a scan; one that isn't read to its end is let go by a page of nothing, as `Pages` does when
-    /// dropped.
+    /// Requests the next page of a scan. Occasionally abandons the scan instead, and releases its view by
+    /// requesting an empty range, as `Pages` does when it is dropped.
     pub(super) fn go_on(&mut self, now: Nanos, client: ClientId, mut page: Page) -> Call {
         if page.earlier.is_some() && self.random.percent(5) {
             let nowhere = Bytes::from_static(b"\0");
@@ -84,7 +86,8 @@ impl Clients {
         self.call(now, client, self.keys.founder_of(shard), Doing::Scan(page), request)
     }
 
-    /// All pages of a shard are as of some moment of its first one.
+    /// Checks a page and prepares the next one. All pages of a shard count as read at some moment during the first
+    /// request.
     #[allow(clippy::too_many_arguments)]
     pub(super) fn end_page(
         &mut self,
@@ -102,7 +105,7 @@ impl Clients {
         if let Some((_, called, answered)) = page.earlier {
             (pending.called, taken_by) = (called, answered);
         }
-        // Beyond the last row of a page after which something follows, nothing is known.
+        // If more rows follow, the page says nothing about the keys beyond its last row.
         let mut known = self.keys.within(&page.shard, &page.range);
         match found.last() {
             _ if *rest == Rest::Nothing => {}
@@ -124,7 +127,8 @@ impl Clients {
         Ok(())
     }
 
-    /// The keys of a page's rows, which must be what was asked for, in that order, and no more.
+    /// Returns the keys of a page's rows, and checks that they are in the requested range and order, and within the
+    /// limits.
     fn keys_of(&self, page: &Page, rows: &[Row]) -> Result<Vec<u32>, Violation> {
         let within: Range<u32> = self.keys.within(&page.shard, &page.range);
         let key = |row: &Row| within.clone().find(|key| self.keys.name(*key) == row.key);
@@ -139,7 +143,7 @@ impl Clients {
         })
     }
 
-    /// What the client asks for next; `None` = that was all.
+    /// Returns the next page to request, or `None` if the scan is complete.
     fn next_page(&self, page: &Page, rows: &[Row], rest: &Rest, taken: (Nanos, Nanos)) -> Option<Page> {
         let mut next = page.clone();
         if page.limit > 0 {

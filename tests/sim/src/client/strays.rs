@@ -1,5 +1,8 @@
-//! Requests as with an outdated map: to a shard whose range doesn't have the key, or by an epoch that isn't its
-//! range's. Whoever leads the shard must refuse them by name, with its descriptor, and none may ever have an effect.
+//! Deliberately misrouted requests, as from a client with an outdated routing table. They go to a shard that does
+//! not own the key, or carry a wrong range epoch. The shard's leader must reject them with that reason and its
+//! descriptor, and they must never take effect.
+//!
+//! This module also checks and counts the rejections of all other requests.
 
 use super::keys::successor;
 use super::writes::{Effect, Write};
@@ -14,7 +17,7 @@ use floe_raft::Nanos;
 use floe_shard::{Consistency, KeyRange, Query, Refusal};
 
 impl Clients {
-    /// A read or a write of a shard whose range doesn't have the key, or by an epoch that isn't its range's.
+    /// Begins a read or a write that goes to the wrong shard or has a wrong range epoch.
     pub(super) fn stray(&mut self, now: Nanos, client: ClientId, key: u32) -> Call {
         let at = self.random.below(u64::from(self.keys.len())) as u32;
         let shard = self.shard_of(at);
@@ -38,7 +41,7 @@ impl Clients {
         self.call(now, client, shard, doing, Op::Write { shard, command })
     }
 
-    /// A range of which a part lies in this key's shard, and a part in the one before or after it.
+    /// Returns a range that lies partly in this key's shard and partly in a neighboring one.
     fn range_across(&self, key: u32) -> KeyRange {
         let KeyRange { start, end } = &self.keys.route(key).range;
         match end.is_empty() {
@@ -47,7 +50,8 @@ impl Clients {
         }
     }
 
-    /// A request to the wrong place must be told of the right one; where it didn't get there, it's refused otherwise.
+    /// Completes a misrouted request. It is rejected as misrouted if it reached the leader, and otherwise for
+    /// another reason.
     pub(super) fn end_stray(
         &mut self,
         pending: &Pending,
@@ -71,6 +75,7 @@ impl Clients {
         }
     }
 
+    /// Counts rejections and unknown outcomes, and checks that a rejection is plausible for its request.
     pub(super) fn expected_refusal(
         &mut self,
         pending: &Pending,
@@ -97,7 +102,7 @@ impl Clients {
                     Doing::Get { .. } | Doing::Scan(_) | Doing::Stray { command: None }
                 );
                 self.counts.unknown += u64::from(!reads);
-                // An election, or a flush that frees memory or log space, may take a tenth of a second.
+                // An election, or a flush that frees memory or WAL space, may outlast a timeout of 100 ms.
                 let is_hasty = pending.patience_ns < SEC;
                 let transfers = matches!(pending.doing, Doing::Transfer);
                 self.counts.unknown_in_time += u64::from(!reads && !transfers && !is_hasty);
@@ -107,7 +112,7 @@ impl Clients {
                 self.counts.busy += u64::from(matches!(refusal, Refusal::Busy(_)));
                 self.counts.disk_full +=
                     u64::from(refusal == &Refusal::Busy(floe_shard::BusyReason::DiskFull));
-                // Members that others have changed meanwhile may be what they were to become.
+                // A membership change can be invalid because a concurrent one has already had the same effect.
                 let odd = match refusal {
                     Refusal::BadCommand { .. } => !matches!(pending.doing, Doing::Members),
                     refusal => matches!(refusal, Refusal::NoSuchShard { .. }) && !self.meet_splits,
@@ -125,7 +130,7 @@ impl Clients {
     }
 }
 
-/// Says that another shard, or another epoch, is to be asked.
+/// Whether a rejection tells the client to use another shard or another range epoch.
 fn reroutes(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::OutOfRange { .. } | Refusal::WrongEpoch { .. })
 }

@@ -1,5 +1,6 @@
-//! Writes: one key, or batches with several conditions and effects, some of which delete a range or name a key twice.
-//! Who doesn't learn the outcome may try again by another write: both may come to be.
+//! The clients' writes. They are single-key writes, or batches with several conditions and effects, some of which
+//! delete a range or name a key twice. A client that does not learn the outcome may retry with a new write, and
+//! then both may be applied.
 
 use super::keys::successor;
 use super::{Call, ClientId, Clients, Doing, Pending, SLACK_NS, odd};
@@ -13,7 +14,7 @@ use floe_raft::Nanos;
 use floe_shard::{Descriptor, KeyRange, Versioned, WriteBatch};
 use std::collections::BTreeMap;
 
-/// What a client wants of a shard.
+/// A write to one shard, before it is encoded.
 #[derive(Clone, Debug)]
 pub(super) struct Write {
     pub(super) shard: Descriptor,
@@ -21,8 +22,10 @@ pub(super) struct Write {
     pub(super) effects: Vec<Effect>,
 }
 
-/// What is put gets its value when it is sent: who tries again takes another one, too. Conditions may be on versions,
-/// and of two writes of one value the checker couldn't tell which of them a condition was on.
+/// One effect of a write.
+///
+/// A put gets its value only when it is sent, so a retry writes a different value. Conditions may compare versions,
+/// and if two writes had the same value, the checker could not tell which one a condition referred to.
 #[derive(Clone, Debug)]
 pub(super) enum Effect {
     Put(u32),
@@ -30,7 +33,7 @@ pub(super) enum Effect {
     DeleteRange(KeyRange),
 }
 
-/// A value that was written, by its number.
+/// What is known about a written value. Values are identified by a unique number.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Value {
     pub(super) key: u32,
@@ -39,7 +42,7 @@ pub(super) struct Value {
 }
 
 impl Clients {
-    /// A write of one key, and maybe of others of its shard.
+    /// Begins a write of one key, and possibly of others in the same shard.
     pub(super) fn write(&mut self, now: Nanos, client: ClientId, key: u32, is_conditional: bool) -> Call {
         if self.load.counts {
             return self.put(now, client, key);
@@ -63,7 +66,7 @@ impl Clients {
         self.send(now, client, write)
     }
 
-    /// Any key of a shard.
+    /// Draws a key of a shard.
     fn neighbour(&mut self, shard: &Descriptor) -> u32 {
         let keys = self.keys.within(shard, &KeyRange::all());
         self.random.between(u64::from(keys.start), u64::from(keys.end) - 1) as u32
@@ -78,7 +81,7 @@ impl Clients {
         }
     }
 
-    /// A range within a key's shard that begins about there, and has the key and a few others, or none.
+    /// Draws a range within a key's shard that begins near the key, and covers up to a few keys.
     fn range_from(&mut self, key: u32) -> KeyRange {
         let to = (key + self.random.below(4) as u32).min(self.keys.len());
         let [start, end] = [key, to].map(|at| self.keys.bound(&mut self.random, at));
@@ -90,7 +93,7 @@ impl Clients {
         KeyRange { start, end }
     }
 
-    /// That a key is as the client last saw it.
+    /// Returns the condition that a key is still as the client last saw it.
     fn as_seen(&mut self, client: ClientId, key: u32) -> Condition {
         let seen = self.clients.get(&client).and_then(|client| client.seen.get(&key).copied().flatten());
         let by_value = self.random.percent(30);
@@ -105,7 +108,8 @@ impl Clients {
         self.call(now, client, founder, doing, Op::Write { shard, command })
     }
 
-    /// A write as it is sent, the number by which the checker knows it, and what it means.
+    /// Encodes a write and registers it with the checker. Returns the command, the checker's id for it, and its
+    /// meaning.
     pub(super) fn command(
         &mut self,
         write: &Write,
@@ -121,12 +125,13 @@ impl Clients {
                 (None, _) => batch.if_absent(name),
             };
         }
+
         let mut changes = BTreeMap::new();
         let first_value = self.value_next + 1;
         let puts = write.effects.iter().filter(|effect| matches!(effect, Effect::Put(_))).count();
         if self.meet_splits && puts == 0 {
-            // The checker knows a rerouted copy by its bytes, so no two commands may look alike. The first effect
-            // undoes this.
+            // The checker identifies a rerouted copy by its bytes, so every command must be unique. Add a put with
+            // a unique value, which the first effect then deletes.
             let key = match &write.effects[0] {
                 Effect::Put(key) | Effect::Delete(key) => self.keys.name(*key),
                 Effect::DeleteRange(range) => range.start.clone(),
@@ -150,19 +155,22 @@ impl Clients {
                 }
             }
         }
+
         let command = match &write.effects[..] {
             [Effect::Put(key)] if self.load.counts => {
                 counter::addition(range_epoch, self.value_next, &self.keys.name(*key))
             }
             _ => floe_shard::encode(&batch, range_epoch).expect("far below every limit"),
         };
+
         let intent = Intent { conditions: write.conditions.clone(), changes, is_at_home };
         let number = self.durability.sent(self.keys.founder_of(&write.shard), &command, intent.clone());
         self.values.range_mut(first_value..).for_each(|(_, value)| value.command = number);
         (command, number, intent)
     }
 
-    /// A number that no write has used; all values of a command together are as long as one may be.
+    /// Allocates a unique value. Its length is limited so that all values of a command together stay near
+    /// `value_bytes_max`.
     fn next_value(&mut self, key: u32, puts: u64) -> u64 {
         self.value_next += 1;
         let number = self.value_next;
@@ -171,14 +179,15 @@ impl Clients {
         number
     }
 
-    /// The bytes of a value: its number, and a tail that can be checked.
+    /// Returns the bytes of a value: its number, followed by padding that can be verified.
     pub(super) fn value_bytes(&self, value: u64) -> Bytes {
         let mut bytes = value.to_le_bytes().to_vec();
         bytes.resize(self.values[&value].len, value as u8);
         bytes.into()
     }
 
-    /// Checks the reply to an addition that asked for one as a read of what it wrote. Returns the answer without it.
+    /// Checks the total in the reply to a counter addition, by treating it as a read of that write. Returns a plain
+    /// acknowledgement in its place.
     pub(crate) fn take_sum(
         &mut self,
         client: ClientId,

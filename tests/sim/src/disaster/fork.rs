@@ -1,5 +1,6 @@
-//! Two of five voters survive with logs that have forked. A leader that was cut off has the longer one. The other
-//! survivor has the newer one, with a write that was acknowledged.
+//! Arranges for two of five voters to survive with divergent logs. A leader that was isolated has the longer log.
+//! The other survivor has the more up-to-date one, which holds an acknowledged write. A recovery must choose the
+//! second.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use crate::cluster::{Cluster, Traffic, index};
 use crate::disk::Crash;
 
 impl Cluster {
-    /// Forks the log of some shard, if that has a leader, and makes two of its replicas' nodes the survivors.
+    /// Makes the logs of a random shard diverge, if it has a leader, and chooses two of its nodes as the survivors.
     pub(super) fn maybe_fork_log(&mut self) -> Result<(), Violation> {
         self.traffic = Traffic::None;
         self.heal();
@@ -27,10 +28,14 @@ impl Cluster {
         if others.is_empty() || self.nodes[leader].is_condemned {
             return Ok(());
         }
+
+        // The isolated leader appends entries that can never commit.
         self.isolate(leader, false, false, 10 * SEC);
         for _ in 0..self.random.between(5, 40) {
             self.put_unawaited(leader, &shard, &[key[0], key[1], 0]);
         }
+
+        // Meanwhile, the majority elects a new leader and commits a write.
         let before = self.disaster.acknowledged.len();
         for _ in 0..10 {
             if self.disaster.acknowledged[before..].iter().all(|(done, ..)| *done != key) {
@@ -38,14 +43,15 @@ impl Cluster {
                 self.run_for(300 * MS)?;
             }
         }
+
         let other = *self.random.pick(&others);
-        // As a leader it would mend the first one's log.
+        // Restart it, because as a leader it would repair the old leader's log.
         self.crash_node(other, Crash::Process, 10 * MS);
         self.disaster.survivors = vec![leader, other];
         Ok(())
     }
 
-    /// How many shards have a log that is longer than their newest.
+    /// Counts the shards whose longest log is not the most up-to-date one.
     pub(super) fn count_forked_logs(&self) -> u64 {
         let mut ends = BTreeMap::<ShardId, Vec<_>>::new();
         for status in self.multis().flat_map(|(_, multi)| multi.statuses()) {

@@ -1,5 +1,5 @@
-//! Lost nodes come back while the survivors are recovered. Often they reach only each other at first, and serve on.
-//! Clients keep away from them, as those do that have heard of the recovery.
+//! Brings the lost nodes back while the survivors are being recovered. Often they can reach only each other at
+//! first, and keep serving. Clients avoid them, as real clients do once they have heard of the recovery.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +34,8 @@ impl Cluster {
             && self.nodes[node].cluster_state().is_some_and(|it| it.why_lost().is_none())
     }
 
-    /// A node compares its list of lost nodes with others, at the addresses that the real cluster state names.
+    /// Exchanges a node's list of lost nodes with others, at the addresses that the production `ClusterState`
+    /// chooses.
     pub(crate) fn compare_losses(&self, node: usize, own: &ClusterState, seeds: &[String]) {
         let named = own.whom_to_compare_with(&BTreeSet::new());
         let has_seeds = !named.is_empty() && !self.plan.lists(self.nodes[node].id);
@@ -48,7 +49,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until no lost node has a core that runs or a view to read, and switches them off.
+    /// Waits until no lost node has a running core or a readable view, and then shuts them down.
     pub(super) fn demand_end_of_lost_nodes(&mut self) -> Result<(), Violation> {
         let serves = |cluster: &Self, node: usize| {
             cluster.nodes[node].process.as_ref().is_some_and(|process| {

@@ -1,8 +1,9 @@
-//! A recovery rewinds a shard to what its best survivor has. The history of rows, which judges watches and expiry,
-//! has to follow that.
+//! Keeps the row history, against which watches and expiry are checked, in step with recoveries. A recovery rolls a
+//! shard back to the state of its best survivor.
 //!
-//! Between a forced quorum and the `Release`, a shard applies entries that may never have been committed. Nobody can
-//! read it then, so the history ignores them. At the `Release`, the shard's rows become the history's next state.
+//! Between a forced quorum and the `Release`, a shard applies entries that may never have been committed. Nobody
+//! can read it during that time, so the history ignores them. At the `Release`, the shard's rows become the
+//! history's next state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use floe_shard::{ShardId, StateView};
 
 use crate::cluster::Cluster;
 
-/// The shards that recoveries are rewinding.
+/// The shards that recoveries are rolling back.
 #[derive(Default)]
 pub(crate) struct Rewinds {
     /// Shards that were ordered to apply uncommitted entries, and aren't released yet.
@@ -44,7 +45,8 @@ impl Rewinds {
 }
 
 impl Cluster {
-    /// The shards that this node is the first to serve after their `Release`, each with its version and its rows.
+    /// Returns the starting version and the rows of each shard that this node is the first to serve after its
+    /// `Release`.
     pub(crate) fn take_released(&mut self, node: usize) -> Vec<(u64, StateView)> {
         let mut released = Vec::new();
         let cores = self.nodes[node].process.iter().flat_map(|process| &process.cores);

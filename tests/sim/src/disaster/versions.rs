@@ -1,5 +1,5 @@
-//! Versions across restores and recoveries. The version of a key never decreases and never repeats, even if the nodes
-//! that assigned the earlier ones are lost and nobody else has seen them.
+//! Checks versions across restores and recoveries. The version of a key must never decrease or repeat, even if the
+//! nodes that assigned the earlier versions are lost and no survivor has seen them.
 
 use floe_core::placement::{ClusterVersion, MetaRequest};
 use floe_raft::Nanos;
@@ -15,14 +15,17 @@ use crate::elastic::OPERATOR;
 const STARTED_AT: Nanos = 1_800_000_000 * SEC;
 
 impl Cluster {
-    /// The wall clock of the operator's machine. In some combined runs it isn't set, so a recovery has to find the
-    /// jumps of earlier ones without it. In plain runs with merges it is never set.
+    /// Returns the wall clock of the operator's machine, or 0 if it is not set.
+    ///
+    /// It is unset in some combined runs, so that a recovery has to find the version jumps of earlier ones without
+    /// it. In plain runs with merges it is never set.
     pub(super) fn operators_wall_clock(&self) -> Nanos {
         if self.plan.combines && !self.plan.seed.is_multiple_of(4) { STARTED_AT + self.now() } else { 0 }
     }
 
-    /// Raises the versions of one shard as a restore does. Nobody waits for the meta shard to record that, so the
-    /// survivors may miss it altogether. Only the wall clock covers that case, so it must be set.
+    /// Raises the versions of one shard, as a restore from a backup does. This does not wait for the meta shard to
+    /// record the jump, so the survivors may miss it entirely. Only the wall clock covers that case, so nothing
+    /// happens if it is unset.
     pub(super) fn maybe_restore(&mut self) {
         let floor = self.operators_wall_clock() / 1000;
         if floor == 0 {

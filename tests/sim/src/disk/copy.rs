@@ -1,8 +1,8 @@
-//! Copies of all that a disk holds, and how one takes its place again.
+//! Copies a whole disk and restores the copy, for the fault in `older_copy.rs`.
 
 use super::{BTreeMap, BTreeSet, Bytes, DirChange, Disk, DiskPath, File, Files, FrameLog, Inode};
 
-/// What a disk held, caches included.
+/// A copy of a disk, including the data that was not yet durable.
 #[derive(Debug)]
 pub struct DiskCopy {
     names: BTreeMap<DiskPath, Inode>,
@@ -15,13 +15,13 @@ pub struct DiskCopy {
 }
 
 impl Disk {
-    /// What a file holds.
+    /// Returns a file's live contents.
     pub fn content(&self, path: &str) -> Option<Bytes> {
         let file = self.files.get(self.names.get(path)?)?;
         Some(file.live.read(0, file.live.len as usize))
     }
 
-    /// A copy of all that can be read. **Must:** while no process runs.
+    /// Copies the disk. No process may be running on it.
     pub fn copy(&self) -> DiskCopy {
         assert!(self.in_flight.is_empty(), "a running process changes what is copied");
         DiskCopy {
@@ -35,7 +35,7 @@ impl Disk {
         }
     }
 
-    /// Replaces all that is there. **Must:** while no process runs.
+    /// Replaces the disk's contents with a copy. No process may be running on it.
     pub fn put_back(&mut self, copy: DiskCopy) {
         assert!(self.in_flight.is_empty(), "a running process has its files open");
         let DiskCopy { names, durable_names, dirs, changes, files, damaged, machine_files } = copy;

@@ -1,4 +1,4 @@
-//! What a disk holds after a process, or its machine, has ended in the middle of calls.
+//! Decides what is left on a disk after a process crash or a power failure. The header of `disk.rs` has the rules.
 
 use super::{Disk, DiskPath, Later, Work};
 use crate::content::{Content, SECTOR_U64, written};
@@ -6,14 +6,14 @@ use crate::content::{Content, SECTOR_U64, written};
 /// How a process ends, as its disk sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
-    /// The process alone: the machine and its caches go on.
+    /// Only the process dies. The machine and its caches keep running.
     Process,
-    /// The power: what wasn't synced may be gone.
+    /// The machine loses power, so anything that was not synced may be lost.
     Power,
 }
 
 impl Disk {
-    /// Ends every call in flight; at a power cut, what wasn't synced too.
+    /// Aborts every call in flight. A power failure also loses some of the data that was not synced.
     pub fn crash(&mut self, crash: Crash) {
         for (_, call) in std::mem::take(&mut self.in_flight) {
             self.land_partly(call.work, crash);
@@ -25,24 +25,26 @@ impl Disk {
         self.forget_unlinked();
     }
 
-    /// What a crash or an error leaves of a call in flight.
+    /// Applies a random part of a call that was interrupted by a crash or an error.
     pub(super) fn land_partly(&mut self, work: Work, crash: Crash) {
-        // All, nothing, or a drawn share of it.
+        // The share of the call that lands: all, nothing, or something in between.
         let percent = *self.random.pick(&[0, 100, 50, 10, 90]);
         match work {
             Work::List { .. } | Work::Read { .. } | Work::SyncDir { .. } | Work::Fail(_) => {}
             Work::Rename { .. } | Work::Remove { .. } => {
                 if self.random.percent(percent) {
-                    // An error is a call that came too early or too late: it then did nothing.
+                    // An error means that the call was too early or too late to have any effect.
                     let _ = self.perform(work);
                 }
             }
             Work::Write { inode, offset, data, .. } => {
+                // After a power failure, whatever has landed is durable. Otherwise it may be only in the device's
+                // cache.
                 let durable = if crash == Crash::Power { 100 } else { *self.random.pick(&[0, 50, 100]) };
                 self.write(inode, offset, &data, |random| (random.percent(percent), random.percent(durable)));
             }
             Work::Run(Later(job)) => {
-                // What it did may be there; what it brought is lost.
+                // The job's side effects may have happened, but its result is lost.
                 if self.random.percent(percent) {
                     let _ = job();
                 }
@@ -51,7 +53,7 @@ impl Disk {
                 let begun = self.random.percent(percent).then(|| Content::zeros(len));
                 self.land_file(&path, begun);
             }
-            // What it does to a machine's files comes first, and it may not have got there.
+            // A save changes the state machine's files first, and may not have got even that far.
             Work::Save { path, .. } if self.random.percent(25) => self.land_file(&path, None),
             Work::Save { path, data } => {
                 let data = written(data.0);
@@ -63,7 +65,7 @@ impl Disk {
         }
     }
 
-    /// A file that was being replaced: untouched, empty, or with `content` cut anywhere.
+    /// Leaves a file that was being replaced untouched, empty, or with a random prefix of `content`.
     fn land_file(&mut self, path: &DiskPath, content: Option<Content>) {
         if self.random.percent(25) {
             return;
@@ -75,7 +77,8 @@ impl Disk {
         self.replace(path, content);
     }
 
-    /// A power cut: each sector and directory change that isn't durable lands or doesn't.
+    /// Simulates a power failure: each sector and each directory change that is not durable either survives or is
+    /// lost.
     fn lose_unsynced(&mut self) {
         for file in self.files.values_mut() {
             for sector in std::mem::take(&mut file.unsynced) {

@@ -1,4 +1,4 @@
-//! What a simulated disk keeps, loses and damages.
+//! Tests of what the simulated disk keeps, loses and corrupts.
 
 use super::*;
 
@@ -102,7 +102,7 @@ fn names_are_durable_only_after_the_directory_is_synced() {
         bench.call(DiskCall::Rename { from: "new".into(), to: "old".into() }).unwrap();
         assert_eq!(bench.content("old").unwrap()[0], 2);
         bench.disk.crash(Crash::Power);
-        // A rename lands as a whole: one of the two files, whole, under the name.
+        // A rename is atomic, so the name refers to one of the two files in full.
         match (bench.content("old").map(|bytes| bytes[0]), bench.content("new").map(|bytes| bytes[0])) {
             (Some(2), None) => kept += 1,
             (Some(1), Some(2)) => gone += 1,

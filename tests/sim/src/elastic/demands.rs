@@ -1,5 +1,6 @@
-//! After healing, a changing cluster comes to rest: moves and drains end, lost nodes are repaired around, each shard
-//! has its voters, no other replica is left anywhere, and the registry has every node's address.
+//! Checks that a changing cluster settles after healing. All moves and drains must finish, and the replicas of lost
+//! nodes must be replaced. Each shard must have its voters and no other replica, and the registry must have every
+//! node's address.
 
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
@@ -11,14 +12,15 @@ use floe_shard::{ReplicaRole, ShardId};
 
 const PATIENCE_NS: Nanos = 60 * SEC;
 const LOOK_EVERY_NS: Nanos = 100 * MS;
-/// Looks in a row that must find the cluster at rest, since reports take their time.
+/// How many consecutive checks must find the cluster settled. One is not enough, because reports take time to
+/// arrive.
 const CALM_LOOKS: u32 = 8;
 
 impl Cluster {
-    /// Lets nodes join until there are enough, and waits until nothing is left to do.
+    /// Adds nodes until there are enough, and waits until the cluster has settled.
     ///
     /// # Errors
-    /// What is left after a minute.
+    /// Returns a violation that describes what is still unfinished after a minute.
     pub fn demand_rest(&mut self) -> Result<(), Violation> {
         if self.plan.meta != Meta::Elastic {
             self.demand_returns()?;
@@ -30,8 +32,8 @@ impl Cluster {
         self.demand_end_of_splits()?;
         let (end, mut calm) = (self.now() + PATIENCE_NS, 0);
         while calm < CALM_LOOKS {
-            // No node is declared dead while more than a third are silent. After a while the operator adds nodes for
-            // that.
+            // No node is declared dead while more than a third of them are silent. After a while, the operator
+            // therefore adds enough nodes to outweigh the lost ones.
             let lost = self
                 .nodes
                 .iter()
@@ -52,6 +54,7 @@ impl Cluster {
         self.wait_until_started()
     }
 
+    /// Describes something that has not settled yet, if there is anything.
     fn unrest(&self) -> Option<String> {
         let active = self.active_nodes();
         let misplaced = self.shard_ids().find(|&shard| {

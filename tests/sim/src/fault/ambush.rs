@@ -1,4 +1,5 @@
-//! Faults that wait for a moment: a replica has just been elected, or has just taken a transferred state.
+//! Faults that are triggered by an event: a replica has just won an election, or has just installed a snapshot.
+//! `watch.rs` detects these events after each step.
 
 use super::FAULTS_MAX;
 use crate::clock::MS;
@@ -13,20 +14,22 @@ impl Cluster {
             return;
         }
         match self.random.below(4) {
-            // At once: not even its first entry leaves.
+            // Strike at once, so that not even the leader's first entry is sent.
             0 if self.lets_strike() => {
                 self.count_fault(FaultKind::NewLeader, node);
-                // One that hears would drop its entry, which nobody has, for those of the next leader.
+                // A leader that can still receive would replace its unreplicated entry with those of its successor.
                 let hears = self.random.percent(50) && !self.plan.alternates;
                 let lasts = self.random.skewed(2 * self.plan.fault_for_ns);
                 self.free_others();
                 self.isolate(node, hears, false, lasts + MS);
             }
             1 => {
-                // Within a few round trips: it has committed something then, but hardly all.
+                // Strike within a few round trips, when the leader has committed something but probably not
+                // everything.
                 let after = self.random.skewed((15 * self.plan.network.latency_ns).max(5 * MS));
                 self.queue.after(after, Event::NewLeader(node));
             }
+            // Strike as soon as the leader's commit index advances (`maybe_strike_first_commit`).
             2 if self.plan.alternates => self.spared = self.new_leadership(node),
             _ => {}
         }
@@ -49,7 +52,7 @@ impl Cluster {
         }
     }
 
-    /// A new leader is struck: where they alternate, whoever was cut off before it is back.
+    /// If the plan alternates leaders, ends all partitions, so that the previously isolated leader can take over.
     fn free_others(&mut self) {
         if self.plan.alternates {
             let now = self.now();

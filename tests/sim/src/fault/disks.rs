@@ -1,4 +1,4 @@
-//! Disks that are slow, stuck, faulty or full for a while.
+//! Faults that make a disk temporarily slow, stuck, failing or full.
 
 use super::{Fault, LASTS_NS_MAX};
 use crate::clock::MS;
@@ -17,7 +17,7 @@ impl Cluster {
                 return self.slow_disk(node, slowness, lasts);
             }
             FaultKind::StuckDisk => {
-                // Long enough now and then for others to take over.
+                // Sometimes stall for long enough that other nodes take over.
                 let lasts = (lasts * *self.random.pick(&[1, 4])).min(LASTS_NS_MAX);
                 let nodes = if self.random.percent(25) { 0..self.nodes.len() } else { node..node + 1 };
                 return nodes.for_each(|node| self.stall_disk(node, lasts));
@@ -30,7 +30,8 @@ impl Cluster {
                 return self.fail_disk_call(node, call, nth);
             }
             _ => {
-                // Its cores are told of it, or find it out. Or the disk is only short.
+                // The disk is full, and its cores either are told so or find out from errors. Or it is only low on
+                // space.
                 let (fill, is_full) =
                     *self.random.pick(&[(Fill::Roomy, true), (Fill::Short, false), (Fill::Full, true)]);
                 disk.profile.full = is_full;
@@ -41,36 +42,37 @@ impl Cluster {
         self.queue.after(lasts, Event::Undo(Fault::Disk(node)));
     }
 
-    /// The n-th call of this kind to a node's disk fails, counted from now.
+    /// Makes the n-th call of this kind to a node's disk fail, counted from now.
     pub fn fail_disk_call(&mut self, node: usize, call: CallKind, nth: u64) {
         self.nodes[node].disk.fails_at = Some((call, nth));
     }
 
-    /// No call to a node's disk returns for a while.
+    /// Blocks all calls to a node's disk for a while.
     pub fn stall_disk(&mut self, node: usize, lasts: Nanos) {
         self.nodes[node].disk.profile.stuck = true;
         self.queue.after(lasts, Event::Undo(Fault::Disk(node)));
     }
 
-    /// Calls to a node's disk that are issued from now on take so many times as long.
+    /// Multiplies the latency of new calls to a node's disk by `slowness` for a while.
     pub fn slow_disk(&mut self, node: usize, slowness: u64, lasts: Nanos) {
         self.nodes[node].disk.profile.slowness = slowness;
         self.queue.after(lasts, Event::Undo(Fault::Disk(node)));
     }
 
-    /// A node's disk keeps what it has left for deletes, flushes and compaction for a while.
+    /// Reports a node's disk as low on space for a while, so that the rest is reserved for deletes, flushes and
+    /// compaction.
     pub fn shorten_disk(&mut self, node: usize, lasts: Nanos) {
         self.nodes[node].disk_space.set(Fill::Short, 0);
         self.queue.after(lasts, Event::Undo(Fault::Disk(node)));
     }
 
-    /// No file of a node's disk can be made for a while.
+    /// Makes the creation of files on a node's disk fail for a while.
     pub fn fill_disk(&mut self, node: usize, lasts: Nanos) {
         self.nodes[node].disk.profile.full = true;
         self.queue.after(lasts, Event::Undo(Fault::Disk(node)));
     }
 
-    /// What a stuck disk held back comes now.
+    /// Completes the calls that a stuck disk has held back.
     pub(super) fn release_held(&mut self, node: usize) {
         for ticket in self.nodes[node].disk.take_held() {
             let after = self.random.between(0, MS);

@@ -1,6 +1,9 @@
-//! Faults in several acts. What takes four or five events in a row, each at the right moment, hardly ever comes by
-//! chance: so each act waits for what the one before has led to. One plot at a time, and no other fault meanwhile;
-//! it is given up if what it waits for doesn't come.
+//! Multi-stage faults, called *plots*.
+//!
+//! Some bugs need four or five events in a row, each at the right moment, which random faults almost never produce.
+//! A plot is a small state machine in which each stage (`Act`) waits for the effect of the previous one, and then
+//! injects the next fault. Only one plot runs at a time, and no other fault is drawn meanwhile. It is abandoned if
+//! the awaited condition does not occur in time.
 
 mod change;
 mod disk;
@@ -13,39 +16,40 @@ use crate::plan::FaultKind;
 use floe_raft::{Nanos, Raft};
 use floe_shard::ShardId;
 
-/// How often a plot looks whether it can go on.
+/// How often a plot checks whether its next stage can begin.
 const LOOK_EVERY_NS: Nanos = 200 * US;
 /// How long a plot may take.
 const LASTS_NS_MAX: Nanos = 10 * SEC;
 
-/// What a plot waits for.
+/// The current stage of a plot, and what it waits for.
 #[derive(Clone, Debug)]
 pub(crate) enum Act {
-    /// Another leader than the first, who is cut off with a change of its own: [`FaultKind::Rivals`].
+    /// Waits for a second leader, while the first is isolated with its own membership change
+    /// ([`FaultKind::Rivals`]).
     Rival(change::Rivals),
-    /// The time to let the first leader come back to whoever hasn't heard the second.
+    /// Waits for the time to reconnect the first leader to the voter that has not heard from the second.
     Return(change::Return),
-    /// That a node has no replica of the shard any more: [`FaultKind::Replaced`].
+    /// Waits for a node to destroy its replica of the shard ([`FaultKind::Replaced`]).
     Removed(change::Replaced),
-    /// That it has another one.
+    /// Waits for that node to get a new replica.
     Renewed(change::Replaced),
-    /// That a node has started: [`FaultKind::Unsettled`].
+    /// Waits for a node to start ([`FaultKind::Unsettled`]).
     Started(start::Unsettled),
-    /// The end of its short life.
+    /// Waits for the time to crash that node again.
     Struck(start::Unsettled),
-    /// That the others have another leader: [`FaultKind::Outrun`].
+    /// Waits for the other nodes to elect a new leader ([`FaultKind::Outrun`]).
     Outrun(disk::Outrun),
-    /// That its log is replaced on the leader that was cut off.
+    /// Waits for the new leader to overwrite the old leader's log.
     Overwritten(disk::Outrun),
-    /// That something more is durable there.
+    /// Waits for the old leader's durable index to advance.
     Vouched(disk::Outrun),
-    /// That another leader has written something: [`FaultKind::Transfer`].
+    /// Waits for the new leader to commit some writes ([`FaultKind::Transfer`]).
     Lent(loan::Loan),
-    /// That time passes, and shows what came of it.
+    /// Waits until this time, so that the consequences can play out.
     End(Nanos),
 }
 
-/// A fault under way, and when it is given up.
+/// A multi-stage fault in progress, and the time at which it is abandoned.
 #[derive(Clone, Debug)]
 pub struct Plot {
     act: Act,
@@ -53,8 +57,8 @@ pub struct Plot {
 }
 
 impl Cluster {
-    /// Begins a fault of several acts. If no shard is fit for it, members change, which may make one so; or, where they
-    /// don't, a leader is cut off.
+    /// Begins a multi-stage fault. If no shard is suitable, injects a membership change instead, which may make one
+    /// suitable. A run without membership changes isolates a leader instead.
     pub(super) fn begin_plot(&mut self, kind: FaultKind, node: usize, lasts: Nanos) {
         let act = match kind {
             FaultKind::Rivals => self.part_rivals(),
@@ -73,13 +77,14 @@ impl Cluster {
         self.queue.after(LOOK_EVERY_NS, Event::Plot);
     }
 
-    /// Looks whether the next act can begin.
+    /// Advances the plot if its next stage can begin.
     pub(crate) fn go_on_plotting(&mut self) {
         let Some(Plot { act, until }) = self.plot.take().filter(|plot| self.now() < plot.until) else {
             return;
         };
         let waits_for = std::mem::discriminant(&act);
         let next = match act {
+            // `maybe_make_rival` advances this stage, right after the election.
             Act::Rival(_) => Some(act),
             Act::Return(end) => Some(self.return_to_one(end)),
             Act::Removed(replaced) => Some(self.make_anew(replaced)),
@@ -102,20 +107,21 @@ impl Cluster {
         }
     }
 
-    /// A node's replica of a shard.
+    /// Returns a node's replica of a shard.
     pub(crate) fn raft_on(&self, node: usize, shard: ShardId) -> Option<&Raft> {
         let id = self.nodes[node].id;
         self.multis().filter(|(of, _)| of.id == id).find_map(|(_, multi)| multi.raft(shard))
     }
 
-    /// These two nodes reach each other, and none of the others, for so many election timeouts.
+    /// Partitions these two nodes, together, from all others for the given number of election timeouts.
     fn keep_together(&mut self, pair: [usize; 2], timeouts: Nanos) -> Act {
         let lasts = timeouts * self.plan.election_timeout_ns();
         let now = self.now();
         let others = (0..self.nodes.len()).filter(|node| !pair.contains(node));
         let id = |node: usize| self.nodes[node].id;
         let apart: Vec<_> = others.flat_map(|other| pair.map(|one| (id(one), id(other)))).collect();
-        // What was held back between them is lost, and doesn't arrive now.
+        // Cut the connections first, so that the frames held back on them are lost rather than delivered by
+        // `open_all`.
         apart.iter().for_each(|&(one, other)| self.network.cut(now, one, Some(other)));
         self.network.open_all(now);
         self.block(apart.into_iter().flat_map(|(one, other)| [(one, other), (other, one)]).collect(), lasts);

@@ -1,4 +1,5 @@
-//! Replicas whose states are said to be wrong, so that repairs run amid all other faults.
+//! Marks replicas as corrupt, so that repairs run alongside all other faults. This module also checks that every
+//! report of corruption or of lost entries is explained by an injected fault.
 
 use crate::checker::Violation;
 use crate::cluster::Cluster;
@@ -9,15 +10,16 @@ use std::sync::atomic::Ordering::Relaxed;
 const REASON: &str = "the simulator has spoiled it";
 
 impl Cluster {
-    /// Corrupts one replica of a shard. It counts as a failed one, so no node may be gone. The shard's other replicas
-    /// are healthy, except in combined runs, where one more may be corrupt already.
+    /// Marks one replica of a random shard as corrupt. It then counts as failed, so this is skipped if a node may
+    /// be gone. The shard's other replicas are healthy, except in combined runs, where one more may be corrupt
+    /// already.
     pub(super) fn spoil_some_state(&mut self) {
         let shards = Vec::from_iter(self.shard_ids());
         let (shard, node) = (*self.random.pick(&shards), self.random.index(self.nodes.len()));
         let has_voters =
             |multi: &MultiRaft| multi.raft(shard).is_none_or(|it| it.membership().voters.len() >= 3);
         let corrupt = self.multis().filter(|(_, multi)| multi.is_damaged(shard)).count();
-        // An older leader repairs nothing, and a spoiled one leaves outcomes unknown.
+        // A leader on an older release repairs nothing, and a corrupt leader leaves outcomes unknown.
         let is_allowed = !self.has_older() && self.plan.stops_are_felt && !self.may_lack_a_node();
         if is_allowed
             && corrupt <= usize::from(self.plan.combines)
@@ -31,7 +33,8 @@ impl Cluster {
         }
     }
 
-    /// Beside older nodes a lost snapshot may never be replaced, so the operator takes its node down.
+    /// Retires a node whose corrupt snapshot may never be repaired, because the cluster has nodes of an older
+    /// release.
     pub(crate) fn maybe_give_up_on(&mut self, node: usize) {
         if self.damaged.contains(&node) && self.has_older() && self.is_beyond_repair(node) {
             self.condemn(node, "an older leader doesn't repair its replica".into());
@@ -46,7 +49,8 @@ impl Cluster {
         self.may_have_lost_data() || self.nodes.iter().any(|node| node.is_condemned)
     }
 
-    /// Whether the node has a damaged replica that the others may be too few to repair. A restart makes it sound.
+    /// Whether the node has a corrupt replica that too few other replicas may be left to repair. A restart clears
+    /// the mark.
     pub(super) fn is_beyond_repair(&self, node: usize) -> bool {
         let mut own = self.multis().filter(|(of, _)| of.id == self.nodes[node].id);
         own.any(|(_, multi)| multi.damaged_replicas() > 0)
@@ -76,7 +80,8 @@ impl Cluster {
         Err(Violation::new("entries lost", detail))
     }
 
-    /// A repair must not hide a file that the node itself has lost.
+    /// Checks that an injected fault explains a corrupt replica. Otherwise a repair could hide a bug that loses a
+    /// file.
     pub(crate) fn damage_has_a_cause(
         &self,
         node: usize,

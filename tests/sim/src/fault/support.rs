@@ -1,5 +1,5 @@
-//! Faults that part a group from its core. The core's heartbeats go on, while the group's messages are late, or its
-//! replica gets no turn or is broken.
+//! Faults that disturb one Raft group while its core stays healthy. The core's heartbeats (store liveness)
+//! continue, but the group's own messages are late, or its replica gets no turn or has failed.
 
 use super::Fault;
 use crate::cluster::{Cluster, Event};
@@ -7,7 +7,8 @@ use floe_raft::Nanos;
 use floe_shard::{MultiRaft, NodeId, ShardId};
 
 impl Cluster {
-    /// Delays what isn't urgent on one connection of a node, on all that lead to it, or on all that come from it.
+    /// Delays the frames that are not urgent on one of a node's outgoing links, on all of them, or on all incoming
+    /// ones.
     pub(super) fn slow_some_lines(&mut self, node: usize, lasts: Nanos) {
         let timeout = self.plan.election_timeout_ns();
         let delay_ns = self.random.between(timeout / 4, 3 * timeout);
@@ -18,7 +19,8 @@ impl Cluster {
             kind => {
                 lines.iter_mut().for_each(|line| *line = (line.1, line.0));
                 if kind == 3 {
-                    // Its followers vote while their answers are on the way, and a new epoch overtakes these.
+                    // Mute the node too. Its followers then vote while their responses are still in flight, and a
+                    // new support epoch overtakes those responses.
                     self.queue.after(timeout / 8, Event::Mute(node, delay_ns - timeout / 4));
                 }
             }
@@ -26,7 +28,7 @@ impl Cluster {
         self.slow_lines(lines, delay_ns, lasts.max(delay_ns));
     }
 
-    /// The directions from a node to all others.
+    /// Returns the directions from a node to all others.
     pub(crate) fn lines_from(&self, node: usize) -> Vec<(NodeId, NodeId)> {
         let from = self.nodes[node].id;
         self.nodes.iter().filter(|to| to.id != from).map(|to| (from, to.id)).collect()
@@ -38,8 +40,10 @@ impl Cluster {
         self.queue.after(lasts, Event::Undo(Fault::SlowLines(lines)));
     }
 
-    /// Every second time all supports lapse as well. A leader that waits then steps down without a turn, and the
-    /// supports under its published lease resume.
+    /// Withholds turns from one replica, preferably a leader.
+    ///
+    /// Half of the time, all nodes are also isolated until their support lapses. The waiting leader then steps down
+    /// without having a turn, and the support under its published lease resumes afterwards.
     pub(super) fn put_off_some_turn(&mut self, node: usize, mut lasts: Nanos) {
         let shard = self.some_led_by(node).unwrap_or_else(|| self.random.pick(&self.shards).shard);
         if self.random.percent(50) {
@@ -50,7 +54,7 @@ impl Cluster {
         self.put_off_turn(node, shard, lasts);
     }
 
-    /// A node's replica of a shard gets no turn for a while.
+    /// Withholds turns from a node's replica of a shard for a while.
     pub fn put_off_turn(&mut self, node: usize, shard: ShardId, lasts: Nanos) {
         self.meddle(node, |multi| multi.put_off_turn(shard));
         self.queue.after(lasts, Event::Undo(Fault::PutOff(node)));
@@ -66,7 +70,7 @@ impl Cluster {
         }
     }
 
-    /// A node's leader of a shard breaks down. The node is restarted after a while.
+    /// Makes a node's leader of a shard fail. The node is restarted after `lasts`.
     pub fn break_leader(&mut self, node: usize, shard: ShardId, lasts: Nanos) {
         self.meddle(node, |multi| multi.break_leader(shard));
         self.nodes[node].process.iter_mut().for_each(|process| process.has_broken = true);
@@ -82,7 +86,7 @@ impl Cluster {
         (!led.is_empty()).then(|| *self.random.pick(&led))
     }
 
-    /// Does something to each running core of a node, and wakes those that have work then.
+    /// Applies `change` to each running core of a node, and wakes those that have work afterwards.
     pub(crate) fn meddle(&mut self, node: usize, change: impl Fn(&mut MultiRaft)) {
         let mut woken = Vec::new();
         let cores = self.nodes[node].process.iter_mut().flat_map(|process| &mut process.cores);

@@ -1,5 +1,5 @@
-//! A shelf's checkpoint: a snapshot that holds the state itself and leaves the tree as it is. The durable store's holds
-//! only the rows that its tree lacks, which makes no difference to the shard layer.
+//! A shelf's checkpoint: a snapshot that contains the state itself, and leaves the tree unchanged. The durable
+//! store's checkpoint contains only the rows that its tree lacks, but that makes no difference to the shard layer.
 
 use super::shelf::open_whole;
 use bytes::Bytes;
@@ -9,12 +9,12 @@ use std::io::{self, Write};
 
 const MAGIC: &[u8; 8] = b"SHELFCHK";
 
-/// A state, and the tree that is behind it until the next flush.
+/// A state, and the tree that lags behind it until the next flush.
 pub(super) struct Checkpoint {
-    /// `None` = nothing was ever flushed.
+    /// `None` if nothing has been flushed yet.
     pub(super) tree: Option<u64>,
     pub(super) index: Index,
-    /// Bytes of the commands since the tree's flush.
+    /// The bytes of the commands since the tree's last flush.
     pub(super) written_bytes: u64,
     pub(super) hash: u64,
     pub(super) rows: MemoryStore,

@@ -1,4 +1,5 @@
-//! A shelf's state as files: its whole snapshot, cut in three. The manifest has each file's checksum and length.
+//! Exports a shelf's state to a follower as files. The whole snapshot is cut into three files, and a manifest lists
+//! the checksum and length of each.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Write};
@@ -38,7 +39,7 @@ impl Export for Exported {
     }
 }
 
-/// `None` = the bytes are no manifest.
+/// Parses a manifest into checksums and lengths. Returns `None` if the bytes are not a manifest.
 pub(super) fn open_manifest(body: &[u8]) -> Option<Vec<[u64; 2]>> {
     let rows = body.strip_prefix(MAGIC)?.as_chunks().0.as_chunks().0;
     Some(rows.iter().map(|row| row.map(u64::from_le_bytes)).collect())

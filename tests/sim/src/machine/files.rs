@@ -1,11 +1,12 @@
-//! Files of a node's state machines. They lie on its disk: they outlive the process, go with the disk, and come back
-//! with an older copy of it.
+//! The simulated files of a node's state machines. They belong to its disk, so they outlive the process, are lost
+//! with the disk, and are restored with an older copy of it.
 //!
-//! There is a *tree* per shard, which a flush changes as a whole and durably, as the durable store's do. What isn't
-//! durable at once is that a tree is gone: until the next start it may come back, whole or in part. Rows are shared,
-//! not copied.
+//! Each shard has a *tree*, which stands for the durable store's LSM tree. A flush updates it atomically and
+//! durably. The removal of a tree is not immediately durable: when the process ends, the tree may come back, whole
+//! or in part. Rows are shared rather than copied.
 //!
-//! Of a process that has ended, jobs and machines may still be held somewhere: they change nothing any more.
+//! Jobs and state machines of a process that has ended may still be referenced somewhere. `Opened` ensures that
+//! they can no longer change anything.
 
 use floe_checker::random::Random;
 use floe_raft::Index;
@@ -19,35 +20,35 @@ use std::sync::{Arc, Mutex, MutexGuard};
 pub(super) struct Flushed {
     pub(super) head: DumpHead,
     pub(super) results: bytes::Bytes,
-    /// Of the commands that led to it.
+    /// The hash of the commands that led to this state.
     pub(super) hash: u64,
     pub(super) rows: MemoryStore,
 }
 
-/// `None` = it is still being made, or was only partly removed: it can't be opened.
+/// A tree. It is `None`, and cannot be opened, while it is being created or after a partial removal.
 type Tree = Option<Flushed>;
 
 #[derive(Clone, Default)]
 struct Trees {
     trees: BTreeMap<u64, Tree>,
-    /// What the process that runs has removed.
+    /// The trees that the running process has removed.
     removed: BTreeMap<u64, Tree>,
-    /// Which of them lay here when that process began, and weren't opened by it.
+    /// The trees that existed when the running process started, and that it has not opened.
     strays: BTreeSet<u64>,
-    /// The number for the next one. Not used twice while a process lives.
+    /// The number of the next tree. Numbers are not reused within one process.
     next: u64,
-    /// Counts processes.
+    /// Changes whenever a process starts or ends, which invalidates every earlier `Opened`.
     process: u64,
     /// How many machines have started from a checkpoint.
     checkpoints_restored: u64,
     applied: Vec<Applied>,
-    /// What has come of leaders' files, by shard and checksum.
+    /// The parts of leaders' files that have been received, by shard and checksum.
     staged: BTreeMap<ShardId, StagedFiles>,
 }
 
 pub(super) type StagedFiles = BTreeMap<u64, Vec<u8>>;
 
-/// For the checkers of transactions and watches: a command has reached a machine.
+/// A record that a command has reached a state machine, for the checkers of transactions and watches.
 #[derive(Clone)]
 pub(crate) struct Applied {
     pub shard: ShardId,
@@ -55,7 +56,7 @@ pub(crate) struct Applied {
     /// The writer and the key of each put.
     pub puts: Vec<(usize, bytes::Bytes)>,
     pub range: KeyRange,
-    /// As they are afterwards.
+    /// The rows after the command.
     pub rows: Arc<dyn View>,
 }
 
@@ -78,7 +79,7 @@ impl Files {
         self.0.lock().expect("nobody panics with it")
     }
 
-    /// For a process that starts. What is written and not flushed should take less than `written_max` bytes.
+    /// Opens the files for a starting process. Its machines report full memory at `written_max` unflushed bytes.
     pub(super) fn open(&self, written_max: u64) -> Arc<Opened> {
         let mut trees = self.lock();
         trees.process += 1;
@@ -88,7 +89,7 @@ impl Files {
         Arc::new(Opened { trees, process, written: AtomicU64::new(0), written_max })
     }
 
-    /// The process, or the whole machine, has ended.
+    /// Simulates a crash or a power failure. Staged files may be truncated, and removed trees may come back.
     pub(crate) fn end(&self, random: &mut Random) {
         let mut trees = self.lock();
         trees.process += 1;
@@ -102,7 +103,8 @@ impl Files {
         }
     }
 
-    /// Every replica of the process that runs is restored: trees that none of them has opened go.
+    /// Removes the trees that no replica has opened. Called once the running process has restored all of its
+    /// replicas.
     pub(crate) fn remove_strays(&self) {
         let mut trees = self.lock();
         for number in std::mem::take(&mut trees.strays) {
@@ -110,12 +112,12 @@ impl Files {
         }
     }
 
-    /// Numbers of the trees that are there.
+    /// Returns the numbers of the existing trees.
     pub(crate) fn trees(&self) -> Vec<u64> {
         self.lock().trees.keys().copied().collect()
     }
 
-    /// How many trees the machines of the process that runs have removed.
+    /// Returns how many trees the running process has removed.
     pub(crate) fn removed(&self) -> u64 {
         self.lock().removed.len() as u64
     }
@@ -125,13 +127,13 @@ impl Files {
         self.lock().checkpoints_restored
     }
 
-    /// A copy that nothing changes.
+    /// Returns an independent copy.
     pub(crate) fn copy(&self) -> Self {
         Self(Arc::new(Mutex::new(self.lock().clone())))
     }
 }
 
-/// What the machines of one process share.
+/// One process's handle to the files, which its state machines share.
 pub(super) struct Opened {
     trees: Arc<Mutex<Trees>>,
     process: u64,
@@ -147,13 +149,13 @@ impl Opened {
         }
     }
 
-    /// `None` = the process has ended.
+    /// Locks the files, or returns `None` if the process has ended.
     fn lock(&self) -> Option<MutexGuard<'_, Trees>> {
         let trees = self.trees.lock().expect("nobody panics with it");
         (trees.process == self.process).then_some(trees)
     }
 
-    /// Uses a shard's staged files. `None` = the process has ended.
+    /// Calls `with` on a shard's staged files. Returns `None` if the process has ended.
     pub(super) fn with_staged<T>(
         &self,
         shard: ShardId,
@@ -162,21 +164,21 @@ impl Opened {
         Some(with(self.lock()?.staged.entry(shard).or_default()))
     }
 
-    /// A number for a tree that isn't there yet.
+    /// Allocates the number for a new tree.
     pub(super) fn take_number(&self) -> u64 {
         let Some(mut trees) = self.lock() else { return 0 };
         trees.next += 1;
         trees.next - 1
     }
 
-    /// Begins a tree, unless it is there.
+    /// Creates an incomplete tree, unless the tree exists.
     pub(super) fn begin(&self, number: u64) {
         if let Some(mut trees) = self.lock() {
             trees.trees.entry(number).or_default();
         }
     }
 
-    /// Makes a state durable in a tree, all of it or nothing. One that was removed meanwhile stays so.
+    /// Atomically makes a state durable in a tree. A tree that was removed meanwhile stays removed.
     pub(super) fn write(&self, number: u64, flushed: Flushed) {
         if let Some(mut trees) = self.lock()
             && !trees.removed.contains_key(&number)
@@ -190,12 +192,12 @@ impl Opened {
         self.lock().is_some_and(|trees| trees.trees.get(&number).is_some_and(Option::is_some))
     }
 
-    /// A machine starts from a checkpoint.
+    /// Counts a state machine that starts from a checkpoint.
     pub(super) fn count_checkpoint(&self) {
         self.lock().iter_mut().for_each(|trees| trees.checkpoints_restored += 1);
     }
 
-    /// What a snapshot names.
+    /// Opens the tree that a snapshot names, and returns its state.
     pub(super) fn read(&self, number: u64) -> Result<Flushed, String> {
         let mut trees = self.lock().ok_or("the process has ended")?;
         let tree = trees.trees.get(&number).ok_or_else(|| format!("tree {number} is missing"))?;
@@ -204,7 +206,7 @@ impl Opened {
         Ok(flushed)
     }
 
-    /// Nothing names this tree any more, if there is one.
+    /// Removes a tree that nothing refers to any more, if it exists.
     pub(super) fn remove(&self, number: u64) {
         if let Some(mut trees) = self.lock() {
             let tree = trees.trees.remove(&number).flatten();
@@ -212,7 +214,7 @@ impl Opened {
         }
     }
 
-    /// So many bytes more, or less, are written and not flushed.
+    /// Adjusts the count of unflushed bytes.
     pub(super) fn count_written(&self, more: u64, less: u64) {
         self.written.fetch_add(more.wrapping_sub(less), Ordering::Relaxed);
     }

@@ -1,11 +1,14 @@
-//! A state machine with files of its own. To the shard layer it behaves as the durable store does: it flushes into a
-//! tree, may be found ahead of the snapshot that names it, takes snapshots from leaders in part by part, and needs jobs
-//! for what it wrote before its last flush. It takes checkpoints, too. How the durable store keeps what was fetched
-//! ([`Fetched`]) is the production code.
+//! `Shelf`, a state machine that stands in for the durable store.
 //!
-//! All rows lie in memory as well: what differs is what the machine knows without a job.
+//! Towards the shard layer it behaves like the real one. It flushes into a tree, takes checkpoints, and receives a
+//! leader's snapshot piece by piece. After a crash, its tree may be ahead of the snapshot that names it. Reading a
+//! row that was written before the last flush takes a background job. The cache of fetched rows ([`Fetched`]) is
+//! the production code.
 //!
-//! State hash: of the rows, and of which commands have led to them.
+//! All rows are in fact kept in memory. The shelf only tracks which keys would be in a memtable, and pretends that
+//! the others need a disk read.
+//!
+//! The state hash covers the rows, and the sequence of commands that produced them.
 
 use super::checkpoint::Checkpoint;
 use super::files::{Applied, Flushed, Opened};
@@ -23,14 +26,14 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Of so many commands that wait, one has all that was in memory flushed meanwhile.
+/// For one in this many commands that wait for a fetch, the memtable's rows are evicted meanwhile, as by a flush.
 const FLUSHED_WHILE_WAITING: u64 = 3;
-/// One of so many flushes is put off.
+/// One in this many flushes is declined.
 const FLUSHES_PER_REFUSAL: u64 = 8;
-/// Files that could shrink by less aren't written anew for that.
+/// A tree is not rewritten to save fewer bytes than this.
 const SHRINKS_MIN: u64 = 4 << 10;
 
-/// The machine.
+/// The state machine.
 pub struct Shelf {
     shard: ShardId,
     files: Arc<Opened>,
@@ -38,27 +41,27 @@ pub struct Shelf {
     hash: u64,
     /// The tree that it is flushed into.
     tree: u64,
-    /// Trees of states before this one, which the log may still name.
+    /// The trees of earlier states, which the WAL may still refer to.
     former: Vec<u64>,
     /// A snapshot from a leader, not installed yet.
     staged: Option<Arc<Staged>>,
     /// The head of the state that was found in the tree.
     found: Option<DumpHead>,
-    /// The results that were flushed with it.
+    /// The results of exactly-once writes that were flushed with that state.
     results: Bytes,
     /// What was written since the last flush began.
     written: Written,
-    /// What is being flushed, or couldn't be; and whether the tree has it.
+    /// The writes that are being flushed or whose flush failed, and whether they have reached the tree.
     flushing: (Written, Arc<AtomicBool>),
     flushes: u64,
-    /// Size of what the tree holds.
+    /// The size of the tree's contents.
     flushed_bytes: u64,
     fetched: Fetched,
-    /// The last command that had to wait, and whether what it waited for has come.
+    /// The last command that had to wait for a fetch, and whether that fetch has completed.
     waited: (Index, Arc<AtomicBool>),
 }
 
-/// What is known without a job, and its share of the memory for that.
+/// Models a memtable: the keys that can be read without a job, and the memory that is charged for them.
 struct Written {
     files: Arc<Opened>,
     keys: BTreeSet<Bytes>,
@@ -112,6 +115,7 @@ impl Shelf {
         self.written.keys.contains(key) || self.flushing.0.keys.contains(key)
     }
 
+    /// Evaluates a command's conditions. Returns `Pending` if a row must be fetched first.
     fn judge(&mut self, payload: &[u8], range: &KeyRange) -> CommandResult {
         let (view, mut fetched) = (rows_of(&self.rows), std::mem::take(&mut self.fetched));
         let judged = with_batch(payload, |batch @ &Batch { command, .. }| {
@@ -150,7 +154,7 @@ impl Shelf {
         noted.expect("it was just applied");
     }
 
-    /// Takes what a snapshot names, staged or on the disk.
+    /// Loads the tree that a snapshot names, which is either staged or already on the disk.
     fn take_tree(&mut self, name: &Name) -> Result<(), String> {
         let Flushed { head, results, hash, rows } = self.files.read(name.tree)?;
         if head.shard != self.shard {
@@ -165,7 +169,7 @@ impl Shelf {
         Ok(())
     }
 
-    /// Takes the state of a checkpoint, or that of its tree if the tree is as new.
+    /// Loads the state of a checkpoint, or that of its tree if the tree is at least as new.
     fn take_checkpoint(&mut self, saved: Checkpoint) -> Result<(), String> {
         self.files.count_checkpoint();
         if let Some(tree) = saved.tree {
@@ -179,7 +183,7 @@ impl Shelf {
         Ok(())
     }
 
-    /// Leaves the tree as it is and gets another one.
+    /// Switches to a new tree, and remembers the old one for later removal.
     fn leave_tree(&mut self) {
         let left = std::mem::replace(&mut self.tree, self.files.take_number());
         self.former.push(left);
@@ -209,7 +213,7 @@ fn marked_puts(payload: &[u8]) -> Vec<(usize, Bytes)> {
     puts
 }
 
-/// A view of which nothing can be read without a wait.
+/// A view for which every read counts as a disk read.
 struct OnDisk(Arc<dyn View>);
 
 impl View for OnDisk {
@@ -283,7 +287,7 @@ impl StateMachine for Shelf {
 
     fn view(&self) -> Option<Arc<dyn View>> {
         let view = self.rows.view()?;
-        // So replicas differ in what they have at hand.
+        // Vary this, so that replicas differ in what they can read without a job.
         Some(if (self.hash ^ self.tree).is_multiple_of(3) { Arc::new(OnDisk(view)) } else { view })
     }
 
@@ -313,7 +317,7 @@ impl StateMachine for Shelf {
         if self.flushes.is_multiple_of(FLUSHES_PER_REFUSAL) {
             return None;
         }
-        // What an earlier one couldn't save is tried again.
+        // Writes that an earlier flush failed to save stay in `flushing`, and are retried with this one.
         self.flushing.0.append(&mut self.written);
         self.flushing.1 = Arc::default();
         self.flushed_bytes = self.rows.size_bytes();
@@ -442,12 +446,12 @@ impl StateMachine for Shelf {
     }
 }
 
-/// A flush, and the snapshot that comes of it.
+/// A pending flush. Writing it updates the tree, and produces the snapshot that names the tree.
 struct Flush {
     files: Arc<Opened>,
     tree: u64,
     flushed: Flushed,
-    /// Trees that nothing names any more.
+    /// The trees that nothing refers to any more, which the flush removes.
     former: Vec<u64>,
     is_done: Arc<AtomicBool>,
 }
@@ -462,7 +466,7 @@ impl Dump for Flush {
     }
 }
 
-/// The snapshot of a machine with files: which tree holds the state, and the hash of what led to it.
+/// The snapshot of a flushed shelf: the number of its tree, and the hash of the commands that led to its state.
 pub(super) struct Name {
     pub(super) tree: u64,
     pub(super) hash: u64,
@@ -495,7 +499,7 @@ impl Dump for Whole {
     }
 }
 
-/// What a [`Whole`] has written.
+/// Parses the output of a [`Whole`].
 pub(super) fn open_whole(body: &Bytes) -> Option<(u64, MemoryStore)> {
     let hash = u64::from_le_bytes(*body.first_chunk()?);
     let mut rows = MemoryStore::new();

@@ -1,5 +1,5 @@
-//! A leader's snapshot on its way into a tree of its own. Until a machine takes the tree over, it belongs to whoever
-//! holds it, the machine or a job; the last of them removes it.
+//! Receives a leader's snapshot into a new tree. Until a state machine adopts that tree, the machine and its jobs
+//! share ownership of it, and the last one to drop it removes it.
 
 use super::export::open_manifest;
 use super::files::{Flushed, Opened};
@@ -9,12 +9,12 @@ use floe_shard::{DumpHead, FilePlace, Job, JobDone, ShardId, Stage};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// A tree that nothing names yet.
+/// A tree that no snapshot names yet.
 pub(super) struct Staged {
     files: Arc<Opened>,
     pub(super) number: u64,
     is_kept: AtomicBool,
-    /// What has come of the snapshot.
+    /// The part of the snapshot that has been received.
     body: Mutex<Vec<u8>>,
     shard: ShardId,
     lacking: Mutex<Vec<(FilePlace, u64)>>,
@@ -33,7 +33,7 @@ impl Staged {
         })
     }
 
-    /// It is a machine's own from now on.
+    /// Marks the tree as adopted by a state machine, so that it is not removed on drop.
     pub(super) fn keep(&self) {
         self.is_kept.store(true, Ordering::Relaxed);
     }
@@ -48,7 +48,7 @@ impl Staged {
         self.body.lock().expect("nobody panics with it").clone()
     }
 
-    /// The files of a manifest, joined. `None` = some are missing.
+    /// Concatenates the files of a manifest. If some are incomplete, records them in `lacking` and returns `None`.
     fn gather(&self, manifest: &[[u64; 2]]) -> Option<Vec<u8>> {
         self.files.with_staged(self.shard, |staged| {
             staged.retain(|sum, _| manifest.iter().any(|[wanted, _]| wanted == sum));
@@ -66,7 +66,7 @@ impl Staged {
     fn take_chunk(&self, FilePlace { file, offset }: FilePlace, bytes: &[u8]) {
         let [sum, _] = open_manifest(&self.body()).expect("only a manifest lacks files")[file];
         self.files.with_staged(self.shard, |staged| {
-            // The job of a transfer that was given up may come late.
+            // Ignore a late chunk from an abandoned transfer.
             let file = staged.get_mut(&sum).filter(|file| file.len() as u64 == offset);
             file.into_iter().for_each(|file| file.extend_from_slice(bytes));
         });
@@ -91,7 +91,7 @@ impl Drop for Staged {
     }
 }
 
-/// Takes a snapshot in.
+/// The receiving end of a snapshot transfer.
 pub(super) struct Staging(pub(super) Arc<Staged>);
 
 impl Stage for Staging {

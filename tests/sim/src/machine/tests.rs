@@ -1,4 +1,4 @@
-//! What a shelf has in its files outlives its process, and what nothing names is gone.
+//! Tests that a shelf's files outlive its process, and that unreferenced trees are removed.
 
 use super::files::Files;
 use super::shelf::Shelf;
@@ -47,7 +47,7 @@ fn a_flush_that_no_record_names_yet_is_ahead_at_the_next_start() {
     let hash = shelf.state_hash();
     put(&mut shelf, 3);
     files.end(&mut Random::new(1));
-    // Of a process that has ended, nothing lands any more.
+    // A process that has ended can no longer change the files.
     flushed(&mut shelf, 3);
     let mut shelf = start(&files);
     shelf.restore(&named).expect("the tree is there");

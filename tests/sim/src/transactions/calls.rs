@@ -1,4 +1,5 @@
-//! Whole calls of `transact`, which wait in line. Once the faults are over, each of them has to end.
+//! Whole calls of `transact`, which retry their body and queue for contended keys. A call must keep the same ticket
+//! across its attempts, and once the faults are over, every call must finish.
 
 use super::port::SimPort;
 use super::workload::{Attempt, start};
@@ -22,7 +23,7 @@ const NO_WRITER: usize = usize::MAX;
 struct Script {
     for_update: Option<SmallBytes>,
     keys: Vec<SmallBytes>,
-    /// With its limit, and whether it is reversed.
+    /// A range to scan, with its row limit and whether it is reversed.
     scan: Option<(Span, usize, bool)>,
     pause_ns: Nanos,
     changes: Vec<Change>,
@@ -48,6 +49,7 @@ impl Script {
             last => port.world.lock().checker.on_outcome(last, is_done),
         };
         let body = |transaction| {
+            // The body runs again only if the previous attempt did not commit.
             end_attempt(false);
             async move {
                 self.attempt(Attempt::of(port, transaction), port).await.map(|it| writer.store(it, Relaxed))
@@ -64,7 +66,8 @@ impl Script {
         outcome
     }
 
-    /// A call may still be refused, as by a shard that moves. It must not run out of time.
+    /// Repeats the call until it succeeds. It may be rejected, for example by a shard that is moving, but must not
+    /// starve.
     async fn demand_end(self, port: Arc<SimPort>) {
         let until = port.now() + PATIENCE_NS;
         while let Err(error) = self.call(&port, until.saturating_sub(port.now())).await {
@@ -84,7 +87,7 @@ fn put(key: &SmallBytes) -> Change {
     Change::Put(key.clone(), "".into())
 }
 
-/// A call that reads a key which it writes, and some more.
+/// Runs a random call that reads a key that it also writes, and possibly some others.
 pub(super) async fn any(port: Arc<SimPort>) {
     let (changes, any_key) = (port.any_changes(), || port.key(port.any_place()));
     let written = SmallBytes::from(changes[0].span().start());
@@ -102,6 +105,7 @@ pub(super) async fn any(port: Arc<SimPort>) {
     drop(script.call(&port, [300 * MS, 2 * SEC][port.below(2) as usize]).await);
 }
 
+/// Claims a key and then goes silent, as a client that crashes would.
 async fn die_with_claim(port: &SimPort, key: SmallBytes) {
     let port = port.sibling(0);
     let attempt = Attempt::begin(&port);
@@ -109,7 +113,8 @@ async fn die_with_claim(port: &SimPort, key: SmallBytes) {
     port.is_dead.store(true, Relaxed);
 }
 
-/// Calls meet at two keys, in both orders. One of them is slow, and plain puts go on all the while.
+/// Runs five calls that contend for two keys and write them in both orders. One call is slow, and plain puts to one
+/// of the keys continue throughout.
 pub(super) async fn crowd(port: Arc<SimPort>) {
     let last = port.world.lock().keys - 2;
     let (keys, has_ended) = ([0, last].map(|at| port.key(at)), Arc::new(AtomicBool::new(false)));

@@ -1,4 +1,5 @@
-//! Consumers that mirror ranges through the engine's own watch. They dawdle, stop, and resume at another node.
+//! Consumers that mirror key ranges through the production watch client. They pause at random, stop, and resume
+//! from their cursor on another node. `checker/mirrors.rs` and `checker/gaps.rs` check each event.
 
 use super::calls::fail;
 use super::port::SimPort;
@@ -21,7 +22,7 @@ use std::task::Poll;
 pub(super) const CONSUMERS: usize = 3;
 
 impl Cluster {
-    /// Tells the checker of gaps what a node's replicas have forgotten.
+    /// Tells the gap checker which changes a node's replicas have forgotten.
     pub(super) fn observe_gap_causes(&self, node: usize, causes: &mut GapCauses) {
         let Node { id, incarnation, process: Some(process), .. } = &self.nodes[node] else { return };
         causes.has_recovery = self.disaster.has_begun;
@@ -50,7 +51,7 @@ impl Cluster {
     }
 }
 
-/// The stream's next item, unless `end` is answered first.
+/// Returns the stream's next item, or `None` if `end` completes first.
 pub(super) async fn next_before(
     stream: &mut WatchStream,
     mut end: Pin<&mut Wait>,
@@ -93,6 +94,7 @@ async fn follow(port: Arc<SimPort>, consumer: usize, is_last: bool) {
                 shared.checker.violation = shared.checker.violation.take().or(broken);
                 shared.events += 1;
                 is_caught_up |= event == Event::CaughtUp;
+                // Once the stream has caught up, the mirror must reflect every commit from before the stream began.
                 let keys = (0..shared.keys)
                     .filter(|_| event == Event::CaughtUp)
                     .map(|at| super::workload::key(at, shared.keys));
@@ -102,7 +104,7 @@ async fn follow(port: Arc<SimPort>, consumer: usize, is_last: bool) {
                 }
             }
             Err(error) if error.is_retryable() => {}
-            // Some runs have nodes that hear late of the upgrade.
+            // In some runs, nodes learn of the upgrade late.
             Err(error) if port.world.lock().is_mixed && error.to_string().contains("hasn't heard of") => {}
             Err(error) => fail(&port, "watch ends", error.to_string()),
         }
@@ -112,7 +114,7 @@ async fn follow(port: Arc<SimPort>, consumer: usize, is_last: bool) {
     }
     port.world.lock().mirrors.insert(consumer, mirror);
     if is_last && !is_caught_up {
-        // The demand that all operations end bounds this.
+        // This cannot repeat forever, because a later check requires all operations to finish.
         port.world.after(MS, move |cluster| cluster.consume(consumer));
     }
 }

@@ -1,5 +1,5 @@
-//! A few rows that expire. Each is written again at about the time of its sweep. Their range is split, and merged with
-//! its neighbours. No row may go early, and after healing all have to go.
+//! A few rows with a TTL. Each is rewritten at about the time at which expiry would delete it, and their range is
+//! split and merged with its neighbors. No row may expire early, and after healing all of them must expire.
 
 use super::port::{Shared, SimPort};
 use crate::checker::Violation;
@@ -30,12 +30,13 @@ fn rows_of(view: &dyn View, range: &KeyRange) -> Vec<Row> {
 }
 
 impl Shared {
-    /// A recovered shard serves again, with this state and from this version on.
+    /// Records that a recovered shard serves again, with this state and from this version on.
     pub(super) fn on_released(&mut self, now: Nanos, version: u64, state: &StateView) {
         self.history.on_rewound(now, version, &state.range, &rows_of(&*state.view, &state.range));
     }
 
-    /// A machine is the first to have this version of a range.
+    /// Records the rows of a range when a state machine first reaches this version, and checks that none expired
+    /// early.
     pub(super) fn on_written(&mut self, now: Nanos, version: u64, range: &KeyRange, view: &dyn View) {
         let rows = rows_of(view, range);
         for (key, age_ns) in self
@@ -55,10 +56,12 @@ impl Shared {
 }
 
 impl Cluster {
-    /// Asks once, whatever comes of it. The rule is the first change of all rules, and its removal the second.
+    /// Asks once for the TTL rule to be set or removed, and ignores the outcome. The request names the version of
+    /// the rules that it expects: 0 to set the rule, and 1 to remove it.
     fn ask_for_rule(&mut self, ttl_ns: Option<Nanos>) {
         let (mut version, span) = (ttl_ns.is_none().into(), KeyRange::prefix(PREFIX.into()).into());
-        // The last act sets the rule again, and so it does after each recovery of the meta shard.
+        // The disaster phase sets the rule again, also after each recovery of the meta shard, so look the version
+        // up.
         if self.disaster.has_begun {
             let survivors =
                 self.multis().filter(|(node, _)| !self.disaster.returned.contains(&index(node.id)));
@@ -90,7 +93,7 @@ impl Cluster {
         self.operate(put, move |world| world.after(pause, |cluster| cluster.renew_row(again)));
     }
 
-    /// Demands that all rows go. Then removes the rule, so that the cluster comes to rest.
+    /// Checks that all rows expire. Then removes the rule, so that the cluster can become quiet.
     pub(super) fn demand_expiry(&mut self) -> Result<(), Violation> {
         let (world, end) = (self.transactions.world.clone().expect("the run has one"), self.now() + 30 * SEC);
         while let Some(key) = keys().find(|key| world.lock().history.row_at(key, u64::MAX).is_some()) {
@@ -99,7 +102,8 @@ impl Cluster {
             }
             let mut states = self.nodes.iter().filter_map(|node| node.cluster_state());
             if self.now() + 20 * SEC > end && states.all(|it| it.cluster_version() < ClusterVersion::V0_4) {
-                // A new cluster that lost a founder in its first moments gets its version once that node is drained.
+                // A cluster that lost a founder right at its start gets its cluster version only once that node is
+                // drained.
                 let lost =
                     self.nodes.iter().filter(|node| node.is_condemned).map(|node| Change::Drain(node.id.0));
                 Vec::from_iter(lost).into_iter().for_each(|drain| self.ask_for(drain));

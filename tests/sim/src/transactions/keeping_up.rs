@@ -1,8 +1,9 @@
-//! What a consumer that keeps up is promised, checked after healing. Under faults, delays would excuse any gap.
+//! Checks the guarantees for a watch consumer that keeps up. This runs after healing, because during faults a delay
+//! would excuse any gap.
 //!
-//! - A large write comes as a change, however full the buffers are.
+//! - A large write arrives as a change rather than as a gap, however full the buffers are.
 //! - An idle consumer's cursor follows the shard's version, which a leadership transfer raises without any write.
-//!   Otherwise a replica that has restarted since would have to report a gap to it.
+//!   Otherwise a replica that has restarted since then would have to report a gap to it.
 
 use super::calls::fail;
 use super::consumers::next_before;
@@ -22,13 +23,14 @@ use floe_shard::{Descriptor, KeyRange, WriteBatch};
 use std::pin::pin;
 use std::sync::Arc;
 
-/// More than the smallest budget that plans give the buffers.
+/// Larger than the smallest budget that a plan gives the change buffers.
 const LARGE_BYTES: usize = 12 << 10;
-/// Time for a poll to end and for the consumer's retries, and much less than a poll parks in a quiet shard.
+/// Long enough for a poll to end and for the consumer's retries, but much shorter than a poll parks in a quiet
+/// shard.
 const TOLD_WITHIN_NS: Nanos = 4 * SEC;
 
 impl Cluster {
-    /// Nothing else may write meanwhile.
+    /// Runs the checks of this module. Nothing else may write meanwhile.
     pub(super) fn demand_no_gaps(&mut self) -> Result<(), Violation> {
         self.operate(|port| async { _ = keep_up(port).await }, |_| {});
         self.demand_no_locks()
@@ -43,7 +45,8 @@ struct Consumer {
 }
 
 impl Consumer {
-    /// `None` = the node that it asks does not serve watches.
+    /// Opens a stream and waits until it has caught up. Returns `None` if it does not, as when the node does not
+    /// serve watches.
     async fn catch_up(port: &Arc<SimPort>, key: &Bytes) -> Option<Self> {
         let range = Span::Key(key.into()).to_range();
         let mut stream = port.caller().watch(Some(range.clone())).changes_only().stream();
@@ -56,7 +59,7 @@ impl Consumer {
         lowest_version(&self.stream.cursor().to_string(), &self.range).unwrap_or(0)
     }
 
-    /// Takes all events for a while. `None` = the stream has ended.
+    /// Consumes events for a while, and checks any gaps. Returns `None` if the stream has ended.
     async fn follow(&mut self, ns: Nanos) -> Option<()> {
         let mut end = pin!(self.port.sleep(ns));
         let mut version = self.version();
@@ -76,7 +79,7 @@ impl Consumer {
     }
 }
 
-/// Sends an op to the key's shard, whatever comes of it.
+/// Sends an op to the key's shard, and ignores the outcome.
 async fn send(port: &dyn Port, key: &Bytes, op: impl Fn(&Descriptor) -> Op) {
     let deadline = port.now() + SEC;
     _ = port.route(&Position::At(key.clone()), deadline, |shard| port.send(op(shard), deadline)).await;

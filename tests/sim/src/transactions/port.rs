@@ -1,7 +1,11 @@
-//! The way from the futures of transactions into the simulator. What they ask for becomes a job in the queue of events.
+//! Connects the transactions' futures to the simulator.
 //!
-//! While faults are on, a request may be late, also beyond a part's time to live, and so may a reply. A client's
-//! connection may break at any moment of a commit.
+//! A future cannot borrow the `Cluster`, so `SimPort` turns each request or sleep into a `Job`, and leaves it in
+//! the shared `World`. The cluster moves these jobs into its event queue. When a job has a result, it completes a
+//! `Slot`, which wakes the future.
+//!
+//! While faults are on, requests and responses may be delayed, even beyond the time to live of a prepared part. A
+//! client's connection may break at any point of a commit.
 
 use crate::checker::gaps::GapCauses;
 use crate::checker::mirrors::{Mirror, RowHistory};
@@ -27,30 +31,31 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 pub(super) type Job = Box<dyn FnOnce(&mut Cluster) + Send>;
 
-/// A `Commit` that is held back for so long is barred: its parts are overdue, and have asked for its status.
+/// A `Commit` that is held back for this long is barred, because its parts are overdue and have asked for its
+/// status.
 const HELD_NS: Nanos = 1_400 * MS;
 const BROKEN: Reply = Reply::Unknown(UnknownReason::Disconnected);
 
-/// What the futures share with the cluster.
+/// The state that the futures share with the cluster.
 #[derive(Clone)]
 pub(super) struct World(Arc<Mutex<Shared>>);
 
 pub(super) struct Shared {
     now: Nanos,
     faults_on: bool,
-    /// In every fourth run a node asks as release 0.3 does, for a while after each start.
+    /// In every fourth run, each node sends the requests of release 0.3 for a while after it starts.
     pub(super) is_mixed: bool,
     pub(super) random: Random,
-    /// How many keys the run has: with few, all transactions meet.
+    /// The number of keys that transactions use. With few keys, all transactions conflict.
     pub(super) keys: u64,
     /// The other clients' keys, in order. Transactions read and lock them, but never write them.
     pub(super) foreign_keys: Vec<Bytes>,
-    /// Each with its delay.
+    /// The jobs that are not in the event queue yet, each with its delay.
     pub(super) jobs: Vec<(Nanos, Job)>,
     pub(super) checker: CommittedState,
     pub(super) snapshots: u64,
     pub(super) history: RowHistory,
-    /// Of the consumers that have no stream at the moment.
+    /// The mirrors of the consumers that currently have no stream.
     pub(super) mirrors: BTreeMap<usize, Mirror>,
     pub(super) gap_causes: GapCauses,
     pub(super) events: u64,
@@ -92,7 +97,7 @@ impl World {
         self.lock().jobs.push((ns, Box::new(job)));
     }
 
-    /// Runs a job when a message has travelled.
+    /// Schedules a job after a random network delay.
     fn after_travel(&self, stalls: bool, lag_ns: Nanos, job: impl FnOnce(&mut Cluster) + Send + 'static) {
         let ns = {
             let Shared { random, faults_on, .. } = &mut *self.lock();
@@ -113,11 +118,12 @@ pub(super) struct SimPort {
     pub(super) world: World,
     cells: Arc<ReadCells>,
     node: usize,
-    /// A coordinator lives as long as this process of its node. A client turns to another node.
+    /// Set for a coordinator, which lives only as long as this incarnation of its node. A client can switch to
+    /// another node.
     incarnation: Option<u64>,
-    /// Each request of a transaction, and each reply, may take up to this much longer.
+    /// The maximum extra delay of each request and each response.
     lag_ns: Nanos,
-    /// Nothing leaves the client any more.
+    /// Whether the client has crashed, so that it sends nothing more.
     pub(super) is_dead: AtomicBool,
     /// The tickets that it has sent.
     pub(super) tickets: Mutex<BTreeSet<Ticket>>,
@@ -133,8 +139,8 @@ fn any_node(cluster: &mut Cluster) -> Option<usize> {
     (!nodes.is_empty()).then(|| *cluster.random.pick(&nodes))
 }
 
-/// Whether a request is a `Commit` that is held back, in the last act. Just before it comes, its shard then gets a late
-/// `CheckStatus` for the coordinator's attempt before it.
+/// Decides whether to hold back a `Commit` in the disaster phase. If so, its shard receives a late `CheckStatus`
+/// for the coordinator's previous attempt just before the `Commit` arrives.
 fn maybe_overtake_commit(cluster: &mut Cluster, world: &World, node: usize, request: &Op) -> bool {
     if cluster.disaster.has_begun
         && cluster.traffic == Traffic::Load
@@ -165,7 +171,7 @@ impl SimPort {
         Self { world: world.clone(), cells, node, incarnation, lag_ns: 0, is_dead, tickets }
     }
 
-    /// Another client of the same node.
+    /// Creates another client of the same node.
     pub(super) fn sibling(&self, lag_ns: Nanos) -> Arc<Self> {
         let (world, cells, (is_dead, tickets)) = (self.world.clone(), self.cells.clone(), Default::default());
         Arc::new(Self { world, cells, node: self.node, incarnation: None, lag_ns, is_dead, tickets })
@@ -180,7 +186,8 @@ impl SimPort {
         Some(Self { incarnation: None, ..Self::of_coordinator(world, cluster, node) })
     }
 
-    /// Has a request travel. `arrive` gets the node that it reaches, if any, and the time that it has left.
+    /// Sends a request over the simulated network. `arrive` is called with the node that it reaches, if any, and
+    /// with the time left until its deadline.
     fn travel(
         &self,
         deadline: Nanos,
@@ -206,7 +213,7 @@ impl Port for SimPort {
         self.world.lock().now
     }
 
-    /// Clients' clocks differ.
+    /// Returns a wall clock that is skewed differently on each node.
     fn wall(&self) -> u64 {
         self.now() + self.node as u64 * 100 * MS
     }
@@ -244,7 +251,7 @@ impl Port for SimPort {
         if request.lane() == Lane::Coordination && request.command().is_none() {
             return self.coordinate(request, deadline);
         }
-        // A write carries the time that it had left when it was sent. So a late one still takes effect.
+        // A write carries the time that it had left when it was sent, so it still takes effect if it arrives late.
         let patience_ns = deadline.saturating_sub(self.now());
         let stalls = request.command().is_some() && self.world.lock().random.percent(1);
         let world = self.world.clone();
@@ -261,7 +268,7 @@ impl Port for SimPort {
 }
 
 impl SimPort {
-    /// A client asks its coordinator, and that asks a core.
+    /// Sends a coordination request. A client's goes to its node's coordinator, and a coordinator's goes to a core.
     fn coordinate(&self, request: Op, deadline: Nanos) -> Wait {
         let (world, is_client, lag_ns) = (self.world.clone(), self.incarnation.is_none(), self.lag());
         self.travel(deadline, false, move |cluster, node, patience_ns, slot: Arc<Slot>| {
@@ -271,6 +278,7 @@ impl SimPort {
                 cluster.transactions.awaited.insert(number, slot);
                 return cluster.ask_core(number, node, Call { request, patience_ns });
             };
+            // Sometimes break the client's connection, while the coordinator continues with the commit.
             if matches!(request, Op::Transact(..)) && cluster.faults_on && cluster.random.percent(8) {
                 let slot = slot.clone();
                 world.after(cluster.random.skewed(MS), move |_| slot.answer(BROKEN));

@@ -1,4 +1,4 @@
-//! Readers that race with a commit on their keys. Random operations seldom meet in these ways.
+//! Readers that race with a commit on their keys, in interleavings that random operations rarely produce.
 
 use super::port::SimPort;
 use super::workload::{Attempt, start};
@@ -17,7 +17,7 @@ pub(super) async fn any(port: Arc<SimPort>) {
     }
 }
 
-/// Nobody else writes, so rows get old enough for the drift of clocks to matter.
+/// Runs the races while nobody else writes, so that rows get old enough for clock drift to matter.
 pub(super) async fn in_quiet(port: Arc<SimPort>) {
     for pause_ns in [20 * MS, 20 * MS, 2_000 * MS] {
         reads_around_commit(port.clone(), pause_ns).await;
@@ -28,7 +28,7 @@ pub(super) async fn in_quiet(port: Arc<SimPort>) {
     }
 }
 
-/// Keys that are no counters.
+/// Draws keys that are not counters.
 fn any_keys<const N: usize>(port: &SimPort) -> [SmallBytes; N] {
     [(); N].map(|()| port.key(port.any_place() & !1))
 }
@@ -43,10 +43,10 @@ async fn commit(port: Arc<SimPort>, [first, second]: [SmallBytes; 2]) {
     drop(Attempt::begin(&port).commit(vec![Change::Put(first, "".into()), second]).await);
 }
 
-/// One key is read at about the time of a commit, and the other one after it.
+/// Reads one key at about the time of a commit, and the other one after it.
 async fn reads_around_commit(port: Arc<SimPort>, pause_ns_max: Nanos) {
     let (keys, attempt) = (any_keys(&port), Attempt::begin(&port.sibling(port.below(2) * 60 * MS)));
-    // From now on the leaders keep a history.
+    // This first read makes the leaders start to keep a history of writes.
     drop(Attempt::begin(&port).get_many(&keys).await);
     let committed = start(commit(port.clone(), keys.clone()));
     port.sleep(port.below(MS << port.below(5))).await;
@@ -56,7 +56,7 @@ async fn reads_around_commit(port: Arc<SimPort>, pause_ns_max: Nanos) {
     drop(attempt.get_many(&keys[1..]).await);
 }
 
-/// A commit may be applied while a job reads the page of one of its keys. The other key is read afterwards.
+/// Lets a commit be applied while a job reads the page with one of its keys, and reads the other key afterwards.
 async fn commit_during_page(port: Arc<SimPort>) {
     let (keys, attempt) = (any_keys(&port), Attempt::begin(&port));
     let committed = start(commit(port.clone(), keys.clone()));
@@ -66,7 +66,8 @@ async fn commit_during_page(port: Arc<SimPort>) {
     drop(attempt.get_many(&keys[1..]).await);
 }
 
-/// A new row makes a reader validate. The commit and a further read may come before that round's reply.
+/// Reads a freshly written row, which forces a validation round. A commit and another read may come before that
+/// round's response.
 async fn commit_during_round(port: Arc<SimPort>) {
     let ([first, new, last], attempt) = (any_keys(&port), Attempt::begin(&port.sibling(80 * MS)));
     drop(attempt.get_many(std::slice::from_ref(&first)).await);
@@ -79,7 +80,8 @@ async fn commit_during_round(port: Arc<SimPort>) {
     validated.await;
 }
 
-/// The node may still be busy with the first snapshot when it is asked for the others.
+/// Takes one snapshot before a commit and two after it. The node may still be busy with the first when the others
+/// arrive.
 async fn snapshots_around_commit(port: Arc<SimPort>) {
     let snapshot = |port: Arc<SimPort>| start(async move { port.snapshot(KeyRange::all()).await });
     let (first, [key]) = (snapshot(port.clone()), any_keys(&port));

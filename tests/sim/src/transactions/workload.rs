@@ -1,4 +1,5 @@
-//! What the clients of transactions do, and what they tell the checker. Every eighth key is a counter.
+//! The random operations of the transaction clients. Each reports its reads, writes and outcome to the checker in
+//! `checker/transactions.rs`. Every eighth key is a counter.
 
 use super::port::SimPort;
 use super::{calls, races};
@@ -21,7 +22,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-/// One operation of any kind.
+/// Runs one random operation.
 pub(super) async fn any(port: Arc<SimPort>) {
     match port.below(100) {
         0..26 => port.transact().await,
@@ -35,7 +36,7 @@ pub(super) async fn any(port: Arc<SimPort>) {
     }
 }
 
-/// Reads all keys, and writes the first and the last one in either order, until that commits.
+/// Reads all keys and writes one at each end of the key space, in either order. Retries until that commits.
 pub(super) async fn opposed(port: Arc<SimPort>, is_reversed: bool) {
     let (until, last) = (port.now() + 30 * SEC, port.world.lock().keys - 2);
     let mut changes = [0, last].map(|at| Change::Put(port.key(at), "".into()));
@@ -73,7 +74,7 @@ pub(super) async fn renewed_snapshot(port: Arc<SimPort>) {
     write.await;
 }
 
-/// Runs work beside its caller. Is answered when that is done.
+/// Spawns work concurrently with the caller. The returned future completes when the work is done.
 pub(super) fn start(work: impl Future<Output = ()> + Send + 'static) -> Wait {
     let slot = Slot::new();
     let wait = Wait { slot: slot.clone(), deadline: 0 };
@@ -84,13 +85,13 @@ pub(super) fn start(work: impl Future<Output = ()> + Send + 'static) -> Wait {
     wait
 }
 
-/// One of so many keys.
+/// Returns the key with index `at`, out of `keys` evenly spread ones.
 pub(super) fn key(at: u64, keys: u64) -> SmallBytes {
     let prefix = (at * 65_536 / keys).min(65_535) as u16;
     [&prefix.to_be_bytes()[..], b"tx"].concat()[..].into()
 }
 
-/// The rows of these clients' keys. Those of the other clients lie between them.
+/// Keeps only the rows of the transaction clients, and drops the other clients' rows in between.
 fn own(rows: Vec<Row>) -> Rows {
     rows.into_iter().filter(|row| row.key.ends_with(b"tx")).map(|row| (row.key, row.value.value)).collect()
 }
@@ -103,7 +104,7 @@ pub(super) fn scan(KeyRange { start, end }: KeyRange, view: Option<ViewId>) -> Q
     Query::Scan { start, end, limit: 0, bytes_max: u32::MAX - 1, reverse: false, view }
 }
 
-/// One attempt at a transaction, with all that it has been shown.
+/// One attempt at a transaction, with everything that it has read so far.
 #[derive(Clone)]
 pub(super) struct Attempt {
     port: Arc<SimPort>,
@@ -121,7 +122,7 @@ impl Attempt {
         Self { port: port.clone(), transaction, since: port.moment(), reads: Arc::default() }
     }
 
-    /// Reads keys together. The requests leave when this is first polled.
+    /// Reads several keys at once. The requests are sent when the future is first polled.
     pub(super) async fn get_many(&self, keys: &[SmallBytes]) -> Result<(), TransactError> {
         let values = self.transaction.get_many(keys).await?;
         self.on_shown(keys.iter().cloned().zip(values).map(|(key, value)| found(key, value)));
@@ -132,6 +133,7 @@ impl Attempt {
         self.transaction.get_for_update(key.clone()).await.map(|value| self.on_shown([found(key, value)]))
     }
 
+    /// Adds reads to the attempt, and checks that all of its reads still fit a single committed state.
     fn on_shown(&self, new: impl IntoIterator<Item = (KeyRange, Rows)>) {
         let mut reads = self.reads.lock().expect("nobody panics with it");
         reads.extend(new);
@@ -147,6 +149,7 @@ impl Attempt {
                     .transaction
                     .scan(ScanOptions { start: start.clone(), end: end.clone(), limit, reverse })
                     .await?;
+                // A scan that reached its limit says nothing about the keys beyond its last row.
                 match rows.last().filter(|_| rows.len() == limit) {
                     Some(last) if reverse => start = last.key.clone(),
                     Some(last) => end = SmallBytes::from(&last.key).successor().to_bytes(),
@@ -216,7 +219,8 @@ impl SimPort {
         Span::Range(self.key(first), self.key(first + 1 + self.below(keys_max))).to_range()
     }
 
-    /// The first is a put that none of the others replaces.
+    /// Draws the changes of a write. The first is a put that none of the others overwrites, so that the checker can
+    /// see when the write is applied.
     pub(super) fn any_changes(&self) -> Vec<Change> {
         let first = self.any_place();
         let first = Change::Put(self.key(first - u64::from(first % 8 == 7)), "".into());
@@ -237,7 +241,7 @@ impl SimPort {
             .collect()
     }
 
-    /// Reads one after another or all at once, and mostly writes.
+    /// Runs a transaction that reads sequentially or concurrently, and usually writes.
     async fn transact(self: Arc<Self>) {
         let (attempt, is_parallel, mut under_way) = (Attempt::begin(&self), self.below(3) == 0, Vec::new());
         for _ in 0..=self.below(4) {
@@ -247,7 +251,7 @@ impl SimPort {
                 Span::Key(self.key(self.any_place()))
             };
             let (limit, reverse, attempt) = (self.below(4) as usize, self.below(2) == 0, attempt.clone());
-            // A careless caller goes on after an error.
+            // Continue after an error, as a careless application would.
             under_way.push(start(async move { drop(attempt.read(span, limit, reverse).await) }));
             if let Some(read) = under_way.pop_if(|_| !is_parallel) {
                 read.await;
@@ -262,7 +266,7 @@ impl SimPort {
         }
     }
 
-    /// The answer to one read is overtaken by a commit on two keys, and by the read of the other key.
+    /// Lets the response to one read be overtaken by a commit on two keys, and by the read of the other key.
     async fn overtake(self: Arc<Self>) {
         let keys = [(); 2].map(|()| self.key(self.any_place() & !1));
         let attempt = Attempt::begin(&self);
@@ -277,7 +281,7 @@ impl SimPort {
         }
     }
 
-    /// A batch in one shard becomes a plain write.
+    /// Commits a conditional batch that may span shards. If it falls into one shard, it becomes a plain write.
     async fn write_across(self: Arc<Self>) {
         let (since, mut changes, mut reads) = (self.moment(), self.any_changes(), Reads::new());
         let checks = Vec::from_iter((0..self.below(3)).map(|_| {
@@ -302,7 +306,8 @@ impl SimPort {
         self.snapshot_for(range, 0).await;
     }
 
-    /// Takes a snapshot, renews it so many times, and then reads it. Returns how many of its views were gone by then.
+    /// Takes a snapshot, renews it `renewals` times, and then reads it. Returns how many of its views were gone by
+    /// then.
     async fn snapshot_for(&self, range: KeyRange, renewals: u32) -> usize {
         let span = Span::from(range);
         let (since, request) = (self.moment(), Op::Snapshot { spans: vec![span.clone()], backup: None });
@@ -341,7 +346,7 @@ impl SimPort {
         gone
     }
 
-    /// A get, or a scan of one shard, on a leader or on a follower.
+    /// Runs a get or a single-shard scan outside a transaction, on a leader or on a follower.
     async fn read_plainly(&self) {
         let (key, stale) = (self.key(self.any_place()), Consistency::Stale { max: Duration::from_secs(1) });
         let shard = self.routing_table().map().locate(&key).expect("the map covers every key").clone();

@@ -1,4 +1,5 @@
-//! What tuning promises, on three nodes with one shard. The checkers look at every step, as in any run.
+//! Tests of live changes of settings, on three nodes with one shard. The checkers run after every step, as in any
+//! run.
 
 use super::*;
 use crate::disk::Crash;

@@ -1,4 +1,4 @@
-//! Many seeds: a progress line, sums, and a summary in JSON.
+//! Runs a batch of seeds, and prints its progress, its totals and optionally a JSON summary.
 
 use crate::Options;
 use crate::runs::{Finished, run_all};
@@ -12,11 +12,11 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
-/// Further seeds that run between two looks at the coverage, and among how many they are sought.
+/// How many extra seeds run between two checks of the coverage. They are chosen from the next `TOP_UP_AMONG` seeds.
 const TOP_UP_SEEDS: u64 = 20;
 const TOP_UP_AMONG: usize = 10_000;
 
-/// Sums over many runs.
+/// Totals over many runs.
 #[derive(Default)]
 struct Totals {
     count: u64,
@@ -51,8 +51,8 @@ impl Totals {
         }
     }
 
-    /// While some fault has met some role too seldom, runs later seeds that have this fault: at most as many again.
-    /// Returns the pairs that are still rare.
+    /// Fills gaps in the fault coverage. While some fault has hit some role fewer than `least` times, runs later
+    /// seeds that have this fault, but at most doubles the batch. Returns the pairs that are still rare.
     fn top_up(
         &mut self,
         options: &Options,
@@ -111,7 +111,7 @@ impl Totals {
         }
     }
 
-    /// The same for programs.
+    /// Returns the summary as JSON.
     fn json(&self, from: u64, elapsed: f64, cpu: f64) -> serde_json::Value {
         serde_json::json!({
             "commit": crate::commit(),
@@ -133,7 +133,7 @@ impl Totals {
     }
 }
 
-/// Runs the seeds from the first to before the last.
+/// Runs the seeds `from..to`.
 pub fn run_seeds(options: &Options, (from, to): (u64, u64)) -> ExitCode {
     let (started, mut totals) = (Instant::now(), Totals::default());
     totals.run(options, (from..to).map(|seed| options.change.plan(seed)).collect(), started);
@@ -157,12 +157,12 @@ pub fn run_seeds(options: &Options, (from, to): (u64, u64)) -> ExitCode {
     if totals.failures.is_empty() && rare.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Says on standard error how far a batch is.
+/// Prints a batch's progress to standard error.
 pub fn progress(done: u64, count: u64, failed: usize, started: Instant) {
     eprint!("\r{done}/{count} seeds, {failed} failed, {} s ", started.elapsed().as_secs());
 }
 
-/// A seed and the hash of its trace, or `panic`; what failed comes after it.
+/// Formats a seed and its trace hash, or `panic`, followed by the violated property if there is one.
 fn hash_line(finished: &Finished) -> String {
     let hash = finished.report.as_ref().map_or("panic", |report| &report.hash);
     let failed = finished.failure().map(|(property, _)| format!(" FAILED {property}"));
@@ -173,14 +173,14 @@ fn write_json(path: &Path, summary: &serde_json::Value) -> std::io::Result<()> {
     std::fs::write(path, format!("{summary:#}\n"))
 }
 
-/// Processor seconds that this process and the children that it waited for have used; 0 where Linux's
-/// `/proc` isn't.
+/// Returns the CPU seconds used by this process and by the children that it has waited for, or 0 without Linux's
+/// `/proc`.
 pub fn cpu_seconds() -> f64 {
-    // Always so on Linux, whatever the kernel's own tick is.
+    // This is fixed on Linux, regardless of the kernel's own tick rate.
     const TICKS_PER_SECOND: f64 = 100.0;
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The name in parentheses may hold blanks. After it, the 12th to 15th field are user and system ticks,
-    // own ones first.
+    // The name in parentheses may contain spaces. The 12th to 15th fields after it are the user and system ticks of
+    // the process, and then those of its children.
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     let ticks: u64 = fields.skip(11).take(4).filter_map(|field| field.parse::<u64>().ok()).sum();
     ticks as f64 / TICKS_PER_SECOND

@@ -1,4 +1,4 @@
-//! What can be changed in a seed's plan from the command line: to make a run smaller, and to replay it so.
+//! Command-line overrides of a seed's plan. They select a mode, or shrink a run and replay the smaller version.
 
 use clap::Args;
 use floe_sim::plan::{Bug, FaultKind, Plan};
@@ -51,7 +51,7 @@ pub struct Change {
     pub bug: Option<Bug>,
 }
 
-/// Numbers of faults. (A plain set would be taken for a list of values by the parser.)
+/// A set of fault numbers. It is a newtype because clap would treat a plain set as a list of values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FaultNumbers(pub BTreeSet<u64>);
 
@@ -90,7 +90,7 @@ impl Change {
         plan
     }
 
-    /// As it would be given on the command line.
+    /// Returns the command-line flags that produce these changes.
     pub fn flags(&self) -> Vec<String> {
         let Self {
             ops,
@@ -160,7 +160,7 @@ fn parse_bug(text: &str) -> Result<Bug, String> {
     bug.ok_or_else(|| format!("none of {:?}", Vec::from_iter(Bug::all().map(Bug::name))))
 }
 
-/// Kinds of faults that a plan draws from, for people.
+/// Returns the kinds of faults that a plan draws from, for display.
 pub fn kinds(plan: &Plan) -> Vec<FaultKind> {
     plan.faults.iter().map(|(kind, _)| *kind).collect()
 }

@@ -1,4 +1,5 @@
-//! The linearizability checker by itself: on histories from outside, and on random ones to check it.
+//! Subcommands that run the linearizability checker on its own: on an external history, or on random histories in
+//! order to test the checker.
 
 use floe_checker::history::{History, Judgement, Model};
 use floe_checker::linearizability::{Verdict, check_keys_while};
@@ -51,7 +52,7 @@ impl From<Claim> for Model {
     }
 }
 
-/// Judges a history from outside; see [`CHECK_HISTORY_HELP`].
+/// Checks an external history. See [`CHECK_HISTORY_HELP`].
 pub fn check_history(file: &Path, claim: Claim, seconds: u64) -> ExitCode {
     const NO_VERDICT: u8 = 2;
     let bytes = match std::fs::read(file) {
@@ -93,7 +94,7 @@ pub fn check_history(file: &Path, claim: Claim, seconds: u64) -> ExitCode {
     }
 }
 
-/// What came of random histories.
+/// The results of checking random histories.
 #[derive(Default)]
 struct Tally {
     right: u64,
@@ -104,8 +105,8 @@ struct Tally {
     spoilt: BTreeMap<Spoilt, u64>,
 }
 
-/// Judges the random histories of these seeds, of up to 10,000 operations and 50 clients, every second one spoilt.
-/// Fails if a verdict is wrong, or unknown after so many seconds.
+/// Checks the random histories of these seeds, which have up to 10,000 operations and 50 clients. Every second one
+/// is deliberately made non-linearizable. Fails if a verdict is wrong, or is still unknown after `seconds`.
 pub fn check_random(seeds: Range<u64>, seconds: u64, jobs: usize) -> ExitCode {
     let count = seeds.end - seeds.start;
     let (started, tally, seeds) = (Instant::now(), Mutex::new(Tally::default()), Mutex::new(seeds));

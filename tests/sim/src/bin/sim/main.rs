@@ -1,12 +1,14 @@
-//! Runs the simulator: one seed with `--seed N [--trace]`, or many with `--seeds A..B`.
+//! The `sim` command. It runs one seed with `--seed N [--trace]`, or many with `--seeds A..B`.
 //!
-//! A failing seed is printed with what it broke; the exit status says whether there was one.
+//! Each failing seed is printed with the property that it violated, and makes the exit status nonzero.
 //!
-//! - `--seeds A..B --json FILE` writes a summary for programs, `--hashes` a line per seed.
-//! - `--seeds A..B --twice` runs each seed in two processes and compares the hashes of their traces.
+//! - `--seeds A..B --json FILE` writes a machine-readable summary, and `--hashes` prints one line per seed.
+//! - `--seeds A..B --twice` runs each seed in two processes, and compares the hashes of their traces.
 //! - `--minimise N` shrinks a failing seed.
-//! - `--planted` plants each known bug until a checker finds it (cargo feature `planted`).
-//! - `check-history FILE` judges what another store's clients recorded, `check-random` checks the checker.
+//! - `--planted` plants each known bug in turn, and runs seeds until a checker finds it. It needs the Cargo feature
+//!   `planted`.
+//! - `check-history FILE` checks a history that another store's clients have recorded, and `check-random` tests the
+//!   linearizability checker itself.
 
 mod batch;
 mod change;
@@ -153,7 +155,7 @@ fn run_seed(options: &Options, seed: u64) -> ExitCode {
     }
 }
 
-/// The commit that is checked out where this was built; a seed means nothing without it.
+/// Returns the commit that is checked out in the source directory. A seed is reproducible only at the same commit.
 fn commit() -> Option<String> {
     let git = |arguments: &[&str]| {
         let output = std::process::Command::new("git")

@@ -1,9 +1,10 @@
-//! Shrinks a failing run: fewer faults, operations, clients, keys, shards and nodes, as long as the same
-//! checker still fails.
+//! Shrinks a failing run to fewer faults, operations, clients, keys, shards and nodes, for as long as the same
+//! property is still violated.
 //!
-//! Greedy, as delta debugging is (Zeller & Hildebrandt 2002): of all ways to make the case a little smaller,
-//! big steps first, the first that still fails is taken, until none does. A smaller case is another run from
-//! the first difference on, so what fails is the same promise, perhaps broken in another place.
+//! The search is greedy, like delta debugging (Zeller & Hildebrandt 2002). It tries all ways to make the case
+//! smaller, large steps first, takes the first one that still fails, and repeats until none does. A smaller case
+//! diverges from the original run at the first difference, so it may violate the same property in a different
+//! place.
 
 use crate::Options;
 use crate::change::{Change, FaultNumbers, kinds};
@@ -12,7 +13,7 @@ use floe_sim::run::Report;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-/// What is made smaller. Ordered only to remember what was tried.
+/// The parameters that are shrunk. `Ord` is needed only for the set of cases that were already tried.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Case {
     faults: Vec<u64>,
@@ -24,10 +25,10 @@ struct Case {
 }
 
 impl Case {
-    /// The whole case of a seed: every fault that was drawn before it failed.
+    /// Returns the unshrunk case of a seed, with every fault that was drawn before it failed.
     fn whole(change: &Change, seed: u64, report: Option<&Report>) -> Self {
         let plan = change.plan(seed);
-        // After a panic nobody knows how many there were: far more than there could be.
+        // A run that panicked has no report, so assume a generous number of faults.
         let drawn = report.map_or(1_000, |report| report.faults_drawn);
         let faults = plan.faults_only.clone().unwrap_or_else(|| (0..drawn).collect());
         Self {
@@ -59,7 +60,7 @@ impl Case {
         }
     }
 
-    /// Ways to make it smaller, big steps first.
+    /// Returns the candidates for a smaller case, large steps first.
     fn smaller(&self) -> Vec<Self> {
         let mut cases = Vec::new();
         let with = |change: &dyn Fn(&mut Self)| {
@@ -73,7 +74,7 @@ impl Case {
                 let to = (from + chunk).min(self.faults.len());
                 cases.push(with(&|case| drop(case.faults.drain(from..to))));
             }
-            // Between big chunks and small ones, everything else.
+            // Try the other parameters after removing all faults, and again after removing single ones.
             if chunk == self.faults.len() || chunk == 1 {
                 for (part, of) in [(1, 4), (1, 2), (3, 4), (9, 10)] {
                     cases.push(with(&|case| case.operations = (case.operations * part / of).max(1)));
@@ -91,14 +92,14 @@ impl Case {
                 cases.push(with(&|case| case.operations = (case.operations * part / of).max(1)));
             }
         }
-        // A shard without a key has nothing to fail with.
+        // A shard without any key cannot contribute to a failure.
         cases.retain(|case| case != self && case.keys >= case.shards);
         cases
     }
 }
 
-/// The smallest failing case that is found in about `runs` runs. `first_failing` runs cases and answers
-/// which of them, the first in order, fails; it is given at most `at_once`.
+/// Returns the smallest failing case that is found in about `runs` runs. `first_failing` runs up to `at_once`
+/// cases, and returns the index of the first one that fails.
 fn minimise(
     whole: Case,
     runs: usize,
@@ -123,7 +124,7 @@ fn minimise(
     }
 }
 
-/// Runs changed plans of a seed; in order.
+/// Runs a seed once with each of the changes, and returns the results in the same order.
 fn run_changed(options: &Options, seed: u64, changes: &[Change]) -> Vec<Finished> {
     let plans: Vec<_> = changes.iter().map(|change| change.plan(seed)).collect();
     let mut finished: Vec<_> = run_all(options.jobs, plans).into_iter().take(changes.len()).collect();
@@ -131,7 +132,7 @@ fn run_changed(options: &Options, seed: u64, changes: &[Change]) -> Vec<Finished
     finished
 }
 
-/// Shrinks the failing run of a seed and says how to replay it.
+/// Shrinks the failing run of a seed, and prints the command that replays it.
 pub fn run_minimise(options: &Options, seed: u64) -> ExitCode {
     let base = &options.change;
     let first = run_changed(options, seed, std::slice::from_ref(base)).remove(0);
@@ -153,7 +154,7 @@ pub fn run_minimise(options: &Options, seed: u64) -> ExitCode {
     report(options, seed, &property, &whole, &smallest)
 }
 
-/// Replays the smallest case, so that what is printed is what was seen.
+/// Replays the smallest case and prints it, which also confirms that it fails reproducibly.
 fn report(options: &Options, seed: u64, property: &str, whole: &Case, smallest: &Case) -> ExitCode {
     let change = smallest.change(&options.change);
     let last = run_changed(options, seed, std::slice::from_ref(&change)).remove(0);

@@ -1,5 +1,7 @@
-//! Plants each known bug until a checker of safety finds it. That a run doesn't get anywhere says little: it could be
-//! anything, and the next change of what seeds mean makes it go away.
+//! Tests the checkers by planting each known bug, and running seeds until a safety check finds it.
+//!
+//! A mere lack of progress does not count as a find. It could have any cause, and it tends to disappear with the
+//! next change to how plans are drawn.
 
 use crate::Options;
 use crate::change::Change;
@@ -12,7 +14,8 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::time::Instant;
 
-/// What fails when a run gets nowhere, or when the checker doesn't: none of the planted bugs is of that kind.
+/// The properties that fail when a run or the linearizability checker makes no progress. They do not count as a
+/// find.
 const WEAK: [&str; 4] = ["load", "liveness", "convergence", "linearizability unknown"];
 
 /// Bugs that only a changing cluster can show.
@@ -48,7 +51,7 @@ const SPLITS: &[Bug] = &[
     Bug::LostVoterCreated,
 ];
 
-/// Bugs that the faults of support between cores show much sooner.
+/// Bugs that `--support` finds much sooner.
 const SUPPORT: &[Bug] = &[Bug::OldAnswerCounts, Bug::NoCall];
 /// Bugs that need `--transactions`.
 const TRANSACTIONS: [RangeInclusive<Bug>; 2] =
@@ -59,7 +62,8 @@ const MERGES: [RangeInclusive<Bug>; 2] =
 /// Bugs that need `--combined`.
 const COMBINED: &[Bug] = &[Bug::JumpFromSurvivorsOnly];
 
-/// Prints a table: bug, seeds needed, how many of them reached the bug, and who found it. Fails if one isn't found.
+/// Prints a table with each bug, the seeds needed, how many of them reached the bug's line, and the property that
+/// caught it. Fails if any bug is not found.
 pub fn run_planted(options: &Options) -> ExitCode {
     if !cfg!(feature = "planted") {
         eprintln!("build with `--features planted` to plant bugs");
@@ -102,7 +106,7 @@ fn change_for(bug: Bug, options: &Options) -> Change {
     }
 }
 
-/// The seed that a table of this hunt has for a bug.
+/// Returns the seed that found a bug, according to the table of an earlier search.
 fn seed_in(table: &str, bug: Bug) -> Option<u64> {
     let line = table.lines().find(|line| line.starts_with(&format!("{} ", bug.name())))?;
     line.rsplit_once("(seed ")?.1.strip_suffix(')')?.parse().ok()
@@ -113,7 +117,7 @@ fn seed_in(table: &str, bug: Bug) -> Option<u64> {
 struct Hunt {
     seeds: u64,
     reached: u64,
-    /// The seed that has found it, and the property that broke.
+    /// The seed that found the bug, and the violated property.
     found: Option<(u64, String)>,
 }
 
@@ -133,7 +137,7 @@ impl Hunt {
     }
 }
 
-/// Tries each bug with its seed of an earlier hunt, several at a time.
+/// Tries each bug with the seed that found it in an earlier search, several bugs in parallel.
 fn find_again(options: &Options, bugs: &[Bug], before: &str) -> Vec<Option<Hunt>> {
     let mut hunts = Vec::from_iter(bugs.iter().map(|_| None));
     let rest = Mutex::new(bugs.iter().zip(&mut hunts));
@@ -160,7 +164,8 @@ fn broken_in(finished: &Finished) -> Option<String> {
     finished.failure().map(|(property, _)| property).filter(|property| !WEAK.contains(&&**property))
 }
 
-/// A seed that fails anyway says nothing of the bug. Many bugs are found by the same seeds, and each runs only once.
+/// Whether a seed passes without the bug. If it fails anyway, it proves nothing. Passes are cached, because the
+/// same seeds find many bugs.
 fn passes_without(change: &Change, seed: u64) -> bool {
     static PASSED: Mutex<BTreeSet<(u64, [bool; 6])>> = Mutex::new(BTreeSet::new());
     let passed = || PASSED.lock().expect("nothing panics under it");

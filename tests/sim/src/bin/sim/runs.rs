@@ -1,4 +1,4 @@
-//! Runs plans on threads, and makes a failure of the plan that panics.
+//! Runs plans on a pool of threads, and reports a panic as a failure of the plan that caused it.
 
 use floe_sim::plan::Plan;
 use floe_sim::run::{Report, run};
@@ -7,21 +7,21 @@ use std::panic;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 
-/// A run that ended.
+/// A finished run.
 pub struct Finished {
-    /// Which of the plans, from 0.
+    /// The index of its plan.
     pub number: usize,
     pub seed: u64,
-    /// A report, or what it panicked with.
+    /// Its report, or its panic message.
     pub report: Result<Report, String>,
-    /// The run has come to the line of its planted bug.
+    /// Whether the run reached the line of its planted bug.
     pub has_reached_bug: bool,
-    /// The thread that ran it goes on to the next plan.
+    /// Whether the thread that ran it survives to run the next plan.
     lives: bool,
 }
 
 impl Finished {
-    /// The name of the check that failed, and the whole story.
+    /// Returns the violated property and the details, if the run failed.
     pub fn failure(&self) -> Option<(String, String)> {
         match &self.report {
             Ok(report) => report.failure.clone(),
@@ -31,12 +31,14 @@ impl Finished {
 }
 
 thread_local! {
-    /// What runs on this thread, by number and seed, and where to say so if it panics.
+    /// The index and seed of the plan that this thread is running, and the channel on which to report a panic.
     static RUNNING: Cell<Option<(usize, u64, Sender<Finished>)>> = const { Cell::new(None) };
 }
 
-/// Reports a panic as the failure of the plan that runs. Where panics abort, the thread is parked for
-/// ever instead: whoever hands out plans starts another.
+/// Installs a panic hook that reports a panic as a failure of the running plan.
+///
+/// If panics abort the process, the hook parks the thread forever instead of returning, and `run_all` starts a
+/// replacement.
 pub fn report_panics() {
     panic::set_hook(Box::new(|info| {
         let Some((number, seed, sender)) = RUNNING.take() else {
@@ -47,7 +49,7 @@ pub fn report_panics() {
             |line: &&str| ["raft/src", "shard/src", "engine/", "tests/"].iter().any(|dir| line.contains(dir));
         let ours = trace.lines().filter(is_ours).take(12).collect::<Vec<_>>().join("\n");
         let lives = cfg!(panic = "unwind");
-        // The receiver is gone only when the process ends anyway.
+        // The receiver is gone only if the process is exiting anyway.
         let _ = sender.send(Finished {
             number,
             seed,
@@ -63,7 +65,8 @@ pub fn report_panics() {
     }));
 }
 
-/// Runs plans on so many threads; each result comes as it is ready. Dropping the receiver ends it.
+/// Runs plans on `jobs` threads. Results arrive in the order of completion. Dropping the receiver stops the
+/// threads.
 pub fn run_all(jobs: usize, plans: Vec<Plan>) -> Receiver<Finished> {
     let (results, receiver) = channel();
     let queue = Arc::new(Mutex::new(plans.into_iter().enumerate()));
@@ -77,7 +80,7 @@ pub fn run_all(jobs: usize, plans: Vec<Plan>) -> Receiver<Finished> {
     };
     (0..jobs.max(1)).for_each(|_| spawn());
     std::thread::spawn(move || {
-        // `spawn` holds a sender: the loop ends when the receiver of the results is gone.
+        // `spawn` holds a sender, so this loop ends only when the receiver of the results is gone.
         for done in finished {
             if !done.lives {
                 spawn();
@@ -90,13 +93,13 @@ pub fn run_all(jobs: usize, plans: Vec<Plan>) -> Receiver<Finished> {
     receiver
 }
 
-/// Runs one plan and sends what came of it. Answers whether anybody wants to know more.
+/// Runs one plan and sends its result. Returns false if the receiver is gone.
 fn run_one(number: usize, plan: Plan, back: &Sender<Finished>) -> bool {
     let seed = plan.seed;
     RUNNING.set(Some((number, seed, back.clone())));
     let outcome = panic::catch_unwind(|| run(plan));
     RUNNING.set(None);
-    // A panic has been reported by the hook.
+    // The hook has already reported a panic.
     outcome.map_or(true, |report| {
         back.send(Finished { number, seed, has_reached_bug: take_reached(), report: Ok(report), lives: true })
             .is_ok()

@@ -1,5 +1,6 @@
-//! Is a seed one run? Each is run in two processes of their own, and the hashes of the traces compared:
-//! addresses, the hash keys of a process and the order of threads differ between two processes.
+//! Checks determinism by running each seed in two separate processes, and comparing the hashes of their traces.
+//! Memory addresses, hash keys and thread scheduling differ between processes, so a dependency on any of them shows
+//! up.
 
 use crate::Options;
 use crate::batch::{cpu_seconds, progress};
@@ -7,7 +8,7 @@ use std::process::{Command, ExitCode};
 use std::sync::Mutex;
 use std::time::Instant;
 
-/// What two processes said of a seed.
+/// The output of the two processes for one seed.
 struct Pair {
     seed: u64,
     said: [String; 2],
@@ -56,13 +57,13 @@ pub fn run_twice(options: &Options, (from, to): (u64, u64)) -> ExitCode {
     if differ + failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Whether a line of `--hashes` is of a run that passed: the seed and sixteen digits.
+/// Whether a line of `--hashes` output shows a passing run, which is the seed followed only by 16 hex digits.
 fn is_passed(line: &str, seed: u64) -> bool {
     let hash = line.strip_prefix(&format!("{seed} "));
     hash.is_some_and(|hash| hash.len() == 16 && hash.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
-/// The line that a process of its own prints for a seed.
+/// Runs a seed in a new process, and returns the line that it prints.
 fn hash_of(options: &Options, seed: u64) -> String {
     let program = std::env::current_exe();
     let run = |program| {

@@ -1,4 +1,5 @@
-//! Which shard was split from which, and where. A child's history begins with its parent's `Split`.
+//! Tracks which shard was split from which, and how merges shift versions. A child's history begins with its
+//! parent's `Split` entry.
 
 use super::RaftSafety;
 use crate::checker::Violation;
@@ -9,16 +10,18 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct Lineage {
-    /// The index of the split that made the shard; 0 if it was founded.
+    /// The index of the split that created the shard, or 0 for an initial shard.
     born_at: Index,
-    /// Splits in anybody's log that may yet have an effect.
+    /// The splits in any replica's log that may still take effect.
     open: BTreeMap<(Index, Term), Split>,
     children: BTreeMap<Index, ShardId>,
-    /// The range epochs of descriptors in anybody's log. One that is higher than the shard's cancels a split.
+    /// The range epochs of the descriptors in any replica's log. One that is higher than the shard's cancels a
+    /// split.
     range_epochs: BTreeMap<(Index, Term), u64>,
-    /// The range epochs that merges in anybody's log are meant for.
+    /// The range epoch that each `Absorb` entry in any replica's log is meant for.
     absorbs: BTreeMap<(Index, Term), u64>,
-    /// What versions are above indexes by, from the merge under each range epoch on. 0 stands for the shard's birth.
+    /// The offset of versions from log indexes after each merge, by the range epoch before it. Key 0 holds the
+    /// offset at the shard's creation.
     offsets: BTreeMap<u64, u64>,
 }
 
@@ -39,7 +42,7 @@ impl Lineage {
 }
 
 impl RaftSafety {
-    /// Splits whose children aren't born, each with its index and whether it is committed.
+    /// Returns the splits that have not created their child yet, each with its index and whether it is committed.
     pub fn open_splits(&self) -> Vec<(Index, Split, bool)> {
         let open = self.shards.values().flat_map(|shard| &shard.lineage.open);
         let is_committed =
@@ -56,7 +59,7 @@ impl RaftSafety {
         })
     }
 
-    /// The split that is committed at this index has an effect.
+    /// Records that the split committed at this index takes effect, and creates the child's history.
     pub fn bear(&mut self, index: Index, split: &Split) {
         let offset = self.version(split.shard, index) - index;
         let parent = self.shards.entry(split.shard).or_default();
@@ -74,7 +77,7 @@ impl RaftSafety {
         child.lineage.offsets.insert(0, offset);
     }
 
-    /// A shard with this descriptor has taken its neighbour in.
+    /// Records that the shard with the descriptor `before` has absorbed its neighbor.
     pub fn on_merge(&mut self, before: &Descriptor, version_offset: u64) {
         self.shards
             .entry(before.shard)
@@ -106,15 +109,16 @@ impl RaftSafety {
         self.shards.get(&shard).map(|shard| shard.lineage.children.clone()).unwrap_or_default()
     }
 
-    /// The shard and all that come from it.
+    /// Returns the shard and all of its descendants.
     pub fn family(&self, shard: ShardId) -> Vec<ShardId> {
         self.children(shard).into_values().flat_map(|child| self.family(child)).chain([shard]).collect()
     }
 
-    /// Whether a replica that has applied this much is exactly where its shard was split off.
+    /// Whether a replica with this applied index is exactly at the split that created its shard.
     ///
     /// # Errors
-    /// It is behind that, so it would give its keys versions that they have had.
+    /// Returns a violation if it is before that split, because it would then reuse versions that its keys have
+    /// already had.
     pub fn is_at_birth(&self, shard: ShardId, applied: Index) -> Result<bool, Violation> {
         let born_at = self.shards.get(&shard).map_or(0, |shard| shard.lineage.born_at);
         if (1..born_at).contains(&applied) {

@@ -1,4 +1,4 @@
-//! What breaks each of the properties is found, and nothing else is.
+//! Tests that the checker detects a violation of each property, and reports nothing else.
 
 use super::*;
 use bytes::Bytes;
@@ -13,7 +13,7 @@ struct Fake {
     state: (Mark, u64),
     /// Entries up to here are dropped.
     base: Index,
-    /// In force from here on; who votes.
+    /// The index from which the membership is in force, and its voters.
     members: (Index, Vec<u64>),
     entries: Vec<(Term, &'static str)>,
 }

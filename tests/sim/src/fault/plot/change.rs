@@ -1,4 +1,5 @@
-//! Members that change while some of them are cut off, and know another membership than the rest.
+//! Multi-stage faults that change a shard's membership while some members are isolated, so that the members
+//! disagree about who the voters are.
 
 use super::Act;
 use crate::cluster::{Cluster, index};
@@ -6,17 +7,21 @@ use crate::plan::FaultKind;
 use floe_raft::{Nanos, Raft};
 use floe_shard::{Descriptor, MemberChange, NodeId, ReplicaRole, Seat, ShardId};
 
-/// A leader is cut off with a change that nobody else knows; the next one is asked for another before it has
-/// committed anything. Of four voters each then needs only two, and may find two that the other doesn't have.
+/// Two competing membership changes.
+///
+/// A leader is isolated with a change that nobody else knows. Its successor is asked for a different change before
+/// it has committed anything. With four voters, each leader then needs only two for a quorum, and the two quorums
+/// may be disjoint. For example, with voters A to D, A removes B and could commit with D, while C removes A and
+/// could commit with B.
 #[derive(Clone, Debug)]
 pub(crate) struct Rivals {
     shard: ShardId,
     first: usize,
-    /// Whom the first leader's change removes.
+    /// The voter that the first leader's change removes.
     removed: usize,
 }
 
-/// The first leader comes back to a voter that hasn't heard of the second.
+/// The first leader is reconnected to the voter that has not heard from the second leader.
 #[derive(Clone, Debug)]
 pub(crate) struct Return {
     first: usize,
@@ -24,11 +29,11 @@ pub(crate) struct Return {
     at: Nanos,
 }
 
-/// A voter is cut off while another one's replica goes, and its node gets a new one.
+/// One voter is isolated while another voter's replica is removed, and that node gets a new replica.
 #[derive(Clone, Debug)]
 pub(crate) struct Replaced {
     shard: ShardId,
-    /// Who still counts on the old replica.
+    /// The isolated voter, which still counts on the old replica.
     cut_off: usize,
     renewed: usize,
 }
@@ -43,7 +48,8 @@ fn to(node: NodeId, to: Seat) -> MemberChange {
 }
 
 impl Cluster {
-    /// A shard with so many voters, all of whose members run; its leader, and the other voters in any order.
+    /// Picks a shard that has this many voters, a learner if `learns` is true, and only running members. Returns
+    /// its descriptor, its leader, and the other voters in random order.
     fn draw_group(&mut self, voters: usize, learns: bool) -> Option<(Descriptor, usize, Vec<usize>)> {
         let mut shards: Vec<ShardId> = self.shards.iter().map(|descriptor| descriptor.shard).collect();
         self.random.shuffle(&mut shards);
@@ -77,7 +83,8 @@ impl Cluster {
         Some(Act::Rival(Rivals { shard, first, removed }))
     }
 
-    /// A node has won an election. If the plot waits for it, one voter doesn't learn of it, and it is asked at once.
+    /// Called when a node has won an election. If the plot is waiting for that, partitions the new leader from one
+    /// voter, and immediately asks it to remove the first leader.
     pub(crate) fn maybe_make_rival(&mut self, node: usize) {
         let Some(plot) = &self.plot else { return };
         let Act::Rival(Rivals { shard, first, removed }) = plot.act else { return };

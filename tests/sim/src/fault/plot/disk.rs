@@ -1,4 +1,5 @@
-//! A disk that is so slow that others have replaced what it still writes.
+//! A multi-stage fault in which a disk is so slow that log entries are overwritten while they are still being
+//! written.
 
 use super::Act;
 use crate::cluster::{Cluster, Event};
@@ -8,17 +9,18 @@ use crate::plan::FaultKind;
 use floe_raft::{Index, Raft, Term};
 use floe_shard::ShardId;
 
-/// Election timeouts that a call to the disk takes.
+/// The latency of a disk call, in election timeouts.
 const CALL_TIMEOUTS: u64 = 4;
 
-/// A leader is cut off with much on its way to its disk. It comes back when it has a successor, whose log
-/// replaces its own, and its power fails when some of the older writes are done.
+/// A leader is isolated with many writes in flight to its disk. It is reconnected once it has a successor, whose
+/// log overwrites its own. It then loses power as soon as its durable index advances, when some of the older writes
+/// have completed.
 #[derive(Clone, Debug)]
 pub(crate) struct Outrun {
     shard: ShardId,
     leader: usize,
     term: Term,
-    /// Up to where its log was durable when it was replaced.
+    /// The old leader's durable index at the time its log was overwritten.
     durable: Index,
 }
 

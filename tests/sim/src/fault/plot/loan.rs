@@ -1,24 +1,26 @@
-//! Leadership that another node has for a moment, and gives back: what was read before must not pass for newer.
+//! A multi-stage fault that transfers a shard's leadership away and back again. The original leader must not
+//! mistake the state from its earlier term for the current one.
 
 use super::{Act, Plot};
 use crate::cluster::{Cluster, Event};
 use floe_raft::{Index, Raft};
 use floe_shard::ShardId;
 
-/// Entries that the other leader commits before it gives the leadership back: its own first one, and some writes.
+/// The number of entries that the other leader commits before the transfer back: its first entry and some writes.
 const ENTRIES: Index = 4;
 
-/// A leadership that was handed over.
+/// A leadership that was transferred away from `owner`.
 #[derive(Clone, Debug)]
 pub(crate) struct Loan {
     shard: ShardId,
     owner: usize,
-    /// What was committed before.
+    /// The commit index before the transfer.
     commit: Index,
 }
 
 impl Cluster {
-    /// What was just asked for, to hand over a shard, is to be undone when others have written.
+    /// Arranges for the transfer that was just requested to be reversed, once the new leader has committed some
+    /// writes.
     pub(crate) fn want_back(&mut self, shard: ShardId) {
         let Some(owner) = self.leader(shard).filter(|_| self.plot.is_none()) else { return };
         let commit = self.raft_on(owner, shard).map_or(0, Raft::commit);

@@ -1,5 +1,5 @@
-//! Nodes that are struck again before they have settled: what they hold is then spread over the log streams of two or
-//! three numbers of cores.
+//! A multi-stage fault that crashes a node again before it has finished adapting to a new core count. Its data is
+//! then spread over the WAL streams of two or three different core counts.
 
 use super::Act;
 use crate::clock::MS;
@@ -10,15 +10,15 @@ use crate::plan::FaultKind;
 use floe_raft::Nanos;
 use floe_shard::{MemberChange, Seat, ShardId};
 
-/// A node that goes from one start to the next.
+/// A node that is restarted repeatedly.
 #[derive(Clone, Debug)]
 pub(crate) struct Unsettled {
     node: usize,
-    /// Further starts that end like this one.
+    /// How many more starts will be interrupted like this one.
     left: u64,
-    /// When it is struck.
+    /// When the node is crashed.
     at: Nanos,
-    /// Sooner, if it has lost its replica of this shard by then.
+    /// The node is crashed earlier if it destroys its replica of this shard.
     leaves: Option<ShardId>,
 }
 
@@ -29,7 +29,7 @@ impl Cluster {
         self.end_unsettled(node, lasts.min(20 * MS), left)
     }
 
-    /// Ends a node's process; the next one has another number of cores.
+    /// Crashes a node, and restarts it with a different number of cores.
     pub(crate) fn restart_with_other_cores(&mut self, node: usize, down: Nanos) {
         let cores = &mut self.nodes[node].cores_next;
         *cores = 1 + (*cores + self.random.below(2) as u16) % 3;
@@ -37,7 +37,7 @@ impl Cluster {
         self.crash_node(node, crash, down);
     }
 
-    /// Every fourth start is struck as well, while the node still reads its logs.
+    /// Restarts the node. One time in four, the next crash comes while it is still reading its WAL.
     fn end_unsettled(&mut self, node: usize, down: Nanos, left: u64) -> Act {
         self.restart_with_other_cores(node, down);
         let reads_for = self.random.skewed(20 * self.plan.disk.latency_ns);
@@ -45,7 +45,8 @@ impl Cluster {
         Act::Started(Unsettled { node, left, at, leaves: None })
     }
 
-    /// As soon as the node runs, it finds its disk full: it works, but the boot record can't forget the older streams.
+    /// Fills the node's disk as soon as it is running. The node keeps working, but cannot rewrite its boot record
+    /// to drop the older streams.
     pub(super) fn keep_unsettled(&mut self, unsettled: Unsettled) -> Act {
         let node = unsettled.node;
         if self.now() >= unsettled.at {
@@ -61,7 +62,7 @@ impl Cluster {
         Act::Struck(Unsettled { at: self.now() + lasts, leaves, ..unsettled })
     }
 
-    /// Now and then a shard does without the node from now on.
+    /// Sometimes asks a shard to remove the node. Returns that shard.
     fn send_away(&mut self, node: usize) -> Option<ShardId> {
         if !self.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::Members) || self.random.percent(30) {
             return None;
