@@ -1,6 +1,8 @@
 //! Processes lose their majority under load, and are recovered by the commands of recovery.md.
 
-use crate::fixture::{Processes, await_cluster, await_rest, client_at, holds, run_line, said, temp_dir};
+use crate::fixture::{
+    Processes, await_cluster, await_rest, client_at, eventually, holds, run_line, said, temp_dir,
+};
 use crate::watches::Mirror;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -210,8 +212,9 @@ fn a_restored_range_that_is_lost_twice_never_lowers_its_versions() {
     }
     let mut version = client.put_blocking("\x01", "restored").unwrap();
     for _ in 0..2 {
-        let shard = client_at(&endpoint).shard_of("\x01");
-        let [holder] = client.explain(shard).wait().unwrap().voters[..] else { panic!("one voter") };
+        // The node's routing table may still name the shard that the previous recovery replaced.
+        let explanation = eventually(|| client.explain(client_at(&endpoint).shard_of("\x01")).wait());
+        let [holder] = explanation.voters[..] else { panic!("one voter") };
         nodes.kill(&[holder as usize]);
         said(&endpoint, &format!("recover --lost {holder} --accept-loss --found-empty="));
         let next = client.put_blocking("\x01", "recreated").unwrap();
