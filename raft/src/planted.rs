@@ -355,7 +355,7 @@ bugs! {
     /// The rows of a part count as old as its lock.
     AgeFromPrepare,
     /// The rows of an installed snapshot count as old as the state that they replace.
-    AgeOutlastsSnapshot [hunted: false],
+    AgeOutlastsSnapshot,
     /// An age is counted back from the request instead of the answer.
     AgeFromSend,
     /// A page counts as true until its answer has come.

@@ -67,6 +67,12 @@ impl MultiRaft {
             .map(|it| (it.applied, it.machine.state_hash() ^ it.system.summary()))
     }
 
+    /// The time by which everything that the shard's replica has applied was visible to readers, if it knows that.
+    #[doc(hidden)]
+    pub fn published_by(&self, shard: ShardId) -> Option<Nanos> {
+        self.table.get(shard).map(|replica| replica.applied_by).filter(|&time| time < Nanos::MAX)
+    }
+
     /// What the states take, in memory and in files. O(shards of this core).
     pub fn size_bytes(&self) -> u64 {
         self.table.range(..).map(|(_, replica)| replica.machine.size_bytes()).sum()

@@ -1,6 +1,7 @@
 //! The checkers: what must hold of every run. They live outside of production code and know nothing of
 //! how it works, only what it promises. Whether what clients saw is linearizable is judged by `floe-checker`.
 
+pub mod ages;
 pub mod durability;
 pub mod gaps;
 pub mod intent;

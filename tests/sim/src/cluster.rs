@@ -6,6 +6,7 @@
 
 use crate::addresses::Addresses;
 use crate::checker::Violation;
+use crate::checker::ages::Ages;
 use crate::checker::raft_safety::RaftSafety;
 use crate::checker::ranges::Ranges;
 use crate::checker::recovery::Recovery;
@@ -62,6 +63,7 @@ pub struct Cluster {
     /// The checkers of every step.
     pub safety: RaftSafety,
     pub(crate) votes: Votes,
+    pub(crate) ages: Ages,
     pub(crate) recovery: Recovery,
     pub(crate) ranges: Ranges,
     /// What happened.
@@ -141,6 +143,7 @@ impl Cluster {
             clients,
             safety: RaftSafety::default(),
             votes: Votes::default(),
+            ages: Ages::default(),
             recovery: Recovery::default(),
             ranges: Ranges::default(),
             trace: Trace::new(plan.prints),

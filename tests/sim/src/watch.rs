@@ -137,6 +137,9 @@ impl Cluster {
             }
             self.safety.observe_raft(id, shard, raft, state)?;
             one_change_at_a_time(shard, raft)?;
+            if let Some(published_by) = multi.published_by(shard) {
+                self.ages.observe(id, shard, state.0.index, published_by)?;
+            }
             let (term, vote) = (raft.hard_state().term, raft.hard_state().vote);
             let (replica, leads) = (raft.id(), raft.is_leader().then(|| raft.membership()));
             self.votes.observe(shard, Ballot { replica, incarnation, term, vote, leads })?;
