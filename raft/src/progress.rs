@@ -46,6 +46,8 @@ pub(crate) struct Progress {
     pub(crate) stamps: Stamps,
     /// When the newest message of this term that it has answered was sent; 0 = it has answered none.
     pub(crate) answered_at: Nanos,
+    /// When the leader began to track it: at the election, when it joined, or when quiescence ended.
+    tracked_since: Nanos,
     /// Until when, by our clock, it surely helps to elect nobody else; 0 = no promise (`lease.rs`).
     pub(crate) promised_until: Nanos,
     /// No snapshot transfer starts before this time (back-off after a failed one).
@@ -141,6 +143,7 @@ impl Progress {
             support: None,
             stamps: Stamps::NONE,
             answered_at: 0,
+            tracked_since: now,
             promised_until: 0,
             snapshot_not_before: 0,
             full_until: None,
@@ -220,7 +223,9 @@ impl Progress {
     /// The follower has rejected an append at `prev_index`, which left at `sent_at`. If it had acknowledged that entry
     /// before, it has lost the end of its log. Nothing is known of it then, as for a new leader.
     pub(crate) fn maybe_forget(&mut self, prev_index: Index, sent_at: Nanos) {
-        if prev_index == self.matched && sent_at > self.answered_at {
+        // A quiet leader keeps only `matched`. An append from before then may well be older than the acknowledgement.
+        let is_newest = sent_at > self.answered_at && sent_at >= self.tracked_since;
+        if prev_index == self.matched && is_newest {
             self.matched = 0;
         }
     }

@@ -1,7 +1,7 @@
 //! What a quiet leader knows of the others, and what it makes of that when it is woken.
 
 use bytes::Bytes;
-use floe_raft::{Change, EntryKind, FeedState, Index, MembershipChange, Raft};
+use floe_raft::{Body, Change, EntryKind, FeedState, FollowerStamp, Index, MembershipChange, Message, Raft};
 use group::{led_by_the_first, replica, settle};
 
 mod group;
@@ -53,4 +53,22 @@ fn a_woken_leader_goes_on_with_who_held_all_and_finds_the_others() {
     settle(&mut group, 3);
     assert_eq!(fed(&group), [(FeedState::Replicate, 3); 2]);
     assert_eq!([0, 1, 2].map(|at| group[at].applied_index()), [3; 3]);
+}
+
+/// A leader that has been quiet no longer knows which messages its followers have answered.
+#[test]
+fn an_old_rejection_does_not_make_a_woken_leader_forget_what_a_follower_holds() {
+    let mut group = led_by_the_first();
+    group[0].propose(1, EntryKind::Command, 0, Bytes::from_static(b"x")).expect("it leads");
+    // The third replica rejects a later append that has overtaken this entry. That response is delayed.
+    let last = group[0].last_mark();
+    let stamp = FollowerStamp { echo_ns: 2, ..FollowerStamp::default() };
+    let body = Body::AppendRejected { prev: last, hint: group[2].last_mark(), stamp };
+    let rejection = Message { from: replica(3), to: replica(1), term: last.term, body };
+    settle(&mut group, 3);
+    assert!(group[0].maybe_quiesce(3, |_| true), "{:?}", group[0].status());
+    settle(&mut group, 3);
+
+    group[0].step(4, rejection).expect("a valid message");
+    assert_eq!(group[0].matched(replica(3)), last.index);
 }

@@ -59,16 +59,11 @@ impl Cluster {
     }
 
     /// A leader may report that a follower has lost acknowledged entries only after a fault that loses durable data.
-    /// Crashes and power cuts must never cause that warning. A repeated rejection can, if it arrives after its follower
-    /// has gone idle. Real connections repeat no messages, so runs whose network does are exempt.
+    /// Crashes and power cuts must never cause that warning.
     pub(crate) fn log_losses_have_a_cause(&self, node: usize, core: u16) -> Result<(), Violation> {
         let Some(process) = &self.nodes[node].process else { return Ok(()) };
         let losses = process.cores[usize::from(core)].metrics.follower_log_losses.load(Relaxed);
-        let repeats_messages = || {
-            self.plan.network.chaos_ppm > 0
-                || self.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::Chaos)
-        };
-        if losses == 0 || self.may_have_lost_data() || repeats_messages() {
+        if losses == 0 || self.may_have_lost_data() {
             return Ok(());
         }
         let detail =

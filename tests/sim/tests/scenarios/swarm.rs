@@ -162,6 +162,14 @@ fn a_shard_without_a_placement_driver_leaves_a_removed_voter_behind() {
     passes(Plan::draw(1_798_674_821_130));
 }
 
+/// The network repeats an old rejection, which arrives after the leader has been quiet.
+#[test]
+fn an_old_rejection_is_not_reported_as_lost_entries() {
+    let mut plan = Plan::draw(1_798_699_260_704);
+    plan.load.operations = 500;
+    passes(plan);
+}
+
 fn passes_with_merges(seed: u64) {
     let mut plan = Plan::draw(seed);
     plan.make_transacting();
