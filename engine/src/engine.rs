@@ -168,9 +168,12 @@ impl Engine {
         };
         let disk_watch = space::Watch::start(&config.dir, &parts.disk, needs).map_err(OpenError::Spawn)?;
         let (events, arrived) = channel();
-        let cores = (0..).zip(fit::pins(config).map_err(OpenError::Spawn)?);
-        let threads = cores.map(|(core, pin)| spawn(driver, parts.core(config, core, pin, events.clone())));
-        let threads = threads.collect::<io::Result<_>>().map_err(OpenError::Spawn)?;
+        let mut cores = (0..).zip(fit::pins(config).map_err(OpenError::Spawn)?);
+        let mut threads = Vec::new();
+        let spawned = cores.try_for_each(|(core, pin)| {
+            threads.push(spawn(driver, parts.core(config, core, pin, events.clone()))?);
+            Ok(())
+        });
         drop(events);
         let shared = parts.access(config, driver);
 
@@ -188,7 +191,8 @@ impl Engine {
             janitor: Mutex::new(janitor),
             running: Mutex::new(running),
         };
-        let started = engine.await_start(&arrived);
+        // From here on, an error drops the engine, which stops the cores before it unlocks the directory.
+        let started = spawned.map_err(OpenError::Spawn).and_then(|()| engine.await_start(&arrived));
         space::keep_spare(&config.dir);
         engine.report = started?;
         if noted == Noted::AfterStart {
