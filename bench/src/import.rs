@@ -213,7 +213,7 @@ fn import(nodes: &mut Nodes<'_>, floe: &Floe, dir: &Path, kill_every: f64) -> Re
                 next = Instant::now() + Duration::from_secs_f64(kill_every);
             }
         }
-        let (said, took) = importing.join().expect("the flush doesn't panic")?;
+        let (said, took) = importing.join().expect("the import does not panic")?;
         progress.finish(&said);
         Ok(Imported { kills, took, memory_peak, log_peak })
     })

@@ -190,9 +190,12 @@ impl Engine {
         let disk_watch = space::Watch::start(&config.dir, &parts.disk, needs).map_err(OpenError::Spawn)?;
 
         let (events, arrived) = channel();
-        let cores = (0..).zip(fit::pins(config).map_err(OpenError::Spawn)?);
-        let threads = cores.map(|(core, pin)| spawn(driver, parts.core(config, core, pin, events.clone())));
-        let threads = threads.collect::<io::Result<_>>().map_err(OpenError::Spawn)?;
+        let mut cores = (0..).zip(fit::pins(config).map_err(OpenError::Spawn)?);
+        let mut threads = Vec::new();
+        let spawned = cores.try_for_each(|(core, pin)| {
+            threads.push(spawn(driver, parts.core(config, core, pin, events.clone()))?);
+            Ok(())
+        });
         // With only the cores holding senders, `await_start` sees a disconnect if they all exit.
         drop(events);
         let shared = parts.access(config, driver);
@@ -213,7 +216,8 @@ impl Engine {
             running: Mutex::new(running),
         };
 
-        let started = engine.await_start(&arrived);
+        // From here on, an error drops the engine, which stops the cores before it unlocks the directory.
+        let started = spawned.map_err(OpenError::Spawn).and_then(|()| engine.await_start(&arrived));
         // Reserve space for the next start, even if this one has failed.
         space::keep_spare(&config.dir);
         engine.report = started?;

@@ -71,6 +71,12 @@ impl MultiRaft {
             .map(|it| (it.applied, it.machine.state_hash() ^ it.system.summary()))
     }
 
+    /// The time by which everything that the shard's replica has applied was visible to readers, if it knows that.
+    #[doc(hidden)]
+    pub fn published_by(&self, shard: ShardId) -> Option<Nanos> {
+        self.table.get(shard).map(|replica| replica.applied_by).filter(|&time| time < Nanos::MAX)
+    }
+
     /// The total size of all states, in memory and in files. It takes O(shards of this core).
     pub fn size_bytes(&self) -> u64 {
         self.table.range(..).map(|(_, replica)| replica.machine.size_bytes()).sum()

@@ -31,12 +31,7 @@ pub(super) struct Pause {
 
 pub(super) enum Stage {
     /// The request `id` is waiting for the log to be applied up to `index`, and for write locks to be released.
-    Settling {
-        id: RequestId,
-        index: Index,
-        snapshot: u128,
-        is_for_backup: bool,
-    },
+    Settling { id: RequestId, index: Index, snapshot: u128, is_for_backup: bool },
     /// The view is taken, and the pause waits for `Resume`.
     Taken(Box<Resumed>),
 }

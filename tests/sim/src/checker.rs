@@ -4,6 +4,7 @@
 //! the replicas after every step (see `watch.rs`), some check each response, and some check the whole history at
 //! the end. Linearizability is checked by the separate crate `floe-checker`.
 
+pub mod ages;
 pub mod durability;
 pub mod gaps;
 pub mod intent;

@@ -13,6 +13,7 @@
 
 use crate::addresses::Addresses;
 use crate::checker::Violation;
+use crate::checker::ages::Ages;
 use crate::checker::raft_safety::RaftSafety;
 use crate::checker::ranges::Ranges;
 use crate::checker::recovery::Recovery;
@@ -69,6 +70,7 @@ pub struct Cluster {
     /// The checker of Raft's safety properties, which also holds each shard's committed history.
     pub safety: RaftSafety,
     pub(crate) votes: Votes,
+    pub(crate) ages: Ages,
     pub(crate) recovery: Recovery,
     pub(crate) ranges: Ranges,
     /// The trace of the run.
@@ -149,6 +151,7 @@ impl Cluster {
             clients,
             safety: RaftSafety::default(),
             votes: Votes::default(),
+            ages: Ages::default(),
             recovery: Recovery::default(),
             ranges: Ranges::default(),
             trace: Trace::new(plan.prints),
