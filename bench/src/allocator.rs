@@ -54,7 +54,8 @@ pub fn change_to_system() -> std::io::Result<()> {
     if *IS_SYSTEM {
         return Ok(());
     }
-    let (mut again, mut words) = (std::process::Command::new(std::env::current_exe()?), std::env::args_os());
+    let mut again = std::process::Command::new(std::env::current_exe()?);
+    let mut words = std::env::args_os();
     Err(again.arg0(words.next().unwrap_or_default()).args(words).env(&*SYSTEM.to_string_lossy(), "1").exec())
 }
 

@@ -135,9 +135,9 @@ fn measure<'a>(
         shards: options.shards.into(),
         snapshot_edges: 0.into(),
     };
-    let (client, failed) = (&site.clients[0], |error: floe::Error| BenchError::Command {
-        said: format!("the bank can't open or close: {error}"),
-    });
+    let client = &site.clients[0];
+    let failed =
+        |error: floe::Error| BenchError::Command { said: format!("the bank can't open or close: {error}") };
     accounts.open(client).map_err(failed)?;
 
     let until = Instant::now() + Duration::from_secs_f64(options.seconds);
@@ -166,15 +166,18 @@ fn transfer(
     cpu_time: CpuTime<'_>,
     until: Instant,
 ) -> Load {
-    let (began, cpu) = (Instant::now(), cpu_time());
+    let began = Instant::now();
+    let cpu = cpu_time();
     let tally = &RefCell::new((histogram(), histogram(), histogram(), 0, BTreeMap::new()));
     let bar = Progress::new("bank", options.seconds.ceil() as u64);
     let progress = &bar;
 
     let caller = |number: u16| async move {
-        let (mut random, mut turn) = (Random::new(u64::from(number) + 2), number.into());
+        let mut random = Random::new(u64::from(number) + 2);
+        let mut turn = number.into();
         while Instant::now() < until {
-            let (pair, begun) = (accounts.pair(&mut random, options.skew, options.cross), Instant::now());
+            let pair = accounts.pair(&mut random, options.skew, options.cross);
+            let begun = Instant::now();
             let client = site.client(accounts.shard_of(pair[0]), &mut turn);
             let edges = accounts.snapshot_edges.load(Relaxed);
             let done = options.work.run(client, pair.map(|account| accounts.key(account))).await;
@@ -218,8 +221,9 @@ fn audit(
     until: Instant,
     mut once: impl FnMut() -> Result<(bool, Duration), floe::Error>,
 ) -> Audits {
-    let (pause, mut times, [mut right, mut wrong, mut failed]) =
-        (Duration::from_secs_f64(options.audit_every), histogram(), [0; 3]);
+    let pause = Duration::from_secs_f64(options.audit_every);
+    let mut times = histogram();
+    let [mut right, mut wrong, mut failed] = [0; 3];
     while !pause.is_zero() && Instant::now() + pause < until {
         thread::sleep(pause);
         match once().inspect(|(_, took)| times.saturating_record(took.as_nanos() as u64)) {
@@ -242,7 +246,9 @@ fn print(Report { load, by_transaction, by_snapshot, .. }: &Report<'_>) {
     );
     println!("latency {}\ncommit  {}", times(&load.latency_us), times(&load.commit_us));
     println!("latency while a snapshot is taken: {}", times(&load.paused_us));
-    load.errors.iter().for_each(|(error, count)| println!("{count} have failed: {error}"));
+    for (error, count) in load.errors.iter() {
+        println!("{count} have failed: {error}");
+    }
     for (kind, Audits { right, wrong, failed, latency_us }) in
         [("transaction", by_transaction), ("snapshot", by_snapshot)]
     {

@@ -54,7 +54,8 @@ pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
     }
 
     eprintln!("{:>14}  {}", "measures", plan(options));
-    let (mut reports, mut details) = (Vec::new(), Page::default());
+    let mut reports = Vec::new();
+    let mut details = Page::default();
     for &shards in &options.setup.shards {
         let mut one = options.clone();
         one.setup.shards = vec![shards];
@@ -63,7 +64,8 @@ pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
         reports.push(report);
     }
 
-    let (json, html) = (options.setup.output.json.as_deref(), options.setup.html.as_deref());
+    let json = options.setup.output.json.as_deref();
+    let html = options.setup.html.as_deref();
     if let [report] = &reports[..] {
         write_json(report, json)?;
         details.write(&report.head, &report.table(), html)?;
@@ -125,7 +127,8 @@ fn new_report(options: &ClusterOptions, dir: &Path) -> Result<Report, BenchError
         return Ok(report);
     }
     let floor = floor::measure(dir, usize::from(options.setup.nodes) * usize::from(options.setup.cores))?;
-    let (disk_us, loopback_us) = (floor.disk_write_us.p50, floor.loopback_round_trip_us.p50);
+    let disk_us = floor.disk_write_us.p50;
+    let loopback_us = floor.loopback_round_trip_us.p50;
     eprintln!(
         "{:>14}  synced 4 KiB write {} with {} writers, loopback round trip {} (p50)",
         "floor",
@@ -160,7 +163,9 @@ fn phase(
     let mut sampler =
         options.soak.map(|every| Sampler::new(dirs.clone(), Duration::from_secs_f64(every), plan.warmup));
 
-    let (mut tables, mut next_listing, mut next_drop) = (Vec::new(), Duration::ZERO, Duration::ZERO);
+    let mut tables = Vec::new();
+    let mut next_listing = Duration::ZERO;
+    let mut next_drop = Duration::ZERO;
     let mut keep_cold = |elapsed| {
         if workload != Workload::ColdGet || elapsed < next_drop {
             return;
@@ -169,7 +174,9 @@ fn phase(
             tables = dirs.iter().flat_map(|dir| usage::table_files(dir)).collect();
             next_listing = elapsed + LIST_EVERY;
         }
-        tables.iter().for_each(|table| usage::drop_from_page_cache(table));
+        for table in &tables {
+            usage::drop_from_page_cache(table);
+        }
         next_drop = elapsed + DROP_EVERY;
     };
     keep_cold(Duration::ZERO);

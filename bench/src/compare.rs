@@ -99,7 +99,8 @@ pub fn run(options: &CompareOptions) -> Result<bool, BenchError> {
 fn compare(before: &[Run], after: &[Run], assumed: f64) -> Result<String, BenchError> {
     let all = || before.iter().chain(after);
     let mut notes = differences(&all().map(|run| &run.report).collect::<Vec<_>>());
-    let (mut text, mut seen) = (String::new(), BTreeSet::new());
+    let mut text = String::new();
+    let mut seen = BTreeSet::new();
     for (name, _) in all().flat_map(|run| &run.phases).filter(|(name, _)| seen.insert(name)) {
         let Some(phases) = all().map(|run| run.phase(name)).collect::<Option<Vec<_>>>() else {
             notes.insert(format!("Phase {name} is left out: not every run has it.\n"));

@@ -67,14 +67,16 @@ type Addition = (u16, i64, Duration);
 
 /// Runs the benchmark. Returns false if an increment was lost or applied twice.
 pub fn run(options: &CounterOptions) -> Result<bool, BenchError> {
-    let (floe, home) =
-        (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);
+    let floe = Floe::find(options.floe.as_deref())?;
+    let home = Home::new(options.output.dir.as_deref(), false)?;
     let mut nodes = Nodes::start(&floe, home.path(), NODES, "shards = 1", Store::Lsm)?;
     let client = nodes.client_of_fixed_shards()?.with_timeout(DEADLINE).exactly_once();
-    let (&CounterOptions { workers, counters, kills, .. }, began) = (options, Instant::now());
+    let &CounterOptions { workers, counters, kills, .. } = options;
+    let began = Instant::now();
     let mut all = add_under_kills(options, &client, &mut nodes)?;
-    let (additions, per_second, mut is_exact) =
-        (all.len(), all.len() as f64 / began.elapsed().as_secs_f64(), true);
+    let additions = all.len();
+    let per_second = all.len() as f64 / began.elapsed().as_secs_f64();
+    let mut is_exact = true;
 
     all.sort_unstable();
     for of_counter in all.chunk_by(|one, next| one.0 == next.0) {
@@ -87,8 +89,8 @@ pub fn run(options: &CounterOptions) -> Result<bool, BenchError> {
     all.sort_unstable_by_key(|addition| addition.2);
     let [p50_us, p99_us, max_us] =
         [50, 99, 100].map(|percent| all[(additions * percent).div_ceil(100) - 1].2.as_secs_f64() * 1e6);
-    let ([p50, p99, max], verdict) =
-        ([p50_us, p99_us, max_us].map(micros), if is_exact { "exact" } else { "NOT exact" });
+    let [p50, p99, max] = [p50_us, p99_us, max_us].map(micros);
+    let verdict = if is_exact { "exact" } else { "NOT exact" };
     println!("{additions} additions, {} per second, with {kills} kills: {verdict}", whole(per_second));
     println!("latency p50 {p50}, p99 {p99}, longest {max}");
 
@@ -114,7 +116,8 @@ fn add_under_kills(
     client: &Client,
     nodes: &mut Nodes,
 ) -> Result<Vec<Addition>, BenchError> {
-    let (is_over, progress) = (AtomicBool::new(false), Progress::new("adding", options.kills.into()));
+    let is_over = AtomicBool::new(false);
+    let progress = Progress::new("adding", options.kills.into());
     let work = |worker: u16| {
         let rounds = (0_u64..).take_while(|&round| round == 0 || !is_over.load(Ordering::Relaxed));
         rounds.map(|_| add(client, worker % options.counters, 1)).collect::<Result<Vec<_>, _>>()

@@ -95,13 +95,14 @@ struct Step {
 
 /// Runs the benchmark. Returns false if a value is lost or wrong.
 pub fn run(options: &ElasticOptions) -> Result<bool, BenchError> {
-    let (floe, home) =
-        (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);
+    let floe = Floe::find(options.floe.as_deref())?;
+    let home = Home::new(options.output.dir.as_deref(), false)?;
     let (steps, mut traffic) = resize(options, &floe, &home.path().join("cluster"))?;
     let (transfer, moved) = transfer::measure(&floe, &home.path().join("transfer"), options.move_megabytes)?;
     traffic.found.add(&moved);
     traffic.found.say_samples();
-    let (Tally { verified, lost, wrong, .. }, timeline) = (traffic.found, traffic.timeline);
+    let Tally { verified, lost, wrong, .. } = traffic.found;
+    let timeline = traffic.timeline;
     let report =
         Report { head: Head::new("elastic", home.path()), steps, verified, lost, wrong, transfer, timeline };
     let text = report.text();
@@ -130,7 +131,8 @@ fn resize(options: &ElasticOptions, floe: &Floe, dir: &Path) -> Result<(Vec<Step
         let began_seconds = traffic.seconds();
         let (cluster, tally) =
             traffic.during(options.rate, || act().and_then(|()| await_rest(&client, name, up)));
-        let (cluster, seconds) = (cluster?, traffic.seconds() - began_seconds);
+        let cluster = cluster?;
+        let seconds = traffic.seconds() - began_seconds;
         let up = cluster.nodes.iter().filter(|node| node.state == NodeState::Up);
         Ok::<_, BenchError>(Step {
             name,
@@ -163,7 +165,9 @@ fn resize(options: &ElasticOptions, floe: &Floe, dir: &Path) -> Result<(Vec<Step
 
 /// Waits until `up` nodes are up, no shard is under-replicated, and nothing is left to move.
 fn await_rest(client: &Client, name: &str, up: usize) -> Result<ClusterStatus, BenchError> {
-    let (progress, mut moves, mut moved_at) = (Progress::new(name, 1), Vec::new(), Instant::now());
+    let progress = Progress::new(name, 1);
+    let mut moves = Vec::new();
+    let mut moved_at = Instant::now();
     let mut told_at = moved_at;
     loop {
         thread::sleep(LOOK_EVERY);
@@ -184,7 +188,8 @@ fn await_rest(client: &Client, name: &str, up: usize) -> Result<ClusterStatus, B
             progress.say(&replicas);
         }
         if moves != cluster.moves {
-            (moves, moved_at) = (cluster.moves, Instant::now());
+            moves = cluster.moves;
+            moved_at = Instant::now();
         } else if moved_at.elapsed() > PATIENCE {
             return Err(BenchError::Command { said: format!("{name}: nothing moves: {cluster:?}") });
         }
@@ -194,7 +199,8 @@ fn await_rest(client: &Client, name: &str, up: usize) -> Result<ClusterStatus, B
 impl Step {
     /// The percentage by which the fullest node's data exceeds that of the emptiest.
     fn spread(&self) -> f64 {
-        let (least, most) = (self.bytes_per_node.iter().min(), self.bytes_per_node.iter().max());
+        let least = self.bytes_per_node.iter().min();
+        let most = self.bytes_per_node.iter().max();
         least.zip(most).map_or(0.0, |(&least, &most)| 100.0 * (most - least) as f64 / least.max(1) as f64)
     }
 }

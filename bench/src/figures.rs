@@ -198,11 +198,14 @@ fn run_rounds(
     let total = plan.iter().map(|(_, job)| seconds(job)).sum::<u64>();
     let progress = Progress::new("figures", total);
     progress.say(&format!("{} runs, about {} min; keep the machine idle", plan.len(), total.div_ceil(60)));
-    let (mut done, mut failed) = (0, Vec::new());
+    let mut done = 0;
+    let mut failed = Vec::new();
     results.write(file)?;
 
     for (round, job) in plan {
-        let (name, begun, before) = (job.name, Instant::now(), done);
+        let name = job.name;
+        let begun = Instant::now();
+        let before = done;
         done += seconds(job);
         if failed.contains(&name) || !results.lacks(job, round) {
             continue;
@@ -238,7 +241,8 @@ fn run_rounds(
 
 /// Runs a job once in a child process, and calls `tick` periodically until it exits.
 fn run_job(options: &FiguresOptions, job: &Job, home: &Path, tick: &dyn Fn()) -> Result<Ended, BenchError> {
-    let (json, log) = (home.join("job.json"), home.join("job.log"));
+    let json = home.join("job.json");
+    let log = home.join("job.log");
     let arguments = job.arguments(options.quick);
     let run = || -> std::io::Result<ExitStatus> {
         let mut command = Command::new(std::env::current_exe()?);

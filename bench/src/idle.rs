@@ -141,11 +141,17 @@ fn is_steady(before: u64, now: u64) -> bool {
 }
 
 fn measure(members: &Members, options: &Setup, time: Duration) -> Figures {
-    let (begun, cpu, before) = (Instant::now(), usage::cpu_time(), members.activity());
+    let begun = Instant::now();
+    let cpu = usage::cpu_time();
+    let before = members.activity();
     std::thread::sleep(time);
-    let (seconds, cpu, after) = (begun.elapsed().as_secs_f64(), usage::cpu_time() - cpu, members.activity());
+    let seconds = begun.elapsed().as_secs_f64();
+    let cpu = usage::cpu_time() - cpu;
+    let after = members.activity();
     let Activity { frames, bytes, turns, elections } = after;
-    let (frames, bytes, turns) = (frames - before.frames, bytes - before.bytes, turns - before.turns);
+    let frames = frames - before.frames;
+    let bytes = bytes - before.bytes;
+    let turns = turns - before.turns;
     Figures {
         shards: options.shards(),
         replicas: u64::from(options.shards()) * u64::from(options.replicas()),

@@ -185,7 +185,8 @@ struct Imported {
 
 /// Imports the file, and kills the nodes in turn until the import has finished.
 fn import(nodes: &mut Nodes<'_>, floe: &Floe, dir: &Path, kill_every: f64) -> Result<Imported, BenchError> {
-    let (file, endpoints) = (dir.join("rows.tsv"), nodes.endpoints());
+    let file = dir.join("rows.tsv");
+    let endpoints = nodes.endpoints();
     let file = file.to_string_lossy();
     let progress = Progress::new("import", 1);
     thread::scope(|scope| {
@@ -194,13 +195,17 @@ fn import(nodes: &mut Nodes<'_>, floe: &Floe, dir: &Path, kill_every: f64) -> Re
             let done = floe.run(&["import", "--key", "1", "--endpoints", &endpoints, &file]);
             done.map(|said| (said, begun.elapsed()))
         });
-        let (mut kills, mut next) = (0, Instant::now() + Duration::from_secs_f64(kill_every));
-        let (mut memory_peak, mut log_peak, mut look) = (0, 0, Instant::now());
+        let mut kills = 0;
+        let mut next = Instant::now() + Duration::from_secs_f64(kill_every);
+        let mut memory_peak = 0;
+        let mut log_peak = 0;
+        let mut look = Instant::now();
         while !importing.is_finished() {
             thread::sleep(POLL);
             if Instant::now() >= look {
                 let (memory, log) = nodes.peaks();
-                (memory_peak, log_peak) = (memory_peak.max(memory), log_peak.max(log));
+                memory_peak = memory_peak.max(memory);
+                log_peak = log_peak.max(log);
                 look = Instant::now() + LOOK_EVERY;
             }
             if kill_every > 0.0 && Instant::now() >= next {

@@ -46,15 +46,19 @@ struct Report {
 
 /// Runs the benchmark. Returns false if a condition was evaluated incorrectly.
 pub fn run(options: &InsertOptions) -> Result<bool, BenchError> {
-    let (floe, home) =
-        (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);
+    let floe = Floe::find(options.floe.as_deref())?;
+    let home = Home::new(options.output.dir.as_deref(), false)?;
     let nodes = Nodes::start(&floe, home.path(), 3, "shards = 1", Store::Lsm)?;
-    let (client, rows, mut rounds, mut wrong) = (nodes.client()?, u64::from(options.rows), Vec::new(), 0);
+    let client = nodes.client()?;
+    let rows = u64::from(options.rows);
+    let mut rounds = Vec::new();
+    let mut wrong = 0;
     insert(&client, 0..4 * rows, false)?;
 
     for round in 0..ROUNDS {
         let mut rate = |if_absent: bool| {
-            let (first, began) = ((4 + 2 * round + u64::from(if_absent)) * rows, Instant::now());
+            let first = (4 + 2 * round + u64::from(if_absent)) * rows;
+            let began = Instant::now();
             wrong += rows - insert(&client, first..first + rows, if_absent)?;
             Ok::<_, BenchError>(rows as f64 / began.elapsed().as_secs_f64())
         };
@@ -79,13 +83,15 @@ pub fn run(options: &InsertOptions) -> Result<bool, BenchError> {
 /// Inserts the rows, and returns how many of them were written.
 fn insert(client: &Client, rows: Range<u64>, if_absent: bool) -> Result<u64, BenchError> {
     let mut calls = rows.map(|row| {
-        let (key, mut batch) = (row.reverse_bits().to_be_bytes(), WriteBatch::new());
+        let key = row.reverse_bits().to_be_bytes();
+        let mut batch = WriteBatch::new();
         if if_absent {
             batch.if_absent(&key);
         }
         client.write(batch.put(&key, key.repeat(16)))
     });
-    let (mut under_way, mut written) = (VecDeque::from_iter(calls.by_ref().take(UNDER_WAY)), 0);
+    let mut under_way = VecDeque::from_iter(calls.by_ref().take(UNDER_WAY));
+    let mut written = 0;
     while let Some(call) = under_way.pop_front() {
         let outcome = call
             .wait()

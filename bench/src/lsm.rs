@@ -144,7 +144,8 @@ pub fn run(options: &LsmOptions) -> Result<bool, BenchError> {
         stop.store(true, Ordering::Relaxed);
         (flusher.join().expect("the flush doesn't panic"), gets)
     });
-    let (flushes, flushing) = (flushes?, flushing?);
+    let flushes = flushes?;
+    let flushing = flushing?;
     let store = apply_for(time, &home.path().join("node"), options)?;
     let report = Report {
         head: Head::new("lsm", home.path()),
@@ -209,10 +210,14 @@ fn apply_for(time: Duration, dir: &Path, options: &LsmOptions) -> Result<Applied
     let membership = descriptor.membership();
     let mut store = LsmStore::new(descriptor.shard, &stores);
     let value = vec![7; options.payload as usize];
-    let (mut apply, mut random, mut flushes, mut put_off) = (histogram(), Random(3), 0, 0);
+    let mut apply = histogram();
+    let mut random = Random(3);
+    let mut flushes = 0;
+    let mut put_off = 0;
     let mut not_before = Instant::now();
     let mut flush: Option<JoinHandle<std::io::Result<()>>> = None;
-    let (begun, cpu) = (Instant::now(), usage::cpu_time());
+    let begun = Instant::now();
+    let cpu = usage::cpu_time();
     for index in (1..).take_while(|_| begun.elapsed() < time) {
         let command = encode_put(1, &key_bytes(random.below(options.keys)), &value).expect("a small put");
         let at = Mark::new(1, index);
@@ -306,7 +311,8 @@ fn read_for(
     found_all: &mut bool,
 ) -> lsm_tree::Result<Gets> {
     let [mut by_tree, mut by_tables, mut by_arithmetic] = [histogram(), histogram(), histogram()];
-    let (mut random, mut arithmetic) = (Random(1), Random(2));
+    let mut random = Random(1);
+    let mut arithmetic = Random(2);
     let until = Instant::now() + time;
     loop {
         let key = key_bytes(random.below(keys));

@@ -61,26 +61,30 @@ struct Report {
 
 /// Runs the benchmark. Returns false if a value is lost or wrong.
 pub fn run(options: &MergeOptions) -> Result<bool, BenchError> {
-    let (floe, home) =
-        (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);
+    let floe = Floe::find(options.floe.as_deref())?;
+    let home = Home::new(options.output.dir.as_deref(), false)?;
     let mut nodes = Nodes::found(&floe, home.path(), "shards = 1")?;
     (0..2).try_for_each(|_| nodes.join())?;
     let mut traffic = Traffic::fill(&nodes, 2)?;
-    let (client, failed) =
-        (traffic.client(), |error: floe::Error| BenchError::Command { said: error.to_string() });
+    let client = traffic.client();
+    let failed = |error: floe::Error| BenchError::Command { said: error.to_string() };
     let ClusterStatus { shards: shards_before, mut policy, .. } =
         grow_and_drop(&client, options.shards).map_err(failed)?;
 
-    (policy.split_bytes, policy.merge_after_seconds) = (0, 1);
+    policy.split_bytes = 0;
+    policy.merge_after_seconds = 1;
     client.set_policy(policy).wait()?;
     let (after, tally) = traffic.during(options.rate, || await_shards(&client, "merging", 1));
-    let (shards_after, seconds, p99_us) =
-        (after.map_err(failed)?.shards, traffic.seconds(), traffic::p99_us(&tally));
+    let shards_after = after.map_err(failed)?.shards;
+    let seconds = traffic.seconds();
+    let p99_us = traffic::p99_us(&tally);
 
     traffic.verify();
     traffic.found.say_samples();
     let errors = BTreeMap::from_iter(tally.errors.iter().map(|(kind, count)| (kind.name(), *count)));
-    let (lost, wrong, failures) = (traffic.found.lost, traffic.found.wrong, errors.values().sum::<u64>());
+    let lost = traffic.found.lost;
+    let wrong = traffic.found.wrong;
+    let failures = errors.values().sum::<u64>();
     println!(
         "{shards_before} shards merge down to {shards_after} in {seconds:.1} s; latency p99 {}",
         micros(p99_us)
@@ -103,10 +107,11 @@ pub fn run(options: &MergeOptions) -> Result<bool, BenchError> {
 /// Writes the table, waits for its splits, and deletes its rows. They are interleaved evenly with the rows of the
 /// background load. Returns the cluster's status from before the deletion.
 fn grow_and_drop(client: &Client, shards: u32) -> Result<ClusterStatus, floe::Error> {
-    let (client, rows) =
-        (client.exactly_once().with_timeout(Duration::from_secs(60)), shards * ROWS_PER_SHARD);
+    let client = client.exactly_once().with_timeout(Duration::from_secs(60));
+    let rows = shards * ROWS_PER_SHARD;
     let keys = || (0..rows).map(|row| row.reverse_bits().to_be_bytes());
-    let (mut policy, progress) = (client.cluster().wait()?.policy, Progress::new("growing", rows.into()));
+    let mut policy = client.cluster().wait()?.policy;
+    let progress = Progress::new("growing", rows.into());
     policy.split_bytes = SPLIT_BYTES;
     client.set_policy(policy).wait()?;
     for (done, key) in (0..).zip(keys()) {
@@ -121,7 +126,9 @@ fn grow_and_drop(client: &Client, shards: u32) -> Result<ClusterStatus, floe::Er
 
 /// Waits until at most `few` shards remain, or until the number of shards stops changing.
 fn await_shards(client: &Client, name: &str, few: u64) -> Result<ClusterStatus, floe::Error> {
-    let (progress, mut shards, mut changed_at) = (Progress::new(name, 1), 0, Instant::now());
+    let progress = Progress::new(name, 1);
+    let mut shards = 0;
+    let mut changed_at = Instant::now();
     loop {
         let cluster = client.cluster().wait()?;
         if cluster.shards <= few || changed_at.elapsed() >= if cluster.is_settled { CALM } else { 12 * CALM }
@@ -129,7 +136,8 @@ fn await_shards(client: &Client, name: &str, few: u64) -> Result<ClusterStatus, 
             progress.finish(&format!("{} shards", cluster.shards));
             return Ok(cluster);
         } else if cluster.shards != shards {
-            (shards, changed_at) = (cluster.shards, Instant::now());
+            shards = cluster.shards;
+            changed_at = Instant::now();
         }
         progress.at(0, || format!("{shards} shards"));
         sleep(LOOK_EVERY);

@@ -260,8 +260,10 @@ mod tests {
         let mut config = Config::member("d", NodeId(1), members.collect());
         config.store =
             Store::Lsm(LsmSettings { write_buffer_bytes: 1, cache_bytes: 10, ..LsmSettings::default() });
-        (config.cores, config.log_memory_bytes) = (2, 100);
-        (config.wal.queued_bytes_max, config.send_queue_bytes_max) = (1000, 10_000);
+        config.cores = 2;
+        config.log_memory_bytes = 100;
+        config.wal.queued_bytes_max = 1000;
+        config.send_queue_bytes_max = 10_000;
         assert_eq!(memory_settings(&config), 82_111);
     }
 }

@@ -58,7 +58,8 @@ enum Peer {
 /// Runs the benchmark. Fails with [`BenchError::NotInstalled`] if the other system is not installed.
 pub fn run(options: &PeerOptions) -> Result<bool, BenchError> {
     let home = Home::new(options.output.dir.as_deref(), false)?;
-    let (dir, &PeerOptions { peer, seconds, keys, .. }) = (home.path(), options);
+    let dir = home.path();
+    let &PeerOptions { peer, seconds, keys, .. } = options;
     let (program, measure): (_, fn(&Path, f64, u32) -> _) = match peer {
         Peer::Redis => ("redis-server", redis),
         Peer::Rocksdb => ("db_bench", rocksdb),

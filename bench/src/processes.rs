@@ -89,8 +89,10 @@ impl<'a> Nodes<'a> {
     }
 
     fn add(&mut self, settings: &str, options: &[&str]) -> Result<(), BenchError> {
-        let (node, address) = (self.children.len() + 1, format!("127.0.0.1:{}", free_ports(1)?[0]));
-        let (file, data) = (self.file(node, "toml"), self.data(node));
+        let node = self.children.len() + 1;
+        let address = format!("127.0.0.1:{}", free_ports(1)?[0]);
+        let file = self.file(node, "toml");
+        let data = self.data(node);
         fs::write(&file, format!("dir = {data:?}\nlisten = {address:?}\n{settings}\n"))
             .map_err(BenchError::file(&file))?;
         self.addresses.push(address);

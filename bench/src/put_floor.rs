@@ -139,8 +139,11 @@ impl Replica {
     fn apply(&mut self, frame: &Frame) {
         let mut at = FRAME_HEAD;
         while at < frame.len() {
-            let (shard, bytes) = (&mut self.shards[frame.number(at)], frame.number(at + 4) * ROW);
-            frame.0[at + RUN_HEAD..][..bytes].as_chunks().0.iter().for_each(|row| shard.apply(row));
+            let shard = &mut self.shards[frame.number(at)];
+            let bytes = frame.number(at + 4) * ROW;
+            for row in frame.0[at + RUN_HEAD..][..bytes].as_chunks().0.iter() {
+                shard.apply(row);
+            }
             at += RUN_HEAD + bytes;
         }
     }
@@ -152,7 +155,8 @@ impl Replica {
     /// The follower's loop. It applies a frame when the next one arrives or the connection closes, because either
     /// implies that the frame is committed.
     fn follow(mut self, mut socket: TcpStream) -> io::Result<Vec<Stored>> {
-        let (mut frame, mut last) = (Frame::new(), Frame::new());
+        let mut frame = Frame::new();
+        let mut last = Frame::new();
         loop {
             let has_next = frame.receive(&mut socket)?;
             self.apply(&last);
@@ -198,17 +202,23 @@ struct Called {
 /// Simulates the callers, each with its own keys, until the time is up or the leader has failed.
 fn call(length: Duration, batches: SyncSender<Batch>, answers: Receiver<Batch>) -> Called {
     let new_batch = || Batch { runs: vec![Vec::new(); SHARDS], versions: Vec::new() };
-    let (mut open, mut filled, mut spare) = (new_batch(), 0, None);
-    let (mut acknowledged, mut random, mut puts) = (vec![0; KEYS as usize], Random::new(0), 0);
+    let mut open = new_batch();
+    let mut filled = 0;
+    let mut spare = None;
+    let mut acknowledged = vec![0; KEYS as usize];
+    let mut random = Random::new(0);
+    let mut puts = 0;
     let mut turn = Vec::from_iter((0..CALLERS).map(|caller| (caller, 0u64)));
-    let (begun, cpu) = (Instant::now(), usage::cpu_time());
+    let begun = Instant::now();
+    let cpu = usage::cpu_time();
 
     while begun.elapsed() < length {
         for (done, version) in turn.drain(..) {
             acknowledged[done as usize] = version;
             let caller = done % CALLERS;
             let id = caller + CALLERS * random.below((KEYS - caller).div_ceil(CALLERS));
-            let (key, mut row) = (key_number(id), [0; ROW]);
+            let key = key_number(id);
+            let mut row = [0; ROW];
             row[..KEY_LEN].copy_from_slice(&key.to_be_bytes());
             row[KEY_LEN..].as_chunks_mut().0.fill(version.to_le_bytes());
             open.runs[shard_of(key)].push((id, row));
@@ -220,7 +230,8 @@ fn call(length: Duration, batches: SyncSender<Batch>, answers: Receiver<Batch>) 
         }
         let Ok(mut answered) = answers.recv() else { break };
         std::mem::swap(&mut turn, &mut answered.versions);
-        (puts, spare) = (puts + turn.len(), Some(answered));
+        puts += turn.len();
+        spare = Some(answered);
     }
     Called { puts, elapsed: begun.elapsed(), cpu: usage::cpu_time() - cpu, acknowledged }
 }
@@ -229,13 +240,17 @@ fn call(length: Duration, batches: SyncSender<Batch>, answers: Receiver<Batch>) 
 /// put.
 fn measure(dir: &Path, length: Duration) -> io::Result<(Called, bool)> {
     let open = |node: u8| Replica::open(&dir.join(format!("{node}.log")));
-    let (leader, second, third) = (open(1)?, open(2)?, open(3)?);
+    let leader = open(1)?;
+    let second = open(2)?;
+    let third = open(3)?;
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let connect = || {
-        let (near, far) = (TcpStream::connect(listener.local_addr()?)?, listener.accept()?.0);
+        let near = TcpStream::connect(listener.local_addr()?)?;
+        let far = listener.accept()?.0;
         near.set_nodelay(true).and(far.set_nodelay(true)).map(|()| (near, far))
     };
-    let ((to_second, of_second), (to_third, of_third)) = (connect()?, connect()?);
+    let (to_second, of_second) = connect()?;
+    let (to_third, of_third) = connect()?;
     let [(batches, to_lead), (led, answers)] = [(); 2].map(|()| sync_channel(CALLERS as usize / BATCH));
 
     let threads = [
@@ -245,7 +260,9 @@ fn measure(dir: &Path, length: Duration) -> io::Result<(Called, bool)> {
     ];
     let called = call(length, batches, answers);
     let [rows, second, third] = threads.map(|thread| thread.join().expect("a replica doesn't panic"));
-    let (second, third, rows) = (second?, third?, rows?);
+    let second = second?;
+    let third = third?;
+    let rows = rows?;
 
     let is_held = |(id, &version): (u32, &u64)| {
         rows.binary_search_by_key(&key_number(id), |row| row.0).is_ok_and(|at| rows[at].1 >= version)

@@ -67,7 +67,8 @@ pub fn run(options: &RaftOptions) -> Result<bool, BenchError> {
         println!("run {run}: {rate:>12.0} entries per CPU-second, {:.0} ns each", 1e9 / rate);
         rates.push(rate);
     }
-    let (batch, payload) = (options.batch, options.payload);
+    let batch = options.batch;
+    let payload = options.payload;
     let mut sorted = rates.clone();
     sorted.sort_by(f64::total_cmp);
     println!("median {:.2} million, batches of {batch} of {payload} B", sorted[sorted.len() / 2] / 1e6);
@@ -79,7 +80,8 @@ pub fn run(options: &RaftOptions) -> Result<bool, BenchError> {
 
 /// Runs for about `time` of CPU time, and returns the entries per CPU second.
 fn measure(trio: &mut Trio, batch: u32, payload: &Bytes, time: Duration) -> f64 {
-    let (begun, first) = (usage::cpu_time(), trio.proposed());
+    let begun = usage::cpu_time();
+    let first = trio.proposed();
     loop {
         for _ in 0..BATCHES {
             trio.batch(u64::from(batch), payload);

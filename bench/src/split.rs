@@ -74,10 +74,11 @@ type Longest = [Duration; PROBES.len()];
 
 /// Runs the benchmark. Returns false if a value is lost or wrong.
 pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
-    let (floe, home) =
-        (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);
+    let floe = Floe::find(options.floe.as_deref())?;
+    let home = Home::new(options.output.dir.as_deref(), false)?;
     let nodes = Nodes::start(&floe, home.path(), 3, "shards = 1", Store::Lsm)?;
-    let (client, &SplitOptions { splits, megabytes, rate, .. }) = (nodes.client()?.exactly_once(), options);
+    let client = nodes.client()?.exactly_once();
+    let &SplitOptions { splits, megabytes, rate, .. } = options;
     let mut traffic = Traffic::fill(&nodes, megabytes)?;
     let rounds = traffic.during(rate, || split_all(&client, splits)).0?;
     traffic.verify();
@@ -90,7 +91,8 @@ pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
     };
     let of =
         |(at, probe)| Waits { probe, during_split_us: quantiles(at, 0), without_split_us: quantiles(at, 1) };
-    let (waits, found) = (Vec::from_iter(PROBES.into_iter().enumerate().map(of)), traffic.found);
+    let waits = Vec::from_iter(PROBES.into_iter().enumerate().map(of));
+    let found = traffic.found;
 
     print!(
         "{}",
@@ -106,8 +108,10 @@ pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
         );
     }
     found.say_samples();
-    let (failed, verified, lost, wrong) =
-        (found.errors.values().sum(), found.verified, found.lost, found.wrong);
+    let failed = found.errors.values().sum();
+    let verified = found.verified;
+    let lost = found.lost;
+    let wrong = found.wrong;
     println!(
         "\n{splits} splits; {failed} failed requests; {verified} values right, {lost} lost, {wrong} wrong"
     );
@@ -129,10 +133,12 @@ pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
 }
 
 fn split_all(client: &Client, splits: u16) -> Result<Vec<[Longest; 2]>, BenchError> {
-    let (progress, mut rounds) = (Progress::new("splitting", splits.into()), Vec::new());
+    let progress = Progress::new("splitting", splits.into());
+    let mut rounds = Vec::new();
     for number in 1..=splits {
         // Bit reversal gives the boundaries 1/2, 1/4, 3/4, 1/8 and so on, so each one halves a largest shard.
-        let (boundary, began) = (number.reverse_bits(), Instant::now());
+        let boundary = number.reverse_bits();
+        let began = Instant::now();
         let (split, during) = probed(client, boundary, || client.split_blocking(boundary.to_be_bytes()))?;
         split?;
         rounds.push([during, probed(client, boundary, || thread::sleep(began.elapsed()))?.1]);
@@ -146,7 +152,8 @@ fn split_all(client: &Client, splits: u16) -> Result<Vec<[Longest; 2]>, BenchErr
 fn probed<T>(client: &Client, boundary: u16, act: impl FnOnce() -> T) -> Result<(T, Longest), BenchError> {
     let is_over = AtomicBool::new(false);
     let probe = |number: u16| {
-        let (key, mut longest) = ((boundary - number / 2).to_be_bytes(), Duration::ZERO);
+        let key = (boundary - number / 2).to_be_bytes();
+        let mut longest = Duration::ZERO;
         while !is_over.load(Ordering::Relaxed) {
             let began = Instant::now();
             match number % 2 {
@@ -160,7 +167,8 @@ fn probed<T>(client: &Client, boundary: u16, act: impl FnOnce() -> T) -> Result<
     };
     thread::scope(|scope| {
         let probes = [0, 1, 2, 3].map(|number| scope.spawn(move || probe(number)));
-        let (result, mut all) = (act(), Longest::default());
+        let result = act();
+        let mut all = Longest::default();
         is_over.store(true, Ordering::Relaxed);
         for (longest, probe) in all.iter_mut().zip(probes) {
             let failed = |why: String| BenchError::Command { said: format!("a probe has failed: {why}") };

@@ -128,7 +128,8 @@ pub fn run(options: &StoreOptions) -> Result<bool, BenchError> {
     let mut node = Node::open(&dir.join("floe"), options)?;
     let peer = if options.alone { None } else { RocksDb::find(dir, options, &node)? };
 
-    let (mut phases, mut page) = (Vec::new(), Page::default());
+    let mut phases = Vec::new();
+    let mut page = Page::default();
     for &phase in &options.phases {
         let floe = node.measure(phase)?;
         page.add(&phase.name(), &[("Floe's throughput over time", plot::throughput(&floe.timeline))]);
@@ -139,9 +140,11 @@ pub fn run(options: &StoreOptions) -> Result<bool, BenchError> {
         ));
     }
 
-    let (head, peer) = (Head::new("store", dir), peer.map(|peer| peer.version));
+    let head = Head::new("store", dir);
+    let peer = peer.map(|peer| peer.version);
     let report = Report { head, peer, open_seconds: node.open_seconds, phases };
-    let (text, is_sound) = (text_of(&report.phases), node.close());
+    let text = text_of(&report.phases);
+    let is_sound = node.close();
     print!("{text}");
     write_json(&report, options.output.json.as_deref())?;
     page.write(&report.head, &text, options.html.as_deref())?;

@@ -77,8 +77,8 @@ pub fn run(options: &SumOptions) -> Result<bool, BenchError> {
 }
 
 fn sum(all: &[&Phase]) -> Result<Sum, BenchError> {
-    let (workload, each) =
-        (all[0].workload.clone(), |of: fn(&Phase) -> f64| all.iter().map(move |it| of(it)));
+    let workload = all[0].workload.clone();
+    let each = |of: fn(&Phase) -> f64| all.iter().map(move |it| of(it));
     let together = each(|it| it.share.began_at + it.seconds).fold(f64::MAX, f64::min)
         - each(|it| it.share.began_at).fold(0.0, f64::max);
     if all.iter().any(|it| it.workload != workload || together < TOGETHER_MIN * it.seconds) {
@@ -93,9 +93,8 @@ fn sum(all: &[&Phase]) -> Result<Sum, BenchError> {
     // Every machine has counted the full CPU time of the nodes, so average that part and add up the rest.
     let processors = each(|it| it.share.nodes_cpu_seconds / it.seconds).sum::<f64>() / all.len() as f64
         + each(|it| (it.cpu_seconds - it.share.nodes_cpu_seconds) / it.seconds).sum::<f64>();
-    let (ops_per_second, count) = (each(|it| it.ops_per_second).sum(), |of: fn(&Phase) -> u32| {
-        all.iter().map(|it| u64::from(of(it))).sum()
-    });
+    let ops_per_second = each(|it| it.ops_per_second).sum();
+    let count = |of: fn(&Phase) -> u32| all.iter().map(|it| u64::from(of(it))).sum();
     Ok(Sum {
         workload,
         ops_per_second,

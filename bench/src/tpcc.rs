@@ -112,14 +112,16 @@ impl Tally {
 /// Runs the benchmark. Returns false if a consistency condition is violated, a transaction observed an impossible
 /// state, or a run committed nothing.
 pub fn run(options: &TpccOptions) -> Result<bool, BenchError> {
-    let (home, scale) = (Home::new(options.output.dir.as_deref(), false)?, i64::from(options.scale));
+    let home = Home::new(options.output.dir.as_deref(), false)?;
+    let scale = i64::from(options.scale);
     let size = Size { warehouses: options.warehouses.into(), items: 1_000 * scale, customers: 30 * scale };
     let most = options.terminals.iter().copied().max().unwrap_or(1);
 
     let (runs, broken_conditions) =
         options.kills.with_cluster(home.path(), SHARDS, most, |site, cpu_time, kill| {
             size.fill(&site.clients[0])?;
-            let (serial, mut runs) = (AtomicI64::new(1), Vec::new());
+            let serial = AtomicI64::new(1);
+            let mut runs = Vec::new();
             for &terminals in &options.terminals {
                 runs.push(std::thread::scope(|scope| {
                     let run = scope.spawn(|| {
@@ -150,20 +152,25 @@ fn measure(
     seconds: f64,
     serial: &AtomicI64,
 ) -> Run {
-    let (began, cpu, tallies) = (Instant::now(), cpu_time(), RefCell::new(BTreeMap::new()));
+    let began = Instant::now();
+    let cpu = cpu_time();
+    let tallies = RefCell::new(BTreeMap::new());
     let progress = Progress::new(format!("{terminals} terminals"), seconds.ceil() as u64);
 
     let terminal = async |number: u16| {
-        let (client, w) =
-            (&clients[usize::from(number) % clients.len()], i64::from(number) % size.warehouses + 1);
+        let client = &clients[usize::from(number) % clients.len()];
+        let w = i64::from(number) % size.warehouses + 1;
         while began.elapsed().as_secs_f64() < seconds {
-            let (serial, begun, mut attempts) = (serial.fetch_add(1, Relaxed), Instant::now(), 0);
+            let serial = serial.fetch_add(1, Relaxed);
+            let begun = Instant::now();
+            let mut attempts = 0;
             let input = Input::draw(size, w, serial, &mut Random::new(serial as u64));
             let attempt = |transaction| {
                 attempts += 1;
                 input.attempt(transaction)
             };
-            let (result, mut tallies) = (client.transact(attempt).await, tallies.borrow_mut());
+            let result = client.transact(attempt).await;
+            let mut tallies = tallies.borrow_mut();
             let (tally, times) = tallies.entry(input.kind).or_insert_with(|| (Tally::default(), histogram()));
             tally.count(attempts, result);
             record(times, begun);
@@ -172,7 +179,8 @@ fn measure(
     };
     executor::run((0..terminals).map(&terminal), &Timers::default());
 
-    let (mut all_times, mut kinds) = (histogram(), BTreeMap::new());
+    let mut all_times = histogram();
+    let mut kinds = BTreeMap::new();
     for (kind, (tally, times)) in tallies.take() {
         kinds.insert(kind, Tally { p99_us: latency(&times).p99, ..tally });
         all_times += times;

@@ -80,7 +80,9 @@ impl Traffic {
     }
 
     fn visit_all(&mut self, name: &str, task: impl AsyncFn(&mut Caller, &Shift<'_>) + Send) -> Tally {
-        let (keys, steps, began) = (self.keys, AtomicU64::new(0), Instant::now());
+        let keys = self.keys;
+        let steps = AtomicU64::new(0);
+        let began = Instant::now();
         let progress = Progress::new(name, keys.into());
         thread::scope(|scope| {
             let visits =
@@ -96,7 +98,8 @@ impl Traffic {
 
     /// Runs `step` under a load of `rate` operations per second. Returns its result and the counts of that load.
     pub fn during<T>(&mut self, rate: u32, step: impl FnOnce() -> T) -> (T, Tally) {
-        let (is_over, mut sum) = (AtomicBool::new(false), Tally::default());
+        let is_over = AtomicBool::new(false);
+        let mut sum = Tally::default();
         let result = thread::scope(|scope| {
             scope.spawn(|| {
                 while !is_over.load(Ordering::Relaxed) {
@@ -113,7 +116,8 @@ impl Traffic {
 
     /// Runs one second of load. It takes longer if its last operations are slow.
     fn second(&mut self, rate: u32) -> Tally {
-        let (began, steps) = (Instant::now(), AtomicU64::new(0));
+        let began = Instant::now();
+        let steps = AtomicU64::new(0);
         let work = async |caller: &mut Caller, shift: &Shift<'_>| caller.work(90, shift).await;
         let tally = self.shift(Duration::from_secs(1), Some(rate), &steps, work);
         thread::sleep(Duration::from_secs(1).saturating_sub(began.elapsed()));

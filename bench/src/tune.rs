@@ -84,7 +84,8 @@ pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
 
     let before = testbed.host.nodes().counters();
     testbed.load()?;
-    let (start, mut faults) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut faults = 0;
     let found = search::run(options.goal, &candidates, options.seconds, &mut |changes, seconds| {
         let at = format!("{:.0} of {} s", start.elapsed().as_secs_f64(), options.seconds);
         eprintln!("{at:>14}  {}", knobs::describe(changes));
@@ -144,7 +145,8 @@ fn tune(members: &Members, settings: &Settings) -> Result<(), BenchError> {
 /// Runs one trial. The number of lost and wrong values is added to `faults`.
 fn trial(testbed: &mut Testbed<'_>, options: &TuneOptions, seconds: f64, faults: &mut u64) -> Figures {
     let start = Instant::now();
-    let (job, warmup) = (Job::Work { reads_percent: options.reads }, WARMUP_PART * seconds);
+    let job = Job::Work { reads_percent: options.reads };
+    let warmup = WARMUP_PART * seconds;
     let outcome = testbed.measure("trial", &Plan::new(job, options.concurrency, warmup, seconds - warmup));
     let tally = &outcome.tally;
     *faults += tally.lost + tally.wrong;

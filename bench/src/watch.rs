@@ -97,21 +97,22 @@ pub fn run(options: &WatchOptions) -> Result<bool, BenchError> {
     if keys < concurrency {
         return Err(BenchError::TooFewKeys { keys, concurrency });
     }
-    let (home, setup) = (
-        Home::new(options.output.dir.as_deref(), false)?,
-        Setup { shards: vec![shards], keys, ..Setup::default() },
-    );
+    let home = Home::new(options.output.dir.as_deref(), false)?;
+    let setup = Setup { shards: vec![shards], keys, ..Setup::default() };
 
     let open = |name| {
         let dir = home.path().join(name);
         std::fs::create_dir(&dir).map_err(BenchError::file(&dir))?;
         Testbed::open(&setup, &dir).and_then(|mut testbed| testbed.load().map(|()| testbed))
     };
-    let (mut unwatched, mut testbed, mut missing) = (open("unwatched")?, open("watched")?, 0);
+    let mut unwatched = open("unwatched")?;
+    let mut testbed = open("watched")?;
+    let mut missing = 0;
     let (puts_per_cpu_second, gaps) = put_in_turns(&mut unwatched, &mut testbed, options, &mut missing)?;
     unwatched.close();
 
-    let (client, [unwatched, stopped, consumed]) = (&testbed.client().exactly_once(), puts_per_cpu_second);
+    let client = &testbed.client().exactly_once();
+    let [unwatched, stopped, consumed] = puts_per_cpu_second;
     let report = Report {
         head: Head::new("watch", home.path()),
         puts_per_cpu_second,
@@ -123,7 +124,8 @@ pub fn run(options: &WatchOptions) -> Result<bool, BenchError> {
     };
     testbed.close();
 
-    let ([scanned, loaded], delay) = (report.rows_per_second.map(whole), report.delay_us);
+    let [scanned, loaded] = report.rows_per_second.map(whole);
+    let delay = report.delay_us;
     println!("puts per CPU second: {} unwatched", whole(unwatched));
     println!("  {:.2} of that beside a consumer that has stopped", stopped / unwatched);
     println!("  {:.2} beside one that takes all, with {gaps} gaps", consumed / unwatched);
@@ -146,11 +148,13 @@ fn put_in_turns(
     missing: &mut u64,
 ) -> Result<([f64; 3], u64), Error> {
     let turns = (options.seconds / TURN_SECONDS).ceil();
-    let (client, seconds) = (&watched.client().exactly_once(), options.seconds / turns);
+    let client = &watched.client().exactly_once();
+    let seconds = options.seconds / turns;
     let plan = Plan::new(Job::Work { reads_percent: 0 }, options.concurrency, seconds / 10.0, seconds);
     // One consumer has to keep up for a whole phase, because buffering could hide a slow one during a short turn.
     let whole = Plan::new(Job::Work { reads_percent: 0 }, options.concurrency, 0.0, options.seconds);
-    let (mut gaps, mut unseen) = (0, 0);
+    let mut gaps = 0;
+    let mut unseen = 0;
 
     let mut measure = |testbed: &mut Testbed, name, plan: &Plan| {
         let outcome = testbed.measure(name, plan);
@@ -187,7 +191,9 @@ fn changes_of(client: &Client, prefix: &str) -> Result<WatchIter, Error> {
 
 /// Runs `work` while another thread consumes all events. A put of `KEY` afterwards tells that thread to finish.
 fn beside_consumer<T>(client: &Client, work: impl FnOnce() -> T) -> Result<(T, Seen), Error> {
-    let (mut events, mut seen, own) = (changes_of(client, "")?, Seen::default(), client.clone());
+    let mut events = changes_of(client, "")?;
+    let mut seen = Seen::default();
+    let own = client.clone();
     let consumer = std::thread::spawn(move || {
         seen.take_until(&mut events, is_of_key)?;
         // Other shards may still have undelivered events.
@@ -203,7 +209,9 @@ fn beside_consumer<T>(client: &Client, work: impl FnOnce() -> T) -> Result<(T, S
 }
 
 fn first_rows(client: &Client, missing: &mut u64) -> Result<[f64; 2], Error> {
-    let (mut seen, mut rows, mut times) = (Seen::default(), 0, [Duration::ZERO; 2]);
+    let mut seen = Seen::default();
+    let mut rows = 0;
+    let mut times = [Duration::ZERO; 2];
     for _ in 0..5 {
         let began = Instant::now();
         client.scan_range(..).into_iter().try_for_each(|row| row.map(|_| rows += 1))?;
@@ -218,7 +226,8 @@ fn first_rows(client: &Client, missing: &mut u64) -> Result<[f64; 2], Error> {
 /// Measures the delay from a put's acknowledgement to its event. The watch is only polled after the acknowledgement
 /// here, so a consumer that is already waiting would get the event sooner.
 fn delay(client: &Client, puts: u32) -> Result<Latency, Error> {
-    let (mut events, mut delays) = (changes_of(client, KEY)?, latency::histogram());
+    let mut events = changes_of(client, KEY)?;
+    let mut delays = latency::histogram();
     for _ in 0..puts {
         let answered = client.put_blocking(KEY, "").map(|_| Instant::now())?;
         Seen::default().take_until(&mut events, is_of_key)?;
@@ -230,7 +239,8 @@ fn delay(client: &Client, puts: u32) -> Result<Latency, Error> {
 /// Measures the CPU microseconds per event with many watchers of one key. Each put is sent after all watchers have
 /// received the previous event.
 fn one_key(client: &Client, watchers: u32, puts: u32) -> Result<f64, Error> {
-    let (cursor, before) = (&changes_of(client, KEY)?.cursor(), usage::cpu_time());
+    let cursor = &changes_of(client, KEY)?.cursor();
+    let before = usage::cpu_time();
     let mut streams =
         Vec::from_iter((0..watchers).map(|_| client.watch_prefix(KEY).resume(cursor.clone()).stream()));
     let failure = &std::cell::Cell::new(Ok(()));
@@ -255,7 +265,8 @@ fn one_key(client: &Client, watchers: u32, puts: u32) -> Result<f64, Error> {
 /// Compacts all rows into SSTables, sets a TTL of one second, and returns the CPU time until they have all expired.
 fn expire(client: &Client) -> Result<Duration, BenchError> {
     client.admin().compact_blocking(.., |_| {}).map_err(Error::from)?;
-    let (began, before) = (Instant::now(), usage::cpu_time());
+    let began = Instant::now();
+    let before = usage::cpu_time();
     client.admin().set_ttl_blocking(.., Some(Duration::from_secs(1)))?;
     while client.scan_range(..).limit(1).into_iter().next().is_some() {
         if began.elapsed() > PATIENCE {

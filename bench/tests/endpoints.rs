@@ -47,7 +47,8 @@ fn await_shards(cluster: &Cluster, expected: &[floe::KeyRange]) {
 
 #[test]
 fn a_run_leaves_no_boundary_in_front_of_rows_that_are_too_many_to_merge() {
-    let (cluster, dir) = (Cluster::start(1).unwrap(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(1).unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for row in 0..9 {
         cluster.client(1).put_blocking(format!("orders/{row}"), vec![row; 1 << 20]).unwrap();
     }
@@ -64,7 +65,8 @@ fn a_run_leaves_no_boundary_in_front_of_rows_that_are_too_many_to_merge() {
 
 #[test]
 fn an_interrupted_or_killed_run_leaves_nothing_behind() {
-    let (cluster, dir) = (Cluster::start(1).unwrap(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(1).unwrap();
+    let dir = tempfile::tempdir().unwrap();
     cluster.client(1).put_blocking("orders/1", "mine").unwrap();
     let layout = contents(&cluster).1;
     let state = || (contents(&cluster).0, cluster.engine(1).settings().get("quiet_after").unwrap());
@@ -108,7 +110,8 @@ fn the_tuned_file_keeps_the_settings_of_the_nodes() {
 
 #[test]
 fn runs_at_once_leave_all_other_rows_alone() {
-    let (cluster, dir) = (Cluster::start(3).unwrap(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(3).unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for key in ["a", "floe-bench/", "floe-bench/x", "z"] {
         cluster.client(1).exactly_once().put_blocking(key, "mine").unwrap();
     }

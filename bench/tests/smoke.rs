@@ -80,7 +80,8 @@ fn ycsb_runs_its_six_workloads_and_the_page_has_their_plots() {
             "{phase}"
         );
     }
-    let (gets, scans) = (&report["phases"][2], &report["phases"][5]);
+    let gets = &report["phases"][2];
+    let scans = &report["phases"][5];
     assert!(gets["ops_per_cpu_second_without_scan_checks"].is_null(), "{gets}");
     assert!(
         scans["ops_per_cpu_second_without_scan_checks"].as_f64() > scans["ops_per_cpu_second"].as_f64(),
@@ -150,7 +151,8 @@ fn each_installed_peer_is_measured() {
 
 #[test]
 fn a_sweep_measures_each_number_of_shards_and_plots_them() {
-    let (json, html) = (file("sweep.json"), file("sweep.html"));
+    let json = file("sweep.json");
+    let html = file("sweep.html");
     let line =
         "cluster --shards 2,30 --phases put,get --nodes 1 --keys 500 --concurrency 8 --seconds 1 --warmup 0";
     let (ok, text) = run(&[Vec::from_iter(line.split(' ')), vec!["--json", &json, "--html", &html]].concat());
@@ -322,7 +324,8 @@ fn what_cannot_be_measured_is_refused_with_a_reason() {
 
 #[test]
 fn a_cluster_grows_is_drained_and_is_repaired_without_a_loss() {
-    let (json, html) = (file("elastic.json"), file("elastic.html"));
+    let json = file("elastic.json");
+    let html = file("elastic.html");
     let line = "elastic --megabytes 2 --move-megabytes 2 --shards 5 --rate 200 --quiet 0";
     let (ok, text) = run(&[Vec::from_iter(line.split(' ')), vec!["--json", &json, "--html", &html]].concat());
     assert!(ok, "{text}");

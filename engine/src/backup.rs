@@ -229,8 +229,8 @@ impl<'a> Reporter<'a> {
     ) -> Result<T, BackupError> {
         let began = floe_os::clock::now();
         loop {
-            let (result, waited) =
-                (call().map_err(Into::into), Duration::from_nanos(floe_os::clock::now() - began));
+            let result = call().map_err(Into::into);
+            let waited = Duration::from_nanos(floe_os::clock::now() - began);
             match result {
                 Err(error) if error.is_retryable() && waited < self.patience => {
                     self.wait_for(&error);

@@ -241,7 +241,8 @@ impl Client {
 
     /// Sends a request that is not routed by key.
     fn post(&self, request: Op) -> Started {
-        let (slot, deadline) = (Slot::new(), self.deadline());
+        let slot = Slot::new();
+        let deadline = self.deadline();
         match &self.backend {
             Backend::Node(shared) => shared.send(request, deadline, slot.clone())?,
             Backend::Remote(remote) => remote.send(request, deadline, slot.clone())?,
@@ -315,7 +316,8 @@ mod tests {
                 "{answer:?}"
             );
         }
-        let (shard, to) = (decide_change(Reply::Value(None)), decide_transfer(Reply::Value(None)));
+        let shard = decide_change(Reply::Value(None));
+        let to = decide_transfer(Reply::Value(None));
         let bad = UnknownReason::BadAnswer;
         assert_eq!((shard, to), (Err(unknown), Err(TransferError::OutcomeUnknown(bad))));
     }

@@ -68,7 +68,8 @@ mod tests {
     #[test]
     fn a_holder_that_is_ending_is_waited_for() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut ending, path) = (lock_dir(dir.path()).ok(), dir.path().join(LOCK));
+        let mut ending = lock_dir(dir.path()).ok();
+        let path = dir.path().join(LOCK);
         let file = File::open(&path).unwrap();
         let holder = lock_or_holder(&path, || file.try_lock().inspect_err(|_| ending = None));
         assert_eq!((holder.unwrap(), ending.is_none()), (None, true));

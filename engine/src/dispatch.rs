@@ -79,7 +79,8 @@ impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> Run<W, F> {
         if W::LOOKS_UP
             && let Some(position) = self.routed_request.position_in_gap()
         {
-            let (bytes, deadline) = (self.routed_request.size(), self.routed_request.deadline());
+            let bytes = self.routed_request.size();
+            let deadline = self.routed_request.deadline();
             let slot = Slot::calling(Box::new(|answer| self.on_lookup(answer)));
             return sink.look_up(position, bytes, deadline, slot.clone()).map_err(|refusal| (refusal, slot));
         }

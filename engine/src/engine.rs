@@ -180,7 +180,8 @@ impl Engine {
         drop(empty);
         fit::report(&settings, entry.cluster_state.members().len().saturating_sub(1));
 
-        let (config, parts) = (&settings.config, Parts::new(&settings, machines, stores, entry));
+        let config = &settings.config;
+        let parts = Parts::new(&settings, machines, stores, entry);
         let tuner =
             Arc::new(Tuner::new(&settings, parts.mailboxes.clone(), janitor.as_ref().map(Janitor::stores)));
         let needs: Box<dyn Fn() -> Needs + Send> = match &janitor {
@@ -201,7 +202,8 @@ impl Engine {
         let shared = parts.access(config, driver);
 
         let local = Arc::new(LocalNode { tuner, keyring: parts.entry.keyring.clone() });
-        let (disk_watch, lock) = (Some(disk_watch), Some(lock));
+        let disk_watch = Some(disk_watch);
+        let lock = Some(lock);
         let running = Running { threads, disk_watch, lock, ..Running::default() };
         // Build the engine before waiting for the cores, so that its `Drop` stops them if a later step fails.
         let mut engine = Self {
@@ -227,7 +229,9 @@ impl Engine {
         }
 
         // Only now that all replicas are restored is it known which store files are unused.
-        engine.janitor.get_mut().iter().for_each(|janitor| parts.remove_strays(janitor));
+        for janitor in engine.janitor.get_mut().iter() {
+            parts.remove_strays(janitor);
+        }
         parts.start_transactions(&engine.shared, &engine.report);
         engine.connect(config, listener, parts).map_err(OpenError::Spawn)?;
         Ok(engine)
@@ -236,7 +240,8 @@ impl Engine {
     /// Connects to the node's peers and starts accepting connections. The node's identity must already be durable.
     fn connect(&mut self, config: &Config, listener: Option<TcpListener>, parts: Parts) -> io::Result<()> {
         let Parts { identity, mailboxes, metrics: cores, stores, .. } = parts;
-        let (tuner, keyring) = (self.local.tuner.clone(), self.keyring());
+        let tuner = self.local.tuner.clone();
+        let keyring = self.keyring();
         let own = HelloIdentity {
             cluster: config.cluster,
             node: config.node,
@@ -264,7 +269,8 @@ impl Engine {
         // The boot record now holds the directory id, so the file left by a first join is no longer needed.
         let _ = fs::remove_file(config.dir.join(notes::JOIN.0));
 
-        let (cluster_state, client) = (self.shared.cluster_state.clone(), self.client());
+        let cluster_state = self.shared.cluster_state.clone();
+        let client = self.client();
         let setup = &cluster_state.setup;
         let known = setup.founding.members.iter().copied().filter(|&node| node != config.node).collect();
         let listed = cluster_state.members().into_iter().filter(|(node, _)| setup.listed.contains_key(node));
@@ -488,11 +494,14 @@ impl Engine {
         }
         // Take both out of their mutexes before closing them, so that a concurrent status or metrics call does not
         // block on the shutdown.
-        let (gateway, janitor) = (self.gateway.lock().take(), self.janitor.lock().take());
+        let gateway = self.gateway.lock().take();
+        let janitor = self.janitor.lock().take();
         if let Some(gateway) = gateway {
             gateway.close();
         }
-        self.shared.readers.iter().for_each(|readers| readers.close());
+        for readers in &self.shared.readers {
+            readers.close();
+        }
         drop(self.shared.cells.checks.take_unused(u64::MAX));
         self.checkpoints.close();
         janitor.into_iter().for_each(Janitor::close);

@@ -43,7 +43,8 @@ pub(crate) fn list(dir: &Path) -> io::Result<Vec<DirEntry>> {
         let entry = entry?;
         // The file may have been removed since the directory was read, for example another core's probe file.
         let Some(metadata) = if_found(entry.metadata())? else { continue };
-        let (name, is_dir) = (entry.file_name().to_string_lossy().into_owned(), metadata.is_dir());
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let is_dir = metadata.is_dir();
         entries.push(DirEntry { name, len: if is_dir { 0 } else { metadata.len() }, is_dir });
     }
     entries.sort_by(|a, b| a.name.cmp(&b.name));

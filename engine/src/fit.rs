@@ -144,7 +144,8 @@ mod tests {
         config.validate().unwrap();
         config.flush_log_bytes = 1;
         assert_eq!(cores_for(&config, 5000), 1024);
-        (config.flush_log_bytes, config.log_memory_bytes) = (0, 0);
+        config.flush_log_bytes = 0;
+        config.log_memory_bytes = 0;
         assert_eq!(cores_for(&config, 8), 1, "the check of the settings names what is wrong");
     }
 

@@ -240,7 +240,8 @@ impl Mailbox {
         let mut guard = self.lock_for(1)?;
         let queue = &mut *guard;
         let completion = queue.places.next(deadline, rerouter);
-        let (block, place) = (completion.block(), completion.place());
+        let block = completion.block();
+        let place = completion.place();
 
         // A batch's responses go to consecutive places in one block, so extend the last batch only if it uses the
         // same block.
@@ -280,7 +281,8 @@ impl Mailbox {
 
     #[allow(clippy::result_large_err, reason = "a refused posting is handed back")]
     fn push(&self, posting: Posting) -> Result<(), (Refusal, Posting)> {
-        let (count, is_write) = (posting.count(), posting.is_write());
+        let count = posting.count();
+        let is_write = posting.is_write();
         match self.lock_for(count) {
             Ok(mut queue) => {
                 queue.postings.push_back(posting);
@@ -349,9 +351,12 @@ impl Mailbox {
 
     /// Rejects all requests that remain in a closed mailbox.
     pub fn refuse_posts(&self) {
-        let (mut postings, refusal) = (Vec::new(), core_stopped());
+        let mut postings = Vec::new();
+        let refusal = core_stopped();
         self.take(usize::MAX, &mut postings);
-        postings.into_iter().for_each(|posting| drop(posting.keep(0, &refusal)));
+        for posting in postings {
+            drop(posting.keep(0, &refusal));
+        }
     }
 
     /// Enqueues a control message. If the mailbox is closed, the message is dropped.
@@ -378,7 +383,8 @@ impl Mailbox {
         if !self.has_requests() {
             return;
         }
-        let (mut queue, mut taken) = (self.queue.lock(), 0);
+        let mut queue = self.queue.lock();
+        let mut taken = 0;
         while taken < count
             && let Some(posting) = queue.postings.pop_front()
         {

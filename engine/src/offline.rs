@@ -96,7 +96,10 @@ fn survey_locked(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
         let mut found = survey(&wal_dir, stream, record.store_uuid, &mut |call| read_only(dir, call))?;
         if record.settled && found.segments.is_empty() && record.current().ids().any(|id| id == stream) {
             let what = "the stream is missing: is the right disk mounted?".to_owned();
-            let (offset, seq, shards, is_loss) = (0, 0, Vec::new(), true);
+            let offset = 0;
+            let seq = 0;
+            let shards = Vec::new();
+            let is_loss = true;
             found.findings.push(Finding { file: wal_dir, offset, seq, shards, what, is_loss });
         }
         streams.push(found);

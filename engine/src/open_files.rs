@@ -36,7 +36,8 @@ pub fn raise_limit() -> io::Result<u64> {
 /// for the node's settings.
 pub(crate) fn clients_served(config: &Config) -> usize {
     let limit = sys::open_files_max();
-    let (served, needed) = (clients_within(limit, config), needed(config) + config.clients_max as u64);
+    let served = clients_within(limit, config);
+    let needed = needed(config) + config.clients_max as u64;
     if needed > limit {
         tracing::warn!(
             limit,
@@ -60,7 +61,8 @@ fn needed(config: &Config) -> u64 {
         Store::Lsm(settings) => settings.open_files_max as u64,
         Store::Memory => 0,
     };
-    let (cores, peers) = (u64::from(config.cores), config.members.len().saturating_sub(1) as u64);
+    let cores = u64::from(config.cores);
+    let peers = config.members.len().saturating_sub(1) as u64;
     OF_NODE + tables + cores * (OF_CORE + cores * peers)
 }
 

@@ -198,7 +198,8 @@ impl Cluster {
         let node = &mut self.nodes[index];
         node.engine = None;
         let builder = configure(node.builder.clone());
-        (node.engine, node.builder) = (Some(open(&builder)?), builder);
+        node.engine = Some(open(&builder)?);
+        node.builder = builder;
         Ok(())
     }
 

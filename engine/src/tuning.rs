@@ -67,7 +67,8 @@ impl Tuner {
         }
 
         for setting in Settings::list() {
-            let (from, to) = (setting.value(&current), setting.value(&tuned));
+            let from = setting.value(&current);
+            let to = setting.value(&tuned);
             if from != to {
                 tracing::info!(node = %tuned.config.node, setting = setting.name(), from, to, "tuned");
             }
@@ -106,7 +107,8 @@ impl Tuner {
     fn statuses(&self) -> Vec<SettingStatus> {
         let current = self.settings();
         let status = |setting: &Setting| {
-            let (value, default) = (setting.value(&current), setting.default_value());
+            let value = setting.value(&current);
+            let default = setting.default_value();
             let source = match () {
                 () if value != setting.value(&self.at_start) => SettingSource::Tuned,
                 () if value != default => SettingSource::Configuration,

@@ -24,7 +24,8 @@ fn bytes_below(path: &Path) -> u64 {
 
 #[test]
 fn an_empty_engine_has_at_most_5_threads_and_4_mib_however_often_it_is_opened() {
-    let (dir, own) = (tempfile::tempdir().unwrap(), threads().len());
+    let dir = tempfile::tempdir().unwrap();
+    let own = threads().len();
     for start in 0..6 {
         let engine = Engine::open(Config::embedded(dir.path())).unwrap();
         assert_eq!(engine.client().get_blocking("none").unwrap(), None);

@@ -54,7 +54,8 @@ impl Raft {
     /// Requests pre-votes for the next term without entering it. No state changes, so the requests do not wait for
     /// the disk.
     pub(crate) fn ask_for_pre_votes(&mut self) {
-        let (id, last) = (self.id, self.log.last_mark());
+        let id = self.id;
+        let last = self.log.last_mark();
         for to in self.other_voters() {
             let body = Body::PreVote { last };
             self.outbox.messages.push(Message { from: id, to, term: self.term + 1, body });
@@ -77,7 +78,8 @@ impl Raft {
         }
 
         votes.record(from, granted);
-        let (id, votes) = (self.id, &*votes);
+        let id = self.id;
+        let votes = &*votes;
         let vote = |voter| if voter == id { Some(true) } else { votes.of(voter) };
         match quorum::vote_result_joint(&self.members.current, vote) {
             // The support has resumed in the meantime, so the replica is bound again and must not become a

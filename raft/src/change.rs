@@ -131,10 +131,13 @@ impl Raft {
 
         self.wake(now, now);
         self.become_follower(term, None);
-        self.term_at(index).into_iter().for_each(|held| self.cut_conflict(index, held, term));
+        if let Some(held) = self.term_at(index) {
+            self.cut_conflict(index, held, term);
+        }
         self.append(entry);
 
-        let (mark, data) = (Mark::new(term, index + 1), Membership::of_voters([self.id]).encode(context));
+        let mark = Mark::new(term, index + 1);
+        let data = Membership::of_voters([self.id]).encode(context);
         self.append(Entry { mark, kind: EntryKind::Membership, version: MEMBERSHIP_VERSION, data });
         self.campaign(now);
     }

@@ -56,7 +56,10 @@ fn send_append(
     peer.note_sent(sent.0, view.tellable, view.now);
     peer.told_commit = view.tellable;
     let stamp = stamp_for(peer, view);
-    let (from, to, term, commit) = (view.id, peer.id, view.term, view.tellable);
+    let from = view.id;
+    let to = peer.id;
+    let term = view.term;
+    let commit = view.tellable;
     send(&mut outbox.messages, LentAppend { from, to, term, prev, commit, held_by_all, entries, stamp });
     Some(sent)
 }

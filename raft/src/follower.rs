@@ -56,7 +56,8 @@ impl Follower {
     /// Creates a follower of `leader`, or one that is waiting for a leader.
     pub(crate) fn new(leader: Option<ReplicaId>) -> Self {
         let forwarded = Lazy::default();
-        let (ack_owed, has_called) = (false, false);
+        let ack_owed = false;
+        let has_called = false;
         Self { leader, known: 0, acked: 0, ack_owed, has_called, leader_sent_at_ns: 0, forwarded }
     }
 
@@ -287,7 +288,8 @@ impl Raft {
     /// acknowledged immediately, because the earlier acknowledgement of a resent append may have been lost.
     /// Otherwise it is acknowledged once it is persisted.
     fn note_match(&mut self, matched: Index) {
-        let (durable, commit) = (self.writes.durable(), self.commit);
+        let durable = self.writes.durable();
+        let commit = self.commit;
         // A snapshot may finish installing after the leader that sent it has lost its leadership.
         let Role::Follower(follower @ Follower { leader: Some(_), .. }) = &mut self.role else { return };
         follower.known = follower.known.max(matched).max(commit);
@@ -296,7 +298,8 @@ impl Raft {
 
     /// Takes the pending acknowledgement, if any. It covers all appends since the previous one.
     pub(crate) fn take_ack(&mut self) -> Option<Message> {
-        let (durable, commit) = (self.writes.durable(), self.commit);
+        let durable = self.writes.durable();
+        let commit = self.commit;
         let Role::Follower(follower) = &mut self.role else { return None };
         let leader = follower.leader.filter(|_| follower.ack_owed)?;
 
@@ -417,7 +420,9 @@ impl Raft {
         }
 
         self.writes.installed(mark.index, !install.keep_suffix);
-        (self.commit, self.applied, self.applying) = (self.commit.max(mark.index), mark.index, mark.index);
+        self.commit = self.commit.max(mark.index);
+        self.applied = mark.index;
+        self.applying = mark.index;
         self.members.installed(install.membership, mark.index, install.keep_suffix);
         self.timer.restart(self.now);
         self.note_match(mark.index);

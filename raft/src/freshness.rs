@@ -136,7 +136,9 @@ impl Leader {
             return 0;
         }
         let led_at = self.led_at(view);
-        self.peers.iter_mut().for_each(|peer| peer.stamps.prove(led_at));
+        for peer in self.peers.iter_mut() {
+            peer.stamps.prove(led_at);
+        }
         led_at
     }
 }

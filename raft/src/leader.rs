@@ -121,7 +121,9 @@ impl Leader {
         // Followers learn immediately when such an entry commits. For commands, the news can wait for a later
         // message.
         if entry.kind != EntryKind::Command {
-            self.peers.iter_mut().for_each(|peer| peer.awaited = entry.mark.index);
+            for peer in &mut self.peers {
+                peer.awaited = entry.mark.index;
+            }
         }
         self.needs_flush = true;
         Ok(())
@@ -308,7 +310,9 @@ impl Leader {
         if self.peer(to).is_some_and(|peer| peer.matched == last) {
             outbox.send(view, to, Body::TimeoutNow);
             self.has_told_successor = true;
-            self.transfer.iter_mut().for_each(|transfer| transfer.told = true);
+            if let Some(transfer) = &mut self.transfer {
+                transfer.told = true;
+            }
         }
     }
 }
@@ -479,7 +483,8 @@ impl Raft {
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return None };
         let peer = leader.peer(from)?;
-        (peer.heard_at, peer.has_answered) = (now, true);
+        peer.heard_at = now;
+        peer.has_answered = true;
 
         // The promise counts from when our message was sent. An echo from the future must not extend the lease.
         let sent_at = stamp.echo_ns.min(now);
@@ -492,7 +497,9 @@ impl Raft {
 
     /// Handles an acknowledgement: the follower's log durably matches ours up to `matched`.
     pub(crate) fn on_append_accepted(&mut self, from: ReplicaId, matched: Index, stamp: FollowerStamp) {
-        let (now, first, last) = (self.now, self.log.first_index(), self.log.last_index());
+        let now = self.now;
+        let first = self.log.first_index();
+        let last = self.log.last_index();
         let Some(peer) = self.heard(from, stamp) else { return };
         let state = peer.feed_state();
         let advanced = peer.accepted(matched, first, now);
@@ -506,7 +513,8 @@ impl Raft {
     /// Handles an acknowledgement from a follower whose disk is full. It is sent no more commands until it accepts
     /// appends again, because it would only reject them.
     pub(crate) fn on_append_refused(&mut self, from: ReplicaId, matched: Index, stamp: FollowerStamp) {
-        let (now, pause) = (self.now, self.config.election_timeout_min_ns);
+        let now = self.now;
+        let pause = self.config.election_timeout_min_ns;
         let Some(peer) = self.heard(from, stamp) else { return };
         if peer.refused(matched, now, pause) {
             self.with_leader(|leader, _, _| leader.needs_flush = true);
@@ -543,7 +551,8 @@ impl Raft {
 
     /// Handles a heartbeat response, which shows that the follower is alive and confirms a read round.
     pub(crate) fn on_heartbeat_reply(&mut self, from: ReplicaId, read_round: u64, stamp: FollowerStamp) {
-        let (now, patience) = (self.now, 2 * self.config.heartbeat_interval_ns);
+        let now = self.now;
+        let patience = 2 * self.config.heartbeat_interval_ns;
         let Some(peer) = self.heard(from, stamp) else { return };
         peer.read_round = peer.read_round.max(read_round);
         let needs_flush = peer.alive(now, patience);

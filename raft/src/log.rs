@@ -204,13 +204,15 @@ impl Log {
             return self.entries.range(0..0);
         }
 
-        let (start, end) = ((from - self.base.index - 1) as usize, (to - self.base.index) as usize);
+        let start = (from - self.base.index - 1) as usize;
+        let end = (to - self.base.index) as usize;
         // Usually the whole log is within the limit, so there is no need to add up sizes.
         if self.bytes <= max_bytes {
             return self.entries.range(start..end);
         }
 
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for entry in self.entries.range(start..end) {
             bytes += entry.size();
             if count > 0 && bytes > max_bytes {
@@ -296,7 +298,8 @@ mod tests {
 
     #[test]
     fn every_range_is_lent_as_it_is_sliced_wherever_the_ring_wraps() {
-        let (mut log, mut has_wrapped) = (log_of(Mark::ZERO, &[1; 7]), false);
+        let mut log = log_of(Mark::ZERO, &[1; 7]);
+        let mut has_wrapped = false;
         for first in 2..20 {
             let entry = log.slice(first, first, 0).next().expect("one entry").clone();
             log.compact(first - 1);

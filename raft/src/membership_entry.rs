@@ -26,7 +26,9 @@ impl Membership {
         out.push(u8::from(self.auto_leave));
         for list in lists {
             out.extend_from_slice(&(list.len() as u32).to_le_bytes());
-            list.iter().for_each(|id| out.extend_from_slice(&id.get().to_le_bytes()));
+            for id in list.iter() {
+                out.extend_from_slice(&id.get().to_le_bytes());
+            }
         }
         out.extend_from_slice(context);
         Bytes::from(out)

@@ -38,9 +38,9 @@ impl MembershipLog {
     /// Starts from `stored`, which was in effect at `base`, and from the `entries` that follow.
     pub(crate) fn new(stored: Membership, base: Index, entries: &[Entry]) -> Self {
         let mut log = Self { current: Arc::new(stored), since: base, replaced: Lazy::default() };
-        entries.iter().for_each(|entry| {
+        for entry in entries.iter() {
             log.note(entry);
-        });
+        }
         log
     }
 
@@ -63,7 +63,8 @@ impl MembershipLog {
             let Some((since, membership)) = self.replaced.pop() else {
                 panic!("the log is cut from {from}, and nothing is known from before {}", self.since);
             };
-            (self.since, self.current) = (since, membership);
+            self.since = since;
+            self.current = membership;
         }
     }
 

@@ -135,7 +135,8 @@ impl Raft {
         let written = self.put_write(out);
         self.put_messages(out);
 
-        let (term, leader) = (self.term, self.leader());
+        let term = self.term;
+        let leader = self.leader();
         if std::mem::replace(&mut self.announced, (term, leader)) != (term, leader) {
             out.leadership = Some(Leadership { term, leader, is_self: self.is_leader() });
         }
@@ -320,7 +321,8 @@ impl Raft {
     /// Fails if any entry of the range is not in the log. The entries of [`crate::Ready::committed`] stay there
     /// until [`Raft::compact`] drops them or a snapshot replaces them ([`Raft::snapshot_installed`]).
     pub fn slice(&self, range: Range<Index>) -> Result<impl ExactSizeIterator<Item = &Entry>, NotHeld> {
-        let (first, last) = (self.log.first_index(), self.log.last_index());
+        let first = self.log.first_index();
+        let last = self.log.last_index();
         if !range.is_empty() && range.start < first {
             return Err(NotHeld::Compacted { first });
         }

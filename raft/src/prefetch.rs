@@ -50,7 +50,9 @@ impl Raft {
     pub fn prefetch_commands(&self, first: Index, last: Index) -> Index {
         let last = last.min(first + COMMANDS_MAX - 1);
         if let Ok(entries) = self.slice(first..last + 1) {
-            entries.for_each(|entry| prefetch(&entry.data[..]));
+            for entry in entries {
+                prefetch(&entry.data[..]);
+            }
         }
         last
     }

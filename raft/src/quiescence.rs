@@ -117,7 +117,8 @@ impl Raft {
             return;
         }
 
-        let (now, patience) = (self.now, self.config.election_timeout_max_ns);
+        let now = self.now;
+        let patience = self.config.election_timeout_max_ns;
         if let Role::Leader(leader) = &mut self.role {
             return leader.wake(self.log.last_index(), now, patience);
         }

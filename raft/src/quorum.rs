@@ -35,7 +35,9 @@ pub fn committed_index(voters: &[ReplicaId], acked: impl Fn(ReplicaId) -> Index)
 
     // The common case of three voters needs no sorting: the result is the median.
     if let &[a, b, c] = voters {
-        let (a, b, c) = (acked(a), acked(b), acked(c));
+        let a = acked(a);
+        let b = acked(b);
+        let c = acked(c);
         return c.clamp(a.min(b), a.max(b));
     }
 
@@ -60,7 +62,8 @@ pub fn vote_result(voters: &[ReplicaId], vote: impl Fn(ReplicaId) -> Option<bool
     if voters.is_empty() {
         return VoteResult::Won;
     }
-    let (mut yes, mut no) = (0, 0);
+    let mut yes = 0;
+    let mut no = 0;
     for &voter in voters {
         match vote(voter) {
             Some(true) => yes += 1,

@@ -218,7 +218,9 @@ impl Raft {
         }
 
         // If anything were still due, a caller that ticks until nothing is due would loop forever.
-        let (now, due_at, role) = (self.now, self.deadline(), self.role.kind());
+        let now = self.now;
+        let due_at = self.deadline();
+        let role = self.role.kind();
         assert!(due_at > now, "{}: a tick at {now} leaves what was due at {due_at}: {role:?}", self.id);
     }
 
@@ -416,7 +418,8 @@ impl Raft {
         let led = self.is_leader();
         self.leave_role();
         if term > self.term {
-            (self.term, self.vote) = (term, None);
+            self.term = term;
+            self.vote = None;
             self.timer.redraw(&self.config);
         }
 
@@ -450,14 +453,16 @@ impl Raft {
     pub(crate) fn become_candidate(&mut self, transfer: bool) {
         assert!(!self.is_leader(), "{}: leads term {} already", self.id, self.term);
         assert!(self.may_campaign(), "{}: is no voter of {:?}", self.id, self.members.current);
-        let (now, bound_until) = (self.now, self.bound_until());
+        let now = self.now;
+        let bound_until = self.bound_until();
         assert!(transfer || now >= bound_until, "{}: stands at {now}, bound until {bound_until}", self.id);
 
         // Voting for itself ends the tie like any other vote (rule 1 of `support.rs`).
         self.break_tie(transfer || Bug::StandKeepsEpoch.is_planted());
 
         self.leave_role();
-        (self.term, self.vote) = (self.term + 1, Some(self.id));
+        self.term += 1;
+        self.vote = Some(self.id);
         self.leader_heard_at = None;
         self.timer.redraw(&self.config);
         self.timer.restart(self.now);

@@ -112,7 +112,8 @@ mod tests {
     #[test]
     fn every_order_of_twelve_pushes_and_pops_gives_what_a_deque_gives() {
         for pushes in 0..1 << 12 {
-            let (mut queue, mut model) = (ShortQueue::default(), VecDeque::new());
+            let mut queue = ShortQueue::default();
+            let mut model = VecDeque::new();
             for step in 0..12 {
                 if (pushes >> step) & 1 == 1 {
                     queue.push(step);

@@ -217,7 +217,8 @@ impl Raft {
 
         match &mut self.tie {
             Some(tie) if tie.term == term && Arc::ptr_eq(&tie.given, given) => {
-                (tie.campaign_at, tie.refusals) = (0, 0);
+                tie.campaign_at = 0;
+                tie.refusals = 0;
             }
             tie => *tie = Some(Tie { given: Arc::clone(given), leader, term, campaign_at: 0, refusals: 0 }),
         }

@@ -47,7 +47,8 @@ impl ElectionTimer {
     /// Draws a new length from `[min, max)`. A replica of priority `p` takes the smallest of `p + 1` draws, so all
     /// replicas have the same bounds, but one with a higher priority tends to campaign first.
     pub(crate) fn redraw(&mut self, config: &Config) {
-        let (min, max) = (config.election_timeout_min_ns, config.election_timeout_max_ns);
+        let min = config.election_timeout_min_ns;
+        let max = config.election_timeout_max_ns;
         self.length = max;
         for _ in 0..=config.priority {
             let draw = min + self.next_random() % (max - min);

@@ -91,7 +91,9 @@ impl Writes {
         self.handed = self.handed.min(keep);
         self.durable = self.durable.min(keep);
         if_planted!(Planted::OlderWriteVouches => return);
-        self.in_flight.iter_mut().for_each(|write| write.vouches_to = keep.min(write.vouches_to));
+        for write in self.in_flight.iter_mut() {
+            write.vouches_to = keep.min(write.vouches_to);
+        }
     }
 
     /// Handles an installed snapshot at `index`, after which the log up to there needs no write. With `all`, the

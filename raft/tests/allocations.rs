@@ -40,7 +40,9 @@ static ALLOCATOR: Counting = Counting;
 /// Allocations of so many rounds of one batch each.
 fn allocations(trio: &mut Trio, rounds: u64, batch: u64) -> u64 {
     let before = ALLOCATIONS.get();
-    (0..rounds).for_each(|_| trio.batch(batch, &Bytes::from_static(&[7; 128])));
+    for _ in 0..rounds {
+        trio.batch(batch, &Bytes::from_static(&[7; 128]));
+    }
     ALLOCATIONS.get() - before
 }
 

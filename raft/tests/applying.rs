@@ -76,7 +76,9 @@ fn a_backlog_to_apply_pauses_no_lease() {
     }
     let now = cluster.now;
     let raft = cluster.nodes[0].raft.as_mut().expect("it runs");
-    answers.into_iter().for_each(|answer| raft.step(now, answer).expect("a working replica's"));
+    for answer in answers {
+        raft.step(now, answer).expect("a working replica's");
+    }
     assert_eq!((raft.applied_index(), raft.commit()), (1, 21));
     let mut ready = Ready::default();
     for index in 2..=21 {

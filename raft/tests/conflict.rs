@@ -22,7 +22,9 @@ fn log(divergent: u64, terms: impl Iterator<Item = Term> + Clone) -> Vec<Entry> 
     let count = terms.clone().count() as u64;
     let divergent = terms.flat_map(|term| (0..divergent / count).map(move |_| term));
     let all = (0..COMMON).map(|_| 1).chain(divergent);
-    let (kind, version, data) = (EntryKind::Command, 0, Bytes::new());
+    let kind = EntryKind::Command;
+    let version = 0;
+    let data = Bytes::new();
     let entry = |(index, term)| Entry { mark: Mark::new(term, index), kind, version, data: data.clone() };
     (1..).zip(all).map(entry).collect()
 }
@@ -43,8 +45,12 @@ fn said(raft: &mut Raft, ready: &mut Ready) -> Vec<Message> {
     let mut messages = Vec::new();
     while raft.has_ready() {
         raft.ready(ready);
-        ready.write.into_iter().for_each(|write| raft.persisted(write));
-        ready.committed.clone().last().into_iter().for_each(|index| raft.applied(index));
+        if let Some(write) = ready.write {
+            raft.persisted(write);
+        }
+        if let Some(index) = ready.committed.clone().last() {
+            raft.applied(index);
+        }
         messages.append(&mut ready.messages);
         messages.append(&mut ready.messages_after_persist);
     }
@@ -54,7 +60,8 @@ fn said(raft: &mut Raft, ready: &mut Ready) -> Vec<Message> {
 /// Lets replica 1 win the vote of replica 2 and feed it. Returns how many probes were refused.
 fn refused_until_equal(leader: &mut Raft, follower: &mut Raft) -> u64 {
     const NOW: u64 = 1_000_000_000;
-    let (mut ready, mut refused) = (Ready::default(), 0);
+    let mut ready = Ready::default();
+    let mut refused = 0;
     leader.campaign(NOW);
     loop {
         for message in said(leader, &mut ready) {
@@ -82,7 +89,8 @@ fn last(raft: &Raft) -> (Index, Term) {
 
 #[test]
 fn a_million_divergent_entries_of_fifty_terms_are_passed_in_as_many_round_trips() {
-    let (even, odd) = ((1..=TERMS).map(|n| 2 * n), (1..=TERMS).map(|n| 2 * n + 1));
+    let even = (1..=TERMS).map(|n| 2 * n);
+    let odd = (1..=TERMS).map(|n| 2 * n + 1);
     let newest = 2 * TERMS + 1;
     let leaders = [log(DIVERGENT, odd), log(DIVERGENT, [newest].into_iter())];
     for (case, entries) in leaders.into_iter().enumerate() {

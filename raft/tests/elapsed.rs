@@ -42,7 +42,9 @@ fn a_leader_that_stood_still_has_no_lease_whatever_it_hears_first() {
     cluster.beat();
     for number in [2, 3] {
         let beats = take_inbox(&mut cluster, number);
-        beats.into_iter().for_each(|beat| cluster.deliver(beat));
+        for beat in beats {
+            cluster.deliver(beat);
+        }
     }
     let answers = take_inbox(&mut cluster, 1);
     assert_eq!(answers.len(), 2, "{answers:?}");

@@ -49,7 +49,8 @@ fn who_stands_for_election_knows_it_still() {
 #[test]
 fn a_deposed_leader_knows_what_it_knew() {
     let mut group = without_the_third();
-    let (last, term) = (group[1].last_mark(), group[0].term() + 1);
+    let last = group[1].last_mark();
+    let term = group[0].term() + 1;
     let body = Body::Vote { last, transfer: true };
     group[0].step(LATER, Message { from: replica(2), to: replica(1), term, body }).expect("sense");
     assert!(!group[0].is_leader());

@@ -78,7 +78,8 @@ fn is_quorum(membership: &Membership, set: usize) -> bool {
 fn quorums_intersect(a: &Membership, b: &Membership) -> bool {
     let sets = 0..1_usize << REPLICAS;
     let quorums = |of: &Membership| sets.clone().filter(|&set| is_quorum(of, set)).collect::<Vec<_>>();
-    let (of_a, of_b) = (quorums(a), quorums(b));
+    let of_a = quorums(a);
+    let of_b = quorums(b);
     of_a.iter().all(|one| of_b.iter().all(|other| one & other != 0))
 }
 
@@ -284,7 +285,8 @@ fn joint_arithmetic_agrees_with_all_subsets() {
     {
         let list =
             |set: usize| (0..REPLICAS).filter(|at| set >> at & 1 == 1).map(|at| replica(at + 1)).collect();
-        let (voters, voters_outgoing) = (list(halves.0), list(halves.1));
+        let voters = list(halves.0);
+        let voters_outgoing = list(halves.1);
         let membership = Membership { voters, voters_outgoing, ..Membership::default() };
         let quorums: Vec<_> = sets.clone().filter(|&set| is_quorum(&membership, set)).collect();
         let at = |id: ReplicaId| id.get() as usize - 1;

@@ -61,7 +61,8 @@ impl Victim {
             applied: 4,
         };
         let raft = Raft::new(id(2), Config::default(), restored, 0, 7);
-        let (writes, committed) = (Vec::new(), BTreeMap::new());
+        let writes = Vec::new();
+        let committed = BTreeMap::new();
         let mut victim = Self { raft, ready: Ready::default(), now: 0, writes, commit: 0, committed };
         victim.hear(message(1, 5, append(Mark::new(5, 14), 9, Vec::new())));
         victim.settle();
@@ -157,7 +158,8 @@ impl Victim {
     }
 
     fn entries(&self, random: &mut Random, prev: Mark) -> Vec<Entry> {
-        let (mut entries, mut term) = (Vec::new(), prev.term);
+        let mut entries = Vec::new();
+        let mut term = prev.term;
         for offset in 1..=random.below(9) {
             let mut index = prev.index.wrapping_add(offset);
             term = match random.below(8) {
@@ -175,7 +177,10 @@ impl Victim {
 
     fn membership(random: &mut Random) -> Membership {
         let mut list = |most: u64| (0..random.below(most)).map(|_| id(1 + random.below(6))).collect();
-        let (voters, voters_outgoing, learners, learners_next) = (list(5), list(2), list(3), list(2));
+        let voters = list(5);
+        let voters_outgoing = list(2);
+        let learners = list(3);
+        let learners_next = list(2);
         Membership { voters, voters_outgoing, learners, learners_next, auto_leave: true }
     }
 
@@ -211,7 +216,8 @@ impl Victim {
             _ => {
                 let prev = self.mark(random);
                 let entries = self.entries(random, prev);
-                let (commit, held_by_all) = (self.index(random), self.index(random));
+                let commit = self.index(random);
+                let held_by_all = self.index(random);
                 Body::Append { prev, commit, held_by_all, entries, stamp }
             }
         }
@@ -274,7 +280,8 @@ fn a_leader_survives_nonsense() {
 
 /// Hears it, is told why it makes no sense, and stays as it was.
 fn refuse(victim: &mut Victim, from: u64, term: Term, body: Body, why: Nonsense) {
-    let (before, text) = (victim.raft.status(), format!("{body:?}"));
+    let before = victim.raft.status();
+    let text = format!("{body:?}");
     assert_eq!(victim.raft.step(victim.now, message(from, term, body)), Err(why), "{text}");
     assert_eq!(victim.raft.status(), before, "{text}");
     assert!(!victim.raft.has_ready(), "not even an answer to {text}");
@@ -288,7 +295,8 @@ fn an_append_that_contradicts_what_is_committed_changes_nothing() {
     for term in [5, 8] {
         refuse(&mut victim, 1, term, append(Mark::new(2, 5), 11, fake()), why);
     }
-    let (prev, why) = (Mark::new(4, 9), Nonsense::ContradictsCommitted(Mark::new(4, 9)));
+    let prev = Mark::new(4, 9);
+    let why = Nonsense::ContradictsCommitted(Mark::new(4, 9));
     refuse(&mut victim, 1, 5, append(prev, 9, Vec::new()), why);
 }
 
@@ -309,7 +317,8 @@ fn entries_that_no_leader_sends_change_nothing() {
     refuse(&mut victim, 1, 5, append(prev, 9, vec![long]), Nonsense::EntryTooLong);
     let far = append(Mark::new(5, u64::MAX), 9, vec![entry(5, 0, "wraps")]);
     refuse(&mut victim, 1, 5, far, Nonsense::NumberTooLarge);
-    let (entries, stamp) = (Vec::new(), LeaderStamp::default());
+    let entries = Vec::new();
+    let stamp = LeaderStamp::default();
     let held = Body::Append { prev, commit: 9, held_by_all: u64::MAX, entries, stamp };
     refuse(&mut victim, 1, 5, held, Nonsense::NumberTooLarge);
     refuse(&mut victim, 1, u64::MAX, append(prev, 9, Vec::new()), Nonsense::NumberTooLarge);
@@ -349,7 +358,8 @@ fn answers_about_what_a_leader_never_sent_change_nothing() {
     let stamp = FollowerStamp::default();
     let beyond = Nonsense::BeyondLog(16);
     refuse(&mut victim, 3, 6, Body::AppendAccepted { matched: 16, stamp }, beyond);
-    let (prev, hint) = (Mark::new(6, 16), Mark::ZERO);
+    let prev = Mark::new(6, 16);
+    let hint = Mark::ZERO;
     refuse(&mut victim, 3, 6, Body::AppendRejected { prev, hint, stamp }, beyond);
     // Believed, it would confirm every read to come.
     let round = Body::HeartbeatReply { read_round: 1, stamp };

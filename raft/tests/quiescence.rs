@@ -14,7 +14,9 @@ fn fed(group: &[Raft]) -> Vec<(FeedState, Index)> {
 /// The third replica is dead since it took the first entry; the others have gone on, and are quiet.
 fn quiet_without_the_third() -> Vec<Raft> {
     let mut group = led_by_the_first();
-    group.iter_mut().for_each(|raft| raft.allow_promises(100_000_000));
+    for raft in group.iter_mut() {
+        raft.allow_promises(100_000_000);
+    }
     group[0].propose(0, EntryKind::Command, 0, Bytes::from_static(b"x")).expect("it leads");
     settle(&mut group, 2);
     assert!(group[0].lease().is_some());

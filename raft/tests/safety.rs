@@ -169,7 +169,8 @@ impl Run {
     }
 
     fn read(&mut self) {
-        let (node, context) = (self.any_node(), self.next_context);
+        let node = self.any_node();
+        let context = self.next_context;
         let asked = self.cluster.with(node, |raft, now| raft.read_index(now, context));
         if asked.is_some_and(|result| result.is_ok()) {
             self.next_context += 1;
@@ -198,7 +199,8 @@ impl Run {
     fn snapshot_event(&mut self) {
         let node = self.any_node();
         let Some(raft) = &self.cluster.node(node).raft else { return };
-        let (applied, term) = (raft.applied_index(), raft.term());
+        let applied = raft.applied_index();
+        let term = raft.term();
         if let Some(&peer) = self.cluster.node(node).snapshots_needed.first() {
             let delivered = !self.random.one_in(3);
             self.stats.snapshots += usize::from(delivered);
@@ -293,7 +295,10 @@ impl Run {
         let line = |node: &cluster::Node| {
             let status = node.raft().status();
             let members = cluster::describe_membership(&status.membership);
-            let (role, term, last, commit) = (status.role, status.term, status.last, status.commit);
+            let role = status.role;
+            let term = status.term;
+            let last = status.last;
+            let commit = status.commit;
             format!("{} {role:?} of {term}, {last}, commit {commit}, {members}\n", node.id)
         };
         self.cluster.nodes.iter().map(line).collect()
@@ -334,7 +339,9 @@ fn run(seed: u64, size: usize, spares: Option<usize>, steps: usize) -> Stats {
             run.cluster.check_log_matching();
         }
         if run.cluster.trace_messages {
-            run.cluster.trace.drain(..).for_each(|line| eprintln!("{line}"));
+            for line in run.cluster.trace.drain(..) {
+                eprintln!("{line}");
+            }
         }
         run.cluster.trace.clear();
     }
@@ -477,7 +484,8 @@ fn a_joint_decision_needs_a_majority_of_each_half() {
         let votes: Vec<_> = (0..6).map(|_| [None, Some(true), Some(false)][random.index(3)]).collect();
         let acked = |id: ReplicaId| acks[id.get() as usize - 1];
         let vote = |id: ReplicaId| votes[id.get() as usize - 1];
-        let (voters, outgoing) = (&membership.voters, &membership.voters_outgoing);
+        let voters = &membership.voters;
+        let outgoing = &membership.voters_outgoing;
         let both = [committed_index(voters, acked), committed_index(outgoing, acked)];
         assert_eq!(Some(&committed_index_joint(&membership, acked)), both.iter().min());
         let results = [vote_result(voters, vote), vote_result(outgoing, vote)];

@@ -41,7 +41,9 @@ fn one_change(what: &str, whom: &str) -> Change {
 impl Script {
     fn new(words: Words) -> Self {
         let mut config = Config::default();
-        let (mut learners, mut spares, mut promise_ms) = (0, 0, 0);
+        let mut learners = 0;
+        let mut spares = 0;
+        let mut promise_ms = 0;
         for setting in &words[1..] {
             let (key, value) = setting.split_once('=').expect("key=value");
             let value = number(value);
@@ -175,7 +177,9 @@ impl Script {
                 let picked: Vec<_> =
                     selected.into_iter().rev().filter_map(|at| self.cluster.net.remove(at)).collect();
                 if command == "deliver" {
-                    picked.into_iter().rev().for_each(|message| self.cluster.deliver(message));
+                    for message in picked.into_iter().rev() {
+                        self.cluster.deliver(message);
+                    }
                 }
             }
             "repeat" => {
@@ -186,12 +190,16 @@ impl Script {
             }
             "net" => {
                 let lines: Vec<_> = self.cluster.net.iter().map(cluster::describe).collect();
-                lines.into_iter().for_each(|line| self.cluster.say(line));
+                for line in lines {
+                    self.cluster.say(line);
+                }
             }
             "partition" => {
                 let groups = words.split(|word| *word == "|");
                 for (side, group) in groups.enumerate() {
-                    group.iter().for_each(|word| self.cluster.side[number(word) - 1] = side);
+                    for word in group.iter() {
+                        self.cluster.side[number(word) - 1] = side;
+                    }
                 }
                 let Cluster { net, side, .. } = &mut self.cluster;
                 let side_of = |id: ReplicaId| side[id.get() as usize - 1];
@@ -275,7 +283,8 @@ impl Script {
     }
 
     fn log_upkeep(&mut self, command: &str, words: Words) {
-        let (node, other) = (number(words[0]), number(words[1]));
+        let node = number(words[0]);
+        let other = number(words[1]);
         match command {
             "compact" => self.cluster.compact(node, other as u64),
             "snapshot" => self.cluster.send_snapshot(node, other),
@@ -352,7 +361,9 @@ impl Script {
                             FeedState::Replicate => "replicate",
                             FeedState::Snapshot => "snapshot",
                         };
-                        let (matched, next, in_flight) = (peer.matched, peer.next, peer.in_flight_messages);
+                        let matched = peer.matched;
+                        let next = peer.next;
+                        let in_flight = peer.in_flight_messages;
                         format!(
                             "r{node} feeds {}: {state} matched={matched} next={next} in flight={in_flight}",
                             peer.id
@@ -360,7 +371,9 @@ impl Script {
                     })
                     .collect(),
             };
-            lines.into_iter().for_each(|line| self.cluster.say(line));
+            for line in lines {
+                self.cluster.say(line);
+            }
         }
     }
 }

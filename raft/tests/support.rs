@@ -23,7 +23,8 @@ impl Tied {
     /// Replica `me` of voters 1 to 3 and learner 4.
     fn new(me: u64) -> Self {
         let membership = Membership { learners: vec![id(4)], ..Membership::of_voters([1, 2, 3].map(id)) };
-        let (hard_state, snapshot) = (HardState::default(), Mark::ZERO);
+        let hard_state = HardState::default();
+        let snapshot = Mark::ZERO;
         let restored = Restored { hard_state, snapshot, membership, entries: Vec::new(), applied: 0 };
         Self { raft: Raft::new(id(me), Config::default(), restored, 0, 1), given: Arc::default() }
     }
@@ -57,7 +58,9 @@ impl Tied {
     fn sent(&mut self) -> Vec<(u64, Body)> {
         let mut ready = Ready::default();
         self.raft.ready(&mut ready);
-        ready.write.into_iter().for_each(|write| self.raft.persisted(write));
+        if let Some(write) = ready.write {
+            self.raft.persisted(write);
+        }
         let messages = ready.messages.into_iter().chain(ready.messages_after_persist);
         messages.map(|message| (message.to.get(), message.body)).collect()
     }
@@ -83,7 +86,8 @@ fn a_bound_replica_has_no_timer_and_votes_only_for_a_successor() {
 #[test]
 fn a_late_request_of_a_successor_that_has_won_ends_no_tie() {
     for has_voted in [true, false] {
-        let (mut tied, request) = (Tied::new(2), Body::Vote { last: Mark::ZERO, transfer: true });
+        let mut tied = Tied::new(2);
+        let request = Body::Vote { last: Mark::ZERO, transfer: true };
         if has_voted {
             tied.step(0, LEADER, 1, request.clone(), None);
         }
@@ -121,7 +125,8 @@ fn of_two_tied_replicas_whose_pre_votes_cross_only_one_stands() {
 /// Else it would have no lease for the rest of its term.
 #[test]
 fn a_leader_whose_transfer_has_failed_begins_a_term_once_a_follower_is_confirmed() {
-    let (mut leader, timeout) = (Tied::new(LEADER), Config::default().election_timeout_max_ns);
+    let mut leader = Tied::new(LEADER);
+    let timeout = Config::default().election_timeout_max_ns;
     leader.raft.campaign(0);
     leader.step(0, 2, 1, Body::PreVoteReply { granted: true }, None);
     leader.sent();

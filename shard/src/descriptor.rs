@@ -39,7 +39,9 @@ impl KeyRange {
     pub fn prefix(start: Bytes) -> Self {
         let mut end = start.to_vec();
         while end.pop_if(|last| *last == 0xFF).is_some() {}
-        end.last_mut().into_iter().for_each(|last| *last += 1);
+        if let Some(last) = end.last_mut() {
+            *last += 1;
+        }
         Self { start, end: end.into() }
     }
 

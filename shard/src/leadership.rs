@@ -142,7 +142,8 @@ impl Leadership {
     }
 
     pub(crate) fn liveness(&self) -> Liveness {
-        let ((lapses, epochs), (retrying, settling)) = (self.supports.counts(), self.lists.lengths());
+        let (lapses, epochs) = self.supports.counts();
+        let (retrying, settling) = self.lists.lengths();
         Liveness {
             lapses,
             epochs,
@@ -187,7 +188,8 @@ impl Leadership {
 
     /// Handles a replica that has just been added to this core.
     pub(crate) fn on_added(&mut self, slot: usize, table: &mut Table) {
-        let (now, replica) = (table.now(), &mut table[slot]);
+        let now = table.now();
+        let replica = &mut table[slot];
         replica.raft.set_wedged(now, self.is_wedged || replica.has_missed_split());
         if replica.head_starts > 0 {
             self.elections.add_starter(slot);
@@ -295,7 +297,8 @@ impl Leadership {
 
 /// Makes one replica give up leading, or lets it lead again. A replica that has missed a split stays wedged.
 fn set_wedged(slot: usize, is_wedged: bool, table: &mut Table) {
-    let (now, replica) = (table.now(), &mut table[slot]);
+    let now = table.now();
+    let replica = &mut table[slot];
     replica.raft.set_wedged(now, is_wedged || replica.has_missed_split());
     table.touch(slot);
 }

@@ -124,7 +124,8 @@ impl MultiRaft {
     pub fn peer_down(&mut self, now: Nanos, peer: CoreAddr) {
         self.advance_clock(now);
         for slot in 0..self.table.slot_count() {
-            let (replica, raft) = (&self.table[slot], &self.table[slot].raft);
+            let replica = &self.table[slot];
+            let raft = &self.table[slot].raft;
             let lags = |id| raft.is_leader() && !raft.is_quiet() && raft.matched(id) < raft.last_mark().index;
             // Only messages in flight can have been lost, so idle groups do not need to be woken.
             if let Some(id) = replica.routes.member_at(peer).filter(|&id| lags(id) || replica.has_business())
@@ -145,7 +146,9 @@ impl MultiRaft {
     pub fn tick(&mut self, now: Nanos) {
         let now = self.advance_clock(now);
         self.leadership.fire_timers(&mut self.table);
-        self.leadership.take_idle().into_iter().for_each(|slot| self.on_idle(slot));
+        for slot in self.leadership.take_idle() {
+            self.on_idle(slot);
+        }
         if self.leadership.is_heartbeat_due(now) {
             self.heartbeat();
         }
@@ -159,7 +162,9 @@ impl MultiRaft {
     fn heartbeat(&mut self) {
         self.leadership.sample_fitness(self.fitness(), &self.table);
         self.leadership.heartbeat(&mut self.table, &mut self.outbox);
-        self.leadership.take_idle().into_iter().for_each(|slot| self.on_idle(slot));
+        for slot in self.leadership.take_idle() {
+            self.on_idle(slot);
+        }
         if self.leadership.is_wedged() {
             return;
         }
@@ -365,7 +370,9 @@ impl MultiRaft {
                 let may_retry = table.get(shard).is_some_and(|replica| replica.defers_to_others());
                 let kind = if may_retry { io::ErrorKind::Interrupted } else { io::ErrorKind::Other };
                 snapshot.get_or_init(|| Err(io::Error::new(kind, done.err().unwrap_or_default())));
-                table.running(shard).into_iter().for_each(|slot| table.touch(slot));
+                if let Some(slot) = table.running(shard) {
+                    table.touch(slot);
+                }
             }
             Waiter::Size(id, size) => match size.get() {
                 Some(&(bytes, rows)) => outbox.reply(id, crate::LeaderReply::Size { bytes, rows }),

@@ -83,8 +83,8 @@ impl Descriptor {
     #[must_use]
     pub fn merged_with(&self, right: &Self) -> Self {
         let mut merged = self.clone();
-        (merged.range.end, merged.epoch.range) =
-            (right.range.end.clone(), self.epoch.range.max(right.epoch.range) + 1);
+        merged.range.end = right.range.end.clone();
+        merged.epoch.range = self.epoch.range.max(right.epoch.range) + 1;
         merged
     }
 

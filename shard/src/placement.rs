@@ -70,7 +70,8 @@ impl Placement {
     /// The replica that `descriptor` places on this core, if it may be created. It may not if the shard already has
     /// a replica here, or if a tombstone forbids it.
     pub(crate) fn creatable(&self, descriptor: &Descriptor, table: &Table) -> Option<ReplicaPlace> {
-        let (shard, place) = (descriptor.shard, descriptor.replica_on(self.me.node)?);
+        let shard = descriptor.shard;
+        let place = descriptor.replica_on(self.me.node)?;
         let is_home = shard.core(table.config().cores) == self.me.core;
         let may_come = self.tombstones.get(&shard).is_none_or(|&lowest| place.replica.get() >= lowest);
         (is_home && table.slot(shard).is_none() && may_come).then_some(*place)
@@ -129,7 +130,8 @@ impl Placement {
         asked: AskedChange,
         table: &mut Table,
     ) -> Result<(), Refusal> {
-        let (now, replica) = (table.now(), &mut table[slot]);
+        let now = table.now();
+        let replica = &mut table[slot];
         if replica.work.asked_change.is_some() {
             return Err(Refusal::Busy(BusyReason::MemberChange));
         }
@@ -170,7 +172,9 @@ impl Replica {
 
     /// Sends the replica's descriptor to all members that can be reached.
     pub(crate) fn show_descriptor(&self, outbox: &mut Outbox) {
-        self.routes.iter().for_each(|&(_, addr)| outbox.send(Some(addr), self.placement(self.id)));
+        for &(_, addr) in self.routes.iter() {
+            outbox.send(Some(addr), self.placement(self.id));
+        }
     }
 
     /// Tells `from` that it was removed, if it was. It has asked for votes, or asked whether it is still a member.

@@ -237,7 +237,8 @@ impl Repairs {
         let Some(reason) = replica.machine.damage() else { return };
         let is_lost = replica.work.is_unborn && replica.other_voters().next().is_some();
         if is_lost {
-            (replica.work.is_unborn, replica.base.generation) = (false, generation);
+            replica.work.is_unborn = false;
+            replica.base.generation = generation;
             replica.write_reset(Some(OnDurable::Boot));
         }
         let severity = if is_lost { Severity::Lost } else { Severity::Corrupt };
@@ -246,7 +247,9 @@ impl Repairs {
 
     /// Advances every repair. It takes O(impaired replicas).
     pub(crate) fn advance_all(&mut self, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
-        self.slots.clone().into_iter().for_each(|slot| self.advance(slot, peers, table, outbox));
+        for slot in self.slots.clone() {
+            self.advance(slot, peers, table, outbox);
+        }
         let now = table.now();
         self.asked_slots.retain(|&slot| {
             let members = &mut table[slot].work.damaged_members;
@@ -259,7 +262,8 @@ impl Repairs {
     /// snapshot.
     fn advance(&mut self, slot: usize, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
         let able = successors(slot, peers, table);
-        let (now, (replica, config)) = (table.now(), table.with_config(slot));
+        let now = table.now();
+        let (replica, config) = table.with_config(slot);
         let Some(mut damage) = replica.work.damage.take() else { return };
         let timeout = config.raft.election_timeout_max_ns;
         damage.unable.retain(|_, until| now < *until);
@@ -292,7 +296,8 @@ impl Repairs {
             }
             if now >= damage.ask_at && replica.incoming.is_idle() {
                 damage.ask_at = now.saturating_add(timeout);
-                let (shard, body) = (replica.shard.0, RepairBody::Request(replica.applied.index));
+                let shard = replica.shard.0;
+                let body = RepairBody::Request(replica.applied.index);
                 let message = RepairMessage { shard, from: replica.id.get(), to: leader.get(), body };
                 self.events.push(RepairEvent::Send(core, message));
             }

@@ -112,13 +112,15 @@ impl SessionTable {
                 self.size += Size::SESSION;
                 Session::new(0)
             });
-            (session.lowest_open, session.used_at) = (lowest_open, used_at);
+            session.lowest_open = lowest_open;
+            session.used_at = used_at;
             for noted in other.sessions.remove(&handle).into_iter().flat_map(Session::into_results) {
                 self.size += session.insert(noted);
             }
         }
 
-        (self.horizon, self.bound) = (self.horizon.max(other.horizon), self.bound.max(other.bound));
+        self.horizon = self.horizon.max(other.horizon);
+        self.bound = self.bound.max(other.bound);
 
         // The combined table may exceed what can be encoded, so end the oldest sessions until it fits.
         let oldest_first =
@@ -145,7 +147,8 @@ impl SessionTable {
     /// New writes may fill three quarters of the limit. The rest is reserved for writes that allow results to be
     /// dropped, so that a full table can drain.
     pub(crate) fn has_room(&self, stamp: Stamp) -> bool {
-        let (bytes, bound) = (self.memory_bytes(), self.bound as usize);
+        let bytes = self.memory_bytes();
+        let bound = self.bound as usize;
         let answered = || self.sessions[&stamp.handle].answered(stamp.lowest_open).memory_bytes();
         !self.expires()
             || bytes < bound - bound / 4
@@ -244,8 +247,9 @@ impl SessionTable {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (mut cursor, mut table) = (Cursor::new(bytes), Self::default());
-        table.horizon = if bytes.is_empty() { 0 } else { cursor.u64()? };
+        let mut cursor = Cursor::new(bytes);
+        let horizon = if bytes.is_empty() { 0 } else { cursor.u64()? };
+        let mut table = Self { horizon, ..Self::default() };
         if Self::is_expiring(bytes) {
             let (zeros, bound, _) = (cursor.array()?, cursor.u32()?, cursor.u32()?);
             table.bound = (zeros == [0; 20] && (1..=BOUND_MAX).contains(&bound)).then_some(bound)?;

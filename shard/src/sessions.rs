@@ -133,7 +133,8 @@ impl Sessions {
     }
 
     fn propose_expiry(&self, slot: usize, through: Index, table: &mut Table) -> Result<(), Refusal> {
-        let (now, data) = (table.now(), Expiry::new(through, self.limits.shard_bytes_max).encode());
+        let now = table.now();
+        let data = Expiry::new(through, self.limits.shard_bytes_max).encode();
         let proposed = table[slot].raft.propose(now, EntryKind::Admin, EXPIRY_VERSION, data);
         table.touch(slot);
         proposed.map(drop).map_err(|why| table[slot].descriptor.refusal(why))

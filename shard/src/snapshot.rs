@@ -96,7 +96,8 @@ pub(crate) struct Snapshots {
 
 impl Snapshots {
     pub(crate) fn new(config: &ShardConfig) -> Self {
-        let (receiver, log_budget) = (Receiver::new(config.dump_chunk_bytes), LogBudget::default());
+        let receiver = Receiver::new(config.dump_chunk_bytes);
+        let log_budget = LogBudget::default();
         Self { schedule: Schedule::default(), sender: Sender::default(), receiver, log_budget }
     }
 

@@ -171,8 +171,10 @@ impl Replica {
     }
 
     pub(crate) fn readable(&self) -> Option<Readable> {
-        let (range_epoch, applied) = (self.descriptor.epoch.range, self.applied.index);
-        let (lease, fresh_at) = (self.raft.lease(), self.raft.fresh_at());
+        let range_epoch = self.descriptor.epoch.range;
+        let applied = self.applied.index;
+        let lease = self.raft.lease();
+        let fresh_at = self.raft.fresh_at();
         let is_readable = self.is_fed() && !self.is_damaged() && self.serves(range_epoch);
         is_readable.then_some(Readable { lease, fresh_at, range_epoch, applied })
     }

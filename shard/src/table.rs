@@ -118,7 +118,8 @@ impl Table {
 
     pub(crate) fn tune(&mut self, config: ShardConfig, limits: BatchLimits) {
         self.raft_config = Arc::new(config.raft.clone());
-        (self.config, self.limits) = (config, limits);
+        self.config = config;
+        self.limits = limits;
         for slot in 0..self.replicas.len() {
             let raft = &mut self.replicas[slot].raft;
             raft.set_config(self.now, Arc::clone(&self.raft_config));
@@ -138,7 +139,9 @@ impl Table {
 
     pub(crate) fn allow_promises(&mut self, ns: Nanos) {
         self.promise_allowed_ns = ns;
-        self.replicas.iter_mut().for_each(|replica| replica.raft.allow_promises(ns));
+        for replica in &mut self.replicas {
+            replica.raft.allow_promises(ns);
+        }
     }
 
     /// Calls [`Raft::set_full`] on all current and future replicas. A change takes O(replicas).
@@ -290,7 +293,8 @@ impl Table {
     pub(crate) fn remove(&mut self, slot: usize) {
         self.slots.remove(self[slot].shard);
         self[slot].machine.destroy();
-        (self[slot].machine, self[slot].system) = (Box::new(MemoryStore::new()), Default::default());
+        self[slot].machine = Box::new(MemoryStore::new());
+        self[slot].system = Default::default();
         self.throttled.remove(&slot);
         self.has_stale_partners = true;
         self.free.push(slot);

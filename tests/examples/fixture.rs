@@ -31,7 +31,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     (0..4).try_for_each(|part| write_part(&client, part))?;
     let mut rows = String::new();
     for row in client.scan_blocking(ScanOptions::default())? {
-        let (key, value) = (row.key.escape_ascii(), row.value.value.escape_ascii());
+        let key = row.key.escape_ascii();
+        let value = row.value.value.escape_ascii();
         rows += &format!("{key}\t{}\t{value}\n", row.value.version);
     }
     fs::write(dir.join("rows.tsv"), rows)?;

@@ -138,7 +138,8 @@ fn frames() -> Vec<Vec<u8>> {
 
 fn short_rows() -> Vec<u8> {
     use floe_raft::{Body, Message};
-    let (id, stamp) = (floe_raft::ReplicaId::new(1).expect("it isn't 0"), Default::default());
+    let id = floe_raft::ReplicaId::new(1).expect("it isn't 0");
+    let stamp = Default::default();
     let append =
         Body::Append { prev: Mark::new(2, 9), commit: 8, held_by_all: 7, entries: Vec::new(), stamp };
     let bodies =
@@ -198,7 +199,8 @@ pub fn wal_record(bytes: &[u8]) {
 }
 
 fn wal_records() -> Vec<Vec<u8>> {
-    let (shard, replica) = (ShardId(3), ReplicaId::new(4).expect("it isn't 0"));
+    let shard = ShardId(3);
+    let replica = ReplicaId::new(4).expect("it isn't 0");
     let entry = |index| Entry {
         mark: Mark::new(2, index),
         kind: EntryKind::Command,
@@ -218,7 +220,8 @@ fn wal_records() -> Vec<Vec<u8>> {
         lowest_replica: 4,
     };
     let part = floe_wal::record::ResetPart { state, id: 1, part: 0, last: true };
-    let (mark, descriptor) = (Mark::new(2, 9), a_descriptor().encode());
+    let mark = Mark::new(2, 9);
+    let descriptor = a_descriptor().encode();
     let records = [
         Record::Entries { shard, replica, entries: vec![entry(7), entry(8)] },
         Record::HardState { shard, replica, state: hard_state },
@@ -301,7 +304,8 @@ fn a_snapshot() -> Vec<u8> {
 pub fn command(bytes: &[u8]) {
     let bytes = aligned(bytes);
     if let Some((_, payload)) = split_head(&bytes) {
-        let (mut store, all) = (MemoryStore::new(), KeyRange::all());
+        let mut store = MemoryStore::new();
+        let all = KeyRange::all();
         let _ =
             (store.check(payload, &all), store.span(payload), store.apply(Mark::new(1, 2), payload, &all));
     }
@@ -340,7 +344,8 @@ fn all_settings() -> Vec<Vec<u8>> {
 pub fn rows(bytes: &[u8]) {
     for (format, key, value) in [(Format::Tsv, "1", "2"), (Format::Ndjson, "key", "value")] {
         for value in [Some(value), None] {
-            let (key, value) = (key.to_owned(), value.map(str::to_owned));
+            let key = key.to_owned();
+            let value = value.map(str::to_owned);
             let shape = Shape { format, key, value, escaped: true };
             let Ok((key, value)) = shape.row(bytes) else { continue };
             let written = line(format, &key, &value);

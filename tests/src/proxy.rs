@@ -61,8 +61,10 @@ impl Proxy {
     pub fn start(listen: &str, target: &str) -> std::io::Result<Self> {
         let listener = TcpListener::bind(listen)?;
         listener.set_nonblocking(true)?;
-        let (address, state) = (listener.local_addr()?, Arc::new(State::default()));
-        let (shared, target) = (Arc::clone(&state), target.to_owned());
+        let address = listener.local_addr()?;
+        let state = Arc::new(State::default());
+        let shared = Arc::clone(&state);
+        let target = target.to_owned();
         thread::Builder::new().name("proxy".into()).spawn(move || accept_all(&listener, &target, &shared))?;
         Ok(Self { address, state })
     }
@@ -90,7 +92,9 @@ impl Proxy {
 
     /// Injects a fault into the next chunk of data in each direction.
     pub fn spoil_next(&self, how: Spoil) {
-        self.state.spoil.iter().for_each(|spoil| spoil.store(how as u8, Ordering::Release));
+        for spoil in self.state.spoil.iter() {
+            spoil.store(how as u8, Ordering::Release);
+        }
     }
 
     /// Closes all current connections.

@@ -48,13 +48,14 @@ fn balance(value: Option<Bytes>) -> i64 {
 impl Work {
     /// Runs one operation. Returns the number of attempts, and the time at which the last one began to commit.
     pub(super) async fn run(self, client: &Client, [from, to]: [Key; 2]) -> Result<(u64, Instant), Error> {
-        let (attempts, begun) = (Cell::new(0), Instant::now());
+        let attempts = Cell::new(0);
+        let begun = Instant::now();
         let beside = |key: &[u8], name: &[u8]| [prefix::get().as_bytes(), key, name].concat();
         let batch = || {
             let mut batch = WriteBatch::new();
-            [from, to].iter().for_each(|key| {
+            for key in [from, to].iter() {
                 _ = batch.if_absent(beside(key, b"/closed")).put(beside(key, b"/note"), "seen")
-            });
+            }
             batch
         };
         match self {
@@ -63,8 +64,10 @@ impl Work {
                 return client
                     .transact(|tx| async move {
                         attempts.set(attempts.get() + 1);
-                        let (from, to) = (&*prefix::before(&from), &*prefix::before(&to));
-                        let (one, other) = (balance(tx.get(from).await?), balance(tx.get(to).await?));
+                        let from = &*prefix::before(&from);
+                        let to = &*prefix::before(&to);
+                        let one = balance(tx.get(from).await?);
+                        let other = balance(tx.get(to).await?);
                         tx.put(from.to_vec(), (one - 1).to_string());
                         tx.put(to.to_vec(), (other + 1).to_string());
                         Ok((attempts.get(), Instant::now()))
@@ -88,7 +91,8 @@ impl Accounts {
     /// starts with the midpoint of the account's shard.
     pub(super) fn key(&self, account: u32) -> Key {
         let middle = (2 * self.shard_of(account) + 1) * (1 << 15) / self.shards;
-        let ([a, b], [c, d, e, f]) = ((middle as u16).to_be_bytes(), account.to_be_bytes());
+        let [a, b] = (middle as u16).to_be_bytes();
+        let [c, d, e, f] = account.to_be_bytes();
         [a, b, c, d, e, f]
     }
 
@@ -104,7 +108,8 @@ impl Accounts {
     /// Picks two accounts of the same branch, which are in different shards in `cross_percent` of the cases.
     pub(super) fn pair(&self, random: &mut Random, skew: f64, cross_percent: u8) -> [u32; 2] {
         // Inverse transform sampling of a distribution whose density is proportional to rank^-skew.
-        let (power, count) = (1.0 - skew, f64::from(self.count));
+        let power = 1.0 - skew;
+        let count = f64::from(self.count);
         let rank = (1.0 + random.fraction() * ((count + 1.0).powf(power) - 1.0)).powf(1.0 / power);
         let from = (rank as u32).clamp(1, self.count) - 1;
         let to = match random.below(100) < cross_percent.into() {
@@ -121,7 +126,8 @@ impl Accounts {
         client: &Client,
         random: &mut Random,
     ) -> Result<(bool, Duration), Error> {
-        let (first, begun) = (random.below(self.count / BRANCH) * BRANCH, Instant::now());
+        let first = random.below(self.count / BRANCH) * BRANCH;
+        let begun = Instant::now();
         let sum = client.transact_blocking(|tx| {
             (first..first + BRANCH)
                 .map(|it| tx.get_blocking(prefix::before(&self.key(it))).map(balance))
@@ -133,12 +139,14 @@ impl Accounts {
     /// Sums all accounts in a snapshot. Returns whether the total is right, and how long it took to take the
     /// snapshot.
     pub(super) fn audit_all(&self, client: &Client) -> Result<(bool, Duration), Error> {
-        let (begun, mut sum) = (Instant::now(), 0);
+        let begun = Instant::now();
+        let mut sum = 0;
         self.snapshot_edges.fetch_add(1, Relaxed);
         let snapshot = client.snapshot_blocking(&[prefix::range()]);
         self.snapshot_edges.fetch_add(1, Relaxed);
 
-        let (mut pages, took) = (snapshot?.pages(ScanOptions::prefix(prefix::get())), begun.elapsed());
+        let mut pages = snapshot?.pages(ScanOptions::prefix(prefix::get()));
+        let took = begun.elapsed();
         while let Some(rows) = pages.next_blocking() {
             let accounts =
                 rows?.into_iter().filter(|row| row.key.len() == prefix::get().len() + size_of::<Key>());

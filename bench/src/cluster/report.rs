@@ -153,8 +153,10 @@ impl PhaseReport {
         soak: Option<Soak>,
     ) -> Self {
         let Outcome { tally, elapsed, cpu, wal, rss_bytes, .. } = outcome;
-        let (seconds, cpu_seconds) = (elapsed.as_secs_f64(), cpu.as_secs_f64());
-        let (ops, checks) = (tally.ops(), tally.scan_checks.as_secs_f64());
+        let seconds = elapsed.as_secs_f64();
+        let cpu_seconds = cpu.as_secs_f64();
+        let ops = tally.ops();
+        let checks = tally.scan_checks.as_secs_f64();
         Self {
             workload,
             distribution: if let Job::Ycsb(mix) = job { Some(mix.distribution) } else { None },
@@ -308,7 +310,9 @@ mod tests {
     fn operations_nobody_was_free_for_raise_the_percentiles() {
         let mut tally = Tally::default();
         tally.latency(crate::load::tally::Operation::Get, Duration::from_millis(1));
-        (0..9).for_each(|_| tally.unserved(Duration::from_secs(1)));
+        for _ in 0..9 {
+            tally.unserved(Duration::from_secs(1));
+        }
         let shown = latency(&tally.latencies());
         assert!(shown.p50 > 990_000.0, "{shown:?}");
         assert!(latency(&tally.gets).max < 1010.0);

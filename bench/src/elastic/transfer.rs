@@ -63,10 +63,13 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
 
     floe.run(&["tune", "set", "--endpoints", &nodes.endpoints(), "store.background_bytes_per_second=64GiB"])?;
     let client = traffic.client();
-    let (mut moves, mut copies, mut extras) = (Vec::new(), Vec::new(), Vec::new());
+    let mut moves = Vec::new();
+    let mut copies = Vec::new();
+    let mut extras = Vec::new();
     for [from, to] in [[1, 2], [2, 1], [1, 2]] {
         await_calm(&nodes);
-        let (before, mut extra) = (nodes.disk_bytes(from), 0);
+        let before = nodes.disk_bytes(from);
+        let mut extra = 0;
         moves.push(move_shard(&client, [from, to].map(|node| node as u64), || {
             extra = nodes.disk_bytes(from).saturating_sub(before).max(extra);
             Ok(())
@@ -84,7 +87,8 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
     });
 
     // Kill the two nodes alternately, at evenly spaced points in the transfer.
-    let (before, mut cuts) = (loopback_bytes()?, 0);
+    let before = loopback_bytes()?;
+    let mut cuts = 0;
     move_shard(&client, [2, 1], || {
         if cuts < CUTS
             && loopback_bytes()? - before >= (cuts + 1) * u64::from(megabytes) * MEGABYTE as u64 / (CUTS + 2)
@@ -143,15 +147,19 @@ fn loopback_bytes() -> Result<u64, BenchError> {
 }
 
 fn raw_copy(dir: &Path, megabytes: u32) -> io::Result<f64> {
-    let (from, to, mut piece) = (dir.join("original"), dir.join("copy"), vec![0; MEGABYTE]);
+    let from = dir.join("original");
+    let to = dir.join("copy");
+    let mut piece = vec![0; MEGABYTE];
     fill_value(1, 1, &mut piece);
     let mut original = File::create(&from)?;
     (0..megabytes).try_for_each(|_| original.write_all(&piece))?;
     original.sync_all()?;
 
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let (mut original, mut copy) = (File::open(&from)?, File::create(&to)?);
-    let (mut socket, began) = (TcpStream::connect(listener.local_addr()?)?, Instant::now());
+    let mut original = File::open(&from)?;
+    let mut copy = File::create(&to)?;
+    let mut socket = TcpStream::connect(listener.local_addr()?)?;
+    let began = Instant::now();
     let sender = thread::spawn(move || io::copy(&mut original, &mut socket));
     io::copy(&mut BufReader::with_capacity(MEGABYTE, listener.accept()?.0), &mut copy)?;
     copy.sync_all()?;

@@ -65,7 +65,8 @@ impl Rows {
 
     /// Writes all rows, and returns the number of bytes.
     pub fn write(&self, out: &mut impl Write) -> io::Result<u64> {
-        let (mut line, mut bytes) = (Vec::new(), 0);
+        let mut line = Vec::new();
+        let mut bytes = 0;
         for number in 0..self.count {
             line.clear();
             self.append(number, &mut line);
@@ -92,7 +93,8 @@ impl Rows {
     /// The export cannot be read.
     pub fn compare(&self, exported: &mut impl BufRead) -> io::Result<Comparison> {
         let mut expected = self.in_order_of_keys().peekable();
-        let (mut found, mut line) = (Comparison::default(), Vec::new());
+        let mut found = Comparison::default();
+        let mut line = Vec::new();
         loop {
             line.clear();
             if exported.read_until(b'\n', &mut line)? == 0 {

@@ -257,7 +257,8 @@ mod tests {
         let order = RefCell::new(Vec::new());
         let start = Instant::now();
         let task = |place: u64| {
-            let (timers, order) = (&timers, &order);
+            let timers = &timers;
+            let order = &order;
             async move {
                 let at = start + Duration::from_millis(20 - 2 * (place / 2));
                 timers.sleep_until(at).await;

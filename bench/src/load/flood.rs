@@ -59,10 +59,13 @@ struct Flood<'a> {
 /// Sends `rate` puts per second to the keys of `owner` until the phase ends, and then waits for the remaining
 /// responses.
 pub fn run(owner: &mut Caller, rate: f64, shift: &Shift<'_>) {
-    let (window, keys) = (shift.window, owner.keys.len());
+    let window = shift.window;
+    let keys = owner.keys.len();
     let mut flood = Flood { owner, shift, newest: vec![0; keys], last_success: window.begin };
     let mut schedule = Schedule { rate, passed: 0 };
-    let (mut pool, mut places, mut turn) = (Pool::new(), (0..keys).cycle(), 0);
+    let mut pool = Pool::new();
+    let mut places = (0..keys).cycle();
+    let mut turn = 0;
 
     while let at = Instant::now()
         && at < window.end
@@ -97,7 +100,8 @@ impl Flood<'_> {
         match outcome.map_err(|error| self.shift.write_failed(&error)) {
             Ok(order) => {
                 if order > self.newest[sent.place] {
-                    (self.newest[sent.place], state.current) = (order, sent.version);
+                    self.newest[sent.place] = order;
+                    state.current = sent.version;
                 }
                 self.count_success(sent.at, Instant::now());
             }
@@ -144,7 +148,9 @@ mod tests {
     #[test]
     fn outcomes_in_any_order_leave_the_newest_write_and_the_longest_stall() {
         let site = Site { clients: Vec::new(), leaders: Vec::new(), route: Route::Any, payload: 16 };
-        let (at, steps, hour) = (Instant::now(), 0.into(), Duration::from_secs(3600));
+        let at = Instant::now();
+        let steps = 0.into();
+        let hour = Duration::from_secs(3600);
         let shift = Shift::new(&site, &steps, Window { start: at, begin: at, end: at + 9 * hour }, None);
         let owner = &mut Book::new(1, |_| 0).deal(1)[0];
         let mut flood = Flood { owner, shift: &shift, newest: vec![0], last_success: at };
@@ -153,7 +159,9 @@ mod tests {
         for (version, outcome) in (1..).zip([Ok(8), Ok(7), Err(busy), Err(unknown)]) {
             flood.book(outcome, &Sent { place: 0, version, at });
         }
-        [1, 4, 5, 20].into_iter().for_each(|hours| flood.count_success(at, at + hours * hour));
+        for hours in [1, 4, 5, 20] {
+            flood.count_success(at, at + hours * hour);
+        }
         assert_eq!((flood.owner.keys[0].current, &flood.owner.unknown[&0]), (1, &vec![4]));
         let tally = shift.tally.borrow();
         assert_eq!((tally.offered, tally.offered_busy, tally.puts_done, tally.stall), (4, 1, 5, 3 * hour));

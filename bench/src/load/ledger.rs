@@ -63,7 +63,8 @@ impl Entry {
             return Verdict::Wrong;
         }
         if order > self.order {
-            (self.state.current, self.order) = (version, order);
+            self.state.current = version;
+            self.order = order;
         }
         Verdict::Right
     }
@@ -216,7 +217,10 @@ mod tests {
     /// A ledger of four keys that each hold version 2.
     fn ledger() -> Ledger {
         let mut book = Book::new(4, |_| 0);
-        book.keys.iter_mut().for_each(|state| (state.current, state.issued) = (2, 2));
+        for state in book.keys.iter_mut() {
+            state.current = 2;
+            state.issued = 2;
+        }
         Ledger::new(&book, 16)
     }
 
@@ -234,7 +238,9 @@ mod tests {
     fn writes_that_overlap_take_either_order_but_no_read_goes_back() {
         let ledger = ledger();
         assert_eq!(read(&ledger, 1, 5), Lost);
-        let (three, four, early) = (ledger.begin_write(0), ledger.begin_write(0), ledger.begin_read(0).1);
+        let three = ledger.begin_write(0);
+        let four = ledger.begin_write(0);
+        let early = ledger.begin_read(0).1;
         assert_eq!([read(&ledger, 4, 20), read(&ledger, 3, 21), read(&ledger, 4, 20)], [Right, Right, Lost]);
         assert_eq!([ledger.end_write(three, Ok(21)), ledger.end_write(four, Ok(20))], [Right, Right]);
         assert_eq!(ledger.end_read(0, early, Some(&found(0, 2, 10))), Right);

@@ -138,7 +138,8 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>, BenchError> {
 pub fn fix_shards(client: &Client) -> Result<(), BenchError> {
     let client = client.with_timeout(Duration::from_secs(60));
     let mut policy = client.cluster().wait()?.policy;
-    (policy.split_bytes, policy.split_load) = (0, 0);
+    policy.split_bytes = 0;
+    policy.split_load = 0;
     Ok(client.set_policy(policy).wait()?)
 }
 
@@ -192,9 +193,12 @@ impl Members {
         shards: usize,
         progress: &mut dyn FnMut(usize, usize),
     ) -> Result<(), BenchError> {
-        let (mut changes_seen, mut led, mut rose_at) = (0, 0, Instant::now());
+        let mut changes_seen = 0;
+        let mut led = 0;
+        let mut rose_at = Instant::now();
         loop {
-            let (looked_at, changes) = (Instant::now(), self.leader_changes());
+            let looked_at = Instant::now();
+            let changes = self.leader_changes();
             if changes != std::mem::replace(&mut changes_seen, changes) {
                 let leaders = self.leaders();
                 let led_now = leaders.values().flatten().count();
@@ -203,7 +207,8 @@ impl Members {
                     return Ok(());
                 }
                 if led_now > led {
-                    (led, rose_at) = (led_now, Instant::now());
+                    led = led_now;
+                    rose_at = Instant::now();
                 }
             }
             progress(led.min(shards), shards);

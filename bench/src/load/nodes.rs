@@ -46,7 +46,9 @@ pub struct Counters {
 
 impl Counters {
     pub fn none() -> Self {
-        let (latency, apply, cpu) = (histogram(), histogram(), Duration::ZERO);
+        let latency = histogram();
+        let apply = histogram();
+        let cpu = Duration::ZERO;
         Self {
             writes: 0,
             bytes: 0,

@@ -176,7 +176,8 @@ impl Phase<'_> {
         let window = Window { start, begin: start + plan.warmup, end: start + plan.warmup + plan.length };
         let crews = callers.chunks_mut(callers.len().div_ceil(self.threads));
         let steps: Vec<_> = (0..crews.len()).map(|_| Steps::default()).collect();
-        let (working, exit) = (AtomicUsize::new(steps.len()), Mutex::new(()));
+        let working = AtomicUsize::new(steps.len());
+        let exit = Mutex::new(());
 
         let work_shift = &|number: usize, crew: &mut [C]| {
             usage::precise_timers();
@@ -251,7 +252,8 @@ impl Watch<'_, '_> {
             self.tick(Instant::now() + TICK);
         }
 
-        let (cpu, wal) = (after.cpu - before.cpu, after.wal.since(&before.wal));
+        let cpu = after.cpu - before.cpu;
+        let wal = after.wal.since(&before.wal);
         let mut parts = after.threads.since(&before.threads, cpu);
         parts.extend((!wal.cpu.is_zero()).then_some((parts::NODES, wal.cpu.as_secs_f64())));
         Outcome {

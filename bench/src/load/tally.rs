@@ -157,7 +157,9 @@ impl Tally {
 
     /// Prints the example messages.
     pub fn say_samples(&self) {
-        self.samples.iter().for_each(|sample| eprintln!("{:>14}  {sample}", ""));
+        for sample in &self.samples {
+            eprintln!("{:>14}  {sample}", "");
+        }
     }
 
     /// Returns the latencies of puts, gets and unserved operations in one histogram.

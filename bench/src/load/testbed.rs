@@ -202,7 +202,8 @@ pub fn open_members(places: &Places, options: &Setup, label: &str) -> Result<(Me
         |led: usize, shards: usize| progress.at(led as u64, || format!("{led} of {shards} shards led"));
     let members = Members::open(places, options, shown)?;
     let seconds = start.elapsed().as_secs_f64();
-    let (nodes, shards) = (options.nodes, options.shards());
+    let nodes = options.nodes;
+    let shards = options.shards();
     let driver = members.driver();
     progress
         .finish(&format!("{nodes} nodes on {driver}, {shards} shards, every one led after {seconds:.2} s"));

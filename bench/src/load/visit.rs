@@ -83,7 +83,8 @@ impl Visit {
             Ok(connector.connect(&setup.running.endpoints).map_err(failed)?.with_timeout(setup.timeout()))
         };
         let clients = (0..setup.clients).map(connect).collect::<Result<Vec<_>, BenchError>>()?;
-        let (client, status) = (clients[0].with_timeout(SET_UP_LIMIT), clients[0].admin().status().wait()?);
+        let client = clients[0].with_timeout(SET_UP_LIMIT);
+        let status = clients[0].admin().status().wait()?;
         let nodes = Vec::from_iter(status.nodes.iter().filter(|it| it.state == NodeState::Up).cloned());
 
         prefix::set(key_prefix::choose_prefix(&client, &status, &setup.running, shards)?);
@@ -226,11 +227,14 @@ impl Visit {
 impl Nodes for Visit {
     fn counters(&self) -> Counters {
         self.ask_figures().unwrap_or_else(|why| warn(format!("the nodes' figures are incomplete: {why}")));
-        let (mut sum, mut resident) = (Counters::none(), BTreeMap::new());
+        let mut sum = Counters::none();
+        let mut resident = BTreeMap::new();
         for ((node, _), figures) in &*self.figures.lock() {
             sum.add(|name| figures.counter(name));
             sum.cpu += Duration::from_nanos(figures.cpu_ns);
-            figures.log_writes.iter().for_each(|&(ns, count)| sum.latency.saturating_record_n(ns, count));
+            for &(ns, count) in figures.log_writes.iter() {
+                sum.latency.saturating_record_n(ns, count);
+            }
             resident.insert(*node, figures.resident_bytes);
         }
         Counters { rss_bytes: resident.values().sum(), ..sum }

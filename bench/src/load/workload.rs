@@ -89,8 +89,12 @@ pub fn fill_value(id: u32, version: u32, value: &mut [u8]) {
     // Copy whole words first, because a copy of variable length compiles to a function call.
     let (chunks, tail) = rest.as_chunks_mut::<8>();
     let mut words = filler(id, version).map(u64::to_le_bytes);
-    chunks.iter_mut().zip(&mut words).for_each(|(chunk, word)| *chunk = word);
-    tail.iter_mut().zip(words.flatten()).for_each(|(byte, filler)| *byte = filler);
+    for (chunk, word) in chunks.iter_mut().zip(&mut words) {
+        *chunk = word;
+    }
+    for (byte, filler) in tail.iter_mut().zip(words.flatten()) {
+        *byte = filler;
+    }
 }
 
 /// Returns the version in a value, or `None` if the bytes are not a valid value for this key.

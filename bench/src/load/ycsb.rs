@@ -73,7 +73,8 @@ pub struct Mix {
 fn zipf(ranks: f64, random: &mut Random) -> u64 {
     const RISE: f64 = 1.0 - SKEW;
     let area = |x: f64| x.powf(RISE) / RISE;
-    let (low, high) = (area(1.5) - 1.0, area(ranks + 0.5));
+    let low = area(1.5) - 1.0;
+    let high = area(ranks + 0.5);
     loop {
         let point = low + (high - low) * random.fraction();
         let x = (point * RISE).powf(1.0 / RISE);
@@ -197,8 +198,9 @@ impl<'a> Caller<'a> {
     }
 
     async fn scan(&mut self, id: u32, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
-        let (ledger, start, limit) =
-            (&self.table.ledger, key(id), self.random.below(SCAN_ROWS_MAX) as usize + 1);
+        let ledger = &self.table.ledger;
+        let start = key(id);
+        let limit = self.random.below(SCAN_ROWS_MAX) as usize + 1;
         let sorted = self.table.sorted.as_ref().expect("a workload with scans sorts its keys");
         let known = |(key, &id): (&[u8; KEY_LEN], &u32)| (*key, ledger.begin_read(id).1);
         let expected =
@@ -208,7 +210,9 @@ impl<'a> Caller<'a> {
             ScanOptions::range(prefix::before(&start).into_owned(), prefix::range().end).limit(limit);
         let call = shift.site.client(ledger.begin_read(id).0, &mut self.turn).scan(options);
         let mut rows = call.await.map_err(|error| shift.read_failed(&error))?;
-        rows.iter_mut().for_each(|row| row.key.advance(prefix::get().len().min(row.key.len())));
+        for row in rows.iter_mut() {
+            row.key.advance(prefix::get().len().min(row.key.len()));
+        }
 
         let verdict = shift.check_scan(|| ledger.end_scan(&start, limit, &expected, &rows));
         let describe = || format!("a scan for {limit} rows from key {id}, which returned {}", rows.len());
@@ -223,8 +227,11 @@ mod tests {
 
     /// Returns the most frequently chosen of `keys` keys, and its share in percent.
     fn favourite(distribution: Distribution, keys: u32) -> (usize, u32) {
-        let (mut counts, mut random) = (vec![0; keys as usize], Random::new(1));
-        (0..100_000).for_each(|_| counts[choose(distribution, 1000, keys, &mut random) as usize] += 1);
+        let mut counts = vec![0; keys as usize];
+        let mut random = Random::new(1);
+        for _ in 0..100_000 {
+            counts[choose(distribution, 1000, keys, &mut random) as usize] += 1;
+        }
         let (id, count) = counts.into_iter().enumerate().max_by_key(|(_, count)| *count).unwrap();
         (id, (count + 500) / 1000)
     }

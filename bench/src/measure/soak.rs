@@ -87,7 +87,8 @@ impl Soak {
             let max = |half: &[Sample]| half.iter().map(of).max().unwrap_or(0);
             (max(halves.0), max(halves.1))
         };
-        let (rss, wal) = (highest(|sample| sample.rss_bytes), highest(|sample| sample.wal_bytes));
+        let rss = highest(|sample| sample.rss_bytes);
+        let wal = highest(|sample| sample.wal_bytes);
         let within = |(first, second): (u64, u64)| {
             second as f64 <= first as f64 * (1.0 + GROWTH_MAX) + SLACK_BYTES as f64
         };

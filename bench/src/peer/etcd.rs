@@ -25,7 +25,9 @@ pub fn measure(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchEr
     let url = |place: usize| format!("http://127.0.0.1:{}", ports[place]);
     let cluster = Vec::from_iter((0..MEMBERS).map(|place| format!("etcd-{place}={}", url(MEMBERS + place))));
     let start = |place| {
-        let (name, clients, peers) = (format!("etcd-{place}"), url(place), url(MEMBERS + place));
+        let name = format!("etcd-{place}");
+        let clients = url(place);
+        let peers = url(MEMBERS + place);
         let line = format!(
             "etcd --name {name} --data-dir {name} --listen-client-urls {clients} --advertise-client-urls {clients} \
              --listen-peer-urls {peers} --initial-advertise-peer-urls {peers} --initial-cluster {}",
@@ -41,7 +43,9 @@ pub fn measure(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchEr
     let mut connection = Connection::open(ports[leader]).map_err(failed)?;
     let cpu_time = || usage::cpu_time() + members.iter().map(Server::cpu_time).sum::<Duration>();
     let mut phase = |workload, method, answer_bytes_min, request: &mut dyn FnMut() -> Vec<u8>| {
-        let (begun, cpu, mut latencies) = (Instant::now(), cpu_time(), histogram());
+        let begun = Instant::now();
+        let cpu = cpu_time();
+        let mut latencies = histogram();
         while begun.elapsed().as_secs_f64() < seconds || connection.under_way() > 0 {
             while begun.elapsed().as_secs_f64() < seconds && connection.under_way() < UNDER_WAY {
                 connection.call(method, &request());
@@ -52,15 +56,15 @@ pub fn measure(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchEr
             }
             record(&mut latencies, called);
         }
-        let (rate, latency) = (
-            Rate::new(workload, latencies.len() as f64, begun.elapsed().as_secs_f64(), cpu_time() - cpu)?,
-            latency(&latencies),
-        );
+        let rate =
+            Rate::new(workload, latencies.len() as f64, begun.elapsed().as_secs_f64(), cpu_time() - cpu)?;
+        let latency = latency(&latencies);
         Ok(rate.with_latency(latency.p50, latency.p99))
     };
 
     // Puts write the keys in sequence, so that the gets know which keys exist.
-    let (mut puts, mut random) = (0, Random::new(0));
+    let mut puts = 0;
+    let mut random = Random::new(0);
     let put = phase("put", "/etcdserverpb.KV/Put", 1, &mut || {
         puts += 1;
         put_request((puts - 1) % keys)

@@ -48,8 +48,8 @@ impl Connection {
         let socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(PATIENCE))?;
-        let (socket, out) =
-            (BufReader::with_capacity(1 << 16, socket), b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".into());
+        let socket = BufReader::with_capacity(1 << 16, socket);
+        let out = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".into();
         let (calls, unsent) = Default::default();
         let mut this = Self { socket, out, next_stream: 1, calls, unsent, window: FIRST_WINDOW, received: 0 };
         this.frame(SETTINGS, 0, 0, &[]);
@@ -67,8 +67,8 @@ impl Connection {
         self.next_stream += 2;
         // HPACK's static table has `:method POST`, `:scheme http`, and the names `:path` (4), `:authority` (1) and
         // `content-type` (31).
-        let (path, others) =
-            ([0x83, 0x86, 0x04, method.len() as u8], b"\x01\x04etcd\x0f\x10\x10application/grpc");
+        let path = [0x83, 0x86, 0x04, method.len() as u8];
+        let others = b"\x01\x04etcd\x0f\x10\x10application/grpc";
         self.frame(HEADERS, END_HEADERS, stream, &[&path[..], method.as_bytes(), others].concat());
         self.unsent.push_back((stream, [&[0][..], &(request.len() as u32).to_be_bytes(), request].concat()));
         self.calls.insert(stream, (Instant::now(), 0));
@@ -84,7 +84,8 @@ impl Connection {
             let mut head = [0; FRAME_HEAD];
             self.socket.read_exact(&mut head)?;
             let [high, middle, low, kind, flags, stream @ ..] = head;
-            let (len, stream) = (u32::from_be_bytes([0, high, middle, low]), u32::from_be_bytes(stream));
+            let len = u32::from_be_bytes([0, high, middle, low]);
+            let stream = u32::from_be_bytes(stream);
             let mut payload = vec![0; len as usize];
             self.socket.read_exact(&mut payload)?;
 

@@ -41,7 +41,8 @@ fn postgres(dir: &Path, seconds: f64, branches: u32) -> Result<Vec<Rate>, BenchE
     // Debian doesn't put the server's programs in `PATH`.
     let mut prefix =
         run_to_end(dir, "pg_config --bindir").map_or(String::new(), |(it, _)| format!("{}/", it.trim()));
-    let (data, port) = (dir.join("data"), free_ports(1)?[0]);
+    let data = dir.join("data");
+    let port = free_ports(1)?[0];
     run_to_end(dir, &format!("{prefix}postgres --version"))?;
     if std::fs::create_dir(&data).and_then(|()| data.metadata()).map_err(BenchError::file(&data))?.uid() == 0
     {
@@ -80,15 +81,19 @@ fn postgres(dir: &Path, seconds: f64, branches: u32) -> Result<Vec<Rate>, BenchE
 }
 
 fn floe(clients: &[Client], seconds: f64, branches: u32) -> Result<Vec<Rate>, BenchError> {
-    let (mut rows, serial, failure, mut rates) =
-        (Filler::new(&clients[0]), Cell::new(0), OnceCell::new(), Vec::new());
+    let mut rows = Filler::new(&clients[0]);
+    let serial = Cell::new(0);
+    let failure = OnceCell::new();
+    let mut rates = Vec::new();
     for (table, count) in BALANCES {
         (0..count.saturating_mul(branches)).try_for_each(|id| rows.put(table, &[id.into()], [0; 4]))?;
     }
     rows.flush()?;
 
     for (callers, _, name) in RUNS {
-        let (began, cpu, first) = (Instant::now(), usage::cpu_time(), serial.get());
+        let began = Instant::now();
+        let cpu = usage::cpu_time();
+        let first = serial.get();
         let caller = async |client: &Client| {
             while began.elapsed().as_secs_f64() < seconds && failure.get().is_none() {
                 let serial = serial.replace(serial.get() + 1);
@@ -119,8 +124,8 @@ fn floe(clients: &[Client], seconds: f64, branches: u32) -> Result<Vec<Rate>, Be
 async fn book(tx: Transaction, serial: i64, branches: u32) -> Result<(), TransactError> {
     let mut random = Random::new(serial as u64);
     let rows = BALANCES.map(|(table, count)| (table, [random.below(count.saturating_mul(branches)).into()]));
-    let (amount, values) =
-        (random.between(-5_000, 5_000), tx.get_many(rows.map(|(table, id)| table.key(&id))).await?);
+    let amount = random.between(-5_000, 5_000);
+    let values = tx.get_many(rows.map(|(table, id)| table.key(&id))).await?;
     for ((table, id), value) in rows.iter().zip(values) {
         tx.put(table.key(id), table.value(id, [columns(&value.unwrap_or_default())[0] + amount, 0, 0, 0]));
     }

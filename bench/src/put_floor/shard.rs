@@ -51,7 +51,8 @@ impl Shard {
         let keys = (0..KEYS).map(key_number).filter(|&key| shard_of(key) == shard);
         let mut table = Vec::from_iter(keys.map(|key| (key, 0, [0; VALUE])));
         table.sort_unstable_by_key(|row| row.0);
-        let (mut heads, mut values) = (vec![(1, 1); FLUSH_ROWS], vec![[1; VALUE]; FLUSH_ROWS]);
+        let mut heads = vec![(1, 1); FLUSH_ROWS];
+        let mut values = vec![[1; VALUE]; FLUSH_ROWS];
         heads.clear();
         values.clear();
         let mut this = Self { heads, values, ..Self::default() };
@@ -82,7 +83,8 @@ impl Shard {
         let mut places = vec![(0, 0); 2 * CHUNK_ROWS];
         for (row, &(key, _)) in self.heads.iter().enumerate().skip(self.chunks.len() * CHUNK_ROWS) {
             let hash = mix((key >> 64) as u64 ^ key as u64);
-            let (tag, mut at) = ((hash >> 32) as u32, hash as usize % (2 * CHUNK_ROWS));
+            let tag = (hash >> 32) as u32;
+            let mut at = hash as usize % (2 * CHUNK_ROWS);
             while let (held_tag, held @ 1..) = places[at]
                 && (held_tag != tag || self.heads[held as usize - 1].0 != key)
             {

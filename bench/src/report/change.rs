@@ -27,7 +27,8 @@ impl Change {
             let mean = runs.iter().map(|run| run.ln()).sum::<f64>() / runs.len() as f64;
             (mean, runs.iter().map(|run| (run.ln() - mean).powi(2)).sum::<f64>())
         });
-        let (a, b) = (before.len(), after.len());
+        let a = before.len();
+        let b = after.len();
         let bound = T_95.iter().rfind(|(freedom, _)| freedom + 2 <= a + b);
         let noise = bound.map(|(_, t)| {
             let variance = (squares_a + squares_b) / (a + b - 2) as f64;

@@ -87,7 +87,8 @@ pub fn percentiles(nanos: &Histogram<u64>) -> String {
     let at = |nines: f64| (nanos.value_at_quantile(quantile(nines)) as f64 / 1e3).max(0.1).log10();
     let points = (0..=10 * NINES_MAX).map(|step| f64::from(step) / 10.0).map(|nines| (nines, at(nines)));
     let last = f64::from(NINES_MAX);
-    let (low, high) = (at(0.0).floor(), at(last).floor() + 1.0);
+    let low = at(0.0).floor();
+    let high = at(last).floor() + 1.0;
     let name = |nines: &f64| format!("p{}", (1e4 * quantile(*nines)).round() / 100.0);
     svg(SIZE, |builder| {
         let mut chart = builder.build_cartesian_2d(0.0..last, low..high)?;
@@ -114,7 +115,8 @@ pub fn parts(parts: &Parts) -> String {
             .x_desc("CPU seconds")
             .draw()?;
         for (row, (name, &seconds)) in parts.iter().rev().enumerate() {
-            let (area, row) = (chart.plotting_area(), row as f64);
+            let area = chart.plotting_area();
+            let row = row as f64;
             area.draw(&Rectangle::new([(0.0, row + 0.15), (seconds, row + 0.55)], INK.filled()))?;
             area.draw(&Text::new(
                 format!("{name}: {:.0} %", 100.0 * seconds / total),
@@ -136,7 +138,8 @@ pub fn ranges(bars: &[(String, [f64; 3])], label: impl Fn(f64) -> String) -> Str
         mesh.disable_mesh().disable_y_axis().label_style(FONT);
         mesh.x_labels(6).x_label_formatter(&|it| label(*it)).draw()?;
         for (row, &(ref name, [low, median, high])) in bars.iter().rev().enumerate() {
-            let (area, row) = (chart.plotting_area(), row as f64);
+            let area = chart.plotting_area();
+            let row = row as f64;
             area.draw(&Rectangle::new([(0.0, row + 0.15), (median, row + 0.55)], INK.mix(0.6).filled()))?;
             area.draw(&PathElement::new([(low, row + 0.35), (high, row + 0.35)], BLACK.stroke_width(2)))?;
             area.draw(&Text::new(format!("{name}: {}", label(median)), (0.0, row + 0.9), FONT))?;

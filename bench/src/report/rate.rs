@@ -30,7 +30,8 @@ impl Rate {
         if ops == 0.0 {
             return Err(BenchError::NothingDone { seconds });
         }
-        let (ops_per_second, ops_per_cpu_second) = (ops / seconds, ops / cpu.as_secs_f64());
+        let ops_per_second = ops / seconds;
+        let ops_per_cpu_second = ops / cpu.as_secs_f64();
         Ok(Self { workload, ops_per_second, ops_per_cpu_second, latency_us: None })
     }
 

@@ -76,7 +76,8 @@ impl Meter {
         seconds: f64,
         table_bytes: u64,
     ) -> Figures {
-        let (now, put_bytes) = (Self::now(), ops * (KEY_BYTES as f64 + f64::from(options.payload)));
+        let now = Self::now();
+        let put_bytes = ops * (KEY_BYTES as f64 + f64::from(options.payload));
         Figures {
             ops_per_second: ops / seconds.max(1e-3),
             ops_per_cpu_second: ops / (now.cpu - self.cpu).as_secs_f64(),

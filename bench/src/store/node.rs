@@ -45,7 +45,8 @@ fn failed(said: impl ToString) -> BenchError {
 impl<'a> Node<'a> {
     pub fn open(dir: &Path, options: &'a StoreOptions) -> Result<Self, BenchError> {
         _ = floe::open_files::raise_limit();
-        let (begun, shards) = (Instant::now(), u64::from(options.shards).min(options.rows));
+        let begun = Instant::now();
+        let shards = u64::from(options.shards).min(options.rows);
         let boundaries = (1..shards).map(|shard| key(options.rows * shard / shards));
         let mut builder = Engine::builder(dir)
             .boundaries(boundaries)
@@ -74,14 +75,15 @@ impl<'a> Node<'a> {
 
         // Let shards split by size, as in a cluster. Splitting by load would gain nothing on a single node.
         let mut policy = client.admin().status().wait()?.policy;
-        (policy.split_bytes, policy.split_load) = (floe::Policy::new(policy.balance, 1).split_bytes, 0);
+        policy.split_bytes = floe::Policy::new(policy.balance, 1).split_bytes;
+        policy.split_load = 0;
         client.admin().set_policy(policy).wait()?;
 
         let payload = options.payload as usize;
         let fitting =
             (settings.write_buffer_bytes.min(128 << 20) as usize / 8 / (KEY_BYTES + payload)).clamp(1, 1024);
-        let (rows, window) =
-            (Rows::new(options.rows, payload), options.concurrency.map_or(fitting, |it| it as usize));
+        let rows = Rows::new(options.rows, payload);
+        let window = options.concurrency.map_or(fitting, |it| it as usize);
         Ok(Self { engine, options, dir: dir.into(), rows, settings, window, open_seconds, wrong: 0 })
     }
 
@@ -89,18 +91,22 @@ impl<'a> Node<'a> {
         if phase == Phase::DeleteHalf {
             self.rows.count = self.rows.count.div_ceil(2);
         }
-        let (tally, progress) = (&Tally::default(), Progress::new(phase.name(), 1000));
+        let tally = &Tally::default();
+        let progress = Progress::new(phase.name(), 1000);
         let workload =
             Workload { client: self.engine.client(), rows: &self.rows, window: self.window, tally };
-        let (meter, begun, options, (running, ended)) =
-            (Meter::start(phase, &usage::table_files(&self.dir)), Instant::now(), self.options, channel());
+        let meter = Meter::start(phase, &usage::table_files(&self.dir));
+        let begun = Instant::now();
+        let options = self.options;
+        let (running, ended) = channel();
 
         let (mut figures, outcome) = thread::scope(|scope| {
             let caller = scope.spawn(move || (workload.run(phase, options), drop(running)).0);
             (self.watch(phase, tally, &ended, &progress), caller.join().expect("the caller doesn't panic"))
         });
         outcome.map_err(|error| failed(format!("{}: {error}", phase.name())))?;
-        let (seconds, ops) = (begun.elapsed().as_secs_f64(), tally.done.load(Relaxed) as f64);
+        let seconds = begun.elapsed().as_secs_f64();
+        let ops = tally.done.load(Relaxed) as f64;
 
         if phase.puts() || phase == Phase::DeleteHalf {
             figures.settle_seconds = self
@@ -109,7 +115,8 @@ impl<'a> Node<'a> {
         }
 
         figures.common = meter.stop(phase, options, ops, seconds, self.table_bytes());
-        (figures.busy, figures.wrong) = (tally.busy.load(Relaxed), tally.wrong.load(Relaxed));
+        figures.busy = tally.busy.load(Relaxed);
+        figures.wrong = tally.wrong.load(Relaxed);
         self.wrong += figures.wrong;
         progress.finish(&format!("Floe: {}", figures.common));
         Ok(figures)
@@ -117,7 +124,9 @@ impl<'a> Node<'a> {
 
     /// Samples the throughput and memory every second until the caller has finished.
     fn watch(&self, phase: Phase, tally: &Tally, ended: &Receiver<()>, progress: &Progress) -> OfFloe {
-        let (mut figures, begun, mut before) = (OfFloe::default(), Instant::now(), (0.0, 0.0));
+        let mut figures = OfFloe::default();
+        let begun = Instant::now();
+        let mut before = (0.0, 0.0);
         let length = match phase {
             Phase::Fill | Phase::FillAscending | Phase::ScanAll => None,
             Phase::Overwrite => self.options.overwrite_seconds,
@@ -125,14 +134,15 @@ impl<'a> Node<'a> {
         };
         loop {
             let runs = self.metric("store_runs_max");
-            (figures.rss_bytes, figures.runs_max) =
-                (figures.rss_bytes.max(usage::rss_bytes()), figures.runs_max.max(runs));
+            figures.rss_bytes = figures.rss_bytes.max(usage::rss_bytes());
+            figures.runs_max = figures.runs_max.max(runs);
             if ended.recv_timeout(SECOND) != Err(RecvTimeoutError::Timeout) {
                 figures.worst_second =
                     figures.timeline.iter().map(|point| point.ops_per_second).reduce(f64::min);
                 return figures;
             }
-            let (seconds, done) = (begun.elapsed().as_secs_f64(), tally.done.load(Relaxed) as f64);
+            let seconds = begun.elapsed().as_secs_f64();
+            let done = tally.done.load(Relaxed) as f64;
             let ops_per_second = ((done - before.1) / (seconds - before.0)).round();
             figures.timeline.push(Point { seconds, ops_per_second });
             before = (seconds, done);
@@ -144,10 +154,13 @@ impl<'a> Node<'a> {
     /// Waits until the SSTables have been unchanged for `quiet`, with no compaction backlog. Returns the time until
     /// their last change.
     fn settle(&self, quiet: Duration, progress: &Progress) -> Duration {
-        let (begun, mut changed, mut before) = (Instant::now(), Duration::ZERO, self.table_bytes());
+        let begun = Instant::now();
+        let mut changed = Duration::ZERO;
+        let mut before = self.table_bytes();
         while begun.elapsed() < SETTLE_MAX.min(changed + quiet) {
             thread::sleep(SECOND / 4);
-            let (bytes, backlog) = (self.table_bytes(), self.metric("store_backlog_bytes"));
+            let bytes = self.table_bytes();
+            let backlog = self.metric("store_backlog_bytes");
             if std::mem::replace(&mut before, bytes) != bytes || backlog > 0 {
                 changed = begun.elapsed();
             }

@@ -79,7 +79,8 @@ impl Workload<'_> {
 
     /// Scans up to `limit` rows starting at `first`, and returns whether they are the expected ones.
     fn scan(&self, first: u64, limit: u64, on_row: impl Fn()) -> Result<bool, Error> {
-        let (mut next, mut are_right) = (first, true);
+        let mut next = first;
+        let mut are_right = true;
         for row in self.client.scan_range(key(first)..).limit(limit as usize) {
             let row = row?;
             are_right &= *row.key == key(next) && *row.value.value == *self.rows.value(next);
@@ -92,7 +93,9 @@ impl Workload<'_> {
     /// Writes the rows with up to `window` puts in flight, and retries those that are rejected as busy.
     fn put(&self, rows: impl Iterator<Item = u64>) -> Result<(), Error> {
         let begin = |row, pauses| (row, pauses, self.client.put(key(row), self.rows.value(row)));
-        let (mut rows, mut pauses, mut stalled) = (rows.fuse(), 0_u64, Duration::ZERO);
+        let mut rows = rows.fuse();
+        let mut pauses = 0_u64;
+        let mut stalled = Duration::ZERO;
         let mut under_way = VecDeque::from_iter(rows.by_ref().take(self.window).map(|row| begin(row, 0)));
         while let Some((row, pauses_before, call)) = under_way.pop_front() {
             let next = match call.wait() {
@@ -101,7 +104,8 @@ impl Workload<'_> {
                     // Pause only once for all puts that were in flight together.
                     if pauses_before == pauses {
                         std::thread::sleep(BUSY_PAUSE);
-                        (pauses, stalled) = (pauses + 1, stalled + BUSY_PAUSE);
+                        pauses += 1;
+                        stalled += BUSY_PAUSE;
                     }
                     Some(row)
                 }

@@ -57,7 +57,8 @@ impl Size {
     }
 
     pub fn fill(self, client: &Client) -> Result<(), Error> {
-        let (mut rows, random) = (Filler::new(client), &mut Random::new(0));
+        let mut rows = Filler::new(client);
+        let random = &mut Random::new(0);
         let progress = Progress::new("filling", (self.warehouses * DISTRICTS) as u64);
         (1..=self.items)
             .try_for_each(|item| rows.put(ITEM, &[item], [random.between(100, 10_000), 0, 0, 0]))?;
@@ -77,8 +78,9 @@ impl Size {
 
     fn fill_order(self, [w, d, o]: [i64; 3], rows: &mut Filler, random: &mut Random) -> Result<(), Error> {
         // 1009 is prime, so this is a permutation that gives each customer one order.
-        let (c, lines, is_delivered) =
-            (o * 1009 % self.customers + 1, random.between(5, 15), o <= self.first_delivered());
+        let c = o * 1009 % self.customers + 1;
+        let lines = random.between(5, 15);
+        let is_delivered = o <= self.first_delivered();
         let name = if c <= self.names() { c } else { skewed(random, 255, self.names()) };
         rows.put(CUSTOMER, &[w, d, c], [-FIRST_PAYMENT, FIRST_PAYMENT, 1, 0])?;
         rows.put(BY_NAME, &[w, d, name, c], [0; 4])?;
@@ -104,9 +106,15 @@ impl Size {
     pub fn broken_conditions(self, client: &Client, booked: &Booked) -> Result<BTreeSet<u8>, Error> {
         let mut broken = BTreeSet::new();
         let mut check = |number: u8, holds: bool| broken.extend((!holds).then_some(number));
-        let (history, districts) = (HISTORY.read(client, &[])?, DISTRICT.read(client, &[])?);
-        let (mut paid, mut all_orders, mut all_open, mut unsold) = (BTreeMap::<_, i64>::new(), 0, 0, 0);
-        history.values().for_each(|row| *paid.entry(&row[1..]).or_default() += row[0]);
+        let history = HISTORY.read(client, &[])?;
+        let districts = DISTRICT.read(client, &[])?;
+        let mut paid = BTreeMap::<_, i64>::new();
+        let mut all_orders = 0;
+        let mut all_open = 0;
+        let mut unsold = 0;
+        for row in history.values() {
+            *paid.entry(&row[1..]).or_default() += row[0];
+        }
 
         for (id, [takings, ..]) in WAREHOUSE.read(client, &[])? {
             check(1, takings == sum(&districts, &id, 0));
@@ -115,8 +123,9 @@ impl Size {
         }
 
         for (id, &[takings, next, ..]) in &districts {
-            let (orders, open, lines) =
-                (ORDER.read(client, id)?, NEW_ORDER.read(client, id)?, LINE.read(client, id)?);
+            let orders = ORDER.read(client, id)?;
+            let open = NEW_ORDER.read(client, id)?;
+            let lines = LINE.read(client, id)?;
             check(
                 2,
                 [&orders, &open].iter().all(|it| it.keys().last().is_none_or(|last| last[2] == next - 1)),
@@ -137,7 +146,8 @@ impl Size {
                 check(10, balance == billed - paid.get(&customer[..]).unwrap_or(&0));
                 check(12, balance + own_sum == *billed);
             }
-            (all_orders, all_open) = (all_orders + orders.len() as i64, all_open + open.len() as i64);
+            all_orders += orders.len() as i64;
+            all_open += open.len() as i64;
         }
 
         let [first, delivered] =

@@ -83,10 +83,8 @@ impl Input {
             92..96 => Kind::Delivery,
             _ => Kind::StockLevel,
         };
-        let (d, other) = (
-            random.between(1, DISTRICTS),
-            (w + random.between(0, 0.max(size.warehouses - 2))) % size.warehouses + 1,
-        );
+        let d = random.between(1, DISTRICTS);
+        let other = (w + random.between(0, 0.max(size.warehouses - 2))) % size.warehouses + 1;
         let mut items =
             BTreeSet::from_iter((0..random.between(5, 15)).map(|_| skewed(random, 8191, size.items)));
         items.extend((random.below(100) == 0).then_some(size.items + 1));
@@ -162,11 +160,13 @@ impl Input {
     }
 
     async fn delivery(&self, tx: &Tables) -> Result<i64, Stop> {
-        let (&Self { w, d: carrier, .. }, mut delivered) = (self, 0);
+        let &Self { w, d: carrier, .. } = self;
+        let mut delivered = 0;
         for d in 1..=DISTRICTS {
             let Some((order, _)) = tx.scan(NEW_ORDER.under(&[w, d]).limit(1)).await?.pop() else { continue };
             tx.0.delete(NEW_ORDER.key(&order));
-            let (c, mut total) = (tx.raise(ORDER, &order, [0, carrier, 0, 0]).await?[0], 0);
+            let c = tx.raise(ORDER, &order, [0, carrier, 0, 0]).await?[0];
+            let mut total = 0;
             for (line, [item, amount, _, quantity]) in tx.scan(LINE.under(&order)).await? {
                 tx.put(LINE, &line, [item, amount, 1, quantity]);
                 total += amount;
@@ -178,7 +178,8 @@ impl Input {
     }
 
     async fn stock_level(&self, tx: &Tables) -> Result<i64, Stop> {
-        let (&Self { w, d, .. }, threshold) = (self, 10 + self.amount % 11);
+        let &Self { w, d, .. } = self;
+        let threshold = 10 + self.amount % 11;
         let next = tx.get(DISTRICT, &[w, d]).await?[1];
         let lines =
             tx.scan(ScanOptions::range(LINE.key(&[w, d, next - 20]), LINE.key(&[w, d, next]))).await?;

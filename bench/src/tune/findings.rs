@@ -44,7 +44,8 @@ pub fn plot_as_svg(found: &Found) -> String {
 /// Draws the trials for the terminal.
 pub fn plot_as_text(found: &Found) -> String {
     let [all, defaults, front] = dots(found);
-    let (rates, times) = (plot::span(all.iter().map(|at| at.0)), plot::span(all.iter().map(|at| at.1)));
+    let rates = plot::span(all.iter().map(|at| at.0));
+    let times = plot::span(all.iter().map(|at| at.1));
     let mut grid = [[' '; COLUMNS]; ROWS];
     let numbered = front.iter().zip(('1'..='9').chain(std::iter::repeat('*')));
     let marks = all.iter().map(|at| (at, '.')).chain(defaults.iter().map(|at| (at, 'x'))).chain(numbered);
@@ -54,12 +55,15 @@ pub fn plot_as_text(found: &Found) -> String {
         grid[row as usize][column as usize] = mark;
     }
     let mut labels = [const { String::new() }; ROWS];
-    (labels[0], labels[ROWS - 1]) = (micros(times.end), micros(times.start));
+    labels[0] = micros(times.end);
+    labels[ROWS - 1] = micros(times.start);
     let mut text = String::from("p99 (logarithmic) against throughput: x = defaults, digits = the front\n");
     for (label, line) in labels.iter().zip(grid) {
         text += &format!("{label:>10} |{}\n", String::from_iter(line).trim_end());
     }
-    let (low, high, half) = (whole(rates.start), whole(rates.end), COLUMNS / 2);
+    let low = whole(rates.start);
+    let high = whole(rates.end);
+    let half = COLUMNS / 2;
     text + &format!("{0:10} +{0:-<COLUMNS$}\n{0:12}{low:<half$}{high:>half$} ops/s\n", "")
 }
 
@@ -67,7 +71,8 @@ pub fn plot_as_text(found: &Found) -> String {
 pub fn text(found: &Found) -> String {
     let mut text = format!("front{:>12}{:>12}  settings\n", "ops/s", "p99");
     for (number, Trial { changes, figures }) in (1..).zip(front(&found.sweep)) {
-        let (rate, p99) = (whole(figures.ops_per_second), micros(figures.p99_us));
+        let rate = whole(figures.ops_per_second);
+        let p99 = micros(figures.p99_us);
         text += &format!("{number:>5}{rate:>12}{p99:>12}  {}\n", describe(changes));
     }
     format!("{text}\n{}\n{}Recommended: {}\n", knobs(found), duel(found), describe(&found.recommended))

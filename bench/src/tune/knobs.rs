@@ -61,7 +61,9 @@ mod tests {
     fn a_running_node_takes_every_pair_of_values() {
         for first in all() {
             assert!(floe::Setting::named(first.0).unwrap().is_live(), "{first:?}");
-            all().for_each(|second| drop(changed(&Settings::default(), &[first, second]).unwrap()));
+            for second in all() {
+                drop(changed(&Settings::default(), &[first, second]).unwrap());
+            }
         }
     }
 

@@ -101,7 +101,8 @@ pub fn effect(trials: &[Trial], changes: &[Assignment], figure: impl Fn(&Figures
 pub fn effect_nearby(sweep: &[Trial], changes: &[Assignment], figure: impl Fn(&Figures) -> f64) -> Change {
     let (earlier, later) = sweep.split_at(sweep.iter().take_while(|trial| trial.changes != changes).count());
     let around = with(earlier, &[]).last().into_iter().chain(with(later, &[]).next());
-    let (around, overall): (Vec<_>, _) = (around.map(&figure).collect(), effect(sweep, changes, &figure));
+    let around: Vec<_> = around.map(&figure).collect();
+    let overall = effect(sweep, changes, &figure);
     Change { noise: overall.noise, ..Change::between(&around, &[overall.after]) }
 }
 
@@ -154,7 +155,8 @@ pub fn run(
 
     // Discard the first trial, because a new cluster has nothing to flush yet.
     budget.trial(&[], LONG)?;
-    let (mut sweep, mut untried) = (Vec::new(), Vec::new());
+    let mut sweep = Vec::new();
+    let mut untried = Vec::new();
     for (number, &change) in candidates.iter().enumerate() {
         if number > 0 && !budget.has_room() {
             untried.push(change);
@@ -219,9 +221,12 @@ mod tests {
 
     /// Runs a search on a simulated machine with 4 % noise. It also returns the time spent.
     fn search(goal: Goal, candidates: &[Assignment], seconds: f64) -> (Found, f64) {
-        let (mut count, mut spent, mut luck) = (0, 0.0, 3.0);
+        let mut count = 0;
+        let mut spent = 0.0;
+        let mut luck = 3.0;
         let found = run(goal, candidates, seconds, &mut |changes, seconds| {
-            (count, spent) = (count + 1, spent + seconds + 0.1);
+            count += 1;
+            spent = spent + seconds + 0.1;
             let ops_per_second = f64::from(100 + count * 3 % 5);
             let mut figures = Figures { ops_per_second, p99_us: 100.0, troubles: 0, seconds: seconds + 0.1 };
             for (name, _) in changes {
@@ -252,7 +257,8 @@ mod tests {
 
     #[test]
     fn a_machine_that_gets_faster_does_not_favour_late_trials() {
-        let (early, late) = (&CANDIDATES[..1], &CANDIDATES[1..2]);
+        let early = &CANDIDATES[..1];
+        let late = &CANDIDATES[1..2];
         let rates = [(&[][..], 10.0), (early, 15.0), (&[], 12.0), (late, 16.0), (&[], 30.0)];
         let sweep = rates.map(|(changes, ops_per_second)| Trial {
             changes: changes.to_vec(),

@@ -204,7 +204,9 @@ impl BootRecord {
             out.put_u16_le(set.cores);
             out.put_u16_le(0);
         }
-        members.iter().for_each(|member| out.put_u64_le(member.0));
+        for member in members.iter() {
+            out.put_u64_le(member.0);
+        }
         out.extend(self.founding.boundary_bytes());
 
         out.put_u32_le(crc(&out));
@@ -234,11 +236,16 @@ impl BootRecord {
         }
 
         let flags = rest.get_u32_le();
-        let (settled, stage) = (flags & FLAG_SETTLED != 0, Stage::of_flags(flags));
-        let (cluster, node) = (rest.get_u128_le(), NodeId(rest.get_u64_le()));
-        let (store_uuid, boot_epoch) = (rest.get_u128_le(), rest.get_u64_le());
-        let (count, members) = (rest.get_u32_le() as usize, rest.get_u32_le() as usize);
-        let (shards, replication) = (rest.get_u32_le(), rest.get_u32_le());
+        let settled = flags & FLAG_SETTLED != 0;
+        let stage = Stage::of_flags(flags);
+        let cluster = rest.get_u128_le();
+        let node = NodeId(rest.get_u64_le());
+        let store_uuid = rest.get_u128_le();
+        let boot_epoch = rest.get_u64_le();
+        let count = rest.get_u32_le() as usize;
+        let members = rest.get_u32_le() as usize;
+        let shards = rest.get_u32_le();
+        let replication = rest.get_u32_le();
         // Check the counts against the remaining length before allocating. Version 2 ends after the members, and
         // version 3 must continue with boundaries.
         let left = rest.len().checked_sub((count + members) * 8);

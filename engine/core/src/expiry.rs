@@ -159,7 +159,9 @@ impl Expiry {
     pub fn on_committed(&mut self, rules: Rules) {
         if rules.version != self.rules.version {
             (self.sweeps, self.survey_at, self.surveys, self.unheard_since) = Default::default();
-            self.tracks.values_mut().for_each(|track| track.ask_at = 0);
+            for track in self.tracks.values_mut() {
+                track.ask_at = 0;
+            }
         }
         self.rules = rules;
     }
@@ -176,20 +178,21 @@ impl Expiry {
                 self.dropped.extend(marks.drain(..).map(|mark| mark.row));
                 return false;
             };
-            let (is_due, is_swept) =
-                (|mark: &&Mark| clock.saturating_sub(mark.time) >= ttl_ns, self.sweeps.contains_key(id));
+            let is_due = |mark: &&Mark| clock.saturating_sub(mark.time) >= ttl_ns;
+            let is_swept = self.sweeps.contains_key(id);
             // A newer due mark covers all rows of an older one, so only the newest needs a sweep. The marks of a
             // running sweep stay, because its result refers to the first one.
             while !is_swept
                 && marks.get(1).filter(is_due).is_some()
                 && let Some(covered) = marks.pop_front()
             {
-                (marks[0].waits_since, marks[0].failed_at) = (covered.waits_since, covered.failed_at);
+                marks[0].waits_since = covered.waits_since;
+                marks[0].failed_at = covered.failed_at;
                 self.dropped.push(covered.row);
             }
             if let Some(oldest) = marks.front().filter(is_due) {
-                let (overdue_ns, most) =
-                    (clock - oldest.waits_since - ttl_ns, self.overdue_ns.entry(id.0).or_default());
+                let overdue_ns = clock - oldest.waits_since - ttl_ns;
+                let most = self.overdue_ns.entry(id.0).or_default();
                 *most = overdue_ns.max(*most);
                 *own_window = window(overdue_ns, ttl_ns);
                 *due_through = marks.iter().take_while(is_due).last().unwrap_or(oldest).version;
@@ -204,7 +207,9 @@ impl Expiry {
             !marks.is_empty() || now < ask_at.saturating_add(ttl_ns.saturating_mul(4))
         });
         due.sort_unstable();
-        due.into_iter().for_each(|(.., id)| self.due.entry(leader_at(id.1.start())).or_default().push(id));
+        for (.., id) in due {
+            self.due.entry(leader_at(id.1.start())).or_default().push(id);
+        }
     }
 
     /// By how much a rule's rows are late, because a shard cannot be swept or does not respond.
@@ -220,7 +225,10 @@ impl Expiry {
             return;
         }
 
-        let (clock, mut batch, mut rows, mut bytes) = (self.clock_at(now), WriteBatch::new(), Vec::new(), 0);
+        let clock = self.clock_at(now);
+        let mut batch = WriteBatch::new();
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         // New marks get the clock value of this tick, which is later than their survey, so they never understate
         // when their rows were written.
         let time = if Bug::MarkStampedEarly.is_planted() { self.rules.clock } else { clock };
@@ -241,7 +249,9 @@ impl Expiry {
             self.clock = (clock, now);
             self.dropped.truncate(kept);
             let saved = Vec::from_iter(self.unsaved.drain(..rows.len()));
-            rows.into_iter().zip(saved).for_each(|(row, finding)| self.add_mark(row, finding, time));
+            for (row, finding) in rows.into_iter().zip(saved) {
+                self.add_mark(row, finding, time);
+            }
         }
     }
 
@@ -251,7 +261,8 @@ impl Expiry {
             if self.survey_at.get(id).is_some_and(|at| now < *at) {
                 continue;
             }
-            let (mut next_at, mut shards) = (Nanos::MAX, Vec::new());
+            let mut next_at = Nanos::MAX;
+            let mut shards = Vec::new();
             for shard in map.covering(&span.to_range()) {
                 let Some(own) = span.clip(&shard.range).map(Span::from) else { continue };
                 let ask_at = self.tracks.get(&(*id, own.clone())).map_or(0, |track| track.ask_at);
@@ -279,13 +290,15 @@ impl Expiry {
             for (span, version) in survey.found.get().into_iter().flatten() {
                 let track = self.tracks.entry((rule, span.clone())).or_default();
                 self.unsaved.extend((*version > track.version).then(|| (rule, span.clone(), *version)));
-                (track.version, track.ask_at) = (track.version.max(*version), ask_at);
+                track.version = track.version.max(*version);
+                track.ask_at = ask_at;
             }
         }
 
         let mut deleted = 0;
         self.sweeps.retain(|id, (_, sweep)| {
-            let (has_task, rest) = (Arc::weak_count(sweep) > 0, sweep.rest.get());
+            let has_task = Arc::weak_count(sweep) > 0;
+            let rest = sweep.rest.get();
             deleted += sweep.deleted.swap(0, Relaxed);
             let Track { marks, window, due_through, .. } =
                 self.tracks.get_mut(id).expect("a track stays while it is swept");

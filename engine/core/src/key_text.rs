@@ -14,12 +14,16 @@ pub fn escape(bytes: &[u8]) -> String {
                 '\r' => out.push_str("\\r"),
                 '\\' => out.push_str("\\\\"),
                 c if c.is_control() => {
-                    c.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| escape_byte(&mut out, byte));
+                    for byte in c.encode_utf8(&mut [0; 4]).bytes() {
+                        escape_byte(&mut out, byte);
+                    }
                 }
                 c => out.push(c),
             }
         }
-        chunk.invalid().iter().for_each(|&byte| escape_byte(&mut out, byte));
+        for &byte in chunk.invalid().iter() {
+            escape_byte(&mut out, byte);
+        }
     }
     out
 }

@@ -37,7 +37,8 @@ pub async fn freeze(port: Arc<dyn Port>, order: Arc<MergeOrder>) {
 
 /// Sends a frozen shard's state to its left neighbor, and then updates this node's routing table with the result.
 pub async fn absorb(port: Arc<dyn Port>, Frozen { descriptor: right, snapshot }: Frozen) {
-    let (left, deadline) = (Position::Below(right.range.start.clone()), port.now() + 1_000 * MS);
+    let left = Position::Below(right.range.start.clone());
+    let deadline = port.now() + 1_000 * MS;
     // `MayAbsorb` is a small request. It finds the leader before the state is sent, and fetches the left shard's
     // new descriptor afterwards.
     let question = LeaderRequest::Merge(MergeRequest::MayAbsorb(right.range.start, right.epoch.range));

@@ -402,7 +402,8 @@ mod tests {
             lengths.record(bound);
             lengths.record(bound + 1);
             let mut counted = TurnsCounted { sum_ns: 2 * bound + 1, ..TurnsCounted::default() };
-            (counted.counts[at], counted.counts[at + 1]) = (1, 1);
+            counted.counts[at] = 1;
+            counted.counts[at + 1] = 1;
             assert_eq!(lengths.read(), counted);
         }
         assert!(TURN_BOUNDS_NS.is_sorted());

@@ -291,7 +291,9 @@ impl Reply {
     /// Empties the values of a page.
     pub fn drop_values(&mut self) {
         if let Self::Rows { rows, .. } = self {
-            rows.iter_mut().for_each(|row| row.value.value = Bytes::new());
+            for row in rows.iter_mut() {
+                row.value.value = Bytes::new();
+            }
         }
     }
 }

@@ -193,7 +193,8 @@ impl Worker {
     /// Runs one turn: consumes all inputs, and appends the resulting work to `effects`.
     pub fn step(&mut self, now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects) {
         add(&self.config.metrics.turns, 1);
-        let (mut inputs, mut follows_request) = (inputs.drain(..), false);
+        let mut inputs = inputs.drain(..);
+        let mut follows_request = false;
         while let Some(input) = inputs.next() {
             let is_request = input.shard().is_some();
             if let Some(multi) = self.multi().filter(|_| is_request) {
@@ -294,7 +295,9 @@ impl Worker {
             (Phase::Booting(Some(boot)), Input::Disk { op, result }) if op.owner == OpOwner::Boot => {
                 if let Some(record) = boot.on_disk(result, &mut effects.disk).map_err(Failure::Boot)? {
                     let record = Arc::new(record);
-                    self.config.cluster_state.iter().for_each(|cluster_state| cluster_state.on_boot(&record));
+                    if let Some(cluster_state) = &self.config.cluster_state {
+                        cluster_state.on_boot(&record);
+                    }
                     for core in 1..self.config.cores {
                         effects.to_cores.push((core, CoreMessage::Boot(record.clone())));
                     }

@@ -61,7 +61,8 @@ impl State {
 
 impl Pool {
     pub fn new(name: impl Into<String>, threads_max: usize) -> Arc<Self> {
-        let (name, processors) = (name.into(), sched_getaffinity(None).ok());
+        let name = name.into();
+        let processors = sched_getaffinity(None).ok();
         Arc::new(Self { name, threads_max, processors, state: Mutex::default(), changed: Condvar::new() })
     }
 
@@ -99,7 +100,8 @@ impl Pool {
                 Ok(thread) => state.keep(thread),
                 Err(error) => return Err((task, format!("no thread can be started: {error}"))),
             }
-            (state.serving, state.is_calling) = (1, true);
+            state.serving = 1;
+            state.is_calling = true;
         }
 
         state.tasks.push_back(task);
@@ -153,7 +155,8 @@ impl Pool {
 
     /// Waits for the next task. Returns `None` if the calling thread should exit.
     fn next_task(self: &Arc<Self>) -> Option<Task> {
-        let (mut state, mut has_waited_enough) = (self.lock(), false);
+        let mut state = self.lock();
+        let mut has_waited_enough = false;
         loop {
             if let Some(task) = state.tasks.pop_front() {
                 self.maybe_call_thread(state);
@@ -168,7 +171,8 @@ impl Pool {
             state.idle += 1;
             let (woken, wait) =
                 self.changed.wait_timeout(state, IDLE_MAX).unwrap_or_else(PoisonError::into_inner);
-            (state, has_waited_enough) = (woken, wait.timed_out());
+            state = woken;
+            has_waited_enough = wait.timed_out();
             state.idle -= 1;
             state.is_calling = false;
         }
@@ -187,7 +191,8 @@ impl Pool {
         self.changed.notify_all();
         loop {
             let mut state = self.lock();
-            let (thread, serving) = (state.threads.pop(), state.serving);
+            let thread = state.threads.pop();
+            let serving = state.serving;
             drop(state);
             match thread {
                 // The result can be ignored, because the threads catch their tasks' panics.
@@ -210,7 +215,8 @@ mod tests {
 
     #[test]
     fn an_idle_thread_ends_and_the_next_task_gets_a_new_one() {
-        let (pool, (ran, runs)) = (Pool::new("test", 1), channel());
+        let pool = Pool::new("test", 1);
+        let (ran, runs) = channel();
         let threads = [(); 2].map(|()| {
             let ran = ran.clone();
             pool.run(move || ran.send(thread::current().id()).unwrap()).unwrap();
@@ -227,11 +233,13 @@ mod tests {
 
     #[test]
     fn no_task_waits_behind_another_while_a_thread_may_be_started() {
-        let (pool, (ran, runs)) = (Pool::new("test", 4), channel());
+        let pool = Pool::new("test", 4);
+        let (ran, runs) = channel();
         for at_once in [1, 4, 2, 4].repeat(50) {
             let all_run = Arc::new(std::sync::Barrier::new(at_once));
             for _ in 0..at_once {
-                let (ran, all_run) = (ran.clone(), Arc::clone(&all_run));
+                let ran = ran.clone();
+                let all_run = Arc::clone(&all_run);
                 pool.run(move || ran.send(all_run.wait().is_leader()).unwrap()).unwrap();
             }
             let leaders = (0..at_once).filter(|_| runs.recv_timeout(GUARD).unwrap());
@@ -241,7 +249,8 @@ mod tests {
 
     #[test]
     fn threads_that_a_pinned_core_starts_may_use_all_processors() {
-        let (pool, (ran, runs)) = (Pool::new("test", 1), channel());
+        let pool = Pool::new("test", 1);
+        let (ran, runs) = channel();
         let all = sched_getaffinity(None).unwrap();
         let core = thread::spawn(move || {
             sys::pin(rustix::thread::sched_getcpu()).unwrap();

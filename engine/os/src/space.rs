@@ -171,7 +171,8 @@ impl Watch {
         space: &Arc<DiskSpace>,
         needs: impl Fn() -> Needs + Send + 'static,
     ) -> io::Result<Self> {
-        let (dir, space) = (dir.to_path_buf(), space.clone());
+        let dir = dir.to_path_buf();
+        let space = space.clone();
         if Measured::of(&dir).is_ok_and(|measured| measured.total == 0) {
             tracing::warn!(
                 dir = %dir.display(),
@@ -201,7 +202,8 @@ fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
         }
     };
 
-    let (before, fill) = (space.fill(), measured.fill(needs));
+    let before = space.fill();
+    let fill = measured.fill(needs);
     space.set(fill, if measured.total == 0 { 0 } else { measured.free });
     space.total_bytes.store(measured.total, Ordering::Relaxed);
 

@@ -78,7 +78,8 @@ pub fn watch_connection(socket: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 fn set_tcp_option(socket: BorrowedFd<'_>, name: libc::c_int, value: libc::c_int) -> io::Result<()> {
-    let (level, len) = (libc::IPPROTO_TCP, size_of_val(&value) as libc::socklen_t);
+    let level = libc::IPPROTO_TCP;
+    let len = size_of_val(&value) as libc::socklen_t;
     // SAFETY: the option's value is a c_int that lives across the call, and `len` is its size.
     check(unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), len) })
         .map(drop)
@@ -126,8 +127,10 @@ pub fn is_in_page_cache(file: &std::fs::File, offset: u64, len: u64) -> io::Resu
         return Err(io::ErrorKind::PermissionDenied.into());
     }
 
-    let (range, mut pages) = ([offset, len], [0_u64; 5]);
-    let (file, flags) = (libc::c_long::from(file.as_raw_fd()), libc::c_long::from(0));
+    let range = [offset, len];
+    let mut pages = [0_u64; 5];
+    let file = libc::c_long::from(file.as_raw_fd());
+    let flags = libc::c_long::from(0);
     // SAFETY: the kernel reads a `cachestat_range`, which is two u64, and writes a `cachestat`, which is five.
     if unsafe { libc::syscall(SYS_CACHESTAT, file, range.as_ptr(), pages.as_mut_ptr(), flags) } < 0 {
         return Err(io::Error::last_os_error());
@@ -196,8 +199,10 @@ mod tests {
     use std::os::fd::AsFd;
 
     fn segment_bytes(socket: &TcpStream) -> libc::c_int {
-        let (mut value, mut len) = (0, size_of::<libc::c_int>() as libc::socklen_t);
-        let (into, fd) = ((&raw mut value).cast(), socket.as_raw_fd());
+        let mut value = 0;
+        let mut len = size_of::<libc::c_int>() as libc::socklen_t;
+        let into = (&raw mut value).cast();
+        let fd = socket.as_raw_fd();
         // SAFETY: the kernel writes at most `len` bytes, the size of `value`, to `value`.
         check(unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_MAXSEG, into, &raw mut len) })
             .unwrap();
@@ -213,7 +218,9 @@ mod tests {
             Duration::new(time.tv_sec as u64, time.tv_nsec as u32).as_nanos() as u64
         };
         // `now` has its own origin, and the other clocks have drifted from this one over the machine's uptime.
-        let (before, now, after) = (raw_ns(), crate::clock::now() - 1_000_000_000, raw_ns());
+        let before = raw_ns();
+        let now = crate::clock::now() - 1_000_000_000;
+        let after = raw_ns();
         assert!((before..=after).contains(&now), "{now} isn't between {before} and {after}");
     }
 

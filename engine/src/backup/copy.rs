@@ -116,7 +116,8 @@ fn attempt(
     holders: &mut Holders,
     reporter: &mut Reporter<'_>,
 ) -> Result<(), BackupError> {
-    (reporter.progress.is_resumed, reporter.progress.taken_at) = (!manifest.shards.is_empty(), None);
+    reporter.progress.is_resumed = !manifest.shards.is_empty();
+    reporter.progress.taken_at = None;
     if manifest.shards.is_empty() {
         take_checkpoints(client, manifest, holders, reporter).inspect_err(|_| holders.drop_all())?;
     }
@@ -133,7 +134,9 @@ fn attempt(
         });
         manifest.add_files(files.collect::<Result<_, _>>()?)?;
         // Release the checkpoints only after their files are recorded, because a resumed backup needs all others.
-        shards.iter().for_each(|shard| holders.drop_one(shard));
+        for shard in shards.iter() {
+            holders.drop_one(shard);
+        }
         reporter.add(shards.len(), 0);
     }
     manifest.finish()

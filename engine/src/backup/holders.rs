@@ -43,7 +43,9 @@ pub(super) struct Holders {
 
 impl Holders {
     pub(super) fn new(client: &Client, backup: u128, patience: Duration) -> Self {
-        let (client, caller, nodes) = (client.clone(), client.caller(), BTreeSet::new());
+        let caller = client.caller();
+        let nodes = BTreeSet::new();
+        let client = client.clone();
         Self { client, caller, backup, patience, nodes, told_at: 0, began_at: 0, moved_at: 0 }
     }
 
@@ -57,7 +59,8 @@ impl Holders {
     /// Called when work on these checkpoints starts.
     pub(super) fn begin(&mut self, checkpoints: &[HeldView]) {
         self.nodes.extend(checkpoints.iter().map(|it| it.node));
-        (self.began_at, self.moved_at) = (clock::now(), clock::now());
+        self.began_at = clock::now();
+        self.moved_at = clock::now();
     }
 
     pub(super) fn on_progress(&mut self) {
@@ -135,7 +138,9 @@ impl Holders {
     /// Releases all of the backup's checkpoints. A node that misses the request drops them after an hour.
     pub(super) fn drop_all(&self) {
         let ask = |node: &u64| self.ask(*node, HolderRequest::DropCheckpoints(self.backup, None));
-        Vec::from_iter(self.nodes.iter().map(ask)).into_iter().for_each(|asked| drop(asked.wait()));
+        for asked in Vec::from_iter(self.nodes.iter().map(ask)) {
+            drop(asked.wait());
+        }
     }
 }
 

@@ -147,7 +147,8 @@ fn forbids(pin: &RangePin, key: &[u8]) -> bool {
 
 fn in_requests<'a>(mut keys: impl Iterator<Item = &'a [u8]>) -> impl Iterator<Item = Vec<Vec<u8>>> {
     std::iter::from_fn(move || {
-        let (mut some, mut bytes) = (Vec::new(), 0);
+        let mut some = Vec::new();
+        let mut bytes = 0;
         while some.len() < KEYS_MAX
             && bytes < KEYS_BYTES_MAX
             && let Some(key) = keys.next()

@@ -52,7 +52,8 @@ pub fn restore(
     options: &Options,
     mut progress: impl FnMut(&Progress),
 ) -> Result<Progress, BackupError> {
-    let (manifest, mut reporter) = (Manifest::read(dir.as_ref())?, Reporter::new(options, &mut progress));
+    let manifest = Manifest::read(dir.as_ref())?;
+    let mut reporter = Reporter::new(options, &mut progress);
     let range = Span::from(manifest.range.clone()).clip(&options.range);
     let range = range
         .ok_or(BackupError::Directory { dir: manifest.dir.clone(), why: "has a backup of other keys" })?;
@@ -147,7 +148,9 @@ fn compare(
 ) -> Result<Option<u64>, BackupError> {
     let mut reader = Reader::open(manifest, *file)?;
     let mut pages = client.pages(ScanOptions::range(range.start.clone(), range.end.clone()));
-    let (mut chunk, mut found, mut is_whole) = (Chunk::new().into_iter(), 0, true);
+    let mut chunk = Chunk::new().into_iter();
+    let mut found = 0;
+    let mut is_whole = true;
     let mut next_saved = || loop {
         if let Some(row) = chunk.find(|(key, _)| range.contains(key)) {
             return Ok::<_, BackupError>(Some(row));

@@ -341,13 +341,15 @@ impl Manifest {
     }
 
     pub(super) fn finish(&self) -> Result<(), BackupError> {
-        let (text, unfinished) = (self.text(), self.dir.join(UNFINISHED));
+        let text = self.text();
+        let unfinished = self.dir.join(UNFINISHED);
         self.replace(MANIFEST, &format!("{text}{}", last_line(text.as_bytes())))?;
         fs::remove_file(&unfinished).map_err(BackupError::file(&unfinished))
     }
 
     fn replace(&self, name: &str, text: &str) -> Result<(), BackupError> {
-        let (draft, path) = (self.dir.join(DRAFT), self.dir.join(name));
+        let draft = self.dir.join(DRAFT);
+        let path = self.dir.join(name);
         let replaced = files::create(&draft).and_then(|mut file| {
             file.write_all(text.as_bytes())?;
             file.sync_all()?;

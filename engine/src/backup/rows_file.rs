@@ -155,7 +155,8 @@ pub(super) struct Reader {
 impl Reader {
     /// Opens the file with this index in the manifest, and checks its length.
     pub(super) fn open(manifest: &Manifest, file: usize) -> Result<Self, BackupError> {
-        let (path, expected) = (manifest.path_of(file), manifest.files[file]);
+        let path = manifest.path_of(file);
+        let expected = manifest.files[file];
         let opened = File::open(&path).and_then(|file| match (file.metadata()?.len(), manifest.format) {
             (bytes, Format::Plain) => Ok((bytes, Source::Plain(Summed::new(file)))),
             (bytes, Format::Compressed) => {
@@ -175,7 +176,8 @@ impl Reader {
     /// Returns the next rows, or `None` at the end of the file. The row count and checksum are verified only at the
     /// end.
     pub(super) fn next(&mut self) -> Result<Option<Chunk>, BackupError> {
-        let (mut text, mut rows) = (Vec::new(), Vec::new());
+        let mut text = Vec::new();
+        let mut rows = Vec::new();
         let damaged = |why| BackupError::Damaged { path: self.path.clone(), why };
         let unread = |error: io::Error| match error.raw_os_error() {
             Some(_) => BackupError::file(&self.path)(error),

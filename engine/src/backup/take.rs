@@ -61,9 +61,11 @@ pub(super) fn take_checkpoints(
     }
 
     let cluster = reporter.retry(|| client.cluster().wait())?;
-    (manifest.format, manifest.pins) = (Format::Plain, cluster.pins);
+    manifest.format = Format::Plain;
+    manifest.pins = cluster.pins;
     if cluster.version >= ClusterVersion::V0_4 {
-        (manifest.format, manifest.splitting) = (Format::Compressed, Some(Splitting::of(&cluster.policy)));
+        manifest.format = Format::Compressed;
+        manifest.splitting = Some(Splitting::of(&cluster.policy));
         manifest.ttls = reporter
             .retry(|| client.admin().ttls_blocking())?
             .into_iter()
@@ -78,7 +80,8 @@ pub(super) fn take_checkpoints(
 }
 
 fn snapshot(client: &Client, manifest: &Manifest, shards: u64) -> Outcome<Vec<HeldView>> {
-    let (caller, spans) = (client.caller(), vec![manifest.range.clone().into()]);
+    let caller = client.caller();
+    let spans = vec![manifest.range.clone().into()];
     let request = Op::Snapshot { spans, backup: Some(manifest.id) };
     let deadline = caller.deadline().saturating_add(shards * TIMEOUT_PER_SHARD_NS);
     match block_on(caller.ask(&request, deadline), deadline)

@@ -33,7 +33,8 @@ pub(super) fn raise(
     let age_us =
         manifest.taken_at.map_or(0, |seconds| now_us.saturating_sub(seconds.saturating_mul(1_000_000)));
     let highest = manifest.files.iter().map(|file| file.version_max).max().unwrap_or(0);
-    let (floor, mut next) = (now_us.max(highest.saturating_add(AHEAD + age_us)), range.start.clone());
+    let floor = now_us.max(highest.saturating_add(AHEAD + age_us));
+    let mut next = range.start.clone();
     // Also record the floor in the meta shard, where a recovery can find it if all replicas of the range are lost.
     if reporter.retry(|| client.cluster().wait())?.version >= ClusterVersion::V0_5 {
         match reporter.retry(|| client.record_versions(floor).wait()) {
@@ -56,7 +57,9 @@ pub(super) fn raise(
 
 /// Raises the versions of the shard that contains `key`, and returns that shard's end key.
 async fn raise_at(client: &Client, key: &Bytes, floor: u64) -> Outcome<Bytes> {
-    let (caller, position, mut end) = (client.caller(), Position::At(key.clone()), Bytes::new());
+    let caller = client.caller();
+    let position = Position::At(key.clone());
+    let mut end = Bytes::new();
     let deadline = caller.deadline();
     while clock::now() < deadline {
         let asked = caller.port.route(&position, deadline, |shard| {

@@ -52,13 +52,15 @@ impl Authority {
     /// # Errors
     /// Fails if the directory already has a CA or cannot be written.
     pub fn create(dir: &Path, lasts_s: i64) -> Result<Self, String> {
-        let (file, key_file) = (dir.join("ca.crt"), dir.join("ca.key"));
+        let file = dir.join("ca.crt");
+        let key_file = dir.join("ca.key");
         if let Some(there) = [&file, &key_file].into_iter().find(|path| path.exists()) {
             return Err(format!("{} exists already: use that CA, or choose another --dir", there.display()));
         }
         // Revocation lists are matched to their CA by name, so the name must be unique.
         let holder = Holder::Authority(format!("Floe CA {:016x}", random()));
-        let (key, mut params) = (new_key()?, params(&holder, &[], wall_s().saturating_add(lasts_s))?);
+        let key = new_key()?;
+        let mut params = params(&holder, &[], wall_s().saturating_add(lasts_s))?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&*key).map_err(unmade)?;
@@ -72,7 +74,8 @@ impl Authority {
     /// # Errors
     /// Fails if the directory has no CA, or if the key does not match a certificate in `ca.crt`.
     pub fn open(dir: &Path) -> Result<Self, String> {
-        let (file, key_file) = (dir.join("ca.crt"), dir.join("ca.key"));
+        let file = dir.join("ca.crt");
+        let key_file = dir.join("ca.key");
         let lock = File::open(&key_file).and_then(|lock| lock.lock().map(|()| lock)).map_err(|error| {
             format!(
                 "can't read {}: {error}; `floe cert ca` makes a CA, and --dir says where it is",
@@ -111,7 +114,8 @@ impl Authority {
     /// # Errors
     /// Fails if a name or role is invalid, if the CA has expired, or if the directory cannot be written.
     pub fn issue(&self, holder: &Holder, hosts: &[String], lasts_s: i64) -> Result<Tls, String> {
-        let (mut names, mut uses) = (Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth]);
+        let mut names = Vec::new();
+        let mut uses = vec![ExtendedKeyUsagePurpose::ClientAuth];
         match holder {
             Holder::Node(_) => {
                 names.extend([NODE_NAME.into()].into_iter().chain(hosts.iter().cloned()));
@@ -126,7 +130,8 @@ impl Authority {
 
         let key = new_key()?;
         let mut params = params(holder, &names, wall_s().saturating_add(lasts_s).min(self.expires_at))?;
-        (params.key_usages, params.extended_key_usages) = (vec![KeyUsagePurpose::DigitalSignature], uses);
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = uses;
         params.use_authority_key_identifier_extension = true;
         let certificate = params.signed_by(&*key, &self.issuer()?).map_err(unmade)?;
         self.check_name(parse_x509_certificate(certificate.der()).map_err(unmade)?.1.issuer())?;
@@ -175,10 +180,8 @@ impl Authority {
     /// Fails if the file contains no node or client certificate issued by this CA.
     pub fn serial_of(&self, file: &Path) -> Result<Vec<u8>, String> {
         let bytes: Vec<u8> = Pem::read("certificate", file)?.certificates()?.swap_remove(0);
-        let ((_, own), (_, it)) = (
-            parse_x509_certificate(&self.own).map_err(unmade)?,
-            parse_x509_certificate(&bytes).map_err(unmade)?,
-        );
+        let (_, own) = parse_x509_certificate(&self.own).map_err(unmade)?;
+        let (_, it) = parse_x509_certificate(&bytes).map_err(unmade)?;
         if it.issuer() != own.subject() || it.is_ca() {
             return Err(format!(
                 "{} is no node's or client's of the CA in {}",
@@ -195,14 +198,15 @@ impl Authority {
     /// Fails if the file cannot be read or written, or if the resulting list would have no effect.
     pub fn revoke(&self, serials: &[Vec<u8>]) -> Result<usize, String> {
         let path = self.dir.join("ca.crt");
-        let (file, (_, own)) =
-            (Pem::read("CA file", &path)?, parse_x509_certificate(&self.own).map_err(unmade)?);
+        let file = Pem::read("CA file", &path)?;
+        let (_, own) = parse_x509_certificate(&self.own).map_err(unmade)?;
         // The file is about to be rewritten, which would drop any list that the parser skips.
         file.check_no_list_is_skipped()?;
 
         // Merge this CA's existing revocations into the new list, and keep other CAs' lists unchanged.
         let mut lists = Vec::new();
-        let (now, mut revoked) = (moment(wall_s())?, BTreeMap::new());
+        let now = moment(wall_s())?;
+        let mut revoked = BTreeMap::new();
         for bytes in file.all::<Vec<u8>>(pem::REVOKED)? {
             let (_, list) = parse_x509_crl(&bytes)
                 .map_err(|_| file.fault("has a damaged list of revoked certificates"))?;
@@ -267,7 +271,9 @@ fn params(holder: &Holder, names: &[String], expires_at: i64) -> Result<Certific
     let mut params = CertificateParams::new(names).map_err(unmade)?;
     let (name, unit) = holder.subject();
     params.distinguished_name = DistinguishedName::new();
-    unit.into_iter().for_each(|unit| params.distinguished_name.push(DnType::OrganizationalUnitName, unit));
+    if let Some(unit) = unit {
+        params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
+    }
     params.distinguished_name.push(DnType::CommonName, name);
     (params.not_before, params.not_after) = (moment(wall_s().min(expires_at) - SKEW_S)?, moment(expires_at)?);
     Ok(params)
@@ -283,7 +289,8 @@ fn unmade(error: impl std::fmt::Display) -> String {
 
 /// Replaces a file atomically and durably.
 fn save(path: &Path, text: &str, mode: u32) -> Result<(), String> {
-    let (dir, new) = (path.parent().unwrap_or(path), path.with_added_extension("new"));
+    let dir = path.parent().unwrap_or(path);
+    let new = path.with_added_extension("new");
     let write = || -> io::Result<()> {
         fs::create_dir_all(dir)?;
         // Remove any leftover temporary file, which would keep its old mode.

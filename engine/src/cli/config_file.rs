@@ -263,8 +263,11 @@ mod tests {
         config.dir = "a \"quoted\" dir".into();
         config.listen = Some("0.0.0.0:1".into());
         config.driver = Driver::Glommio;
-        (config.cores, config.shards, config.replication) = (3, 77, 5);
-        (config.pin_cores, config.leases) = (true, false);
+        config.cores = 3;
+        config.shards = 77;
+        config.replication = 5;
+        config.pin_cores = true;
+        config.leases = false;
         config.quiet_after = Duration::MAX;
         config.timeout = Duration::from_micros(1_500);
         config.log_bytes_max = (32 << 20) + 1;

@@ -277,7 +277,8 @@ impl At {
 
 /// Whether every CSV separator is followed by a space, except before empty or quoted columns.
 pub fn is_spaced(text: &[u8], separator: u8) -> bool {
-    let (mut at, mut is_spaced) = (At::Begin, false);
+    let mut at = At::Begin;
+    let mut is_spaced = false;
     for pair in text.windows(2) {
         at = at.after(pair[0], separator);
         match pair[1] {
@@ -324,12 +325,15 @@ struct Cells {
 impl Cells {
     fn new(separator: u8, is_spaced: bool) -> Self {
         let reader = ReaderBuilder::new().delimiter(separator).terminator(Terminator::Any(b'\n')).build();
-        let (at, ends) = (At::Begin, vec![0; 32]);
+        let at = At::Begin;
+        let ends = vec![0; 32];
         Self { reader, separator, is_spaced, at, text: Vec::new(), ends, count: 0, len: 0 }
     }
 
     fn clear(&mut self) {
-        (self.at, self.count, self.len) = (At::Begin, 0, 0);
+        self.at = At::Begin;
+        self.count = 0;
+        self.len = 0;
     }
 
     /// Parses one more line of a record. Returns whether the record is complete.
@@ -339,10 +343,12 @@ impl Cells {
         // Unquoting never makes a column longer, so this is enough space.
         self.text.resize(self.text.len().max(self.len + line.len() + 1), 0);
         loop {
-            let (out, ends) = (&mut self.text[self.len..], &mut self.ends[self.count..]);
+            let out = &mut self.text[self.len..];
+            let ends = &mut self.ends[self.count..];
             let (result, read, written, ended) = self.reader.read_record(line, out, ends);
             line = &line[read..];
-            (self.len, self.count) = (self.len + written, self.count + ended);
+            self.len += written;
+            self.count += ended;
             match result {
                 ReadRecordResult::OutputEndsFull => self.ends.resize(2 * self.ends.len(), 0),
                 ReadRecordResult::OutputFull => self.text.resize(2 * self.text.len(), 0),
@@ -504,7 +510,8 @@ mod tests {
             let found = all(text, Layout::Values);
             found.map(|found| found.into_iter().map(|(line, text, _)| (line, text)).collect::<Vec<_>>())
         };
-        let (a, b) = (r#"{"a": "]},\"", "b": [1, {}]}"#, "{\n}");
+        let a = r#"{"a": "]},\"", "b": [1, {}]}"#;
+        let b = "{\n}";
         let found =
             [(2, a.to_owned()), (3, b.to_owned()), (5, "[7]".into()), (5, "8".into()), (5, "\"9 \"".into())];
         assert_eq!(texts(&format!("[\n{a},\n  {b}\n,[7], 8,\"9 \"]\n")), Ok(found.to_vec()));

@@ -459,7 +459,8 @@ impl Admin {
         let found = status.node(node.0).filter(|found| found.state != NodeState::Gone);
         let found =
             found.ok_or_else(|| ClusterError::Refused(format!("the cluster has no node {}", node.0)))?;
-        let (address, timeout) = (found.address.clone(), self.client.timeout);
+        let address = found.address.clone();
+        let timeout = self.client.timeout;
         let ask = move || connector.for_node(node).tune_node(&address, tune, timeout);
         match waiting {
             Waiting::Blocking => ask(),

@@ -147,7 +147,8 @@ pub(super) fn run(
     };
     for pass in 1..=PASSES {
         let due = Vec::from_iter(run.list()?.difference(&run.done).copied());
-        (run.report.shards_total, run.is_last_pass) = (run.report.shards + due.len() as u64, pass == PASSES);
+        run.report.shards_total = run.report.shards + due.len() as u64;
+        run.is_last_pass = pass == PASSES;
         if due.is_empty() {
             break;
         }
@@ -165,7 +166,8 @@ impl Run<'_> {
         }
         let until = clock::now() + PATIENCE_NS;
         loop {
-            let (listed, known) = (self.client.cluster().wait()?.shards, self.client.shards());
+            let listed = self.client.cluster().wait()?.shards;
+            let known = self.client.shards();
             if known.len() as u64 >= listed {
                 return Ok(known.into_iter().map(|(shard, _)| shard).chain([ShardId::META]).collect());
             }
@@ -180,7 +182,8 @@ impl Run<'_> {
     }
 
     fn pass(&mut self, shards: &[ShardId]) -> Result<(), ClusterError> {
-        let (mut nodes, mut batch) = (Nodes::new(self.client)?, BTreeMap::new());
+        let mut nodes = Nodes::new(self.client)?;
+        let mut batch = BTreeMap::new();
         for (at, &shard) in shards.iter().enumerate() {
             match self.client.explain(shard).wait() {
                 // The shard has been merged into its neighbour.
@@ -205,7 +208,9 @@ impl Run<'_> {
     ) -> Result<(), ClusterError> {
         let mut shards_of = BTreeMap::<u64, Vec<u64>>::new();
         for (&shard, place) in batch {
-            place.voters.iter().for_each(|&node| shards_of.entry(node).or_default().push(shard));
+            for &node in place.voters.iter() {
+                shards_of.entry(node).or_default().push(shard);
+            }
         }
         nodes.begin(&shards_of)?;
         let sums = self.gather(nodes, shards_of.clone())?;
@@ -240,14 +245,17 @@ impl Run<'_> {
         let rate = if self.options.bytes_per_second == 0 { u64::MAX } else { self.options.bytes_per_second };
         // Keep asking the nodes that have finished, because they would otherwise abandon the check.
         let for_all = |step: CheckStep| shards_of.keys().map(move |&node| (node, step.clone()));
-        let (mut sums, mut got_on_at, mut is_stalled) = (BTreeMap::new(), clock::now(), true);
+        let mut sums = BTreeMap::new();
+        let mut got_on_at = clock::now();
+        let mut is_stalled = true;
         loop {
             // Propose again whenever nothing was read, because the entry may have been lost in a leader change.
             if is_stalled {
                 nodes.ask(for_all(CheckStep::Propose))?;
                 sleep(2 * PAUSE_MIN + Duration::from_nanos(clock::now() - got_on_at) / 4);
             }
-            let (began_at, replies) = (clock::now(), nodes.ask(for_all(CheckStep::Sum(rate.div_ceil(2))))?);
+            let began_at = clock::now();
+            let replies = nodes.ask(for_all(CheckStep::Sum(rate.div_ceil(2))))?;
             let is_done = replies.iter().all(|(node, reply)| reply.sums.len() >= shards_of[node].len());
             let most = replies.values().map(|reply| reply.bytes).max().unwrap_or(0);
             for (node, reply) in replies {

@@ -22,7 +22,8 @@ impl Client {
         request: MetaRequest,
         decide: fn(Reply) -> Result<T, ClusterError>,
     ) -> Call<T, ClusterError> {
-        let (slot, deadline) = (Slot::new(), self.deadline());
+        let slot = Slot::new();
+        let deadline = self.deadline();
         match &self.backend {
             Backend::Node(shared) => change::ask(shared, request, deadline, slot.clone()),
             Backend::Remote(remote) => change::ask(remote, request, deadline, slot.clone()),

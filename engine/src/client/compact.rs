@@ -44,7 +44,8 @@ pub(super) fn run(
 ) -> Result<CompactReport, ClusterError> {
     let order =
         CompactOrder { id: RandomState::new().hash_one(0), start: range.start.into(), end: range.end.into() };
-    let (connector, begun) = (client.connector()?, clock::now());
+    let connector = client.connector()?;
+    let begun = clock::now();
     let ask = |node: u64, address: &str| match &client.backend {
         Backend::Node(own) if own.mailboxes.iter().any(|mailbox| mailbox.is_closed()) => {
             Err(ClusterError::Unanswered("the caller's node has stopped".into()))

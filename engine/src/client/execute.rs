@@ -82,9 +82,11 @@ impl Client {
         if payload.len() > VALUE_BYTES_MAX {
             return Err(CommandError::ValueTooLong(payload.len()).into());
         }
-        let ((shard, range_epoch), deadline) = (self.locate(key), self.deadline());
+        let (shard, range_epoch) = self.locate(key);
+        let deadline = self.deadline();
         let key = Bytes::copy_from_slice(key);
-        let (route, payload) = (Route { shard, range_epoch }, Bytes::copy_from_slice(payload));
+        let route = Route { shard, range_epoch };
+        let payload = Bytes::copy_from_slice(payload);
         let request = Op::Query { route, key: key.clone(), payload, consistency: self.consistency };
         self.dispatch(RoutedRequest::new(request, RoutingKey::Key(key), deadline))
             .map_err(ReadError::from_refusal)

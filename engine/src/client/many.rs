@@ -55,7 +55,8 @@ impl Client {
         deadline: Nanos,
         waiting: Waiting,
     ) -> Result<Vec<Option<Bytes>>, ReadError> {
-        let (mut values, mut gets) = (Vec::with_capacity(keys.len()), VecDeque::new());
+        let mut values = Vec::with_capacity(keys.len());
+        let mut gets = VecDeque::new();
         let mut gets_max = GETS_MAX;
         loop {
             for key in keys[values.len() + gets.len()..].iter().take(gets_max.saturating_sub(gets.len())) {

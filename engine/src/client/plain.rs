@@ -65,7 +65,8 @@ impl Client {
             }
             _ => {}
         }
-        let ((shard, range_epoch), deadline) = (self.locate(key), self.deadline());
+        let (shard, range_epoch) = self.locate(key);
+        let deadline = self.deadline();
         if let Backend::Remote(remote) = &self.backend
             && range_epoch > 0
             && key.len() < SHORT_BYTES

@@ -107,8 +107,8 @@ impl Remote {
         endpoints: &[impl AsRef<str>],
         for_rows: bool,
     ) -> Result<Self, ConnectError> {
-        let (count, routing_table) =
-            (if for_rows { connector.lanes.max(1) } else { 1 }, Arc::new(RoutingTable::blank()));
+        let count = if for_rows { connector.lanes.max(1) } else { 1 };
+        let routing_table = Arc::new(RoutingTable::blank());
         let connector = connector.for_one_cluster();
         let lanes =
             (0..count).map(|_| Lane::connect(connector.clone(), routing_table.clone(), endpoints, for_rows));
@@ -134,7 +134,8 @@ impl Remote {
             let mut payload = table.spare_buffers.take();
             append(&mut payload);
             let completion = table.places.next(deadline, || Arc::<Self>::downgrade(self));
-            let (block, place) = (Arc::clone(completion.block()), completion.place());
+            let block = Arc::clone(completion.block());
+            let place = completion.place();
             table.start(Call::Plain(PlainCall { request, payload, block, place }), deadline);
             completion
         })
@@ -260,7 +261,8 @@ impl Inner {
     fn on_map(&self, at: usize, info: MapInfo) -> Result<(), String> {
         let mut table = self.table.lock();
         if let Some(map) = map_pages::map_of(&info, table.version)? {
-            (table.told, table.version) = (Arc::new(map), info.version);
+            table.told = Arc::new(map);
+            table.version = info.version;
             self.routing_table.learn(table.told.iter());
         }
         // The leaders are listed in the order of the sender's map, and another node may have sent a different map

@@ -174,7 +174,8 @@ impl<T> ScanIter<T> {
         if let Some(mut rows) = page.transpose()? {
             rows.truncate(self.left);
             self.left -= rows.len();
-            (self.pages, self.page) = (Some(pages), rows.into_iter());
+            self.pages = Some(pages);
+            self.page = rows.into_iter();
         }
         Ok(())
     }

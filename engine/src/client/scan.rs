@@ -87,7 +87,8 @@ impl Pages {
     }
 
     pub(super) fn with_pages_of(mut self, bytes: u32, is_keys_only: bool) -> Self {
-        (self.page_bytes, self.is_keys_only) = (bytes, is_keys_only);
+        self.page_bytes = bytes;
+        self.is_keys_only = is_keys_only;
         self
     }
 
@@ -167,7 +168,8 @@ impl Pages {
         if let (Some(snapshot), None) = (&self.snapshot, self.view) {
             let rest = KeyRange { start: self.start.clone(), end: self.end.clone() };
             let (shard, view) = snapshot.first_of(&rest, self.reverse)?;
-            (self.current, self.view) = (Some(shard), Some(view));
+            self.current = Some(shard);
+            self.view = Some(view);
         }
         // Later pages of a shard use the descriptor of its first page, because they read the same view even if the
         // shard has changed since.
@@ -321,7 +323,8 @@ mod tests {
     fn client(shards: u32) -> (Client, Arc<Mailbox>) {
         let descriptors = floe_shard::pre_split(&[NodeId(1)], shards, 1);
         let mailbox = Arc::new(Mailbox::new(10));
-        let (mailboxes, cells) = (vec![mailbox.clone()], ReadCells::new(NodeId(1), 1, &descriptors));
+        let mailboxes = vec![mailbox.clone()];
+        let cells = ReadCells::new(NodeId(1), 1, &descriptors);
         let access = NodeHandle {
             mailboxes,
             cores: 1,
@@ -363,7 +366,8 @@ mod tests {
         let (client, mailbox) = client(shards);
         let mut future = pin!(client.scan(options));
         let mut context = Context::from_waker(Waker::noop());
-        let (mut all, mut deadlines) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut deadlines = Vec::new();
         for answer in answers {
             assert!(future.as_mut().poll(&mut context).is_pending());
             let (shard, start, view, post) = asked(&mailbox);
@@ -423,7 +427,8 @@ mod tests {
     fn a_page_of_deleted_rows_alone_is_none() {
         let (client, mailbox) = client(1);
         let mut pages = client.pages(ScanOptions::default());
-        let (mut future, mut context) = (pin!(pages.next()), Context::from_waker(Waker::noop()));
+        let mut future = pin!(pages.next());
+        let mut context = Context::from_waker(Waker::noop());
         for answer in [place("c", Rest::Held(VIEW)), rows(&["d"], Rest::Nothing)] {
             assert!(future.as_mut().poll(&mut context).is_pending());
             asked(&mailbox).3.slot.answer(answer);
@@ -463,7 +468,8 @@ mod tests {
             let Poll::Ready(Some(page)) = future.poll(&mut context) else { panic!("it was answered") };
             (start, view, page.map(|rows| rows.len()))
         };
-        let (none, behind) = (Bytes::new(), Bytes::from_static(b"a\0"));
+        let none = Bytes::new();
+        let behind = Bytes::from_static(b"a\0");
         assert_eq!(next(rows(&["a"], Rest::Held(VIEW))), (none, None, Ok(1)));
         let late = Reply::Refused(Refusal::DeadlinePassed);
         assert_eq!(next(late), (behind.clone(), Some(VIEW), Err(ReadError::TimedOut)));

@@ -26,9 +26,11 @@ pub(super) async fn size_of(
     mut left: Option<KeyRange>,
     waiting: Waiting,
 ) -> Result<RangeSize, ReadError> {
-    let (caller, mut sum) = (client.caller(), RangeSize::default());
+    let caller = client.caller();
+    let mut sum = RangeSize::default();
     while let Some(range) = left.take() {
-        let (position, deadline) = (Position::At(range.start.clone()), caller.deadline());
+        let position = Position::At(range.start.clone());
+        let deadline = caller.deadline();
         let asked = caller.port.route(&position, deadline, |shard| {
             let next = Some(shard.range.end.clone()).filter(|end| !end.is_empty() && range.contains(end));
             left = next.map(|start| KeyRange { start, end: range.end.clone() });

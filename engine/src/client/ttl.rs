@@ -22,8 +22,8 @@ impl Admin {
     /// The range is empty, the TTL is below 1 s, or the rule would overlap another one. TTLs also require a
     /// built-in store and cluster version 0.4.
     pub fn set_ttl(&self, range: impl KeyBounds, ttl: Option<Duration>) -> Call<(), ClusterError> {
-        let (decide, ttl_ns) =
-            (|reply| rules_of(reply).map(drop), ttl.map(|it| it.as_nanos().try_into().unwrap_or(u64::MAX)));
+        let decide = |reply| rules_of(reply).map(drop);
+        let ttl_ns = ttl.map(|it| it.as_nanos().try_into().unwrap_or(u64::MAX));
         match half_open(&range) {
             Some(range) => self.client.ask(MetaRequest::SetTtl(None, range.into(), ttl_ns), decide),
             None => Call::new(Err(ClusterError::Refused(EMPTY_RANGE.into())), decide),

@@ -127,7 +127,9 @@ mod tests {
         Machine { memory_bytes: 256 << 30, disk_bytes: 1 << 40, processors: 64, open_files: 1 << 19 };
 
     fn fitted(mut settings: Settings, changes: &[(&str, &str)], machine: Machine) -> String {
-        changes.iter().for_each(|(name, value)| settings.set(name, value).unwrap());
+        for (name, value) in changes.iter() {
+            settings.set(name, value).unwrap();
+        }
         settings.fit_budgets(machine);
         settings.validate().unwrap();
         [WRITE_BUFFER, "store.cache_bytes", LOG_MEMORY, LOG, OPEN_FILES, COMPACTORS]
@@ -148,7 +150,8 @@ mod tests {
 
     #[test]
     fn memory_in_all_is_shared_by_the_budgets_that_were_not_set() {
-        let (all, mut settings) = (("memory_bytes", "1GiB"), Settings::default());
+        let all = ("memory_bytes", "1GiB");
+        let mut settings = Settings::default();
         assert_eq!(fitted(settings.clone(), &[all], LARGE), "256 MiB, 448 MiB, 128 MiB, 512 MiB, 256, 2");
         for changes in [[all, (LOG_MEMORY, "512MiB")], [(LOG_MEMORY, "512MiB"), all]] {
             assert_eq!(

@@ -123,7 +123,8 @@ impl Settings {
     /// Fails if there is no setting with this name, or if the value is malformed or out of bounds. The settings are
     /// then unchanged.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
-        let (setting, mut changed) = (Setting::named(name)?, self.clone());
+        let setting = Setting::named(name)?;
+        let mut changed = self.clone();
         setting.assign(&mut changed, value)?;
         setting.check(&mut changed)?;
         *self = changed;
@@ -170,14 +171,16 @@ impl Settings {
     }
 
     pub(crate) fn set_cores(&mut self, cores: u16) {
-        (self.config.cores, self.auto_cores) = (cores, false);
+        self.config.cores = cores;
+        self.auto_cores = false;
     }
 
     /// Parses a number or `auto`. This needs special handling because `Config::cores` cannot represent `auto`.
     fn assign_cores(&mut self, text: &str) -> Result<(), String> {
         let mut cores: Option<u16> = None;
         cores.set(text, Unit::Count).map_err(|reason| format!("{reason}: write a number, or \"auto\""))?;
-        (self.config.cores, self.auto_cores) = (cores.unwrap_or(1), cores.is_none());
+        self.config.cores = cores.unwrap_or(1);
+        self.auto_cores = cores.is_none();
         Ok(())
     }
 
@@ -220,7 +223,8 @@ impl Settings {
 
     /// Derives the settings of a single core, dividing the node-wide budgets by the number of cores.
     pub(crate) fn core_tuning(&self) -> CoreTuning {
-        let (config, mut core) = (&self.config, self.core.clone());
+        let config = &self.config;
+        let mut core = self.core.clone();
         let shard = &mut core.shard;
         shard.raft.election_timeout_min_ns = nanos(config.election_timeout_min);
         shard.raft.election_timeout_max_ns = nanos(config.election_timeout_max);
@@ -410,7 +414,8 @@ mod tests {
     #[test]
     fn each_name_changes_its_own_value_and_no_other() {
         for setting in TABLE {
-            let (mut settings, value) = (Settings::default(), other_value(setting));
+            let mut settings = Settings::default();
+            let value = other_value(setting);
             settings.set(setting.name, &value).unwrap();
             assert_eq!(settings.get(setting.name).unwrap(), value);
             let changed = TABLE.iter().filter(|other| other.value(&settings) != other.default_value());

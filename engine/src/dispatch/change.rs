@@ -19,9 +19,11 @@ use std::sync::Arc;
 /// Sends `request`, which initially has no version, and all follow-up requests. `slot` receives the final reply.
 pub(crate) fn ask(sink: &Arc<impl RequestSink>, request: MetaRequest, deadline: Nanos, slot: Arc<Slot>) {
     // Weak to avoid a reference cycle, because a sink holds the slots of its requests.
-    let (asked, weak) = (request.clone(), Arc::downgrade(sink));
+    let asked = request.clone();
+    let weak = Arc::downgrade(sink);
     let on_reply = Slot::calling(Box::new(move |reply| {
-        let (sink, reply) = (weak.upgrade(), reply.into_meta());
+        let sink = weak.upgrade();
+        let reply = reply.into_meta();
         match (next(asked, &reply, sink.as_ref().map(|sink| sink.routing_table())), sink) {
             (None, _) => slot.answer(reply.into()),
             (Some(next), Some(sink)) => ask(&sink, next, deadline, slot),
@@ -74,7 +76,8 @@ mod tests {
 
     #[test]
     fn a_split_learns_its_shards_page_by_page() {
-        let (routing_table, shards) = (RoutingTable::blank(), pre_split(&[NodeId(1)], 4, 1));
+        let routing_table = RoutingTable::blank();
+        let shards = pre_split(&[NodeId(1)], 4, 1);
         let page = |done, range: std::ops::Range<usize>| {
             Ok(MetaReply::Ranges(done, shards[range].iter().map(|it| it.encode().to_vec()).collect()))
         };

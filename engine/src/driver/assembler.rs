@@ -200,7 +200,8 @@ mod tests {
     fn frame(number: u64, len: usize) -> OutFrame {
         let from = floe_raft::ReplicaId::new(1).unwrap();
         let data = Bytes::from(vec![number as u8; len]);
-        let (shard, generation) = (ShardId(1), 1);
+        let shard = ShardId(1);
+        let generation = 1;
         let chunk = PeerMessage::DumpChunk { shard, from, to: from, generation, offset: number, data };
         codec::encode(&PeerBatch { messages: vec![chunk], ..PeerBatch::default() })
     }
@@ -226,7 +227,9 @@ mod tests {
     /// Returns the bytes that a send queue outputs for these frames.
     fn sent(frames: &[OutFrame], cuts: bool) -> Vec<u8> {
         let mut queue = SendQueue::new(usize::MAX, cuts, None);
-        frames.iter().for_each(|frame| assert!(queue.push(frame.clone(), false)));
+        for frame in frames.iter() {
+            assert!(queue.push(frame.clone(), false));
+        }
         let mut stream = Vec::new();
         while !queue.is_empty() {
             let parts = queue.lend(7).collect::<Vec<_>>().concat();

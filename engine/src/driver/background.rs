@@ -164,7 +164,9 @@ impl Background {
 impl Drop for Background {
     fn drop(&mut self) {
         self.shared.disk.is_over.store(true, Ordering::Relaxed);
-        self.pools.iter().for_each(|pool| pool.finish());
+        for pool in &self.pools {
+            pool.finish();
+        }
     }
 }
 
@@ -268,7 +270,8 @@ impl Disk {
                 done(self.patiently(|| create(&self.path(&path), len, &self.log_writes)))
             }
             DiskCall::Rename { from, to } => {
-                let (old, new) = (self.path(&from), self.path(&to));
+                let old = self.path(&from);
+                let new = self.path(&to);
                 let what = || format!("renaming {} to", old.display());
                 done(fs::rename(&old, &new).map_err(|error| disk_error(&what(), &new, &error)))
             }
@@ -403,7 +406,8 @@ mod tests {
         let op = |number| OpId { owner: OpOwner::Store, number };
         let (goes_on, waits) = [channel(), channel(), channel()].into_iter().unzip::<_, _, Vec<_>, Vec<_>>();
         for (number, waits) in (0..).zip(waits) {
-            let (path, data) = (format!("save{number}").into(), Box::new(Waits(waits)));
+            let path = format!("save{number}").into();
+            let data = Box::new(Waits(waits));
             background.start_call(op(number), DiskCall::Save { path, data, is_long: number == 0 });
         }
         background.start_call(op(10), DiskCall::Create { path: "segment".into(), len: 3 * PIECE as u64 });

@@ -143,14 +143,16 @@ impl CoreHost {
                 Control::Connect => self.start_dialers(),
                 Control::Peers(peers) => {
                     let changed = self.peers.iter().filter(|known| !peers.contains(known));
-                    changed.for_each(|(peer, _)| drop(self.dialers.remove(peer)));
+                    for (peer, _) in changed {
+                        drop(self.dialers.remove(peer));
+                    }
                     self.peers = peers;
                     self.start_dialers();
                 }
                 Control::Status(reply) => self.asked.push_back((reply, Vec::new())),
                 Control::Tune(tuning) => {
-                    (self.posts_max, self.pacer.wait_ns_max) =
-                        (tuning.turn_requests_max, tuning.write_wait_ns_max);
+                    self.posts_max = tuning.turn_requests_max;
+                    self.pacer.wait_ns_max = tuning.write_wait_ns_max;
                     self.inputs.push(Input::Tune(tuning));
                 }
                 Control::Shutdown => {
@@ -198,7 +200,9 @@ impl CoreHost {
     fn take_requests(&mut self, now: Nanos, count: usize) {
         let mut postings = std::mem::take(&mut self.postings);
         self.mailbox.take(count, &mut postings);
-        postings.drain(..).for_each(|posting| self.on_posting(now, posting));
+        for posting in postings.drain(..) {
+            self.on_posting(now, posting);
+        }
         self.postings = postings;
     }
 
@@ -221,7 +225,8 @@ impl CoreHost {
 
     /// Admits as many of a posting's requests as the limits allow, and rejects the rest as busy.
     fn on_posting(&mut self, now: Nanos, posting: Posting) {
-        let (offered, is_write) = (posting.count(), posting.is_write());
+        let offered = posting.count();
+        let is_write = posting.is_write();
         let count = if is_write && self.backlog.is_full() { 0 } else { offered.min(self.requests.room()) };
         if count < offered {
             self.admission.on_bound_reached(now);
@@ -232,7 +237,8 @@ impl CoreHost {
         match posting {
             Posting::One(post) => self.admit_one(post, arrival),
             Posting::Writes(writes) => {
-                let (first, park_until) = (writes.first, writes.park_until);
+                let first = writes.first;
+                let park_until = writes.park_until;
                 let (recipient, requests) = writes.unpack();
                 self.admit(
                     Group { recipient, first, changes_something: true, arrival },
@@ -256,7 +262,8 @@ impl CoreHost {
         requests: impl ExactSizeIterator<Item = (Op, Nanos)>,
     ) {
         for (id, (request, deadline)) in self.requests.insert(group, requests.len()).zip(requests) {
-            let (is_write, bytes) = (matches!(request, Op::Write { .. }), request.size());
+            let is_write = matches!(request, Op::Write { .. });
+            let bytes = request.size();
             let input = Input::Request { id, deadline, park_until, request };
             match is_write {
                 true => self.backlog.pass(input, bytes, &mut self.inputs),

@@ -67,9 +67,12 @@ struct Written {
 
 impl Poller {
     fn new(writers: Arc<Pool>) -> io::Result<Self> {
-        let (set, written) = (Epoll::new()?, Written { writes: SegQueue::new(), bell: Bell::new()? });
+        let set = Epoll::new()?;
+        let written = Written { writes: SegQueue::new(), bell: Bell::new()? };
         set.add(written.bell.as_fd(), WRITTEN)?;
-        let (watched, changed, completed) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let watched = BTreeMap::new();
+        let changed = Vec::new();
+        let completed = Vec::new();
         Ok(Self { set, watched, changed, completed, in_flight: 0, writers, written: Arc::new(written) })
     }
 
@@ -155,7 +158,9 @@ impl Proactor for Poller {
         if !pause.is_zero() && pause < MILLISECOND {
             poll::wait([(self.set.as_fd(), Interest::READ)], std::mem::take(&mut pause))?;
         }
-        self.set.ready(pause).for_each(|ready| self.on_ready(&ready));
+        for ready in self.set.ready(pause) {
+            self.on_ready(&ready);
+        }
         Ok(())
     }
 

@@ -76,7 +76,8 @@ pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
 
 /// Starts the thread that periodically wakes the core. The thread exits when the returned sender is dropped.
 fn start_nudger(setup: &CoreSetup) -> io::Result<Sender<()>> {
-    let ((nudger, dropped), mailbox) = (channel(), Arc::clone(&setup.mailbox));
+    let (nudger, dropped) = channel();
+    let mailbox = Arc::clone(&setup.mailbox);
     thread::Builder::new().name(format!("{}-nudge", setup.thread_name())).spawn(move || {
         while dropped.recv_timeout(NUDGE_EVERY) == Err(RecvTimeoutError::Timeout) {
             mailbox.nudge();
@@ -117,7 +118,8 @@ fn executor(setup: &CoreSetup, io_memory: usize) -> io::Result<LocalExecutor> {
 
 /// Runs the core until it has stopped.
 fn run(executor: LocalExecutor, setup: CoreSetup, background: Background) {
-    let (me, events) = (setup.me, setup.events.clone());
+    let me = setup.me;
+    let events = setup.events.clone();
     let mailbox = Arc::clone(&setup.mailbox);
     executor.run(async move {
         // This guard is dropped after the core's loop, and then rejects the last requests in the mailbox.

@@ -50,7 +50,8 @@ impl Pacer {
 
     pub(super) fn maybe_count_others(&mut self, now: Nanos, count: impl FnOnce() -> usize) {
         if now >= self.count_at {
-            (self.elsewhere, self.count_at) = (count(), now + COUNT_EVERY_NS);
+            self.elsewhere = count();
+            self.count_at = now + COUNT_EVERY_NS;
         }
     }
 
@@ -104,8 +105,10 @@ mod tests {
                 self.0.fetch_add(1, Relaxed);
             }
         }
-        let (mailbox, wakes) = (Mailbox::new(9), Arc::new(Wakes(AtomicU32::new(0))));
-        let (waker, shard) = (Waker::from(wakes.clone()), ShardId(1));
+        let mailbox = Mailbox::new(9);
+        let wakes = Arc::new(Wakes(AtomicU32::new(0)));
+        let waker = Waker::from(wakes.clone());
+        let shard = ShardId(1);
         let post = |request| mailbox.post(Post { request, deadline: 0, park_until: 0, slot: Slot::new() });
         for round in 0..2 {
             mailbox.let_writes_wait(true);

@@ -101,7 +101,9 @@ pub(super) fn spawn<P: Proactor + 'static>(
 /// Runs the core until it has stopped.
 fn run(proactor: impl Proactor, setup: CoreSetup, background: Background) {
     let _closing = CloseMailbox(Arc::clone(&setup.mailbox));
-    let (core, events, metrics) = (setup.me.core, setup.events.clone(), setup.metrics.clone());
+    let core = setup.me.core;
+    let events = setup.events.clone();
+    let metrics = setup.metrics.clone();
     let failure = match CoreLoop::new(proactor, setup, background) {
         Ok(core) => core.run().err().map(|error| format!("the core's driver has failed: {error}")),
         Err(error) => Some(error.message),

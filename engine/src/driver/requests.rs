@@ -62,7 +62,8 @@ impl Requests {
             self.entries.len() - 1
         });
         let entry = &mut self.entries[at];
-        (entry.group, entry.waiting) = (Some(group), u64::MAX >> (WRITES_MAX - count));
+        entry.group = Some(group);
+        entry.waiting = u64::MAX >> (WRITES_MAX - count);
         self.len += counted;
         let first = u64::from(entry.round) << u32::BITS | (at as u64) << OFFSET_BITS;
         (0..count as u64).map(move |offset| RequestId(first + offset))
@@ -70,7 +71,8 @@ impl Requests {
 
     /// Returns the entry index, the group and the offset of a request that is still waiting.
     fn find(&self, RequestId(id): RequestId) -> Option<(usize, &Group, u32)> {
-        let (at, offset) = ((id as u32 >> OFFSET_BITS) as usize, id as u32 % WRITES_MAX as u32);
+        let at = (id as u32 >> OFFSET_BITS) as usize;
+        let offset = id as u32 % WRITES_MAX as u32;
         let entry = self.entries.get(at)?;
         let waits = u64::from(entry.round) == id >> u32::BITS && entry.waiting >> offset & 1 == 1;
         Some((at, entry.group.as_ref().filter(|_| waits)?, offset))
@@ -153,11 +155,14 @@ mod tests {
 
     #[test]
     fn nobody_waits_for_ever_for_a_core_that_is_gone() {
-        let (told, mut requests) = (Arc::default(), Requests::new(WRITES_MAX + 1));
+        let told = Arc::default();
+        let mut requests = Requests::new(WRITES_MAX + 1);
         let writes = Vec::from_iter(requests.insert(group(&told, 100, true), WRITES_MAX));
         assert_eq!(requests.insert(group(&told, 7, false), 1).count(), 1);
         assert_eq!(requests.room(), 0);
-        writes[1..WRITES_MAX - 1].iter().for_each(|id| requests.answer(*id, Reply::Done));
+        for id in writes[1..WRITES_MAX - 1].iter() {
+            requests.answer(*id, Reply::Done);
+        }
         told.0.lock().clear();
         drop(requests);
         let unknown = Reply::Unknown(UnknownReason::ShuttingDown);
@@ -167,9 +172,12 @@ mod tests {
 
     #[test]
     fn a_second_answer_reaches_neither_its_caller_nor_the_next_request() {
-        let (told, mut requests) = (Arc::default(), Requests::new(2));
+        let told = Arc::default();
+        let mut requests = Requests::new(2);
         let first = Vec::from_iter(requests.insert(group(&told, 0, true), 2));
-        [first[1], first[1], first[0]].into_iter().for_each(|id| requests.answer(id, Reply::Done));
+        for id in [first[1], first[1], first[0]] {
+            requests.answer(id, Reply::Done);
+        }
         let second = requests.insert(group(&told, 5, true), 1).next().unwrap();
         requests.answer(first[0], Reply::Done);
         assert_eq!(requests.len(), 1);

@@ -97,7 +97,9 @@ impl Uring {
         for level in [Level::Deferred, Level::Cooperative, Level::Plain] {
             match level.builder().build(ENTRIES) {
                 Ok(ring) => {
-                    let (places, free, unsubmitted) = (Vec::new(), Vec::new(), VecDeque::new());
+                    let places = Vec::new();
+                    let free = Vec::new();
+                    let unsubmitted = VecDeque::new();
                     let takes_hints = level == Level::Deferred;
                     let mut wait_flags = EnterFlags::empty();
                     wait_flags.set(EnterFlags::NO_IOWAIT, ring.params().is_feature_no_iowait());

@@ -68,7 +68,9 @@ impl SendQueue {
         if is_urgent || !self.cuts || frame.len() <= PIECE_BYTES {
             self.push_parts(frame.parts, is_urgent);
         } else {
-            codec::cut(frame).into_iter().for_each(|piece| self.push_parts(piece, false));
+            for piece in codec::cut(frame) {
+                self.push_parts(piece, false);
+            }
         }
         true
     }
@@ -137,7 +139,8 @@ impl SendQueue {
             let gone = sent.min(part.bytes.len());
             part.bytes.advance(gone);
             sent -= gone;
-            let (is_urgent, is_gone) = (part.is_urgent, part.bytes.is_empty());
+            let is_urgent = part.is_urgent;
+            let is_gone = part.bytes.is_empty();
             // A partly sent urgent frame needs no flag, because it stays at the front of the queue that goes first.
             self.is_midway = !(is_urgent || is_gone && part.is_last);
             if is_gone {

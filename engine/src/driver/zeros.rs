@@ -81,7 +81,8 @@ impl Pace {
     fn next(&mut self, log_bytes: u64, write_bytes: u64) -> Option<u64> {
         if log_bytes > self.log_bytes {
             self.owed += (log_bytes - self.log_bytes) * LEAD;
-            (self.log_bytes, self.pauses) = (log_bytes, 0);
+            self.log_bytes = log_bytes;
+            self.pauses = 0;
         }
 
         let least = (PIECE_WRITES * write_bytes / PIECE_MIN * PIECE_MIN).clamp(PIECE_MIN, PIECE_MAX);
@@ -111,7 +112,8 @@ pub(super) fn fill(path: &Path, len: u64, log: &LogWrites) -> io::Result<()> {
         opened => (opened?, true),
     };
 
-    let (mut at, mut pace) = (0, Pace::new(log.bytes.load(Ordering::Relaxed)));
+    let mut at = 0;
+    let mut pace = Pace::new(log.bytes.load(Ordering::Relaxed));
     while at < len {
         // If the space cannot be reserved, continue with zeros, which either works or reports the actual error.
         if log.are_large() && sys::reserve(&file, len).is_ok() {
@@ -126,7 +128,8 @@ pub(super) fn fill(path: &Path, len: u64, log: &LogWrites) -> io::Result<()> {
         match file.write_all_at(piece, at) {
             // The file system allows opening with O_DIRECT, but rejects the writes.
             Err(error) if at == 0 && is_direct && direct::is_refusal(&error) => {
-                (file, is_direct) = (options.open(path)?, false);
+                file = options.open(path)?;
+                is_direct = false;
             }
             written => {
                 written?;
@@ -149,7 +152,11 @@ mod tests {
     /// Fills a segment while a WAL writes `per_pause` bytes during each pause, in four writes. Returns how much the
     /// WAL wrote in that time, the number of pauses, and the largest piece.
     fn fill_beside(per_pause: u64) -> (u64, u32, u64) {
-        let (mut pace, mut log, mut pauses, mut zeros, mut largest) = (Pace::new(1), 1, 0, 0, 0);
+        let mut pace = Pace::new(1);
+        let mut log = 1;
+        let mut pauses = 0;
+        let mut zeros = 0;
+        let mut largest = 0;
         while zeros < SEGMENT {
             match pace.next(log, per_pause / 4) {
                 Some(piece) => (zeros, largest) = (zeros + piece, largest.max(piece)),
@@ -171,10 +178,13 @@ mod tests {
     #[test]
     fn a_log_with_large_writes_gets_zeros_and_room_as_well() {
         use std::os::unix::fs::MetadataExt;
-        let (log, file) = (LogWrites::default(), tempfile::NamedTempFile::new().unwrap());
+        let log = LogWrites::default();
+        let file = tempfile::NamedTempFile::new().unwrap();
         log.note(4 << 20);
         assert!(!log.are_large(), "one write decides nothing");
-        (0..32).for_each(|_| log.note(128 << 10));
+        for _ in 0..32 {
+            log.note(128 << 10);
+        }
         assert!(log.are_large());
         fill(file.path(), 1 << 20, &log).unwrap();
         assert!(std::fs::read(file.path()).unwrap() == vec![0; 1 << 20]);
@@ -188,7 +198,8 @@ mod tests {
 
     #[test]
     fn pieces_grow_with_the_writes_of_the_log() {
-        let (mut pace, write) = (Pace::new(1), 64 << 10);
+        let mut pace = Pace::new(1);
+        let write = 64 << 10;
         let pieces = (1..=64).filter_map(|writes| pace.next(1 + writes * write, write));
         assert_eq!(Vec::from_iter(pieces), [PIECE_WRITES * write; 24]);
     }

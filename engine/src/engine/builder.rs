@@ -79,7 +79,8 @@ impl EngineBuilder {
         let members = founders
             .into_iter()
             .map(|(node, address)| Member { node: NodeId(node), address: address.into() });
-        (self.settings.config.node, self.settings.config.members) = (NodeId(node), members.collect());
+        self.settings.config.node = NodeId(node);
+        self.settings.config.members = members.collect();
         self
     }
 

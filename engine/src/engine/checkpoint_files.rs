@@ -111,8 +111,8 @@ impl CheckpointFiles {
 
     fn write(&self, path: &Path, head: &DumpHead, machine: &mut dyn StateMachine) -> io::Result<()> {
         machine.freeze();
-        let (state, mut body) =
-            (if machine.has_files() { machine.flush(head) } else { Some(machine.dump()) }, Vec::new());
+        let state = if machine.has_files() { machine.flush(head) } else { Some(machine.dump()) };
+        let mut body = Vec::new();
         state.ok_or_else(|| io::Error::other("the state machine doesn't flush"))?.write(&mut body)?;
         machine.flush_ended();
 

@@ -52,7 +52,8 @@ pub(super) fn enter(
     empty: &dyn StateMachine,
     keyring: Option<Arc<Keyring>>,
 ) -> Result<Entry, OpenError> {
-    let (machine, boundaries) = (empty.kind_name(), settings.boundaries()?);
+    let machine = empty.kind_name();
+    let boundaries = settings.boundaries()?;
     let address = listener.map(|listener| address(settings, listener)).transpose()?;
     let store = u128::from(random()) << 64 | u128::from(random());
     let labels = settings.labels().map(str::to_owned).collect();
@@ -187,12 +188,13 @@ fn join(
     }
 
     node_info.node = connector.keyring.as_ref().and_then(|keyring| keyring.node()).map_or(0, |node| node.0);
-    let (meta_request, began) =
-        (MetaRequest::Change(Change::Join(node_info.clone(), machine.into())), clock::now());
+    let meta_request = MetaRequest::Change(Change::Join(node_info.clone(), machine.into()));
+    let began = clock::now();
 
     let mut has_told = false;
     loop {
-        let (mut reasons, mut addresses) = (Vec::new(), Vec::new());
+        let mut reasons = Vec::new();
+        let mut addresses = Vec::new();
         for seed in config.seeds() {
             let others = addresses_of(seed, bound);
             if others.is_empty() {

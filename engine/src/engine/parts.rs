@@ -108,7 +108,9 @@ impl Parts {
             }
             BackgroundTask::RemoveCheckpoint(number) => files.remove(number),
         });
-        self.mailboxes.iter().for_each(|mailbox| mailbox.control(Control::RunTasks(runner.clone())));
+        for mailbox in self.mailboxes.iter() {
+            mailbox.control(Control::RunTasks(runner.clone()));
+        }
     }
 
     /// Removes store files that no replica needs. A replica that has lost its snapshot cannot tell which LSM tree
@@ -124,11 +126,14 @@ impl Parts {
     /// Returns the callback for the periodic disk space check. It reports how much space the store needs, and also
     /// switches the store to the newer file formats once the cluster version allows them.
     pub fn look_after(&self, janitor: &Janitor) -> impl Fn() -> Needs + Send + use<> {
-        let (needs, stores, cluster_state) =
-            (janitor.needs(), janitor.stores(), self.entry.cluster_state.clone());
+        let needs = janitor.needs();
+        let stores = janitor.stores();
+        let cluster_state = self.entry.cluster_state.clone();
         move || {
-            if cluster_state.cluster_version() >= ClusterVersion::V0_4 {
-                stores.upgrade().into_iter().for_each(|stores| stores.finish_upgrade());
+            if cluster_state.cluster_version() >= ClusterVersion::V0_4
+                && let Some(stores) = stores.upgrade()
+            {
+                stores.finish_upgrade();
             }
             needs()
         }
@@ -163,7 +168,9 @@ impl Parts {
         pin: Option<usize>,
         events: Sender<(u16, Event)>,
     ) -> CoreSetup {
-        let (at, me, seed) = (usize::from(core), CoreAddr { node: config.node, core }, random());
+        let at = usize::from(core);
+        let me = CoreAddr { node: config.node, core };
+        let seed = random();
         let worker = self.worker(config, me);
         CoreSetup {
             worker: Box::new(move |effects, now| Box::new(Worker::new(worker, seed, now, effects))),

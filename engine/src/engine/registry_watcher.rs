@@ -51,10 +51,13 @@ impl RegistryWatcher {
         bound: SocketAddr,
     ) -> io::Result<Self> {
         let thread = |job| thread::Builder::new().name(format!("floe-{}-{job}", config.node));
-        let ((swaps, swapping), (follows, following)) = (channel(), channel());
-        let (shared, seeds) = (cluster_state.clone(), Vec::from_iter(config.seeds().map(str::to_owned)));
+        let (swaps, swapping) = channel();
+        let (follows, following) = channel();
+        let shared = cluster_state.clone();
+        let seeds = Vec::from_iter(config.seeds().map(str::to_owned));
         thread("swap").spawn(move || {
-            let (mut unchecked, mut gossip) = (seeds.clone(), Gossip::default());
+            let mut unchecked = seeds.clone();
+            let mut gossip = Gossip::default();
             for round in (0..).take_while(|&round| round == 0 || goes_on(&swapping, SWAP_EVERY)) {
                 gossip.round(&connector, &shared, || resolve(&seeds, bound));
                 if shared.why_lost().is_none() {
@@ -67,7 +70,8 @@ impl RegistryWatcher {
             }
         })?;
 
-        let (cluster_state, dir) = (cluster_state.clone(), config.dir.clone());
+        let cluster_state = cluster_state.clone();
+        let dir = config.dir.clone();
         let follower = thread("follow").spawn(move || follow(&cluster_state, &dir, &gateway, &following))?;
         Ok(Self { until_dropped: vec![swaps, follows], follower: Some(follower) })
     }
@@ -88,7 +92,9 @@ fn goes_on(until_dropped: &Receiver<()>, pause: Duration) -> bool {
 }
 
 fn follow(cluster_state: &ClusterState, dir: &Path, gateway: &Gateway, until_dropped: &Receiver<()>) {
-    let (mut told, mut learned, mut told_at) = (None, 0, 0);
+    let mut told = None;
+    let mut learned = 0;
+    let mut told_at = 0;
     let mut saved = Saved { nodes: Vec::new(), version: ClusterVersion::UNKNOWN, has_failed: false };
     let mut recovery_notes = RecoveryNotes::default();
     loop {
@@ -99,7 +105,8 @@ fn follow(cluster_state: &ClusterState, dir: &Path, gateway: &Gateway, until_dro
             gateway.announce(&members);
             told = Some(members);
         } else if has_split {
-            (learned, told_at) = (gateway.routing_table().learned(), clock::now());
+            learned = gateway.routing_table().learned();
+            told_at = clock::now();
             gateway.announce_map();
         }
 
@@ -142,7 +149,8 @@ impl Saved {
 
 /// Warns if a different cluster responds at a join address. Returns true if the address needs no further checks.
 fn check_seed(connector: &Connector, cluster_state: &ClusterState, seed: &str, bound: SocketAddr) -> bool {
-    let (own, addresses) = (cluster_state.origin(), addresses_of(seed, bound));
+    let own = cluster_state.origin();
+    let addresses = addresses_of(seed, bound);
     let Some(hello) = addresses.iter().find_map(|address| connector.identify(address).ok()) else {
         return addresses.is_empty();
     };

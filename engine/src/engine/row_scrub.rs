@@ -47,7 +47,8 @@ impl RowScrub {
         let time_of_day = || UNIX_EPOCH.elapsed().unwrap_or_default();
         let mut looked_at = time_of_day();
         while until_dropped.recv_timeout(WAKE_EVERY) == Err(RecvTimeoutError::Timeout) {
-            let (now, period) = (time_of_day(), self.tuner.settings().scrub_period);
+            let now = time_of_day();
+            let period = self.tuner.settings().scrub_period;
             if now.abs_diff(looked_at) < period / LOOKS || period.as_nanos() >= u64::MAX.into() {
                 continue;
             }
@@ -102,7 +103,8 @@ mod tests {
 
     #[test]
     fn each_shard_has_one_turn_in_a_period_and_turns_are_spread() {
-        let (hours, mut all) = (Duration::from_hours, Vec::new());
+        let hours = Duration::from_hours;
+        let mut all = Vec::new();
         for hour in 500_000..500_168 {
             let due = Vec::from_iter(
                 (0..1680).filter(|&it| has_turn(ShardId(it), hours(168), hours(hour)..hours(hour + 1))),

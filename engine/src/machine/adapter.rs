@@ -61,7 +61,8 @@ pub(super) struct Adapter<M> {
 impl<M: Machine> Adapter<M> {
     pub(super) fn new(kind: &Arc<Kind<M>>, shard: ShardId, machine: M) -> Self {
         let files = kind.files.as_ref().map(|store| ShardFiles::new(store, &kind.make, shard));
-        let (outcome, snapshot_bytes) = (Ok(Bytes::new()), Arc::default());
+        let outcome = Ok(Bytes::new());
+        let snapshot_bytes = Arc::default();
         Self { kind: kind.clone(), shard, machine, files, outcome, fetch: None, snapshot_bytes }
     }
 
@@ -184,7 +185,8 @@ impl<M: Machine> StateMachine for Adapter<M> {
     fn merge(&mut self, _: Mark, range: &KeyRange, snapshot: &Bytes) -> Result<(), BadPayload> {
         let lacking =
             || BadPayload::Malformed("this node's machines lack `with_merges`: upgrade the program".into());
-        let (merge, mut right) = (self.kind.merge.ok_or_else(lacking)?, (self.kind.make)(self.shard));
+        let merge = self.kind.merge.ok_or_else(lacking)?;
+        let mut right = (self.kind.make)(self.shard);
         right.restore(snapshot).map_err(|error| BadPayload::Malformed(reason(error)))?;
         merge(&mut self.machine, range, right);
         Ok(())
@@ -196,7 +198,8 @@ impl<M: Machine> StateMachine for Adapter<M> {
 
     fn span(&self, payload: &[u8]) -> Option<KeyRange> {
         let keys = self.keys(payload);
-        let (first, last) = (*keys.iter().min()?, *keys.iter().max()?);
+        let first = *keys.iter().min()?;
+        let last = *keys.iter().max()?;
         Some(KeyRange { start: Bytes::copy_from_slice(first), end: [last, &[0]].concat().into() })
     }
 

@@ -59,7 +59,8 @@ struct Root {
 
 impl<M: Files> FileStore<M> {
     pub(super) fn new(dir: PathBuf) -> Arc<Self> {
-        let (prefix, deleter) = (random_name(), Pool::new("floe-files", 1));
+        let prefix = random_name();
+        let deleter = Pool::new("floe-files", 1);
         Arc::new(Self {
             root: Arc::new(Root { dir: std::path::absolute(&dir).unwrap_or(dir), prefix, deleter }),
             flush: M::flush,
@@ -112,7 +113,8 @@ impl History {
     /// Runs `write` to fill the directory `flush`, makes that the current flush, and deletes everything else in the
     /// history.
     fn commit(&self, flush: &str, head: &DumpHead, results: &[u8], write: Task<()>) -> Result<()> {
-        let (dir, next) = (self.dir.join(flush), self.dir.join("CURRENT.new"));
+        let dir = self.dir.join(flush);
+        let next = self.dir.join("CURRENT.new");
         let prepare = || -> Result<u64> {
             fs::create_dir_all(&dir)?;
             write()?;
@@ -197,7 +199,9 @@ pub(super) struct ShardFiles<M> {
 
 impl<M: Machine> ShardFiles<M> {
     pub(super) fn new(store: &Arc<FileStore<M>>, make: &Make<M>, shard: ShardId) -> Self {
-        let (store, make, history) = (store.clone(), make.clone(), History::begin(&store.root, shard, true));
+        let make = make.clone();
+        let history = History::begin(&store.root, shard, true);
+        let store = store.clone();
         Self { store, make, shard, history, replaced: Vec::new(), incoming: None, opened: None }
     }
 
@@ -207,14 +211,17 @@ impl<M: Machine> ShardFiles<M> {
 
     pub(super) fn flush(&mut self, machine: &mut M, head: &DumpHead, results: Bytes) -> Box<dyn Dump> {
         self.opened = None;
-        let (history, name) = (self.history.clone(), random_name());
+        let history = self.history.clone();
+        let name = random_name();
         let write = (self.store.flush)(machine, &history.dir.join(&name));
         Box::new(Flush { history, name, head: head.clone(), results, write })
     }
 
     pub(super) fn flush_ended(&self, machine: &mut M) {
         let flushed = self.history.flushed.lock().take();
-        flushed.into_iter().for_each(|dir| (self.store.flushed)(machine, &dir));
+        if let Some(dir) = flushed {
+            (self.store.flushed)(machine, &dir);
+        }
     }
 
     /// Switches to the named history and returns its machine. The history is either the snapshot that was just
@@ -239,7 +246,8 @@ impl<M: Machine> ShardFiles<M> {
         let current = fs::read(self.history.dir.join(CURRENT))?.into();
         let (head, results, flush) =
             open_dump_with(&current).map_err(|error| format!("{CURRENT}: {error}"))?;
-        let (dir, mut machine) = (self.history.dir.join(parse_name(&flush)?), (self.make)(self.shard));
+        let dir = self.history.dir.join(parse_name(&flush)?);
+        let mut machine = (self.make)(self.shard);
         self.history.bytes.store(visit(&dir, &|_| Ok(()))?, Ordering::Relaxed);
         (self.store.open)(&mut machine, &dir)?;
         self.opened = Some((head, results.encode()));
@@ -247,7 +255,9 @@ impl<M: Machine> ShardFiles<M> {
     }
 
     pub(super) fn stage(&mut self) -> Box<dyn Stage> {
-        let (store, make, shard) = (self.store.clone(), self.make.clone(), self.shard);
+        let store = self.store.clone();
+        let make = self.make.clone();
+        let shard = self.shard;
         let history = History::begin(&store.root, shard, false);
         let incoming = Arc::new(Incoming { store, make, shard, history, machine: Mutex::new(None) });
         Box::new(Staging(self.incoming.insert(incoming).clone()))
@@ -258,7 +268,9 @@ impl<M: Machine> ShardFiles<M> {
     }
 
     pub(super) fn installed(&mut self) {
-        self.replaced.drain(..).for_each(|history| history.keep(false));
+        for history in self.replaced.drain(..) {
+            history.keep(false);
+        }
     }
 
     pub(super) fn destroy(&mut self) {
@@ -316,9 +328,12 @@ impl<M: Machine> Incoming<M> {
     fn import(&self, head: &DumpHead) -> Result<JobDone> {
         // An empty snapshot has no chunks, so make sure that the file exists.
         self.append(&[])?;
-        let (flush, import) = (random_name(), self.store.import);
-        let (received, dir) = (self.history.dir.join(RECEIVED), self.history.dir.join(&flush));
-        let (mut importer, target) = ((self.make)(self.shard), dir.clone());
+        let flush = random_name();
+        let import = self.store.import;
+        let received = self.history.dir.join(RECEIVED);
+        let dir = self.history.dir.join(&flush);
+        let mut importer = (self.make)(self.shard);
+        let target = dir.clone();
         // No session table is stored here, because the WAL's record of this snapshot contains it.
         self.history.commit(
             &flush,
@@ -345,7 +360,8 @@ impl<M: Machine> Stage for Staging<M> {
     }
 
     fn finish(&mut self, head: &DumpHead) -> Job {
-        let (incoming, head) = (self.0.clone(), head.clone());
+        let incoming = self.0.clone();
+        let head = head.clone();
         Box::new(move || incoming.import(&head).map_err(|error| incoming.history.explain(error)))
     }
 }

@@ -80,7 +80,8 @@ impl Completions {
         answers: impl Iterator<Item = (u32, PlainAnswer)>,
         wakers: &mut Vec<Waker>,
     ) {
-        let (mut places, mut has_blocked) = (self.places.lock(), false);
+        let mut places = self.places.lock();
+        let mut has_blocked = false;
         for (place, answer) in answers {
             let place = &mut places[place as usize];
             if place.is_open() {
@@ -256,7 +257,8 @@ mod tests {
 
     #[test]
     fn a_block_keeps_no_value_of_a_dropped_call() {
-        let (mut calls, value) = (calls(2, Nanos::MAX), Bytes::from(vec![1; 9]));
+        let mut calls = calls(2, Nanos::MAX);
+        let value = Bytes::from(vec![1; 9]);
         let block = calls[0].block.clone();
         let answer = || Reply::Value(Some(Versioned { version: 1, value: value.clone() }));
         block.receive(0, answer());

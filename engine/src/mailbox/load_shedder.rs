@@ -151,7 +151,9 @@ impl AdmissionController {
                 // Nothing completed, so the writes in the worker may all be for a stuck shard. Stop counting them.
                 self.passed = self.arrived - held as u64;
             }
-            (self.window_began, self.written, self.refused) = (now, 0, 0);
+            self.window_began = now;
+            self.written = 0;
+            self.refused = 0;
         }
 
         let queued = self.arrived - self.passed + in_mailbox as u64;
@@ -194,7 +196,9 @@ mod tests {
 
         /// Returns the numbers of completed and rejected writes, and the highest latency.
         fn run(&mut self, ms: usize, offered_per_ms: usize) -> (usize, u64, Nanos) {
-            let (mut done, mut refused, mut slowest) = (0, 0, 0);
+            let mut done = 0;
+            let mut refused = 0;
+            let mut slowest = 0;
             for _ in 0..ms {
                 for _ in (0..offered_per_ms).filter(|_| self.load_shedder.enter()) {
                     match self.queue.len() < BOUND {
@@ -206,7 +210,8 @@ mod tests {
                 let ripe = self.queue.partition_point(|since| since.at + self.floor_ns <= self.now);
                 for since in self.queue.drain(..ripe.min(CAPACITY)) {
                     self.keeper.on_written(self.now, since);
-                    (done, slowest) = (done + 1, slowest.max(self.now - since.at));
+                    done += 1;
+                    slowest = slowest.max(self.now - since.at);
                 }
                 refused += self.keeper.adjust(&self.load_shedder, self.now, 0, 0);
             }

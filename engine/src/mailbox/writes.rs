@@ -83,7 +83,8 @@ impl Writes {
 
     /// Returns the recipient, and the requests with their deadlines.
     pub fn unpack(self) -> (Arc<dyn Recipient>, impl ExactSizeIterator<Item = (Op, Nanos)>) {
-        let (commands, mut start) = (Bytes::from(self.commands), 0);
+        let commands = Bytes::from(self.commands);
+        let mut start = 0;
         let requests = self.writes.into_iter().map(move |Write { shard, deadline, end }| {
             let start = std::mem::replace(&mut start, end.next_multiple_of(ALIGNMENT));
             (Op::Write { shard, command: commands.slice(start..end) }, deadline)

@@ -93,7 +93,8 @@ impl Readers {
         state: StateView,
         mailbox: &Arc<Mailbox>,
     ) -> Result<(), Refusal> {
-        let (place, mailbox) = (self.enter(&post)?, mailbox.clone());
+        let place = self.enter(&post)?;
+        let mailbox = mailbox.clone();
         let key = place.key;
         self.threads.run(move || place.read(post, state, &mailbox)).or_else(|reason| self.refuse(key, reason))
     }
@@ -132,7 +133,9 @@ impl Readers {
             let goes_on = !reads.awaited.is_empty();
             reads.is_watched = goes_on;
             drop(reads);
-            late.into_values().for_each(|slot| slot.answer(Reply::Refused(Refusal::DeadlinePassed)));
+            for slot in late.into_values() {
+                slot.answer(Reply::Refused(Refusal::DeadlinePassed));
+            }
             if !goes_on {
                 return;
             }
@@ -212,11 +215,12 @@ mod tests {
         }
 
         fn get(&self, within_ns: Nanos) -> Result<Arc<Slot>, Refusal> {
-            let (query, consistency) =
-                (Query::Get { key: Bytes::from_static(b"a") }, Consistency::Linearizable);
+            let query = Query::Get { key: Bytes::from_static(b"a") };
+            let consistency = Consistency::Linearizable;
             let request =
                 Op::Read { shard: ShardId(1), range_epoch: 1, query, consistency, is_keys_only: false };
-            let (slot, deadline) = (Slot::new(), clock::now() + within_ns);
+            let slot = Slot::new();
+            let deadline = clock::now() + within_ns;
             let post = Post { request, deadline, park_until: deadline, slot: slot.clone() };
             self.readers.take(post, self.state.clone(), &self.mailbox).map(|()| slot)
         }

@@ -58,7 +58,9 @@ impl Relay {
 
     fn cut(&self) {
         let sockets = self.sockets.lock().replace(Vec::new());
-        sockets.into_iter().flatten().for_each(|socket| drop(socket.shutdown(Shutdown::Both)));
+        for socket in sockets.into_iter().flatten() {
+            drop(socket.shutdown(Shutdown::Both));
+        }
     }
 }
 
@@ -104,12 +106,17 @@ fn counter(number: usize) -> String {
 
 impl Run {
     fn new(seed: u64, dir: &Path) -> Self {
-        let (mut random, listen) = (Random::new(seed), free_address(seed));
+        let mut random = Random::new(seed);
+        let listen = free_address(seed);
         let relays = [(); 2].map(|()| Relay::to(listen.clone()));
         let members = vec![Member { node: NodeId(1), address: relays[0].address.clone() }];
         let mut config = Config { listen: Some(listen), ..Config::member(dir, NodeId(1), members) };
-        (config.cores, config.shards, config.replication, config.timeout) = (1, 1, 1, GUARD);
-        (config.wal.segment_bytes_min, config.wal.segment_bytes_max) = (256 << 10, 256 << 10);
+        config.cores = 1;
+        config.shards = 1;
+        config.replication = 1;
+        config.timeout = GUARD;
+        config.wal.segment_bytes_min = 256 << 10;
+        config.wal.segment_bytes_max = 256 << 10;
         config.requests_max = *random.pick(&[24, 200, 1_000]);
         let engine = Engine::open(config.clone()).unwrap();
         engine.client().put_blocking("large", vec![7; 40 << 10]).unwrap();
@@ -140,7 +147,9 @@ impl Run {
     }
 
     fn burst(&mut self) {
-        (0..3).for_each(|_| self.begin_calls());
+        for _ in 0..3 {
+            self.begin_calls();
+        }
         let some = self.random.index(self.open.len());
         self.end_calls(some);
         self.begin_calls();
@@ -190,7 +199,9 @@ fn a_write_that_is_refused_is_not_applied() {
     for seed in 0..40 {
         let dir = tempfile::tempdir().unwrap();
         let mut run = Run::new(seed, dir.path());
-        (0..BURSTS).for_each(|_| run.burst());
+        for _ in 0..BURSTS {
+            run.burst();
+        }
         let told = run.judge(seed);
         unseen.retain(|(_, is_it)| !told.iter().any(is_it));
         if seed >= 5 && unseen.is_empty() {

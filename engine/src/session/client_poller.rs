@@ -136,7 +136,8 @@ impl ClientPoller {
     /// do.
     pub fn receive(&mut self, waits: bool) {
         let all = self.poller_handle.sockets.ready(if waits { Duration::MAX } else { Duration::ZERO });
-        let (part, began) = (TURN_BYTES_MAX / all.len().max(1), clock::now());
+        let part = TURN_BYTES_MAX / all.len().max(1);
+        let began = clock::now();
         self.seat_arrived();
         for ready in all {
             if ready.token == BELL {
@@ -159,7 +160,9 @@ impl ClientPoller {
         let due = std::mem::take(&mut news.due);
         drop(news);
         self.seat_arrived();
-        due.iter().filter_map(|number| self.guests.get(number)).for_each(|guest| guest.session.send());
+        for guest in due.iter().filter_map(|number| self.guests.get(number)) {
+            guest.session.send();
+        }
     }
 
     /// Takes ownership of newly added sessions.

@@ -227,7 +227,9 @@ impl FrameWriter {
         while let Some(part) = self.parts.pop_front_if(|part| part.len() <= bytes) {
             bytes -= part.len();
         }
-        self.parts.front_mut().into_iter().for_each(|part| part.advance(bytes));
+        if let Some(part) = self.parts.front_mut() {
+            part.advance(bytes);
+        }
     }
 }
 
@@ -240,7 +242,9 @@ mod tests {
         let question = |known| codec::encode_info(&Info::AskMap { known }).unwrap();
         let bytes = [question(1), question(2), question(3)].concat();
         for piece in 1..=bytes.len() {
-            let (mut reader, mut left, mut frames) = (FrameReader::default(), &bytes[..], Vec::new());
+            let mut reader = FrameReader::default();
+            let mut left = &bytes[..];
+            let mut frames = Vec::new();
             while reader.read(&mut left, &mut vec![0; piece], &mut frames).is_ok() {}
             let known =
                 |frame: &Frame| if let Frame::Info(Info::AskMap { known }) = frame { *known } else { 0 };

@@ -63,7 +63,8 @@ impl CaFile {
         let summaries = parsed.iter().map(summary).collect();
 
         // rustls does not check trust anchors for revocation, so revoked CAs are removed here.
-        let (mut trusted, mut revoked) = (Vec::new(), Vec::new());
+        let mut trusted = Vec::new();
+        let mut revoked = Vec::new();
         for (bytes, is_revoked) in certificates.iter().zip(find_revoked(&cas, &parsed)) {
             if is_revoked { &mut revoked } else { &mut trusted }.push(bytes.clone());
         }
@@ -75,7 +76,8 @@ impl CaFile {
 
     /// Summarizes the file's CRLs, and finds the CA that expires first among the issuers of `chain`.
     pub(super) fn status(&self, chain: &[CertificateDer<'_>]) -> TrustStatus {
-        let (chain, trusted) = (parse_all(chain), parse_all(&self.trusted));
+        let chain = parse_all(chain);
+        let trusted = parse_all(&self.trusted);
         let mut above = Vec::from_iter(chain.iter().skip(1));
         let mut below = chain.first();
         // Walk up the issuers. The loop needs a bound, because a root is its own issuer.
@@ -112,7 +114,8 @@ fn parse_all<'a>(all: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a>> {
 
 /// Whether a CRL was signed with this CA's key, regardless of the issuer name in the CRL.
 fn has_signed(ca: &X509Certificate<'_>, list: &CertificateRevocationList<'_>) -> bool {
-    let (key, signed) = (&ca.public_key().subject_public_key.data, list.tbs_cert_list.as_ref());
+    let key = &ca.public_key().subject_public_key.data;
+    let signed = list.tbs_cert_list.as_ref();
     let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms.all;
     algorithms.iter().any(|it| it.verify_signature(key, signed, &list.signature_value.data).is_ok())
 }

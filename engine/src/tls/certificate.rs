@@ -85,7 +85,8 @@ impl Certificate {
         let (_, parsed) = x509_parser::parse_x509_certificate(bytes)
             .map_err(|_| TlsError("the certificate is damaged".into()))?;
         let subject = parsed.subject();
-        let (name, units) = (texts(subject.iter_common_name())?, texts(subject.iter_organizational_unit())?);
+        let name = texts(subject.iter_common_name())?;
+        let units = texts(subject.iter_organizational_unit())?;
         let name = name.join(",");
         let holder = if parsed.is_ca() {
             Holder::Authority(name)

@@ -64,7 +64,8 @@ impl Keyring {
     /// Creates a client's keyring. Its own certificate is not verified here, because the nodes may trust a
     /// different CA than the client does.
     pub(crate) fn of_client(files: &Tls) -> Result<Self, TlsError> {
-        let (stamps, loaded) = (stamps_of(files), Loaded::read(files)?);
+        let stamps = stamps_of(files);
+        let loaded = Loaded::read(files)?;
         let state = State {
             loaded,
             stamps,
@@ -74,7 +75,8 @@ impl Keyring {
             remind_at_s: 0,
             roleless: BTreeSet::new(),
         };
-        let (files, state) = (files.clone(), Mutex::new(state));
+        let files = files.clone();
+        let state = Mutex::new(state);
         Ok(Self { files, node: None, is_required: true, default_role: Role::default(), state })
     }
 
@@ -144,7 +146,9 @@ impl Keyring {
     /// Returns the other end's certificate after a handshake, and registers the connection to be verified again
     /// whenever the files change.
     pub(crate) fn admit(&self, cipher: &Cipher) -> Result<Certificate, TlsError> {
-        let ((chain, accepts), now, mut state) = (cipher.other_end(), UnixTime::now(), self.state.lock());
+        let (chain, accepts) = cipher.other_end();
+        let now = UnixTime::now();
+        let mut state = self.state.lock();
         // Verify again, because the files may have changed during the handshake.
         state.loaded.trust.check(&chain, accepts, now).map_err(|error| reasons::of_connection(&error))?;
         state.admitted.retain(|(cipher, _)| !cipher.is_gone());
@@ -192,7 +196,8 @@ impl Keyring {
         }
         if let Some(until) = status.trust.ca_expires_at().filter(|_| status.trust.ca_expires_soon()) {
             state.remind_at_s = wall_s() + REMIND_EVERY_S;
-            let (name, until) = (&status.trust.ca_name, date(until));
+            let name = &status.trust.ca_name;
+            let until = date(until);
             tracing::warn!(
                 "the CA \"{name}\" is valid until {until}, and no renewal lasts longer: replace it"
             );
@@ -214,7 +219,9 @@ impl Keyring {
         let Certificate { serial, expires_at, .. } = &loaded.own;
         let lists = Vec::from_iter(loaded.trust_status.lists.iter().map(ToString::to_string)).join("; ");
         tracing::info!(serial, expires = date(*expires_at), %lists, "the files for TLS were loaded again");
-        (state.loaded, state.stamps, state.unusable) = (loaded, stamps, None);
+        state.loaded = loaded;
+        state.stamps = stamps;
+        state.unusable = None;
         Ok(())
     }
 

@@ -61,7 +61,8 @@ impl Loaded {
                 .expect("the provider has TLS 1.3")
                 .with_client_cert_verifier(verifier)
                 .with_cert_resolver(key.clone());
-            (config.send_tls13_tickets, config.session_storage) = (0, Arc::new(NoServerSessionStorage {}));
+            config.send_tls13_tickets = 0;
+            config.session_storage = Arc::new(NoServerSessionStorage {});
             Arc::new(config)
         };
         Ok(Self {
@@ -104,7 +105,8 @@ impl Trust {
                 .add(certificate.clone())
                 .map_err(|error| file.fault(format!("has a damaged certificate: {error}")))?;
         }
-        let (roots, lists) = (Arc::new(roots), cas.lists.clone());
+        let roots = Arc::new(roots);
+        let lists = cas.lists.clone();
         let fail =
             |error| file.fault(format!("has a list of revoked certificates that can't be used: {error}"));
         let of_dialers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())

@@ -25,7 +25,8 @@ fn node(files: &Tls) -> Result<Keyring, TlsError> {
 
 /// What the other end gets of `bytes`, if their records come in pieces of this length.
 fn pass(from: &Cipher, to: &Cipher, mut bytes: &[u8], piece: usize) -> Result<Vec<u8>, TlsError> {
-    let (mut records, mut got) = (from.own_records().to_vec(), Vec::new());
+    let mut records = from.own_records().to_vec();
+    let mut got = Vec::new();
     while !bytes.is_empty() {
         let (taken, sealed) = from.seal(bytes.chunks(1000))?;
         records.extend(sealed);
@@ -42,7 +43,8 @@ fn pass(from: &Cipher, to: &Cipher, mut bytes: &[u8], piece: usize) -> Result<Ve
 
 /// The ciphers of the end that dials and of the one that accepts.
 fn connect(dialer: &Keyring, acceptor: &Keyring) -> Result<(Cipher, Cipher), TlsError> {
-    let (near, far) = (dialer.dialing()?, acceptor.accepting()?);
+    let near = dialer.dialing()?;
+    let far = acceptor.accepting()?;
     while far.is_handshaking() {
         pass(&near, &far, &[], 100)?;
         pass(&far, &near, &[], 100)?;
@@ -95,10 +97,11 @@ fn files_are_read_as_editors_and_other_tools_leave_them() {
 fn mistakes_in_the_files_are_named() {
     let (dir, authority, files) = certified();
     let Tls { ca, cert, key } = &files;
-    let (other, (_elsewhere, _, foreign)) =
-        (authority.issue(&client("app"), &[], YEAR_S).unwrap(), certified());
+    let other = authority.issue(&client("app"), &[], YEAR_S).unwrap();
+    let (_elsewhere, _, foreign) = certified();
     let expired = authority.issue(&Holder::Node(NodeId(2)), &[], -DAY_S).unwrap();
-    let (text, locked) = (fs::read_to_string(key).unwrap(), dir.path().join("locked.key"));
+    let text = fs::read_to_string(key).unwrap();
+    let locked = dir.path().join("locked.key");
     fs::write(&locked, text.replace("PRIVATE", "ENCRYPTED PRIVATE")).unwrap();
     for (files, names) in [
         (Tls::new(ca, cert, "nowhere.key"), "can't read the key nowhere.key"),
@@ -125,7 +128,8 @@ fn a_damaged_file_causes_no_panic_and_is_never_quoted() {
     let (_dir, authority, files) = certified();
     authority.revoke(&[vec![7]]).unwrap();
     let key = fs::read_to_string(&files.key).unwrap();
-    let (secret, mut refused) = (&key.lines().nth(1).unwrap()[50..], 0);
+    let secret = &key.lines().nth(1).unwrap()[50..];
+    let mut refused = 0;
     for file in [&files.ca, &files.cert, &files.key] {
         let whole = fs::read(file).unwrap();
         for at in (0..whole.len()).step_by(7) {
@@ -146,9 +150,11 @@ fn a_damaged_file_causes_no_panic_and_is_never_quoted() {
 fn a_node_takes_new_files_only_if_it_can_work_with_them() {
     let (_dir, authority, files) = certified();
     let keyring = node(&files).unwrap();
-    let (first, (_elsewhere, _, foreign)) = (keyring.status().serial, certified());
+    let first = keyring.status().serial;
+    let (_elsewhere, _, foreign) = certified();
     let issue = |holder: &Holder| authority.issue(holder, &[], YEAR_S).unwrap();
-    let (second, app) = (issue(&Holder::Node(NodeId(2))), issue(&client("app")));
+    let second = issue(&Holder::Node(NodeId(2)));
+    let app = issue(&client("app"));
     for (from, names) in [
         ([&second.cert, &app.key], "isn't the key of"),
         ([&second.cert, &second.key], "is of node 2, but this is node 1"),
@@ -189,10 +195,13 @@ fn a_revocation_ends_the_connections_of_that_certificate_and_no_others() {
 
 #[test]
 fn a_ca_is_replaced_by_way_of_a_file_with_both() {
-    let ((_old, _, old), (_new, authority, new)) = (certified(), certified());
-    let (before, both) =
-        (node(&old).unwrap(), [&old.ca, &new.ca].map(|file| fs::read(file).unwrap()).concat());
-    [&old.ca, &new.ca].into_iter().for_each(|file| fs::write(file, &both).unwrap());
+    let (_old, _, old) = certified();
+    let (_new, authority, new) = certified();
+    let before = node(&old).unwrap();
+    let both = [&old.ca, &new.ca].map(|file| fs::read(file).unwrap()).concat();
+    for file in [&old.ca, &new.ca] {
+        fs::write(file, &both).unwrap();
+    }
     authority.revoke(&[vec![7]]).unwrap();
     let after = node(&new).unwrap();
     let (near, far) = connect(&before, &after).unwrap();
@@ -216,7 +225,8 @@ fn a_ca_is_near_its_end_in_the_last_tenth_of_its_lifetime() {
 #[test]
 fn a_list_in_a_form_that_is_not_read_is_refused() {
     let (_dir, authority, files) = certified();
-    let (keyring, bare) = (node(&files).unwrap(), fs::read(&files.ca).unwrap());
+    let keyring = node(&files).unwrap();
+    let bare = fs::read(&files.ca).unwrap();
     authority.revoke(&[vec![7]]).unwrap();
     let der: Vec<u8> = pem::Pem::read("", &files.ca).unwrap().all(pem::REVOKED).unwrap().remove(0);
     let text = pem::section(pem::REVOKED, &der).to_string();

@@ -276,7 +276,8 @@ impl AcceptorState {
             return refuse(RefusalCode::WrongCluster, text);
         }
         if own.common_version(hello).is_none() {
-            let (min, max) = (own.protocol_min, own.protocol_max);
+            let min = own.protocol_min;
+            let max = own.protocol_max;
             return refuse(
                 RefusalCode::Version,
                 format!("{} speaks protocol versions {min} to {max}", own.node),
@@ -356,7 +357,9 @@ impl AcceptorState {
     /// Closes all peer connections if this node runs on a stale copy of its data directory.
     fn maybe_leave_peers(&self) {
         if self.stores.is_older_copy() {
-            self.mailboxes.iter().for_each(|mailbox| mailbox.control(Control::LeavePeers));
+            for mailbox in &self.mailboxes {
+                mailbox.control(Control::LeavePeers);
+            }
         }
     }
 }

@@ -22,10 +22,12 @@ pub(super) fn try_all<T: Send + 'static>(
     if let [only] = addresses[..] {
         return attempt(only);
     }
-    let ((report, outcomes), mut errors) = (channel(), Vec::new());
+    let (report, outcomes) = channel();
+    let mut errors = Vec::new();
     let mut take = |outcome: Result<T, DialError>| outcome.map_err(|error| errors.push(error)).ok();
     for address in addresses {
-        let (attempt, report) = (attempt.clone(), report.clone());
+        let attempt = attempt.clone();
+        let report = report.clone();
         let thread = std::thread::Builder::new().name("floe-dial".into()).stack_size(STACK_BYTES);
         // If another attempt has already won, the send fails and this connection is closed.
         let started = thread.spawn(move || drop(report.send(attempt(address))));

@@ -87,7 +87,8 @@ impl Channel {
 
     /// Reads exactly `N` bytes. `limit` applies to the whole read, however slowly the bytes arrive.
     pub(super) fn read<const N: usize>(&mut self, limit: Duration) -> Result<[u8; N], ChannelError> {
-        let (until, mut bytes) = (Instant::now() + limit, [0; N]);
+        let until = Instant::now() + limit;
+        let mut bytes = [0; N];
         let Some(cipher) = self.cipher.clone() else {
             return Ok(self.fill(&mut bytes, until).map(|()| bytes)?);
         };
@@ -139,7 +140,8 @@ impl Channel {
     /// Waits briefly for the other end to close. Closing with unread data would reset the connection, and the other
     /// end might never see why it was rejected.
     pub(super) fn linger(&self) {
-        let (until, mut unread) = (Instant::now() + LINGER, [0; 4096]);
+        let until = Instant::now() + LINGER;
+        let mut unread = [0; 4096];
         if self.socket.shutdown(Shutdown::Write).is_ok() {
             while self.wait(until, |mut socket| socket.read(&mut unread)).is_ok() {}
         }

@@ -79,7 +79,8 @@ impl DialPool {
             self.add_thread(&mut state)?;
         }
         state.dialers += 1;
-        let (peer, number) = (setup.peer, state.dialers);
+        let peer = setup.peer;
+        let number = state.dialers;
         state.peers.entry(peer).or_default().want((number, setup.core), &Arc::new(setup));
         self.changed.notify_all();
         Ok(Dialer { pool: Arc::clone(self), peer, number })
@@ -91,7 +92,8 @@ impl DialPool {
             .name("floe-dial".into())
             .stack_size(STACK_BYTES)
             .spawn(move || pool.serve())?;
-        (state.threads, state.free) = (state.threads + 1, state.free + 1);
+        state.threads += 1;
+        state.free += 1;
         Ok(())
     }
 
@@ -113,7 +115,8 @@ impl DialPool {
                 None => self.changed.wait(&mut state),
             }
         }
-        (state.threads, state.free) = (state.threads - 1, state.free - 1);
+        state.threads -= 1;
+        state.free -= 1;
     }
 
     fn attempt(self: &Arc<Self>, node: NodeId, id: TargetId, state: &mut MutexGuard<'_, State>) {
@@ -145,7 +148,8 @@ impl Peer {
 
     fn begin(&mut self, id: TargetId) -> Arc<DialSetup> {
         self.due.remove(&id);
-        (self.under_way, self.tried_at) = (self.under_way + 1, Some(Instant::now()));
+        self.under_way += 1;
+        self.tried_at = Some(Instant::now());
         Arc::clone(&self.targets[&id].setup)
     }
 

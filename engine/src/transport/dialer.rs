@@ -137,7 +137,8 @@ impl DialSetup {
             ));
         }
         if own.common_version(hello).is_none() {
-            let (min, max) = (hello.protocol_min, hello.protocol_max);
+            let min = hello.protocol_min;
+            let max = hello.protocol_max;
             return wrong(format!("{} speaks protocol versions {min} to {max}", hello.node));
         }
         self.stores.judge(own, hello)
@@ -150,7 +151,8 @@ pub(crate) fn connect(
     own: &Hello,
     keyring: Option<&Arc<Keyring>>,
 ) -> Result<(Channel, Hello), DialError> {
-    let (own, keyring) = (*own, keyring.cloned());
+    let own = *own;
+    let keyring = keyring.cloned();
     addresses::try_all(address, move |address| greet(address, &own, keyring.as_deref()))
 }
 

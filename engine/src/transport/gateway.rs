@@ -220,8 +220,11 @@ impl Gateway {
 
         let poller_handle = self.poller_for(&mut sessions, hello).map_err(io)?;
         let spare = || sessions.spare.values().filter(|other| !other.is_closed());
-        if is_spare && spare().count() >= SPARE_SESSIONS {
-            spare().min_by_key(|other| other.heard_at()).into_iter().for_each(|silent| silent.close());
+        if is_spare
+            && spare().count() >= SPARE_SESSIONS
+            && let Some(silent) = spare().min_by_key(|other| other.heard_at())
+        {
+            silent.close();
         }
 
         sessions.opened += 1;
@@ -272,11 +275,17 @@ impl Gateway {
     /// not are closed.
     pub(crate) fn close(&self) {
         self.sessions.lock().is_closed = true;
-        self.all_sessions().iter().for_each(|session| session.say_farewell());
+        for session in self.all_sessions().iter() {
+            session.say_farewell();
+        }
         self.await_end(LEAVE_LIMIT);
-        self.all_sessions().iter().for_each(|session| session.close());
+        for session in self.all_sessions().iter() {
+            session.close();
+        }
         self.await_end(CLOSE_LIMIT);
-        self.sessions.lock().pollers.values().for_each(|poller_handle| poller_handle.close());
+        for poller_handle in self.sessions.lock().pollers.values() {
+            poller_handle.close();
+        }
         self.helpers.close();
         self.clerks.close();
         self.checkers.close();

@@ -160,7 +160,8 @@ impl PeerStores {
         let cluster_state =
             self.cluster_state.as_ref().filter(|cluster_state| cluster_state.registry().is_some())?;
         let heard_at = || cluster_state.pins().status.as_ref().map(|(at, _)| *at);
-        let (before, until) = (heard_at(), Instant::now() + NEWS_LIMIT);
+        let before = heard_at();
+        let until = Instant::now() + NEWS_LIMIT;
         while !is_welcome(cluster_state.record_of(node).as_ref())
             && heard_at() == before
             && Instant::now() < until
@@ -282,7 +283,9 @@ impl PeerStores {
         if !self.is_older_copy.swap(true, Ordering::Relaxed) {
             tracing::error!("{text}");
         }
-        self.cluster_state.iter().for_each(|cluster_state| cluster_state.pins().is_older_copy = true);
+        if let Some(cluster_state) = &self.cluster_state {
+            cluster_state.pins().is_older_copy = true;
+        }
         let mut incarnations = self.incarnations.lock();
         if !incarnations.is_older_copy() {
             let mut next = incarnations.clone();
@@ -388,9 +391,12 @@ mod tests {
         };
         connect(&peer);
         fs::remove_file(dir.path().join(FILE)).unwrap();
-        (0..100).for_each(|_| connect(&peer));
+        for _ in 0..100 {
+            connect(&peer);
+        }
         assert!(!dir.path().join(FILE).exists(), "another connection is no news");
-        (peer.start, peer.boot_epoch) = (6, 2);
+        peer.start = 6;
+        peer.boot_epoch = 2;
         connect(&peer);
         assert!(dir.path().join(FILE).exists(), "another start is");
     }

@@ -220,10 +220,14 @@ fn a_core_connects_to_those_that_can_own_its_shards() {
 
 #[test]
 fn a_peer_that_hangs_takes_one_thread_of_the_pool_for_all_cores() {
-    let ((acceptor, _mailboxes), hung) = (acceptor(1, &[1]), TcpListener::bind("127.0.0.1:0").unwrap());
-    let (pool, mailbox) = (Arc::<DialPool>::default(), Arc::new(Mailbox::new(1)));
+    let (acceptor, _mailboxes) = acceptor(1, &[1]);
+    let hung = TcpListener::bind("127.0.0.1:0").unwrap();
+    let pool = Arc::<DialPool>::default();
+    let mailbox = Arc::new(Mailbox::new(1));
     let dial = |peer, address: String, core| {
-        let (own, stores, mailbox) = (identity(1, 64), acceptor.stores_of_1.clone(), mailbox.clone());
+        let own = identity(1, 64);
+        let stores = acceptor.stores_of_1.clone();
+        let mailbox = mailbox.clone();
         pool.dial(DialSetup { peer: NodeId(peer), address, core, own, stores, keyring: None, mailbox })
             .unwrap()
     };
@@ -265,8 +269,10 @@ fn a_client_has_no_node_id_and_a_core_has_one() {
 fn only_a_peer_that_means_this_node_shows_it_to_be_an_older_copy() {
     let dir = tempfile::tempdir().unwrap();
     let stores = Arc::new(PeerStores::open(dir.path()).unwrap());
-    let (listener, mailbox) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(Mailbox::new(4)));
-    let (known, mailboxes) = (vec![NodeId(1)], vec![mailbox]);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mailbox = Arc::new(Mailbox::new(4));
+    let known = vec![NodeId(1)];
+    let mailboxes = vec![mailbox];
     let acceptor = Acceptor::start(listener, identity(9, 1), known, mailboxes, None, stores.clone(), None);
     let acceptor = acceptor.unwrap();
     let peer = Hello { start: 5, ..identity(1, 1).hello(0, 0) };
@@ -302,8 +308,10 @@ fn a_postscript_comes_back_exactly_and_damage_is_noticed() {
 
 #[test]
 fn a_port_is_freed_though_a_copy_of_its_socket_lives() {
-    let (listener, dir) = (TcpListener::bind("127.0.0.1:0").unwrap(), tempfile::tempdir().unwrap());
-    let (copy, stores) = (listener.try_clone().unwrap(), Arc::new(PeerStores::open(dir.path()).unwrap()));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let copy = listener.try_clone().unwrap();
+    let stores = Arc::new(PeerStores::open(dir.path()).unwrap());
     Acceptor::start(listener, identity(9, 1), Vec::new(), Vec::new(), None, stores, None).unwrap().stop();
     assert_eq!(copy.accept().unwrap_err().kind(), std::io::ErrorKind::InvalidInput, "it still listens");
 }

@@ -60,7 +60,8 @@ impl Compactors {
         self.due.add(home);
 
         if home.lag().is_urgent() && self.urgent.lock().insert(home.number()) {
-            let (this, tree) = (self.clone(), home.clone());
+            let this = self.clone();
+            let tree = home.clone();
             if self.urgent_threads.run(move || this.catch_up(&tree)).is_err() {
                 self.urgent.lock().remove(&home.number());
             }
@@ -121,7 +122,8 @@ impl Compactors {
 
     /// Runs one step and requeues the tree as needed. Returns whether a compaction ran.
     fn step(&self, home: &Arc<Home>) -> bool {
-        let (begun, step) = (Instant::now(), home.compact());
+        let begun = Instant::now();
+        let step = home.compact();
         match &step {
             Ok(Step::Done) => self.due.add(home),
             Ok(Step::Idle) => {}

@@ -13,7 +13,8 @@ const OVERHEAD_BYTES: u64 = 13;
 
 /// Returns the estimated bytes and rows in `range`. Blocks on disk I/O.
 pub(super) fn estimate(view: &LsmView, range: &KeyRange) -> Result<(u64, u64), String> {
-    let (mut in_memory, mut deleted) = (Size::default(), Ranges::default());
+    let mut in_memory = Size::default();
+    let mut deleted = Ranges::default();
     for memtable in view.memtables() {
         memtable.visit(range, &mut |key, row| {
             in_memory.keys += 1;
@@ -27,7 +28,8 @@ pub(super) fn estimate(view: &LsmView, range: &KeyRange) -> Result<(u64, u64), S
     let Some(tables) = &view.tables else { return Ok((in_memory.bytes, in_memory.keys - in_memory.deleted)) };
 
     // Add up the SSTable data between the ranges that the memtables have deleted.
-    let (mut sizes, mut left) = (vec![in_memory], keys_of(range));
+    let mut sizes = vec![in_memory];
+    let mut left = keys_of(range);
     for hole in deleted.to_vec().iter().map(keys_in) {
         sizes.push(tables.size_of(&common(&left, &(Vec::new()..hole.start)))?);
         left.start = left.start.max(hole.end);

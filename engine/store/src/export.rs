@@ -53,7 +53,8 @@ impl TreeExport {
             home.tables().is_some_and(|it| it.size.bytes >= BYTES_MIN.max(it.size_of_files.bytes / 3));
         (is_worth_it && home.damage().is_none()).then(|| {
             home.exports.fetch_add(1, Relaxed);
-            let (home, stores) = (home.clone(), stores.clone());
+            let home = home.clone();
+            let stores = stores.clone();
             Self { home, stores, in_memory, held: OnceLock::new(), open: Mutex::default() }
         })
     }

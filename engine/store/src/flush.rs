@@ -63,7 +63,9 @@ impl Dump for TreeFlush {
         if !self.is_frozen {
             self.stores.compact(&self.home);
         }
-        self.retired.drain(..).for_each(|home| self.stores.remove(home));
+        for home in self.retired.drain(..) {
+            self.stores.remove(home);
+        }
         out.write_all(&self.body)
     }
 }

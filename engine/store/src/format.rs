@@ -54,7 +54,8 @@ fn put_var(out: &mut Vec<u8>, mut number: u64) {
 /// Reads the varint at `at` and advances `at` past it. The block's checksum must have been verified.
 #[inline]
 fn take_var(bytes: &[u8], at: &mut usize) -> u64 {
-    let (mut number, mut shift) = (0, 0);
+    let mut number = 0;
+    let mut shift = 0;
     loop {
         let byte = bytes[*at];
         *at += 1;

@@ -109,11 +109,14 @@ impl Gaps {
         }
         // On overflow, advance `after`, which invalidates the searches of older states.
         if notes.puts.len() > NOTED_MAX {
-            (notes.puts, notes.after) = (Vec::new(), at);
+            notes.puts = Vec::new();
+            notes.after = at;
         }
         if is_in_gaps() {
             let mut known = Vec::clone(&self.known.load());
-            keys.for_each(|key| cut(&mut known, &key));
+            for key in keys {
+                cut(&mut known, &key);
+            }
             self.known.store(Arc::new(known));
         }
     }
@@ -167,9 +170,13 @@ impl Search {
         }
 
         let mut found = vec![Gap { low, high, since: self.at, cut: (false, false) }];
-        notes.puts.iter().filter(|(at, _)| *at > self.at).for_each(|(_, key)| cut(&mut found, key));
+        for (_, key) in notes.puts.iter().filter(|(at, _)| *at > self.at) {
+            cut(&mut found, key);
+        }
         let mut known = Vec::clone(&self.gaps.known.load());
-        found.into_iter().for_each(|gap| add(&mut known, gap));
+        for gap in found {
+            add(&mut known, gap);
+        }
         self.gaps.had_any.store(true, Ordering::SeqCst);
         self.gaps.known.store(Arc::new(known));
     }
@@ -211,11 +218,13 @@ fn add(gaps: &mut Vec<Gap>, mut new: Gap) {
     for gap in gaps.drain(from..to.max(from)) {
         new.since = new.since.max(gap.since);
         if gap.low < new.low {
-            (new.low, new.cut.0) = (gap.low, gap.cut.0);
+            new.low = gap.low;
+            new.cut.0 = gap.cut.0;
         }
         let is_longer = new.high.as_ref().is_some_and(|new| gap.high.as_ref().is_none_or(|high| high > new));
         if is_longer {
-            (new.high, new.cut.1) = (gap.high, gap.cut.1);
+            new.high = gap.high;
+            new.cut.1 = gap.cut.1;
         }
     }
     gaps.insert(from, new);
@@ -244,7 +253,8 @@ pub(super) struct Deletions {
 impl Deletions {
     /// Called before command `at` changes any row.
     pub(super) fn begin(&mut self, at: Index) {
-        (self.at, self.ranges) = (at, 0);
+        self.at = at;
+        self.ranges = 0;
     }
 
     /// Records a range delete. Each change to the gaps copies their list, so a command with very many ranges clears
@@ -363,8 +373,11 @@ mod tests {
     #[test]
     fn no_row_is_ever_in_a_gap_whatever_is_put_while_others_search() {
         let mut random = Random::new(3);
-        let (gaps, mut rows) = (Arc::new(Gaps::default()), BTreeSet::new());
-        let (mut searches, mut found, mut states) = (Vec::new(), 0, Vec::new());
+        let gaps = Arc::new(Gaps::default());
+        let mut rows = BTreeSet::new();
+        let mut searches = Vec::new();
+        let mut found = 0;
+        let mut states = Vec::new();
         for at in 1..40_000 {
             let row = random.below(1000);
             match random.below(10) {
@@ -392,7 +405,9 @@ mod tests {
             if random.below(8) == 0 && !searches.is_empty() {
                 let (search, stretch) = searches.swap_remove(random.below(searches.len() as u64) as usize);
                 found += u64::from(stretch.is_some());
-                stretch.into_iter().for_each(|stretch| search.found(stretch));
+                if let Some(stretch) = stretch {
+                    search.found(stretch);
+                }
             }
             let holds = |rows: &BTreeSet<u64>, at| {
                 let known = gaps.of(at, &all());
@@ -441,7 +456,8 @@ mod tests {
 
     #[test]
     fn no_view_is_searched_after_a_put_that_nobody_noted() {
-        let (mut deletions, mut views) = (Deletions::default(), Vec::new());
+        let mut deletions = Deletions::default();
+        let mut views = Vec::new();
         for at in 1..=9 {
             deletions.begin(at);
             deletions.on_rows([(&b"k"[..], Some(&b"v"[..]))].into_iter());

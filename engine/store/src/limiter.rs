@@ -56,7 +56,8 @@ pub(super) struct Limiter {
 
 impl Limiter {
     pub(super) fn new(bytes_per_second: u64, memory: Arc<Budget>) -> Self {
-        let (paid_until, merged) = (Mutex::new(Instant::now()), AtomicU64::new(0));
+        let paid_until = Mutex::new(Instant::now());
+        let merged = AtomicU64::new(0);
         let Compaction { step_bytes, after_tables, table_bytes, .. } = Compaction::default();
         Self {
             bytes_per_second: bytes_per_second.into(),
@@ -262,7 +263,9 @@ mod tests {
         let keeps_to_the_rate = |reason| {
             let before = *limiter.paid_until.lock().unwrap();
             let mut writing = Writing::new(&limiter, reason);
-            (0..2).for_each(|_| writing.wrote(STEP_BYTES / 2, table.as_file(), table.path()).unwrap());
+            for _ in 0..2 {
+                writing.wrote(STEP_BYTES / 2, table.as_file(), table.path()).unwrap();
+            }
             *limiter.paid_until.lock().unwrap() > before
         };
         assert!(keeps_to_the_rate(Reason::Flush));
@@ -279,7 +282,8 @@ mod tests {
         let limiter = limiter(1 << 40, &memory);
         let lag = AtomicU8::new(4);
         let begin = |reason| Writing::new(&limiter, reason);
-        let (mut merge, mut flush) = (begin(Reason::Merge(&lag)), begin(Reason::Flush));
+        let mut merge = begin(Reason::Merge(&lag));
+        let mut flush = begin(Reason::Flush);
         merge.wrote(STEP_BYTES, table.as_file(), table.path()).unwrap();
         let mut charge = Charge::new(&memory);
         charge.set(1 << 60);

@@ -156,7 +156,8 @@ impl LsmStore {
 
     /// Releases all memtables. They are freed in the background, because that would take the core too long.
     fn drop_memtables(&mut self) {
-        let (active, sealed) = (std::mem::take(self.active.get_mut()), std::mem::take(&mut self.sealed));
+        let active = std::mem::take(self.active.get_mut());
+        let sealed = std::mem::take(&mut self.sealed);
         if active.bytes() > 0 || !sealed.is_empty() {
             self.stores.free((active, sealed));
         }
@@ -229,7 +230,9 @@ impl LsmStore {
     fn set_rows<'a>(&mut self, at: Mark, rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone) {
         let active = self.active.get_mut();
         self.deletions.on_rows(rows.clone());
-        rows.for_each(|(key, value)| active.set(key, at.index, value));
+        for (key, value) in rows {
+            active.set(key, at.index, value);
+        }
     }
 
     #[inline]
@@ -247,7 +250,8 @@ impl LsmStore {
     fn checkpoint_for_backup(&mut self, head: &DumpHead) -> Option<Checkpoint> {
         let is_small = self.is_frozen && suits_checkpoint(self.size_bytes(), 0);
         self.origin.take_if(|origin| is_small && origin.tables().is_none())?;
-        let (range, memtable) = (self.range.clone(), Sealed::merged(&self.sealed));
+        let range = self.range.clone();
+        let memtable = Sealed::merged(&self.sealed);
         Some(Checkpoint { hash: self.hash, index: head.mark.index, range, tree: None, memtable })
     }
 
@@ -318,7 +322,8 @@ impl StateMachine for LsmStore {
         if in_memory {
             return None;
         }
-        let (query, range) = (query.clone(), range.clone());
+        let query = query.clone();
+        let range = range.clone();
         Some(Box::new(move || view.read(&query, &range).map(JobDone::Read)))
     }
 
@@ -389,7 +394,8 @@ impl StateMachine for LsmStore {
     /// split has left work for a flush.
     fn checkpoint(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
         self.release_flushed();
-        let (flushed, active) = (self.home.tables().and_then(|it| it.flushed.clone()), self.active.get_mut());
+        let flushed = self.home.tables().and_then(|it| it.flushed.clone());
+        let active = self.active.get_mut();
         // Only a flush lets the shard use hashed rows again, so in that case only a very small memtable qualifies.
         let applied_bytes = if active.has_left_hashed_rows() { 0 } else { self.applied_bytes };
         let memtable = active.settled();
@@ -455,7 +461,9 @@ impl StateMachine for LsmStore {
 
     fn installed(&mut self) {
         self.stores.remove_staged(|shard, _| shard == self.shard);
-        self.retired.drain(..).for_each(|home| self.stores.remove(home));
+        for home in self.retired.drain(..) {
+            self.stores.remove(home);
+        }
     }
 
     fn newer(&self) -> Option<DumpHead> {
@@ -493,7 +501,8 @@ impl StateMachine for LsmStore {
     /// has flushed.
     fn split(&self, shard: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
         let origin = Some(self.origin.as_ref().unwrap_or(&self.home).clone());
-        let (sealed, range) = (self.share_unflushed(), range.clone());
+        let sealed = self.share_unflushed();
+        let range = range.clone();
         Some(Box::new(Self { sealed, origin, range, hash: self.hash, ..Self::new(shard, &self.stores) }))
     }
 
@@ -509,7 +518,8 @@ impl StateMachine for LsmStore {
         // Forget the known gaps, because they may extend into the absorbed range.
         self.deletions = Deletions::default();
         self.deletions.begin(at.index);
-        let (active, mut rows) = (self.active.get_mut(), snapshot_format::RowReader::default());
+        let active = self.active.get_mut();
+        let mut rows = snapshot_format::RowReader::default();
         // The SSTables may still hold rows of this range from before an earlier split, which must not reappear.
         if !floe_raft::Bug::OldRowsNotDeleted.is_planted() {
             active.delete_range(
@@ -526,8 +536,8 @@ impl StateMachine for LsmStore {
             .and_then(|()| rows.read(set))
             .and_then(|()| rows.finish())
             .map_err(BadPayload::Malformed)?;
-        (self.range.end, self.hash) =
-            (range.end.clone(), chain(self.hash, at, snapshot, CommandResult::Written));
+        self.range.end = range.end.clone();
+        self.hash = chain(self.hash, at, snapshot, CommandResult::Written);
         self.end_command();
         self.charge.follow(self.active.get_mut().bytes());
         Ok(())

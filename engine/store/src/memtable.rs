@@ -114,7 +114,8 @@ impl Memtable {
     pub(super) fn set_all(&mut self, rows: Vec<(StoredKey, Entry)>) {
         self.bytes += rows.iter().map(|(key, entry)| entry_bytes(key, entry)).sum::<u64>();
         self.deleted += rows.iter().filter(|(_, entry)| entry.is_none()).count() as u64;
-        let (bytes, deleted) = (&mut self.bytes, &mut self.deleted);
+        let bytes = &mut self.bytes;
+        let deleted = &mut self.deleted;
         self.rows.insert_all(rows, &mut |key, old| {
             *bytes -= entry_bytes(key, &old);
             *deleted -= u64::from(old.is_none());
@@ -159,7 +160,8 @@ impl Memtable {
         let sorted = self.hashed().map(|hashed| (hashed, hashed.order()));
         let below = sorted.iter().flat_map(|(hashed, order)| hashed.in_order(order, &range));
         let mut below = below.filter(|(key, _)| self.ranges.covering(key).is_none()).peekable();
-        let (mut goes_on, mut buffer) = (true, Vec::new());
+        let mut goes_on = true;
+        let mut buffer = Vec::new();
         // Merge the two row layers. Before each row of the tree, emit the hashed rows that sort before it, and skip
         // a hashed row with the same key because it is older.
         self.rows.visit(&range.0, range.1.as_ref(), false, &mut |key, entry| {
@@ -249,14 +251,18 @@ impl Sealed {
     /// unmarked memtables over the published SSTables, so an old memtable without the newer ones would resurrect
     /// old rows.
     pub(super) fn set_flushed<'a>(newest_first: impl DoubleEndedIterator<Item = &'a Arc<Self>>) {
-        newest_first.rev().for_each(|sealed| sealed.is_flushed.store(true, Ordering::Release));
+        for sealed in newest_first.rev() {
+            sealed.is_flushed.store(true, Ordering::Release);
+        }
     }
 
     /// Merges several memtables into one.
     pub(super) fn merged(newest_first: &[Arc<Self>]) -> Memtable {
         let mut oldest_first = newest_first.iter().rev();
         let mut all = oldest_first.next().map(|oldest| oldest.memtable.clone()).unwrap_or_default();
-        oldest_first.for_each(|newer| all.lay_over(&newer.memtable));
+        for newer in oldest_first {
+            all.lay_over(&newer.memtable);
+        }
         all
     }
 }
@@ -329,7 +335,8 @@ mod tests {
     #[test]
     fn a_charge_follows_its_memtable_closely_in_few_steps() {
         let budget = Budget::new(1);
-        let (mut charge, mut steps) = (Charge::new(&budget), 0);
+        let mut charge = Charge::new(&budget);
+        let mut steps = 0;
         for bytes in (0..20_000).chain((0..20_000).rev()).map(|rows| rows * 200) {
             let before = budget.used();
             charge.follow(bytes);
@@ -342,7 +349,8 @@ mod tests {
     #[test]
     fn merging_keeps_the_newest_of_each_key() {
         let charge = || Charge::new(&Budget::new(1));
-        let (mut old, mut new) = (Memtable::default(), Memtable::default());
+        let mut old = Memtable::default();
+        let mut new = Memtable::default();
         old.set(b"a", value(1, b"1"));
         old.set(b"b", value(2, b"2"));
         old.set(b"c", value(3, b"3"));

@@ -78,7 +78,9 @@ mod tests {
     #[test]
     fn ranges_cover_what_was_added_and_never_touch() {
         let key = |number: usize| StoredKey::new(format!("{number:05}").as_bytes());
-        let (mut random, mut ranges, mut covered) = (Random::new(1), Ranges::default(), [false; 9_000]);
+        let mut random = Random::new(1);
+        let mut ranges = Ranges::default();
+        let mut covered = [false; 9_000];
         for round in 1..=3_000 {
             let low = random.index(8_000);
             let high = low + 1 + random.index(if round % 200 == 0 { 400 } else { 3 });

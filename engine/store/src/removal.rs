@@ -69,7 +69,9 @@ mod tests {
     #[test]
     fn only_a_table_that_nobody_shares_is_cut() {
         let dir = tempfile::tempdir().unwrap();
-        let (tree, link, len) = (dir.path().join("tree"), dir.path().join("link"), 4 * STEP_BYTES);
+        let tree = dir.path().join("tree");
+        let link = dir.path().join("link");
+        let len = 4 * STEP_BYTES;
         fs::create_dir_all(tree.join(TABLES)).unwrap();
         let [linked, read, _] = ["1", "2", "3"].map(|name| {
             let path = tree.join(TABLES).join(name);
@@ -77,7 +79,8 @@ mod tests {
             path
         });
         fs::hard_link(linked, &link).unwrap();
-        let (reader, mut steps) = (File::open(read).unwrap(), 0);
+        let reader = File::open(read).unwrap();
+        let mut steps = 0;
         remove_tree(&tree, || {
             steps += 1;
             true

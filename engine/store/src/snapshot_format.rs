@@ -39,7 +39,8 @@ fn head(kind: u32, hash: u64, number: u64) -> [u8; HEAD_BYTES] {
 /// Returns the state hash and the number in a header, or `None` if the bytes are not a header of this kind.
 fn open(kind: u32, bytes: &[u8; HEAD_BYTES]) -> Option<(u64, u64)> {
     let u64_at = |at: usize| bytes[at..at + 8].first_chunk().map(|chunk| u64::from_le_bytes(*chunk));
-    let (hash, number) = (u64_at(16)?, u64_at(24)?);
+    let hash = u64_at(16)?;
+    let number = u64_at(24)?;
     (head(kind, hash, number) == *bytes).then_some((hash, number))
 }
 
@@ -229,7 +230,8 @@ mod tests {
 
     /// Returns the state hash and the rows.
     fn read<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> Result<(u64, Vec<Row>), String> {
-        let (mut reader, mut rows) = (RowReader::default(), Vec::new());
+        let mut reader = RowReader::default();
+        let mut rows = Vec::new();
         for part in parts {
             reader.add(part)?;
             reader.read(|key, version, value| {

@@ -41,7 +41,8 @@ pub(super) struct StagedTree {
 
 impl StagedTree {
     pub(super) fn new(stores: &Arc<Stores>) -> Arc<Self> {
-        let (stores, home) = (stores.clone(), stores.new_home());
+        let home = stores.new_home();
+        let stores = stores.clone();
         Arc::new(Self { stores, home, is_kept: AtomicBool::new(false) })
     }
 
@@ -170,7 +171,9 @@ impl Staging {
 
 impl Stage for Staging {
     fn take(&mut self, part: Bytes) -> Job {
-        let (tree, body, batch_bytes) = (self.tree.clone(), self.body.clone(), self.batch_bytes);
+        let tree = self.tree.clone();
+        let body = self.body.clone();
+        let batch_bytes = self.batch_bytes;
         Box::new(move || {
             let mut body = body.lock();
             body.add(&part)?;
@@ -184,7 +187,9 @@ impl Stage for Staging {
     }
 
     fn finish(&mut self, head: &DumpHead) -> Job {
-        let (tree, body, head) = (self.tree.clone(), self.body.clone(), head.clone());
+        let tree = self.tree.clone();
+        let body = self.body.clone();
+        let head = head.clone();
         Box::new(move || {
             let Some(name) = body.lock().finish(&tree, &head)? else { return Ok(JobDone::Done) };
             tree.stores.compact(tree.home());

@@ -189,7 +189,8 @@ impl Stores {
             return Err(StoreError::corruption(format!("tree {number} is not one of shard {shard}")));
         }
 
-        let (home, tree) = (Home::new(number), Tree::open(&self.path(number), &self.shared)?);
+        let home = Home::new(number);
+        let tree = Tree::open(&self.path(number), &self.shared)?;
         home.tree.get_or_init(|| Box::new(tree));
         take(Arc::new(home)).map_err(StoreError::corruption)?;
         claims.insert(number, shard);
@@ -233,7 +234,9 @@ impl Stores {
 
     fn maybe_remove_strays(&self) {
         if self.are_strays_known.get().is_some_and(|are_known| are_known()) {
-            std::mem::take(&mut *self.strays.lock()).into_iter().for_each(|tree| self.remove_directory(tree));
+            for tree in std::mem::take(&mut *self.strays.lock()) {
+                self.remove_directory(tree);
+            }
         }
     }
 
@@ -261,7 +264,8 @@ impl Stores {
     }
 
     fn remove_directory(&self, tree: u64) {
-        let (dir, compactors) = (self.path(tree), self.compactors.clone());
+        let dir = self.path(tree);
+        let compactors = self.compactors.clone();
         // If no thread is available, the tree stays until the next startup.
         let _ = self.tree_remover.run(move || {
             removal::remove_tree(&dir, || removal::can_space_wait(&dir) && !compactors.have_stopped());
@@ -305,9 +309,11 @@ impl Janitor {
     /// starts any probes, scrub steps and read-triggered compactions that are due, and returns the disk space that
     /// the trees need next.
     pub fn needs(&self) -> impl Fn() -> Needs + Send + use<> {
-        let (stores, last_use) = (self.stores.clone(), Mutex::new((None, Instant::now())));
+        let stores = self.stores.clone();
+        let last_use = Mutex::new((None, Instant::now()));
         move || {
-            let (TreeResources { files, limiter, .. }, mut last_use) = (&stores.shared, last_use.lock());
+            let TreeResources { files, limiter, .. } = &stores.shared;
+            let mut last_use = last_use.lock();
             let counts = Some((stores.budget.used(), limiter.written()[0], files.cache.lookups()));
             if counts != last_use.0 {
                 *last_use = (counts, Instant::now());
@@ -325,9 +331,10 @@ impl Janitor {
 
     /// Returns the store's metrics. Takes O(SSTables).
     pub fn figures(&self) -> Figures {
-        let (trees, cache) = (self.stores.shared.files.trees(), &self.stores.shared.files.cache);
-        let ([flushed_bytes, merged_bytes], (cache_hits, cache_misses)) =
-            (self.stores.shared.limiter.written(), cache.lookups());
+        let trees = self.stores.shared.files.trees();
+        let cache = &self.stores.shared.files.cache;
+        let [flushed_bytes, merged_bytes] = self.stores.shared.limiter.written();
+        let (cache_hits, cache_misses) = cache.lookups();
         Figures {
             flushed_bytes,
             merged_bytes,
@@ -418,7 +425,8 @@ impl Drop for Home {
 
 impl Home {
     fn new(number: u64) -> Self {
-        let (tree, removed_by) = (OnceLock::new(), OnceLock::new());
+        let tree = OnceLock::new();
+        let removed_by = OnceLock::new();
         Self { number, tree, removed_by, exports: AtomicUsize::new(0) }
     }
 

@@ -77,7 +77,8 @@ fn payload(batch: &WriteBatch) -> Bytes {
 
 /// Applies a command, fetching the rows that it waits for. Returns whether it waited.
 fn apply(store: &mut LsmStore, index: u64, payload: &[u8]) -> (CommandResult, bool) {
-    let (at, range) = (Mark::new(1, index), KeyRange::all());
+    let at = Mark::new(1, index);
+    let range = KeyRange::all();
     match store.apply(at, payload, &range) {
         CommandResult::Pending => {
             assert_eq!(store.fetch()(), Ok(JobDone::Done));
@@ -88,7 +89,8 @@ fn apply(store: &mut LsmStore, index: u64, payload: &[u8]) -> (CommandResult, bo
 }
 
 fn put(store: &mut LsmStore, index: u64, key: &str, value: &str) {
-    let (key, value) = (key.to_owned(), value.to_owned());
+    let key = key.to_owned();
+    let value = value.to_owned();
     let result = apply(store, index, &payload(WriteBatch::new().put(key, value)));
     assert_eq!(result, (CommandResult::Written, false));
 }
@@ -148,7 +150,8 @@ impl Asker {
         for _ in 0..1 + self.below(3) {
             match self.below(20) {
                 0 => {
-                    let (one, other) = (self.key(), self.key());
+                    let one = self.key();
+                    let other = self.key();
                     let end = format!("{}~", one.clone().max(other.clone()));
                     batch.delete_range(one.min(other), end)
                 }
@@ -162,7 +165,8 @@ impl Asker {
     }
 
     fn query(&mut self) -> Query {
-        let (one, other) = (self.key(), self.key());
+        let one = self.key();
+        let other = self.key();
         let end = if self.below(4) == 0 { String::new() } else { one.clone().max(other.clone()) };
         let limit = self.below(30) as u32;
         scan(&one.min(other), &end, limit, self.below(2) == 0)
@@ -187,9 +191,12 @@ fn restore_at(store: &mut LsmStore, index: u64, snapshot: &Bytes) -> u64 {
 fn model_run(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let (mut stores_now, mut janitor) = stores_before_the_upgrade(dir.path());
-    let (mut store, mut model) = (LsmStore::new(shard(), &stores_now), MemoryStore::new());
+    let mut store = LsmStore::new(shard(), &stores_now);
+    let mut model = MemoryStore::new();
     let mut random = Asker(Random::new(seed));
-    let (mut log, mut snapshot, mut waited) = (Vec::new(), None, 0);
+    let mut log = Vec::new();
+    let mut snapshot = None;
+    let mut waited = 0;
     for index in 1..2_500 {
         let command = payload(&random.batch(index));
         let expected = model.apply(Mark::new(1, index), &command, &KeyRange::all());
@@ -263,7 +270,8 @@ fn a_command_waits_once_whatever_is_flushed_meanwhile() {
     put(&mut store, 1, "in tables", "1");
     saved(store.flush(&head(1)).unwrap());
     put(&mut store, 2, "in memory", "2");
-    let (at, range) = (Mark::new(1, 3), KeyRange::all());
+    let at = Mark::new(1, 3);
+    let range = KeyRange::all();
     let mut batch = WriteBatch::new();
     batch.if_equals("in tables", "1").if_version("in memory", 2).if_absent("nowhere").put("in tables", "3");
     let command = payload(&batch);
@@ -282,7 +290,8 @@ fn a_command_waits_once_whatever_is_flushed_meanwhile() {
 fn keys_that_begin_with_the_highest_byte_keep_their_order_and_come_back() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _janitor) = stores(dir.path());
-    let (mut store, mut model) = (LsmStore::new(shard(), &stores), MemoryStore::new());
+    let mut store = LsmStore::new(shard(), &stores);
+    let mut model = MemoryStore::new();
     let longest = [0xFF; floe_shard::KEY_BYTES_MAX];
     let mut keys =
         [&b"\0"[..], &[0xFE, 0xFF], &[0xFF], &[0xFF, 0], &[0xFF, 0, 0], &[0xFF, 1], &[0xFF, 0xFF], &longest];
@@ -300,7 +309,8 @@ fn keys_that_begin_with_the_highest_byte_keep_their_order_and_come_back() {
     for low in keys {
         assert_eq!(read(&store, &get(low)), model.read(&get(low), &KeyRange::all()), "{low:?}");
         for high in keys {
-            let (start, end) = (Bytes::copy_from_slice(low), Bytes::copy_from_slice(high));
+            let start = Bytes::copy_from_slice(low);
+            let end = Bytes::copy_from_slice(high);
             let query = Query::Scan { start, end, limit: 0, bytes_max: 1 << 20, reverse: false, view: None };
             assert_eq!(read(&store, &query), model.read(&query, &KeyRange::all()), "{low:?} to {high:?}");
         }
@@ -346,7 +356,9 @@ fn a_tree_that_is_ahead_of_its_snapshot_says_so_and_one_that_is_gone_is_refused(
     assert_eq!((store.newer().unwrap().mark, store.state_hash()), (Mark::new(1, 2), hash));
     assert_eq!(rows(read(&store, &scan("", "", 0, false)))[0].value.value, "2");
     drop((store, second, janitor));
-    (0..2).for_each(|file| std::fs::remove_file(dir.path().join(format!("store/t1/list.{file}"))).unwrap());
+    for file in 0..2 {
+        std::fs::remove_file(dir.path().join(format!("store/t1/list.{file}"))).unwrap();
+    }
     let (third, _janitor) = stores(dir.path());
     let refused = format!("{:?}", LsmStore::new(shard(), &third).restore(&named).unwrap_err());
     assert!(refused.contains("store/t1/list.0 is missing"), "{refused}");
@@ -364,7 +376,9 @@ fn a_list_that_has_rotted_is_restored_from_its_copy_or_else_refused() {
     for at in (0..sound.iter().rposition(|byte| *byte > 0).unwrap()).step_by(3) {
         let mut rotted = sound.clone();
         rotted[at] ^= 4;
-        paths.iter().for_each(|path| std::fs::write(path, &rotted).unwrap());
+        for path in paths.iter() {
+            std::fs::write(path, &rotted).unwrap();
+        }
         assert!(!opens(), "byte {at}");
         std::fs::write(&paths[at % 2], &sound).unwrap();
         assert!(opens() && std::fs::read(&paths[1 - at % 2]).unwrap() == sound, "byte {at}");
@@ -388,7 +402,8 @@ fn a_released_list_that_has_rotted_is_refused() {
     assert!(names.len() >= 2, "{names:?}");
     // Older lists may still lie there; the last one counts.
     for name in [&names[0], &names[names.len() - 1]] {
-        let (path, sound) = (tree.join(name), std::fs::read(tree.join(name)).unwrap());
+        let path = tree.join(name);
+        let sound = std::fs::read(tree.join(name)).unwrap();
         for at in 0..sound.len() {
             let mut rotted = sound.clone();
             rotted[at] ^= 4;
@@ -408,7 +423,9 @@ fn apply_is_timed() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, janitor) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
-    (1..=610).for_each(|index| put(&mut store, index, "a", "1"));
+    for index in 1..=610 {
+        put(&mut store, index, "a", "1");
+    }
     let mut timed = floe_os::latency::new_histogram();
     janitor.apply_latency().add_to(&mut timed);
     assert_eq!(timed.len(), 10);

@@ -131,7 +131,8 @@ pub(super) struct Tree {
 
 impl Tree {
     fn new(list: List, tables: Tables, shared: &TreeResources) -> Self {
-        let (folder, limiter) = (tables.folder.clone(), shared.limiter.clone());
+        let folder = tables.folder.clone();
+        let limiter = shared.limiter.clone();
         let lag = tables.shape(limiter.compact_after_tables()).lag().0.into();
         let tables = Arc::new(ArcSwap::from_pointee(tables));
         shared.files.add_tree(&tables);
@@ -196,8 +197,10 @@ impl Tree {
 
         // Hold the list lock while cutting. A compaction that committed in between would keep the rows that are
         // cut.
-        let (mut list, tables) = (self.list.lock(), self.tables());
-        let (deleted, takes_cuts) = (Vec::from_iter(deleted.iter().map(keys_in)), list.takes_cuts(self));
+        let mut list = self.list.lock();
+        let tables = self.tables();
+        let deleted = Vec::from_iter(deleted.iter().map(keys_in));
+        let takes_cuts = list.takes_cuts(self);
         let left =
             replaced(&list.fit(&tables.runs, &head.flushed.keys), |it| self.cut(it, &deleted, takes_cuts));
         let left = Tables::new(&self.folder, left, None);
@@ -231,7 +234,8 @@ impl Tree {
 
         let within =
             overlapping_by(deleted, |keys| keys, &extent.keys).iter().map(|keys| common(keys, &extent.keys));
-        let (mut left, mut start) = (Run::new(), extent.keys.start.clone());
+        let mut left = Run::new();
+        let mut start = extent.keys.start.clone();
         for keys in within.filter(is_cut) {
             left.extend(extent.with(std::mem::replace(&mut start, keys.end)..keys.start));
         }

@@ -45,14 +45,17 @@ pub(super) struct Unflushed {
 impl Unflushed {
     /// Computes the file's length, checksum and bookmarks. This visits all rows, so the core must not call it.
     pub(super) fn new(hash: u64, memtable: Memtable, range: KeyRange) -> Self {
-        let (deleted, memtable) = (memtable.ranges().to_vec(), memtable.sorted());
+        let deleted = memtable.ranges().to_vec();
+        let memtable = memtable.sorted();
         let mut head = [hash, deleted.len() as u64].map(u64::to_le_bytes).concat();
         for (low, high) in deleted {
             let high = high.map(|high| high.to_bytes()).unwrap_or_default();
             in_memory(write_row(&mut head, &low.to_bytes(), DELETED, &high));
         }
-        let (mut sum, mut len) = (Xxh3Default::new(), 0);
-        let (mut piece, mut bookmarks) = (head.clone(), Vec::new());
+        let mut sum = Xxh3Default::new();
+        let mut len = 0;
+        let mut piece = head.clone();
+        let mut bookmarks = Vec::new();
         memtable.visit(&range, &mut |key, entry| {
             if bookmarks.is_empty() || piece.len() >= BOOKMARK_BYTES {
                 sum.update(&piece);
@@ -102,9 +105,11 @@ pub(super) struct UnflushedFile {
 
 impl UnflushedFile {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        let (mut rest, mut numbers) = (BufReader::with_capacity(READ_BYTES, File::open(path)?), [[0; 8]; 2]);
+        let mut rest = BufReader::with_capacity(READ_BYTES, File::open(path)?);
+        let mut numbers = [[0; 8]; 2];
         rest.read_exact(numbers.as_flattened_mut())?;
-        let ([hash, ranges], mut buffer) = (numbers.map(u64::from_le_bytes), Vec::new());
+        let [hash, ranges] = numbers.map(u64::from_le_bytes);
+        let mut buffer = Vec::new();
         let range = |_| {
             let (low, _, high) = read_row(&mut rest, &mut buffer)?;
             Ok((StoredKey::new(low), (!high.is_empty()).then(|| StoredKey::new(high))))

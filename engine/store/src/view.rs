@@ -71,7 +71,9 @@ impl LsmView {
     pub(super) fn sample(&self, see: &mut dyn FnMut(&[u8], u64)) -> Result<(), String> {
         for memtable in self.memtables() {
             memtable.visit(&KeyRange::all(), &mut |key, entry| {
-                entry.iter().for_each(|(_, value)| see(key, (key.len() + value.len()) as u64));
+                if let Some((_, value)) = entry.as_ref() {
+                    see(key, (key.len() + value.len()) as u64);
+                }
                 true
             });
         }
@@ -114,8 +116,10 @@ impl LsmView {
         let bounds = (StoredKey::new(low), high.map(StoredKey::new));
         let known = self.gaps.of(self.at, &bounds);
         let mut layers = self.layers(&known, &bounds, reverse, reach)?;
-        let (mut key, mut buffer) = (Vec::new(), Buffer::default());
-        let (mut walk, mut deleted) = (Walk::default(), Deleted::new(self, bounds, reverse));
+        let mut key = Vec::new();
+        let mut buffer = Buffer::default();
+        let mut walk = Walk::default();
+        let mut deleted = Deleted::new(self, bounds, reverse);
 
         while let Some(next) = mark_next(&mut layers, reverse) {
             // Take the key out of that layer instead of copying it, because the layer is about to advance.
@@ -170,7 +174,9 @@ impl LsmView {
             return Ok(QueryResult::Rows(Vec::new(), false));
         };
         let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
-        let (mut rows, mut bytes, mut more) = (Vec::with_capacity(limit.min(ROWS_EXPECTED)), 0, false);
+        let mut rows = Vec::with_capacity(limit.min(ROWS_EXPECTED));
+        let mut bytes = 0;
+        let mut more = false;
         let mut place: Option<Bytes> = None;
         loop {
             let bounds = match &place {
@@ -199,14 +205,16 @@ impl LsmView {
             }
             // A client that does not support resume markers continues after the last row of a page, so the walk
             // must go on until the page has a row.
-            (more, place) = (false, Some(stopped_at.to_bytes()));
+            more = false;
+            place = Some(stopped_at.to_bytes());
         }
         Ok(QueryResult::Rows(rows, more))
     }
 
     /// Finds the empty range around a deleted key. The walks record it as a gap.
     pub(super) fn look_around(&self, deleted: &StoredKey) -> Result<(), String> {
-        let (mut low, mut high) = (deleted.to_bytes(), successor(deleted).to_bytes());
+        let mut low = deleted.to_bytes();
+        let mut high = successor(deleted).to_bytes();
         // The walks skip the gaps that earlier searches found, and step only through what was deleted since.
         for _ in 0..PAGES_PER_LOOK {
             match self.visit((&low, None), false, DELETED_MAX, &mut |_, _| false)?.stopped_at {
@@ -311,7 +319,8 @@ impl<'a> Deleted<'a> {
     /// bound.
     fn end(&mut self, at: Option<(&[u8], bool)>) {
         if let Some(search) = self.search.take() {
-            let ((low, high), before) = (self.bounds.clone(), self.before.as_deref().map(StoredKey::new));
+            let (low, high) = self.bounds.clone();
+            let before = self.before.as_deref().map(StoredKey::new);
             // The gap excludes a live row but includes a final tombstone. Its start is inclusive and its end
             // exclusive, so the boundary is the key's successor in two of the four cases.
             let at = at.map(|(key, is_row)| match is_row == self.reverse {
@@ -324,7 +333,9 @@ impl<'a> Deleted<'a> {
             });
         }
         self.count = 0;
-        at.into_iter().for_each(|(key, _)| key.clone_into(self.before.get_or_insert_default()));
+        if let Some((key, _)) = at {
+            key.clone_into(self.before.get_or_insert_default());
+        }
     }
 }
 
@@ -499,11 +510,14 @@ impl<'a> Source<'a> {
 
 /// Marks the layers that are positioned at the scan's next key, and returns the newest of them.
 fn mark_next(layers: &mut [Layer<'_>], reverse: bool) -> Option<usize> {
-    let (mut next, before) = (None::<usize>, if reverse { Ordering::Greater } else { Ordering::Less });
+    let mut next = None::<usize>;
+    let before = if reverse { Ordering::Greater } else { Ordering::Less };
     for at in 0..layers.len() {
         let order = layers[at].peek().map(|key| next.map_or(before, |next| key.cmp(&layers[next].key)));
         if order == Some(before) {
-            layers[..at].iter_mut().for_each(|layer| layer.is_next = false);
+            for layer in layers[..at].iter_mut() {
+                layer.is_next = false;
+            }
             next = Some(at);
         }
         layers[at].is_next = order.is_some_and(|order| order != before.reverse());
@@ -520,7 +534,8 @@ fn take(
     looked_at: &mut u64,
 ) -> Result<Entry, String> {
     *looked_at += 1;
-    let (mut newest, mut range) = (None, None);
+    let mut newest = None;
+    let mut range = None;
     for layer in layers {
         if layer.is_next {
             if newest.is_none() && range.is_none() {

@@ -38,7 +38,9 @@ impl Script for Steady {
 }
 
 pub fn a_burst_reaches_the_worker_in_parts_and_in_order(driver: DriverKind) {
-    let (dir, (begin, begins), (tells_held, held)) = (tempfile::tempdir().unwrap(), channel(), channel());
+    let dir = tempfile::tempdir().unwrap();
+    let (begin, begins) = channel();
+    let (tells_held, held) = channel();
     let script = Steady { begins, held: VecDeque::new(), tells_held, version: 0 };
     let mut node = start(dir.path(), Options { requests_max: 10_000, ..Options::of(driver) }, script);
     let slots: Vec<_> = (0..BURST).map(|_| node.post(write_request(b"w"))).collect();

@@ -82,7 +82,9 @@ impl Bases {
 impl<'a> FromIterator<&'a ShardState> for Bases {
     fn from_iter<States: IntoIterator<Item = &'a ShardState>>(states: States) -> Self {
         let mut bases = Self::default();
-        states.into_iter().for_each(|state| bases.set(state));
+        for state in states {
+            bases.set(state);
+        }
         bases
     }
 }

@@ -102,7 +102,8 @@ impl Bounds {
         if flushed.index > self.last {
             return Err("a flushed mark lies beyond the log");
         }
-        (self.flushed, self.generation) = (flushed, generation);
+        self.flushed = flushed;
+        self.generation = generation;
         Ok(Effect::Counts)
     }
 
@@ -120,7 +121,8 @@ impl Bounds {
         if keep && mark.index > self.last {
             return Err("a snapshot beyond the log keeps a suffix of it");
         }
-        (self.flushed, self.generation) = (mark, generation);
+        self.flushed = mark;
+        self.generation = generation;
         self.last = if keep { self.last } else { mark.index };
         Ok(Effect::Counts)
     }

@@ -205,7 +205,8 @@ impl Recipe for FrameRecipe {
 
     fn encode_into(&self, buffer: &mut [u8]) {
         assert_eq!(buffer.len(), self.len(), "the buffer is as long as the frame");
-        let (mut at, body_end) = (FRAME_HEAD, FRAME_HEAD + self.header.body_bytes as usize);
+        let mut at = FRAME_HEAD;
+        let body_end = FRAME_HEAD + self.header.body_bytes as usize;
         self.body.copy_to(&mut buffer[at..body_end]);
 
         // Now that the position of each record is known, fill in its checksum.

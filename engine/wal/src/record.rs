@@ -184,7 +184,8 @@ impl Head {
     /// Writes the header of a record of `len` bytes.
     fn put(self, len: usize, out: &mut Gather) {
         let mut head = [0; RECORD_HEAD];
-        (head[4], head[5]) = (self.kind, MUST_UNDERSTAND);
+        head[4] = self.kind;
+        head[5] = MUST_UNDERSTAND;
         put_u32(&mut head, 8, u32::try_from(len).expect("a record is at most 17 MiB long"));
         put_u32(&mut head, 12, self.count);
         put_u64(&mut head, 16, self.shard.0);
@@ -247,14 +248,16 @@ fn put_reset(part: &ResetPart, len: usize, out: &mut Gather) {
 }
 
 fn put_entries(entries: Entries<'_>, out: &mut Gather) {
-    entries.iter().for_each(|entry| {
+    for entry in entries.iter() {
         let row = &mut [0; TABLE_ROW];
         put_u64(row, 0, entry.mark.term);
         put_u32(row, 8, entry.data.len() as u32);
         put_u32(row, 12, u32::from(entry.kind as u8) | u32::from(entry.version) << 8);
         out.put(row);
-    });
-    entries.iter().for_each(|entry| out.put_payload(&entry.data, SHARED_FROM));
+    }
+    for entry in entries.iter() {
+        out.put_payload(&entry.data, SHARED_FROM);
+    }
 }
 
 /// Returns the length that the record at the start of `bytes` claims to have, if it is plausible.
@@ -367,7 +370,9 @@ fn parse_reset(bytes: &[u8], shard: ShardId, flushed: Mark) -> Result<Item, Reco
         entries: parse_entries(entries, u32_at(bytes, 12), u64_at(body, 64))?,
         lowest_replica: u64_at(body, 56),
     };
-    let (id, part, last) = (u64_at(body, 0), u32_at(body, 8), u32_at(body, 12) & 1 != 0);
+    let id = u64_at(body, 0);
+    let part = u32_at(body, 8);
+    let last = u32_at(body, 12) & 1 != 0;
     Ok(Item::Reset(Box::new(ResetPart { state, id, part, last })))
 }
 

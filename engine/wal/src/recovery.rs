@@ -236,7 +236,8 @@ impl Recovery {
                 && next.oldest > found.file.id
         };
         found.recycled = header.is_none() && other.is_some_and(is_next_life);
-        (found.header, found.copies) = (header, sound);
+        found.header = header;
+        found.copies = sound;
 
         let first = bytes.get(FRAMES_AT as usize..).unwrap_or_default();
         found.holds_frames = parse_frame_header(salt, FRAMES_AT, first).is_some();
@@ -274,7 +275,8 @@ impl Recovery {
         if let Some(run) = self.runs.get(run) {
             let header = self.found[run.files[0]].header.as_ref().expect("runs have sound headers");
             if let Some(start) = header.boot_start {
-                (self.cursor.seq, self.cursor.link) = (Some(header.first_seq), Some(start.link));
+                self.cursor.seq = Some(header.first_seq);
+                self.cursor.link = Some(start.link);
             }
         }
     }
@@ -391,7 +393,8 @@ impl Recovery {
             return Ok(None);
         };
 
-        let (found, offset) = (run.files[self.cursor.segment], self.cursor.offset);
+        let found = run.files[self.cursor.segment];
+        let offset = self.cursor.offset;
         let next = run.files.get(self.cursor.segment + 1).copied();
         // An earlier boot's log stops where the next boot says, even if discarded frames follow.
         if let (Some(end), Some(seq)) = (run.end, self.cursor.seq)
@@ -504,7 +507,9 @@ impl Recovery {
     fn corrupt_frame(&self, mut bad: BadFrame, up_to: usize) -> RecoveryError {
         let headless = |at: &usize| self.found[*at].header.is_some() && !self.found[*at].holds_frames;
         if let Some(at) = (bad.found + 1..=up_to).find(headless) {
-            (bad.found, bad.offset, bad.reason) = (at, FRAMES_AT, "no sound frame header");
+            bad.found = at;
+            bad.offset = FRAMES_AT;
+            bad.reason = "no sound frame header";
         }
         let BadFrame { found, offset, seq, reason, shards, .. } = bad;
         RecoveryError::Corruption { file: self.found[found].file.path.clone(), offset, seq, shards, reason }
@@ -537,7 +542,8 @@ impl Recovery {
         // Sort the files into those that hold the log, those that can be reused now, and those that must wait until
         // this boot has recorded where the log ends.
         let in_runs: Vec<usize> = self.runs.iter().flat_map(|run| run.files.iter().copied()).collect();
-        let (mut segments, begun) = (RecoveredSegments::default(), end.segment + 1..=self.last_in_use());
+        let mut segments = RecoveredSegments::default();
+        let begun = end.segment + 1..=self.last_in_use();
         for (at, found) in self.found.iter().enumerate() {
             let kind = match in_runs.contains(&at) {
                 true if self.is_used(&found.file) => &mut segments.used,

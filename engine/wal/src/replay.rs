@@ -73,7 +73,8 @@ impl Replay {
                 return Err("parts of a reset are out of order");
             }
             whole.state.entries.extend(part.state.entries);
-            (whole.part, whole.last) = (part.part, part.last);
+            whole.part = part.part;
+            whole.last = part.last;
             (whole, base)
         };
         if whole.last {
@@ -195,7 +196,8 @@ impl Shard {
     fn drop_prefix(&mut self, flushed: Mark, generation: u64) {
         let dropped = (flushed.index - self.state.flushed.index) as usize;
         self.state.entries.drain(..dropped.min(self.state.entries.len()));
-        (self.state.flushed, self.state.generation) = (flushed, generation);
+        self.state.flushed = flushed;
+        self.state.generation = generation;
         while self.buffers.get(1).is_some_and(|&(start, _)| start <= flushed.index + 1) {
             self.buffers.pop_front();
         }

@@ -69,7 +69,8 @@ pub(super) fn runs(found: &[FoundSegment], oldest: u64) -> Vec<Run> {
     let mut runs = Vec::new();
     let Some(newest_at) = sound.iter().rposition(in_use) else { return runs };
 
-    let (mut last, mut end) = (newest_at, None);
+    let mut last = newest_at;
+    let mut end = None;
     loop {
         let first = first_of_run(&sound, last, oldest);
         runs.push(Run { files: sound[first..=last].iter().map(|&(at, _)| at).collect(), end });
@@ -79,7 +80,8 @@ pub(super) fn runs(found: &[FoundSegment], oldest: u64) -> Vec<Run> {
         let Some(at) = sound[..first].iter().position(|(_, header)| header.segment == start.segment) else {
             break;
         };
-        (last, end) = (at, Some(start));
+        last = at;
+        end = Some(start);
     }
     runs.reverse();
     runs
@@ -90,7 +92,8 @@ pub(super) fn runs(found: &[FoundSegment], oldest: u64) -> Vec<Run> {
 fn first_of_run(sound: &[(usize, &SegmentHeader)], last: usize, oldest: u64) -> usize {
     let mut first = last;
     while first > 0 {
-        let (this, before) = (sound[first].1, sound[first - 1].1);
+        let this = sound[first].1;
+        let before = sound[first - 1].1;
         let joined = before.segment + 1 == this.segment && before.boot_epoch == this.boot_epoch;
         if this.boot_start.is_some() || !joined || this.segment <= oldest {
             break;
@@ -123,7 +126,8 @@ mod tests {
     fn a_boot_without_a_frame_frees_nothing() {
         let end = StreamEnd { segment: 6, offset: 12288, seq: 9, link: 1 };
         let segment = |id: u64, boot_epoch, oldest, boot_start: Option<StreamEnd>| {
-            let (bytes, path) = (65536, format!("{id}").as_str().into());
+            let bytes = 65536;
+            let path = format!("{id}").as_str().into();
             let header = SegmentHeader {
                 bytes,
                 store_uuid: 1,

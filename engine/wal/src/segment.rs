@@ -122,8 +122,10 @@ pub fn parse_segment_header(copy: usize, block: &[u8]) -> Result<SegmentHeader, 
 }
 
 fn check_format(block: &[u8]) -> Result<(), HeaderFault> {
-    let (format, block_bytes) = (u32_at(block, 8), u32_at(block, 12));
-    let (features, key) = (u32_at(block, 44), u64_at(block, 48));
+    let format = u32_at(block, 8);
+    let block_bytes = u32_at(block, 12);
+    let features = u32_at(block, 44);
+    let key = u64_at(block, 48);
     if format != FORMAT {
         return Err(HeaderFault::Unknown(format!("format version {format}")));
     }

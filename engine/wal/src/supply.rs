@@ -346,7 +346,8 @@ impl Supply {
     /// Removes freed files from before the maximum segment size was lowered, which would otherwise be reused
     /// forever. They are kept while the disk is nearly full, because other files might take their space.
     fn remove_outsized(&mut self, ops: &mut Ops, calls: &mut DiskCalls) {
-        let (shrunk_at, most) = (self.shrunk_at, self.config.segment_bytes_max);
+        let shrunk_at = self.shrunk_at;
+        let most = self.config.segment_bytes_max;
         while !(self.full || self.saves_room)
             && let Some(at) = self.pool.iter().position(|file| file.id < shrunk_at && file.bytes > most)
         {

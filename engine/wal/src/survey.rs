@@ -173,7 +173,8 @@ impl Surveyor {
         }
         let named = || self.headless.get(&(file.clone(), offset)).cloned().unwrap_or_default();
         let shards = if shards.is_empty() { named() } else { shards };
-        let (file, what) = (file.clone(), what.to_owned());
+        let file = file.clone();
+        let what = what.to_owned();
         self.survey.findings.push(Finding { file, offset, seq, shards, what, is_loss: true });
     }
 
@@ -185,7 +186,8 @@ impl Surveyor {
         });
 
         let first = self.frames.len();
-        let (mut offset, mut expected) = (FRAMES_AT, FRAMES_AT);
+        let mut offset = FRAMES_AT;
+        let mut expected = FRAMES_AT;
         while let Some(rest) = bytes.get(offset as usize..).filter(|rest| rest.len() >= BLOCK) {
             let found = parse_frame_header(salt, offset, rest).filter(|found| found.segment == file.id);
             if let Some(header) = found {
@@ -263,7 +265,8 @@ impl Surveyor {
         frames.sort_by_key(|frame| frame.header.seq);
 
         for (at, frame) in frames.iter().enumerate() {
-            let (seq, rest) = (frame.header.seq, &frames[at + 1..]);
+            let seq = frame.header.seq;
+            let rest = &frames[at + 1..];
             if let Some((what, shards)) = &frame.fault
                 && rest.iter().any(|later| later.header.proves(seq))
             {
@@ -288,7 +291,8 @@ impl Surveyor {
     }
 
     fn note_missing(&mut self, before: &Frame, after: &Frame) {
-        let (first, last) = (before.header.seq + 1, after.header.seq - 1);
+        let first = before.header.seq + 1;
+        let last = after.header.seq - 1;
         let starts_next = before.at != after.at && after.offset > FRAMES_AT;
         let end = before.offset + before.header.frame_bytes();
         let (at, offset) = if starts_next { (after.at, FRAMES_AT) } else { (before.at, end) };

@@ -228,7 +228,8 @@ impl Wal {
     /// # Panics
     /// If K is 0, or above the K that the log was opened with.
     pub fn tune(&mut self, settings: &WalSettings, seal_after_ns: Nanos, frame_gap_ns: Nanos) {
-        let (wanted, most) = (settings.frames_in_flight, self.frames_in_flight_max);
+        let wanted = settings.frames_in_flight;
+        let most = self.frames_in_flight_max;
         assert!((1..=most).contains(&wanted), "{wanted} frames in flight, but the segments state {most}");
         self.config.frames_in_flight = wanted;
         self.config.frame_bytes_max = settings.frame_bytes_max;
@@ -364,7 +365,8 @@ impl Wal {
             moves: frame.moves,
         });
 
-        let (path, offset) = (current.file.path.clone(), current.offset);
+        let path = current.file.path.clone();
+        let offset = current.offset;
         let data = Box::new(FrameRecipe { header, salt: current.salt, offset, body: frame.body });
         current.offset += frame_bytes;
         self.gap.on_issued(now);
@@ -537,7 +539,8 @@ impl Wal {
             return false;
         }
 
-        let (is_small, least) = (self.supply.is_small(), self.config.segment_bytes_min);
+        let is_small = self.supply.is_small();
+        let least = self.config.segment_bytes_min;
         if let Some(current) = self.current.as_mut().filter(|current| is_small && current.file.bytes > least)
         {
             // Treat the segment as full, so that the next frame goes to a small one.

@@ -182,7 +182,9 @@ impl Cluster {
     /// Lets voters promise, from the beginning.
     pub fn allow_promises(&mut self, ns: Nanos) {
         self.promise_ns = ns;
-        self.nodes.iter_mut().filter_map(|node| node.raft.as_mut()).for_each(|raft| raft.allow_promises(ns));
+        for raft in self.nodes.iter_mut().filter_map(|node| node.raft.as_mut()) {
+            raft.allow_promises(ns);
+        }
     }
 
     /// What a node's clock reads.
@@ -222,7 +224,8 @@ impl Cluster {
     }
 
     pub fn deliver(&mut self, message: Message) {
-        let (from, to) = (message.from.get() as usize, message.to.get() as usize);
+        let from = message.from.get() as usize;
+        let to = message.to.get() as usize;
         if self.side[from - 1] != self.side[to - 1] || self.nodes[to - 1].raft.is_none() {
             return;
         }
@@ -265,7 +268,9 @@ impl Cluster {
             node.to_apply.clear();
             self.say(format!("{} installed a snapshot at {}", replica(number), snapshot.mark));
         }
-        write.after.into_iter().for_each(|message| self.post(message));
+        for message in write.after {
+            self.post(message);
+        }
         self.process(number);
         self.check_reads_by_clock();
     }
@@ -349,7 +354,9 @@ impl Cluster {
                 None => format!("{id} knows no leader in term {}", news.term),
             });
         }
-        ready.messages.drain(..).for_each(|message| self.post(message));
+        for message in ready.messages.drain(..) {
+            self.post(message);
+        }
         let committed = self.node(number).raft().slice(ready.committed.clone());
         let committed: Vec<_> = committed.expect("not compacted yet").cloned().collect();
         for entry in &committed {
@@ -380,7 +387,9 @@ impl Cluster {
         let node = &mut self.nodes[number - 1];
         let after: Vec<_> = ready.messages_after_persist.drain(..).collect();
         if ready.write.is_none() && node.pending.is_empty() {
-            after.into_iter().for_each(|message| self.post(message));
+            for message in after {
+                self.post(message);
+            }
             return;
         }
         if ready.write.is_some() || !after.is_empty() {
@@ -405,7 +414,8 @@ impl Cluster {
         let raft = node.raft();
         check_membership_in_force(raft, &node.disk);
         if raft.is_leader() {
-            let (term, id) = (raft.term(), raft.id());
+            let term = raft.term();
+            let id = raft.id();
             let elected = *self.leaders.entry(term).or_insert(id);
             assert!(elected == id, "Election Safety: {elected} and {id} lead term {term}");
             for (entry, seen_in) in self.truth.values() {
@@ -432,7 +442,8 @@ impl Cluster {
     fn check_freshness(&self) {
         for (at, node) in self.nodes.iter().enumerate() {
             let Some(raft) = &node.raft else { continue };
-            let (fresh_at, applied) = (raft.fresh_at(), raft.applied_index());
+            let fresh_at = raft.fresh_at();
+            let applied = raft.applied_index();
             let before = self.truth_rose.partition_point(|(rose, _)| self.local_of(at + 1, *rose) < fresh_at);
             let floor = self.truth_rose[..before].last().map_or(0, |(_, index)| *index);
             let id = node.id;
@@ -453,7 +464,8 @@ impl Cluster {
                 "stale read: {id} holds a lease of {}, led is {newest}",
                 lease.term
             );
-            let (applied, seen) = (raft.applied_index(), self.seen);
+            let applied = raft.applied_index();
+            let seen = self.seen;
             assert!(applied >= seen, "stale read: {id} holds a lease at {applied}, {seen} was seen");
         }
     }
@@ -476,8 +488,8 @@ impl Cluster {
                 let last = one.last_mark().index.min(other.last_mark().index);
                 let agree = (first..=last).rev().find(|&index| one.term_at(index) == other.term_at(index));
                 if let Some(agree) = agree {
-                    let (ours, theirs) =
-                        (one.entries(first, agree, usize::MAX), other.entries(first, agree, usize::MAX));
+                    let ours = one.entries(first, agree, usize::MAX);
+                    let theirs = other.entries(first, agree, usize::MAX);
                     assert!(ours == theirs, "Log Matching: {} and {} up to {agree}", one.id(), other.id());
                 }
             }
@@ -534,7 +546,9 @@ impl PendingWrite {
             let vote = hard.vote.map_or("nobody".into(), |vote| vote.to_string());
             line += &format!(" term {} vote {vote}", hard.term);
         }
-        self.entries.iter().for_each(|entry| line += &format!(" {}", describe_entry(entry)));
+        for entry in self.entries.iter() {
+            line += &format!(" {}", describe_entry(entry));
+        }
         if let Some(snapshot) = &self.snapshot {
             line += &format!(" snapshot {}", snapshot.mark);
         }

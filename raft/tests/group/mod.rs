@@ -18,11 +18,16 @@ pub fn start(number: u64) -> Raft {
 }
 
 pub fn said(raft: &mut Raft) -> Vec<Message> {
-    let (mut messages, mut ready) = (Vec::new(), Ready::default());
+    let mut messages = Vec::new();
+    let mut ready = Ready::default();
     while raft.has_ready() {
         raft.ready(&mut ready);
-        ready.write.into_iter().for_each(|write| raft.persisted(write));
-        ready.committed.clone().last().into_iter().for_each(|index| raft.applied(index));
+        if let Some(write) = ready.write {
+            raft.persisted(write);
+        }
+        if let Some(index) = ready.committed.clone().last() {
+            raft.applied(index);
+        }
         messages.append(&mut ready.messages);
         messages.append(&mut ready.messages_after_persist);
     }

@@ -61,7 +61,9 @@ impl Trio {
 
     fn settle(&mut self) {
         loop {
-            (0..self.replicas.len()).for_each(|at| self.turn(at));
+            for at in 0..self.replicas.len() {
+                self.turn(at);
+            }
             if self.net.is_empty() {
                 return;
             }
@@ -73,7 +75,8 @@ impl Trio {
     }
 
     fn turn(&mut self, at: usize) {
-        let (raft, ready) = (&mut self.replicas[at], &mut self.ready);
+        let raft = &mut self.replicas[at];
+        let ready = &mut self.ready;
         while raft.has_ready() {
             self.applied_bytes[at] += carry_out(raft, ready);
             self.net.extend(ready.messages.drain(..));
@@ -97,7 +100,9 @@ impl Trio {
 /// Persists and applies what a replica has ready; returns the bytes of what was applied.
 pub fn carry_out(raft: &mut Raft, ready: &mut Ready) -> u64 {
     raft.ready(ready);
-    ready.write.into_iter().for_each(|write| raft.persisted(write));
+    if let Some(write) = ready.write {
+        raft.persisted(write);
+    }
     if ready.committed.is_empty() {
         return 0;
     }

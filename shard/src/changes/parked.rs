@@ -76,7 +76,9 @@ impl ParkedPolls {
         if known < version {
             self.behind_below = number + 1;
         }
-        pieces.iter().for_each(|(span, _)| self.index.insert(span.clone(), number));
+        for (span, _) in pieces.iter() {
+            self.index.insert(span.clone(), number);
+        }
         self.seen = if self.polls.is_empty() { version } else { self.seen };
         self.polls.insert(number, Poll { id, pieces, since: now / GRID_NS * GRID_NS, version });
     }
@@ -121,7 +123,8 @@ impl ParkedPolls {
             }
         }
 
-        (self.seen, self.used_at) = (newest, now);
+        self.seen = newest;
+        self.used_at = now;
         while self.deadline().is_some_and(|at| at <= now) {
             self.end_oldest(outbox);
         }
@@ -137,7 +140,9 @@ impl ParkedPolls {
     /// Sends all polls back at the end of the tenure. The responses carry no version, because this replica may no
     /// longer speak for these keys.
     pub(super) fn refuse_all(self, outbox: &mut Outbox) {
-        self.polls.into_values().for_each(|poll| outbox.reply(poll.id, LeaderReply::AskAgain));
+        for poll in self.polls.into_values() {
+            outbox.reply(poll.id, LeaderReply::AskAgain);
+        }
     }
 
     fn end_oldest(&mut self, outbox: &mut Outbox) {

@@ -61,7 +61,9 @@ impl<'a> Iterator for Record<'a> {
 
     fn next(&mut self) -> Option<Written<'a>> {
         let mut cursor = Cursor::new(self.0);
-        let ([kind], first, second) = (cursor.array()?, cursor.len32()?, cursor.len32()?);
+        let [kind] = cursor.array()?;
+        let first = cursor.len32()?;
+        let second = cursor.len32()?;
         let change = match (kind, cursor.take(first)?, cursor.take(second)?) {
             (0, key, value) => Written::Put(key, value),
             (1, key, _) => Written::Delete(Span::Key(key)),
@@ -81,7 +83,8 @@ impl<'a> Iterator for Records<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let mut cursor = Cursor::new(self.0);
-        let (version, len) = (cursor.u64()?, cursor.len32()?);
+        let version = cursor.u64()?;
+        let len = cursor.len32()?;
         let record = Record(cursor.take(len)?);
         self.0 = cursor.rest();
         Some((version, record))

@@ -63,14 +63,18 @@ impl Replica {
     /// Empties the buffer and raises its floor, because the changes up to this version are unknown.
     pub(crate) fn forget_changes(&mut self, version: u64) {
         self.last_write = version;
-        self.system.recording.iter_mut().for_each(|buffer| **buffer = Buffer::above(version));
+        if let Some(buffer) = &mut self.system.recording {
+            **buffer = Buffer::above(version);
+        }
     }
 
     /// Records that a merge has added the keys from `start` on. Their earlier changes are not in the buffer.
     pub(crate) fn on_absorbed(&mut self, start: &[u8], version: u64) {
         self.last_write = version;
         if_planted!(Bug::MergeKeepsFloor => return);
-        self.system.recording.iter_mut().for_each(|buffer| buffer.on_absorbed(start, version));
+        if let Some(buffer) = &mut self.system.recording {
+            buffer.on_absorbed(start, version);
+        }
     }
 
     pub(crate) fn maybe_switch_recording(&mut self, entry: &Entry) {
@@ -111,7 +115,9 @@ impl Replica {
                 return self.propose(now, id, EntryKind::Admin, CHECK_VERSION, RECORD.into());
             }
             self.check_tenure(now, outbox);
-            self.work.polls.iter_mut().for_each(|polls| polls.used_at = now);
+            if let Some(polls) = &mut self.work.polls {
+                polls.used_at = now;
+            }
         }
 
         let version = self.version();
@@ -146,14 +152,16 @@ impl Replica {
     /// Reads a page in a background job. The view and the version are taken together, so the page contains exactly
     /// the writes up to that version.
     fn read_page(&self, id: RequestId, span: Span, expired: Option<u64>, outbox: &mut Outbox) {
-        let (state, KeyRange { start, end }) =
-            (self.view().expect("the built-in stores have views"), span.to_range());
+        let state = self.view().expect("the built-in stores have views");
+        let KeyRange { start, end } = span.to_range();
         let scan = Query::Scan { start, end, limit: 0, bytes_max: PAGE_BYTES, reverse: false, view: None };
         let (job, page) = job(move || {
             let mut page = Page::new(span, false, state.view.read(&scan, &state.range)?);
             if let Some(through) = expired {
                 page.rows.retain(|(_, version, _)| *version <= through);
-                page.rows.iter_mut().for_each(|(.., value)| *value = "".into());
+                for (.., value) in page.rows.iter_mut() {
+                    *value = "".into();
+                }
             }
             Ok(page)
         });
@@ -170,7 +178,9 @@ impl Replica {
         let epoch = if Bug::PollOutlivesSplit.is_planted() { 0 } else { self.descriptor.epoch.range };
         let tenure = serves.then(|| (self.raft.term(), epoch));
         if self.work.polls.as_ref().map(|polls| polls.tenure) != tenure {
-            self.work.polls.take().into_iter().for_each(|polls| polls.refuse_all(outbox));
+            if let Some(polls) = self.work.polls.take() {
+                polls.refuse_all(outbox);
+            }
             let version = self.version();
             self.work.polls = tenure.map(|tenure| ParkedPolls::new(now, tenure, version).into());
         }

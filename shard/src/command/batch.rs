@@ -181,7 +181,8 @@ impl Batch<'_> {
         }
 
         let keys = BTreeSet::from_iter(counters.keys().copied());
-        let (mut sums, mut additions) = (Vec::new(), self.additions().peekable());
+        let mut sums = Vec::new();
+        let mut additions = self.additions().peekable();
         for (place, effect) in self.command.effects.iter().enumerate() {
             if let Some((_, key, amount)) = additions.next_if(|addition| addition.0 == place) {
                 let counter = counters.entry(key).or_insert(Some(0));

@@ -51,7 +51,8 @@ impl CommandHead {
         let mut cursor = Cursor::new(command);
         let word = cursor.u64()?;
         let lowest_flag = if word & IS_STEP == 0 { IS_STEP } else { IS_NEWER_STEP };
-        let (range_epoch, wants_reply) = (word & (lowest_flag - 1), word & WANTS_REPLY != 0);
+        let range_epoch = word & (lowest_flag - 1);
+        let wants_reply = word & WANTS_REPLY != 0;
         let mut head = Self { range_epoch, wants_reply, stamp: None };
         if word & STAMPED != 0 {
             let handle = u128::from_le_bytes(cursor.array()?);

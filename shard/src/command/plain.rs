@@ -27,7 +27,8 @@ const DELETE: u32 = 1;
 pub fn as_plain(payload: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
     let (data, found) = payload.split_last_chunk::<TAIL_BYTES>()?;
     let word = |at: usize| u32::from_le_bytes(found.as_chunks().0[at]);
-    let (key_len, value_len) = (word(2), (word(0) == PUT).then(|| word(4)));
+    let key_len = word(2);
+    let value_len = (word(0) == PUT).then(|| word(4));
     let (key, rest) = data.split_at_checked(key_len as usize)?;
     let (value, padding) = rest.split_at_checked(value_len.unwrap_or(0) as usize)?;
     // Rebuilding the tail from the two lengths and comparing it checks every offset and tag at once.
@@ -100,7 +101,8 @@ mod tests {
         for key_len in (1..20).chain([KEY_BYTES_MAX]) {
             let key = vec![0xAB; key_len];
             for value_len in (0..20).chain([1000]) {
-                let (value, mut out) = (vec![0xCD; value_len], vec![9; 3]);
+                let value = vec![0xCD; value_len];
+                let mut out = vec![9; 3];
                 append_put(&mut out, 77, &key, &value).unwrap();
                 assert_eq!(out[3..], encode(WriteBatch::new().put(key.clone(), value), 77).unwrap());
             }
@@ -125,11 +127,14 @@ mod tests {
 
     #[test]
     fn what_is_taken_for_plain_is_what_the_validator_reads() {
-        let (mut random, mut still_plain) = (Random::new(3), 0);
+        let mut random = Random::new(3);
+        let mut still_plain = 0;
         for round in 0..30_000 {
             let mut bytes =
                 |least| Vec::from_iter((0..least + random.below(12)).map(|_| random.below(3) as u8));
-            let (key, value, mut batch) = (bytes(1), bytes(0), WriteBatch::new());
+            let key = bytes(1);
+            let value = bytes(0);
+            let mut batch = WriteBatch::new();
             match round % 8 {
                 0 => batch.add(key, 1),
                 1 => batch.if_absent(key.clone()).put(key, value),

@@ -79,7 +79,9 @@ fn read_body(cursor: &mut Cursor<'_>) -> Option<Descriptor> {
     let shard = ShardId(cursor.u64()?);
     let epoch = Epoch { range: cursor.u64()?, membership: cursor.u64()? };
     let next_replica_id = cursor.u64()?;
-    let (start, end, count) = (cursor.len32()?, cursor.len32()?, cursor.len32()?);
+    let start = cursor.len32()?;
+    let end = cursor.len32()?;
+    let count = cursor.len32()?;
     let start = Bytes::copy_from_slice(cursor.take(start)?);
     let end = Bytes::copy_from_slice(cursor.take(end)?);
     if cursor.rest().len() != count.checked_mul(REPLICA_BYTES)? {

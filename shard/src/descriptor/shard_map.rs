@@ -147,7 +147,8 @@ impl ShardMap {
     /// It takes O(log shards), except that the map is rebuilt if a shard's start key changes or two shards get the
     /// same one.
     pub fn update(&mut self, descriptor: Descriptor) -> bool {
-        let (known, start) = (self.get(descriptor.shard), &descriptor.range.start);
+        let known = self.get(descriptor.shard);
+        let start = &descriptor.range.start;
         if known.is_some_and(|known| !descriptor.epoch.is_newer_than(known.epoch)) {
             return false;
         }
@@ -166,7 +167,8 @@ impl ShardMap {
 
     /// Adds a descriptor, replacing any with the same start key.
     fn put(&mut self, descriptor: Descriptor) {
-        let (shard, start) = (descriptor.shard, &descriptor.range.start);
+        let shard = descriptor.shard;
+        let start = &descriptor.range.start;
         if self
             .start_of(shard)
             .is_none_or(|known| *start < known.key || known.is_over && !is_gap(&descriptor))
@@ -203,7 +205,8 @@ impl ShardMap {
         let formers = Vec::from_iter(self.covering(&descriptor.range).cloned());
         self.put(descriptor.clone());
         for former in formers {
-            let (shard, range) = (former.shard, &former.range);
+            let shard = former.shard;
+            let range = &former.range;
             let gap = |start: &Bytes, end: &Bytes| Descriptor {
                 range: KeyRange { start: start.clone(), end: end.clone() },
                 epoch: Epoch::default(),
@@ -213,7 +216,8 @@ impl ShardMap {
                 self.put(gap(&range.start, start));
             } else if range.start > start {
                 self.shards.remove(head(&range.start), &range.start);
-                (self.len, self.gaps) = (self.len - 1, self.gaps - usize::from(is_gap(&former)));
+                self.len -= 1;
+                self.gaps -= usize::from(is_gap(&former));
             }
             if range.is_parted_by(end) {
                 self.put(gap(end, &range.end));
@@ -372,14 +376,16 @@ mod tests {
         };
         let mut map = ShardMap::new(vec![whole.clone()]);
         for step in 1..=COUNT {
-            let (clone, before) = (map.clone(), Vec::from_iter(map.iter().cloned()));
+            let clone = map.clone();
+            let before = Vec::from_iter(map.iter().cloned());
             assert!(map.learn(&shard(step * 37 % COUNT)));
             assert!(clone.iter().eq(&before));
             let all = Vec::from_iter(map.iter());
             assert_eq!((map.len(), map.has_gaps()), (all.len(), step < COUNT));
             assert!(all.windows(2).all(|pair| pair[0].range.end == pair[1].range.start));
             for at in 0..COUNT {
-                let (key, id) = (bound(at), ShardId(at + 1));
+                let key = bound(at);
+                let id = ShardId(at + 1);
                 let owner = all.iter().position(|it| it.range.contains(&key)).unwrap();
                 assert_eq!(map.locate(&key), Some(all[owner]));
                 assert_eq!(map.get(id), all.iter().copied().find(|it| it.shard == id));
@@ -394,11 +400,13 @@ mod tests {
 
     #[test]
     fn updates_fill_an_empty_map_and_may_move_a_start() {
-        let (shards, mut map) = (pre_split(&nodes(), 40, 1), ShardMap::default());
+        let shards = pre_split(&nodes(), 40, 1);
+        let mut map = ShardMap::default();
         assert!(shards.iter().rev().all(|shard| map.update(shard.clone())));
         assert!(map.iter().eq(&shards));
         let mut moved = shards[7].clone();
-        (moved.range.start, moved.epoch.range) = ([&moved.range.start[..], b"x"].concat().into(), 2);
+        moved.range.start = [&moved.range.start[..], b"x"].concat().into();
+        moved.epoch.range = 2;
         assert!(map.update(moved.clone()));
         assert_eq!((map.len(), map.get(moved.shard)), (40, Some(&moved)));
         assert_eq!(map.locate(&shards[7].range.start), None);

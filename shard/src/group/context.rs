@@ -29,7 +29,9 @@ impl<'a> Context<'a> {
         now: Nanos,
         outbox: &'a mut Outbox,
     ) -> (Self, &'a mut Lazy<Work>) {
-        let (is_leading, applied, applied_by) = (replica.is_leading(), replica.applied, replica.applied_by);
+        let is_leading = replica.is_leading();
+        let applied = replica.applied;
+        let applied_by = replica.applied_by;
         let Replica { raft, descriptor, machine, system, work, last_write, .. } = replica;
         let machine = &mut **machine;
         (

@@ -45,7 +45,8 @@ impl Attached {
     }
 
     pub(crate) fn detach(&mut self, applied: Mark, raft: &mut Raft) {
-        let (end, count) = (applied.index + 1, std::mem::take(&mut self.count));
+        let end = applied.index + 1;
+        let count = std::mem::take(&mut self.count);
         raft.detach(end - u64::from(count)..end);
     }
 }

@@ -76,7 +76,9 @@ mod tests {
     fn values_that_nobody_uses_go_and_the_others_stay() {
         let mut pool = Pool::<u64>::default();
         let used: Vec<_> = (0..100).map(|value| pool.one(&Arc::new(value))).collect();
-        (100..1000).for_each(|value| drop(pool.one(&Arc::new(value))));
+        for value in 100..1000 {
+            drop(pool.one(&Arc::new(value)));
+        }
         assert!(pool.held.len() <= 200, "{} of 100 in use", pool.held.len());
         assert!(used.iter().all(|used| Arc::ptr_eq(used, &pool.one(used))), "those in use are still shared");
     }

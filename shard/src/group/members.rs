@@ -108,7 +108,9 @@ impl Replica {
         let context = encode_newcomers(&newcomers);
         match self.raft.propose_membership(now, &step, asked.force, &context) {
             Ok(mark) => {
-                asked.id.into_iter().for_each(|id| self.proposals.push(mark, id));
+                if let Some(id) = asked.id {
+                    self.proposals.push(mark, id);
+                }
                 Ok(Asked::Proposed)
             }
             Err(Refused::VotersUnheard) => Ok(Asked::TooEarly),
@@ -125,7 +127,8 @@ impl Replica {
             return Err(never(format!("{} changes; 1 to {MEMBER_CHANGES_MAX} can be", changes.len())));
         }
 
-        let (mut planned, mut newcomers) = (Vec::new(), Vec::new());
+        let mut planned = Vec::new();
+        let mut newcomers = Vec::new();
         for (at, &MemberChange { node, to }) in changes.iter().enumerate() {
             if changes[..at].iter().any(|earlier| earlier.node == node) {
                 return Err(never(format!("node {node} is to be changed twice at once")));

@@ -250,7 +250,8 @@ impl Replica {
     /// Stops the replica and writes its tombstone. Its files are deleted once the tombstone is durable.
     pub(crate) fn begin_leave(&mut self) {
         assert!(!self.incoming.is_installing(), "{}: leaves while a snapshot is installed", self.shard);
-        (self.lifecycle, self.work.splitting) = (Lifecycle::Leaving, None);
+        self.lifecycle = Lifecycle::Leaving;
+        self.work.splitting = None;
         if_planted!(Planted::FilesGoneBeforeTombstone => self.machine.destroy());
         self.work.own_records.clear();
         let record = LogWrite::Tombstone { shard: self.shard, lowest_replica: self.id.get() + 1 };
@@ -379,7 +380,9 @@ impl Replica {
     /// Emits the queued own records in order. One token is enough, because it covers all earlier writes.
     pub(crate) fn take_own_records(&mut self, out: &mut Output, sink: &mut dyn Sink) {
         if !self.work.own_records.is_empty() {
-            self.work.own_records.drain(..).for_each(|record| sink.write(record));
+            for record in self.work.own_records.drain(..) {
+                sink.write(record);
+            }
             let last = self.work.own_writes.back();
             out.persists.extend(last.map(|&(write, _)| PersistToken { shard: self.shard, write }));
         }
@@ -396,7 +399,8 @@ impl Replica {
     }
 
     pub(crate) fn refresh_routes(&mut self, peers: &Peers) {
-        let (me, shard) = (self.id, self.shard);
+        let me = self.id;
+        let shard = self.shard;
         let others = self.members().filter(|(replica, _)| *replica != me);
         let routes = others.filter_map(|(replica, node)| Some((replica, peers.route(node, shard)?)));
         // If the state is lost, the descriptor may be too old to list the leader, so keep the route that was
@@ -404,7 +408,9 @@ impl Replica {
         let leader = self.raft.leader().filter(|_| self.is_lost());
         let leader = leader.and_then(|id| Some((id, self.routes.to(id)?)));
         self.routes = Routes { all: routes.collect(), since: self.raft.membership_index() };
-        leader.into_iter().for_each(|(id, addr)| self.routes.learn(id, addr, &self.descriptor));
+        if let Some((id, addr)) = leader {
+            self.routes.learn(id, addr, &self.descriptor);
+        }
     }
 
     /// Whether a majority of the voters can be reached, counting this replica.
@@ -452,7 +458,9 @@ impl Replica {
         match entry.kind {
             EntryKind::Admin if entry.version <= ADMIN_VERSION => {
                 let next = Descriptor::decode(&entry.data).ok().filter(|it| it.may_replace(&self.descriptor));
-                next.into_iter().for_each(|next| self.change_descriptor(next));
+                if let Some(next) = next {
+                    self.change_descriptor(next);
+                }
             }
             EntryKind::Admin if entry.version == CHECK_VERSION => self.maybe_switch_recording(entry),
             EntryKind::Admin => {
@@ -485,7 +493,8 @@ impl Replica {
             return Applied::Answered(Box::new(Answer::Refused(Refusal::Busy(BusyReason::LogMemory))));
         }
 
-        let (index, at) = (entry.mark.index, self.system.ownership.versioned(entry.mark));
+        let index = entry.mark.index;
+        let at = self.system.ownership.versioned(entry.mark);
         let version = at.index;
         let is_blocked = || self.system.locks.is_there() && self.system.locks.blocks(payload);
         let applied = if !is_routed_right {
@@ -525,7 +534,9 @@ impl Replica {
             }
             _ => return applied,
         };
-        head.stamp.into_iter().for_each(|stamp| self.system.sessions.note_at(index, stamp, &answer));
+        if let Some(stamp) = head.stamp {
+            self.system.sessions.note_at(index, stamp, &answer);
+        }
         Applied::Answered(Box::new(answer.without_long_reply()))
     }
 
@@ -544,7 +555,8 @@ impl Replica {
         len: Option<NonZeroU64>,
     ) -> u64 {
         self.base.descriptor = (descriptor != self.descriptor.encode()).then(|| Box::new(descriptor));
-        (self.base.flushed, self.base.snapshot_len) = (mark, len);
+        self.base.flushed = mark;
+        self.base.snapshot_len = len;
         std::mem::replace(&mut self.base.generation, generation)
     }
 

@@ -105,7 +105,8 @@ impl Replica {
         while let Some((id, command)) = self.work.held.front()
             && (self.fits_turn(command, bytes_max) || !self.raft.is_leader())
         {
-            let (id, command) = (*id, command.clone());
+            let id = *id;
+            let command = command.clone();
             if self.raft.is_leader() && self.start_preread(id, &command, outbox) {
                 return;
             }
@@ -310,8 +311,12 @@ impl Replica {
 
     /// Serves the reads whose index is confirmed and applied, and rejects those whose round was dropped.
     pub(crate) fn answer_reads(&mut self, now: Nanos, ready: &Ready, outbox: &mut Outbox, out: &mut Output) {
-        ready.reads.iter().for_each(|read| self.work.reads.set(read.context, Confirmed::At(read.index)));
-        ready.reads_dropped.iter().for_each(|&context| self.work.reads.set(context, Confirmed::Dropped));
+        for read in ready.reads.iter() {
+            self.work.reads.set(read.context, Confirmed::At(read.index));
+        }
+        for &context in ready.reads_dropped.iter() {
+            self.work.reads.set(context, Confirmed::Dropped);
+        }
         while self.work.reads.len() > 0
             && let Some((read @ PendingRead { id, .. }, may_serve)) = self.work.reads.pop(self.applied.index)
         {

@@ -30,7 +30,8 @@ impl SystemState {
     /// Keeps what belongs to one side of a split. Both sides keep all sessions, because a result does not say which
     /// keys its write touched.
     pub(crate) fn narrow(&mut self, range: &KeyRange, ownership: Ownership) {
-        (*self.locks, self.ownership) = (self.locks.within(range), ownership);
+        *self.locks = self.locks.within(range);
+        self.ownership = ownership;
         self.locks.give_back();
     }
 

@@ -81,7 +81,8 @@ impl ApplyStalls {
                 set_wedged(slot, true, table);
             }
 
-            let (now, work) = (table.now(), &mut table[slot].work);
+            let now = table.now();
+            let work = &mut table[slot].work;
             if matches!(work.fetching, Some(Fetching::Failed { again_at, .. }) if again_at <= now) {
                 work.fetching = None;
                 table.touch(slot);
@@ -109,7 +110,8 @@ impl ApplyStalls {
 
     /// Describes why the replica is making no progress, or returns `None` if it is healthy.
     pub(crate) fn fault(&self, slot: usize, table: &Table) -> Option<String> {
-        let (now, replica) = (table.now(), &table[slot]);
+        let now = table.now();
+        let replica = &table[slot];
         match replica.lifecycle {
             Lifecycle::Running => {}
             Lifecycle::Booting => return Some("its first record is not durable yet".to_owned()),

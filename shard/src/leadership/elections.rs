@@ -80,7 +80,8 @@ impl Elections {
         if self.waiting.contains(slot) {
             self.urgent.push(slot);
         }
-        let (now, raft) = (table.now(), &mut table[slot].raft);
+        let now = table.now();
+        let raft = &mut table[slot].raft;
         if raft.leader().is_none() && raft.is_supporting() {
             raft.rejoin(now);
             table.touch(slot);
@@ -90,7 +91,9 @@ impl Elections {
     /// Starts queued campaigns, urgent ones first, within the `limit` on campaigns in flight. Returns how many it
     /// started.
     pub(super) fn hold(&mut self, limit: usize, peers: &Peers, table: &mut Table) -> u64 {
-        let (now, free, mut begun) = (table.now(), limit.saturating_sub(self.in_flight.len()), 0);
+        let now = table.now();
+        let free = limit.saturating_sub(self.in_flight.len());
+        let mut begun = 0;
         while begun < free
             && let Some(slot) = self.urgent.pop().or_else(|| self.waiting.pop())
         {
@@ -132,7 +135,8 @@ impl Elections {
 /// has only just lapsed, this can move the campaign earlier but never later.
 pub(super) fn plan(slot: usize, has_just_lapsed: bool, peers: &Peers, table: &mut Table) {
     let replica = &table[slot];
-    let (raft, config) = (&replica.raft, &table.config().raft);
+    let raft = &replica.raft;
+    let config = &table.config().raft;
 
     // Every voter computes the same order, without communicating. The old leader and voters that cannot be heard
     // are skipped, so nobody waits for them.

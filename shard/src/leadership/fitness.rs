@@ -65,7 +65,8 @@ impl Gauge {
         let lasting = if self.strain_ns >= ANNOUNCE_NS { latest } else { Fitness::Fit };
         // Worse health is announced immediately. Better health is announced only after the hold time.
         if lasting >= self.announced || now >= self.announced_until {
-            (self.announced, self.announced_until) = (lasting, now.saturating_add(HOLD_NS));
+            self.announced = lasting;
+            self.announced_until = now.saturating_add(HOLD_NS);
         }
     }
 

@@ -153,7 +153,8 @@ impl HandOvers {
     }
 
     pub(super) fn begin(&mut self, slot: usize, to: ReplicaId, tries: u8, table: &mut Table) {
-        let (now, replica) = (table.now(), &mut table[slot]);
+        let now = table.now();
+        let replica = &mut table[slot];
         if replica.takes_part() && replica.raft.transfer_leadership(now, to).is_ok() {
             self.moving.insert(slot, tries);
             table.touch(slot);

@@ -53,7 +53,8 @@ pub(crate) fn post(
 impl Leadership {
     /// Returns when the next work is due, not counting the replicas' timers and elections.
     pub(crate) fn deadline(&self, table: &Table) -> Nanos {
-        let (now, config) = (table.now(), &table.config().raft);
+        let now = table.now();
+        let config = &table.config().raft;
         let rest_ns = if table.len() == 0 && self.supports.are_all_slow() { EMPTY_REST_NS } else { 0 };
         (self.heartbeat_at + rest_ns)
             .min(self.older.silence_at(&self.peers, config))
@@ -136,7 +137,9 @@ impl Leadership {
     /// Passes the pending heartbeats and responses for cores that take part in support to `send`.
     pub(crate) fn take_support(&mut self, table: &mut Table, send: impl FnMut(CoreAddr, SupportMessage)) {
         let now = table.now();
-        table.take_new_partners().into_iter().flatten().for_each(|&peer| self.supports.on_partner(now, peer));
+        for &peer in table.take_new_partners().into_iter().flatten() {
+            self.supports.on_partner(now, peer);
+        }
         let fitness = if self.takes_hand_overs() { self.gauge.announced() } else { Fitness::Unavailable };
         self.supports.take_messages(table.now(), !self.is_wedged, fitness, &table.config().raft, send);
     }
@@ -149,7 +152,9 @@ impl Leadership {
     /// Handles a peer's support message. The caller handles the releases in it.
     pub(crate) fn on_support(&mut self, peer: CoreAddr, message: &SupportMessage, table: &mut Table) {
         self.hear(peer, message.boot.epoch, table);
-        let (now, sender, config) = (table.now(), (peer, message.boot), &table.config().raft);
+        let now = table.now();
+        let sender = (peer, message.boot);
+        let config = &table.config().raft;
         if let Some(answer) = message.answer {
             self.is_pass_due |= self.supports.on_answer(now, sender, answer, config);
         }
@@ -200,7 +205,9 @@ impl Leadership {
     /// The election is not delayed if the leader's node has restarted, because it no longer leads.
     pub(super) fn vouch(&self, slot: usize, table: &mut Table) {
         let is_crowded = table.len() - self.older.quiet_len() > table.limits().turn_replicas_max;
-        let (peers, now, (replica, config)) = (&self.peers, table.now(), table.with_config(slot));
+        let peers = &self.peers;
+        let now = table.now();
+        let (replica, config) = table.with_config(slot);
         let is_late = is_crowded || replica.raft.has_called_leader();
         let led_at =
             replica.raft.leader_heard_at().filter(|_| !replica.raft.is_leader()).unwrap_or(Nanos::MAX);

@@ -74,8 +74,8 @@ impl Lists {
 impl Leadership {
     /// Whether the replica is running and idle: it is on no list and has no timer.
     pub(crate) fn is_quiet(&self, slot: usize, replica: &Replica) -> bool {
-        let (raft, is_listed) =
-            (&replica.raft, self.lists.retry.contains(slot) || self.lists.settle.contains(slot));
+        let raft = &replica.raft;
+        let is_listed = self.lists.retry.contains(slot) || self.lists.settle.contains(slot);
         let is_idle = if raft.is_leader() {
             replica.leads && !is_listed
         } else {
@@ -93,7 +93,8 @@ impl Leadership {
     /// memory.
     #[must_use]
     pub(crate) fn list(&mut self, slot: usize, table: &mut Table) -> bool {
-        let (now, replica) = (table.now(), &mut table[slot]);
+        let now = table.now();
+        let replica = &mut table[slot];
         if !replica.leads_awake() {
             return false;
         }
@@ -158,7 +159,8 @@ impl Leadership {
 
     /// Serves one leader on the retry list: it sends its heartbeats, and runs its timers if they have expired.
     fn retry(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
-        let (now, replica) = (table.now(), &table[slot]);
+        let now = table.now();
+        let replica = &table[slot];
         if !replica.leads_awake()
             || !self.needs_retry(replica)
             || self.older.maybe_quiesce(slot, &self.peers, table)
@@ -184,7 +186,8 @@ impl Leadership {
     }
 
     fn settle(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
-        let (now, replica) = (table.now(), &mut table[slot]);
+        let now = table.now();
+        let replica = &mut table[slot];
         if self.needs_settling(replica) {
             replica.raft.settle(now);
             replica.order_placements(&self.peers, outbox);
@@ -228,10 +231,14 @@ mod tests {
     fn a_lap_of_the_settle_list_takes_half_a_second_at_most() {
         for (groups, intervals) in [(10, 1), (640, 10), (30_000, 16)] {
             let mut lists = Lists::default();
-            (0..groups).for_each(|slot| lists.settle.push(slot));
+            for slot in 0..groups {
+                lists.settle.push(slot);
+            }
             let shares = std::iter::from_fn(|| {
                 let share = lists.settle_share(30_000_000, Nanos::MAX);
-                (0..share).for_each(|_| assert!(lists.settle.pop().is_some()));
+                for _ in 0..share {
+                    assert!(lists.settle.pop().is_some());
+                }
                 (share > 0).then_some(share)
             });
             assert_eq!(shares.count(), intervals, "{groups} groups");

@@ -153,7 +153,9 @@ impl Older {
     /// Quiesces a leader with a member on an older node, together with its live followers, if it has not been used
     /// recently. Returns whether it did.
     pub(super) fn maybe_quiesce(&mut self, slot: usize, peers: &Peers, table: &mut Table) -> bool {
-        let (replica, now, patience) = (&table[slot], table.now(), table.config().quiet_after_ns);
+        let replica = &table[slot];
+        let now = table.now();
+        let patience = table.config().quiet_after_ns;
         let is_used = self.used.get(&slot).is_some_and(|&(at, keeps)| keeps && now - at < patience);
         let stays_awake = patience == Nanos::MAX || is_used || !self.has_member_of(replica);
         if stays_awake || replica.has_business() || replica.owes_farewell(peers) {

@@ -31,7 +31,8 @@ impl Leadership {
         let lapsed = self.supports.lapse(table.now(), self.peers.deaf_until(), &table.config().raft);
 
         for slot in 0..table.slot_count() {
-            let (now, replica) = (table.now(), &mut table[slot]);
+            let now = table.now();
+            let replica = &mut table[slot];
             let has_lapsed = |given| lapsed.iter().any(|it: &Arc<GrantedSupport>| Arc::ptr_eq(it, given));
             match replica.raft.tied_to().map(|(_, given)| (given.is_running(), has_lapsed(given))) {
                 _ if !replica.takes_part() => {}
@@ -94,7 +95,9 @@ impl Leadership {
     }
 
     fn release(&mut self, leader: &Replica, to: ReplicaId, node: NodeId) {
-        let (shard, from, term) = (leader.shard, leader.id, leader.led_term);
+        let shard = leader.shard;
+        let from = leader.id;
+        let term = leader.led_term;
         if let Some(core) = self.peers.home(node, shard) {
             self.supports.release(core, Release { shard, from, to, term });
         }

@@ -25,7 +25,8 @@ impl Pauses {
         let mut has_long = false;
         for entry in entries.iter().filter(|entry| entry.data.len() >= LONG_BYTES_MIN) {
             let (index, pause) = self.0.entry(slot).or_default();
-            (*index, *pause) = (entry.mark.index, (entry.data.len() as Nanos * NS_PER_BYTE).max(*pause));
+            *index = entry.mark.index;
+            *pause = (entry.data.len() as Nanos * NS_PER_BYTE).max(*pause);
             has_long = true;
         }
         has_long

@@ -87,7 +87,8 @@ impl Peers {
     /// Records that part of a large frame has arrived, which counts as a sign of life.
     pub(crate) fn arriving(&mut self, core: CoreAddr, now: Nanos) {
         if let Some(life) = self.lives.get_mut(&core) {
-            (life.heard_at, life.arriving_at) = (now, now);
+            life.heard_at = now;
+            life.arriving_at = now;
         }
     }
 

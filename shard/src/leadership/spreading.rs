@@ -65,7 +65,8 @@ pub(crate) struct Spreading {
 impl Spreading {
     /// Postpones balancing, because a peer has connected or started.
     pub(super) fn on_unrest(&mut self, now: Nanos) {
-        (self.unrest_at, self.is_stirred) = (now, true);
+        self.unrest_at = now;
+        self.is_stirred = true;
         self.count_at = self.count_at.min(now);
     }
 
@@ -88,7 +89,8 @@ impl Spreading {
             hand_overs.refused.clear();
             self.counts.clear();
             self.owed.clear();
-            (self.next, self.is_stirred) = (0, true);
+            self.next = 0;
+            self.is_stirred = true;
         } else if table.now() >= self.count_at && (self.is_stirred || self.next > 0 || !self.owed.is_empty())
         {
             self.look_at_leaders(hand_overs, peers, supports, table);
@@ -104,7 +106,8 @@ impl Spreading {
         supports: &Supports,
         table: &mut Table,
     ) {
-        let (hands_over, slots) = (!self.owed.is_empty(), table.slot_count());
+        let hands_over = !self.owed.is_empty();
+        let slots = table.slot_count();
         if !hands_over && self.next == 0 {
             self.is_stirred = false;
             self.ahead_of.clear();
@@ -124,7 +127,8 @@ impl Spreading {
     }
 
     fn count(&mut self, replica: &Replica, gets_share: impl Fn(CoreAddr) -> bool) {
-        let (voters, leader) = (&replica.raft.membership().voters, replica.raft.leader());
+        let voters = &replica.raft.membership().voters;
+        let leader = replica.raft.leader();
         if !replica.takes_part() || replica.shard == ShardId::META || !voters.contains(&replica.id) {
             return;
         }
@@ -191,7 +195,9 @@ impl Spreading {
         while let Some((node, (here, there))) = least(&counts)
             && here >= there + 2
         {
-            counts.values_mut().for_each(|(here, _)| *here = here.saturating_sub(1));
+            for (here, _) in counts.values_mut() {
+                *here = here.saturating_sub(1);
+            }
             counts.insert(node, (here - 1, there + 1));
             *self.owed.entry(node).or_default() += 1;
         }
@@ -201,7 +207,9 @@ impl Spreading {
 
         // Other nodes may be about to transfer leaderships to the same node, so it gets only half now, and the rest
         // after the next count.
-        self.owed.values_mut().for_each(|owed| *owed = owed.div_ceil(2));
+        for owed in self.owed.values_mut() {
+            *owed = owed.div_ceil(2);
+        }
     }
 }
 

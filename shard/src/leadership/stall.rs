@@ -47,7 +47,8 @@ impl Stall {
 
     /// Moves the search positions back for a replica that has won an election that began before the stall.
     pub(super) fn on_elected(&mut self, slot: usize) {
-        (self.first_led, self.first_to_probe) = (self.first_led.min(slot), self.first_to_probe.min(slot));
+        self.first_led = self.first_led.min(slot);
+        self.first_to_probe = self.first_to_probe.min(slot);
     }
 
     /// Sends probes when they are due, and returns whether the core should give up now. Called with each heartbeat.

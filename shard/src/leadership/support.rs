@@ -217,7 +217,9 @@ impl Supports {
     /// `GrantedSupport` when the first appends arrive.
     pub(super) fn connect(&mut self, peer: CoreAddr, now: Nanos) {
         let link = self.links.entry(peer).or_default();
-        (link.is_connected, link.heard_at, link.is_heartbeat_due) = (true, now, true);
+        link.is_connected = true;
+        link.heard_at = now;
+        link.is_heartbeat_due = true;
         link.shares_nothing = [false; 2];
         self.has_messages = true;
     }
@@ -226,13 +228,16 @@ impl Supports {
     /// expiring.
     pub(super) fn disconnect(&mut self, peer: CoreAddr) {
         if let Some(link) = self.links.get_mut(&peer) {
-            (link.is_connected, link.answered_at, link.answer) = (false, None, None);
+            link.is_connected = false;
+            link.answered_at = None;
+            link.answer = None;
         }
     }
 
     /// Schedules the heartbeats of one interval.
     pub(super) fn on_interval(&mut self, table: &mut Table) {
-        let (now, timeout_ns) = (table.now(), table.config().raft.election_timeout_max_ns);
+        let now = table.now();
+        let timeout_ns = table.config().raft.election_timeout_max_ns;
         // Once per slow interval, find out which peers still share a group with this core. Slow links get their
         // heartbeat only then.
         let partners = (now >= self.slow_at).then(|| table.count_partners());
@@ -247,7 +252,8 @@ impl Supports {
             // A link does not become slow while releases are still to be delivered.
             let owes_nothing = link.releases.is_empty() && link.repeated.0.is_empty();
             link.shares_nothing[0] |= owes_nothing && partners.is_some_and(|all| !all.contains(peer));
-            (link.is_heartbeat_due, self.has_messages) = (true, true);
+            link.is_heartbeat_due = true;
+            self.has_messages = true;
         }
 
         self.slow_at = partners.map_or(self.slow_at, |_| now + SLOW_INTERVAL_NS);
@@ -259,7 +265,9 @@ impl Supports {
         if let Some(link) = self.links.get_mut(&peer).filter(|link| link.shares_nothing[0]) {
             // Resetting `heard_at` lets this heartbeat ask for support, although the slow link may have been silent
             // for up to a second.
-            (link.shares_nothing[0], link.heard_at, link.is_heartbeat_due) = (false, now, true);
+            link.shares_nothing[0] = false;
+            link.heard_at = now;
+            link.is_heartbeat_due = true;
             self.has_messages = true;
         }
     }
@@ -284,7 +292,8 @@ impl Supports {
         let pause_ns = pause_ns.min(PAUSE_NS_MAX) as u32;
         if std::mem::replace(&mut self.pause_ns, pause_ns) < pause_ns {
             for link in self.links.values_mut().filter(|link| link.is_connected) {
-                (link.is_heartbeat_due, self.has_messages) = (true, true);
+                link.is_heartbeat_due = true;
+                self.has_messages = true;
             }
         }
     }
@@ -337,9 +346,11 @@ impl Supports {
         // Rule 4. The epoch tells the peer whether a tied replica has voted since the last response.
         let promises = heartbeat.asks && config.leases;
         let promise_ns = if promises { allowed_ns.min(config.election_timeout_min_ns) } else { 0 };
-        let (sent_at, epoch) = (heartbeat.sent_at, giving.given.epoch());
+        let sent_at = heartbeat.sent_at;
+        let epoch = giving.given.epoch();
         link.answer = Some(HeartbeatAnswer { to: boot, sent_at, epoch, promise_ns });
-        (link.heard_at, self.has_messages) = (now, true);
+        link.heard_at = now;
+        self.has_messages = true;
         resumes
     }
 
@@ -376,11 +387,15 @@ impl Supports {
         });
         if is_new {
             let before = link.getting.replace(Getting { epoch, support: Arc::new(Support::new(now)) });
-            before.iter().for_each(|before| before.support.end());
+            if let Some(before) = before.as_ref() {
+                before.support.end();
+            }
             self.epochs += 1;
         }
 
-        link.getting.iter().for_each(|it| it.support.extend(now, answer.sent_at, answer.promise_ns, config));
+        if let Some(it) = &link.getting {
+            it.support.extend(now, answer.sent_at, answer.promise_ns, config);
+        }
         if is_new {
             self.end_former_boots(peer, boot);
         }
@@ -413,7 +428,9 @@ impl Supports {
         let giving = self.links.values().filter_map(|link| link.giving.as_ref()).chain(&self.former);
         let over = giving.filter(|giving| giving.lapses_at(deaf_until, config) <= now);
         let lapsed = Vec::from_iter(over.map(|giving| Arc::clone(&giving.given)));
-        lapsed.iter().for_each(|given| given.set_running(false));
+        for given in &lapsed {
+            given.set_running(false);
+        }
         self.former.retain(|former| former.given.is_running());
 
         // A lapse on a slow link is expected, so it is not counted in the metric.

@@ -67,7 +67,8 @@ impl Fetched {
     /// If no command is waiting.
     pub fn job(&self, read: impl Fn(&StoredKey) -> Result<Row, String> + Send + 'static) -> Job {
         assert!(!self.wanted.is_empty(), "no command waits");
-        let (wanted, found) = (self.wanted.clone(), self.found.clone());
+        let wanted = self.wanted.clone();
+        let found = self.found.clone();
         Box::new(move || {
             let rows = wanted.iter().map(read).collect::<Result<_, _>>()?;
             assert!(found.set(rows).is_ok(), "what a command waits for is read by one job");

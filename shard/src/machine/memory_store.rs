@@ -122,9 +122,11 @@ impl MemoryStore {
         if &cursor.array::<8>()? != MEMORY_DUMP_MAGIC {
             return None;
         }
-        let (count, before) = (cursor.u64()?, self.rows.len());
+        let count = cursor.u64()?;
+        let before = self.rows.len();
         for _ in 0..count {
-            let (key, value) = (cursor.len32()?, cursor.len32()?);
+            let key = cursor.len32()?;
+            let value = cursor.len32()?;
             let version = cursor.u64()?;
             self.put(cursor.take(key)?, cursor.take(value)?, version);
         }
@@ -191,7 +193,8 @@ impl StateMachine for MemoryStore {
     fn shrink(&mut self, range: &KeyRange) {
         let Some((low, high)) = clip(b"", b"", range) else { return };
         self.rows.retain_range(&low, high.as_ref());
-        (self.bytes, self.hash) = (0, 0);
+        self.bytes = 0;
+        self.hash = 0;
         self.rows.visit(&low, None, false, &mut |key, slot| {
             self.bytes += (key.len() + slot.value.len()) as u64;
             self.hash = self.hash.wrapping_add(slot.hash);
@@ -210,11 +213,14 @@ impl StateMachine for MemoryStore {
     }
 
     fn size_of(&self, KeyRange { start, end }: KeyRange) -> super::Estimate {
-        let (rows, end) = (self.rows.clone(), (!end.is_empty()).then(|| StoredKey::new(&end)));
+        let rows = self.rows.clone();
+        let end = (!end.is_empty()).then(|| StoredKey::new(&end));
         Box::new(move || {
-            let (mut bytes, mut count) = (0, 0);
+            let mut bytes = 0;
+            let mut count = 0;
             rows.visit(&StoredKey::new(&start), end.as_ref(), false, &mut |key, slot| {
-                (bytes, count) = (bytes + (key.len() + slot.value.len()) as u64, count + 1);
+                bytes += (key.len() + slot.value.len()) as u64;
+                count += 1;
                 true
             });
             Ok((bytes, count))
@@ -347,7 +353,8 @@ mod tests {
     }
 
     fn scan(start: &'static str, end: &'static str, limit: u32, reverse: bool) -> Query {
-        let (start, end) = (Bytes::from(start), Bytes::from(end));
+        let start = Bytes::from(start);
+        let end = Bytes::from(end);
         Query::Scan { start, end, limit, bytes_max: 1 << 20, reverse, view: None }
     }
 
@@ -399,7 +406,8 @@ mod tests {
 
     #[test]
     fn the_hash_depends_on_the_state_and_not_on_its_history() {
-        let (mut one, mut other) = (MemoryStore::new(), MemoryStore::new());
+        let mut one = MemoryStore::new();
+        let mut other = MemoryStore::new();
         put(&mut one, 1, "x", "gone");
         put(&mut one, 2, "a", "old");
         put(&mut one, 3, "a", "1");

@@ -58,7 +58,9 @@ fn scan(
     limit: usize,
     bytes_max: usize,
 ) -> QueryResult {
-    let (mut taken, mut bytes, mut more) = (Vec::new(), 0_usize, false);
+    let mut taken = Vec::new();
+    let mut bytes = 0_usize;
+    let mut more = false;
     rows.visit(low, high, reverse, &mut |key, slot| {
         bytes += key.len() + slot.value.len();
         more = taken.len() >= limit || (bytes > bytes_max && !taken.is_empty());

@@ -265,7 +265,8 @@ fn insert<S: Clone, I: Iterator<Item = (StoredKey, S)>>(
     end: Option<&StoredKey>,
 ) -> Option<Child<S>> {
     let is_within = |key: &StoredKey| end.is_none_or(|end| key < end);
-    let (node, mut at) = (Arc::make_mut(node), 0);
+    let node = Arc::make_mut(node);
+    let mut at = 0;
     let came_last = match node {
         Node::Leaf(rows) => {
             while rows.len() <= LEAF_MAX
@@ -426,7 +427,8 @@ mod tests {
     #[test]
     fn it_does_what_an_ordered_map_does_and_snapshots_stay_as_they_were() {
         let mut random = Random::new(7);
-        let (mut tree, mut model) = (RowTree::<Slot>::default(), BTreeMap::new());
+        let mut tree = RowTree::<Slot>::default();
+        let mut model = BTreeMap::new();
         let mut snapshots = Vec::new();
         for version in 0..40_000 {
             // The tree grows to a few thousand rows, shrinks to a few, and grows again.
@@ -441,7 +443,8 @@ mod tests {
             }
             assert_eq!(tree.len(), model.len());
             if version % 97 == 0 {
-                let (low, high) = (random.below(4_000), random.below(5_000));
+                let low = random.below(4_000);
+                let high = random.below(5_000);
                 let high = (high < 4_000).then_some(high);
                 let mut expected = model_rows(&model, low, high);
                 assert_eq!(rows(&tree, low, high, false), expected);
@@ -474,10 +477,12 @@ mod tests {
     #[test]
     fn many_rows_at_once_are_as_many_rows_one_by_one() {
         let mut random = Random::new(11);
-        let (mut tree, mut model) = (RowTree::<Slot>::default(), BTreeMap::new());
+        let mut tree = RowTree::<Slot>::default();
+        let mut model = BTreeMap::new();
         let mut snapshot = (tree.clone(), model.clone());
         for version in 0..600 {
-            let (from, spread) = (random.below(4_000), [8, 300, 4_000][version as usize % 3]);
+            let from = random.below(4_000);
+            let spread = [8, 300, 4_000][version as usize % 3];
             let count = random.below(120);
             let mut numbers: Vec<_> = (0..count).map(|_| from + random.below(spread)).collect();
             if version % 2 == 0 {
@@ -485,7 +490,8 @@ mod tests {
             }
             let versions = (0..).map(|place| version * 1000 + place);
             let rows: Vec<_> = numbers.into_iter().zip(versions).collect();
-            let (mut old, mut old_of_model) = (Vec::new(), Vec::new());
+            let mut old = Vec::new();
+            let mut old_of_model = Vec::new();
             for &(number, version) in &rows {
                 old_of_model.extend(model.insert(number, version).map(|old| (key(number).to_bytes(), old)));
             }
@@ -514,7 +520,8 @@ mod tests {
                 }
             }
         }
-        let (mut random, mut tree) = (Random::new(5), RowTree::default());
+        let mut random = Random::new(5);
+        let mut tree = RowTree::default();
         for number in 0..20_000 {
             tree.insert(key(random.below(90_000)), slot(number));
             let _snapshot = (number % 7 == 0).then(|| tree.clone());
@@ -539,23 +546,31 @@ mod tests {
     #[test]
     fn it_stays_level_and_shrinks_with_its_rows() {
         let mut tree = RowTree::default();
-        (0..20_000).for_each(|number| drop(tree.insert(key(number), slot(number))));
+        for number in 0..20_000 {
+            drop(tree.insert(key(number), slot(number)));
+        }
         let mut depths = Vec::new();
         let nodes = shape(root(&tree), 0, &mut depths);
         assert!(nodes < 20_000 / LEAF_MAX * 11 / 10, "rows in order fill their leaves: {nodes} nodes");
         assert!(depths.iter().all(|depth| *depth == depths[0]));
         // All but every hundredth: one row per leaf would be 200 leaves of a few rows each.
-        (0..20_000).filter(|number| number % 100 > 0).for_each(|number| drop(tree.remove(&key(number))));
+        for number in (0..20_000).filter(|number| number % 100 > 0) {
+            drop(tree.remove(&key(number)));
+        }
         let nodes = shape(root(&tree), 0, &mut Vec::new());
         assert!(nodes <= 90, "{nodes} nodes for 200 rows");
-        (0..20_000).for_each(|number| drop(tree.remove(&key(number))));
+        for number in 0..20_000 {
+            drop(tree.remove(&key(number)));
+        }
         assert_eq!((tree.root.is_none(), tree.len()), (true, 0), "nothing is kept for no rows");
     }
 
     #[test]
     fn a_write_copies_only_what_a_snapshot_shares() {
         let mut tree = RowTree::default();
-        (0..5_000).for_each(|number| drop(tree.insert(key(number), slot(0))));
+        for number in 0..5_000 {
+            drop(tree.insert(key(number), slot(0)));
+        }
         let before = Arc::as_ptr(root(&tree));
         tree.insert(key(2_500), slot(1));
         assert_eq!(Arc::as_ptr(root(&tree)), before, "nobody shares it");

@@ -41,7 +41,8 @@ fn assert_n_log_n(name: &str, work: impl Fn(usize)) {
 
 /// Judges a batch of whose keys nothing is in memory, and none exists. Returns how many rows were read.
 fn judge_from_disk(payload: &[u8]) -> usize {
-    let (mut fetched, reads) = (Fetched::default(), Arc::new(AtomicUsize::new(0)));
+    let mut fetched = Fetched::default();
+    let reads = Arc::new(AtomicUsize::new(0));
     let judge = |fetched: &mut Fetched| with_batch(payload, |batch| fetched.judge(batch, |_| None).err());
     assert_eq!(judge(&mut fetched), Ok(Some(CommandResult::Pending)));
     let counted = reads.clone();
@@ -76,7 +77,8 @@ fn each_kind_of_batch_takes_n_log_n_in_the_memory_store() {
     ];
     for (name, kind) in kinds {
         assert_n_log_n(name, |items| {
-            let (mut store, all) = (MemoryStore::new(), KeyRange::all());
+            let mut store = MemoryStore::new();
+            let all = KeyRange::all();
             store.apply(Mark::new(1, 1), &batch_of(|batch, at| batch.put(key(2 * at), ""), items), &all);
             COMPARISONS.set(0);
             assert_eq!(store.apply(Mark::new(1, 2), &batch_of(kind, items), &all), CommandResult::Written);

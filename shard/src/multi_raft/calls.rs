@@ -157,7 +157,8 @@ impl MultiRaft {
     /// A summary of the shard's local replica.
     #[doc(alias = "summary")]
     pub fn glance(&self, shard: ShardId) -> Option<Glance<'_>> {
-        let (now, config) = (self.table.now(), &self.table.config().raft);
+        let now = self.table.now();
+        let config = &self.table.config().raft;
         self.table.get(shard).map(|replica| replica.summary(now, config, self.splits.finder.key_for(replica)))
     }
 
@@ -601,7 +602,8 @@ impl MultiRaft {
     #[doc(hidden)]
     pub fn footprint(&self, shard: ShardId) -> Option<Footprint> {
         let replica = &self.table[self.table.running(shard)?];
-        let (generation, written) = (replica.base.generation, replica.save.unsaved_bytes as u64);
+        let generation = replica.base.generation;
+        let written = replica.save.unsaved_bytes as u64;
         Some(Footprint { generation, written, bytes: replica.machine.view()?.buffered_bytes() })
     }
 

@@ -54,13 +54,16 @@ impl MultiRaft {
     /// Returns a report for each replica that is running or booting. For every other shard that has had a replica
     /// here, it returns the shard id and the lowest replica id that may still be created.
     pub fn survey(&self) -> (Vec<ReplicaReport>, Vec<(u64, u64)>) {
-        let (mut reports, mut tombstones) = (Vec::new(), Vec::from_iter(self.placement.tombstones()));
+        let mut reports = Vec::new();
+        let mut tombstones = Vec::from_iter(self.placement.tombstones());
         for (_, replica) in self.table.range(..) {
             match replica.lifecycle {
                 _ if replica.is_lost() => tombstones.push((replica.shard.0, u64::MAX)),
                 Lifecycle::Booting | Lifecycle::Running => {
                     let mut report = ReplicaReport::of(replica, self.table.now());
-                    self.splits.spare_of(replica).into_iter().for_each(|spare| report.add_spare(spare));
+                    if let Some(spare) = self.splits.spare_of(replica) {
+                        report.add_spare(spare);
+                    }
                     reports.push(report);
                 }
                 Lifecycle::Leaving | Lifecycle::Broken => tombstones.push((replica.shard.0, u64::MAX)),
@@ -78,8 +81,9 @@ impl MultiRaft {
         order: &RecoveryOrder,
         machine: impl FnOnce() -> Box<dyn StateMachine>,
     ) {
-        let (now, me, slot) =
-            (self.advance_clock(now), self.leadership.peers.me().node, self.table.running(shard));
+        let now = self.advance_clock(now);
+        let me = self.leadership.peers.me().node;
+        let slot = self.table.running(shard);
         match (order, slot) {
             (RecoveryOrder::Found(descriptor), _) => {
                 if let Some(descriptor) = Descriptor::decode(descriptor).ok().filter(|it| it.shard == shard) {
@@ -89,6 +93,8 @@ impl MultiRaft {
             (_, Some(slot)) => order.carry_out(now, me, &mut self.table[slot], &mut self.splits),
             (_, None) => {}
         }
-        slot.into_iter().for_each(|slot| self.table.touch(slot));
+        if let Some(slot) = slot {
+            self.table.touch(slot);
+        }
     }
 }

@@ -181,7 +181,9 @@ impl MultiRaft {
         mut peer: CoreAddr,
         message: &mut Message,
     ) -> Result<bool, Nonsense> {
-        let (now, replica, supports) = (self.table.now(), &mut self.table[slot], self.leadership.supports());
+        let now = self.table.now();
+        let replica = &mut self.table[slot];
+        let supports = self.leadership.supports();
         let Some(given) = supports.given(peer) else {
             return replica.raft.step_in_place(now, message).map(|()| true);
         };

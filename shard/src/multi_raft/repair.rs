@@ -13,7 +13,8 @@ use crate::repair::{RepairEvent, RepairMessage, Severity};
 impl MultiRaft {
     /// Proposes a consistency check, if this core leads the shard. All nodes must understand the entry's version.
     pub fn maybe_propose_check(&mut self, now: Nanos, shard: ShardId, check: u128) {
-        let (now, entry) = (self.advance_clock(now), check::encode(check));
+        let now = self.advance_clock(now);
+        let entry = check::encode(check);
         if let Some(slot) = self.table.running(shard)
             && self.table[slot].raft.propose(now, EntryKind::Admin, CHECK_VERSION, entry).is_ok()
         {
@@ -57,7 +58,9 @@ impl MultiRaft {
         self.repairs.examine_all(&self.leadership.peers, &mut self.table, &mut self.outbox);
         self.repairs.advance_all(&self.leadership.peers, &mut self.table, &mut self.outbox);
         self.admission.is_memory_short = self.pressure() > Pressure::None;
-        self.table.throttled().into_iter().for_each(|slot| self.update_throttle(slot));
+        for slot in self.table.throttled() {
+            self.update_throttle(slot);
+        }
         std::mem::take(&mut self.repairs.events)
     }
 

@@ -35,7 +35,8 @@ impl MultiRaft {
     /// # Panics
     /// If the shard already exists here, or `descriptor` has no replica on this node.
     pub fn bootstrap(&mut self, now: Nanos, descriptor: Descriptor, machine: Box<dyn StateMachine>) {
-        let (now, me) = (self.advance_clock(now), self.leadership.peers.me());
+        let now = self.advance_clock(now);
+        let me = self.leadership.peers.me();
         let Some(place) = descriptor.replica_on(me.node) else {
             panic!("{me}: {descriptor:?} has no replica here")
         };
@@ -115,7 +116,8 @@ impl MultiRaft {
     /// Creates the replica of a split child from its part of the parent's state, unless this core has or once had a
     /// replica of that shard.
     pub fn adopt(&mut self, now: Nanos, half: Half) {
-        let (me, had_one) = (self.leadership.peers.me(), self.placement.has_tombstone(half.shard()));
+        let me = self.leadership.peers.me();
+        let had_one = self.placement.has_tombstone(half.shard());
         let Some((child, head_starts)) = self.splits.adopt(half, had_one, &mut self.table) else { return };
 
         let SavedState { mark, descriptor, machine, system } = child;
@@ -126,7 +128,8 @@ impl MultiRaft {
 
         let slot = self.add(state, descriptor, machine, Origin::Split);
         let replica = &mut self.table[slot];
-        (replica.work.is_unborn, replica.head_starts) = (true, head_starts);
+        replica.work.is_unborn = true;
+        replica.head_starts = head_starts;
         replica.set_system(system, true);
 
         // The child's state exists only in memory and in the parent's files so far. The replica runs once its first
@@ -143,10 +146,10 @@ impl MultiRaft {
         let Some(place) = self.placement.creatable(&descriptor, &self.table) else {
             return self.maybe_leave(&descriptor);
         };
-        let (mut state, floor) =
-            (ShardState::first(&descriptor, place.replica, FOUNDED_AT), descriptor.epoch.membership);
-        (state.entries, state.hard_state.term) =
-            (vec![OwnershipEntry::hold_after(FOUNDED_AT.index, floor)], floor);
+        let mut state = ShardState::first(&descriptor, place.replica, FOUNDED_AT);
+        let floor = descriptor.epoch.membership;
+        state.entries = vec![OwnershipEntry::hold_after(FOUNDED_AT.index, floor)];
+        state.hard_state.term = floor;
         self.placement.on_created(descriptor.shard);
         self.add(state, descriptor, machine, Origin::Empty);
     }

@@ -65,7 +65,8 @@ impl MultiRaft {
         consistency: Consistency,
     ) -> Result<(), Answer> {
         let (Query::Get { key } | Query::Scan { start: key, .. }) = &query;
-        let (slot, reading) = (self.enter(now, shard, Touched::Read(key))?, Reading::Query(query));
+        let slot = self.enter(now, shard, Touched::Read(key))?;
+        let reading = Reading::Query(query);
         self.begin_read(slot, PendingRead { id, reading, range_epoch, consistency }).map(|()| self.open(slot))
     }
 
@@ -79,7 +80,8 @@ impl MultiRaft {
         payload: Bytes,
         consistency: Consistency,
     ) -> Result<(), Answer> {
-        let (slot, reading) = (self.enter(now, shard, Touched::Read(&key))?, Reading::Own { key, payload });
+        let slot = self.enter(now, shard, Touched::Read(&key))?;
+        let reading = Reading::Own { key, payload };
         self.begin_read(slot, PendingRead { id, reading, range_epoch, consistency }).map(|()| self.open(slot))
     }
 
@@ -91,7 +93,8 @@ impl MultiRaft {
         shard: ShardId,
         to: NodeId,
     ) -> Result<(), Answer> {
-        let (slot, now) = (self.enter(now, shard, Touched::NoKey)?, self.table.now());
+        let slot = self.enter(now, shard, Touched::NoKey)?;
+        let now = self.table.now();
         self.table[slot].hand_over(now, id, to)?;
         self.table.watch(slot);
         self.open(slot);
@@ -153,7 +156,8 @@ impl MultiRaft {
         request: impl Into<Arc<LeaderRequest>>,
     ) -> Result<(), Answer> {
         let request = request.into();
-        let (now, slot) = (self.advance_clock(now), self.slot_for_request(shard)?);
+        let now = self.advance_clock(now);
+        let slot = self.slot_for_request(shard)?;
         if_planted!(Bug::ShownBeforeApplied => self.show_merge_early(slot, &request));
 
         let replica = &mut self.table[slot];
@@ -178,7 +182,8 @@ impl MultiRaft {
             return self.submit_write(now, id, shard, command.clone());
         }
 
-        let (needs_confirming, reading) = (request.needs_confirming(), Reading::Leader(request));
+        let needs_confirming = request.needs_confirming();
+        let reading = Reading::Leader(request);
         let read = PendingRead { id, reading, range_epoch, consistency: Consistency::Linearizable };
         match needs_confirming {
             true => self.begin_read(slot, read)?,
@@ -250,14 +255,16 @@ impl MultiRaft {
         }
 
         stamp.map_or(Ok(()), |stamp| self.sessions.admit(slot, stamp, &mut self.table))?;
-        let (now, (replica, config)) = (self.table.now(), self.table.with_config(slot));
+        let now = self.table.now();
+        let (replica, config) = self.table.with_config(slot);
         replica.propose_or_hold(now, id, command, config, &mut self.outbox)
     }
 
     /// Serves a read immediately if a lease or its staleness bound allows that, and otherwise queues it for the
     /// next ReadIndex round.
     fn begin_read(&mut self, slot: usize, read: PendingRead) -> Result<(), Answer> {
-        let (now, replica) = (self.table.now(), &self.table[slot]);
+        let now = self.table.now();
+        let replica = &self.table[slot];
         let is_leased = replica.raft.lease().is_some_and(|lease| now < lease.until);
         if is_leased || read.consistency.allows(replica.age_ns(now)) {
             // The turn publishes a view, so that the next reader does not need to go through the core.
@@ -285,7 +292,8 @@ impl MultiRaft {
     pub(super) fn serve_deferred_reads(&mut self) {
         self.outbox.read_budget.begin_turn();
         while let Some(DeferredRead { shard, applied, read }) = self.outbox.read_budget.next_deferred() {
-            let (id, now) = (read.id, self.table.now());
+            let id = read.id;
+            let now = self.table.now();
             // The replica may have been replaced while the read waited. Its state must be at least as new as it was
             // then.
             let slot = self.table.running(shard).filter(|&slot| self.table[slot].applied.index >= applied);
@@ -296,7 +304,9 @@ impl MultiRaft {
                 }
                 None => Some(Answer::Refused(Refusal::NotLeader { leader: None })),
             };
-            answer.into_iter().for_each(|answer| self.outbox.answer(id, answer));
+            if let Some(answer) = answer {
+                self.outbox.answer(id, answer);
+            }
         }
     }
 
@@ -318,7 +328,8 @@ impl MultiRaft {
         id: RequestId,
         descriptor: Descriptor,
     ) -> Result<(), Answer> {
-        let (now, shard) = (self.advance_clock(now), descriptor.shard);
+        let now = self.advance_clock(now);
+        let shard = descriptor.shard;
         let slot = self.table.running(shard).ok_or(Answer::Refused(Refusal::NoSuchShard { shard }))?;
         let replica = &mut self.table[slot];
         if !descriptor.may_replace(&replica.descriptor) {
@@ -333,7 +344,8 @@ impl MultiRaft {
     /// Runs a query on a view that was taken earlier. The read may block on the disk, so it runs as a job. The
     /// answer follows in [`crate::Output::answers`].
     pub fn read_in(&mut self, id: RequestId, query: Query, state: StateView) {
-        let (asked, view) = (query.clone(), state.clone());
+        let asked = query.clone();
+        let view = state.clone();
         let job = Box::new(move || view.view.read(&asked, &view.range).map(JobDone::Read));
         self.outbox.callers.opened();
         self.outbox.start_job(Waiter::Read { id, query, state: Some(state) }, job);

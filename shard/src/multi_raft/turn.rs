@@ -113,7 +113,9 @@ impl MultiRaft {
         let now = self.table.now();
         if std::mem::replace(&mut self.turn.applied_at, now) < now {
             for shard in self.turn.have_applied.drain(..) {
-                self.table.running(shard).into_iter().for_each(|slot| self.table[slot].on_published(now));
+                if let Some(slot) = self.table.running(shard) {
+                    self.table[slot].on_published(now);
+                }
             }
         }
     }
@@ -123,13 +125,15 @@ impl MultiRaft {
     fn send_acks(&mut self, sink: &mut dyn Sink) {
         for (at, &slot) in self.turn.acking.iter().enumerate() {
             self.table.prefetch_slots(at == 0, |ahead| self.turn.acking.get(at + ahead).copied());
-            let (is_queued, replica) = (self.table.queue().contains(slot), &mut self.table[slot]);
+            let is_queued = self.table.queue().contains(slot);
+            let replica = &mut self.table[slot];
             if !is_queued
                 && replica.takes_part()
                 && let Some(message) = replica.raft.take_only_ack()
                 && let Some(addr) = replica.routes.to(message.to)
             {
-                let (shard, epoch) = (replica.shard, replica.descriptor.epoch);
+                let shard = replica.shard;
+                let epoch = replica.descriptor.epoch;
                 sink.send(addr, PeerMessage::Raft { shard, epoch, message });
             }
         }
@@ -166,7 +170,8 @@ impl MultiRaft {
         // Entries are dropped at the start of the next turn, not right after they are applied. They therefore
         // remain visible to whoever inspects the replica between turns, unless it becomes idle.
         self.snapshots.log_budget.maybe_drop_applied(slot, &mut self.table);
-        let (now, (replica, config)) = (self.table.now(), self.table.with_config(slot));
+        let now = self.table.now();
+        let (replica, config) = self.table.with_config(slot);
         replica.attached.detach_once_per_period(now, replica.applied, &mut replica.raft);
         replica.propose_held(now, config.turn_bytes_max, &mut self.outbox);
         if replica.work.reads.are_unasked() {
@@ -211,8 +216,11 @@ impl MultiRaft {
         out: &mut Output,
         sink: &mut dyn Sink,
     ) -> Range<Index> {
-        let (replica, boot_epoch) = (&mut self.table[slot], self.leadership.boot_epoch());
-        let (shard, epoch, routes) = (replica.shard, replica.descriptor.epoch, &replica.routes);
+        let replica = &mut self.table[slot];
+        let boot_epoch = self.leadership.boot_epoch();
+        let shard = replica.shard;
+        let epoch = replica.descriptor.epoch;
+        let routes = &replica.routes;
         replica.raft.ready_lent(ready, |earlier, append| {
             for message in earlier.drain(..) {
                 if let Some(addr) = routes.to(message.to) {
@@ -324,7 +332,8 @@ impl MultiRaft {
             self.snapshots.receiver.drop_unwanted(&mut self.table[slot], &mut self.outbox);
         }
         let Some(write) = ready.write else { return };
-        let (shard, replica) = (self.table[slot].shard, self.table[slot].id);
+        let shard = self.table[slot].shard;
+        let replica = self.table[slot].id;
         if let Some(state) = ready.hard_state {
             sink.write(LogWrite::HardState { shard, replica, state });
         }
@@ -360,7 +369,8 @@ impl MultiRaft {
     /// Emits Raft's messages. A message without a route is dropped, as if the network had lost it.
     fn send(&self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {
         let replica = &self.table[slot];
-        let (shard, epoch) = (replica.shard, replica.descriptor.epoch);
+        let shard = replica.shard;
+        let epoch = replica.descriptor.epoch;
         let routed = |message: Message| Some((replica.routes.to(message.to)?, message));
         for (addr, message) in ready.messages.drain(..).filter_map(routed) {
             post(addr, self.leadership.boot_epoch(), (shard, epoch), message, out, sink);
@@ -373,7 +383,8 @@ impl MultiRaft {
     /// Applies committed entries. It stops at a command that has to wait for the disk.
     fn apply(&mut self, slot: usize, ready: &Ready, out: &mut Output) {
         let Self { table, outbox, leadership, .. } = self;
-        let (now, replica) = (table.now(), &mut table[slot]);
+        let now = table.now();
+        let replica = &mut table[slot];
         if let Some(last) = ready.committed.clone().last() {
             replica.apply_to = last;
         }
@@ -384,14 +395,17 @@ impl MultiRaft {
             return;
         }
 
-        let (mut has_written, mut prefetched) = (false, replica.applied.index);
+        let mut has_written = false;
+        let mut prefetched = replica.applied.index;
         let members_before = replica.descriptor.epoch.membership;
         while replica.applied.index < replica.apply_to && replica.takes_part() {
             if replica.applied.index == prefetched {
                 prefetched = replica.raft.prefetch_commands(prefetched + 1, replica.apply_to);
             }
             let entry = replica.next_entry();
-            let (mark, kind, size) = (entry.mark, entry.kind, entry.size());
+            let mark = entry.mark;
+            let kind = entry.kind;
+            let size = entry.size();
             // Skipping an entry that this release does not understand would make the replica diverge, so it stops
             // instead.
             if let Some(why) = replica.obstacle(entry) {

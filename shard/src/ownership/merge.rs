@@ -127,14 +127,17 @@ impl Merge {
     /// Starts an attempt to freeze, unless one is in progress or the shard is resting.
     pub(super) fn begin(&mut self, now: Nanos, asker: Asker, locks: &LockTable) -> Result<(), Refusal> {
         self.0.is_none().then_some(()).ok_or(NOT_NOW)?;
-        let (holders, until) = (locks.holders().collect(), now + REST_NS);
+        let holders = locks.holders().collect();
+        let until = now + REST_NS;
         self.0 = Some(Box::new(Stage::AwaitingLocks { asker, holders, until }));
         Ok(())
     }
 
     /// Takes all steps that are due. Returns the request for which the caller must now propose `Freeze`.
     pub(super) fn advance(&mut self, is_splitting: bool, cx: &mut Context<'_>) -> Option<RequestId> {
-        let (now, service, mut freeze) = (cx.now, cx.system.ownership.service, None);
+        let now = cx.now;
+        let service = cx.system.ownership.service;
+        let mut freeze = None;
         // There is no stage yet if this replica has become the leader of a shard that is already frozen.
         let stage = &mut **self.0.get_or_insert_with(|| Box::new(Stage::Due(now)));
 

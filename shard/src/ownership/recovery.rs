@@ -126,14 +126,16 @@ pub enum RecoveryOrder {
 impl OwnershipEntry {
     /// Builds the `Hold` entry that follows `index`. `floor` is also its term.
     pub(crate) fn hold_after(index: Index, floor: u64) -> Entry {
-        let (mark, data) = (Mark::new(floor, index + 1), Self::Hold(floor).encode());
+        let mark = Mark::new(floor, index + 1);
+        let data = Self::Hold(floor).encode();
         Entry { mark, kind: EntryKind::Admin, version: OWNERSHIP_VERSION, data }
     }
 }
 
 impl ReplicaReport {
     pub(crate) fn of(replica: &Replica, now: Nanos) -> Self {
-        let (raft, last) = (&replica.raft, replica.raft.last_mark());
+        let raft = &replica.raft;
+        let last = replica.raft.last_mark();
         let placed = |voters: &Vec<ReplicaId>| {
             let node_of =
                 |id| replica.members().find(|(member, _)| *member == id).map_or(0, |(_, node)| node.0);
@@ -178,9 +180,11 @@ impl ReplicaReport {
 
     /// Makes the report of a replica without a state describe its spare half (see `split/child.rs`).
     pub(crate) fn add_spare(&mut self, SavedState { mark, descriptor, system, .. }: &SavedState) {
-        let (range_epoch, key) = (descriptor.epoch.range - 1, descriptor.range.start.clone());
+        let range_epoch = descriptor.epoch.range - 1;
+        let key = descriptor.range.start.clone();
         self.splits = vec![PendingSplit { index: mark.index, range_epoch, key }];
-        (self.descriptor, self.ownership) = (descriptor.encode(), system.ownership);
+        self.descriptor = descriptor.encode();
+        self.ownership = system.ownership;
         self.parts = system.locks.keys_of_parts().take(PARTS_MAX).collect();
     }
 }
@@ -189,7 +193,9 @@ impl RecoveryOrder {
     /// Carries out the order on an existing replica. If that is not possible yet, the next plan will contain the
     /// order again.
     pub(crate) fn carry_out(&self, now: Nanos, me: NodeId, replica: &mut Replica, splits: &mut Splits) {
-        let (id, last, ownership) = (replica.id, replica.raft.last_mark(), replica.system.ownership);
+        let id = replica.id;
+        let last = replica.raft.last_mark();
+        let ownership = replica.system.ownership;
         match self {
             Self::ForceQuorum(order)
                 if order.replica == id.get() && order.last == (last.term, last.index) =>

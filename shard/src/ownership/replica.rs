@@ -26,7 +26,8 @@ impl Replica {
         request: MergeRequest,
         outbox: &mut Outbox,
     ) -> Result<(), Refusal> {
-        let (range_epoch, never) = (self.descriptor.epoch.range, |reason| Refusal::BadCommand { reason });
+        let range_epoch = self.descriptor.epoch.range;
+        let never = |reason| Refusal::BadCommand { reason };
         if !self.machine.can_merge() || !self.keeps_sessions() {
             return Err(never(format!("the state machine of shard {} lacks `merge`", self.shard.0)));
         }
@@ -56,7 +57,8 @@ impl Replica {
     #[inline]
     pub(crate) fn advance_merge(&mut self, now: Nanos, outbox: &mut Outbox) -> bool {
         if self.work.merge.is_under_way() || self.system.ownership.service == Service::Frozen {
-            let (is_splitting, (mut cx, work)) = (self.is_splitting(), Context::of(self, now, outbox));
+            let is_splitting = self.is_splitting();
+            let (mut cx, work) = Context::of(self, now, outbox);
             if let Some(id) = work.merge.advance(is_splitting, &mut cx) {
                 let entry = OwnershipEntry::Freeze(self.applied.index).encode();
                 self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry)
@@ -70,7 +72,8 @@ impl Replica {
 impl OwnershipEntry {
     /// Applies the entry at `at`. Returns false if the replica could not, and has stopped.
     pub(crate) fn apply(self, at: Mark, replica: &mut Replica, splits: &mut Splits) -> bool {
-        let (mut next, is_serving) = (replica.descriptor.clone(), replica.system.ownership.is_serving());
+        let mut next = replica.descriptor.clone();
+        let is_serving = replica.system.ownership.is_serving();
         match self {
             Self::Freeze(measured) if measured + 1 == at.index && may_freeze(&replica.system) => {
                 next.epoch.range += 1;
@@ -117,7 +120,8 @@ impl Release {
 /// replica.
 fn absorb(replica: &mut Replica, at: Mark, snapshot: &Bytes) -> Result<(), String> {
     let (head, results, rows) = open_dump_with(snapshot).map_err(|error| format!("it holds {error}"))?;
-    let (right, mut theirs) = (head.descriptor, results.0);
+    let right = head.descriptor;
+    let mut theirs = results.0;
     // This ignores a late duplicate, even if a split has recreated the same boundary.
     if !may_absorb(&replica.descriptor, &replica.system, &right.range.start, right.epoch.range) {
         return Ok(());
@@ -125,7 +129,8 @@ fn absorb(replica: &mut Replica, at: Mark, snapshot: &Bytes) -> Result<(), Strin
 
     // The absorbed rows keep their versions, so later writes here must get higher ones than any that the right
     // shard gave.
-    let (own, mut version) = (&mut *replica.system, theirs.ownership.versioned(head.mark).index);
+    let own = &mut *replica.system;
+    let mut version = theirs.ownership.versioned(head.mark).index;
     if_planted!(Bug::VersionsNotRaised => version = 0);
     own.ownership.raise_versions(at.index, version);
     own.ownership.end_epoch = theirs.ownership.end_epoch.max(1);

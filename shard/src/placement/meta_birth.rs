@@ -47,9 +47,10 @@ impl Placement {
     /// Performs step 1, if this core leads shard 1 and the shard has not decided yet.
     pub(crate) fn maybe_propose_meta(&self, table: &mut Table) {
         let Some(slot) = table.running(FIRST) else { return };
-        let (now, replica) = (table.now(), &mut table[slot]);
-        let (first, may_propose) =
-            (&replica.descriptor, replica.raft.is_leader() && replica.has_final_members());
+        let now = table.now();
+        let replica = &mut table[slot];
+        let first = &replica.descriptor;
+        let may_propose = replica.raft.is_leader() && replica.has_final_members();
         if first.feature_level > 0 || !may_propose || self.awaits_meta(replica) {
             return;
         }

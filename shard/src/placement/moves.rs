@@ -84,7 +84,8 @@ impl Move {
 /// Gives the order to the shard's replica, if that is the leader and the move is not over.
 pub(crate) fn order_move(order: Move, table: &mut Table) {
     let Some(slot) = table.running(order.shard) else { return };
-    let (now, replica) = (table.now(), &mut table[slot]);
+    let now = table.now();
+    let replica = &mut table[slot];
     if replica.raft.is_leader() && !order.is_over(&replica.descriptor) {
         replica.work.moving = Some(order);
         replica.raft.wake(now, now);
@@ -103,7 +104,8 @@ impl Placement {
             return;
         };
 
-        let (me, seat) = (self.me.node, |to, node| MemberChange { node, to });
+        let me = self.me.node;
+        let seat = |to, node| MemberChange { node, to };
         let force = is_planted(Planted::LearnerVotesUnfed);
         let is_ready = |node| {
             replica.descriptor.replica_on(node).is_some_and(|place| replica.raft.is_ready(place.replica))
@@ -132,7 +134,9 @@ impl Placement {
 
 /// Transfers the leadership to the best voter that has caught up, if there is one.
 fn step_aside(slot: usize, peers: &Peers, table: &mut Table) {
-    let (all, now, raft) = (successors(slot, peers, table), table.now(), &mut table[slot].raft);
+    let all = successors(slot, peers, table);
+    let now = table.now();
+    let raft = &mut table[slot].raft;
     if all
         .iter()
         .find(|it| raft.is_ready(it.id))

@@ -15,7 +15,9 @@ impl MultiRaft {
         for (peer, message) in sink.sends {
             out.sends.entry(peer).or_default().messages.push(message);
         }
-        out.answers.iter_mut().for_each(|(_, answer)| answer.make_released());
+        for (_, answer) in out.answers.iter_mut() {
+            answer.make_released();
+        }
     }
 }
 

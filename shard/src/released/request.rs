@@ -169,7 +169,8 @@ mod tests {
     use crate::request::{Refusal, Rest, Row, Versioned};
 
     fn scan(reverse: bool) -> Request {
-        let (start, end) = (Bytes::from_static(b"b"), Bytes::from_static(b"f"));
+        let start = Bytes::from_static(b"b");
+        let end = Bytes::from_static(b"f");
         let query = Query::Scan { start, end, limit: 0, bytes_max: 0, reverse, view: None };
         Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency: Consistency::ANY_AGE }
     }
@@ -183,7 +184,8 @@ mod tests {
 
     #[test]
     fn rows_answer_a_scan_only_if_it_can_go_on_after_them() {
-        let (up, down) = (scan(false), scan(true));
+        let up = scan(false);
+        let down = scan(true);
         assert!(up.accepts(&rows(&["b", "c"], true)) && down.accepts(&rows(&["e", "b"], true)));
         assert!(up.accepts(&rows(&[], false)));
         assert!(!up.accepts(&rows(&[], true)), "it would ask for the same again, for ever");

@@ -94,13 +94,15 @@ impl Results {
 
     /// Decodes a table. Returns `None` if the bytes are not a valid one.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (mut cursor, mut state) = (Cursor::new(bytes), SystemState::EMPTY);
+        let mut cursor = Cursor::new(bytes);
+        let mut state = SystemState::EMPTY;
         if tag(bytes) == Some(RECORDING_TAG) {
             let (zeros, _) = (cursor.array()?, cursor.u32()?);
             state.recording = Some((zeros == [0; 32]).then(Box::default)?);
         }
         if tag(cursor.rest()) == Some(OWNERSHIP_TAG) {
-            let (version_offset, end_epoch) = (cursor.u64()?, cursor.u64()?);
+            let version_offset = cursor.u64()?;
+            let end_epoch = cursor.u64()?;
             let service = *[Service::Serving, Service::Frozen, Service::Held].get(cursor.u64()? as usize)?;
             let (zeros, _) = (cursor.u64()?, cursor.u32()?);
             let ownership = Ownership { version_offset, end_epoch, service };

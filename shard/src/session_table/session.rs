@@ -183,10 +183,14 @@ impl Session {
     }
 
     pub(super) fn decode(expires: bool, cursor: &mut Cursor<'_>) -> Option<Self> {
-        let (mut session, count) = (Self::new(cursor.u64()?), cursor.u32()?);
+        let mut session = Self::new(cursor.u64()?);
+        let count = cursor.u32()?;
         session.used_at = if expires { cursor.u64()? } else { 0 };
         for _ in 0..count {
-            let (number, kind, detail, len) = (cursor.u64()?, cursor.u8()?, cursor.u64()?, cursor.len32()?);
+            let number = cursor.u64()?;
+            let kind = cursor.u8()?;
+            let detail = cursor.u64()?;
+            let len = cursor.len32()?;
             if kind > 2 || session.results.back().is_some_and(|last| last.number >= number) {
                 return None;
             }

@@ -91,7 +91,8 @@ fn the_first_expiry_keeps_the_results_and_the_horizon_of_the_older_rules() {
 
 #[test]
 fn a_write_whose_reply_is_too_long_to_keep_is_not_executed_again() {
-    let (mut table, mut unexpiring) = (bounded(1 << 20), Results::default());
+    let mut table = bounded(1 << 20);
+    let mut unexpiring = Results::default();
     let reply = Answer::Value(Some(Versioned { version: 2, value: vec![0; REPLY_BYTES_MAX + 1].into() }));
     table.note_at(2, stamp(1, 5, 5), &reply);
     unexpiring.note_at(2, stamp(1, 5, 5), &reply);
@@ -106,7 +107,8 @@ fn tables_have_the_bytes_that_they_always_had() {
     let mut table = Results::default();
     table.note(stamp(1, 3, 2), &WRITTEN);
     let words = |words: &[u64]| Vec::from_iter(words.iter().flat_map(|word| word.to_le_bytes()));
-    let (session, one) = (words(&[1, 0, 2]), 1_u32.to_le_bytes().to_vec());
+    let session = words(&[1, 0, 2]);
+    let one = 1_u32.to_le_bytes().to_vec();
     let result = [words(&[3]), vec![0], words(&[7]), vec![0; 4]].concat();
     assert_eq!(table.encode(), [words(&[0]), session.clone(), one.clone(), result.clone()].concat());
     table.expire(9, Expiry::new(0, 5));

@@ -129,7 +129,8 @@ impl Download {
     /// Handles the result of a staging job. The last job returns the bytes that refer to the machine's new files.
     pub(super) fn on_staged(&mut self, now: Nanos, token: u64, done: Option<JobDone>) -> Option<End> {
         let Target::Files(staging) = &mut self.target else { return None };
-        (staging.staged_to, self.heard_at) = (staging.job.take_if(|(job, _)| *job == token)?.1, now);
+        staging.staged_to = staging.job.take_if(|(job, _)| *job == token)?.1;
+        self.heard_at = now;
         let Some(done) = done else { return Some(End::Failed) };
         let JobDone::Staged(body) = done else {
             staging.files.add_lacking(staging.stage.take_lacking());
@@ -147,13 +148,15 @@ impl Download {
     /// Stages the next chunk, or returns the complete snapshot. It does nothing if nothing has arrived since the
     /// last call.
     pub(super) fn advance(&mut self, start_job: impl FnOnce(Job) -> u64) -> Option<End> {
-        let (is_whole, reader) = (self.reader.read() == self.len, &mut self.reader);
+        let is_whole = self.reader.read() == self.len;
+        let reader = &mut self.reader;
         match &mut self.target {
             Target::Memory(buffer) if is_whole => {
                 let Ok(head) = reader.finish().cloned() else { return Some(End::Corrupt) };
-                let (file, system) =
-                    (Bytes::from(std::mem::take(buffer)), std::mem::take(&mut reader.system));
-                let (body, len) = (reader.body_of(&file), NonZeroU64::new(self.len));
+                let file = Bytes::from(std::mem::take(buffer));
+                let system = std::mem::take(&mut reader.system);
+                let body = reader.body_of(&file);
+                let len = NonZeroU64::new(self.len);
                 return Some(End::Whole(Box::new(file), Box::new(Received { head, system, body, len })));
             }
             Target::Files(staging) if staging.job.is_none() && (is_whole || !staging.waiting.is_empty()) => {

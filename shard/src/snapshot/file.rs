@@ -80,7 +80,8 @@ pub enum DumpError {
 
 impl DumpHead {
     pub(crate) fn at(mark: Mark, descriptor: &Descriptor) -> Self {
-        let (shard, membership) = (descriptor.shard, descriptor.membership());
+        let shard = descriptor.shard;
+        let membership = descriptor.membership();
         Self { shard, mark, descriptor: descriptor.clone(), membership }
     }
 }
@@ -171,7 +172,9 @@ fn encode_head(head: &DumpHead, sessions: &[u8]) -> Vec<u8> {
     out.extend_from_slice(&(descriptor.len() as u32).to_le_bytes());
     out.extend_from_slice(&(membership.len() as u32).to_le_bytes());
     assert_eq!(out.len(), FIXED_BYTES, "the fixed part of a snapshot's head");
-    parts.iter().for_each(|part| out.extend_from_slice(part));
+    for part in parts.iter() {
+        out.extend_from_slice(part);
+    }
     out.resize(head_len, 0);
     out
 }
@@ -250,7 +253,8 @@ impl SnapshotReader {
             return Ok(part.len());
         }
         let (head, sessions) = decode_head(&self.head_bytes).ok_or(DumpError::Head)?;
-        (self.head, self.system) = (Some(head), sessions.0);
+        self.head = Some(head);
+        self.system = sessions.0;
         self.head_len = head_len;
         self.head_bytes = Vec::new();
         Ok(head_len - before)
@@ -270,7 +274,8 @@ impl SnapshotReader {
             return Err(DumpError::Length { is: self.read });
         };
         let head = self.head.as_ref().ok_or(DumpError::Length { is: self.read })?;
-        let (is, should) = (self.digest.finalize(), u64::from_le_bytes(*should));
+        let is = self.digest.finalize();
+        let should = u64::from_le_bytes(*should);
         if is != should && !is_planted(Planted::DumpNotChecked) {
             return Err(DumpError::Checksum { is, should });
         }
@@ -302,7 +307,8 @@ fn decode_head(bytes: &[u8]) -> Option<(DumpHead, Results)> {
     let (_, version, _) = (cursor.take(MAGIC.len())?, cursor.u32()?, cursor.u32()?);
     let shard = ShardId(cursor.u64()?);
     let mark = Mark::new(cursor.u64()?, cursor.u64()?);
-    let (descriptor_len, membership_len) = (cursor.len32()?, cursor.len32()?);
+    let descriptor_len = cursor.len32()?;
+    let membership_len = cursor.len32()?;
     let descriptor = Descriptor::decode(cursor.take(descriptor_len)?).ok()?;
     let membership = decode_membership(cursor.take(membership_len)?)?;
     let sessions_len = if version == VERSION { 0 } else { cursor.len32()? };

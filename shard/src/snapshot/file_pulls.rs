@@ -44,7 +44,8 @@ impl FilePulls {
             return None;
         }
         let (next, end) = self.unpulled.front_mut()?;
-        let (place, len) = (*next, chunk_bytes.min(*end - next.offset));
+        let place = *next;
+        let len = chunk_bytes.min(*end - next.offset);
         next.offset += len;
         self.unpulled.pop_front_if(|(next, end)| next.offset == *end);
         self.pulled.push_back(Pull { place, len, data: None });

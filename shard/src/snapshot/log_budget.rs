@@ -74,7 +74,8 @@ impl LogBudget {
     pub(crate) fn update_levels(&mut self, table: &mut Table) {
         let max = table.config().core_log_bytes_max + self.borrowed;
         let is_above = |was, level: usize| self.bytes >= if was { level / 4 * 3 } else { level };
-        (self.is_full, self.is_pressed) = (is_above(self.is_full, max), is_above(self.is_pressed, max / 2));
+        self.is_full = is_above(self.is_full, max);
+        self.is_pressed = is_above(self.is_pressed, max / 2);
         table.set_pressed(self.is_pressed);
     }
 

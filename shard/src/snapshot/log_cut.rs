@@ -49,7 +49,9 @@ const RESET_BYTES_PER_PASS: usize = 4 << 20;
 impl Schedule {
     /// Copies these shards forward, or queues them for a snapshot first, up to the limits of one pass.
     pub(crate) fn free_bases(&mut self, pinning: &[ShardId], table: &mut Table) {
-        let (now, mut resets, mut bytes) = (table.now(), 0, 0);
+        let now = table.now();
+        let mut resets = 0;
+        let mut bytes = 0;
         for &shard in pinning {
             let Some(slot) = table.running(shard) else { continue };
             let replica = &mut table[slot];
@@ -58,7 +60,8 @@ impl Schedule {
                 replica.save.is_copied = replica.save.unsaved_bytes > 0;
                 replica.write_reset(None);
                 table.touch(slot);
-                (resets, bytes) = (resets + 1, bytes + copied);
+                resets += 1;
+                bytes += copied;
             } else {
                 replica.save.reset_after = true;
                 if !replica.incoming.is_installing() && replica.save.not_before <= now {

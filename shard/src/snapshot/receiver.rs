@@ -44,7 +44,10 @@ impl Offer {
     /// Requests a chunk from the leader. With a `len` of 0, it reports the follower's progress instead.
     fn pull(self, follower: &Replica, place: Place, len: u32, outbox: &mut Outbox) {
         let offset = place.encode();
-        let (shard, from, to, generation) = (follower.shard, follower.id, self.from, self.generation);
+        let shard = follower.shard;
+        let from = follower.id;
+        let to = self.from;
+        let generation = self.generation;
         outbox
             .send(follower.routes.to(to), PeerMessage::DumpPull { shard, from, to, generation, offset, len });
     }
@@ -114,7 +117,8 @@ impl Receiver {
 
     /// Starts a download if the replica needs the snapshot, and the core has a free download slot and disk space.
     pub(super) fn on_offer(&mut self, slot: usize, offer: Offer, table: &mut Table, outbox: &mut Outbox) {
-        let (now, replica) = (table.now(), &mut table[slot]);
+        let now = table.now();
+        let replica = &mut table[slot];
         if offer.term < replica.raft.term() || replica.incoming.is_installing() {
             return;
         }
@@ -171,13 +175,15 @@ impl Receiver {
     /// Continues the download, or handles its end.
     fn advance(&mut self, end: Option<End>, replica: &mut Replica, outbox: &mut Outbox) {
         let Some((offer, download)) = replica.incoming.download() else { return };
-        let (shard, id) = (replica.shard, replica.id);
+        let shard = replica.shard;
+        let id = replica.id;
         match end.or_else(|| download.advance(|job| outbox.start_job(Waiter::Chunk(shard, id), job))) {
             None => self.pull(replica, outbox),
             Some(End::Failed) => self.abort(replica, outbox),
             Some(End::Corrupt) => self.reject(replica, outbox),
             Some(End::Whole(data, snapshot)) => {
-                let (generation, is_saved) = (replica.base.take_generation(), false);
+                let generation = replica.base.take_generation();
+                let is_saved = false;
                 replica.incoming.0 =
                     Some(Box::new((offer, State::Received { generation, snapshot, is_saved })));
                 outbox.save_snapshot(DumpSave { shard, replica: id, generation, data, is_long: false });
@@ -211,7 +217,8 @@ impl Receiver {
                 *is_saved = true;
                 // The leader did not send this message just now, so it must not carry a stamp for leases or
                 // freshness.
-                let (membership, stamp) = (snapshot.head.membership.clone(), LeaderStamp::default());
+                let membership = snapshot.head.membership.clone();
+                let stamp = LeaderStamp::default();
                 let body = Body::InstallSnapshot { mark: offer.mark, membership, stamp };
                 let message = Message { from: offer.from, to: replica.id, term: offer.term, body };
                 if !is_ok {
@@ -244,7 +251,8 @@ impl Receiver {
         write: WriteId,
         SnapshotInstall { mark, keep_suffix, .. }: SnapshotInstall,
     ) -> Option<LogWrite> {
-        let (shard, id) = (replica.shard, replica.id);
+        let shard = replica.shard;
+        let id = replica.id;
         let incoming = replica.incoming.0.take().map(|it| *it);
         let Some((offer, State::Received { generation, snapshot, is_saved: true })) = incoming else {
             panic!("{shard}: {mark} is installed before it is received and saved")
@@ -311,7 +319,8 @@ impl Receiver {
 
 /// Completes a transfer whose `SnapshotInstall` record is durable. The previous snapshot can now be removed.
 pub(crate) fn finish_install(slot: usize, table: &mut Table, outbox: &mut Outbox) {
-    let (incoming, replica) = (table[slot].incoming.0.take().map(|it| *it), &mut table[slot]);
+    let incoming = table[slot].incoming.0.take().map(|it| *it);
+    let replica = &mut table[slot];
     let Some((offer, State::Installing { generation, len, descriptor, .. })) = incoming else {
         panic!("{}: no snapshot is being installed", replica.shard)
     };

@@ -20,7 +20,8 @@ use std::num::NonZeroU64;
 impl Schedule {
     /// Handles the result of saving the replica's own snapshot. `len` is its size, or `None` if saving failed.
     pub(crate) fn on_saved(&mut self, slot: usize, len: Option<u64>, table: &mut Table, outbox: &mut Outbox) {
-        let (now, (replica, config)) = (table.now(), table.with_config(slot));
+        let now = table.now();
+        let (replica, config) = table.with_config(slot);
         let saved = self.forget(replica).expect("the replica was saving it");
         let SavingSnapshot { generation, mark, kind, .. } = *saved;
         replica.machine.flush_ended();

@@ -188,8 +188,10 @@ pub(crate) struct Schedule {
 impl Schedule {
     /// Queues a shard whose applied log or unflushed state has exceeded its threshold.
     pub(crate) fn maybe_want(&mut self, slot: usize, table: &mut Table) {
-        let (replica, config) = (&table[slot], table.config());
-        let (Replica { save, machine, .. }, is_by_need) = (replica, config.flush_log_bytes == 0);
+        let replica = &table[slot];
+        let config = table.config();
+        let Replica { save, machine, .. } = replica;
+        let is_by_need = config.flush_log_bytes == 0;
         let least = ShardConfig::flush_bytes_min(config.flush_log_bytes);
         if save.unsaved_bytes < least || !save.may_queue(table.now()) {
             return;
@@ -249,7 +251,8 @@ impl Schedule {
         }
 
         let may = |it: &Replica| it.takes_part() && it.may_name_snapshot() && it.save.may_queue(table.now());
-        let (mut sum, mut largest) = (0, BinaryHeap::with_capacity(picks + 1));
+        let mut sum = 0;
+        let mut largest = BinaryHeap::with_capacity(picks + 1);
         for (slot, replica) in table.range(..) {
             let size = bytes(replica);
             sum += size;
@@ -290,7 +293,9 @@ impl Schedule {
             it.save.not_before <= now && (it.machine.is_mostly_deleted() || it.has_outgrown_snapshot())
         });
         self.look_for_deleted_from = table.range(from..).nth(DELETED_LOOKS_MAX).map(|(_, it)| it.shard);
-        Vec::from_iter(due.map(|(slot, _)| slot)).into_iter().for_each(|slot| self.want(slot, table));
+        for slot in Vec::from_iter(due.map(|(slot, _)| slot)) {
+            self.want(slot, table);
+        }
     }
 
     /// Whether a queued snapshot can start now.
@@ -319,7 +324,8 @@ impl Schedule {
                 table[slot].may_name_snapshot()
             };
 
-            let (now, replica) = (table.now(), &mut table[slot]);
+            let now = table.now();
+            let replica = &mut table[slot];
             if replica.save.saving.is_some() {
                 // The other queue has already started a snapshot. When that one ends, `on_saved` checks what is
                 // still needed.
@@ -338,7 +344,8 @@ impl Schedule {
 
     /// Starts the first snapshot of a split child. It skips the queue, because requests are waiting for it.
     pub(crate) fn maybe_start_first(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
-        let (now, replica) = (table.now(), &mut table[slot]);
+        let now = table.now();
+        let replica = &mut table[slot];
         if replica.work.is_unborn
             && replica.save.may_queue(now)
             && let Some(save) = self.start(now, replica, false, outbox)
@@ -453,7 +460,8 @@ impl Replica {
 
         let generation = self.base.take_generation();
         let data = Box::new(SnapshotFile::new(&head, &system, body));
-        let (descriptor, covered_bytes) = (head.descriptor.encode(), self.save.unsaved_bytes);
+        let descriptor = head.descriptor.encode();
+        let covered_bytes = self.save.unsaved_bytes;
         let saving = SavingSnapshot { generation, mark, descriptor, covered_bytes, kind, export };
         self.save.saving = Some(Box::new(saving));
         let is_long = kind == SnapshotKind::ForFollower;

@@ -81,7 +81,10 @@ impl Transfer {
     /// Sends the offer, unless the follower has accepted it.
     fn send_offer(&self, leader: &mut Leader<'_>) {
         if let Some(Offered { generation, mark, len, pulled: 0, .. }) = self.offered {
-            let (shard, from, to, term) = (leader.shard, leader.id, self.to, leader.raft.term());
+            let shard = leader.shard;
+            let from = leader.id;
+            let to = self.to;
+            let term = leader.raft.term();
             let offer = PeerMessage::DumpOffer { shard, from, to, term, generation, mark, len };
             leader.outbox.send(leader.routes.to(to), offer);
         }
@@ -128,7 +131,8 @@ pub(crate) fn with_outgoing<T>(
     outbox: &mut Outbox,
     call: impl FnOnce(&mut Outgoing, &mut Leader<'_>) -> T,
 ) -> T {
-    let (now, Replica { shard, id, raft, base, routes, work, .. }) = (table.now(), &mut table[slot]);
+    let now = table.now();
+    let Replica { shard, id, raft, base, routes, work, .. } = &mut table[slot];
     let mut leader = Leader { now, shard: *shard, id: *id, raft, base, routes, outbox, needs_turn: false };
     let result = call(&mut work.outgoing, &mut leader);
     if leader.needs_turn {
@@ -180,7 +184,9 @@ impl Sender {
             && len > 0
             && reads.count() < READS_MAX
         {
-            let (token, shard, replica) = (self.token_next, table[slot].shard, table[slot].id);
+            let token = self.token_next;
+            let shard = table[slot].shard;
+            let replica = table[slot].id;
             outbox.read_snapshot(DumpRead { token, shard, replica, generation, offset, len });
             self.reads.insert(token, (slot, chunk));
             self.token_next += 1;
@@ -279,7 +285,9 @@ impl Outgoing {
         let takes_it = |it: &Transfer| it.is_waiting() && (it.takes_files || export.is_none());
         self.end(|it| takes_it(it) && leader.routes.to(it.to).is_none(), Some(false), leader);
         for it in self.transfers.iter_mut().filter(|it| takes_it(it)) {
-            let (heard_at, pulled, files) = (leader.now, 0, export.clone().map(FileReads::new));
+            let heard_at = leader.now;
+            let pulled = 0;
+            let files = export.clone().map(FileReads::new);
             it.offered =
                 Some(Offered { generation, mark, len, heard_at, pulled, remove_after: false, files });
             it.send_offer(leader);
@@ -327,7 +335,9 @@ impl Outgoing {
             let (place, data) = files.as_mut()?.on_job(leader.shard, job, leader.outbox)?;
             Some((Chunk { peer: *to, generation: *generation, place: Place::File(place) }, data))
         });
-        read.into_iter().for_each(|(chunk, data)| self.on_read(chunk, data, leader));
+        if let Some((chunk, data)) = read {
+            self.on_read(chunk, data, leader);
+        }
     }
 
     fn on_read(&mut self, chunk: Chunk, data: Bytes, leader: &mut Leader<'_>) {
@@ -354,10 +364,14 @@ impl Outgoing {
         // A follower also falls silent when it finds the snapshot corrupt, so do not offer that file again.
         let silent = self.transfers.iter().filter(|it| is_silent(it)).flat_map(|it| &it.offered);
         let suspect = silent.filter(|it| it.pulled > 0 && it.files.iter().all(FileReads::is_untouched));
-        Vec::from_iter(suspect.map(|it| it.generation)).into_iter().for_each(|it| self.distrust(it, leader));
+        for it in Vec::from_iter(suspect.map(|it| it.generation)) {
+            self.distrust(it, leader);
+        }
         self.end(is_silent, Some(false), leader);
 
-        self.transfers.iter().for_each(|transfer| transfer.send_offer(leader));
+        for transfer in &self.transfers {
+            transfer.send_offer(leader);
+        }
 
         // Keep the manifest only while some member could still resume a transfer from it.
         let is_sending = self.is_sending();
@@ -375,7 +389,9 @@ impl Outgoing {
     fn end(&mut self, which: impl Fn(&Transfer) -> bool, delivered: Option<bool>, leader: &mut Leader<'_>) {
         while let Some(at) = self.transfers.iter().position(&which) {
             let ended = self.transfers.remove(at);
-            delivered.into_iter().for_each(|delivered| leader.raft.report_snapshot(ended.to, delivered));
+            if let Some(delivered) = delivered {
+                leader.raft.report_snapshot(ended.to, delivered);
+            }
             if let Some(Offered { generation, remove_after: true, .. }) = ended.offered {
                 self.release(generation, leader);
             }
@@ -390,7 +406,9 @@ impl Outgoing {
     }
 
     fn drop_manifest(&mut self, leader: &mut Leader<'_>) {
-        self.kept.take().into_iter().for_each(|kept| self.release(kept.0.generation, leader));
+        if let Some(kept) = self.kept.take() {
+            self.release(kept.0.generation, leader);
+        }
     }
 
     /// Removes a snapshot that no record refers to any longer, either now or when its last transfer ends.

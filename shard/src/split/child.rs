@@ -63,7 +63,8 @@ impl Splits {
         had_one: bool,
         table: &mut Table,
     ) -> Option<(SavedState, u8)> {
-        let (shard, mut state) = (child.shard(), child.state);
+        let shard = child.shard();
+        let mut state = child.state;
         self.awaited.insert(shard, (child.parent, state.mark.index));
         if_planted!(Planted::HalfReplacesReplica => state = crate::planted::replace(state, table)?);
         let destroyed = (had_one && !is_planted(Planted::HalfIgnoresTombstone)).then_some(Index::MAX);
@@ -89,7 +90,8 @@ impl Splits {
     /// Salvages part of the replica's state, or of its spare half, into a held shard on this node alone. The source
     /// is left unchanged.
     pub(crate) fn copy_off(&mut self, replica: &Replica, part: Descriptor) {
-        let (copy, held) = (part.shard, |it: Ownership| Ownership { service: Service::Held, ..it });
+        let copy = part.shard;
+        let held = |it: Ownership| Ownership { service: Service::Held, ..it };
         let state = match self.spare_of(replica) {
             Some(spare) if spare.descriptor.range.covers(&part.range) => {
                 let machine = spare.machine.lock().expect("only this core locks it");

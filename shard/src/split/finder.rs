@@ -154,7 +154,9 @@ impl Finder {
         if self.limits != limits {
             let stride = (limits.requests.max(10 * limits.busy_requests()) / BUSY_SAMPLES).max(1);
             *self = Self { limits, stride, window_began: now, ..Self::default() };
-            Vec::from_iter(table.shards()).iter().for_each(|shard| note_changed(*shard, table));
+            for shard in Vec::from_iter(table.shards()).iter() {
+                note_changed(*shard, table);
+            }
         }
 
         if now < self.window_began + limits.window_ns {
@@ -202,7 +204,8 @@ impl Finder {
             && replica.machine.size_bytes() >= most
             && may_split(&replica.descriptor.range);
         if is_due && let Some(rows) = replica.machine.rows() {
-            let (range, range_epoch) = (replica.descriptor.range.clone(), replica.descriptor.epoch.range);
+            let range = replica.descriptor.range.clone();
+            let range_epoch = replica.descriptor.epoch.range;
             let (job, key) = job(move || middle(rows, &range, most));
             let job = Some(outbox.start_job(Waiter::SplitKey(replica.shard, key), job));
             self.findings.insert(replica.shard, Finding { range_epoch, key: None, job });
@@ -231,7 +234,9 @@ impl Finder {
 }
 
 fn note_changed(shard: ShardId, table: &mut Table) {
-    table.slot(shard).into_iter().for_each(|slot| table.note_changed(slot));
+    if let Some(slot) = table.slot(shard) {
+        table.note_changed(slot);
+    }
 }
 
 impl Samples {
@@ -258,7 +263,8 @@ impl Samples {
 
 /// Finds the shortest prefix of `key` that is high enough, by binary search. Falls back to the whole key.
 fn shortest_prefix(key: &[u8], is_high_enough: impl Fn(&[u8]) -> bool) -> Bytes {
-    let (mut too_short, mut enough) = (0, key.len());
+    let mut too_short = 0;
+    let mut enough = key.len();
     while too_short + 1 < enough {
         let len = too_short.midpoint(enough);
         *(if is_high_enough(&key[..len]) { &mut enough } else { &mut too_short }) = len;
@@ -269,7 +275,8 @@ fn shortest_prefix(key: &[u8], is_high_enough: impl Fn(&[u8]) -> bool) -> Bytes 
 /// Returns the key that has half of the range's bytes below it. Returns `None` if the rows total less than three
 /// quarters of `size`, or if they cannot be divided, as with one huge row.
 fn middle(rows: Rows, range: &KeyRange, size: u64) -> Result<Option<Bytes>, String> {
-    let (mut candidates, mut passed) = (BTreeMap::<Bytes, u64>::new(), 0);
+    let mut candidates = BTreeMap::<Bytes, u64>::new();
+    let mut passed = 0;
     // Keep one candidate key for every `size / CANDIDATES` bytes, so that memory use does not grow with the row
     // count.
     rows(&mut |key, bytes| {
@@ -313,7 +320,9 @@ mod tests {
     fn long_keys_give_the_shortest_separator() {
         let key = |at: u8| [&b"row/"[..], &[at], &[7; 16_000]].concat();
         let rows: Rows = Box::new(move |see| {
-            (0..10).for_each(|at| see(&key(at), 10));
+            for at in 0..10 {
+                see(&key(at), 10);
+            }
             Ok(())
         });
         assert_eq!(middle(rows, &KeyRange::all(), 100).unwrap().unwrap(), &b"row/\x05"[..]);
@@ -332,7 +341,9 @@ mod tests {
     fn the_middle_goes_by_bytes_within_the_range() {
         let of = |sizes: &'static [u64], size| {
             let rows: Rows = Box::new(move |see| {
-                (0..).zip(sizes).for_each(|(key, bytes)| see(&[key], *bytes));
+                for (key, bytes) in (0..).zip(sizes) {
+                    see(&[key], *bytes);
+                }
                 Ok(())
             });
             middle(rows, &KeyRange { start: vec![1].into(), end: Bytes::new() }, size).unwrap()

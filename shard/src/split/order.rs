@@ -58,7 +58,9 @@ impl Split {
     /// Decodes a log entry. Returns `None` if it is not a split.
     pub fn of(entry: &Entry) -> Option<Self> {
         let mut cursor = Some(Cursor::new(&entry.data)).filter(|_| is_of_split(entry))?;
-        let (shard, range_epoch, child) = (ShardId(cursor.u64()?), cursor.u64()?, ShardId(cursor.u64()?));
+        let shard = ShardId(cursor.u64()?);
+        let range_epoch = cursor.u64()?;
+        let child = ShardId(cursor.u64()?);
         Some(Self { shard, range_epoch, child, key: Bytes::copy_from_slice(cursor.rest()) })
     }
 
@@ -96,7 +98,8 @@ impl SplitOrder {
 
 /// Cancels a split: drops the leader's order, and proposes the next range epoch.
 pub(crate) fn cancel_order(slot: usize, table: &mut Table) {
-    let (now, replica) = (table.now(), &mut table[slot]);
+    let now = table.now();
+    let replica = &mut table[slot];
     replica.work.split_order = None;
     let epoch = Epoch { range: replica.descriptor.epoch.range + 1, ..replica.descriptor.epoch };
     let data = Descriptor { epoch, ..replica.descriptor.clone() }.encode();
@@ -110,7 +113,8 @@ pub(crate) fn cancel_order(slot: usize, table: &mut Table) {
 /// Proposes the next `Preflush` or the `Split` itself, if the replica is ready. `is_held` blocks the split, and is
 /// set while the shard waits for the meta shard to be created.
 pub(crate) fn advance_order(slot: usize, is_held: bool, table: &mut Table) {
-    let (now, replica) = (table.now(), &mut table[slot]);
+    let now = table.now();
+    let replica = &mut table[slot];
     let Some(order) = &replica.work.split_order else { return };
     if !replica.is_leading()
         || !replica.serves(order.split.range_epoch)
@@ -134,7 +138,9 @@ pub(crate) fn advance_order(slot: usize, is_held: bool, table: &mut Table) {
         && replica.machine.unflushed_bytes() > UNFLUSHED_BYTES_MAX;
     let data = if prepares { Bytes::new() } else { order.split.encode() };
     if replica.raft.propose(now, EntryKind::Admin, SPLIT_VERSION, data).is_ok() {
-        replica.work.split_order.iter_mut().for_each(|order| order.prepares += u8::from(prepares));
+        if let Some(order) = &mut replica.work.split_order {
+            order.prepares += u8::from(prepares);
+        }
         table.touch(slot);
     }
 }

@@ -106,7 +106,9 @@ impl Table {
                     }
                     Level::Leaves if replica.raft.will_apply() => {
                         let next = replica.raft.entry(replica.applied.index + 1);
-                        next.into_iter().for_each(|entry| prefetch(&entry.data[..]));
+                        if let Some(entry) = next {
+                            prefetch(&entry.data[..]);
+                        }
                         replica.machine.prefetch();
                     }
                     _ => {}

@@ -69,7 +69,8 @@ impl Applier<'_, '_> {
         let done = match step {
             ArchivedStep::Prepare { id, primary, time_to_live_ms, part } => {
                 self.evaluate(part, changes).and_then(|changes| {
-                    let (reads, time_to_live_ms) = (read_locks(part), time_to_live_ms.into());
+                    let reads = read_locks(part);
+                    let time_to_live_ms = time_to_live_ms.into();
                     self.prepare(
                         owned(id),
                         Prepared { primary: owned(primary), time_to_live_ms, reads, changes },
@@ -150,7 +151,9 @@ impl Applier<'_, '_> {
         });
         self.write_changes(changes.unwrap_or_default());
         if let Some(leader) = &mut self.leader {
-            ids.iter().for_each(|id| leader.on_resolved(*id, commits));
+            for id in ids.iter() {
+                leader.on_resolved(*id, commits);
+            }
             leader.history.on_resolved(self.at.index);
         }
     }
@@ -172,7 +175,8 @@ impl Applier<'_, '_> {
         let of_job =
             self.pending.take().filter(|it| it.0 == self.at.index).and_then(|it| it.1.get().cloned());
         let Some(result) = of_job.or_else(|| evaluate_now(part, &changes, self.cx)) else {
-            let (part, state) = (Part { checks: owned(&part.checks), changes }, self.cx.view());
+            let part = Part { checks: owned(&part.checks), changes };
+            let state = self.cx.view();
             let (job, result) = job(move || evaluate(&part, &state));
             *self.pending = Some(Pending(self.at.index, result));
             return Err(Applied::Awaits(job));
@@ -198,12 +202,14 @@ impl Applier<'_, '_> {
         }
 
         // A split leaves a prepared range delete whole, so clip it to this shard now.
-        let (at, range) = (self.at, &self.cx.descriptor.range);
+        let at = self.at;
+        let range = &self.cx.descriptor.range;
         for change in &mut changes {
             if let Change::DeleteRange(start, end) = change
                 && let Some(own) = Span::Range(start.clone(), end.clone()).clip(range)
             {
-                (*start, *end) = (own.start.into(), own.end.into());
+                *start = own.start.into();
+                *end = own.end.into();
             }
         }
 
@@ -225,7 +231,9 @@ impl Applier<'_, '_> {
 
     fn break_optimistic_locks(&mut self, changes: &[Change]) {
         if let Some(leader) = &mut self.leader {
-            changes.iter().for_each(|change| leader.optimistic.on_write(change.span().borrowed()));
+            for change in changes.iter() {
+                leader.optimistic.on_write(change.span().borrowed());
+            }
         }
     }
 }

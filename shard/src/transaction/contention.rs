@@ -51,7 +51,9 @@ impl Contention {
     pub(crate) fn keys(&mut self, now: Nanos) -> Vec<(Bytes, u64)> {
         if std::mem::replace(&mut self.period, now / PERIOD_NS) != self.period {
             self.counters.retain(|it| it.waits[0] > 0);
-            self.counters.iter_mut().for_each(|it| it.waits = [0, it.waits[0]]);
+            for it in &mut self.counters {
+                it.waits = [0, it.waits[0]];
+            }
         }
         self.counters.iter().map(|it| (it.key.clone(), it.waits.iter().sum())).collect()
     }

@@ -117,7 +117,8 @@ impl Evaluator<'_, '_> {
     }
 
     fn scan(&mut self, start: &SmallBytes, end: &SmallBytes, limit: u32) -> Result<QueryResult, ReadError> {
-        let (start, end) = (start.to_bytes(), end.to_bytes());
+        let start = start.to_bytes();
+        let end = end.to_bytes();
         let query = Query::Scan { start, end, limit, bytes_max: PAGE_BYTES, reverse: false, view: None };
         match self.spend(limit)? {
             Self::OnCore(cx, _) => {
@@ -160,7 +161,9 @@ fn sum_up<'a>(changes: &'a [Change], mut counters: BTreeMap<&'a SmallBytes, Opti
             Change::Put(key, value) => _ = counters.entry(key).and_modify(|it| *it = number(value)),
             Change::Delete(key) => _ = counters.entry(key).and_modify(|it| *it = Some(0)),
             Change::DeleteRange(start, end) => {
-                counters.range_mut::<SmallBytes, _>(start..end).for_each(|(_, it)| *it = Some(0));
+                for (_, it) in counters.range_mut::<SmallBytes, _>(start..end) {
+                    *it = Some(0);
+                }
             }
             Change::Add(key, amount) => {
                 let sum = counters[key].and_then(|before| before.checked_add(*amount));

@@ -45,7 +45,8 @@ impl<O: Copy + Eq> FewKeys<O> {
 
     /// Returns the position and the owner of the first key in the span whose owner satisfies `takes`.
     pub(super) fn find(&self, span: Span<&[u8]>, mut takes: impl FnMut(O) -> bool) -> Option<(usize, O)> {
-        let (mut all, hash) = (self.keys.iter().zip(&self.hashes), hash_of(span.start()));
+        let mut all = self.keys.iter().zip(&self.hashes);
+        let hash = hash_of(span.start());
         let at = match span {
             Span::Key(sought) => {
                 all.position(|((key, owner), it)| *it == hash && **key == *sought && takes(*owner))

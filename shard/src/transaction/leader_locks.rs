@@ -153,7 +153,9 @@ impl LeaderLocks {
     /// A prepared part was written or discarded. An aborted call keeps its claims, because it is going to retry.
     pub(super) fn on_resolved(&mut self, id: TransactionId, commits: bool) {
         self.waiting.free(Blocker::Part(id));
-        self.claims.parts.remove(&id).filter(|_| commits).into_iter().for_each(|ticket| self.leave(ticket));
+        if let Some(ticket) = self.claims.parts.remove(&id).filter(|_| commits) {
+            self.leave(ticket);
+        }
     }
 
     /// Returns the nearest claim ahead of `place` that conflicts with one of the spans, and counts the contention.
@@ -189,7 +191,9 @@ impl LeaderLocks {
         }
 
         // Claim before waiting, so that later calls queue behind this one.
-        spans.clone().for_each(|(span, access)| self.claims.add(ticket, span, access));
+        for (span, access) in spans.clone() {
+            self.claims.add(ticket, span, access);
+        }
         // Wait for an earlier call first, then for a lock. Finally, wait for writes that are in the log but not yet
         // applied, because they would invalidate the read immediately.
         self.claim_ahead(Place::Ticket(ticket), spans.clone(), cx).or(holder).or_else(|| {
@@ -206,8 +210,8 @@ impl LeaderLocks {
         claim: &Claim,
         cx: &mut Context<'_>,
     ) -> Option<Blocker> {
-        let (spans, place) =
-            (claim.spans.iter().map(|(span, access)| (span, *access)), Place::Ticket(claim.ticket));
+        let spans = claim.spans.iter().map(|(span, access)| (span, *access));
+        let place = Place::Ticket(claim.ticket);
         // The retried commit would also be rejected by a pause, or by the reservation of a waiting request.
         let blocker = self.claim(claim.ticket, spans.clone(), cx).or_else(|| {
             spans.map(|(span, access)| (span.borrowed(), access)).find_map(|(span, access)| {
@@ -318,8 +322,9 @@ impl LeaderLocks {
 
     /// Returns what blocks a command: the nearest conflicting claim, or else the first lock, pause or reservation.
     fn blocker_of(&self, command: Payload<'_>, place: Place, cx: &Context<'_>) -> Option<Blocker> {
-        let (locks, mut ahead, mut other) =
-            (matches!(command.step(), Some(ArchivedStep::Prepare { .. })), None, None);
+        let locks = matches!(command.step(), Some(ArchivedStep::Prepare { .. }));
+        let mut ahead = None;
+        let mut other = None;
         command.visit(|span, access| {
             ahead = ahead.max(self.claims.ahead_of(place, span, access));
             other = other

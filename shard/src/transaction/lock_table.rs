@@ -166,16 +166,24 @@ impl LockTable {
     pub(super) fn add_part(&mut self, id: TransactionId, part: Prepared) {
         // Remove any earlier part with this id, so that the index and the size stay consistent.
         self.take_part(id);
-        part.reads.iter().for_each(|span| self.locks.of(Access::Read).insert(span.clone(), id));
-        part.changes.iter().for_each(|change| self.locks.writes.insert(change.span().cloned(), id));
+        for span in part.reads.iter() {
+            self.locks.of(Access::Read).insert(span.clone(), id);
+        }
+        for change in part.changes.iter() {
+            self.locks.writes.insert(change.span().cloned(), id);
+        }
         self.bytes += part.size();
         self.parts.insert(id, part);
     }
 
     pub(super) fn take_part(&mut self, id: TransactionId) -> Option<Prepared> {
         let part = self.parts.remove(&id)?;
-        part.reads.iter().for_each(|span| self.locks.of(Access::Read).remove(span.borrowed(), id));
-        part.changes.iter().for_each(|change| self.locks.writes.remove(change.span().borrowed(), id));
+        for span in part.reads.iter() {
+            self.locks.of(Access::Read).remove(span.borrowed(), id);
+        }
+        for change in part.changes.iter() {
+            self.locks.writes.remove(change.span().borrowed(), id);
+        }
         self.bytes -= part.size();
         Some(part)
     }
@@ -206,7 +214,8 @@ impl LockTable {
     /// Locked ranges are not clipped. Clipping would replace their bounds with the split key, which may be much
     /// longer, and could push the table over its size limit.
     pub(crate) fn within(&self, range: &KeyRange) -> Self {
-        let (own, (mut parts, mut records, watermarks)) = (Span::from(range.clone()), self.lists());
+        let own = Span::from(range.clone());
+        let (mut parts, mut records, watermarks) = self.lists();
         parts.retain_mut(|(_, part)| {
             part.reads.retain(|span| span.overlaps(&own));
             part.changes.retain(|change| change.span().overlaps(&own));
@@ -270,8 +279,12 @@ impl LockTable {
 
     fn of((parts, records, watermarks): Lists) -> Self {
         let mut table = Self { watermarks: BTreeMap::from_iter(watermarks), ..Self::default() };
-        parts.into_iter().for_each(|(id, part)| table.add_part(id, part));
-        records.into_iter().for_each(|(id, record)| table.add_record(id, record));
+        for (id, part) in parts {
+            table.add_part(id, part);
+        }
+        for (id, record) in records {
+            table.add_record(id, record);
+        }
         table
     }
 }

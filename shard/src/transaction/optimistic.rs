@@ -122,7 +122,9 @@ impl OptimisticLocks {
     }
 
     pub(super) fn release(&mut self, reader: u128) {
-        self.readers.get(&reader).copied().into_iter().for_each(|token| self.remove(token));
+        if let Some(token) = self.readers.get(&reader).copied() {
+            self.remove(token);
+        }
     }
 
     /// Drops the expired locks. Takes constant time until one of them can have expired.

@@ -86,11 +86,14 @@ impl Reads {
 
     /// Reads one page per span, and stops early when the response is full. The client requests the rest again.
     fn pages_by<E>(&self, read: impl Fn(&Span) -> Result<QueryResult, E>) -> Result<Vec<Page>, E> {
-        let (mut pages, mut bytes) = (Vec::with_capacity(self.spans.len()), 0);
+        let mut pages = Vec::with_capacity(self.spans.len());
+        let mut bytes = 0;
         for (span, _) in &self.spans {
             let mut page = Page::new(span.clone(), self.reverse, read(span)?);
             if self.is_keys_only {
-                page.rows.iter_mut().for_each(|(.., value)| *value = "".into());
+                for (.., value) in page.rows.iter_mut() {
+                    *value = "".into();
+                }
             }
             bytes += page.size();
             pages.push(page);
@@ -159,7 +162,8 @@ pub(super) fn serve(
         let pages = date(pages, reads, locks, cx);
         reply(asker, lock, pages, cx.outbox);
     } else {
-        let (asked, state) = (reads.clone(), cx.view());
+        let asked = reads.clone();
+        let state = cx.view();
         let (job, pages) = job(move || asked.read(&state));
         let waiter = Box::new(PageUnderWay { asker, reads: reads.clone(), lock, pages });
         cx.outbox.start_job(Waiter::Page(cx.descriptor.shard, waiter), job);
@@ -220,7 +224,9 @@ fn date(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Context<'
 }
 
 fn reply(Asker { id, is_older }: Asker, lock: Token, mut found: Pages, outbox: &mut Outbox) {
-    found.pages.iter_mut().for_each(|page| page.lock = lock);
+    for page in found.pages.iter_mut() {
+        page.lock = lock;
+    }
     outbox.reply(
         id,
         if is_older { LeaderReply::Page(found.pages.remove(0)) } else { LeaderReply::Pages(found) },

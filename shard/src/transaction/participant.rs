@@ -78,7 +78,9 @@ impl Participant {
 
     /// Records that all versions up to `version` had been applied and published by the time `at`.
     pub(crate) fn on_published(&mut self, version: u64, at: Nanos) {
-        self.leader.iter_mut().for_each(|leader| leader.history.note(version, at));
+        if let Some(leader) = &mut self.leader {
+            leader.history.note(version, at);
+        }
     }
 
     /// Renews a call's claims when a request with its ticket arrives. `command` is the request's id if it is a
@@ -140,7 +142,9 @@ impl Participant {
             () => cx.descriptor.not_leader(cx.raft.leader()),
         };
 
-        leader.pauses.unanswered().for_each(|id| cx.outbox.answer(id, Answer::Refused(refusal.clone())));
+        for id in leader.pauses.unanswered() {
+            cx.outbox.answer(id, Answer::Refused(refusal.clone()));
+        }
         self.refuse_waiting(|_| true, &refusal, cx.outbox);
         self.leader = None;
     }
@@ -221,7 +225,8 @@ impl Participant {
     /// Serves a transaction's read or a claim, or queues it. The response is emitted as an event.
     pub(crate) fn serve_in_line(&mut self, read: PendingRead, cx: &mut Context<'_>) -> Result<(), Refusal> {
         let Reading::Leader(request) = &read.reading else { unreachable!("it is a transaction's request") };
-        let (id, leader) = (read.id, self.lead(cx));
+        let id = read.id;
+        let leader = self.lead(cx);
         let wait = match &**request {
             LeaderRequest::Claim(claim) => leader.serve_claim(id, claim, cx).map(|it| (it, Vec::new())),
             LeaderRequest::ReadMany(reads) => {

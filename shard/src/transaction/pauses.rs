@@ -70,7 +70,9 @@ impl Pauses {
         if self.all.len() >= PAUSES_MAX || self.all.keys().any(holds_writers) {
             return Err(LOCKED);
         }
-        pause.spans.iter().for_each(|span| self.index.insert(span.clone(), token));
+        for span in pause.spans.iter() {
+            self.index.insert(span.clone(), token);
+        }
         self.all.insert(token, pause);
         Ok(())
     }
@@ -99,14 +101,18 @@ impl Pauses {
                 cx.outbox.reply(id, LeaderReply::Paused(token));
             }
         }
-        broken.iter().for_each(|&token| drop(self.end(token, cx.outbox)));
+        for &token in &broken {
+            drop(self.end(token, cx.outbox));
+        }
         broken
     }
 
     /// Removes a pause. Returns its view if the pause still existed and had taken one.
     pub(super) fn end(&mut self, token: Token, outbox: &mut Outbox) -> Option<Box<Resumed>> {
         let pause = self.all.remove(&token)?;
-        pause.spans.iter().for_each(|span| self.index.remove(span.borrowed(), token));
+        for span in pause.spans.iter() {
+            self.index.remove(span.borrowed(), token);
+        }
         match pause.stage {
             Stage::Taken(resumed) => return Some(resumed),
             Stage::Settling { id, .. } => outbox.answer(id, Answer::Refused(LOCKED)),

@@ -33,7 +33,8 @@ impl Replica {
         outbox: &mut Outbox,
         call: impl FnOnce(&mut Participant, &mut Context<'_>) -> T,
     ) -> T {
-        let ((mut cx, work), mut fresh) = (Context::of(self, now, outbox), Participant::IDLE);
+        let (mut cx, work) = Context::of(self, now, outbox);
+        let mut fresh = Participant::IDLE;
         let result = call(if work.is_there() { &mut work.participant } else { &mut fresh }, &mut cx);
         if !fresh.is_idle() {
             work.participant = fresh;
@@ -52,7 +53,9 @@ impl Replica {
     ) -> Option<Applied> {
         let step = ArchivedStep::within(payload)?;
         let (applied, failure) = self.with_participant(now, outbox, |it, cx| it.apply(at, step, cx));
-        failure.into_iter().for_each(|why| self.break_down(why));
+        if let Some(why) = failure {
+            self.break_down(why);
+        }
         applied
     }
 
@@ -82,7 +85,9 @@ impl Replica {
             }
             self.propose_held(now, turn_bytes_max, outbox);
             for (id, read) in reads {
-                self.serve(now, read, outbox).into_iter().for_each(|answer| outbox.answer(id, answer));
+                if let Some(answer) = self.serve(now, read, outbox) {
+                    outbox.answer(id, answer);
+                }
             }
         }
     }

@@ -139,7 +139,9 @@ pub(super) fn visit_batch(payload: &[u8], mut visit: impl FnMut(Span<&[u8]>, Acc
     }
     // A malformed payload touches nothing.
     _ = with_batch(payload, |batch| {
-        batch.keys_read().for_each(|key| visit(Span::Key(key), Access::Read));
+        for key in batch.keys_read() {
+            visit(Span::Key(key), Access::Read);
+        }
         for effect in batch.command.effects.iter() {
             let span = match effect {
                 EffectView::Put { key, .. } | EffectView::Delete { key } => Span::Key(key.get()),

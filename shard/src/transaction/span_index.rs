@@ -140,7 +140,8 @@ fn insert<O: Copy + Ord>(tree: &mut Tree<O>, mut new: Node<O>) {
 /// Splits a tree into the nodes that sort before `at` and the rest.
 fn split<O: Copy + Ord>(tree: Tree<O>, at: &Node<O>) -> (Tree<O>, Tree<O>) {
     let Some(mut root) = tree else { return (None, None) };
-    let (node, other) = (Arc::make_mut(&mut root), &mut None);
+    let node = Arc::make_mut(&mut root);
+    let other = &mut None;
     let is_lower = node.compare(at.span.borrowed(), at.owner).is_lt();
     match is_lower {
         true => (node.right, *other) = split(node.right.take(), at),
@@ -278,7 +279,8 @@ mod tests {
     use super::*;
 
     fn random_span(seed: u64) -> Span {
-        let (start, length) = (mix(seed) as u8 % 60, (mix(seed) >> 8) as u8 % 16);
+        let start = mix(seed) as u8 % 60;
+        let length = (mix(seed) >> 8) as u8 % 16;
         let key = |byte: u8| [byte][..].into();
         match length {
             0 => Span::Range(key(start), "".into()),
@@ -289,7 +291,8 @@ mod tests {
 
     #[test]
     fn it_finds_what_a_list_finds_and_a_clone_keeps_its_spans() {
-        let (mut index, mut list) = (SpanIndex::default(), Vec::<(Span, u64)>::new());
+        let mut index = SpanIndex::default();
+        let mut list = Vec::<(Span, u64)>::new();
         for step in 1..5_000 {
             let before = (index.clone(), list.clone());
             if mix(step) % 80 >= list.len() as u64 {
@@ -300,7 +303,8 @@ mod tests {
                 index.remove(span.borrowed(), owner);
             }
             for (index, list) in [(&index, &list), (&before.0, &before.1)] {
-                let (asked, mut found) = (random_span(!step), Vec::new());
+                let asked = random_span(!step);
+                let mut found = Vec::new();
                 index.visit(asked.borrowed(), |owner| found.push(owner));
                 let overlapping = list.iter().filter(|(span, _)| span.clip(&asked.to_range()).is_some());
                 let mut expected = Vec::from_iter(overlapping.map(|(_, owner)| *owner));

@@ -147,7 +147,9 @@ impl Leader {
             self.multi.persisted(&out.persists);
             self.answers.extend(out.answers);
             self.flushes += out.dump_saves.len();
-            out.jobs.into_iter().for_each(|(token, job)| self.multi.job_done(token, job()));
+            for (token, job) in out.jobs {
+                self.multi.job_done(token, job());
+            }
             for event in self.multi.take_events() {
                 match event {
                     Event::Reply(_, reply) => self.replies.push(reply),
@@ -233,7 +235,8 @@ fn a_waiting_scan_keeps_new_locks_away_until_its_lock_is_overdue() {
 #[test]
 fn each_coordinator_has_a_watermark_of_its_own_which_never_falls() {
     let mut leader = Leader::new();
-    let (primary, aborted) = (SmallBytes::from("p"), Some(Answer::Refused(Refusal::Aborted)));
+    let primary = SmallBytes::from("p");
+    let aborted = Some(Answer::Refused(Refusal::Aborted));
     let check = |id| LeaderRequest::Cleanup(Cleanup::CheckStatus { id, primary: primary.clone() });
     let commit = |id| {
         write(
@@ -289,7 +292,8 @@ fn a_pause_holds_only_its_writers_and_breaks_by_itself() {
 
 #[test]
 fn only_steps_have_version_3_and_no_garbled_one_does_harm() {
-    let (stamp, mut leader) = (Some(Stamp { handle: 1, number: 1, lowest_open: 1 }), Leader::new());
+    let stamp = Some(Stamp { handle: 1, number: 1, lowest_open: 1 });
+    let mut leader = Leader::new();
     let mut part = putting("a", 3);
     part.changes.extend([Change::Add("b".into(), 1), Change::DeleteRange("c".into(), "d".into())]);
     part.checks.push(Check::Rows(("e".into(), "f".into()), 0, 0));
@@ -318,7 +322,8 @@ fn a_replica_whose_machine_takes_no_transactions_stops_at_a_step() {
 
 #[test]
 fn a_shard_does_not_flush_until_its_checkpoint_is_saved() {
-    let (mut leader, spans) = (Leader::with(Fickle::default()), vec![KeyRange::all().into()]);
+    let mut leader = Leader::with(Fickle::default());
+    let spans = vec![KeyRange::all().into()];
     leader.ask(LeaderRequest::Pause { spans, limit_ns: SECOND, snapshot: 1, is_for_backup: true });
     let Some(LeaderReply::Paused(pause)) = leader.replies.pop() else { panic!("no view is taken") };
     leader.ask(LeaderRequest::Resume { pause, keeps_view: true });
@@ -352,7 +357,8 @@ fn ownership_and_locks_are_encoded_before_the_sessions() {
     let mut results = Results::default();
     results.0.locks.bar(id(1, 2));
     results.0.ownership.raise_versions(1, 8);
-    let (bytes, locks) = (results.encode(), results.0.locks.encode());
+    let bytes = results.encode();
+    let locks = results.0.locks.encode();
     let words = |first, last, tag: u32| [first, 0, 0, 0, 0, 0, 0, last, tag].map(u32::to_le_bytes).concat();
     let heads = [words(7, 0, 0xFFFF_FFFD), words(0, locks.len() as u32, 0xFFFF_FFFE)].concat();
     assert_eq!(bytes, [&heads, &locks[..], &[0; 8]].concat());

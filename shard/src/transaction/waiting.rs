@@ -138,7 +138,9 @@ impl Waiting {
         spans: Vec<(Span, Access)>,
     ) {
         let reserved = if self.is_overdue(blocker) { Vec::new() } else { spans };
-        reserved.iter().for_each(|(span, access)| self.reservations.of(*access).insert(span.clone(), id));
+        for (span, access) in reserved.iter() {
+            self.reservations.of(*access).insert(span.clone(), id);
+        }
         self.in_line.extend(request.ticket().map(|ticket| (ticket, id)));
         self.arrivals += 1;
         self.queues.insert((blocker, self.arrivals), id);
@@ -175,7 +177,9 @@ impl Waiting {
 
     pub(super) fn on_overdue(&mut self, blocker: Blocker) {
         if self.overdue.insert(blocker) {
-            Vec::from_iter(self.behind(blocker)).into_iter().for_each(|id| self.drop_reservations(id));
+            for id in Vec::from_iter(self.behind(blocker)) {
+                self.drop_reservations(id);
+            }
         }
     }
 

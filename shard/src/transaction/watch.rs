@@ -135,7 +135,8 @@ impl Watch {
     /// Runs after a replica's turn: checks its ages if due, wakes its waiters, and updates its memory use and
     /// timer.
     fn update(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
-        let (now, budget) = (table.now(), NODE_OPTIMISTIC_BYTES_MAX / usize::from(table.config().cores));
+        let now = table.now();
+        let budget = NODE_OPTIMISTIC_BYTES_MAX / usize::from(table.config().cores);
         let share = if self.optimistic_bytes > budget { budget / self.by_slot.len() } else { budget };
         let (replica, config) = table.with_config(slot);
         replica.with_participant(now, outbox, Participant::check_term);
@@ -148,7 +149,9 @@ impl Watch {
             replica.with_participant(now, outbox, |it, cx| watched.look(it, cx));
         }
 
-        let (table_bytes, mut optimistic_bytes, mut breaks_at) = (replica.system.locks.bytes(), 0, None);
+        let table_bytes = replica.system.locks.bytes();
+        let mut optimistic_bytes = 0;
+        let mut breaks_at = None;
         if replica.work.participant.has_leader_locks() {
             replica.with_participant(now, outbox, |it, cx| it.advance(share, cx));
             replica.wake(now, config.turn_bytes_max, outbox);
@@ -160,7 +163,8 @@ impl Watch {
         let turn_at = breaks_at.map_or(watched.look_at, |at| at.min(look_at));
         self.table_bytes = self.table_bytes + table_bytes - watched.table_bytes;
         self.optimistic_bytes = self.optimistic_bytes + optimistic_bytes - watched.optimistic_bytes;
-        (watched.table_bytes, watched.optimistic_bytes) = (table_bytes, optimistic_bytes);
+        watched.table_bytes = table_bytes;
+        watched.optimistic_bytes = optimistic_bytes;
         if turn_at != watched.turn_at {
             self.queue.remove(&(std::mem::replace(&mut watched.turn_at, turn_at), slot));
             self.queue.insert((turn_at, slot));
@@ -188,10 +192,12 @@ impl Watch {
             stats.parts += parts.len();
             let aged = parts.iter().filter_map(|(id, part)| Some((watched.ages.get(id)?.since, part)));
             let Some((since, part)) = aged.min_by_key(|(since, _)| *since) else { continue };
-            let (shard, age_ns) = (table[slot].shard, table.now() - since);
+            let shard = table[slot].shard;
+            let age_ns = table.now() - since;
             stats.oldest_ns = stats.oldest_ns.max(age_ns);
             if age_ns >= Nanos::from(part.time_to_live_ms) * MS && stats.overdue.len() < NAMED_MAX {
-                let (key, primary) = (part.key(), part.primary.to_bytes());
+                let key = part.key();
+                let primary = part.primary.to_bytes();
                 stats.overdue.push(OverdueLock { shard, key, primary, age_ns });
             }
         }
@@ -202,11 +208,16 @@ impl Watch {
 impl Watched {
     /// Updates the ages of parts and records. On a leader, requests recovery for those that have stayed too long.
     fn look(&mut self, participant: &mut Participant, cx: &mut Context<'_>) {
-        participant.leader().into_iter().for_each(|leader| leader.expire(cx));
-        let (now, leads, locks) = (cx.now, cx.is_leading, &cx.system.locks);
+        if let Some(leader) = participant.leader() {
+            leader.expire(cx);
+        }
+        let now = cx.now;
+        let leads = cx.is_leading;
+        let locks = &cx.system.locks;
         self.look_at = now + LOOK_EVERY_NS;
 
-        let (mut ages, mut overdue) = (Vec::new(), Vec::new());
+        let mut ages = Vec::new();
+        let mut overdue = Vec::new();
         let own = [Span::from(cx.descriptor.range.clone())];
         let parts =
             locks.parts().iter().map(|(id, it)| (id, &it.primary, &own[..], Some(it.time_to_live_ms)));
@@ -219,7 +230,8 @@ impl Watched {
             let mut age = self.ages.get(&id).copied().unwrap_or(Age { since: now, due_at: now + wait_ns });
             if leads && now >= age.due_at {
                 let patience_ns = (now - age.since).clamp(PATIENCE_MIN_NS, PATIENCE_MAX_NS);
-                let (primary, has_record) = (primary.clone(), time_to_live_ms.is_none());
+                let primary = primary.clone();
+                let has_record = time_to_live_ms.is_none();
                 let recovery = Recovery { id, primary, spans: spans.to_vec(), has_record, patience_ns };
                 cx.outbox.events.push(Event::Recover(recovery));
                 age.due_at = now + patience_ns;
@@ -229,6 +241,8 @@ impl Watched {
         }
         // Rebuilding the map drops the ages of resolved parts and removed records.
         self.ages = BTreeMap::from_iter(ages);
-        overdue.into_iter().for_each(|id| participant.on_overdue(id, cx));
+        for id in overdue {
+            participant.on_overdue(id, cx);
+        }
     }
 }

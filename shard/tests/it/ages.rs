@@ -44,7 +44,8 @@ fn a_former_leader_does_not_date_the_rows_of_a_snapshot_to_its_earlier_term() {
         spans: vec![(Span::Key("z".into()), Access::Read)],
         ..Reads::default()
     };
-    let (now, route) = (cluster.now, Route { shard: S1, range_epoch: 1 });
+    let now = cluster.now;
+    let route = Route { shard: S1, range_epoch: 1 };
     let node = &mut cluster.nodes[former];
     node.multi.submit_to_leader(now, RequestId(now), route, LeaderRequest::ReadMany(reads.into())).unwrap();
     cluster.run_until("the read", |cluster| !cluster.nodes[former].replies.is_empty());

@@ -141,7 +141,9 @@ impl Cluster {
                 cluster.nodes[node].multi.bootstrap(cluster.now, descriptor.clone(), machine);
             }
         }
-        (0..members + spares).for_each(|node| cluster.connect(node));
+        for node in 0..members + spares {
+            cluster.connect(node);
+        }
         cluster
     }
 
@@ -186,7 +188,8 @@ impl Cluster {
             node.busy_until = self.now + stepped as Nanos * self.replica_turn;
             node.multi
                 .take_support(|to, message| self.support_network.push((at, to.node.0 as usize - 1, message)));
-            let (from, leaves_at) = (node.addr, node.busy_until);
+            let from = node.addr;
+            let leaves_at = node.busy_until;
             self.network.extend(sends.into_iter().map(|(to, batch)| (leaves_at, from, to, batch)));
         }
     }
@@ -287,7 +290,9 @@ impl Cluster {
             self.nodes[node].tombstones.insert(shard, lowest);
         }
         for (_, mut state) in before.disk {
-            let (shard, mut machine, mut results) = (state.shard, MemoryStore::new(), Results::default());
+            let shard = state.shard;
+            let mut machine = MemoryStore::new();
+            let mut results = Results::default();
             if state.generation > 0 {
                 let (head, body);
                 (head, results, body) =
@@ -356,7 +361,9 @@ impl Node {
         }
         let mut sends: BTreeMap<CoreAddr, PeerBatch> = BTreeMap::new();
         while let Some(commit) = self.in_flight.pop_front_if(|commit| commit.due_at <= now) {
-            commit.writes.into_iter().for_each(|write| self.make_durable(write));
+            for write in commit.writes {
+                self.make_durable(write);
+            }
             self.multi.persisted(&commit.persists);
             for (to, message) in commit.sends_after {
                 sends.entry(to).or_default().messages.push(message);
@@ -413,7 +420,8 @@ impl Node {
             self.snapshots.remove(&(remove.shard, remove.generation)).expect("removed once");
         }
         for read in out.dump_reads {
-            let (offset, len) = (read.offset as usize, read.len as usize);
+            let offset = read.offset as usize;
+            let len = read.len as usize;
             let part = self
                 .snapshots
                 .get(&(read.shard, read.generation))
@@ -458,7 +466,8 @@ impl Node {
             }
             LogWrite::HardState { shard, state, .. } => self.at(shard).hard_state = state,
             LogWrite::Entries { shard, entries, .. } => {
-                let (log, first) = (&mut self.at(shard).entries, entries[0].mark.index);
+                let log = &mut self.at(shard).entries;
+                let first = entries[0].mark.index;
                 log.retain(|entry| entry.mark.index < first);
                 log.extend(entries);
             }
@@ -491,7 +500,8 @@ trait Cut {
 
 impl Cut for ShardState {
     fn cut(&mut self, flushed: Mark, generation: u64, keep_suffix: bool) {
-        (self.flushed, self.generation) = (flushed, generation);
+        self.flushed = flushed;
+        self.generation = generation;
         self.entries.retain(|entry| keep_suffix && entry.mark.index > flushed.index);
     }
 }

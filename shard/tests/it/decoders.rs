@@ -45,7 +45,8 @@ fn feed(sound: &[u8], reseal: impl Fn(&mut Vec<u8>), takes: impl Fn(Bytes) -> bo
     for _ in 0..100_000 {
         let mut bytes = random.spoil(sound);
         reseal(&mut bytes);
-        let (len, input) = (bytes.len(), Bytes::from(bytes));
+        let len = bytes.len();
+        let input = Bytes::from(bytes);
         LARGEST.set(0);
         taken += usize::from(takes(input));
         let asked = LARGEST.get();
@@ -104,7 +105,8 @@ fn snapshots_are_opened_and_restored_within_bounds() {
         let crc = checksum(CrcAlgorithm::Crc64Nvme, &bytes[..foot]);
         bytes[foot..].copy_from_slice(&crc.to_le_bytes());
     };
-    let (opened, restored) = (Cell::new(0), Cell::new(0));
+    let opened = Cell::new(0);
+    let restored = Cell::new(0);
     let takes = |bytes: Bytes| {
         let Ok((_, body)) = open_dump(&bytes) else { return false };
         opened.set(opened.get() + 1);

@@ -33,7 +33,9 @@ fn a_part_of_a_snapshot_that_was_not_asked_for_ends_the_transfer() {
     let behind = others(leader)[0];
     cluster.run(100);
     let status = |node: usize| cluster.nodes[node].multi.status(S1).unwrap();
-    let (from, to, term) = (status(leader).replica, status(behind).replica, status(leader).term);
+    let from = status(leader).replica;
+    let to = status(behind).replica;
+    let term = status(leader).term;
     let descriptor = pre_split(&[0, 1, 2].map(|node| addr(node).node), 1, 3).remove(0);
     let membership = descriptor.membership();
     let mark = Mark::new(term, 1000);
@@ -63,8 +65,10 @@ fn a_node_speaks_only_for_its_own_replicas() {
     cluster.run(100);
     let [faulty, victim] = others(leader);
     let status = |node: usize| cluster.nodes[node].multi.status(S1).unwrap();
-    let (from, to, term, epoch) =
-        (status(leader).replica, status(victim).replica, status(leader).term, status(leader).epoch);
+    let from = status(leader).replica;
+    let to = status(victim).replica;
+    let term = status(leader).term;
+    let epoch = status(leader).epoch;
     let before = status(victim);
     let body = Body::Heartbeat { commit: 0, read_round: 0, stamp: LeaderStamp::default() };
     let raised = Message { from, to, term: term + 7, body };
@@ -94,12 +98,15 @@ fn a_message_that_contradicts_what_is_committed_is_counted_and_its_sender_named(
     let [faulty, victim] = others(leader);
     cluster.run(100);
     let status = |node: usize| cluster.nodes[node].multi.status(S1).unwrap();
-    let (from, to, term, epoch) =
-        (status(faulty).replica, status(victim).replica, status(leader).term + 7, status(leader).epoch);
+    let from = status(faulty).replica;
+    let to = status(victim).replica;
+    let term = status(leader).term + 7;
+    let epoch = status(leader).epoch;
     let before = status(victim);
     let mark = Mark::new(term, 1);
     let entry = Entry { mark, kind: EntryKind::Command, version: 0, data: Bytes::new() };
-    let (entries, stamp) = (vec![entry], LeaderStamp::default());
+    let entries = vec![entry];
+    let stamp = LeaderStamp::default();
     let body = Body::Append { prev: Mark::ZERO, commit: 1, held_by_all: 0, entries, stamp };
     let message = PeerMessage::Raft { shard: S1, epoch, message: Message { from, to, term, body } };
     let out = hear(&mut cluster, victim, faulty, message);

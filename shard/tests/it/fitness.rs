@@ -117,7 +117,8 @@ fn a_full_core_that_is_elected_passes_the_leadership_on_at_once() {
 fn a_full_follower_serves_reads_until_it_lags_and_then_leaves_them_to_others() {
     let mut cluster = start(3, 1);
     let leader = cluster.await_leader(S1);
-    let (full, read) = ((leader + 1) % 3, || crate::cluster::get(S1, b"a", Consistency::LinearizableLocal));
+    let full = (leader + 1) % 3;
+    let read = || crate::cluster::get(S1, b"a", Consistency::LinearizableLocal);
     cluster.nodes[full].multi.refuse_proposals(Some(BusyReason::DiskFull));
     assert_eq!(cluster.ask(full, read()), Answer::Value(None));
     assert!(matches!(cluster.put(leader, S1, b"a", b"1"), Answer::Written { .. }));

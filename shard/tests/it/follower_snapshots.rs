@@ -23,7 +23,9 @@ struct Leader {
 
 impl Leader {
     fn new(shards: usize) -> Self {
-        let (flush_log_bytes, log_bytes_max, dumps_in_flight) = (4096, 4096, 1);
+        let flush_log_bytes = 4096;
+        let log_bytes_max = 4096;
+        let dumps_in_flight = 1;
         let config =
             ShardConfig { flush_log_bytes, log_bytes_max, dumps_in_flight, ..ShardConfig::default() };
         let mut multi = MultiRaft::new(addr(0), config, 1, 7);
@@ -127,13 +129,16 @@ impl Leader {
     fn hear_body(&mut self, at: usize, body: Body) -> Output {
         let Descriptor { shard, epoch, .. } = self.descriptors[at];
         let status = self.multi.status(shard).expect("it is here");
-        let (from, to) = (self.replica(at, 1), self.replica(at, 0));
+        let from = self.replica(at, 1);
+        let to = self.replica(at, 0);
         let message = Message { from, to, term: status.term, body };
         self.hear(PeerMessage::Raft { shard, epoch, message })
     }
 
     fn hear_pull(&mut self, at: usize, generation: u64, offset: u64, len: u32) -> Output {
-        let (shard, from, to) = (self.descriptors[at].shard, self.replica(at, 1), self.replica(at, 0));
+        let shard = self.descriptors[at].shard;
+        let from = self.replica(at, 1);
+        let to = self.replica(at, 0);
         self.hear(PeerMessage::DumpPull { shard, from, to, generation, offset, len })
     }
 }
@@ -173,7 +178,8 @@ fn a_snapshot_for_a_follower_is_named_by_no_record() {
     // Marks 1 and 2 are the founding one and the leader's first entry.
     assert_eq!(first, 4, "the snapshot stands at 3");
     let out = leader.hear_pull(0, generation, 9000, 0);
-    let (shard, replica) = (leader.descriptors[0].shard, leader.replica(0, 0));
+    let shard = leader.descriptors[0].shard;
+    let replica = leader.replica(0, 0);
     assert_eq!(out.dump_removes, [DumpRemove { shard, replica, generation }]);
 }
 
@@ -185,7 +191,8 @@ fn a_snapshot_for_a_follower_that_is_gone_goes_at_once() {
     leader.multi.peer_down(leader.now, addr(1));
     leader.turns();
     let out = leader.saved(0, generation, 9000);
-    let (shard, replica) = (leader.descriptors[0].shard, leader.replica(0, 0));
+    let shard = leader.descriptors[0].shard;
+    let replica = leader.replica(0, 0);
     assert_eq!(out.dump_removes, [DumpRemove { shard, replica, generation }]);
 }
 

@@ -80,7 +80,8 @@ fn a_follower_drops_what_all_hold() {
     fill(&mut cluster, leader, 150);
     cluster.run(100);
     for node in others(leader) {
-        let (first, flushed) = (raft(&cluster, node).first_index(), flushed(&cluster, node));
+        let first = raft(&cluster, node).first_index();
+        let flushed = flushed(&cluster, node);
         assert!(flushed > 50 && first == flushed + 1, "it begins at {first}, and {flushed} is saved");
     }
 }

@@ -26,7 +26,8 @@ fn a_node_that_stops_hands_every_leadership_over_and_takes_none() {
     let handed_over: u64 = cluster.nodes.iter().map(|node| node.multi.stats().hand_overs).sum();
     assert_eq!(handed_over, u64::from(SHARDS) / 3, "and all of them planned");
     assert_eq!(led(&cluster), [0, 150, 150]);
-    let (shard, now) = (cluster.map.iter().next().unwrap().shard, cluster.now);
+    let shard = cluster.map.iter().next().unwrap().shard;
+    let now = cluster.now;
     let leader = cluster.leader_of(shard).expect("every shard has a leader");
     let back = Request::TransferLeadership { shard, to: NodeId(1) };
     assert!(matches!(cluster.ask(leader, back), Answer::Refused(Refusal::Busy(BusyReason::Transfer))));
@@ -62,7 +63,8 @@ fn a_node_that_takes_no_leadership_is_asked_again_but_ever_more_rarely() {
     cluster.run_until("quiet", |cluster| cluster.nodes.iter().all(|node| node.multi.quiet_replicas() == 12));
     cluster.beats_only.insert(2);
     let shards: Vec<_> = cluster.map.iter().map(|descriptor| descriptor.shard).collect();
-    let (mut moving, mut moves) = (vec![false; 12], vec![0; 12]);
+    let mut moving = [false; 12];
+    let mut moves = vec![0; 12];
     for _ in 0..60_000 {
         cluster.turn();
         for (at, &shard) in shards.iter().enumerate() {

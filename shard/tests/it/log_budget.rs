@@ -98,7 +98,9 @@ fn the_slowest_follower_pays_and_one_that_is_nearly_there_does_not() {
 fn without_snapshots_callers_are_told_busy_at_last_and_no_longer_once_there_are() {
     let mut cluster = cluster(4);
     let shards = shards(&cluster);
-    cluster.nodes.iter_mut().for_each(|node| node.snapshots_stuck = true);
+    for node in cluster.nodes.iter_mut() {
+        node.snapshots_stuck = true;
+    }
     let mut written = 0;
     let busy = Answer::Refused(Refusal::Busy(BusyReason::LogMemory));
     loop {
@@ -115,7 +117,9 @@ fn without_snapshots_callers_are_told_busy_at_last_and_no_longer_once_there_are(
         let bytes = node.multi.log_bytes();
         assert!(bytes < BUDGET + SLACK, "{}: {bytes} bytes", node.addr);
     }
-    cluster.nodes.iter_mut().for_each(|node| node.snapshots_stuck = false);
+    for node in cluster.nodes.iter_mut() {
+        node.snapshots_stuck = false;
+    }
     cluster.run(1000);
     put_all(&mut cluster, &shards, 50);
     cluster.run(1000);

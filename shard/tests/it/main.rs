@@ -162,7 +162,9 @@ fn a_disk_that_is_nearly_full_takes_what_only_deletes() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
-    cluster.nodes.iter_mut().for_each(|node| node.multi.refuse_growth(true));
+    for node in cluster.nodes.iter_mut() {
+        node.multi.refuse_growth(true);
+    }
     let mut write = |batch: &mut WriteBatch| {
         cluster.ask(leader, Request::Write { shard: S1, command: encode(batch, 1).unwrap() })
     };
@@ -173,7 +175,9 @@ fn a_disk_that_is_nearly_full_takes_what_only_deletes() {
     assert!(matches!(deleted, Answer::Written { .. }), "{deleted:?}");
     let deleted = write(WriteBatch::new().delete_range("b", "c"));
     assert!(matches!(deleted, Answer::Written { .. }), "{deleted:?}");
-    cluster.nodes.iter_mut().for_each(|node| node.multi.refuse_growth(false));
+    for node in cluster.nodes.iter_mut() {
+        node.multi.refuse_growth(false);
+    }
     assert!(matches!(cluster.put(leader, S1, b"b", b""), Answer::Written { .. }));
     cluster.run(100);
     cluster.assert_equal_states(S1);
@@ -211,10 +215,14 @@ fn a_write_under_way_when_all_disks_stall_is_answered_once_they_go_on() {
     let latency = std::mem::replace(&mut cluster.disk_latency, 1000 * MS);
     let id = cluster.submit(leader, write(S1, b"a", b"1"));
     cluster.run(300);
-    cluster.nodes.iter_mut().for_each(|node| node.multi.set_wedged(cluster.now, true));
+    for node in cluster.nodes.iter_mut() {
+        node.multi.set_wedged(cluster.now, true);
+    }
     cluster.disk_latency = latency;
     cluster.run(700);
-    cluster.nodes.iter_mut().for_each(|node| node.multi.set_wedged(cluster.now, false));
+    for node in cluster.nodes.iter_mut() {
+        node.multi.set_wedged(cluster.now, false);
+    }
     cluster.run_until("an answer", |cluster| cluster.nodes[leader].answers.contains_key(&id));
     let answer = &cluster.nodes[leader].answers[&id];
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
@@ -440,7 +448,9 @@ fn a_rotten_snapshot_is_refused_and_the_next_one_taken() {
         bytes[30_000] ^= 1;
         Bytes::from(bytes)
     };
-    cluster.nodes[leader].snapshots.values_mut().for_each(|snapshot| *snapshot = rot(snapshot));
+    for snapshot in cluster.nodes[leader].snapshots.values_mut() {
+        *snapshot = rot(snapshot);
+    }
     cluster.isolated.clear();
     let stats = |cluster: &Cluster| cluster.nodes[behind].multi.stats();
     cluster.run_until("a refusal", |cluster| stats(cluster).bad_dumps > 0);
@@ -458,7 +468,9 @@ fn what_was_acknowledged_survives_the_power_failing_everywhere() {
         let leader = cluster.await_leader(S1);
         fill(&mut cluster, leader, 150);
         cluster.put(leader, S1, b"last", b"word");
-        (0..3).for_each(|node| cluster.restart(node, rehome));
+        for node in 0..3 {
+            cluster.restart(node, rehome);
+        }
         let leader = cluster.await_leader(S1);
         let answer = cluster.get(leader, S1, b"last");
         assert_eq!(value_of(&answer), Some(&b"word"[..]));
@@ -521,7 +533,9 @@ fn what_many_replicas_have_to_apply_is_spread_over_turns() {
     cluster.run(50);
     let applied = |cluster: &Cluster| cluster.nodes.iter().map(|node| node.applied_per_turn).max().unwrap();
     assert!(applied(&cluster) > 10, "no-ops have no bytes: {}", applied(&cluster));
-    cluster.nodes.iter_mut().for_each(|node| node.applied_per_turn = 0);
+    for node in cluster.nodes.iter_mut() {
+        node.applied_per_turn = 0;
+    }
     let ids: Vec<_> = shards
         .iter()
         .map(|(shard, start)| {

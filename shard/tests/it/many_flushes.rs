@@ -71,7 +71,8 @@ struct Core {
 
 impl Core {
     fn new(config: ShardConfig) -> Self {
-        let (mut multi, looks) = (MultiRaft::new(addr(0), config, 1, 7), Arc::<AtomicUsize>::default());
+        let mut multi = MultiRaft::new(addr(0), config, 1, 7);
+        let looks = Arc::<AtomicUsize>::default();
         let descriptors = pre_split(&[addr(0).node], SHARDS as u32, 1);
         let shards = descriptors.iter().map(|descriptor| descriptor.shard).collect();
         for descriptor in descriptors {
@@ -117,8 +118,12 @@ impl Core {
 #[test]
 fn one_search_finds_many_shards_to_flush_and_none_is_made_while_they_wait() {
     let mut core = Core::new(ShardConfig::default());
-    (0..SHARDS).for_each(|place| core.write(place, 16 * place));
-    (0..5).for_each(|_| core.multi.flush_largest());
+    for place in 0..SHARDS {
+        core.write(place, 16 * place);
+    }
+    for _ in 0..5 {
+        core.multi.flush_largest();
+    }
     assert_eq!(core.looks.load(Ordering::Relaxed), SHARDS, "one search");
     core.turns();
     core.multi.flush_largest();
@@ -129,7 +134,9 @@ fn one_search_finds_many_shards_to_flush_and_none_is_made_while_they_wait() {
 #[test]
 fn small_shards_are_not_flushed_along_with_one_that_takes_the_memory() {
     let mut core = Core::new(ShardConfig::default());
-    (0..SHARDS).for_each(|place| core.write(place, if place == 7 { 1 << 20 } else { 10 }));
+    for place in 0..SHARDS {
+        core.write(place, if place == 7 { 1 << 20 } else { 10 });
+    }
     core.multi.flush_largest();
     core.turns();
     assert_eq!(core.flushed, [7]);
@@ -140,8 +147,12 @@ fn logs_of_many_shards_stay_within_their_budget_without_a_flush() {
     const BUDGET: usize = 8 << 20;
     let mut core = Core::new(ShardConfig { core_log_bytes_max: BUDGET, ..ShardConfig::default() });
     for _ in 0..20 {
-        (0..SHARDS).for_each(|place| core.write(place, 1000));
-        (0..5).for_each(|_| core.tick());
+        for place in 0..SHARDS {
+            core.write(place, 1000);
+        }
+        for _ in 0..5 {
+            core.tick();
+        }
         assert!(core.multi.log_bytes() < BUDGET / 2, "{} bytes", core.multi.log_bytes());
     }
     assert_eq!(core.flushed, [0; 0]);
@@ -157,7 +168,9 @@ fn logs_of_many_shards_stay_within_their_budget_without_a_flush() {
 fn logs_of_many_shards_take_a_few_megabytes_whatever_their_budget() {
     let mut core = Core::new(ShardConfig::default());
     for _ in 0..20 {
-        (0..SHARDS).for_each(|place| core.write(place, 1000));
+        for place in 0..SHARDS {
+            core.write(place, 1000);
+        }
         assert!(core.multi.log_bytes() < 5 << 20, "{} bytes", core.multi.log_bytes());
     }
 }
@@ -189,7 +202,8 @@ fn a_shard_that_only_pins_the_log_takes_a_checkpoint_and_is_still_flushed_for_it
 
 /// After how many puts of 256 KiB each of the first shards is saved.
 fn rounds_until_saved(config: ShardConfig, shards: usize, key: &[u8]) -> Vec<usize> {
-    let (mut core, mut rounds) = (Core::new(config), vec![0; shards]);
+    let mut core = Core::new(config);
+    let mut rounds = vec![0; shards];
     let command = encode_put(1, key, &vec![7; 256 << 10]).expect("a put within the limits");
     for (place, rounds) in rounds.iter_mut().enumerate() {
         while !core.flushed.contains(&place) {
@@ -212,7 +226,8 @@ fn by_need_shards_under_an_even_load_flush_at_different_times() {
 
 #[test]
 fn by_need_a_shard_that_overwrites_its_rows_is_saved_only_to_bound_the_replay() {
-    let (core_log_bytes_max, log_bytes_max) = (SHARDS * (15 << 20), 32 << 20);
+    let core_log_bytes_max = SHARDS * (15 << 20);
+    let log_bytes_max = 32 << 20;
     let config = |flush_log_bytes| ShardConfig {
         flush_log_bytes,
         core_log_bytes_max,

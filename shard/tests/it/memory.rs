@@ -25,7 +25,9 @@ fn check(shards: u32) {
     cluster.run(1500);
     // What the fixture shares with the replicas is theirs alone now.
     cluster.map = ShardMap::new(Vec::new());
-    cluster.nodes.iter_mut().for_each(|node| node.disk.clear());
+    for node in cluster.nodes.iter_mut() {
+        node.disk.clear();
+    }
     let with_replicas = HELD.get();
     for node in &mut cluster.nodes {
         node.multi = MultiRaft::new(node.addr, cluster.config.clone(), 2, 7);

@@ -13,8 +13,10 @@ fn descriptor(cluster: &Cluster, shard: ShardId) -> Descriptor {
 }
 
 fn ask(cluster: &mut Cluster, shard: ShardId, request: MergeRequest) -> Result<(), Answer> {
-    let (leader, epoch) = (cluster.await_leader(shard), descriptor(cluster, shard).epoch.range);
-    let (now, request) = (cluster.now, LeaderRequest::Merge(request));
+    let leader = cluster.await_leader(shard);
+    let epoch = descriptor(cluster, shard).epoch.range;
+    let now = cluster.now;
+    let request = LeaderRequest::Merge(request);
     cluster.nodes[leader].multi.submit_to_leader(
         now,
         RequestId(now),
@@ -53,7 +55,8 @@ fn a_write_that_is_sent_again_after_a_merge_is_applied_once() {
 #[test]
 fn a_shard_is_sent_although_its_freeze_ends_a_second_attempt() {
     let mut cluster = Cluster::new(ShardConfig::default(), 2);
-    let (leader, route) = (cluster.await_leader(S2), (S2, descriptor(&cluster, S2).epoch.range));
+    let leader = cluster.await_leader(S2);
+    let route = (S2, descriptor(&cluster, S2).epoch.range);
     cluster.run(100);
     for id in (0..100).map(RequestId) {
         if cluster.nodes[leader].multi.descriptor(S2).is_some_and(|it| it.epoch.range > route.1) {
@@ -77,12 +80,15 @@ fn a_shard_is_sent_although_its_freeze_ends_a_second_attempt() {
 #[test]
 fn a_late_absorb_is_refused_after_a_split_at_the_same_key() {
     let (mut cluster, frozen) = merged();
-    let (leader, range_epoch) = (cluster.await_leader(S1), descriptor(&cluster, S1).epoch.range);
+    let leader = cluster.await_leader(S1);
+    let range_epoch = descriptor(&cluster, S1).epoch.range;
     let split = Split { shard: S1, range_epoch, child: ShardId(3), key: frozen.descriptor.range.start };
     cluster.nodes[leader].multi.order_split(cluster.now, split.clone());
     cluster.run_until("the split", |it| descriptor(it, S1).range.end == split.key);
     cluster.run(100);
-    cluster.nodes.iter_mut().for_each(|node| node.multi.finish_split(S1, split.child));
+    for node in cluster.nodes.iter_mut() {
+        node.multi.finish_split(S1, split.child);
+    }
     assert!(ask(&mut cluster, S1, MergeRequest::Absorb(frozen.snapshot)).is_err());
     assert_eq!(descriptor(&cluster, S1).range.end, split.key);
 }

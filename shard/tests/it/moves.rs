@@ -13,7 +13,9 @@ fn order(cluster: &Cluster, from: usize, to: usize) -> Move {
 /// Gives all nodes the order for two seconds, while a caller writes. No write may be left without an outcome.
 fn carry_out(cluster: &mut Cluster, order: Move) {
     for _ in 0..2000 {
-        cluster.nodes.iter_mut().for_each(|node| node.multi.order_move(cluster.now, order));
+        for node in cluster.nodes.iter_mut() {
+            node.multi.order_move(cluster.now, order);
+        }
         cluster.leader_of(S1).map(|leader| cluster.submit(leader, write(S1, b"k", b"v")));
         cluster.turn();
     }
@@ -109,11 +111,14 @@ fn a_move_that_is_given_up_at_any_moment_leaves_three_voters_and_no_learner() {
     let mut outcomes = std::collections::BTreeSet::new();
     for (ms, is_own) in (0..200).step_by(5).zip([true, false].into_iter().cycle()) {
         let (mut cluster, leader) = four_nodes();
-        let (from, stays) = (if is_own { leader } else { others(leader)[0] }, others(leader)[1]);
+        let from = if is_own { leader } else { others(leader)[0] };
+        let stays = others(leader)[1];
         let order = order(&cluster, from, SPARE);
         for at in 0..1000 {
             let order = Move { is_given_up: at >= ms, ..order };
-            cluster.nodes.iter_mut().for_each(|node| node.multi.order_move(cluster.now, order));
+            for node in cluster.nodes.iter_mut() {
+                node.multi.order_move(cluster.now, order);
+            }
             cluster.turn();
         }
         let roles = Vec::from_iter(descriptor(&cluster, stays).replicas.iter().map(|place| place.role));

@@ -60,7 +60,8 @@ fn rows_that_cannot_be_read_for_a_split_are_told_of() {
     let mut cluster = Cluster::alone(1);
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"k", &[7; 100]);
-    let (multi, mut out) = (&mut cluster.nodes[leader].multi, Output::default());
+    let multi = &mut cluster.nodes[leader].multi;
+    let mut out = Output::default();
     multi.look_for_splits(cluster.now, SplitLimits { bytes: 8, requests: 0, window_ns: 1000 * MS }, |_| true);
     multi.collect(cluster.now, &mut out);
     multi.job_done(out.jobs[0].0, Err("table 9 is damaged".into()));
@@ -70,8 +71,8 @@ fn rows_that_cannot_be_read_for_a_split_are_told_of() {
 #[test]
 fn a_shard_is_too_busy_to_merge_even_if_none_splits_by_load() {
     let mut cluster = Cluster::alone(1);
-    let (leader, limits) =
-        (cluster.await_leader(S1), SplitLimits { bytes: 0, requests: 0, window_ns: 1000 * MS });
+    let leader = cluster.await_leader(S1);
+    let limits = SplitLimits { bytes: 0, requests: 0, window_ns: 1000 * MS };
     for (puts, is_busy) in [(0, false), (2000, true), (20, false)] {
         (0..puts).for_each(|key: u32| _ = cluster.put(leader, S1, &key.reverse_bits().to_be_bytes(), b""));
         cluster.now += limits.window_ns;

@@ -38,7 +38,8 @@ fn of_idle_groups_nothing_is_sent_but_one_beat_per_core_pair() {
     let leaders: Vec<_> = shards.iter().map(|shard| cluster.leader_of(*shard).unwrap()).collect();
     // Timers from before come up once more, and those of a new shard are long.
     cluster.run(5 * ELECTION_TIMEOUT_MS);
-    let (words, heartbeats) = (words_sent(&cluster), cluster.nodes[0].heartbeats_sent);
+    let words = words_sent(&cluster);
+    let heartbeats = cluster.nodes[0].heartbeats_sent;
     let turns = cluster.nodes[0].turns;
     cluster.run(3000);
     assert_eq!(words_sent(&cluster), words, "no word about any group in three seconds");
@@ -88,7 +89,9 @@ fn quiet_groups_of_a_dead_node_have_leaders_within_three_election_timeouts_and_n
         shards.iter().copied().filter(|shard| cluster.leader_of(*shard) == Some(0)).collect();
     assert_eq!(orphans.len(), SHARDS as usize / 3);
     cluster.isolated.insert(0);
-    cluster.nodes.iter_mut().for_each(|node| node.messages_per_turn = 0);
+    for node in cluster.nodes.iter_mut() {
+        node.messages_per_turn = 0;
+    }
     cluster.run(3 * ELECTION_TIMEOUT_MS);
     let led = orphans.iter().filter(|shard| cluster.leader_of(**shard).is_some()).count();
     assert_eq!(led, orphans.len(), "groups with a new leader");
@@ -111,7 +114,8 @@ fn elections_that_are_due_at_once_are_spread_over_turns() {
     let orphans: Vec<_> = shards.into_iter().filter(|shard| cluster.leader_of(*shard) == Some(0)).collect();
     cluster.isolated.insert(0);
     let campaigns = |cluster: &Cluster| [1, 2].map(|node| cluster.nodes[node].multi.stats().campaigns);
-    let (mut most, mut before) = (0, campaigns(&cluster));
+    let mut most = 0;
+    let mut before = campaigns(&cluster);
     for _ in 0..3 * ELECTION_TIMEOUT_MS / TURN_MS {
         cluster.now += (TURN_MS - 1) * MS;
         cluster.turn();
@@ -144,9 +148,13 @@ fn a_stall_that_wakes_quiet_groups_is_over_within_three_election_timeouts() {
         })
     };
     let before = sums(&cluster);
-    cluster.nodes.iter_mut().for_each(|node| node.messages_per_turn = 0);
+    for node in cluster.nodes.iter_mut() {
+        node.messages_per_turn = 0;
+    }
     cluster.nodes[0].busy_until = cluster.now + STALL_MS * MS;
-    let (mut woken, mut most, mut last) = (0, 0, before.0);
+    let mut woken = 0;
+    let mut most = 0;
+    let mut last = before.0;
     for _ in 0..STALL_MS + 3 * ELECTION_TIMEOUT_MS {
         cluster.turn();
         woken = woken.max(3 * SHARDS as usize - quiet_replicas(&cluster));
@@ -449,7 +457,9 @@ fn timers_are_spread_when_orphans_wake() {
             })
         };
         let stood: Vec<_> = waiting.iter().copied().filter(stands).collect();
-        stood.iter().for_each(|shard| assert!(waiting.remove(shard)));
+        for shard in &stood {
+            assert!(waiting.remove(shard));
+        }
         *campaigns.entry((cluster.now - died_at) / (10 * MS)).or_default() += stood.len();
     }
     assert!(waiting.is_empty(), "{} groups didn't campaign within an election timeout", waiting.len());

@@ -41,7 +41,8 @@ fn all_reads_of_a_followers_turn_ask_the_leader_once() {
     let ids: Vec<_> = (0..50).map(|_| cluster.submit(follower, get(S1, b"a", LOCAL))).collect();
     let done = |cluster: &Cluster| ids.iter().all(|id| cluster.nodes[follower].answers.contains_key(id));
     cluster.run_until("reads", done);
-    let (node, after) = (&cluster.nodes[follower], cluster.nodes[follower].multi.stats());
+    let node = &cluster.nodes[follower];
+    let after = cluster.nodes[follower].multi.stats();
     assert_eq!((after.reads - before.reads, after.read_rounds - before.read_rounds), (50, 1));
     assert_eq!(node.messages_per_turn, 1, "one question for all");
 }
@@ -99,7 +100,9 @@ fn a_follower_waits_until_it_has_applied_what_the_leader_says() {
 #[test]
 fn a_quiet_leader_that_was_replaced_is_as_old_as_its_last_answers() {
     let mut cluster = one_shard();
-    cluster.nodes.iter_mut().for_each(|node| node.multi.allow_promises(150 * MS));
+    for node in cluster.nodes.iter_mut() {
+        node.multi.allow_promises(150 * MS);
+    }
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"old");
     let raft =
@@ -124,7 +127,9 @@ fn a_deposed_leader_gives_its_last_follower_no_index() {
     cluster.run(100);
     let follower = (old + 1) % 5;
     for one in [old, follower] {
-        (0..5).filter(|&two| two != old && two != follower).for_each(|two| cluster.cut_both_ways(one, two));
+        for two in (0..5).filter(|&two| two != old && two != follower) {
+            cluster.cut_both_ways(one, two);
+        }
     }
     let rest = |cluster: &Cluster| (2..5).map(|step| (old + step) % 5).find(|&node| cluster.leads(node, S1));
     cluster.run_until("a new leader", |cluster| rest(cluster).is_some());
@@ -202,7 +207,8 @@ fn no_read_elsewhere_is_ahead_of_the_leader() {
     cluster.slow_disks.insert(leader, 60 * MS);
     let put = cluster.submit(leader, write(S1, b"a", b"new"));
     let commit = cluster.nodes[leader].multi.raft(S1).unwrap().last_mark().index;
-    let (began, mut was_ahead) = (cluster.now, false);
+    let began = cluster.now;
+    let mut was_ahead = false;
     while !cluster.nodes[leader].answers.contains_key(&put) {
         assert!(cluster.now - began < 200 * MS, "{:?}", cluster.nodes[leader].multi.status(S1));
         let answer = cluster.ask(follower, get(S1, b"a", stale(100)));
@@ -261,7 +267,9 @@ fn the_beats_of_a_quiet_leaders_core_vouch_for_nothing() {
     cluster.run_until("quiet", quiet);
     let follower = (old + 1) % 5;
     for one in [old, follower] {
-        (0..5).filter(|&two| two != old && two != follower).for_each(|two| cluster.cut_both_ways(one, two));
+        for two in (0..5).filter(|&two| two != old && two != follower) {
+            cluster.cut_both_ways(one, two);
+        }
     }
     let rest = |cluster: &Cluster| (2..5).map(|step| (old + step) % 5).find(|&node| cluster.leads(node, S1));
     cluster.run_until("a new leader", |cluster| rest(cluster).is_some());

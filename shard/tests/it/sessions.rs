@@ -54,11 +54,15 @@ fn limit(cluster: &mut Cluster, change: impl FnOnce(&mut SessionLimits)) {
     let mut limits = SessionLimits::default();
     limits.expire_after_ns = EXPIRE_AFTER_MS * MS;
     change(&mut limits);
-    cluster.nodes.iter_mut().for_each(|node| node.multi.limit_sessions(limits));
+    for node in cluster.nodes.iter_mut() {
+        node.multi.limit_sessions(limits);
+    }
 }
 
 fn upgraded(mut cluster: Cluster) -> Cluster {
-    cluster.nodes.iter_mut().for_each(|node| node.multi.allow_expiry(true));
+    for node in cluster.nodes.iter_mut() {
+        node.multi.allow_expiry(true);
+    }
     cluster
 }
 
@@ -130,7 +134,8 @@ fn a_machine_of_an_earlier_release_is_given_no_more_results_than_it_was_promised
 
 #[test]
 fn four_thousand_open_additions_outlive_two_leaders() {
-    let (mut cluster, requests) = (upgraded(Cluster::of_five()), open_additions());
+    let mut cluster = upgraded(Cluster::of_five());
+    let requests = open_additions();
     let first = ask_all(&mut cluster, &requests);
     assert!(first.iter().all(is_done));
     for _ in 0..2 {
@@ -144,13 +149,15 @@ fn four_thousand_open_additions_outlive_two_leaders() {
 
 #[test]
 fn the_memory_of_short_lived_handles_comes_back_in_an_idle_shard() {
-    let (mut cluster, requests) = (upgraded(crate::one_shard()), short_lived(1400));
+    let mut cluster = upgraded(crate::one_shard());
+    let requests = short_lived(1400);
     limit(&mut cluster, |_| {});
     assert!(ask_all(&mut cluster, &requests).iter().all(is_done));
     cluster.run(EXPIRE_AFTER_MS - 500);
     assert!(ask_all(&mut cluster, &requests).iter().all(is_done), "none expires early");
     cluster.run(400);
-    let (counted, held) = (session_bytes(&cluster).iter().sum::<usize>() as i64, HELD.get());
+    let counted = session_bytes(&cluster).iter().sum::<usize>() as i64;
+    let held = HELD.get();
     cluster.run(2 * EXPIRE_AFTER_MS);
     assert_eq!(session_bytes(&cluster), [0; 3]);
     let freed = held - HELD.get();
@@ -170,7 +177,8 @@ fn the_memory_of_short_lived_handles_comes_back_in_an_idle_shard() {
 
 #[test]
 fn a_full_table_refuses_alike_on_all_replicas_until_sessions_expire() {
-    let (mut cluster, requests) = (upgraded(crate::one_shard()), short_lived(1000));
+    let mut cluster = upgraded(crate::one_shard());
+    let requests = short_lived(1000);
     limit(&mut cluster, |limits| limits.shard_bytes_max = 64 << 10);
     let answers = ask_all(&mut cluster, &requests);
     let done = answers.iter().take_while(|answer| is_done(answer)).count();
@@ -202,7 +210,8 @@ fn the_tables_of_a_core_share_a_budget() {
 
 #[test]
 fn a_shard_keeps_the_older_formats_until_all_nodes_know_expiry_and_never_goes_back() {
-    let (mut cluster, requests) = (crate::small_logs(), open_additions());
+    let mut cluster = crate::small_logs();
+    let requests = open_additions();
     limit(&mut cluster, |_| {});
     ask_all(&mut cluster, &requests[..100]);
     cluster.run(3 * EXPIRE_AFTER_MS);
@@ -221,7 +230,9 @@ fn a_shard_keeps_the_older_formats_until_all_nodes_know_expiry_and_never_goes_ba
     let leader = cluster.await_leader(S1);
     crate::fill(&mut cluster, leader, 200);
     assert_eq!(snapshot_versions(&cluster), [4; 3]);
-    (0..3).for_each(|node| cluster.restart(node, false));
+    for node in 0..3 {
+        cluster.restart(node, false);
+    }
     limit(&mut cluster, |_| {});
     let requests = Vec::from_iter((5001..9000).map(|number| addition(S1, 9, number, 5001)));
     let answers = ask_all(&mut cluster, &requests);

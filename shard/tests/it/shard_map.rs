@@ -21,7 +21,8 @@ fn learning_one_shard_copies_a_sliver_of_a_map_that_readers_hold() {
             epoch: Epoch { range: 2, membership: 1 },
             ..whole.clone()
         };
-        let (before, read) = (HELD.get(), map.clone());
+        let before = HELD.get();
+        let read = map.clone();
         assert!(map.learn(&shard));
         let copied = HELD.get() - before;
         assert!(copied < 64 << 10, "{copied} bytes for one more than {} shards", read.len());
@@ -34,8 +35,11 @@ fn learning_one_shard_copies_a_sliver_of_a_map_that_readers_hold() {
 fn a_map_covers_every_key_once_through_splits_and_merges() {
     let bound = |at: usize| Bytes::from(format!("{:02} alike {at:04}", at / 30));
     for seed in 0..10 {
-        let (mut random, mut shards) = (Random(seed), pre_split(&[NodeId(1)], 1, 1));
-        let (mut map, mut news, mut over) = (ShardMap::new(shards.clone()), Vec::new(), Vec::new());
+        let mut random = Random(seed);
+        let mut shards = pre_split(&[NodeId(1)], 1, 1);
+        let mut map = ShardMap::new(shards.clone());
+        let mut news = Vec::new();
+        let mut over = Vec::new();
         for step in 0..3000 {
             let key = bound(random.below(3000));
             let at = shards.partition_point(|it| it.range.start <= key) - 1;
@@ -49,9 +53,10 @@ fn a_map_covers_every_key_once_through_splits_and_merges() {
                 );
                 news.extend_from_slice(&shards[at..at + 2]);
             } else if at > 0 {
-                let (right, left) = (shards.remove(at), &mut shards[at - 1]);
-                (left.range.end, left.epoch.range) =
-                    (right.range.end, left.epoch.range.max(right.epoch.range) + 1);
+                let right = shards.remove(at);
+                let left = &mut shards[at - 1];
+                left.range.end = right.range.end;
+                left.epoch.range = left.epoch.range.max(right.epoch.range) + 1;
                 news.push(left.clone());
                 over.push(right.shard);
             }

@@ -107,9 +107,12 @@ impl Follower {
         let mut multi = MultiRaft::new(addr(1), config, 1, 7);
         let descriptor = pre_split(&[0, 1, 2].map(|node| addr(node).node), 1, 3).remove(0);
         let machine = Filing::default();
-        let (calls, taken) = (machine.calls.clone(), machine.taken.clone());
+        let calls = machine.calls.clone();
+        let taken = machine.taken.clone();
         multi.bootstrap(0, descriptor.clone(), Box::new(machine));
-        [0, 2].into_iter().for_each(|node| multi.peer_up(0, addr(node).node, 1));
+        for node in [0, 2] {
+            multi.peer_up(0, addr(node).node, 1);
+        }
         let file = snapshot_at(OFFERED, &descriptor);
         let (pulled, stagings) = Default::default();
         let mut follower = Self { multi, descriptor, calls, taken, file, pulled, stagings };
@@ -148,14 +151,19 @@ impl Follower {
     }
 
     fn offer(&mut self) {
-        let (shard, from, to) = (self.descriptor.shard, self.replica(0), self.replica(1));
-        let (len, generation) = (self.file.len() as u64, 9);
+        let shard = self.descriptor.shard;
+        let from = self.replica(0);
+        let to = self.replica(1);
+        let len = self.file.len() as u64;
+        let generation = 9;
         self.hear(0, PeerMessage::DumpOffer { shard, from, to, term: 1, generation, mark: OFFERED, len });
     }
 
     /// Sends all that was asked for.
     fn send_pulled(&mut self) {
-        let (shard, from, to) = (self.descriptor.shard, self.replica(0), self.replica(1));
+        let shard = self.descriptor.shard;
+        let from = self.replica(0);
+        let to = self.replica(1);
         for (offset, len) in std::mem::take(&mut self.pulled) {
             let data = self.file.slice(offset as usize..offset as usize + len as usize);
             self.hear(0, PeerMessage::DumpChunk { shard, from, to, generation: 9, offset, data });
@@ -203,7 +211,8 @@ fn body() -> Bytes {
 
 /// The file of a snapshot that stands there.
 fn snapshot_at(mark: Mark, descriptor: &Descriptor) -> Bytes {
-    let (descriptor, membership) = (descriptor.clone(), descriptor.membership());
+    let membership = descriptor.membership();
+    let descriptor = descriptor.clone();
     let head = DumpHead { shard: descriptor.shard, mark, descriptor, membership };
     encode_dump(&head, &body()).into()
 }
@@ -317,7 +326,8 @@ fn what_could_not_be_saved_is_given_up() {
 fn what_was_staged_for_a_leader_of_old_is_given_up() {
     let mut follower = Follower::new();
     let generation = follower.take();
-    let (shard, epoch) = (follower.descriptor.shard, follower.descriptor.epoch);
+    let shard = follower.descriptor.shard;
+    let epoch = follower.descriptor.epoch;
     let body = Body::Heartbeat { commit: 0, read_round: 0, stamp: LeaderStamp::default() };
     let message = Message { from: follower.replica(2), to: follower.replica(1), term: 2, body };
     follower.hear(2, PeerMessage::Raft { shard, epoch, message });

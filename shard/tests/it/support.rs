@@ -72,9 +72,10 @@ fn idle_groups_cost_nothing_and_are_read_under_their_leases() {
     assert_eq!(cost(&cluster), before, "in a minute");
     let words = cluster.nodes.iter().map(|node| node.words_sent).sum::<u64>();
     for shard in shards(&cluster) {
-        let (leader, key) =
-            (cluster.leader_of(shard).unwrap(), cluster.map.get(shard).unwrap().range.start.clone());
-        let (query, consistency) = (Query::Get { key }, Consistency::Linearizable);
+        let leader = cluster.leader_of(shard).unwrap();
+        let key = cluster.map.get(shard).unwrap().range.start.clone();
+        let query = Query::Get { key };
+        let consistency = Consistency::Linearizable;
         let id = cluster.submit(leader, Request::Read { shard, range_epoch: 1, query, consistency });
         assert_eq!(cluster.nodes[leader].answers.get(&id), Some(&Answer::Value(None)), "at once");
     }
@@ -98,7 +99,9 @@ fn a_write_takes_four_messages_and_its_commit_follows_later() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
     let words = |cluster: &Cluster| cluster.nodes.iter().map(|node| node.words_sent).sum::<u64>();
     let before = words(&cluster);
-    (0..10).for_each(|_| assert!(matches!(cluster.put(leader, S1, b"a", b"1"), Answer::Written { .. })));
+    for _ in 0..10 {
+        assert!(matches!(cluster.put(leader, S1, b"a", b"1"), Answer::Written { .. }));
+    }
     cluster.run(5);
     assert_eq!(words(&cluster) - before, 40);
     cluster.put(leader, S1, b"a", b"2");
@@ -136,7 +139,8 @@ fn ten_thousand_leaderships_of_a_dead_node_spread_evenly_and_waiting_callers_go_
     let orphans = Vec::from_iter(shards(&cluster).into_iter().filter(|&shard| cluster.leads(0, shard)));
     assert!(orphans.len().abs_diff(10_000) < 100, "a new cluster begins even, not with {}", orphans.len());
     cluster.isolated.insert(0);
-    let (began, wanted) = (cluster.now, orphans[orphans.len() - 10..].to_vec());
+    let began = cluster.now;
+    let wanted = orphans[orphans.len() - 10..].to_vec();
     while wanted.iter().any(|&shard| cluster.leader_of(shard).is_none()) {
         assert!(cluster.now - began < 400 * MS, "shards with a waiting caller have no leader");
         for &shard in &wanted {
@@ -174,7 +178,8 @@ fn a_leader_whose_hand_over_comes_to_nothing_gets_a_lease_again() {
 #[test]
 fn a_long_entry_costs_no_election_and_leaves_no_patience_behind() {
     let mut cluster = idle_cluster(3, 6);
-    let (leader, before) = (cluster.leader_of(S1).unwrap(), terms(&cluster));
+    let leader = cluster.leader_of(S1).unwrap();
+    let before = terms(&cluster);
     let id = cluster.submit(leader, write(S1, b"\0", &vec![7; 8 << 20]));
     cluster.run(2);
     // First the leader is busy with it. Then both followers are, while another write waits for them.
@@ -194,7 +199,8 @@ fn a_long_entry_costs_no_election_and_leaves_no_patience_behind() {
 #[test]
 fn a_peer_that_calls_absent_replicas_and_never_answers_is_owed_few_releases() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
-    let (from, to) = (raft(&cluster, follower, S1).id(), raft(&cluster, leader, S1).id());
+    let from = raft(&cluster, follower, S1).id();
+    let to = raft(&cluster, leader, S1).id();
     let call = |shard| GroupBeatReply { shard, from, to, term: 1, read_round: 0, stamp: Default::default() };
     let releases_after = |cluster: &mut Cluster, shards: std::ops::Range<u64>| {
         let beat_reply = Some(BeatReply { boot_epoch: 1, groups: shards.map(ShardId).map(call).collect() });
@@ -219,7 +225,8 @@ fn the_heartbeats_of_a_stalled_core_cost_the_same_at_any_number_of_replicas() {
         let mut cluster = Cluster::alone(shards);
         cluster.run_until("leaders", |it| it.nodes[0].multi.leaders() == shards as usize);
         cluster.run(2000);
-        let (mut now, multi) = (cluster.now, &mut cluster.nodes[0].multi);
+        let mut now = cluster.now;
+        let multi = &mut cluster.nodes[0].multi;
         multi.set_stalled(now, true, 3_600_000 * MS);
         let rounds = (0..20).map(|_| {
             let began = std::time::Instant::now();
@@ -270,7 +277,9 @@ fn a_deaf_leader_holds_nobody() {
 fn a_leader_that_holds_a_minority_lets_it_go() {
     let (mut cluster, [leader, _, dead]) = one_shard(5);
     cluster.isolated.insert(dead);
-    [3, 4].into_iter().for_each(|step| cluster.cut_both_ways(leader, (leader + step) % 5));
+    for step in [3, 4] {
+        cluster.cut_both_ways(leader, (leader + step) % 5);
+    }
     await_successor(&mut cluster, leader);
 }
 
@@ -325,7 +334,9 @@ fn support_resumes_after_an_election(restarts: bool) {
     cluster.isolated.insert(leader);
     await_successor(&mut cluster, leader);
     if restarts {
-        [follower, other].into_iter().for_each(|node| cluster.restart(node, false));
+        for node in [follower, other] {
+            cluster.restart(node, false);
+        }
     }
     cluster.held.extend([(follower, leader), (other, leader)]);
     cluster.isolated.clear();
@@ -353,10 +364,12 @@ fn a_late_answer_gives_no_lease() {
 
 fn no_release_leaves_before_its_leaders_turn() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
-    let (from, to) = (raft(&cluster, follower, S1).id(), raft(&cluster, leader, S1).id());
+    let from = raft(&cluster, follower, S1).id();
+    let to = raft(&cluster, leader, S1).id();
     let row = GroupBeatReply { shard: S1, from, to, term: 9, read_round: 0, stamp: Default::default() };
     let beat_reply = Some(BeatReply { boot_epoch: 1, groups: vec![row] });
-    let (now, multi) = (cluster.now + 30 * MS, &mut cluster.nodes[leader].multi);
+    let now = cluster.now + 30 * MS;
+    let multi = &mut cluster.nodes[leader].multi;
     multi.receive(now, addr(follower), PeerBatch { beat_reply, ..PeerBatch::default() });
     let mut releases_at = |now, has_turn: bool| {
         multi.tick(now);
@@ -371,25 +384,25 @@ fn no_release_leaves_before_its_leaders_turn() {
 
 fn support_is_that_of_the_core_that_answered() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
-    let (from, to) = (raft(&cluster, follower, S1).id(), raft(&cluster, leader, S1).id());
-    let (term, now) = (raft(&cluster, leader, S1).term(), cluster.now);
+    let from = raft(&cluster, follower, S1).id();
+    let to = raft(&cluster, leader, S1).id();
+    let term = raft(&cluster, leader, S1).term();
+    let now = cluster.now;
     let multi = &mut cluster.nodes[leader].multi;
     // A second core of the follower's node, whose last word comes late, has promised nothing.
     let second = CoreAddr { core: 1, ..addr(follower) };
     multi.supporting_peer_up(now, second, 1);
     let mut boot = None;
     multi.take_support(|_, message| boot = Some(message.boot));
-    let (boot, heartbeat) = (
-        boot.unwrap(),
-        Some(Heartbeat {
-            sent_at: 0,
-            asks: true,
-            shares_nothing: false,
-            fitness: Fitness::Fit,
-            pause_ns: 0,
-            releases: Vec::new(),
-        }),
-    );
+    let boot = boot.unwrap();
+    let heartbeat = Some(Heartbeat {
+        sent_at: 0,
+        asks: true,
+        shares_nothing: false,
+        fitness: Fitness::Fit,
+        pause_ns: 0,
+        releases: Vec::new(),
+    });
     let answer = Some(support::HeartbeatAnswer { to: boot, sent_at: now, epoch: 0, promise_ns: 0 });
     multi.receive_support(now, second, SupportMessage { boot, heartbeat, answer });
     let stamp = floe_raft::FollowerStamp { echo_ns: now + 1, ..Default::default() };
@@ -406,7 +419,8 @@ fn a_leader_without_a_lease_vouches_for_no_lock_and_no_pause() {
     let (mut cluster, [leader, ..]) = one_shard(3);
     let mut ids = (1 << 40..).map(RequestId);
     let mut ask = |cluster: &mut Cluster, request| {
-        let (now, multi) = (cluster.now, &mut cluster.nodes[leader].multi);
+        let now = cluster.now;
+        let multi = &mut cluster.nodes[leader].multi;
         multi
             .submit_to_leader(
                 now,
@@ -418,7 +432,8 @@ fn a_leader_without_a_lease_vouches_for_no_lock_and_no_pause() {
         multi.collect(now, &mut Output::default());
         multi.take_events().pop()
     };
-    let (reader, span) = (1, Span::Key("a".into()));
+    let reader = 1;
+    let span = Span::Key("a".into());
     let read = LeaderRequest::Read { reader, lock: None, span: span.clone(), limit: 1, reverse: false };
     let Some(Event::Reply(_, LeaderReply::Page(page))) = ask(&mut cluster, read) else { panic!("no page") };
     let pause =

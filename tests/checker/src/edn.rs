@@ -204,7 +204,8 @@ impl<'a> Reader<'a> {
 
     /// Parses the forms from the opening bracket at the current position up to `close`.
     fn forms(&mut self, close: char, depth: usize) -> Result<Vec<Form>, BadInput> {
-        let (line, open) = (self.line, self.take());
+        let line = self.line;
+        let open = self.take();
         let mut forms = Vec::new();
         loop {
             self.skip_blanks(depth)?;

@@ -219,7 +219,8 @@ impl History {
     pub fn summary(&self) -> String {
         let all = || self.keys.values().flatten();
         let unknown = all().filter(|recorded| matches!(recorded.outcome(u64::MAX), Outcome::Unknown)).count();
-        let (count, keys) = (all().count(), self.keys.len());
+        let count = all().count();
+        let keys = self.keys.len();
         format!("operations: {count}, keys: {keys}, unknown outcomes: {unknown}")
     }
 
@@ -245,7 +246,8 @@ impl History {
         if undecided.is_empty() {
             return Judgement::Linearizable;
         }
-        let (count, keys) = (undecided.len(), self.keys.len());
+        let count = undecided.len();
+        let keys = self.keys.len();
         undecided.truncate(8);
         let first = undecided.join(", ");
         Judgement::Unknown(format!("no verdict on {count} of {keys} in the time and memory given: {first}"))
@@ -281,7 +283,9 @@ fn explain(calls: &[Recorded], has_time: &dyn Fn() -> bool) -> String {
 
     // Binary search over the responses. `high` only moves to a prefix that is known to fail, so an undecided prefix
     // can make the result longer than necessary, but never wrong.
-    let (mut low, mut high, mut is_shortest) = (0, answers.len() - 1, true);
+    let mut low = 0;
+    let mut high = answers.len() - 1;
+    let mut is_shortest = true;
     while low < high {
         let middle = low + (high - low) / 2;
         match verdict(calls, answers[middle].event, has_time) {
@@ -300,7 +304,9 @@ fn explain(calls: &[Recorded], has_time: &dyn Fn() -> bool) -> String {
 fn describe(calls: &[Recorded], broken: Point, is_shortest: bool) -> String {
     let last = broken.event;
     let mut prefix: Vec<&Recorded> = calls.iter().filter(|recorded| recorded.called.event <= last).collect();
-    let (count, all, line) = (prefix.len(), calls.len(), broken.line);
+    let count = prefix.len();
+    let all = calls.len();
+    let line = broken.line;
 
     // Leave out failed operations and unanswered reads, because they explain nothing.
     prefix.retain(|recorded| recorded.operation(last, &mut Texts::default()).is_some());

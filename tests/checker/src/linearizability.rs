@@ -220,7 +220,8 @@ mod tests {
 
     #[test]
     fn small_arbitrary_histories_agree_with_brute_force() {
-        let (mut yes, mut no) = (0, 0);
+        let mut yes = 0;
+        let mut no = 0;
         for seed in 0..4000 {
             let mut random = Random::new(seed);
             let mut history = Vec::new();
@@ -248,7 +249,8 @@ mod tests {
     /// These histories repeat values and append to them, so the reductions for unique values don't apply.
     #[test]
     fn small_histories_of_repeated_values_agree_with_brute_force() {
-        let (mut yes, mut no) = (0, 0);
+        let mut yes = 0;
+        let mut no = 0;
         for seed in 0..4000 {
             let mut random = Random::new(seed);
             let mut texts = Texts::default();
@@ -270,7 +272,9 @@ mod tests {
                 history.push(op(number as u32, called, answered, action));
             }
             let mut observing = texts.clone();
-            numbers.iter().for_each(|number| observing.observe(Some(*number)));
+            for number in numbers.iter() {
+                observing.observe(Some(*number));
+            }
             let expected = brute_force(&history, None, &mut observing);
             let verdict = check_texts(&history, texts, BUDGET, &mut |_| false);
             assert_ne!(verdict, Verdict::Unknown, "seed {seed}");

@@ -248,7 +248,9 @@ mod tests {
                 (None, Verdict::Linearizable) | (Some(_), Verdict::NotLinearizable { .. }) => {}
                 _ => panic!("seed {seed}, {shape:?}, spoilt: {way:?}, but the verdict is {verdict:?}"),
             }
-            way.into_iter().for_each(|way| *spoilt.entry(way).or_default() += 1);
+            if let Some(way) = way {
+                *spoilt.entry(way).or_default() += 1;
+            }
         }
         assert_eq!(spoilt.len(), Spoilt::ALL.len(), "not every way was taken: {spoilt:?}");
     }

@@ -97,7 +97,9 @@ pub(crate) fn prepare(operations: &[Operation], texts: &mut Texts) -> Result<Pre
 
     // Narrowing relies on values that are written only once, so it is skipped when there are appends.
     if repeated.all {
-        observed.iter().for_each(|number| texts.observe(Some(*number)));
+        for number in observed.iter() {
+            texts.observe(Some(*number));
+        }
     } else {
         narrow(&mut operations, &repeated.values)?;
     }
@@ -136,7 +138,9 @@ pub(crate) fn prepare(operations: &[Operation], texts: &mut Texts) -> Result<Pre
     prepared.answered.sort_by_key(|operation| operation.called);
     prepared.unanswered = groups.into_values().collect();
     prepared.repeated = repeated;
-    prepared.unanswered.iter_mut().for_each(|group| group.sort_by_key(|operation| operation.called));
+    for group in prepared.unanswered.iter_mut() {
+        group.sort_by_key(|operation| operation.called);
+    }
     Ok(prepared)
 }
 

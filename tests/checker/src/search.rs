@@ -256,7 +256,8 @@ impl<'a> Search<'a> {
         let answered = self.open().map(|(answer, action)| (Candidate::Answered(answer), action));
         // A value that is written only once must not be overwritten while a remaining operation needs to observe
         // it. A conditional write is itself one of the observers, so only the others can block it.
-        let (is_wanted, is_wanted_by_others) = (self.is_wanted(0), self.is_wanted(1));
+        let is_wanted = self.is_wanted(0);
+        let is_wanted_by_others = self.is_wanted(1);
         let groups = self.fitting_groups().filter(|_| !is_wanted);
         let groups = groups.map(|at| (Candidate::Group(at), self.history.unanswered[at][0].action));
         let choices = answered.chain(groups).filter_map(|(candidate, action)| {
@@ -459,7 +460,8 @@ impl<'a> Search<'a> {
     fn evidence(&self) -> String {
         let (left, blocked) = self.best;
         let blocked = &self.history.answered[blocked];
-        let (from, to) = (blocked.called, blocked.answered.unwrap_or(u64::MAX));
+        let from = blocked.called;
+        let to = blocked.answered.unwrap_or(u64::MAX);
         let near = self.history.answered.iter().chain(self.history.unanswered.iter().flatten());
         let overlapping = near.filter(|operation| {
             operation.called <= to && operation.answered.is_none_or(|answered| answered >= from)

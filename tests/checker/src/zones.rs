@@ -95,7 +95,8 @@ fn clusters(operations: &[Operation], repeated: &BTreeSet<u64>) -> Result<BTreeM
     let mut clusters = BTreeMap::new();
     for operation in operations {
         if let Some(value) = written(operation).filter(|value| !repeated.contains(value)) {
-            let (written, first_answer) = (operation.called, operation.answered.unwrap_or(u64::MAX));
+            let written = operation.called;
+            let first_answer = operation.answered.unwrap_or(u64::MAX);
             clusters.insert(value, Cluster { written, first_answer, last_call: written, is_replaced: false });
         }
     }

@@ -307,7 +307,8 @@ impl Clients {
     }
 
     fn read(&mut self, now: Nanos, client: ClientId, key: u32, consistency: Consistency) -> Call {
-        let (name, shard) = (self.keys.name(key), self.shard_of(key));
+        let name = self.keys.name(key);
+        let shard = self.shard_of(key);
         let query = Query::Get { key: name };
         let route = self.keys.route(key);
         let request = Op::Read {

@@ -470,8 +470,12 @@ impl Cluster {
 
         self.follow_transactions(node, tasks);
         self.pump_network();
-        answers.into_iter().for_each(|(id, answer)| self.on_answer(node, core, id, answer));
-        events.into_iter().for_each(|event| self.on_event(node, core, event));
+        for (id, answer) in answers {
+            self.on_answer(node, core, id, answer);
+        }
+        for event in events {
+            self.on_event(node, core, event);
+        }
     }
 
     fn on_answer(&mut self, node: usize, core: u16, id: RequestId, answer: Reply) {

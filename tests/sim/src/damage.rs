@@ -70,7 +70,8 @@ impl FrameLog {
             return;
         }
         let word = |at: usize| data[at..].first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
-        let (seq, durable) = (word(16), word(24));
+        let seq = word(16);
+        let durable = word(24);
         let stream = self.streams.entry(dir.into()).or_default();
         stream.proved = stream.proved.max(durable);
         let sectors = offset / SECTOR_U64..(offset + data.len() as u64) / SECTOR_U64;
@@ -173,7 +174,8 @@ impl Disk {
     /// Flips a few bits of the bytes `from..to`.
     fn rot(&mut self, inode: Inode, from: u64, to: u64) -> Option<Inode> {
         for _ in 0..self.random.between(1, 3) {
-            let (at, bit) = (self.random.between(from, to - 1), self.random.below(8));
+            let at = self.random.between(from, to - 1);
+            let bit = self.random.below(8);
             let file = self.files.get(&inode)?;
             let mut bytes = file.live.sector(at / SECTOR_U64).map_or([0; SECTOR], |sector| **sector);
             bytes[(at % SECTOR_U64) as usize] ^= 1 << bit;
@@ -262,7 +264,8 @@ mod tests {
             frame[..4].copy_from_slice(b"floe");
             frame[16..24].copy_from_slice(&seq.to_le_bytes());
             frame[24..32].copy_from_slice(&durable.to_le_bytes());
-            let (offset, data) = ((seq + 1) * BLOCK as u64, Box::new(Bytes::from(frame)));
+            let offset = (seq + 1) * BLOCK as u64;
+            let data = Box::new(Bytes::from(frame));
             call(&mut disk, DiskCall::Write { path: SEGMENT.into(), offset, data });
         }
         disk

@@ -131,7 +131,9 @@ impl Cluster {
             let is_written =
                 |key: &Key| cluster.disaster.acknowledged[before..].iter().any(|(done, ..)| done == key);
             let key = keys().find(|key| !is_written(key))?;
-            keys().for_each(|key| cluster.put_last_row(key));
+            for key in keys() {
+                cluster.put_last_row(key);
+            }
             Some(format!("{key:?} takes no write"))
         })
     }
@@ -142,7 +144,8 @@ impl Cluster {
         self.plan
             .faults
             .retain(|(kind, _)| !matches!(kind, FaultKind::Join | FaultKind::Loss | FaultKind::Drain));
-        (self.disaster.has_begun, self.traffic) = (true, Traffic::Load);
+        self.disaster.has_begun = true;
+        self.traffic = Traffic::Load;
         let living = |cluster: &Self| {
             Vec::from_iter((0..cluster.nodes.len()).filter(|&node| !cluster.nodes[node].is_condemned))
         };
@@ -164,7 +167,9 @@ impl Cluster {
             } else if round % 10 == 7 {
                 self.maybe_restore();
             }
-            keys().skip(round as usize % 3).step_by(3).for_each(|key| self.put_last_row(key));
+            for key in keys().skip(round as usize % 3).step_by(3) {
+                self.put_last_row(key);
+            }
             let pause = self.random.below(100 * MS);
             self.run_for(pause)?;
         }
@@ -241,9 +246,10 @@ impl Cluster {
     fn recover(&mut self, lost: &[usize]) -> Result<(), Violation> {
         let mut options =
             RecoveryOptions::lost(self.nodes.iter().filter(|it| it.is_condemned).map(|it| it.id.0));
-        let (end, mut recoverer) =
-            (self.now() + PATIENCE_NS, Recoverer::new(options.clone(), self.operators_wall_clock()));
-        let (mut carries_out, refused) = (None, |why| Violation::new("recovery", why));
+        let end = self.now() + PATIENCE_NS;
+        let mut recoverer = Recoverer::new(options.clone(), self.operators_wall_clock());
+        let mut carries_out = None;
+        let refused = |why| Violation::new("recovery", why);
         // No replica may reach this term before a plan is executed.
         let terms = self.multis().flat_map(|(_, multi)| multi.statuses()).map(|it| it.term);
         let mut forced_term = terms.max().unwrap_or(0) + FORCED_TERM;
@@ -298,10 +304,8 @@ impl Cluster {
         if surveys.iter().flat_map(|it| &it.replicas).any(|it| it.term >= forced_term) {
             return Err(Violation::new("plan before steps", "a quorum is forced, and nobody has said so"));
         }
-        let (ids, is_back) = (
-            Vec::from_iter(lost.iter().map(|&node| self.nodes[node].id.0)),
-            !self.disaster.returned.is_empty(),
-        );
+        let ids = Vec::from_iter(lost.iter().map(|&node| self.nodes[node].id.0));
+        let is_back = !self.disaster.returned.is_empty();
         match surveys.iter().find(|it| it.connected.iter().any(|node| ids.contains(node))) {
             Some(Survey { node, connected, .. }) if is_back => {
                 return Err(Violation::new("barred", format!("n{node} is connected to {connected:?}")));

@@ -267,7 +267,9 @@ impl Disk {
     /// Cancels the planned error, and those that were drawn for calls in flight.
     pub(crate) fn cancel_errors(&mut self) {
         self.fails_at = None;
-        self.in_flight.values_mut().for_each(|call| call.fault = None);
+        for call in self.in_flight.values_mut() {
+            call.fault = None;
+        }
     }
 
     /// Returns the tickets that a stuck disk has held back, so that they can be completed now.
@@ -379,7 +381,8 @@ impl Disk {
             else {
                 continue;
             };
-            let (from, to) = (*offset.max(other_offset), end.min(other_offset + other_data.len() as u64));
+            let from = *offset.max(other_offset);
+            let to = end.min(other_offset + other_data.len() as u64);
             if inode == other_inode && from < to {
                 let part =
                     |data: &Bytes, offset: u64| data.slice((from - offset) as usize..(to - offset) as usize);
@@ -472,7 +475,9 @@ impl Disk {
         match &change {
             DirChange::Rename { inode, .. } => self.frames.forget(*inode),
             DirChange::Unlink { path } => {
-                self.names.get(path).into_iter().for_each(|inode| self.frames.forget(*inode));
+                if let Some(inode) = self.names.get(path) {
+                    self.frames.forget(*inode);
+                }
             }
             DirChange::Link { .. } => {}
         }

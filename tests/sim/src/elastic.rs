@@ -52,7 +52,8 @@ pub(crate) struct Elastic {
 impl Cluster {
     /// Injects one of the faults of a changing cluster.
     pub(crate) fn strike_elastic(&mut self, kind: FaultKind, node: usize, lasts: Nanos) {
-        let (id, active) = (self.nodes[node].id.0, self.active_nodes());
+        let id = self.nodes[node].id.0;
+        let active = self.active_nodes();
         match kind {
             FaultKind::Join if self.nodes.iter().filter(|node| !node.is_condemned).count() < NODES_MAX => {
                 self.join()
@@ -64,7 +65,8 @@ impl Cluster {
             FaultKind::Move if !active.is_empty() => {
                 let shard = *self.random.pick(&Vec::from_iter(self.shard_ids()));
                 let Some(descriptor) = self.newest_descriptor(shard).cloned() else { return };
-                let (from, to) = (self.random.pick(&descriptor.replicas).node.0, *self.random.pick(&active));
+                let from = self.random.pick(&descriptor.replicas).node.0;
+                let to = *self.random.pick(&active);
                 self.ask_for(Change::Move { shard: shard.0, epoch: descriptor.epoch.membership, from, to });
             }
             FaultKind::Absence => self.crash_node(node, Crash::Power, 2 * SEC + lasts),
@@ -72,8 +74,8 @@ impl Cluster {
                 self.lose(node, lasts)
             }
             FaultKind::PlacementDriverCutOff => {
-                let (placement_driver, hears) =
-                    (self.leader(ShardId::META).unwrap_or(node), self.random.percent(30));
+                let placement_driver = self.leader(ShardId::META).unwrap_or(node);
+                let hears = self.random.percent(30);
                 self.isolate(placement_driver, hears, false, 2 * lasts);
             }
             _ => return,
@@ -137,7 +139,8 @@ impl Cluster {
 
     /// Whether every node's saved copy of the registry records this node's latest start.
     pub(crate) fn is_on_every_record(&self, node: usize) -> bool {
-        let (id, epoch) = (self.nodes[node].id, self.nodes[node].boot_epoch.values().max().copied());
+        let id = self.nodes[node].id;
+        let epoch = self.nodes[node].boot_epoch.values().max().copied();
         let knows = |other: &Node| {
             other.papers.copy.as_ref().and_then(|copy| copy.node(id.0)).map(|it| it.node_info.boot_epoch)
                 == epoch
@@ -184,7 +187,8 @@ impl Cluster {
 
     pub(crate) fn ask_placement_driver(&mut self, client: ClientId, meta_request: MetaRequest) {
         let nodes: Vec<_> = (0..self.nodes.len()).filter(|&node| !self.nodes[node].is_condemned).collect();
-        let (now, node) = (self.now(), *self.random.pick(&nodes));
+        let now = self.now();
+        let node = *self.random.pick(&nodes);
         self.trace.note(now, &[27, node as u64], || format!("ask node {} for {meta_request:?}", node + 1));
         self.ask_core(client, node, Call { request: Op::Meta(meta_request.into()), patience_ns: SEC });
     }
@@ -214,7 +218,8 @@ impl Cluster {
             // Abandon the join, because the node ids that are assigned after a recovery cannot be used as indexes.
             _ if self.disaster.has_struck => {}
             Some(Ok(MetaReply::Changed(registry))) if self.random.percent(70) => {
-                let (id, cores) = (NodeId(self.nodes.len() as u64 + 1), self.random.between(1, 2) as u16);
+                let id = NodeId(self.nodes.len() as u64 + 1);
+                let cores = self.random.between(1, 2) as u16;
                 let mut node = Node::new(
                     id,
                     cores,
@@ -251,7 +256,9 @@ impl Cluster {
         if self.steps.is_multiple_of(8) {
             self.nodes[node].papers.copy = Some(registry.clone());
         }
-        registry.moves().for_each(|order| self.elastic.moves.note(order));
+        for order in registry.moves() {
+            self.elastic.moves.note(order);
+        }
         if self.elastic.registry.as_ref().is_some_and(|known| known.version >= registry.version) {
             return Ok(());
         }

@@ -60,7 +60,8 @@ impl Cluster {
             let cores = node.process.as_ref().map_or(1, |process| process.cores.len() as u16);
             CoreAddr { node: node.id, core: shard.core(cores) }
         };
-        let (to, from) = (addr(&self.nodes[node]), addr(&self.nodes[peer]));
+        let to = addr(&self.nodes[node]);
+        let from = addr(&self.nodes[peer]);
         let frame = floe_core::protocol::codec::encode(&PeerBatch { messages, ..PeerBatch::default() });
         let incarnation = self.nodes[node].incarnation;
         self.input(node, incarnation, to.core, Input::Frame { from, body: receive(&frame) });
@@ -123,7 +124,8 @@ impl Cluster {
         let with = |role| -> Vec<usize> {
             (0..self.nodes.len()).filter(|node| self.roles(*node).contains(&role)).collect()
         };
-        let (leading, learning) = (with(Role::Leader), with(Role::Learner));
+        let leading = with(Role::Leader);
+        let learning = with(Role::Learner);
         match self.random.below(10) {
             0..4 if self.plan.aims_at_candidates && self.candidates_spared_until <= self.now() => {
                 let patience = 4 * self.plan.election_timeout_ns();
@@ -296,7 +298,8 @@ impl Cluster {
 
     /// Makes a leader's clock as slow as allowed, and all others as fast. That is the worst case for its lease.
     fn drift_apart(&mut self, leader: usize) {
-        let (now, most) = (self.now(), self.plan.drift_ppm_max as i64);
+        let now = self.now();
+        let most = self.plan.drift_ppm_max as i64;
         for (at, node) in self.nodes.iter_mut().enumerate() {
             node.set_drift(now, if at == leader { -most } else { most });
         }
@@ -390,7 +393,8 @@ impl Cluster {
 
     /// Partitions two nodes from each other for a while.
     pub(crate) fn part(&mut self, one: usize, other: usize, lasts: Nanos) {
-        let (one, other) = (self.nodes[one].id, self.nodes[other].id);
+        let one = self.nodes[one].id;
+        let other = self.nodes[other].id;
         self.block(vec![(one, other), (other, one)], lasts);
     }
 
@@ -450,7 +454,9 @@ impl Cluster {
 
     /// Partitions every node from every other for a while.
     fn isolate_all(&mut self, lasts: Nanos) {
-        (0..self.nodes.len()).for_each(|node| self.isolate(node, true, false, lasts));
+        for node in 0..self.nodes.len() {
+            self.isolate(node, true, false, lasts);
+        }
     }
 
     fn partition(&mut self, lasts: Nanos) {
@@ -538,7 +544,8 @@ impl Cluster {
     fn restore_network(&mut self) {
         self.network.profile = self.plan.network.clone();
         if !self.faults_on {
-            (self.network.profile.loss_ppm, self.network.profile.chaos_ppm) = (0, 0);
+            self.network.profile.loss_ppm = 0;
+            self.network.profile.chaos_ppm = 0;
         }
     }
 
@@ -551,7 +558,8 @@ impl Cluster {
         self.trace.note(now, &[21], || "heal".into());
         self.faults_on = false;
         self.end_tuning();
-        (self.armed, self.plot) = (None, None);
+        self.armed = None;
+        self.plot = None;
 
         self.restore_network();
         self.network.slow_lines.clear();

@@ -65,7 +65,8 @@ impl Cluster {
 
     /// Like `hello`, but for a target that may not exist yet.
     pub(crate) fn hello_to(&self, from: usize, target: NodeId) -> Hello {
-        let (id, papers) = (self.nodes[from].id, &self.nodes[from].papers);
+        let id = self.nodes[from].id;
+        let papers = &self.nodes[from].papers;
         let store_uuid = papers.store(id);
         let own = HelloIdentity { cluster: 0xF10E, node: id, store_uuid, boot_epoch: papers.boots, cores: 1 };
         let origin = self.nodes[from].cluster_state().map_or(0, |cluster_state| cluster_state.origin());

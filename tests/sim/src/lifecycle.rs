@@ -91,8 +91,8 @@ impl Cluster {
                 // All cores of a process must report the same boot epoch, and it must be higher than all earlier
                 // ones.
                 let known = boot_epoch.entry(incarnation).or_insert(report.boot_epoch);
-                let (known, highest) =
-                    (*known, boot_epoch.range(..incarnation).map(|(_, epoch)| *epoch).max());
+                let known = *known;
+                let highest = boot_epoch.range(..incarnation).map(|(_, epoch)| *epoch).max();
                 if known != report.boot_epoch || highest.is_some_and(|highest| highest >= known) {
                     let detail =
                         format!("{me}: boot epoch {} after {highest:?}, {known} here", report.boot_epoch);
@@ -140,7 +140,8 @@ impl Cluster {
     /// Kills a node soon, and starts it again some time later.
     fn restart_later(&mut self, node: usize) {
         let incarnation = self.nodes[node].incarnation;
-        let (dies, lives) = (self.random.skewed(10 * MS), self.random.between(20 * MS, 500 * MS));
+        let dies = self.random.skewed(10 * MS);
+        let lives = self.random.between(20 * MS, 500 * MS);
         self.queue.after(dies, Event::Kill(node, incarnation));
         self.queue.after(20 * 32 * MS + lives, Event::Restart(node, incarnation));
     }
@@ -166,7 +167,8 @@ impl Cluster {
         if std::mem::replace(&mut self.nodes[node].is_condemned, true) {
             return; // Another core has already reported it.
         }
-        let (now, incarnation) = (self.now(), self.nodes[node].incarnation);
+        let now = self.now();
+        let incarnation = self.nodes[node].incarnation;
         self.trace.note(now, &[23, node as u64], || format!("node {} is gone: {why}", node + 1));
         self.found.condemned += 1;
         let dies = self.random.skewed(10 * MS);

@@ -70,7 +70,8 @@ impl Cluster {
             };
             let spare: Vec<_> = self.nodes.iter().map(|node| node.id).filter(is_free).collect();
             if !spare.is_empty() && self.random.percent(50) {
-                let (node, asked) = (*self.random.pick(&spare), self.random.index(self.nodes.len()));
+                let node = *self.random.pick(&spare);
+                let asked = self.random.index(self.nodes.len());
                 self.ask_for_members(asked, shard, vec![to(node, Seat::Learner)], false);
             }
         }
@@ -127,7 +128,8 @@ impl Cluster {
             let places = descriptor.replicas.iter().filter(|place| place.node != node && wanted(place.role));
             places.map(|place| place.node).collect()
         };
-        let (voters, learners) = (others(votes), others(|role| role == ReplicaRole::Learner));
+        let voters = others(votes);
+        let learners = others(|role| role == ReplicaRole::Learner);
         let down = *self.random.pick(&[Seat::Learner, Seat::Vacant]);
         let role = descriptor.replica_on(node).map(|place| place.role);
         let drawn = self.random.below(10);

@@ -49,7 +49,8 @@ impl Cluster {
         let Some(process) = self.nodes[node].process.as_ref().filter(|_| self.plan.merges) else {
             return Ok(());
         };
-        let (worker, map) = (&process.cores[usize::from(core)].worker, process.cells.routing_table.map());
+        let worker = &process.cores[usize::from(core)].worker;
+        let map = process.cells.routing_table.map();
         let (Some(multi), mut news) = (worker.multi(), Vec::new()) else { return Ok(()) };
         let is_fed = |shard: &&ShardId| multi.raft(**shard).is_some_and(|raft| raft.commit() > 0);
         for own in worker.turned().iter().filter(is_fed).filter_map(|&shard| multi.descriptor(shard)) {
@@ -106,9 +107,12 @@ impl Cluster {
     /// Checks that a frozen shard rejects reads. Clients rarely use its new range epoch, so the simulator sends
     /// such a read itself.
     fn check_refuses_reads(&mut self, node: usize, frozen: &Descriptor) -> Result<(), Violation> {
-        let (shard, query) = (frozen.shard, Query::Get { key: frozen.range.start.clone() });
-        let (id, route) = (RequestId(u64::MAX), frozen.route());
-        let (now, is_served) = (self.nodes[node].clock.local(self.now()), std::cell::Cell::new(false));
+        let shard = frozen.shard;
+        let query = Query::Get { key: frozen.range.start.clone() };
+        let id = RequestId(u64::MAX);
+        let route = frozen.route();
+        let now = self.nodes[node].clock.local(self.now());
+        let is_served = std::cell::Cell::new(false);
         self.meddle(node, |multi| {
             if multi.raft(shard).is_some()
                 && !matches!(

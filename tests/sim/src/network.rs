@@ -322,7 +322,8 @@ impl Network {
             }
             NetEvent::Arrive(pair, generation, side, body) => {
                 if self.links[&pair].known[side] == Some(generation) {
-                    let (to, from) = (pair[side], pair[1 - side]);
+                    let to = pair[side];
+                    let from = pair[1 - side];
                     self.deliveries.push(Delivery::Frame { to, from, body });
                 }
             }
@@ -395,7 +396,8 @@ impl Network {
         let link = self.links.get_mut(&pair).expect("links are never removed");
         let cores = self.nodes.get(&pair[1 - side].node);
         let Some(&cores) = cores.filter(|_| link.connected && link.generation == generation) else { return };
-        let (to, peer) = (pair[side], pair[1 - side]);
+        let to = pair[side];
+        let peer = pair[1 - side];
         // A side that has not yet noticed the end of the previous connection learns of that first.
         if link.known[side].replace(generation).is_some() {
             self.deliveries.push(Delivery::Down { to, peer });
@@ -455,8 +457,8 @@ impl Network {
         if self.profile.chaos_ppm == 0 {
             return body;
         }
-        let (lose, repeat) =
-            (self.random.chance_ppm(self.profile.chaos_ppm), self.random.chance_ppm(self.profile.chaos_ppm));
+        let lose = self.random.chance_ppm(self.profile.chaos_ppm);
+        let repeat = self.random.chance_ppm(self.profile.chaos_ppm);
         if !lose && !repeat {
             return body;
         }

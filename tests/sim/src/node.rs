@@ -80,7 +80,8 @@ impl Writes {
     /// Returns how long a call has to wait if writes start at most once per `every_ns`.
     pub(crate) fn wait_ns(&mut self, now: Nanos, call: &DiskCall, every_ns: Nanos) -> Nanos {
         let DiskCall::Write { .. } = call else { return 0 };
-        (self.count, self.free_at) = (self.count + 1, self.free_at.max(now) + every_ns);
+        self.count += 1;
+        self.free_at = self.free_at.max(now) + every_ns;
         self.free_at - now
     }
 }
@@ -194,7 +195,9 @@ impl Node {
             interval_ns: REPORT_EVERY_NS,
         };
         let state = ClusterState::new(setup, self.papers.copy.as_deref().cloned());
-        self.papers.recovery.clone().into_iter().for_each(|plan| state.on_plan_saved(plan, 0));
+        if let Some(plan) = self.papers.recovery.clone() {
+            state.on_plan_saved(plan, 0);
+        }
         Some(state)
     }
 
@@ -246,7 +249,8 @@ impl Process {
         let uuid = u128::from(node.random.next_u64()) << 64 | u128::from(node.id.0);
         let shard = draw_shard_config(node, plan);
         let cells = ReadCells::new(node.id, node.incarnation, shards);
-        let (founding, commons) = (plan.founding(), Arc::default());
+        let founding = plan.founding();
+        let commons = Arc::default();
         let cluster_state = node.new_cluster_state(plan, &founding);
         let uuid = if cluster_state.is_some() { node.papers.store(node.id) } else { uuid };
         let machines = if plan.load.counts {

@@ -301,7 +301,9 @@ impl Plan {
         let nodes = *random.pick(&[3, 3, 3, 3, 5]);
         plan.cores = vec![random.between(1, 3) as u16; nodes];
         if random.percent(20) {
-            plan.cores.iter_mut().for_each(|cores| *cores = random.between(1, 3) as u16);
+            for cores in plan.cores.iter_mut() {
+                *cores = random.between(1, 3) as u16;
+            }
         }
         plan.shards = random.between(1, 6) as u32;
         plan.replication = if random.percent(70) { 3 } else { nodes };
@@ -385,7 +387,8 @@ impl Plan {
         let mut random = Random::new(self.seed ^ 0x71DE);
         let (nodes, cores) = *random.pick(&[(3, [4, 8, 16]), (7, [1, 2, 4]), (9, [1, 1, 2])]);
         self.cores = (0..self.cores.len().max(nodes)).map(|_| *random.pick(&cores)).collect();
-        (self.distance_ns_max, self.meta) = (*random.pick(&[MS, 4 * MS]), Meta::Idle);
+        self.distance_ns_max = *random.pick(&[MS, 4 * MS]);
+        self.meta = Meta::Idle;
     }
 
     /// Concentrates on the faults that stress support between cores.
@@ -406,7 +409,8 @@ impl Plan {
         self.faults.extend([F::SlowLine, F::PutOff, F::BreakLeader].map(|kind| (kind, random.between(1, 6))));
         (self.fault_every_ns, self.fault_for_ns) =
             (2 * self.election_timeout_ns(), self.election_timeout_ns());
-        (self.stops_are_felt, self.alternates) = (true, false);
+        self.stops_are_felt = true;
+        self.alternates = false;
     }
 
     /// Makes nodes join and leave, and replicas move. These faults replace manual membership changes and the other
@@ -428,12 +432,13 @@ impl Plan {
                 .map(|(kind, most)| (kind, random.between(1, most))),
         );
         // A move needs several reports to the placement driver, and leaders that last for a while.
-        (self.fault_every_ns, self.fault_for_ns) =
-            (*random.pick(&[300 * MS, 600 * MS]), self.fault_for_ns.min(400 * MS));
+        self.fault_every_ns = *random.pick(&[300 * MS, 600 * MS]);
+        self.fault_for_ns = self.fault_for_ns.min(400 * MS);
         let raft = &mut self.shard.raft;
         raft.election_timeout_min_ns = raft.election_timeout_min_ns.min(270 * MS);
         raft.election_timeout_max_ns = 300 * MS;
-        (self.stops_are_felt, self.load.think_ns) = (true, self.load.think_ns.max(20 * MS));
+        self.stops_are_felt = true;
+        self.load.think_ns = self.load.think_ns.max(20 * MS);
     }
 
     /// Makes shards split. Three seeds in four get a changing cluster, and the others get manual membership
@@ -444,10 +449,12 @@ impl Plan {
         } else if self.meta != Meta::Elastic {
             self.faults.retain(|(kind, _)| !kind.damages());
             self.faults.extend([(FaultKind::Members, 6), (FaultKind::PowerCut, 2), (FaultKind::Wipe, 4)]);
-            (self.meta, self.stops_are_felt) = (Meta::Idle, true);
+            self.meta = Meta::Idle;
+            self.stops_are_felt = true;
         }
         self.fault_every_ns = self.fault_every_ns.clamp(200 * MS, 300 * MS);
-        (self.splits, self.shards) = (true, self.shards.min(3));
+        self.splits = true;
+        self.shards = self.shards.min(3);
         self.load.counts |= self.seed % 6 == 2;
         let mut random = Random::new(self.seed ^ 0x5E55);
         // Sessions either expire before a late retry arrives, or outlast it. A session table holds a few results, a
@@ -459,7 +466,8 @@ impl Plan {
         self.upgraded_at = *random.pick(&[0, 0, 2 * SEC, Nanos::MAX]);
         if self.seed % 7 < 3 {
             // Keep the Raft log so short that a follower that was away needs a snapshot.
-            (self.shard.flush_log_bytes, self.shard.log_bytes_max) = (4 << 10, 4 << 10);
+            self.shard.flush_log_bytes = 4 << 10;
+            self.shard.log_bytes_max = 4 << 10;
         }
     }
 
@@ -467,11 +475,13 @@ impl Plan {
     /// a single shard.
     pub fn add_merges(&mut self) {
         self.make_elastic();
-        (self.merges, self.shards) = (true, 1);
+        self.merges = true;
+        self.shards = 1;
         if (2..7).contains(&(self.seed % 13)) {
             // Two voters can survive the loss of a majority only if there were five.
             self.cores.resize(5, self.cores[0]);
-            (self.replication, self.voters) = (5, 5);
+            self.replication = 5;
+            self.voters = 5;
         }
     }
 
@@ -490,10 +500,16 @@ impl Plan {
     pub fn make_transacting(&mut self) {
         self.make_splitting();
         // Only this state machine reports the commands that it applies to the checker.
-        (self.load.transacts, self.load.counts, self.machine) = (true, false, Machine::Shelf);
-        (self.shards, self.upgraded_at, self.older) = (self.shards.max(2), 0, Older::None);
+        self.load.transacts = true;
+        self.load.counts = false;
+        self.machine = Machine::Shelf;
+        self.shards = self.shards.max(2);
+        self.upgraded_at = 0;
+        self.older = Older::None;
         self.load.keys = self.load.keys.min(7);
-        self.cores.iter_mut().for_each(|cores| *cores = 2.min(*cores));
+        for cores in self.cores.iter_mut() {
+            *cores = 2.min(*cores);
+        }
         self.load.value_bytes_max = self.load.value_bytes_max.min(2_000);
         (self.load.operations, self.load.clients) = (self.load.operations.min(300), self.load.clients.min(6));
         self.disk.latency_ns = self.disk.latency_ns.min(MS);
@@ -585,7 +601,8 @@ impl Plan {
     pub(crate) fn tuning(&self, shard: ShardConfig) -> CoreTuning {
         let mut tuning =
             CoreTuning { shard, wal: self.wal.clone(), sessions: self.sessions, ..CoreTuning::default() };
-        let (mut random, watch) = (Random::new(self.seed ^ 0x3A7C), &mut tuning.watch);
+        let mut random = Random::new(self.seed ^ 0x3A7C);
+        let watch = &mut tuning.watch;
         watch.buffer_bytes = *random.pick(&[2 << 10, 32 << 10, watch.buffer_bytes]);
         watch.keep_for_ns = *random.pick(&[200 * MS, watch.keep_for_ns]);
         tuning

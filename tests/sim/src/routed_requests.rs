@@ -49,7 +49,8 @@ impl Cluster {
             return self.send_copy(client, node, call);
         };
 
-        let (mut once, mut wants_sum) = (None, false);
+        let mut once = None;
+        let mut wants_sum = false;
         if let Op::Write { command, .. } = &mut call.request
             && !self.plan.load.transacts
             && self.random.percent(70)
@@ -70,7 +71,9 @@ impl Cluster {
         }
 
         let mut routed_request = RoutedRequest::new(call.request, routing_key, self.now() + call.patience_ns);
-        once.into_iter().for_each(|write| routed_request.count_once(write));
+        if let Some(write) = once {
+            routed_request.count_once(write);
+        }
         self.routed_requests
             .under_way
             .insert(client, UnderWay { routed_request, node, cells, command, wants_sum });
@@ -82,12 +85,15 @@ impl Cluster {
         let now = self.now();
         let UnderWay { routed_request, node, cells, command, .. } =
             self.routed_requests.under_way.get_mut(&client).expect("it was paused");
-        self.nodes[*node].process.iter().for_each(|process| *cells = process.cells.clone());
+        for process in self.nodes[*node].process.iter() {
+            *cells = process.cells.clone();
+        }
         if let Err(answer) = routed_request.reroute(&cells.routing_table) {
             self.routed_requests.under_way.remove(&client);
             return self.client_answer(client, Some(answer));
         }
-        let ((request, deadline), node) = (routed_request.copy(|| now), *node);
+        let (request, deadline) = routed_request.copy(|| now);
+        let node = *node;
         // A copy may carry another range epoch or a session stamp. The checker identifies commands by their bytes,
         // so it must be told about each copy.
         if let Op::Write { command: copy, .. } = &request {

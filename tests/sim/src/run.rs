@@ -103,7 +103,8 @@ fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation
         cluster.clients.counts.begun >= operations && cluster.faults_total >= faults
     })?;
     if !is_done {
-        let (begun, met) = (cluster.clients.counts.begun, cluster.faults_total);
+        let begun = cluster.clients.counts.begun;
+        let met = cluster.faults_total;
         let detail = format!("{begun} operations of {operations} and {met} faults of {faults} in time");
         return Err(Violation::new("load", detail));
     }

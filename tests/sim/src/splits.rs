@@ -105,7 +105,8 @@ impl Cluster {
     /// Sends one call of the burst around a split or a freeze.
     pub(crate) fn crowd_in(&mut self, node: usize, key: u32) {
         self.splits.crowd += 1;
-        let (now, client) = (self.now(), BURSTS.midpoint(PROBES) + self.splits.crowd);
+        let now = self.now();
+        let client = BURSTS.midpoint(PROBES) + self.splits.crowd;
         if self.random.percent(50) {
             let call = self.clients.get(now, client, key);
             self.ask_core(client, node, call);
@@ -200,8 +201,8 @@ impl Cluster {
             if self.nodes[node].process.is_none() {
                 self.queue.after(0, Event::Restart(node, self.nodes[node].incarnation));
             } else if self.random.percent(40) {
-                let (crash, lasts) =
-                    (*self.random.pick(&[Crash::Process, Crash::Power]), self.random.between(MS, SEC));
+                let crash = *self.random.pick(&[Crash::Process, Crash::Power]);
+                let lasts = self.random.between(MS, SEC);
                 self.crash_node(node, crash, lasts);
                 self.nodes[node].cores_next = self.random.between(1, 3) as u16;
             }
@@ -270,7 +271,8 @@ impl Cluster {
     /// # Errors
     /// Returns a violation that describes what is still unfinished after a minute.
     pub fn demand_end_of_splits(&mut self) -> Result<(), Violation> {
-        let (end, mut calm) = (self.now() + 60 * SEC, 0);
+        let end = self.now() + 60 * SEC;
+        let mut calm = 0;
         // The operator's last request may be in flight for a second, so require 1.5 s of calm.
         while self.plan.splits && calm < 15 {
             self.run_for(100 * MS)?;
@@ -289,7 +291,8 @@ impl Cluster {
             return Some("there is no registry".into());
         };
         let mut policy = registry.policy.clone();
-        (policy.split_bytes, policy.split_load) = (0, 0);
+        policy.split_bytes = 0;
+        policy.split_load = 0;
         if self.plan.merges {
             policy.merge_after_seconds = 0;
         }

@@ -55,7 +55,9 @@ fn members_are_changing_while_a_change_waits_that_its_asker_has_given_up() -> Re
 fn a_commit_is_seen_while_its_replica_waits_for_a_turn() -> Result<(), Violation> {
     let mut plan =
         Plan { cores: vec![1], replication: 1, splits: true, meta: Meta::Idle, ..Plan::quiet(1, 1) };
-    (plan.shard.turn_apply_bytes_max, plan.wal.frames_in_flight, plan.load.think_ns) = (1, 1, 1000);
+    plan.shard.turn_apply_bytes_max = 1;
+    plan.wal.frames_in_flight = 1;
+    plan.load.think_ns = 1000;
     let mut cluster = Cluster::new(plan);
     cluster.wait_until_started()?;
     cluster.demand_fresh_writes()?;
@@ -101,7 +103,8 @@ fn a_node_that_joins_after_a_loss_is_surveyed_or_gives_up() -> Result<(), Violat
     for (lost, nodes_after) in [(&[0][..], 4), (&[0, 1], 3)] {
         let mut plan =
             Plan { shards: 1, meta: Meta::Elastic, splits: true, merges: true, ..Plan::quiet(1, 3) };
-        (plan.load.transacts, plan.machine) = (true, Machine::Shelf);
+        plan.load.transacts = true;
+        plan.machine = Machine::Shelf;
         let mut cluster = Cluster::new(plan);
         cluster.demand_rest()?;
         for &node in lost {
@@ -122,8 +125,11 @@ fn a_node_that_joins_after_a_loss_is_surveyed_or_gives_up() -> Result<(), Violat
 #[test]
 fn a_recovery_salvages_the_half_of_a_child_whose_voter_was_created_empty() -> Result<(), Violation> {
     let mut plan = Plan { shards: 1, meta: Meta::Elastic, splits: true, merges: true, ..Plan::quiet(1, 3) };
-    (plan.load.transacts, plan.machine, plan.cores) = (true, Machine::Shelf, vec![1; 3]);
-    let (mut cluster, key) = (Cluster::new(plan), [243, b'r']);
+    plan.load.transacts = true;
+    plan.machine = Machine::Shelf;
+    plan.cores = vec![1; 3];
+    let mut cluster = Cluster::new(plan);
+    let key = [243, b'r'];
     cluster.demand_rest()?;
     cluster.disaster.has_begun = true;
     cluster.put_last_row(key);
@@ -132,7 +138,8 @@ fn a_recovery_salvages_the_half_of_a_child_whose_voter_was_created_empty() -> Re
     cluster.put_off_turn(survivor, S1, 3 * SEC);
     cluster.ask_placement_driver(OPERATOR, MetaRequest::Split(vec!["g".into()]));
     cluster.run_for(2 * SEC)?;
-    let (child, lost) = (cluster.shards[1].clone(), [(survivor + 1) % 3, (survivor + 2) % 3]);
+    let child = cluster.shards[1].clone();
+    let lost = [(survivor + 1) % 3, (survivor + 2) % 3];
     for node in lost {
         cluster.condemn(node, "it is lost".into());
         cluster.end_node(node, Crash::Power);
@@ -164,7 +171,8 @@ fn a_founder_asks_the_other_members_for_a_peer_that_it_cannot_reach() -> Result<
 #[test]
 fn a_node_without_replicas_learns_of_a_merge_and_a_split_that_it_has_missed() -> Result<(), Violation> {
     let mut plan = Plan { shards: 1, meta: Meta::Elastic, splits: true, merges: true, ..Plan::quiet(1, 7) };
-    (plan.load.transacts, plan.machine) = (true, Machine::Shelf);
+    plan.load.transacts = true;
+    plan.machine = Machine::Shelf;
     let mut cluster = Cluster::new(plan);
     let reshape = |cluster: &mut Cluster, request: MetaRequest, shards: usize| {
         for _ in 0..100 {
@@ -177,8 +185,11 @@ fn a_node_without_replicas_learns_of_a_merge_and_a_split_that_it_has_missed() ->
     };
     cluster.demand_rest()?;
     let mut policy = cluster.elastic.registry.as_ref().unwrap().policy.clone();
-    (policy.balance, policy.balance_after_split) = (Balance::Off, false);
-    (policy.split_bytes, policy.split_load, policy.merge_after_seconds) = (0, 0, 0);
+    policy.balance = Balance::Off;
+    policy.balance_after_split = false;
+    policy.split_bytes = 0;
+    policy.split_load = 0;
+    policy.merge_after_seconds = 0;
     cluster.ask_for(Change::Policy(policy));
     cluster.run_for(SEC)?;
     reshape(&mut cluster, MetaRequest::Split(vec!["g".into()]), 2)?;
@@ -186,7 +197,8 @@ fn a_node_without_replicas_learns_of_a_merge_and_a_split_that_it_has_missed() ->
     let is_empty = |node: &usize| {
         cluster.multis().all(|(at, multi)| at.id != cluster.nodes[*node].id || multi.replica_count() == 0)
     };
-    let (bystander, right) = ((0..7).find(is_empty).unwrap(), cluster.shards[1].shard);
+    let bystander = (0..7).find(is_empty).unwrap();
+    let right = cluster.shards[1].shard;
     cluster.isolate(bystander, false, false, 20 * SEC);
     reshape(&mut cluster, MetaRequest::Merge(Some(right.0), "g".into()), 1)?;
     reshape(&mut cluster, MetaRequest::Split(vec!["m".into()]), 2)?;
@@ -204,7 +216,8 @@ fn a_node_shows_its_address_to_connected_peers_until_the_registry_has_it() -> Re
     let state = cluster.nodes[3].cluster_state().unwrap();
     assert_eq!(state.whom_to_ask(0, Some(Vec::new)).len(), 0);
     let mut registry = (*state.registry().unwrap()).clone();
-    (registry.version, registry.nodes[3].node_info.address) = (registry.version + 1, "former".into());
+    registry.version += 1;
+    registry.nodes[3].node_info.address = "former".into();
     state.offer(registry);
     assert_eq!(state.whom_to_ask(0, Some(Vec::new)).len(), 3);
     Ok(())

@@ -134,7 +134,9 @@ impl Theme {
                 plan.fault_for_ns = 20 * MS;
             }
             Self::Restarts => {
-                plan.cores.iter_mut().for_each(|cores| *cores = random.between(2, 3) as u16);
+                for cores in plan.cores.iter_mut() {
+                    *cores = random.between(2, 3) as u16;
+                }
                 shorten_segments(random, plan);
                 plan.disk.latency_ns = MS;
                 plan.fault_every_ns = 50 * MS;
@@ -145,8 +147,11 @@ impl Theme {
                 // Keep values small, so that no node runs out of memory for its Raft logs.
                 plan.load.value_bytes_max = plan.load.value_bytes_max.min(2_000);
                 let usual = Plan::quiet(plan.seed, plan.cores.len());
-                (plan.network, plan.disk, plan.wal) = (usual.network, usual.disk, usual.wal);
-                (plan.shard, plan.requests_max) = (usual.shard, usual.requests_max);
+                plan.network = usual.network;
+                plan.disk = usual.disk;
+                plan.wal = usual.wal;
+                plan.shard = usual.shard;
+                plan.requests_max = usual.requests_max;
                 plan.load.think_ns = MS;
                 plan.fault_every_ns = SEC;
                 plan.fault_for_ns = 20 * MS;
@@ -208,7 +213,8 @@ fn sharpen_leases(random: &mut Random, plan: &mut Plan) {
     // to its safety margin.
     let (least, most) = *random.pick(&[(1_500 * MS, 1_510 * MS), (600 * MS, 605 * MS), (150 * MS, 300 * MS)]);
     let raft = &mut plan.shard.raft;
-    (raft.election_timeout_min_ns, raft.election_timeout_max_ns) = (least, most);
+    raft.election_timeout_min_ns = least;
+    raft.election_timeout_max_ns = most;
     raft.lease_slack_ns = *random.pick(&[0, MS]);
     plan.retunes = random.percent(30);
     plan.drifts_apart = true;
@@ -232,8 +238,10 @@ fn sharpen_stale_reads(random: &mut Random, plan: &mut Plan) {
     plan.cores.resize(5, plan.cores[0]);
     plan.replication = *random.pick(&[3, 5, 5]);
     let raft = &mut plan.shard.raft;
-    (raft.election_timeout_min_ns, raft.election_timeout_max_ns) = (70 * MS, 300 * MS);
-    (raft.append_bytes_max, raft.inflight_messages_max) = (1 << 20, 64);
+    raft.election_timeout_min_ns = 70 * MS;
+    raft.election_timeout_max_ns = 300 * MS;
+    raft.append_bytes_max = 1 << 20;
+    raft.inflight_messages_max = 64;
     plan.disk.latency_ns = *random.pick(&[MS, 10 * MS]);
     plan.network.latency_ns = 200 * US;
     plan.shards = plan.shards.min(2);

@@ -62,7 +62,9 @@ impl Trace {
     pub fn core(&mut self, now: Nanos, core: CoreAddr, words: &[u64], line: impl FnOnce() -> String) {
         self.hash.word(now);
         self.hash.word(core.node.0 << 16 | u64::from(core.core));
-        words.iter().for_each(|word| self.hash.word(*word));
+        for word in words.iter() {
+            self.hash.word(*word);
+        }
         self.count += 1;
         if self.prints {
             println!("{:>12} {core} {}", now / US, line());
@@ -72,7 +74,9 @@ impl Trace {
     /// Records an event that concerns no single core.
     pub fn note(&mut self, now: Nanos, words: &[u64], line: impl FnOnce() -> String) {
         self.hash.word(now);
-        words.iter().for_each(|word| self.hash.word(*word));
+        for word in words.iter() {
+            self.hash.word(*word);
+        }
         self.count += 1;
         if self.prints {
             println!("{:>12} ** {}", now / US, line());

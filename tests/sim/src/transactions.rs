@@ -94,8 +94,11 @@ impl Cluster {
         }
         self.found.commits = shared.checker.moment() as u64;
         self.found.snapshots = shared.snapshots;
-        (self.found.events, self.found.expired_rows) = (shared.events, shared.expired_rows);
-        shared.checker.violation.take().into_iter().for_each(|violation| self.break_promise(violation));
+        self.found.events = shared.events;
+        self.found.expired_rows = shared.expired_rows;
+        if let Some(violation) = shared.checker.violation.take() {
+            self.break_promise(violation);
+        }
     }
 
     pub(crate) fn run_job(&mut self, number: ClientId) {
@@ -109,7 +112,8 @@ impl Cluster {
             let port = Arc::new(SimPort::of_coordinator(world, cluster, node));
             let coordinator =
                 Coordinator::new(port.clone(), start.store_uuid, start.boot_epoch, Arc::default());
-            let (upgraded, is_mixed) = (coordinator.clone(), world.lock().is_mixed);
+            let upgraded = coordinator.clone();
+            let is_mixed = world.lock().is_mixed;
             world.after(if is_mixed { cluster.random.below(4 * SEC) } else { 0 }, move |_| {
                 upgraded.on_upgraded()
             });
@@ -138,13 +142,16 @@ impl Cluster {
                 if is_first && cluster.runs_watches() && !cluster.disaster.rewinds.is_held(shard) {
                     world.lock().on_written(cluster.now(), index, &range, &*rows);
                 }
-                puts.into_iter()
-                    .for_each(|(writer, key)| world.lock().checker.on_applied(writer, key, index));
+                for (writer, key) in puts {
+                    world.lock().checker.on_applied(writer, key, index);
+                }
             }
             if cluster.plan.watches() {
                 cluster.observe_gap_causes(node, &mut world.lock().gap_causes);
             }
-            tasks.into_iter().for_each(|task| cluster.do_task(node, task, world));
+            for task in tasks {
+                cluster.do_task(node, task, world);
+            }
         });
     }
 
@@ -160,7 +167,8 @@ impl Cluster {
             BackgroundTask::Merge(order) => spawn(merge::freeze(port, order)),
             BackgroundTask::Absorb(frozen) => {
                 // Also send a late duplicate, as a leader would that was partitioned for a long time.
-                let (late, again) = (frozen.clone(), port.clone());
+                let late = frozen.clone();
+                let again = port.clone();
                 world.after(self.random.below(3 * SEC), move |_| spawn(merge::absorb(again, late)));
                 spawn(merge::absorb(port, frozen));
             }
@@ -242,10 +250,16 @@ impl Cluster {
 
     pub(crate) fn start_transactions(&mut self) {
         self.with_world(|cluster, world| {
-            (0..CLIENTS).for_each(|client| world.after(client * MS, Self::next_operation));
+            for client in 0..CLIENTS {
+                world.after(client * MS, Self::next_operation);
+            }
             if cluster.runs_watches() {
-                (0..consumers::CONSUMERS).for_each(|it| world.after(MS, move |cluster| cluster.consume(it)));
-                expiry::keys().for_each(|key| world.after(cluster.random.below(SEC), |it| it.renew_row(key)));
+                for it in 0..consumers::CONSUMERS {
+                    world.after(MS, move |cluster| cluster.consume(it));
+                }
+                for key in expiry::keys() {
+                    world.after(cluster.random.below(SEC), |it| it.renew_row(key));
+                }
             }
         });
     }
@@ -266,8 +280,8 @@ impl Cluster {
     ) {
         self.transactions.under_way += 1;
         self.with_world(|cluster, world| {
-            let (operation, world) =
-                (SimPort::of_client(world, cluster).map(Arc::new).map(operation), world.clone());
+            let operation = SimPort::of_client(world, cluster).map(Arc::new).map(operation);
+            let world = world.clone();
             spawn(async move {
                 if let Some(operation) = operation {
                     operation.await;

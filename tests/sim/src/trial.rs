@@ -97,7 +97,8 @@ impl Cluster {
     /// Returns a violation if the required outcome does not occur, or if any other check fails.
     pub fn run_trial(&mut self, trial: Trial) -> Result<bool, Violation> {
         let Some(group) = self.group_fit_for(trial) else { return Ok(false) };
-        let (now, Group { shard, leader, .. }) = (self.now(), &group);
+        let now = self.now();
+        let Group { shard, leader, .. } = &group;
         self.trace
             .note(now, &[29, trial as u64], || format!("{trial:?}: {shard}, led by node {}", leader + 1));
         let outcome = match trial {
@@ -132,7 +133,8 @@ impl Cluster {
         self.random.shuffle(&mut shards);
         let followers_min = if trial == Trial::HeldMinority { 3 } else { 2 };
         let mut group = shards.into_iter().find_map(|shard| {
-            let (leader, places) = (self.lease_holder(shard)?, self.descriptor(shard).replicas);
+            let leader = self.lease_holder(shard)?;
+            let places = self.descriptor(shard).replicas;
             let voters = places.iter().filter(|place| place.role == ReplicaRole::Voter);
             let followers = Vec::from_iter(voters.map(|place| index(place.node)).filter(|it| *it != leader));
             let is_joint = self.raft_on(leader, shard)?.membership().is_joint();
@@ -167,7 +169,9 @@ impl Cluster {
     }
 
     fn lose_releases(&mut self, group: &Group) -> Result<(), Violation> {
-        group.followers.iter().for_each(|&node| self.stick(group.leader, node));
+        for &node in group.followers.iter() {
+            self.stick(group.leader, node);
+        }
         self.break_leader(group.leader, group.shard, LONG_NS);
         self.run_for(self.plan.shard.raft.heartbeat_interval_ns + MS)?;
         self.cut_connections(group.leader);
@@ -185,7 +189,8 @@ impl Cluster {
     }
 
     fn remove_untold(&mut self, group: &Group) -> Result<(), Violation> {
-        let (shard, follower) = (group.shard, group.followers[0]);
+        let shard = group.shard;
+        let follower = group.followers[0];
         let line = (self.nodes[group.leader].id, self.nodes[follower].id);
         let changes = vec![MemberChange { node: line.1, to: Seat::Vacant }];
         if !self.may_be(&self.descriptor(shard), &changes) {
@@ -224,7 +229,9 @@ impl Cluster {
 
     fn stall_all_disks(&mut self, group: &Group) -> Result<(), Violation> {
         let lasts = self.random.between(1, 3) * SEC;
-        (0..self.nodes.len()).for_each(|node| self.stall_disk(node, lasts));
+        for node in 0..self.nodes.len() {
+            self.stall_disk(node, lasts);
+        }
         self.write_to(group);
         self.demand_same_term(group, lasts + self.plan.election_timeout_ns(), |_| false)
     }
@@ -264,7 +271,8 @@ impl Cluster {
         if self.run_until(within, |cluster| holds(cluster))? {
             return Ok(());
         }
-        let (ms, replicas) = (within / MS, self.describe(group.shard));
+        let ms = within / MS;
+        let replicas = self.describe(group.shard);
         Err(Violation::new(property, format!("node {} led it; {ms} ms later:\n{replicas}", group.leader + 1)))
     }
 

@@ -49,7 +49,9 @@ impl Cluster {
 
     pub(crate) fn end_tuning(&mut self) {
         if self.plan.tunes_live {
-            (0..self.nodes.len()).for_each(|node| self.tune(node, |_| {}));
+            for node in 0..self.nodes.len() {
+                self.tune(node, |_| {});
+            }
         }
     }
 }

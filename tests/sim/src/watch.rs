@@ -27,7 +27,8 @@ const STEPS_PER_LOOK_AT_ALL: u64 = 256;
 /// thesis).
 fn one_change_at_a_time(shard: ShardId, raft: &Raft) -> Result<(), Violation> {
     let mut open = raft.membership_entries(raft.commit()).map(|entry| entry.mark);
-    let (first, last) = (open.next(), open.last());
+    let first = open.next();
+    let last = open.last();
     match (first, last) {
         (Some(first), Some(last)) if raft.is_leader() && last.term == raft.term() => {
             let detail = format!("{shard}: {} took the change at {last} while {first} was open", raft.id());
@@ -151,8 +152,10 @@ impl Cluster {
             if let Some(published_by) = multi.published_by(shard) {
                 self.ages.observe(id, shard, state.0.index, published_by)?;
             }
-            let (term, vote) = (raft.hard_state().term, raft.hard_state().vote);
-            let (replica, leads) = (raft.id(), raft.is_leader().then(|| raft.membership()));
+            let term = raft.hard_state().term;
+            let vote = raft.hard_state().vote;
+            let replica = raft.id();
+            let leads = raft.is_leader().then(|| raft.membership());
             self.votes.observe(shard, Ballot { replica, incarnation, term, vote, leads })?;
             if !self.damaged.contains(&node) {
                 let view = recovery::View {

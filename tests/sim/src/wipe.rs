@@ -168,7 +168,8 @@ impl Cluster {
     /// Takes the next step in readmitting a node, which corresponds to one round of `floe evict` or `floe admit`.
     pub(crate) fn go_on_bringing_back(&mut self, node: usize) {
         let Some(&stage) = self.wipes.returning.get(&node) else { return };
-        let (id, has_meta) = (self.nodes[node].id.0, self.plan.meta != Meta::Absent);
+        let id = self.nodes[node].id.0;
+        let has_meta = self.plan.meta != Meta::Absent;
         let standing =
             self.elastic.registry.as_ref().and_then(|it| it.node(id)).map(|record| record.standing);
         let next = match stage {
@@ -212,9 +213,11 @@ impl Cluster {
     /// Sends the node the outdated descriptor of each replica that it has lost, as if from a former member of that
     /// shard.
     fn ask_for_lost_replicas(&mut self, node: usize) {
-        let (id, now) = (self.nodes[node].id, self.now());
+        let id = self.nodes[node].id;
+        let now = self.now();
         for descriptor in self.wipes.outdated[&node].iter().filter(|it| it.replica_on(id).is_some()) {
-            let (shard, asker) = (descriptor.shard, *self.random.pick(&descriptor.replicas));
+            let shard = descriptor.shard;
+            let asker = *self.random.pick(&descriptor.replicas);
             let core = |node| {
                 let cores = self.nodes[index(node)].process.as_ref()?.cores.len() as u16;
                 Some(CoreAddr { node, core: shard.core(cores) })

@@ -131,7 +131,9 @@ fn follow(
     last: bool,
     books: &mut BTreeMap<u32, Book>,
 ) -> Result<u64, Box<dyn Error>> {
-    let (mut acknowledged, mut kill_at, mut killed) = (0, None, false);
+    let mut acknowledged = 0;
+    let mut kill_at = None;
+    let mut killed = false;
     let mut stdout = BufReader::new(stdout);
     loop {
         let mut line = String::new();

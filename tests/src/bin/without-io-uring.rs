@@ -13,7 +13,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut words = std::env::args_os().skip(1);
     let program = words.next().ok_or("name a command: without-io-uring PROGRAM [ARGUMENT]...")?;
     let calls = [libc::SYS_io_uring_setup, libc::SYS_io_uring_enter, libc::SYS_io_uring_register];
-    let (rules, refusal) = (calls.map(|call| (call, Vec::new())), SeccompAction::Errno(libc::EPERM as u32));
+    let rules = calls.map(|call| (call, Vec::new()));
+    let refusal = SeccompAction::Errno(libc::EPERM as u32);
     let filter =
         SeccompFilter::new(rules.into(), SeccompAction::Allow, refusal, std::env::consts::ARCH.try_into()?)?;
     seccompiler::apply_filter(&BpfProgram::try_from(filter)?)?;

@@ -22,6 +22,8 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
         format!("floe backup 1\nbackup\tc0ffee\ta\t\n{shards}file\t2\t30\t00000000000000ab\n"),
         format!("floe backup 2\nbackup\tc0ffee\ta\t\n{news}{shards}file\t2\t30\tab\t7\nfile\t0\t9\tcd\t0\n"),
     ];
-    all.iter().for_each(|text| assert!(parse(text.as_bytes()).is_some(), "{text}"));
+    for text in all.iter() {
+        assert!(parse(text.as_bytes()).is_some(), "{text}");
+    }
     all.map(String::into_bytes).into()
 }

@@ -24,7 +24,8 @@ type Row = Vec<Vec<u8>>;
 
 /// Returns the non-blank rows and the number of bytes consumed. In layouts other than CSV, each row has one column.
 fn read(text: impl BufRead, layout: Layout) -> Option<(Vec<Row>, u64)> {
-    let (mut records, mut rows) = (Records::new(text, layout), Vec::new());
+    let mut records = Records::new(text, layout);
+    let mut rows = Vec::new();
     while let Some(record) = records.next().ok()? {
         let mut row = vec![record.text.to_vec()];
         if let Layout::Csv { separator, is_spaced } = layout {

@@ -43,8 +43,11 @@ pub fn run(bytes: &[u8]) {
 /// Checks that replicas can decode every batch that passes the coordinator's validation.
 fn commit(Transact { batch, primary, .. }: &Transact) {
     if batch.check().is_ok() {
-        batch.encode_plain(1).iter().for_each(|command| super::command(command));
-        let (id, primary) = (TransactionId::default(), primary.clone());
+        for command in batch.encode_plain(1).iter() {
+            super::command(command);
+        }
+        let id = TransactionId::default();
+        let primary = primary.clone();
         let step = Step::Commit { id, primary, others: Vec::new(), part: batch.clone() };
         assert_eq!(Step::decode(&payload_of(&step)), Some(step), "no replica can apply it");
     }
@@ -64,16 +67,19 @@ fn body_of(message: TransactionMessage) -> Vec<u8> {
 }
 
 pub(super) fn examples() -> Vec<Vec<u8>> {
-    let (a, long) = (|| "a".into(), || "key that is too long to be kept inline".into());
+    let a = || "a".into();
+    let long = || "key that is too long to be kept inline".into();
     let part = || Part {
         checks: vec![Check::Equals(a(), long()), Check::Version(a(), 3), Check::Rows((a(), long()), 2, 9)],
         changes: vec![Change::Put(long(), a()), Change::DeleteRange(a(), long()), Change::Add(a(), -1)],
     };
     let plain = Part { checks: vec![Check::Absent(a())], changes: vec![Change::Delete(long())] };
-    let (id, span) = (TransactionId { coordinator: 1, serial: (2, 3) }, || Span::Range(a(), "".into()));
+    let id = TransactionId { coordinator: 1, serial: (2, 3) };
+    let span = || Span::Range(a(), "".into());
     let lock = rkyv::from_bytes::<Token, rancor::Error>(&aligned(&[1; 16])).expect("a token is two numbers");
     let leader = |request| TransactionRequest::Leader((1, 2), std::sync::Arc::new(request));
-    let (ticket, spans) = (Ticket { number: 1, call: 2 }, vec![(span(), Access::Write)]);
+    let ticket = Ticket { number: 1, call: 2 };
+    let spans = vec![(span(), Access::Write)];
     let voucher = Check::Vouched(Voucher { range: (a(), long()), shard: 1, lock }.into());
     let vouched = Transact { batch: Part { checks: vec![voucher], ..part() }, primary: a(), stamp: None };
     let requests = [

@@ -42,7 +42,9 @@ fn what_can_never_be_done_is_refused_for_good_by_every_client() {
 
 #[test]
 fn a_node_that_the_others_dont_know_is_told_so() {
-    let (cluster, dir, own) = (cluster(3), temp_dir(), address());
+    let cluster = cluster(3);
+    let dir = temp_dir();
+    let own = address();
     let founders = (1..).zip(cluster.addresses().into_iter().chain([&*own]));
     let _fourth = Engine::builder(dir.path()).founders(4, founders).set("shards", 8).open().unwrap();
     await_that("it says so", || {

@@ -96,7 +96,8 @@ fn without_a_majority_nothing_is_replaced_and_the_status_says_so() {
     let mut cluster = forgetful_cluster();
     cluster.stop(3);
     cluster.client(1).exactly_once().put_blocking("z", "not on 2").unwrap();
-    let (away, differs) = (FindingKind::Unchecked, FindingKind::NoMajority);
+    let away = FindingKind::Unchecked;
+    let differs = FindingKind::NoMajority;
     for _ in 0..2 {
         assert_eq!(
             findings(&cluster, true),
@@ -113,7 +114,9 @@ fn without_a_majority_nothing_is_replaced_and_the_status_says_so() {
 fn the_scrub_repairs_a_replica_without_an_operator() {
     let cluster = forgetful_cluster();
     cluster.client(1).exactly_once().put_blocking("z", "not on 3").unwrap();
-    cluster.engines().for_each(|engine| engine.tune(&[("scrub_period", "1s")]).unwrap());
+    for engine in cluster.engines() {
+        engine.tune(&[("scrub_period", "1s")]).unwrap();
+    }
     await_repair(&cluster, 3);
 }
 

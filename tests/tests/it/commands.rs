@@ -94,13 +94,16 @@ fn help_teaches_and_shells_can_complete() {
 fn metrics_and_health_are_served_where_asked_for() {
     let dir = temp_dir();
     let ports = free_ports(2);
-    let (address, metrics) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
+    let address = format!("127.0.0.1:{}", ports[0]);
+    let metrics = format!("127.0.0.1:{}", ports[1]);
     let file = dir.path().join("node.toml");
     let text =
         format!("dir = {:?}\n[[members]]\nnode = 1\naddress = \"{address}\"\n", dir.path().join("data"));
     std::fs::write(&file, text).unwrap();
     let node = Process::serving(floe().arg("node").arg("--config").arg(&file).args(["--metrics", &metrics]));
-    (0..5).for_each(|row| drop(says(&address, &["put", &format!("key {row}"), "value"])));
+    for row in 0..5 {
+        drop(says(&address, &["put", &format!("key {row}"), "value"]));
+    }
     let said = all_metrics(&metrics);
     for line in [
         "# TYPE floe_requests_total counter",
@@ -124,9 +127,10 @@ fn metrics_and_health_are_served_where_asked_for() {
             said.lines().find_map(|line| line.strip_prefix("floe_core_turn_seconds_")?.strip_prefix(of));
         line.unwrap().parse().unwrap()
     };
-    let (below_100_us, below_1_s) =
-        (turns("bucket{core=\"0\",le=\"0.0001\"} "), turns("bucket{core=\"0\",le=\"1\"} "));
-    let (all, counted) = (turns("bucket{core=\"0\",le=\"+Inf\"} "), turns("count{core=\"0\"} "));
+    let below_100_us = turns("bucket{core=\"0\",le=\"0.0001\"} ");
+    let below_1_s = turns("bucket{core=\"0\",le=\"1\"} ");
+    let all = turns("bucket{core=\"0\",le=\"+Inf\"} ");
+    let counted = turns("count{core=\"0\"} ");
     assert!(below_100_us <= below_1_s && below_1_s <= all && all == counted && all >= 5, "{said}");
     let (head, body) = said.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 200") && head.contains(&format!("Content-Length: {}", body.len())));

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 /// Flushes every few hundred rows.
 fn flushing(mut config: Config) -> Config {
-    (config.flush_log_bytes, config.log_bytes_max) = (64 << 10, 256 << 10);
+    config.flush_log_bytes = 64 << 10;
+    config.log_bytes_max = 256 << 10;
     config
 }
 
@@ -28,7 +29,8 @@ fn writes_with_several_conditions_end_while_their_rows_are_flushed() {
     let dir = temp_dir();
     let engine = Engine::open(flushing(Config::embedded(dir.path().join("node")))).unwrap();
     let client = engine.client().with_timeout(GUARD);
-    let (value, mut calls) = (vec![7; 1024], VecDeque::new());
+    let value = vec![7; 1024];
+    let mut calls = VecDeque::new();
     for at in 0..6_000 {
         let mut batch = WriteBatch::new();
         let marker = format!("marker/{at}");
@@ -59,7 +61,8 @@ fn damage_first_rows(data: &Path) {
 fn a_replica_that_can_apply_nothing_any_more_shows_in_status_health_and_metrics() {
     let dir = temp_dir();
     let mut cluster = Processes::prepare(dir.path(), 1, "");
-    let (address, data) = (cluster[1].address.clone(), cluster[1].data.clone());
+    let address = cluster[1].address.clone();
+    let data = cluster[1].data.clone();
     let members = vec![Member { node: NodeId(1), address: address.clone() }];
     let engine = Engine::open(flushing(Config::member(&data, NodeId(1), members))).unwrap();
     let client = engine.client();

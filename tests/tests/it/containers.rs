@@ -66,7 +66,8 @@ struct StatefulSet {
 
 impl StatefulSet {
     fn new() -> Self {
-        let (dir, ports) = (temp_dir(), free_ports(2));
+        let dir = temp_dir();
+        let ports = free_ports(2);
         fs::write(dir.path().join("nsswitch.conf"), "hosts: files\n").unwrap();
         let ips = Default::default();
         Self { dir, port: ports[0], metrics_port: ports[1], ips, starts: 0, founder: "floe-0" }
@@ -119,7 +120,9 @@ impl StatefulSet {
 
     /// A client of the cluster, once it has three nodes and each shard is on all of them.
     fn await_whole(&self, pods: &[Pod]) -> Client {
-        pods.iter().for_each(|pod| self.await_health(pod, "200"));
+        for pod in pods.iter() {
+            self.await_health(pod, "200");
+        }
         let client = Client::connect(&[format!("{}:{}", pods[0].ip, self.port)]).unwrap().with_timeout(GUARD);
         await_rest(&client, 3);
         await_cluster(&client, |it| it.nodes.len() == 3 && it.under_replicated == 0);
@@ -148,10 +151,10 @@ fn pods_that_know_one_name_found_a_cluster_and_find_it_again_at_new_addresses() 
 
     // All are killed, so none knows an address that is still good.
     set.founder = "";
-    pods.drain(..).for_each(|pod| {
+    for pod in pods.drain(..) {
         signal(pod.pid, "KILL");
         pod.process.rest();
-    });
+    }
     pods.push(set.start(0).unwrap());
     set.await_health(&pods[0], "503");
     pods.extend([1, 2].map(|pod| set.start(pod).unwrap()));

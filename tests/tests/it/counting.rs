@@ -12,7 +12,8 @@ use floe_shard::{CommandHead, Refusal, Split, UnknownReason, encode, pre_split};
 fn additions_see_the_effects_before_them_and_fail_as_conditions() {
     let dir = temp_dir();
     let engine = Engine::open(small(Config::embedded(dir.path()))).unwrap();
-    let (client, batch) = (engine.client(), WriteBatch::new);
+    let client = engine.client();
+    let batch = WriteBatch::new;
     let write = |batch: &WriteBatch| client.write_with_sums(batch).wait().unwrap();
     assert_eq!(
         write(batch().add("a", 2).put("b", "40").add("b", 2).add("a", -5).put("text", "x")).sums,
@@ -41,8 +42,9 @@ fn routed_request(batch: &WriteBatch) -> RoutedRequest {
 
 #[test]
 fn a_forgotten_write_gets_a_new_number_unless_a_copy_of_it_is_in_doubt() {
-    let (routing_table, handle, mut routed_request) =
-        (RoutingTable::default(), Handle::new(7), routed_request(WriteBatch::new().add("a", 1)));
+    let routing_table = RoutingTable::default();
+    let handle = Handle::new(7);
+    let mut routed_request = routed_request(WriteBatch::new().add("a", 1));
     routed_request.count_once(handle.open(10).unwrap());
     let forgotten = |horizon| Reply::Refused(Refusal::Forgotten { horizon });
     routed_request.on_answer(0, forgotten(500), &routing_table).unwrap();

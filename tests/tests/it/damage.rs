@@ -28,7 +28,9 @@ fn key(row: usize) -> String {
 }
 
 fn fill(client: &Client) {
-    (0..ROWS).for_each(|row| eventually("a put", || client.put_blocking(key(row), VALUE).is_ok()));
+    for row in 0..ROWS {
+        eventually("a put", || client.put_blocking(key(row), VALUE).is_ok());
+    }
 }
 
 /// Two shards. Most rows of the first one lie in a table on each node.
@@ -138,7 +140,9 @@ fn assert_heals(cluster: &mut Cluster) {
     eventually("the old files are gone", || entries(cluster.dir(1).join("store")).len() < shards);
     cluster.stop(1);
     cluster.restart(1).unwrap();
-    [0, ROWS].into_iter().for_each(|row| lead(cluster, &key(row), 1));
+    for row in [0, ROWS] {
+        lead(cluster, &key(row), 1);
+    }
     assert_all_rows(&cluster.client(1));
     assert_eq!(["replicas_damaged", "replicas_repaired"].map(|name| metric(cluster.engine(1), name)), [0, 0]);
 }
@@ -156,7 +160,9 @@ fn reads_that_meet_a_bad_block_get_their_rows_from_a_sound_replica() {
     cluster.restart(1).unwrap();
     lead(&cluster, "a", 1);
     let remote = cluster.connect().unwrap();
-    (0..ROWS).for_each(|row| assert!(remote.get_blocking(key(row)).unwrap().is_some()));
+    for row in 0..ROWS {
+        assert!(remote.get_blocking(key(row)).unwrap().is_some());
+    }
     assert_heals(&mut cluster);
 }
 
@@ -208,7 +214,9 @@ fn snapshots_of_the_memory_store_and_the_meta_shard_are_replaced() {
         cluster.split(boundaries.next().unwrap()).is_ok() && is_saved
     });
     cluster.stop(1);
-    [0, 1].into_iter().flat_map(|shard| snapshots(&cluster, 1, shard)).for_each(|it| flip(&it));
+    for it in [0, 1].into_iter().flat_map(|shard| snapshots(&cluster, 1, shard)) {
+        flip(&it);
+    }
     cluster.restart(1).unwrap();
     eventually("both are repaired", || metric(cluster.engine(1), "replicas_repaired") == 2);
     assert_heals(&mut cluster);
@@ -259,7 +267,9 @@ fn the_last_copies_serve_what_they_can_and_name_the_rest() {
     for nodes in [1, 3] {
         let cluster = filled(nodes, &[]);
         let damaged = Vec::from_iter((1..=nodes).map(|node| largest_table(&cluster, node)));
-        damaged.iter().for_each(|table| flip(table));
+        for table in &damaged {
+            flip(table);
+        }
         let client = cluster.client(1);
         let failed = Vec::from_iter((0..ROWS).filter_map(|row| client.get_blocking(key(row)).err()));
         let is_named = |error: &ReadError| error.to_string().contains("tables/0 is damaged at offset 1");
@@ -277,7 +287,8 @@ fn the_last_copies_serve_what_they_can_and_name_the_rest() {
 fn an_only_copy_that_cant_be_opened_keeps_its_files_until_they_are_whole_again() {
     let mut cluster = filled(1, &[]);
     for file in [largest_table(&cluster, 1), snapshots(&cluster, 1, 1).remove(0)] {
-        let (aside, name) = (cluster.dir(1).join("aside"), file.strip_prefix(cluster.dir(1)).unwrap());
+        let aside = cluster.dir(1).join("aside");
+        let name = file.strip_prefix(cluster.dir(1)).unwrap();
         cluster.stop(1);
         fs::rename(&file, &aside).unwrap();
         cluster.restart(1).unwrap();
@@ -327,7 +338,8 @@ fn a_snapshot_reads_the_tables_of_a_shard_that_is_gone() {
     cluster.split("a").unwrap();
     let snapshot = client.snapshot_blocking(&[KeyRange::all()]).unwrap();
     let trees = || entries(cluster.dir(1).join("store")).len();
-    let (child, before) = (client.shard_of("a"), trees());
+    let child = client.shard_of("a");
+    let before = trees();
     client.admin().merge_blocking("a").unwrap();
     eventually("the shard is gone", || snapshots(&cluster, 1, child.0).is_empty());
     // A removal would have begun by now.
@@ -341,10 +353,12 @@ fn a_snapshot_reads_the_tables_of_a_shard_that_is_gone() {
 #[test]
 fn a_client_that_outlives_its_node_removes_no_file() {
     let mut cluster = filled(1, &[("store.compact_after_tables", "2")]);
-    let (client, dir) = (cluster.client(1), cluster.dir(1));
+    let client = cluster.client(1);
+    let dir = cluster.dir(1);
     let snapshot = client.snapshot_blocking(&[KeyRange::all()]).unwrap();
     // The snapshot keeps its own tables on the disk, so only the end of a later one shows a merge.
-    let (earlier, mut later) = (tables(&dir), Vec::new());
+    let earlier = tables(&dir);
+    let mut later = Vec::new();
     eventually("tables are merged", || {
         _ = client.put_blocking(key(0), vec![7; 100_000]);
         later.extend(tables(&dir).into_iter().filter(|table| !earlier.contains(table)));
@@ -361,7 +375,9 @@ fn a_leader_with_io_errors_transfers_its_leaderships_reports_the_cause_and_recov
     let mut cluster = filled(3, &[]);
     // After a restart no table is open.
     cluster.restart(1).unwrap();
-    ["a", "z"].into_iter().for_each(|key| lead(&cluster, key, 1));
+    for key in ["a", "z"] {
+        lead(&cluster, key, 1);
+    }
     let errors = IoErrors::begin(&cluster.dir(1));
     assert_all_rows(&cluster.client(1));
     let node = cluster.engine(1);
@@ -400,7 +416,8 @@ fn an_only_copy_with_io_errors_takes_writes_and_recovers() {
 fn an_io_error_at_the_start_stops_the_node_instead_of_condemning_a_replica() {
     let mut cluster = filled(1, &[]);
     cluster.stop(1);
-    let (table, aside) = (largest_table(&cluster, 1), cluster.dir(1).join("aside"));
+    let table = largest_table(&cluster, 1);
+    let aside = cluster.dir(1).join("aside");
     fs::rename(&table, &aside).unwrap();
     std::os::unix::fs::symlink(&table, &table).unwrap();
     let error = cluster.restart(1).unwrap_err().to_string();

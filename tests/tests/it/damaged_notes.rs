@@ -15,7 +15,8 @@ fn found(dir: &Path) -> Engine {
 #[test]
 fn a_node_serves_on_whatever_has_become_of_its_notes() {
     let temp = temp_dir();
-    let (dir, first) = (temp.path(), found(temp.path()));
+    let dir = temp.path();
+    let first = found(temp.path());
     let lost = join(dir, "2", &first);
     await_rest(&first.client(), 2);
     drop(lost);
@@ -27,7 +28,8 @@ fn a_node_serves_on_whatever_has_become_of_its_notes() {
     let sound = names.map(|name| fs::read(dir.join("1").join(name)).unwrap_or_default());
     for harm in ["a peer's", "flipped", "cut", "empty", "another note", "missing"] {
         for (at, name) in names.into_iter().enumerate() {
-            let (file, mut bytes) = (dir.join("1").join(name), sound[at].clone());
+            let file = dir.join("1").join(name);
+            let mut bytes = sound[at].clone();
             match harm {
                 "a peer's" => bytes = fs::read(dir.join("3").join(name)).unwrap_or(bytes),
                 "flipped" => bytes[9] ^= 4,
@@ -50,7 +52,8 @@ fn a_node_serves_on_whatever_has_become_of_its_notes() {
 #[test]
 fn a_node_joins_under_a_number_of_its_own_whatever_its_request_says() {
     let temp = temp_dir();
-    let (dir, first) = (temp.path(), found(temp.path()));
+    let dir = temp.path();
+    let first = found(temp.path());
     let in_vain = Config::joining(dir.join("2"), address(), &[address()]);
     Engine::open(Config { timeout: std::time::Duration::from_millis(1), ..in_vain }).unwrap_err();
     let request = fs::read(dir.join("2/join.floe")).unwrap();

@@ -39,7 +39,9 @@ fn value(row: u32) -> Vec<u8> {
 fn write(client: &Client, change: impl Fn(&mut WriteBatch, u32), rows: std::ops::Range<u32>) {
     for from in rows.clone().step_by(500) {
         let mut batch = WriteBatch::new();
-        (from..(from + 500).min(rows.end)).for_each(|row| change(&mut batch, row));
+        for row in from..(from + 500).min(rows.end) {
+            change(&mut batch, row);
+        }
         while let Err(error) = client.write_blocking(&batch) {
             assert!(error.is_surely_not_done(), "{error}");
             std::thread::sleep(Duration::from_millis(10));
@@ -53,9 +55,11 @@ fn a_queue_costs_what_is_in_it_though_nobody_writes_to_it_any_more() {
     let address = address();
     let members = vec![Member { node: NodeId(1), address: address.clone() }];
     let mut config = Config::member(dir.path().join("node"), NodeId(1), members);
-    (config.cores, config.flush_log_bytes) = (1, 1 << 20);
+    config.cores = 1;
+    config.flush_log_bytes = 1 << 20;
     let engine = Engine::open(config).unwrap();
-    let (near, far) = (engine.client().with_timeout(GUARD), Client::connect(&[&address]).unwrap());
+    let near = engine.client().with_timeout(GUARD);
+    let far = Client::connect(&[&address]).unwrap();
     let put = |batch: &mut WriteBatch, row| {
         batch.put(key(row), value(row));
     };

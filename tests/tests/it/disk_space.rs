@@ -21,10 +21,14 @@ pub fn has_tables(store: &Path) -> bool {
 fn a_drained_node_keeps_no_table_open() {
     let temp = temp_dir();
     let mut config = small(Config::embedded(temp.path().join("1")));
-    (config.listen, config.cluster, config.shards, config.replication) = (Some(address()), 7, 1, 1);
+    config.listen = Some(address());
+    config.cluster = 7;
+    config.shards = 1;
+    config.replication = 1;
     config.flush_log_bytes = 256 << 10;
     let first = Engine::open(config).unwrap();
-    let (client, store) = (first.client(), temp.path().canonicalize().unwrap().join("1/store"));
+    let client = first.client();
+    let store = temp.path().canonicalize().unwrap().join("1/store");
     let until = Instant::now() + GUARD;
     for row in 0_u32.. {
         client.put_blocking(row.to_be_bytes(), [7; 8 << 10]).unwrap();

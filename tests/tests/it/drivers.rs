@@ -7,7 +7,8 @@ use std::process::Command;
 
 /// `floe node` under a filter that forbids io_uring, and its address.
 fn node_without_io_uring(dir: &Path, setting: &str) -> (Command, String) {
-    let (file, address) = (dir.join("node.toml"), address());
+    let file = dir.join("node.toml");
+    let address = address();
     let data = dir.join("data");
     fs::write(
         &file,

@@ -47,10 +47,12 @@ fn a_dead_node_is_repaired_around_and_finds_nodes_that_it_has_never_heard_of() {
     let dir = temp.path();
     let first = Engine::open(founder(dir)).unwrap();
     let away = joining(dir, "2", first.address().unwrap());
-    let (second, third) = (Engine::open(away.clone()).unwrap(), join(dir, "3", &first));
+    let second = Engine::open(away.clone()).unwrap();
+    let third = join(dir, "3", &first);
     next_round(&first.client(), 0);
     let mut policy = await_rest(&first.client(), 3).policy;
-    (policy.dead_after, policy.balance) = (Duration::from_secs(1), Balance::RepairOnly);
+    policy.dead_after = Duration::from_secs(1);
+    policy.balance = Balance::RepairOnly;
     first.client().set_policy(policy).wait().unwrap();
     drop(second);
     let others = ["4", "5", "6"].map(|name| join(dir, name, &third));
@@ -73,7 +75,8 @@ fn what_cannot_be_is_refused_with_its_reason() {
     let dir = temp.path();
 
     let first = Engine::open(founder(dir)).unwrap();
-    let (client, at) = (first.client(), first.address().unwrap());
+    let client = first.client();
+    let at = first.address().unwrap();
     let moved = |shard, from, to| client.move_replica_blocking(ShardId(shard), NodeId(from), NodeId(to));
     for (result, reason) in [
         (client.drain(NodeId(1)).wait(), "is the last node"),

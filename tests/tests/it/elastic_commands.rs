@@ -8,7 +8,9 @@ use floe::{NodeId, ShardId};
 
 #[test]
 fn commands_move_replicas_and_say_where_they_are() {
-    let (dir, first, metrics) = (temp_dir(), address(), address());
+    let dir = temp_dir();
+    let first = address();
+    let metrics = address();
     let start = |line: String| {
         let line = line + " --set cores=2";
         Process::serving(floe().current_dir(dir.path()).args(line.split(' ')))
@@ -42,7 +44,8 @@ fn commands_move_replicas_and_say_where_they_are() {
 
 #[test]
 fn a_local_cluster_starts_the_nodes_that_were_added_and_not_those_that_were_drained() {
-    let (dir, port) = (temp_dir(), consecutive_ports(2));
+    let dir = temp_dir();
+    let port = consecutive_ports(2);
     let local = |more: &[&str]| {
         let usual = ["local", "--nodes", "1", "--shards", "2", "--port", &port.to_string(), "--dir"];
         Process::start(floe().args(usual).arg(dir.path()).args(more))
@@ -66,7 +69,8 @@ fn a_local_cluster_starts_the_nodes_that_were_added_and_not_those_that_were_drai
 
 #[test]
 fn status_fails_while_a_drain_is_stuck_and_names_the_way_out() {
-    let (dir, at) = (temp_dir(), address());
+    let dir = temp_dir();
+    let at = address();
     let config = floe::Config { listen: Some(at.clone()), ..floe::Config::embedded(dir.path().join("1")) };
     let first = floe::Engine::open(small(config)).unwrap();
     let second = join(dir.path(), "2", &first);
@@ -83,7 +87,8 @@ fn status_fails_while_a_drain_is_stuck_and_names_the_way_out() {
 
 #[test]
 fn a_move_and_a_split_are_cancelled_while_the_shards_only_node_is_away() {
-    let (dir, at) = (temp_dir(), address());
+    let dir = temp_dir();
+    let at = address();
     let config = floe::Config { listen: Some(at.clone()), ..floe::Config::embedded(dir.path().join("1")) };
     let first = floe::Engine::open(small(floe::Config { shards: 2, replication: 1, ..config }));
     let first = first.unwrap();

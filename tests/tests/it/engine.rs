@@ -41,8 +41,12 @@ fn cluster(cores: u16) -> Cluster {
 /// Stops all nodes, and opens them again with so many cores.
 fn restart_all(cluster: &mut Cluster, cores: u16) {
     let nodes = 1..=cluster.addresses().len() as u64;
-    nodes.clone().for_each(|node| cluster.stop(node));
-    nodes.for_each(|node| cluster.restart_with(node, |builder| builder.set("cores", cores)).unwrap());
+    for node in nodes.clone() {
+        cluster.stop(node);
+    }
+    for node in nodes {
+        cluster.restart_with(node, |builder| builder.set("cores", cores)).unwrap();
+    }
 }
 
 fn keys(count: u8) -> impl Iterator<Item = Vec<u8>> {
@@ -111,7 +115,9 @@ fn local_reads_see_every_write_and_are_not_forwarded() {
         let value = format!("{round}").into_bytes();
         write_all(&cluster.client(round as u64 % 3 + 1), &value);
         let before = forwarded();
-        locals.iter().for_each(|client| read_all(client, &value));
+        for client in &locals {
+            read_all(client, &value);
+        }
         let rows = locals[round % 3].scan_blocking(ScanOptions::default()).unwrap();
         assert!(rows.len() == 64 && rows.iter().all(|row| row.value.value == value), "{rows:?}");
         assert_eq!(forwarded(), before, "each node reads its own replicas");
@@ -125,17 +131,25 @@ fn stale_reads_within_their_bound_ask_nobody_and_beyond_it_see_every_write() {
     let client = |engine: &Engine, max| engine.client().with_consistency(Consistency::Stale { max });
     write_all(&cluster.client(1), b"first");
     let exact: Vec<_> = cluster.engines().map(|engine| client(engine, Duration::ZERO)).collect();
-    exact.iter().for_each(|client| read_all(client, b"first"));
+    for client in &exact {
+        read_all(client, b"first");
+    }
     let minutes: Vec<_> = cluster.engines().map(|engine| client(engine, Duration::from_secs(120))).collect();
     let asked = || {
         let sums = cluster.engines().map(|engine| engine.metrics());
         sums.map(|sum| sum.read_rounds + sum.forwarded).sum::<u64>()
     };
     let before = asked();
-    (0..20).for_each(|_| minutes.iter().for_each(|client| read_all(client, b"first")));
+    for _ in 0..20 {
+        for client in &minutes {
+            read_all(client, b"first");
+        }
+    }
     assert_eq!(asked(), before);
     write_all(&cluster.client(2), b"second");
-    exact.iter().for_each(|client| read_all(client, b"second"));
+    for client in &exact {
+        read_all(client, b"second");
+    }
 }
 
 #[test]
@@ -154,7 +168,9 @@ fn reads_under_a_lease_take_no_round_and_see_every_write_and_end_with_the_engine
         }
     };
     let began = cluster.engine(1).metrics();
-    (0..50).for_each(|_| read(b"first"));
+    for _ in 0..50 {
+        read(b"first");
+    }
     let rounds = cluster.engine(1).metrics().read_rounds - began.read_rounds;
     // A follower that has missed a term's first append is confirmed by one round.
     let most = led.len() as u64;
@@ -228,7 +244,8 @@ fn shards_move(store: &str) {
 #[test]
 fn a_leader_sends_its_tables_without_a_flush() {
     let cluster = start_cluster(4, |node| node.configure(|config| config.flush_log_bytes = 2 << 20));
-    let (client, begun) = (cluster.client(1), Instant::now());
+    let client = cluster.client(1);
+    let begun = Instant::now();
     let buffered = || [1, 2, 3].map(|node| cluster.engine(node).metrics().write_buffer_bytes);
     let wait_for = |what: &str, is_done: &dyn Fn() -> bool| {
         while !is_done() {
@@ -247,7 +264,9 @@ fn a_leader_sends_its_tables_without_a_flush() {
     change_members(&client, ShardId(1), &[MemberChange { node: NodeId(4), to: Seat::Learner }]);
     wait_for("the transfer", &|| cluster.engine(4).metrics().dumps_installed > 0);
     let local = cluster.client(4).with_consistency(Consistency::LinearizableLocal);
-    rows.iter().for_each(|(key, value)| assert!(local.get_blocking(key).unwrap().unwrap() == value, "{key}"));
+    for (key, value) in rows.iter() {
+        assert!(local.get_blocking(key).unwrap().unwrap() == value, "{key}");
+    }
     assert!(!buffered().contains(&0), "the leader has flushed");
 }
 
@@ -256,7 +275,8 @@ fn a_snapshot_larger_than_the_write_buffer_reaches_a_new_replica_without_filling
     let settings = LsmSettings { write_buffer_bytes: 4 << 20, ..LsmSettings::default() };
     let cluster = start_cluster(4, |node| node.configure(|config| config.store = Store::Lsm(settings)));
     let client = cluster.client(1);
-    let (key, value) = (|at: u32| format!("{at:03}").into_bytes(), vec![7; 64 << 10]);
+    let key = |at: u32| format!("{at:03}").into_bytes();
+    let value = vec![7; 64 << 10];
     for at in 0..320 {
         while let Err(error) = client.put_blocking(key(at), &value) {
             assert_eq!(error, WriteError::Busy(BusyReason::WriteBuffer), "{at}");
@@ -265,7 +285,8 @@ fn a_snapshot_larger_than_the_write_buffer_reaches_a_new_replica_without_filling
     }
     // Nodes 1 to 3 have the only shard.
     change_members(&client, ShardId(1), &[MemberChange { node: NodeId(4), to: Seat::Learner }]);
-    let (begun, mut buffered_max) = (Instant::now(), 0);
+    let begun = Instant::now();
+    let mut buffered_max = 0;
     while cluster.engine(4).metrics().dumps_installed == 0 {
         buffered_max = buffered_max.max(cluster.engine(4).metrics().write_buffer_bytes);
         assert!(begun.elapsed() < Duration::from_secs(60), "no snapshot came");
@@ -274,7 +295,9 @@ fn a_snapshot_larger_than_the_write_buffer_reaches_a_new_replica_without_filling
     buffered_max = buffered_max.max(cluster.engine(4).metrics().write_buffer_bytes);
     assert!(buffered_max <= settings.write_buffer_bytes, "{buffered_max} bytes were buffered");
     let local = cluster.client(4).with_consistency(Consistency::LinearizableLocal);
-    (0..320).for_each(|at| assert_eq!(local.get_blocking(key(at)).unwrap().unwrap(), value, "{at}"));
+    for at in 0..320 {
+        assert_eq!(local.get_blocking(key(at)).unwrap().unwrap(), value, "{at}");
+    }
     // It was made for the learner alone: on no node a snapshot stays that holds rows.
     let holds_rows = |node| {
         let snapshots = std::fs::read_dir(cluster.dir(node).join("dump")).unwrap();
@@ -393,9 +416,12 @@ fn a_frame_that_is_cut_anywhere_after_a_valid_hello_ends_its_connection_alone() 
 
 #[test]
 fn a_node_of_another_cluster_is_kept_out() {
-    let (mut cluster, dir) = (start_cluster(3, |node| node.set("timeout", "10s")), temp_dir());
+    let mut cluster = start_cluster(3, |node| node.set("timeout", "10s"));
+    let dir = temp_dir();
     cluster.client(1).put_blocking("founded", "v").unwrap();
-    (1..=3).for_each(|node| cluster.stop(node));
+    for node in 1..=3 {
+        cluster.stop(node);
+    }
     let stranger = Engine::builder(dir.path()).founders(3, (1..).zip(cluster.addresses())).set("cluster", 2);
     let stranger = stranger.open().unwrap();
     cluster.restart(1).unwrap();
@@ -436,7 +462,9 @@ fn a_directory_of_another_cluster_or_node_is_refused_by_name() {
 fn another_list_of_members_is_refused_and_other_addresses_are_not() {
     let mut cluster = cluster(1);
     write_all(&cluster.client(1), b"founded");
-    (1..=3).for_each(|node| cluster.stop(node));
+    for node in 1..=3 {
+        cluster.stop(node);
+    }
     let mut open_among =
         |nodes| cluster.restart_with(2, |node| node.founders(2, (1..=nodes).map(|node| (node, address()))));
     for nodes in [2, 4] {
@@ -500,7 +528,8 @@ fn limits_are_named_and_what_breaks_one_does_nothing() {
     let empty = client.write_blocking(&WriteBatch::new());
     assert_eq!(empty, Err(WriteError::Invalid(CommandError::EmptyBatch)));
     // The largest that is allowed goes through, and survives a restart.
-    let (key, value) = (vec![7; 16_384], vec![9; 8 << 20]);
+    let key = vec![7; 16_384];
+    let value = vec![9; 8 << 20];
     client.put_blocking(&key, &value).unwrap();
     engine.shutdown();
     let engine = Engine::open(small(Config::embedded(dir.path()))).unwrap();

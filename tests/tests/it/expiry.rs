@@ -47,8 +47,10 @@ fn rows_go_after_their_last_write_and_then_nothing_is_logged() {
 
 #[test]
 fn the_command_guards_rows_and_a_backup_has_the_rules() {
-    let ([cluster, other], dir) = ([(); 2].map(|()| start_cluster(1, |it| it)), temp_dir());
-    let (address, saved) = (cluster.address(1), dir.path().join("saved").display().to_string());
+    let [cluster, other] = [(); 2].map(|()| start_cluster(1, |it| it));
+    let dir = temp_dir();
+    let address = cluster.address(1);
+    let saved = dir.path().join("saved").display().to_string();
     let refuses = |line, status, why| {
         let output = run_line(address, line);
         assert!(
@@ -77,7 +79,9 @@ fn the_command_guards_rows_and_a_backup_has_the_rules() {
 fn rows_expire_from_a_disk_that_they_have_filled_and_their_space_comes_back() {
     let Some(mount) = Mount::new(96 << 20) else { return };
     let engine = Engine::open(small(Config::embedded(mount.path()))).unwrap();
-    let (client, mut random, mut rows) = (engine.client(), Random::new(7), 0_u32);
+    let client = engine.client();
+    let mut random = Random::new(7);
+    let mut rows = 0_u32;
     client.admin().set_ttl_blocking(.., Some(3600 * SECOND)).unwrap();
     ask_until(GUARD, Duration::from_millis(1), || {
         let put = client.put_blocking(

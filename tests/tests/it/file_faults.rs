@@ -85,7 +85,8 @@ fn stray_quotes_and_separators_make_bad_rows() {
         ("g.tsv", "2,Smith, John,5", wide),
     ] {
         let text = format!("id,note,count\n1,first,4\n{middle}\n9,last,9\n");
-        let (file, is_tsv) = (dir.path().join(name), name.ends_with("tsv"));
+        let file = dir.path().join(name);
+        let is_tsv = name.ends_with("tsv");
         fs::write(&file, if is_tsv { text.replace(',', "\t") } else { text }).unwrap();
         let output =
             run(&address, &["import", "--header", "--key", "1", "--value", "2", file.to_str().unwrap()]);
@@ -149,7 +150,8 @@ fn an_export_is_imported_whatever_its_first_row_looks_like() {
 fn node_behind_proxy(dir: &Path) -> (Process, Proxy, String) {
     let [listen, address] = [0, 1].map(|_| address());
     let proxy = Proxy::start(&address, &listen).unwrap();
-    let (file, data) = (dir.join("node.toml"), dir.join("data"));
+    let file = dir.join("node.toml");
+    let data = dir.join("data");
     let text =
         format!("dir = {data:?}\nlisten = \"{listen}\"\n[[members]]\nnode = 1\naddress = \"{address}\"\n");
     fs::write(&file, text).unwrap();
@@ -165,7 +167,8 @@ fn an_export_that_is_interrupted_goes_on_as_it_says() {
     let rows = noisy_rows(12_000);
     fs::write(path("rows.tsv"), &rows).unwrap();
     says(&address, &["import", &path("rows.tsv")]);
-    let (named, printed) = (path("named.tsv"), path("printed.tsv"));
+    let named = path("named.tsv");
+    let printed = path("printed.tsv");
     for (name, options, growing, whole) in [
         ("INT", ["--output", &named], format!("{named}.floe-part"), &named),
         ("TERM", ["--format", "tsv"], printed.clone(), &printed),
@@ -222,7 +225,8 @@ fn an_export_names_the_shard_without_a_majority_and_stale_reads_the_survivor() {
 fn a_stale_export_says_how_to_leave_out_shards_that_have_no_replica() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 2, "shards = 4\nreplication = 1");
-    let (client, keys) = (cluster.client().exactly_once(), [0x10, 0x50, 0x90, 0xd0]);
+    let client = cluster.client().exactly_once();
+    let keys = [0x10, 0x50, 0x90, 0xd0];
     for key in keys {
         client.put_blocking([key], "value").unwrap();
     }

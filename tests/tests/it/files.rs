@@ -183,7 +183,9 @@ fn json_is_imported_as_it_stands_in_the_file() {
         std::fs::write(&file, text).unwrap();
         says(&address, &[&["import", file.to_str().unwrap(), "--key"], options].concat());
         let rows = says(&address, &["scan"]);
-        rows.lines().for_each(|row| drop(says(&address, &["delete", row.split('\t').next().unwrap()])));
+        for row in rows.lines() {
+            drop(says(&address, &["delete", row.split('\t').next().unwrap()]));
+        }
         rows
     };
     let ids =
@@ -203,7 +205,9 @@ pub fn imported(address: &str, file: &Path, bytes: &[u8], options: &[&str]) -> (
     let said = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{file:?}: {said}");
     let rows = says(address, &["scan"]);
-    rows.lines().for_each(|row| drop(says(address, &["delete", row.split('\t').next().unwrap()])));
+    for row in rows.lines() {
+        drop(says(address, &["delete", row.split('\t').next().unwrap()]));
+    }
     (rows, said)
 }
 
@@ -263,7 +267,8 @@ fn tables_are_read_as_people_save_them() {
 
 #[test]
 fn what_floe_exported_it_imports_without_options() {
-    let (dir, other_dir) = (temp_dir(), temp_dir());
+    let dir = temp_dir();
+    let other_dir = temp_dir();
     let (_node, address) = node(dir.path());
     let (_other, other) = node(other_dir.path());
     let row = |key: &str, value: &str| drop(says(&address, &["put", key, value]));
@@ -276,7 +281,9 @@ fn what_floe_exported_it_imports_without_options() {
         says(&address, &["export", "--output", file]);
         says(&other, &["import", file]);
         let carried = says(&other, &["scan"]);
-        carried.lines().for_each(|row| drop(says(&other, &["delete", row.split('\t').next().unwrap()])));
+        for row in carried.lines() {
+            drop(says(&other, &["delete", row.split('\t').next().unwrap()]));
+        }
         carried
     };
     assert_eq!(carried("csv"), rows);
@@ -306,7 +313,8 @@ fn what_floe_exported_it_imports_without_options() {
 fn standard_input_is_read_and_what_cannot_be_is_refused_by_name() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
-    let (program, path) = (floe().get_program().to_owned(), dir.path().join("rows"));
+    let program = floe().get_program().to_owned();
+    let path = dir.path().join("rows");
     let command = format!("{program:?} import --endpoints {address} --key 1 --value 2 -");
     let (is_done, said) = shell(&format!("printf 'a\\t1\\nb\\t2\\n' | gzip | {command}"));
     assert!(is_done && said.starts_with("-: TSV, no header, gzip; the first key is \"a\""), "{said}");
@@ -339,9 +347,11 @@ pub fn shell(line: &str) -> (bool, String) {
 fn an_export_that_was_cut_leaves_the_last_one_and_goes_on_as_it_says() {
     let dir = temp_dir();
     let [listen, poller_handle] = free_ports(2)[..] else { unreachable!("two were asked for") };
-    let (listen, address) = (format!("127.0.0.1:{listen}"), format!("127.0.0.1:{poller_handle}"));
+    let listen = format!("127.0.0.1:{listen}");
+    let address = format!("127.0.0.1:{poller_handle}");
     let proxy = Proxy::start(&address, &listen).unwrap();
-    let (file, data) = (dir.path().join("node.toml"), dir.path().join("data"));
+    let file = dir.path().join("node.toml");
+    let data = dir.path().join("data");
     let text =
         format!("dir = {data:?}\nlisten = \"{listen}\"\n[[members]]\nnode = 1\naddress = \"{address}\"\n");
     std::fs::write(&file, text).unwrap();

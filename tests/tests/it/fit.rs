@@ -35,7 +35,8 @@ fn a_new_node_takes_its_processors_and_a_directory_keeps_its_cores_until_it_is_t
     // Room for three cores keeps the test small on a large machine.
     let new = |options: &str| node(&format!("--new --set log_memory_bytes=24MiB{options}"));
     let auto = std::thread::available_parallelism().unwrap().get().min(3);
-    let (dir, other) = (temp_dir(), if auto == 1 { 2 } else { 1 });
+    let dir = temp_dir();
+    let other = if auto == 1 { 2 } else { 1 };
     let cores = |command| run(dir.path(), command).0;
     assert_eq!(cores(new("")), auto);
     assert_eq!(cores(new(&format!(" --set cores={other}"))), other);
@@ -54,7 +55,8 @@ fn a_new_node_takes_its_processors_and_a_directory_keeps_its_cores_until_it_is_t
 fn cores_are_pinned_within_the_given_processors() {
     let all = allowed(Path::new("/proc/self"));
     for given in [&all[all.len() - 1..], &all[all.len().saturating_sub(2)..]] {
-        let (dir, inner) = (temp_dir(), node("--new --set cores=3 --set pin_cores=true"));
+        let dir = temp_dir();
+        let inner = node("--new --set cores=3 --set pin_cores=true");
         let mut command = Command::new("taskset");
         command.arg("-c").arg(Vec::from_iter(given.iter().map(usize::to_string)).join(","));
         command.arg(inner.get_program()).args(inner.get_args()).current_dir(dir.path());
@@ -97,7 +99,8 @@ fn a_node_keeps_to_its_quota_and_warns_of_too_little_memory_and_of_tmpfs() {
 
 #[test]
 fn a_node_takes_writes_on_a_file_system_that_reports_no_size() {
-    let (dir, at) = (temp_dir(), address());
+    let dir = temp_dir();
+    let at = address();
     let script = format!(
         "mkdir data; mount -t ramfs floe-test data; exec floe node --new --dir data --set cores=1 --listen {at}"
     );

@@ -36,7 +36,8 @@ impl Machine for LastWord {
 
 impl Files for LastWord {
     fn flush(&mut self, dir: &Path) -> Task<()> {
-        let (file, word) = (dir.join("word"), self.0.clone());
+        let file = dir.join("word");
+        let word = self.0.clone();
         Box::new(|| Ok(fs::write(file, word)?))
     }
 
@@ -75,7 +76,8 @@ fn a_node_refuses_to_take_the_name_of_its_files_for_its_state() {
 
 #[test]
 fn a_state_may_look_like_such_a_name() {
-    let (dir, word) = (temp_dir(), "0123456789abcdef-0123456789abcdef");
+    let dir = temp_dir();
+    let word = "0123456789abcdef-0123456789abcdef";
     save(dir.path(), false, word);
     assert_eq!(open(dir.path(), false).unwrap().client().query_blocking("key", "").unwrap(), word);
 }

@@ -30,7 +30,9 @@ fn founders_that_have_left_and_lost_their_directories_found_nothing_beside_their
     // The others know node 1 again with the directory that it loses; that of node 2 they have forgotten.
     cluster[1].start();
     await_that("its peers know its directory", || (4..=6).all(|peer| knows_directory(&cluster, peer, 1)));
-    (1..=3).for_each(|node| cluster[node].kill());
+    for node in 1..=3 {
+        cluster[node].kill();
+    }
     for node in [1, 2] {
         cluster[node].wipe();
         cluster[node].start();

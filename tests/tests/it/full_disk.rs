@@ -98,7 +98,8 @@ fn rows_can_be_deleted_from_a_disk_that_they_have_filled_and_others_take_their_p
     let mut random = Random::new(7);
     let mut value = || (0..8192).flat_map(|_| random.next_u64().to_le_bytes()).collect::<Vec<u8>>();
     for round in 0..3 {
-        let (mut written, until) = (0_u32, Instant::now() + GUARD);
+        let mut written = 0_u32;
+        let until = Instant::now() + GUARD;
         let refused = loop {
             match client.put_blocking(written.to_be_bytes(), value()) {
                 Ok(_) => written += 1,
@@ -172,7 +173,8 @@ fn a_read_only_directory_is_refused_by_name() {
 fn a_full_disk_is_named_by_status_health_and_metrics_until_there_is_room() {
     let Some(mount) = Mount::new(48 << 20) else { return };
     let ports = free_ports(2);
-    let (address, watched) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
+    let address = format!("127.0.0.1:{}", ports[0]);
+    let watched = format!("127.0.0.1:{}", ports[1]);
     let members = vec![Member { node: NodeId(1), address: address.clone() }];
     let data = Path::new(mount.path()).join("data");
     Engine::open(Config::member(&data, NodeId(1), members)).unwrap().shutdown();
@@ -217,7 +219,9 @@ fn a_full_disk_is_named_by_status_health_and_metrics_until_there_is_room() {
 /// As btrfs does it, and XFS where files share blocks.
 #[test]
 fn a_log_whose_overwrites_find_no_room_waits_and_goes_on() {
-    drivers().iter().for_each(|driver| overwrite_without_room(driver));
+    for driver in drivers().iter() {
+        overwrite_without_room(driver);
+    }
 }
 
 fn overwrite_without_room(driver: &str) {

@@ -25,7 +25,8 @@ impl Drop for KilledOnDrop {
 }
 
 fn serves_and_stops(output: OwnedFd) {
-    let (dir, address) = (temp_dir(), address());
+    let dir = temp_dir();
+    let address = address();
     let mut command = floe();
     command.current_dir(&dir).args(["node", "--new", "--set", "cores=1", "--listen", &address]);
     command.env("RUST_LOG", "debug").stdout(output.try_clone().unwrap()).stderr(output);
@@ -68,7 +69,8 @@ fn a_node_serves_although_nobody_reads_its_output() {
 
 #[test]
 fn a_local_cluster_serves_and_stops_although_nobody_reads_its_output() {
-    let (dir, port) = (temp_dir(), consecutive_ports(1));
+    let dir = temp_dir();
+    let port = consecutive_ports(1);
     let (output, _unread) = blocked();
     let mut command = floe();
     command.args(["local", "--nodes", "1", "--shards", "1", "--port", &port.to_string(), "--dir"]);

@@ -60,7 +60,9 @@ fn try_out(target: &Target, seed: u64) -> Option<String> {
         let mut bytes = examples[(round % examples.len() as u64) as usize].clone();
         // First the examples as they are.
         if round >= examples.len() as u64 {
-            (0..=random.below(4)).for_each(|_| damage(&mut bytes, &mut random));
+            for _ in 0..=random.below(4) {
+                damage(&mut bytes, &mut random);
+            }
         }
         if catch_unwind(AssertUnwindSafe(|| (target.run)(&bytes))).is_err() {
             return Some(format!("{}: \"{}\"", target.name, bytes.escape_ascii()));

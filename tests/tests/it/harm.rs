@@ -88,7 +88,9 @@ impl Operator {
                 self.operate(4);
                 fs::remove_file(filler).unwrap();
             } else {
-                (0..self.random.between(1, 3)).for_each(|_| self.harm(victim));
+                for _ in 0..self.random.between(1, 3) {
+                    self.harm(victim);
+                }
                 self.operate(4);
             }
             // Some files are only read at a start, and the cache hides the damage of others.
@@ -133,14 +135,17 @@ impl Operator {
     /// Waits until the caller has finished so many more calls.
     fn await_calls(&self, count: usize) {
         self.calls.try_iter().count();
-        (0..count).for_each(|_| self.calls.recv().expect("the caller has failed"));
+        for _ in 0..count {
+            self.calls.recv().expect("the caller has failed");
+        }
     }
 
     /// Gives some orders. The cluster may refuse them, but the caller must get on after each.
     fn operate(&mut self, orders: usize) {
         for _ in 0..orders {
             let (shard, range) = self.random.pick(&self.admin.shards()).clone();
-            let (key, node) = (caller::key(self.random.below(caller::KEYS)), self.random.between(1, NODES));
+            let key = caller::key(self.random.below(caller::KEYS));
+            let node = self.random.between(1, NODES);
             let told = match self.random.below(6) {
                 0 | 1 => format!("split at {key}: {:?}", self.admin.split_blocking(&key)),
                 2 => format!("merge of {shard}: {:?}", self.admin.merge_blocking(&range.start)),
@@ -175,7 +180,8 @@ impl Operator {
     fn harm(&mut self, node: u64) {
         self.assert_no_healthy_replica_is_replaced();
         self.corrupted.insert(node);
-        let (harm, dir) = (Harm::draw(&mut self.random), &self.dirs[node as usize - 1]);
+        let harm = Harm::draw(&mut self.random);
+        let dir = &self.dirs[node as usize - 1];
         let is_stopped = harm.may_stop_node() || self.random.one_in(2);
         if is_stopped {
             self.cluster.stop(node);
@@ -231,7 +237,9 @@ impl Operator {
 
 /// Whether the seed passes.
 fn run(seed: u64) -> bool {
-    let (dir, mut random, (called, calls)) = (temp_dir(), Random::new(seed), mpsc::channel());
+    let dir = temp_dir();
+    let mut random = Random::new(seed);
+    let (called, calls) = mpsc::channel();
     let mut operator = Operator::new(dir.path(), random.fork(), calls);
     let mut caller = caller::Caller::new(operator.cluster.connect().unwrap(), random);
     let calling = thread::Builder::new().name(format!("seed {seed}'s caller")).spawn(move || {
@@ -258,7 +266,8 @@ fn a_harmed_minority_costs_no_row_and_heals() {
     let setting = |name, default: &str| std::env::var(name).unwrap_or(default.into());
     let ends =
         Vec::from_iter(setting("HARM_SEEDS", "0..4").split("..").map(|end| end.parse::<u64>().unwrap()));
-    let (seeds, failed) = (Mutex::new(ends[0]..ends[1]), Mutex::new(Vec::new()));
+    let seeds = Mutex::new(ends[0]..ends[1]);
+    let failed = Mutex::new(Vec::new());
     let passes = |seed| {
         thread::Builder::new()
             .name(format!("seed {seed}"))

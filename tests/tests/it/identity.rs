@@ -16,7 +16,9 @@ const SETTINGS: &str = "--set cores=1 --set timeout=600s";
 fn grown(dir: &Path, count: usize) -> (Processes, Vec<String>) {
     let mut nodes = Processes::new(dir);
     add_new(&mut nodes, &format!("--set shards=2 --set replication={count}")).start();
-    (1..count).for_each(|_| nodes.add_joining(SETTINGS).start());
+    for _ in 1..count {
+        nodes.add_joining(SETTINGS).start();
+    }
     let at = nodes.addresses();
     await_cluster(&client_at(&at[0]), |it| it.is_settled && it.under_replicated == 0);
     (nodes, at)
@@ -61,7 +63,9 @@ fn nodes_that_swap_their_addresses_take_part() {
     start_at(&mut nodes[2], &at[2]);
     await_that("it is mistaken for node 3", || nodes[1].log().contains("n2 answers at this address"));
     start_at(&mut nodes[3], &at[1]);
-    at.iter().for_each(|at| await_part(at));
+    for at in at.iter() {
+        await_part(at);
+    }
     next_round(&client_at(&at[0]), 1);
 }
 
@@ -76,7 +80,9 @@ fn a_copy_that_is_refused_takes_no_address_from_its_original() {
     await_part(&at[2]);
     nodes[3].kill();
     // The copy gets a higher boot epoch than the original will have.
-    (0..4).for_each(|_| nodes[4].start());
+    for _ in 0..4 {
+        nodes[4].start();
+    }
     await_that("the copy is refused", || {
         ask_notice(&elsewhere, GUARD).unwrap().is_some_and(|notice| notice.text.contains("older copy"))
     });
@@ -161,7 +167,9 @@ fn a_client_stays_with_its_cluster_when_its_only_node_is_founded_anew() {
 fn a_directory_that_is_told_to_join_another_cluster_says_so() {
     let dir = temp_dir();
     let mut nodes = Processes::new(dir.path());
-    (1..=2).for_each(|_| add_new(&mut nodes, "").start());
+    for _ in 1..=2 {
+        add_new(&mut nodes, "").start();
+    }
     nodes[2].options = format!("--join {} {SETTINGS}", nodes[1].address);
     nodes[2].start();
     await_that("it says so", || nodes[2].log().contains("its directory belongs to another cluster"));

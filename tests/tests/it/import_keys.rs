@@ -9,7 +9,8 @@ const RAIN: &str = "station,year,rain\nnorth,1971,7\nsouth,1971,8\nnorth,1972,9\
 #[test]
 fn an_import_says_how_many_rows_have_replaced_others() {
     let dir = temp_dir();
-    let ((_node, address), file) = (node(dir.path()), dir.path().join("rain.csv"));
+    let (_node, address) = node(dir.path());
+    let file = dir.path().join("rain.csv");
     let options = ["--key", "station", "--value", "rain"];
     let (rows, said) = imported(&address, &file, RAIN.as_bytes(), &options);
     assert_eq!(rows, "north\t9\nsouth\t8\n");

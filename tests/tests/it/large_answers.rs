@@ -20,7 +20,8 @@ const NO_ROOM: ReadError = ReadError::Busy(BusyReason::Transport);
 
 /// Runs all calls at once, until their deadlines at the latest.
 fn all_at_once<F: Future>(calls: impl Iterator<Item = F>) -> Vec<F::Output> {
-    let (mut calls, mut outcomes) = (Vec::from_iter(calls.map(Box::pin)), Vec::new());
+    let mut calls = Vec::from_iter(calls.map(Box::pin));
+    let mut outcomes = Vec::new();
     while !calls.is_empty() {
         calls.retain_mut(|call| {
             let polled = call.as_mut().poll(&mut Context::from_waker(Waker::noop()));
@@ -129,7 +130,8 @@ impl Files for Wordy {
 #[test]
 fn own_queries_take_bounded_memory() {
     let peaks = [("memory", true), ("memory", false), ("disk", true)].map(|(query, has_leases)| {
-        let (machine, dir) = (Wordy::default(), temp_dir());
+        let machine = Wordy::default();
+        let dir = temp_dir();
         let peak = machine.peak.clone();
         let machines = Machines::new(move |_| machine.clone()).with_files(dir.path()).build();
         let cluster = start_cluster(1, |node| node.set("leases", has_leases).state_machine(machines.clone()));
@@ -189,7 +191,8 @@ fn a_first_page_that_finds_no_room_holds_no_view() {
     let client = cluster.client(1);
     put_rows(&client);
     let mut lazy = crate::remote::greeted(cluster.address(1));
-    let (start, end) = (Bytes::new(), Bytes::new());
+    let start = Bytes::new();
+    let end = Bytes::new();
     let query = floe::Query::Scan { start, end, limit: 0, bytes_max: 1 << 20, reverse: false, view: None };
     let consistency = floe::Consistency::Linearizable;
     let request = Request::Read { shard: floe::ShardId(1), range_epoch: 1, query, consistency };
@@ -200,7 +203,8 @@ fn a_first_page_that_finds_no_room_holds_no_view() {
     lazy.write_all(&floe_core::protocol::codec::encode(&batch).parts.concat()).unwrap();
     // The client takes no answers for a while, so most pages are refused.
     std::thread::sleep(Duration::from_secs(1));
-    let (mut answers, mut pages) = (0, 0);
+    let mut answers = 0;
+    let mut pages = 0;
     while answers < 400 {
         for message in next_answers(&mut lazy) {
             answers += 1;

@@ -14,12 +14,15 @@ use std::time::Duration;
 /// The bytes that a new client sends to the node for these calls.
 fn record(node: &Engine, calls: impl FnOnce(&Client)) -> Vec<u8> {
     let tap = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (at, mut to) = (tap.local_addr().unwrap(), TcpStream::connect(node.address().unwrap()).unwrap());
+    let at = tap.local_addr().unwrap();
+    let mut to = TcpStream::connect(node.address().unwrap()).unwrap();
     let recorder = thread::spawn(move || {
         let (mut from, _) = tap.accept().unwrap();
-        let (mut answers, mut back) = (to.try_clone().unwrap(), from.try_clone().unwrap());
+        let mut answers = to.try_clone().unwrap();
+        let mut back = from.try_clone().unwrap();
         thread::spawn(move || io::copy(&mut answers, &mut back));
-        let (mut sent, mut buffer) = (Vec::new(), [0; 4096]);
+        let mut sent = Vec::new();
+        let mut buffer = [0; 4096];
         while let Ok(len @ 1..) = from.read(&mut buffer) {
             to.write_all(&buffer[..len]).unwrap();
             sent.extend_from_slice(&buffer[..len]);
@@ -33,7 +36,8 @@ fn record(node: &Engine, calls: impl FnOnce(&Client)) -> Vec<u8> {
 
 /// The number of control requests or replies in the next frame; `None` at the end.
 fn messages_in(from: &mut impl Read) -> Option<usize> {
-    let (mut header, mut body) = ([0; HEADER_LEN], rkyv::util::AlignedVec::<16>::new());
+    let mut header = [0; HEADER_LEN];
+    let mut body = rkyv::util::AlignedVec::<16>::new();
     from.read_exact(&mut header).ok()?;
     let (head, kind) = codec::parse_client_header(&header).unwrap();
     body.resize(head.body_len(), 0);
@@ -87,7 +91,8 @@ fn a_cancelled_drain_does_not_come_back() {
     let first = Engine::open(small(founder)).unwrap();
     let client = first.client();
     let mut policy = await_rest(&client, 1).policy;
-    (policy.balance, policy.replication) = (Balance::Off, 1);
+    policy.balance = Balance::Off;
+    policy.replication = 1;
     client.set_policy(policy).wait().unwrap();
     // The second node is stopped: the drain of the first one stays under way, and all requests pass the tap.
     drop(join(temp.path(), "2", &first));
@@ -107,7 +112,8 @@ fn a_cancelled_split_does_not_come_back() {
     let first = Engine::open(small(founder)).unwrap();
     let client = first.client();
     let mut policy = await_rest(&client, 1).policy;
-    (policy.balance, policy.replication) = (Balance::Off, 1);
+    policy.balance = Balance::Off;
+    policy.replication = 1;
     client.set_policy(policy).wait().unwrap();
     // The shard's only node is stopped, so the boundary waits. The meta shard keeps its majority.
     let [second, _third] = ["2", "3"].map(|name| join(temp.path(), name, &first));

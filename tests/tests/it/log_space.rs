@@ -13,7 +13,8 @@ fn a_log_that_can_not_be_cut_refuses_writes_and_takes_them_again_once_it_can() {
     let base = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let dir = tempfile::tempdir_in(base).unwrap();
     let mut config = Config::embedded(dir.path().join("node"));
-    (config.wal.segment_bytes_min, config.wal.segment_bytes_max) = (SEGMENT_BYTES, SEGMENT_BYTES);
+    config.wal.segment_bytes_min = SEGMENT_BYTES;
+    config.wal.segment_bytes_max = SEGMENT_BYTES;
     config.wal.bytes_max = LOG_BYTES_MAX;
     config.store = Store::Memory;
     let engine = Engine::open(config).unwrap();
@@ -44,8 +45,10 @@ fn many_shards_with_few_rows_let_the_log_go_without_a_table_and_come_back() {
     const SHARDS: u8 = 64;
     let dir = temp_dir();
     let mut config = Config::embedded(dir.path());
-    (config.wal.segment_bytes_min, config.wal.segment_bytes_max) = (SEGMENT_BYTES, SEGMENT_BYTES);
-    (config.wal.bytes_max, config.shards) = (LOG_BYTES_MAX, u32::from(SHARDS));
+    config.wal.segment_bytes_min = SEGMENT_BYTES;
+    config.wal.segment_bytes_max = SEGMENT_BYTES;
+    config.wal.bytes_max = LOG_BYTES_MAX;
+    config.shards = u32::from(SHARDS);
     let engine = Engine::open(config.clone()).unwrap();
     let client = engine.client().with_timeout(GUARD);
     let value = |round: u8| vec![round; 2 << 10];

@@ -143,7 +143,8 @@ fn a_node_that_has_joined_the_lost_nodes_is_lost_with_them() {
 fn a_client_that_hears_both_sides_believes_the_recovery_and_tells_the_lost_nodes() {
     let (site, survivor) = Site::after_recovery();
     drop(survivor);
-    let (lost, survivor) = (site.open_lost_side(), site.open_elsewhere(1));
+    let lost = site.open_lost_side();
+    let survivor = site.open_elsewhere(1);
     let client = Client::connect(&[at(&lost[0]), at(&lost[1]), at(&survivor)]).unwrap().with_timeout(GUARD);
     lost.iter().for_each(await_barred);
     assert_eq!(client.get_blocking("k").unwrap().unwrap(), "recovered");

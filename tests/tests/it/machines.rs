@@ -21,7 +21,8 @@ fn node(dir: &Path, has_files: bool) -> EngineBuilder {
     let builder = Engine::builder(dir).state_machine(machines.build()).set("shards", 1).set("cores", 1);
     builder.configure(|config| {
         *config = small(config.clone());
-        (config.flush_log_bytes, config.log_bytes_max) = (64 << 10, 128 << 10);
+        config.flush_log_bytes = 64 << 10;
+        config.log_bytes_max = 128 << 10;
     })
 }
 
@@ -36,7 +37,8 @@ fn add(client: &Client, name: &str) -> Bytes {
 
 /// Adds so often, with commands of 16 KiB.
 fn fill_log(client: &Client, name: &str, commands: u32) {
-    let (client, command) = (client.exactly_once(), format!("{name} {}", "x".repeat(16 << 10)));
+    let client = client.exactly_once();
+    let command = format!("{name} {}", "x".repeat(16 << 10));
     (0..commands).for_each(|_| _ = client.execute_blocking(name, &command).unwrap());
 }
 
@@ -46,7 +48,8 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn commands_and_queries_work_through_every_node_and_follow_a_split() {
-    let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
+    let dir = temp_dir();
+    let addresses = [address(), address(), address()];
     let nodes = [0, 1, 2].map(|at| founder(dir.path(), &addresses, at, false));
     await_rest(&nodes[0].client(), 3);
     let clients = Vec::from_iter(nodes.iter().flat_map(|node| [node.client(), client_of(node)]));
@@ -57,7 +60,9 @@ fn commands_and_queries_work_through_every_node_and_follow_a_split() {
         versions.push(executed.version);
         for consistency in [Consistency::Linearizable, Consistency::LinearizableLocal] {
             let reads = clients.iter().map(|it| it.with_consistency(consistency).query_blocking("z", ""));
-            reads.for_each(|read| assert_eq!(read.unwrap(), count.to_string()));
+            for read in reads {
+                assert_eq!(read.unwrap(), count.to_string());
+            }
         }
     }
     assert!(versions.is_sorted_by(|one, next| one < next), "{versions:?}");
@@ -128,13 +133,15 @@ fn the_built_in_store_refuses_queries() {
 fn send_copy(engine: &Engine) -> Answer {
     let stamp = Some(Stamp { handle: 7, number: u64::MAX / 2, lowest_open: u64::MAX / 2 });
     let command = CommandHead { range_epoch: 1, wants_reply: true, stamp }.join(b"once");
-    let (request, remaining_ns) = (Request::Write { shard: ShardId(1), command }, GUARD.as_nanos() as u64);
+    let request = Request::Write { shard: ShardId(1), command };
+    let remaining_ns = GUARD.as_nanos() as u64;
     let messages = vec![PeerMessage::Request { id: 1, origin: NodeId(0), remaining_ns, request }];
     let mut stream = std::net::TcpStream::connect(engine.address().unwrap()).unwrap();
     stream.write_all(&Hello::of_client(0).encode()).unwrap();
     stream.read_exact(&mut [0; REPLY_LEN]).unwrap();
     stream.write_all(&codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts.concat()).unwrap();
-    let (mut header, mut body) = ([0; HEADER_LEN], rkyv::util::AlignedVec::<16>::new());
+    let mut header = [0; HEADER_LEN];
+    let mut body = rkyv::util::AlignedVec::<16>::new();
     stream.read_exact(&mut header).unwrap();
     body.resize(codec::parse_header(&header).unwrap().body_len(), 0);
     stream.read_exact(&mut body).unwrap();
@@ -167,7 +174,8 @@ fn a_repeated_command_returns_its_first_reply_also_after_a_snapshot_and_a_restar
 #[test]
 fn a_follower_catches_up_by_a_snapshot_and_keeps_it_through_a_split_and_a_restart() {
     for has_files in [false, true] {
-        let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
+        let dir = temp_dir();
+        let addresses = [address(), address(), address()];
         let open = |at| founder(dir.path(), &addresses, at, has_files);
         let [first, second, third] = [0, 1, 2].map(open);
         await_rest(&first.client(), 3);
@@ -202,7 +210,8 @@ fn a_follower_catches_up_by_a_snapshot_and_keeps_it_through_a_split_and_a_restar
 #[test]
 fn a_machine_with_files_reads_them_in_the_background_and_old_flushes_are_deleted() {
     let dir = temp_dir();
-    let (open, shard_dir) = (|| node(dir.path(), true).open(), dir.path().join("tally/1"));
+    let open = || node(dir.path(), true).open();
+    let shard_dir = dir.path().join("tally/1");
     let leftover = shard_dir.join("0-0");
     std::fs::create_dir_all(&leftover).unwrap();
     let engine = open().unwrap();
@@ -236,7 +245,8 @@ fn files_that_are_ahead_of_the_log_get_no_command_twice() {
     let engine = open();
     fill_log(&engine.client(), "a", 5);
     await_that("the shard is saved", || engine.status().shards[0].flushed > 3);
-    let (saved, hidden) = (engine.status().shards[0].flushed, dir.path().join("hidden"));
+    let saved = engine.status().shards[0].flushed;
+    let hidden = dir.path().join("hidden");
     std::fs::create_dir(&hidden).unwrap();
     let first = send_copy(&engine);
     fill_log(&engine.client(), "a", 10);

@@ -15,7 +15,9 @@ use std::net::TcpStream;
 fn hundreds_of_clients_take_no_threads_of_a_node() {
     const CLIENTS: usize = 200;
     let dir = temp_dir();
-    let (file, data, address) = (dir.path().join("node.toml"), dir.path().join("data"), &address());
+    let file = dir.path().join("node.toml");
+    let data = dir.path().join("data");
+    let address = &address();
     let settings =
         format!("dir = {data:?}\nclients_max = {CLIENTS}\n[[members]]\nnode = 1\naddress = {address:?}\n");
     fs::write(&file, settings).unwrap();
@@ -27,7 +29,9 @@ fn hundreds_of_clients_take_no_threads_of_a_node() {
     let puts: Vec<_> = all().map(|(client, key)| client.put(&key, &key)).collect();
     assert!(puts.into_iter().all(|put| put.wait().is_ok()));
     let gets: Vec<_> = all().map(|(client, key)| (client.get(&key), key)).collect();
-    gets.into_iter().for_each(|(get, key)| assert_eq!(get.wait().unwrap().unwrap(), key));
+    for (get, key) in gets {
+        assert_eq!(get.wait().unwrap().unwrap(), key);
+    }
     assert!(threads() < before + CLIENTS / 10, "{before} threads became {}", threads());
 }
 
@@ -48,7 +52,8 @@ fn a_client_that_takes_no_answers_holds_up_nobody_and_has_a_bounded_queue() {
         floe::remote::connect_to_administer(&[cluster.address(1).to_owned()]).unwrap().with_timeout(GUARD);
     other.put_blocking("big", vec![7; 1 << 20]).unwrap();
     let get = |id| {
-        let (query, consistency) = (Query::Get { key: "big".into() }, Consistency::Linearizable);
+        let query = Query::Get { key: "big".into() };
+        let consistency = Consistency::Linearizable;
         let request = Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency };
         PeerMessage::Request { id, origin: NodeId(0), remaining_ns: GUARD.as_nanos() as u64, request }
     };
@@ -60,7 +65,8 @@ fn a_client_that_takes_no_answers_holds_up_nobody_and_has_a_bounded_queue() {
         other.put_blocking("small", [round]).unwrap();
         assert_eq!(other.get_blocking("small").unwrap().unwrap()[..], [round]);
     }
-    let (mut values, mut refused) = (0, 0);
+    let mut values = 0;
+    let mut refused = 0;
     while values + refused < GETS {
         for message in next_answers(&mut lazy) {
             match message {

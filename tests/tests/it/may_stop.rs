@@ -7,7 +7,9 @@ fn no_other_node_may_stop_until_one_that_has_lost_its_volume_is_replaced() {
     let dir = temp_dir();
     let mut cluster = Processes::new(dir.path());
     cluster.add("--new --set cores=1 --set shards=4").with_metrics().start();
-    (2..=3).for_each(|_| cluster.add_joining("--set cores=1").with_metrics().start());
+    for _ in 2..=3 {
+        cluster.add_joining("--set cores=1").with_metrics().start();
+    }
     let first = cluster[1].address.clone();
     let client = client_at(&first);
     await_cluster(&client, |it| it.is_settled && it.under_replicated == 0 && it.meta_voters.len() == 3);

@@ -33,8 +33,12 @@ fn a_merge_keeps_rows_and_versions_over_a_restart_and_a_client_with_an_old_map_f
     assert!(said(cluster.address(1), "merge m").contains("shard 2 is merged"));
     assert_eq!(keys(&early), ["a", "x"]);
     await_cluster(&client, |it| it.shards == 1 && cluster.engines().all(|node| node.leaders().len() == 1));
-    (1..=3).for_each(|node| cluster.stop(node));
-    (1..=3).for_each(|node| cluster.restart(node).unwrap());
+    for node in 1..=3 {
+        cluster.stop(node);
+    }
+    for node in 1..=3 {
+        cluster.restart(node).unwrap();
+    }
     assert_eq!(keys(&late), ["a", "x"]);
     let batch = WriteBatch::new().if_version("x", version).put("b", "1").put("x", "2").clone();
     assert!(late.write_blocking(&batch).unwrap().written().unwrap() > version);
@@ -42,7 +46,8 @@ fn a_merge_keeps_rows_and_versions_over_a_restart_and_a_client_with_an_old_map_f
 
 #[test]
 fn no_addition_fails_or_counts_twice_while_shards_split_and_merge() {
-    let ((cluster, client), goes_on) = (start(3), &AtomicBool::new(true));
+    let (cluster, client) = start(3);
+    let goes_on = &AtomicBool::new(true);
     std::thread::scope(|scope| {
         for (key, client) in [("b", client.clone()), ("h", client.exactly_once()), ("t", cluster.client(2))] {
             let client = client.with_timeout(GUARD);

@@ -25,7 +25,8 @@ struct Name {
 
 impl Name {
     fn new() -> Option<Self> {
-        let (dir, port) = (temp_dir(), free_ports(1)[0]);
+        let dir = temp_dir();
+        let port = free_ports(1)[0];
         let hosts = String::from_iter((11..15).map(|host| format!("127.0.0.{host} pods\n")));
         fs::write(dir.path().join("hosts"), hosts).unwrap();
         fs::write(dir.path().join("nss"), "hosts: files\n").unwrap();
@@ -69,9 +70,11 @@ fn clients_and_joining_nodes_pass_addresses_that_hang() {
 fn a_client_passes_a_node_that_hangs_after_its_hello() {
     let Some(mut pods) = Name::new() else { return };
     let _node = pods.node(&format!("--dir 1 --new --listen {}", pods.free));
-    let (first, node) = (pods.hung.remove(0), pods.free.clone());
+    let first = pods.hung.remove(0);
+    let node = pods.free.clone();
     std::thread::spawn(move || -> io::Result<u64> {
-        let (mut client, mut node) = (first.accept()?.0, TcpStream::connect(node)?);
+        let mut client = first.accept()?.0;
+        let mut node = TcpStream::connect(node)?;
         io::copy(&mut (&client).take(HELLO_LEN as u64), &mut node)?;
         io::copy(&mut (&node).take(REPLY_LEN as u64), &mut client)?;
         io::copy(&mut client, &mut io::sink())
@@ -84,7 +87,8 @@ fn a_client_passes_a_node_that_hangs_after_its_hello() {
 #[test]
 fn peers_pass_addresses_that_hang() {
     let Some(pods) = Name::new() else { return };
-    let (first, name) = (address(), &pods.name);
+    let first = address();
+    let name = &pods.name;
     let members =
         format!("[[members]]\nnode = 1\naddress = {first:?}\n[[members]]\nnode = 2\naddress = {name:?}");
     let _nodes = [(1, &first), (2, &pods.free)].map(|(node, listen)| {

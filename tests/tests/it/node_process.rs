@@ -44,7 +44,8 @@ fn a_node_whose_core_has_ended_ends_and_says_why() {
     client.put_blocking("key", "value").unwrap();
     block_segments(&node.data);
     // A put that comes after the end looks for another node until its deadline.
-    let (client, mut puts) = (client.with_timeout(Duration::from_secs(1)), 0);
+    let client = client.with_timeout(Duration::from_secs(1));
+    let mut puts = 0;
     // On a busy machine a put may also miss that deadline before the end.
     await_that("the node gives up", || {
         while client.put_blocking("key", vec![1; 10_000]).is_ok() {
@@ -96,7 +97,8 @@ fn whoever_asks_for_health_waits_for_nobody_who_says_nothing() {
         }
     });
     assert!(ask(node, "GET /health?from=probe").starts_with("HTTP/1.1 200"));
-    let (head, body) = (ask(node, "HEAD /metrics"), ask(node, "GET /metrics?name=floe"));
+    let head = ask(node, "HEAD /metrics");
+    let body = ask(node, "GET /metrics?name=floe");
     assert!(head.starts_with("HTTP/1.1 200") && head.ends_with("\r\n\r\n"), "{head}");
     assert!(body.contains("floe_requests "), "{body}");
     assert!(begun.elapsed() < GUARD, "{:?}", begun.elapsed());

@@ -55,7 +55,8 @@ fn write_program(dir: &Path) {
 #[test]
 #[ignore = "builds the crates once more: cargo test --workspace packages -- --ignored"]
 fn a_program_is_built_from_the_packed_crates_alone() {
-    let (dir, data) = (tempfile::tempdir().unwrap(), temp_dir());
+    let dir = tempfile::tempdir().unwrap();
+    let data = temp_dir();
     pack_into(dir.path());
     let packed = |name: &str, file: &str| {
         let path = dir.path().join(format!("{name}-{VERSION}")).join(file);

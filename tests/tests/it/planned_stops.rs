@@ -61,10 +61,13 @@ fn check(rounds: usize) {
     let mut cluster = Processes::start(dir.path(), 3, &format!("shards = {SHARDS}"));
     let client = Client::connect(&cluster.addresses()).unwrap();
     client.put_blocking("first", "there are leaders").unwrap();
-    let (felt, done) = (Felt::default(), AtomicBool::new(false));
+    let felt = Felt::default();
+    let done = AtomicBool::new(false);
     thread::scope(|scope| {
         for number in 0..CLIENTS {
-            let (client, felt, done) = (client.clone(), &felt, &done);
+            let client = client.clone();
+            let felt = &felt;
+            let done = &done;
             scope.spawn(move || felt.write(&client, number, done));
         }
         for round in 0..rounds {

@@ -29,7 +29,8 @@ fn start_on_disks(dir: &Path, disk_mib: u64, settings: &str) -> ([LoopDisk; NODE
     let disks = [1, 2, 3].map(|node| LoopDisk::create(&dir.join(format!("disk-{node}")), disk_mib).unwrap());
     let mut cluster = Processes::prepare(dir, NODES, "");
     for (node, disk) in (1..).zip(&disks) {
-        (cluster[node].data, cluster[node].log_filter) = (disk.path().join("node"), "info");
+        cluster[node].data = disk.path().join("node");
+        cluster[node].log_filter = "info";
         cluster.configure(node, &format!("shards = 4\n{settings}{SMALL_LOG}"));
         cluster[node].start();
     }
@@ -38,14 +39,18 @@ fn start_on_disks(dir: &Path, disk_mib: u64, settings: &str) -> ([LoopDisk; NODE
 
 /// The power of these nodes goes, all of it before anybody reacts, and comes back.
 fn black_out(cluster: &mut Processes, disks: &[LoopDisk], victims: &[usize], dark: Duration) {
-    victims.iter().for_each(|&node| disks[node - 1].cut());
+    for &node in victims.iter() {
+        disks[node - 1].cut();
+    }
     thread::sleep(dark);
     for &node in victims {
         // A node that still runs has seen its disk fail, and acknowledges nothing more.
         cluster[node].kill();
         disks[node - 1].restore();
     }
-    victims.iter().for_each(|&node| cluster[node].start());
+    for &node in victims.iter() {
+        cluster[node].start();
+    }
 }
 
 /// What each node holds by itself: once all replicas agree, the others are stopped and it is asked alone.
@@ -53,11 +58,15 @@ fn check_each(cluster: &Processes, book: &Book) {
     await_agreement(&cluster.addresses());
     for node in 1..=NODES {
         let others = || (1..=NODES).filter(|other| *other != node);
-        others().for_each(|other| cluster[other].signal("STOP"));
+        for other in others() {
+            cluster[other].signal("STOP");
+        }
         let client = client_at(&cluster[node].address).with_consistency(Consistency::ANY_AGE);
         let rows = client.scan_blocking(ScanOptions::default()).unwrap();
         book.check(node, rows.iter().map(|row| (&row.key[..], &row.value.value[..])));
-        others().for_each(|other| cluster[other].signal("CONT"));
+        for other in others() {
+            cluster[other].signal("CONT");
+        }
     }
 }
 
@@ -146,7 +155,8 @@ fn cut_power(dir: &Path, settings: &str, cuts: u64) {
         .map_or_else(|_| u64::from(std::process::id()), |seed| seed.parse().unwrap());
     println!("FLOE_SEED={seed}");
     let mut random = Random::new(seed);
-    let (client, book) = (cluster.client().with_timeout(DEADLINE), Book::default());
+    let client = cluster.client().with_timeout(DEADLINE);
+    let book = Book::default();
     for cut in 0..cuts {
         let one = [1 + random.below(NODES as u64) as usize];
         let victims: &[usize] = if cut % 2 == 0 { &one } else { &[1, 2, 3] };
@@ -159,7 +169,8 @@ fn cut_power(dir: &Path, settings: &str, cuts: u64) {
         assert!(book.acknowledged() > before, "cut {cut} met no load");
         check_each(&cluster, &book);
     }
-    let (kept, unknown) = (book.acknowledged(), book.unknown.into_inner());
+    let kept = book.acknowledged();
+    let unknown = book.unknown.into_inner();
     println!("{cuts} power cuts: {kept} acknowledged writes on every node, {unknown} unknown");
 }
 
@@ -194,13 +205,16 @@ fn fill(disk: &LoopDisk) -> PathBuf {
 fn full_disks_refuse_writes_by_name_lose_nothing_and_recover() {
     with_mounts(|dir| {
         let (disks, mut cluster) = start_on_disks(dir, 64, TABLES);
-        let (client, book) = (cluster.client().with_timeout(DEADLINE), Book::default());
+        let client = cluster.client().with_timeout(DEADLINE);
+        let book = Book::default();
         book.write_some(&client);
         let ballast: Vec<_> = disks.iter().map(fill).collect();
         write_until(&client, &book, "no disk was said to be full", || book.busy.load(Ordering::Relaxed) > 0);
         let kept = *book.acknowledged.lock().unwrap().first().unwrap();
         assert_eq!(client.get_blocking(key_of(kept)).unwrap().as_deref(), Some(&value_of(kept)[..]));
-        ballast.iter().for_each(|file| std::fs::remove_file(file).unwrap());
+        for file in &ballast {
+            std::fs::remove_file(file).unwrap();
+        }
         let before = book.acknowledged();
         write_until(&client, &book, "it doesn't recover", || book.acknowledged() > before + 500);
         check_each(&cluster, &book);

@@ -86,7 +86,9 @@ impl Network {
             }
             KILL_ALL => {
                 cluster.kill(&[1, 2, 3]);
-                (1..=NODES).for_each(|node| cluster[node].start());
+                for node in 1..=NODES {
+                    cluster[node].start();
+                }
             }
             5 => {
                 self.links[at].reset();
@@ -94,7 +96,9 @@ impl Network {
             }
             _ => {
                 let how = [Spoil::Lost, Spoil::Repeated, Spoil::Damaged][random.below(3) as usize];
-                self.links.iter().chain(&self.entrances).for_each(|proxy| proxy.spoil_next(how));
+                for proxy in self.links.iter().chain(&self.entrances) {
+                    proxy.spoil_next(how);
+                }
             }
         }
     }
@@ -171,7 +175,8 @@ fn compare_and_set(
         None => batch.if_absent(name(key)),
     };
     batch.put(name(key), new.to_le_bytes().to_vec());
-    let (expected, called) = (found.map(value_of), now());
+    let expected = found.map(value_of);
+    let called = now();
     let (action, unknown) = match client.write_blocking(&batch) {
         Ok(WriteOutcome::Written { .. }) => (Action::Cas { expected, new: Some(new) }, false),
         Ok(WriteOutcome::ConditionFailed { .. }) => (Action::CasFailed { expected }, false),
@@ -203,9 +208,13 @@ fn judge_under(dir: &Path, settings: &str, mut kinds: Vec<u64>) {
     let settings = format!("shards = 4\n{settings}[wal]\nsegment_bytes_min = \"256 KiB\"");
     let mut cluster = Processes::prepare(dir, NODES, &settings);
     let network = Network::between(&cluster);
-    (1..=NODES).for_each(|node| cluster[node].start());
+    for node in 1..=NODES {
+        cluster[node].start();
+    }
     let entrances: Vec<_> = network.entrances.iter().map(Proxy::address).collect();
-    let (history, done, origin) = (History::default(), AtomicBool::new(false), Instant::now());
+    let history = History::default();
+    let done = AtomicBool::new(false);
+    let origin = Instant::now();
     let seed = std::env::var("FLOE_SEED")
         .map_or_else(|_| u64::from(std::process::id()), |seed| seed.parse().unwrap());
     println!("FLOE_SEED={seed}");
@@ -214,7 +223,8 @@ fn judge_under(dir: &Path, settings: &str, mut kinds: Vec<u64>) {
         for number in 0..CLIENTS {
             // Before the first fault, which may be that nobody is there.
             let client = Client::connect(&entrances).unwrap().with_timeout(DEADLINE);
-            let (history, done) = (&history, &done);
+            let history = &history;
+            let done = &done;
             scope.spawn(move || {
                 let mut random = Random::new(seed.wrapping_add(u64::from(number) + 1));
                 while !done.load(Ordering::Acquire) {
@@ -233,7 +243,8 @@ fn judge_under(dir: &Path, settings: &str, mut kinds: Vec<u64>) {
         done.store(true, Ordering::Release);
     });
     let operations = history.operations.into_inner().unwrap();
-    let (answered, unknown) = (history.answered.into_inner(), history.unknown.into_inner());
+    let answered = history.answered.into_inner();
+    let unknown = history.unknown.into_inner();
     println!("{answered} operations answered, {unknown} unknown");
     assert!(answered > 200, "only {answered} operations were answered");
     assert_eq!(check_keys(&operations, BUDGET), Verdict::Linearizable);

@@ -44,8 +44,8 @@ fn config_file(dir: &Path, changes: &str) -> PathBuf {
 
 fn single(dir: &Path) -> PathBuf {
     let port = free_ports(1)[0];
-    let (data, member) =
-        (dir.join("data"), format!("[[members]]\nnode = 1\naddress = \"127.0.0.1:{port}\"\n"));
+    let data = dir.join("data");
+    let member = format!("[[members]]\nnode = 1\naddress = \"127.0.0.1:{port}\"\n");
     config_file(dir, &format!("dir = {data:?}\n{member}"))
 }
 

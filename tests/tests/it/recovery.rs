@@ -21,7 +21,9 @@ fn grown(dir: &Path, count: usize, replication: usize) -> (Processes, Client) {
     let mut nodes = Processes::new(dir);
     nodes.add(&format!("--new --set shards=8 --set replication={replication} {CORES}")).start();
     nodes[1].options = format!("--join {} {CORES}", nodes[1].address);
-    (1..count).for_each(|_| nodes.add_joining(CORES).start());
+    for _ in 1..count {
+        nodes.add_joining(CORES).start();
+    }
     let client = client_at(&nodes[1].address);
     await_rest(&client, count);
     (nodes, client)
@@ -49,7 +51,8 @@ fn rows() -> impl Iterator<Item = [u8; 2]> {
 }
 
 fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&Processes)) {
-    let (dir, goes_on) = (temp_dir(), AtomicBool::new(true));
+    let dir = temp_dir();
+    let goes_on = AtomicBool::new(true);
     let (mut nodes, client) = grown(dir.path(), count, 3);
     let is_kept = |it: &Descriptor| {
         client.explain(it.shard).wait().unwrap().voters.iter().any(|&it| !lost.contains(&(it as usize)))
@@ -60,7 +63,8 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
     rows().for_each(|key| _ = client.put_blocking(key, "before").unwrap());
     await_applied(&nodes);
     let versions = std::thread::scope(|scope| {
-        let (hasty, goes_on) = (client.with_timeout(Duration::from_secs(1)), &goes_on);
+        let hasty = client.with_timeout(Duration::from_secs(1));
+        let goes_on = &goes_on;
         let keys =
             (0..=255).step_by(32).map(|first| [first, 2]).cycle().take_while(|_| goes_on.load(Relaxed));
         let load = scope.spawn(move || {
@@ -102,8 +106,12 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
     holds(outcome(&nodes, "ttl").1, |it| it.starts_with("no rows expire") && it.contains("logs/")).unwrap();
     // The bar outlasts a crash, and a lost node that comes back harms nothing.
     nodes.kill(&[1]);
-    [1, lost[0]].into_iter().for_each(|node| nodes[node].start());
-    (count - lost.len()..3).for_each(|_| nodes.add_joining(CORES).start());
+    for node in [1, lost[0]] {
+        nodes[node].start();
+    }
+    for _ in count - lost.len()..3 {
+        nodes.add_joining(CORES).start();
+    }
     let client = client_at(&nodes[1].address);
     await_cluster(&client, |it| {
         it.is_settled
@@ -149,7 +157,8 @@ fn one_of_two_nodes_is_lost() {
 
 #[test]
 fn a_mirror_gives_up_what_a_recovery_has_lost() {
-    let (dir, mut mirror) = (temp_dir(), Mirror::default());
+    let dir = temp_dir();
+    let mut mirror = Mirror::default();
     let (mut nodes, client) = grown(dir.path(), 3, 3);
     client.put_blocking("kept", "1").unwrap();
     mirror.catch_up(&client);
@@ -174,7 +183,9 @@ fn a_range_that_nobody_has_is_founded_only_when_it_is_named() {
     let dir = temp_dir();
     let (mut nodes, client) = grown(dir.path(), 1, 1);
     said(&nodes[1].address, "balance --mode off");
-    (0..2).for_each(|_| nodes.add_joining(CORES).start());
+    for _ in 0..2 {
+        nodes.add_joining(CORES).start();
+    }
     await_rest(&client, 3);
     said(&nodes[1].address, "move 1 --from 1 --to 2");
     let version = client.put_blocking("\x01", "lost").unwrap();
@@ -198,7 +209,9 @@ fn a_restored_range_that_is_lost_twice_never_lowers_its_versions() {
     let (mut nodes, client) = grown(dir.path(), 1, 1);
     let endpoint = nodes[1].address.clone();
     said(&endpoint, "balance --mode off");
-    (0..3).for_each(|_| nodes.add_joining(CORES).start());
+    for _ in 0..3 {
+        nodes.add_joining(CORES).start();
+    }
     await_rest(&client, 4);
     said(&endpoint, "move 1 --from 1 --to 2");
     let client = client.exactly_once();
@@ -247,7 +260,8 @@ fn a_meta_shard_that_nobody_has_begins_anew_from_a_copy_of_the_registry() {
 #[test]
 fn the_rows_of_a_lost_child_come_from_a_survivor_that_has_missed_its_split() {
     let dir = temp_dir();
-    let ((mut nodes, client), shard) = (grown(dir.path(), 6, 5), ShardId(1));
+    let (mut nodes, client) = grown(dir.path(), 6, 5);
+    let shard = ShardId(1);
     let endpoint = nodes[1].address.clone();
     let voters = || client.explain(shard).wait().unwrap().voters;
     let shift = |from: u64, to: u64| said(&endpoint, &format!("move 1 --from {from} --to {to}"));

@@ -21,7 +21,9 @@ fn the_reference_page_says_what_the_code_does() {
 }
 
 fn page() -> String {
-    let (settings, commands, metrics) = (settings(), commands(), metrics());
+    let settings = settings();
+    let commands = commands();
+    let metrics = metrics();
     format!(
         "# Settings, commands and metrics
 
@@ -72,7 +74,8 @@ fn escaped(text: &str) -> String {
 
 fn settings() -> String {
     let rows = Settings::list().iter().map(|it| {
-        let (name, bounds) = (format!("`{}`", it.name()), it.bounds().unwrap_or_default());
+        let name = format!("`{}`", it.name());
+        let bounds = it.bounds().unwrap_or_default();
         row(&[&name, &it.default_value(), &bounds, &it.changes(), it.meaning()])
     });
     table(&["setting", "default", "bounds", "may change", "meaning"], rows)
@@ -108,8 +111,8 @@ fn entry_table(kind: &str, entries: &[(String, String)]) -> String {
 }
 
 fn commands() -> String {
-    let (mut shared, of_another) =
-        (entries(&help("floe get"), "Options:"), entries(&help("floe cancel"), "Options:"));
+    let mut shared = entries(&help("floe get"), "Options:");
+    let of_another = entries(&help("floe cancel"), "Options:");
     shared.retain(|option| of_another.contains(option));
     let options = entry_table("option", &shared);
     format!("### Connection options\n\n{options}{}", section("floe", &shared))
@@ -140,7 +143,8 @@ fn section(command: &str, shared: &[(String, String)]) -> String {
 
 /// The node has TLS, which adds metrics.
 fn metrics() -> String {
-    let (dir, ports) = (temp_dir(), free_ports(2));
+    let dir = temp_dir();
+    let ports = free_ports(2);
     let command = |line: &str| {
         let mut command = floe();
         command.env_clear().env("RUST_LOG", "error").current_dir(dir.path()).args(line.split(' '));

@@ -57,7 +57,8 @@ fn open_cluster(dir: &Path) -> Vec<Engine> {
 fn rows(engine: &Engine) -> Vec<String> {
     let rows = engine.client().scan_blocking(ScanOptions::default()).unwrap();
     let line = |row: &floe::Row| {
-        let (key, value) = (row.key.escape_ascii(), row.value.value.escape_ascii());
+        let key = row.key.escape_ascii();
+        let value = row.value.value.escape_ascii();
         format!("{key}\t{}\t{value}", row.value.version)
     };
     rows.iter().map(line).collect()
@@ -146,7 +147,8 @@ fn a_cluster_of_the_third_release_opens_whole_and_keeps_its_version_until_it_is_
 
 #[test]
 fn a_backup_of_the_third_release_is_restored_into_a_new_cluster_which_has_the_newest_version() {
-    let (temp, cluster) = (unpacked("b15f867.tar.gz"), start_cluster(3, |node| node));
+    let temp = unpacked("b15f867.tar.gz");
+    let cluster = start_cluster(3, |node| node);
     let client = cluster.client(2).with_timeout(GUARD);
     assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
     floe::backup::restore(&client, temp.path().join("backup"), &Default::default(), |_| {}).unwrap();
@@ -183,7 +185,8 @@ fn a_cluster_of_the_fourth_release_opens_with_its_ttl_its_lost_node_and_a_cursor
 
 #[test]
 fn a_backup_of_the_fourth_release_is_restored() {
-    let (temp, cluster) = (unpacked("891da4f.tar.gz"), start_cluster(1, |node| node));
+    let temp = unpacked("891da4f.tar.gz");
+    let cluster = start_cluster(1, |node| node);
     let client = cluster.client(1).with_timeout(GUARD);
     floe::backup::restore(&client, temp.path().join("backup"), &Default::default(), |_| {}).unwrap();
     assert_has_rows_and_pin(&client);
@@ -192,7 +195,8 @@ fn a_backup_of_the_fourth_release_is_restored() {
 
 #[test]
 fn an_embedded_node_finishes_its_upgrade_unless_a_setting_says_no() {
-    let (temp, newest) = (unpacked("b15f867.tar.gz"), ClusterVersion::NEWEST);
+    let temp = unpacked("b15f867.tar.gz");
+    let newest = ClusterVersion::NEWEST;
     for (finishes, version) in [(false, ClusterVersion::V0_3), (true, newest), (false, newest)] {
         let engine = Engine::builder(temp.path().join("embedded"))
             .set("finish_upgrade_alone", finishes)
@@ -209,7 +213,8 @@ fn an_embedded_node_finishes_its_upgrade_unless_a_setting_says_no() {
 #[test]
 fn splits_that_the_second_release_was_stuck_in_end_after_the_upgrade() {
     let temp = unpacked("64bff7d.tar.gz");
-    let (listen, dir) = (Some(address()), temp.path().join("stuck/1"));
+    let listen = Some(address());
+    let dir = temp.path().join("stuck/1");
     let engine = Engine::open(config(Config { listen, ..Config::embedded(dir) })).unwrap();
     let client = engine.client().with_timeout(GUARD);
     await_cluster(&client, |cluster| (cluster.shards, cluster.splits_pending) == (6, 0));
@@ -268,7 +273,8 @@ fn every_flag_of_the_first_release_is_there() {
 fn a_file_of_settings_of_the_first_release_starts_a_node_with_its_metrics() {
     let dir = temp_dir();
     let ports = free_ports(2);
-    let (address, metrics) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
+    let address = format!("127.0.0.1:{}", ports[0]);
+    let metrics = format!("127.0.0.1:{}", ports[1]);
     let mut text = std::fs::read_to_string(released("node.toml")).unwrap();
     if lacks_io_uring() {
         text = text.replace("driver = \"ring\"", "driver = \"auto\"");

@@ -171,7 +171,8 @@ fn what_a_client_may_not_send_ends_its_connection_and_nothing_else() {
         term: 1000,
         body: floe_raft::Body::Vote { last: floe_raft::Mark { term: 999, index: 999 }, transfer: true },
     };
-    let (shard, epoch) = (floe::ShardId(1), floe_shard::Epoch { range: 1, membership: 1 });
+    let shard = floe::ShardId(1);
+    let epoch = floe_shard::Epoch { range: 1, membership: 1 };
     let good = encode_info(&Info::AskMap { known: 0 }).unwrap();
     let mut spoiled = good.clone();
     *spoiled.last_mut().unwrap() ^= 1;
@@ -235,7 +236,9 @@ fn idle_clients_dont_lock_out_who_looks_after_the_cluster() {
     let address = cluster.address(1);
     // As clients of older builds say hello, and commands.
     let held: Vec<_> = (0..50).map(|_| greeted(address)).collect();
-    held.iter().for_each(|socket| socket.set_nonblocking(true).unwrap());
+    for socket in &held {
+        socket.set_nonblocking(true).unwrap();
+    }
     let is_closed = |mut socket: &TcpStream| matches!(socket.read(&mut [0]), Ok(0));
     let until = Instant::now() + GUARD;
     // Two of them get rows, and eight may want to look after the cluster.
@@ -284,7 +287,9 @@ fn a_node_tells_how_it_stands_and_a_wrong_address_what_to_do() {
         assert!(status.cores.iter().any(|core| core.log_disk_bytes > 0));
         assert!(status.shards.iter().all(|shard| shard.commit >= 1 && shard.fault.is_empty()), "{status:?}");
     }
-    (1..=3).for_each(|node| cluster.stop(node));
+    for node in 1..=3 {
+        cluster.stop(node);
+    }
     let error = cluster.connect().unwrap_err().to_string();
     assert!(error.contains("floe node") && error.contains(cluster.address(3)), "{error}");
 }

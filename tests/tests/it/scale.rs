@@ -39,7 +39,9 @@ fn put_all(client: &Client, mut keys: Vec<Vec<u8>>) {
 
 /// Watches the leaders for 30 s. They must be within 10 % of even by then.
 fn demand_even(nodes: &Nodes, after: &str) {
-    let (begun, first, mut even_since) = (Instant::now(), nodes.leads(), None);
+    let begun = Instant::now();
+    let first = nodes.leads();
+    let mut even_since = None;
     while begun.elapsed() < 30 * SECOND {
         let leads = nodes.leads();
         let all: usize = leads.iter().sum();
@@ -55,7 +57,8 @@ fn demand_even(nodes: &Nodes, after: &str) {
 #[ignore = "timed"]
 fn a_hundred_thousand_shards_start_rest_and_restart() {
     const SHARDS: usize = 100_000;
-    let (small, dir) = (temp_dir(), temp_dir());
+    let small = temp_dir();
+    let dir = temp_dir();
     let mut nodes = Nodes::below(small.path(), 1);
     nodes.start(1);
     let fixed_bytes = nodes.memory_bytes();
@@ -76,7 +79,9 @@ fn a_hundred_thousand_shards_start_rest_and_restart() {
         let client = timed(|| _ = nodes.client().put_blocking(start, "1").unwrap());
         println!("floe status takes {status:.2?}, a new client's first put {client:.2?}");
         assert_eq!(nodes.client().get_blocking("first start").unwrap().unwrap(), "1");
-        (0..3).for_each(|at| nodes.kill(at));
+        for at in 0..3 {
+            nodes.kill(at);
+        }
         percents.iter().all(|percent| *percent < 5.0) && status.max(client) < 2 * SECOND
     });
     assert_eq!(were_quick, [true; 2]);
@@ -152,7 +157,9 @@ fn leaders_spread_after_an_import_that_splits() {
     let dir = temp_dir();
     let file = dir.path().join("rows.tsv");
     let mut rows = std::io::BufWriter::new(std::fs::File::create(&file).unwrap());
-    (0..200_000_u64).for_each(|row| writeln!(rows, "{:06}\t{row:01000}", row * 7919 % 200_000).unwrap());
+    for row in 0..200_000_u64 {
+        writeln!(rows, "{:06}\t{row:01000}", row * 7919 % 200_000).unwrap();
+    }
     drop(rows);
     let mut nodes = Nodes::below(dir.path(), 1);
     nodes.start(1);

@@ -120,7 +120,8 @@ fn pages_that_are_read_on_the_callers_thread_let_the_executors_other_tasks_run()
         && client.get_blocking([0]).unwrap().is_some()
         && asked() > before
     {}
-    let (woken, before) = (Arc::new(Woken(AtomicU32::new(0))), asked());
+    let woken = Arc::new(Woken(AtomicU32::new(0)));
+    let before = asked();
     let waker = woken.clone().into();
     let mut context = Context::from_waker(&waker);
     let mut pages = client.pages(rows());

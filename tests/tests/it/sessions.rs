@@ -23,7 +23,9 @@ fn four_handles_with_a_thousand_open_additions_each_know_all_outcomes_after_two_
     let client = cluster.client();
     await_rest(&client, 3);
     let handles = [(); HANDLES].map(|()| client.exactly_once());
-    let (mut open, mut sums, mut failed) = (VecDeque::new(), Vec::new(), Vec::new());
+    let mut open = VecDeque::new();
+    let mut sums = Vec::new();
+    let mut failed = Vec::new();
     let mut finish = |call: floe::Call<i64, WriteError>| match call.wait() {
         Ok(sum) => sums.push(sum),
         Err(WriteError::Busy(BusyReason::Requests | BusyReason::UncommittedBytes)) => {}
@@ -72,7 +74,9 @@ fn sessions_expire_only_when_the_upgrade_is_complete() {
     let dir = temp_dir();
     let mut cluster = Processes::prepare(dir.path(), 3, "shards = 1");
     cluster[3].start_with(earlier_floe("FLOE_0_2"));
-    (1..=3).for_each(|node| cluster[node].options = "--set sessions.expire_after=1s".into());
+    for node in 1..=3 {
+        cluster[node].options = "--set sessions.expire_after=1s".into();
+    }
     cluster[1].with_metrics().start();
     cluster[2].start();
     let client = cluster.client();

@@ -24,7 +24,9 @@ fn fill(client: &Client, rows: usize) {
         )
     };
     let calls = Vec::from_iter((0..rows).map(|row| client.put(key(row), value(row))));
-    calls.into_iter().for_each(|call| assert_eq!(call.wait().err(), None));
+    for call in calls {
+        assert_eq!(call.wait().err(), None);
+    }
 }
 
 fn assert_whole(client: &Client, rows: usize) {
@@ -68,7 +70,8 @@ fn a_lone_node_splits_by_hand_amid_a_scan_and_restarts_with_other_cores() {
 #[test]
 fn the_longest_key_is_a_boundary_also_for_the_next_leader_of_the_meta_shard() {
     let dir = temp_dir();
-    let (config, longest) = (founder(dir.path()), "m".repeat(floe_shard::KEY_BYTES_MAX));
+    let config = founder(dir.path());
+    let longest = "m".repeat(floe_shard::KEY_BYTES_MAX);
     for next in ["x", "y"] {
         let engine = Engine::open(config.clone()).unwrap();
         let client = client_of(&engine);
@@ -132,7 +135,9 @@ fn a_busy_shard_splits_amid_its_load_and_one_hot_key_splits_nothing() {
     said(node.address().unwrap(), "balance --split-load 20 --timeout 60");
     await_cluster(&client, |it| {
         let calls = (0..100).flat_map(|row| [client.put("hot", "1"), client.put(key(row * 37 % 100), "1")]);
-        Vec::from_iter(calls).into_iter().for_each(|call| assert_eq!(call.wait().err(), None));
+        for call in Vec::from_iter(calls) {
+            assert_eq!(call.wait().err(), None);
+        }
         it.shards > 2 && starts(&client).len() > 2
     });
     let starts = starts(&client);
@@ -162,11 +167,14 @@ fn miss_a_birth(is_needed: bool) {
     let at = first.address().unwrap().to_owned();
     let joining = |name| forgetful(Config::joining(dir.path().join(name), address(), &[&at]));
     let away = joining("3");
-    let (second, third) = (Engine::open(joining("2")).unwrap(), Engine::open(away.clone()).unwrap());
+    let second = Engine::open(joining("2")).unwrap();
+    let third = Engine::open(away.clone()).unwrap();
     await_rest(&first.client(), 3);
     drop(third);
     first.client().split_blocking(key(200)).unwrap();
-    (0..4).for_each(|_| fill(&first.client(), 300));
+    for _ in 0..4 {
+        fill(&first.client(), 300);
+    }
     let _second = (!is_needed).then_some(second);
     std::thread::sleep(Duration::from_millis(500));
     let third = Engine::open(away).unwrap();

@@ -68,7 +68,8 @@ impl Ca {
 
 /// Other tests keep the machine busy, which must cost no leader here.
 fn patient(config: Config) -> Config {
-    let (election_timeout_min, election_timeout_max) = (Duration::from_secs(1), Duration::from_secs(2));
+    let election_timeout_min = Duration::from_secs(1);
+    let election_timeout_max = Duration::from_secs(2);
     small(Config { election_timeout_min, election_timeout_max, ..config })
 }
 
@@ -113,7 +114,8 @@ fn a_node_joins_under_the_number_that_its_certificate_names() {
     let early = join("2", ca.node(3)).err().unwrap();
     assert!(early.contains("the next node gets number 2") && early.contains("`floe cert node 2`"), "{early}");
     assert_eq!(client.cluster().wait().unwrap().nodes.len(), 1, "nobody was noted");
-    let (second, third) = (join("2", ca.node(2)).unwrap(), join("3", ca.node(3)).unwrap());
+    let second = join("2", ca.node(2)).unwrap();
+    let third = join("3", ca.node(3)).unwrap();
     await_rest(&client, 3);
     next_round(&second.client().with_consistency(Consistency::LinearizableLocal).exactly_once(), 1);
     drop(third);
@@ -127,10 +129,13 @@ fn a_node_joins_under_the_number_that_its_certificate_names() {
 #[test]
 fn certificates_are_renewed_while_nodes_and_clients_run() {
     let ca = Ca::new();
-    let (settings, app) = (ca.settings(2), ca.client("app", None));
+    let settings = ca.settings(2);
+    let app = ca.client("app", None);
     let open = |at: usize| Engine::open_tuned(settings[at].clone()).unwrap();
-    let (first, second) = (open(0), open(1));
-    let (client, connector) = (connect(&first, &app), Connector::with_tls(&app).unwrap());
+    let first = open(0);
+    let second = open(1);
+    let client = connect(&first, &app);
+    let connector = Connector::with_tls(&app).unwrap();
     next_round(&client, 0);
     let serial_of = |files: &Tls| ca.authority.serial_of(&files.cert).unwrap();
     let old = [&settings[0].tls().unwrap(), &settings[1].tls().unwrap(), &app].map(serial_of);

@@ -80,11 +80,13 @@ fn a_batch_across_shards_is_written_whole_or_names_its_condition() {
 #[test]
 fn a_transaction_sees_its_own_writes_as_a_map_would() {
     for store in ["lsm", "memory"] {
-        let (cluster, mut random, mut stored) =
-            (cluster(1, store), Random::new(7), BTreeMap::<Bytes, Bytes>::new());
+        let cluster = cluster(1, store);
+        let mut random = Random::new(7);
+        let mut stored = BTreeMap::<Bytes, Bytes>::new();
         let clients = clients(&cluster);
         for round in 0..150 {
-            let (tx, mut map) = (clients[round % 2].begin(), stored.clone());
+            let tx = clients[round % 2].begin();
+            let mut map = stored.clone();
             let mut saved = vec![(tx.savepoint(), map.clone())];
             for _ in 0..random.below(30) {
                 let first = b'a' + random.below(26) as u8;
@@ -115,8 +117,9 @@ fn a_transaction_sees_its_own_writes_as_a_map_would() {
                     _ => {
                         let [start, end] =
                             [key, end].map(|it| if random.percent(30) { Bytes::new() } else { it });
-                        let (range, limit, reverse) =
-                            (KeyRange { start, end }, random.index(6), random.percent(50));
+                        let range = KeyRange { start, end };
+                        let limit = random.index(6);
+                        let reverse = random.percent(50);
                         let mut expected =
                             Vec::from_iter(map.clone().into_iter().filter(|(key, _)| range.contains(key)));
                         expected.sort_by(|one, other| if reverse { other.cmp(one) } else { one.cmp(other) });
@@ -138,7 +141,8 @@ fn a_transaction_sees_its_own_writes_as_a_map_would() {
 #[test]
 fn a_conflict_fails_every_later_call_and_runs_the_body_again_whatever_it_returns() {
     let cluster = cluster(1, "lsm");
-    let (client, mut runs) = (cluster.client(1), 0);
+    let client = cluster.client(1);
+    let mut runs = 0;
     let result = client.transact_blocking(|tx| {
         runs += 1;
         tx.put(format!("run {runs}"), "");
@@ -166,7 +170,9 @@ fn a_conflict_fails_every_later_call_and_runs_the_body_again_whatever_it_returns
 #[test]
 fn a_change_in_any_page_of_a_scan_fails_the_commit_however_many_rows_were_deleted() {
     let cluster = cluster(1, "lsm");
-    let (client, mut puts, mut deletes) = (cluster.client(1), WriteBatch::new(), WriteBatch::new());
+    let client = cluster.client(1);
+    let mut puts = WriteBatch::new();
+    let mut deletes = WriteBatch::new();
     (0..100_000).for_each(|at| _ = (puts.put(format!("b{at}"), ""), deletes.delete(format!("b{at}"))));
     ["a", "c", "d", "e"].into_iter().for_each(|key| _ = puts.put(key, vec![0; 600 << 10]));
     [puts, deletes].iter().for_each(|batch| _ = client.write_blocking(batch).unwrap());
@@ -257,7 +263,9 @@ fn a_snapshot_keeps_its_state_through_writes_and_splits_and_refuses_other_keys()
         ask_until(Duration::from_secs(20), Duration::from_millis(20), || holds(held(), |it| *it == 0));
     }
     let snapshot = cluster.connect().unwrap().snapshot_blocking(&[KeyRange::all()]).unwrap();
-    (1..=3).for_each(|node| cluster.restart(node).unwrap());
+    for node in 1..=3 {
+        cluster.restart(node).unwrap();
+    }
     assert_eq!(snapshot.scan_blocking(ScanOptions::default()), Err(ReadError::SnapshotGone));
 }
 

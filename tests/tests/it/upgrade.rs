@@ -19,7 +19,9 @@ use std::time::Duration;
 fn grown(dir: &Path, release: fn() -> Command, founding: &str, options: &str) -> Processes {
     let mut cluster = Processes::new(dir);
     cluster.add(&format!("--new {founding} {options}")).start_with(release());
-    (2..=3).for_each(|_| cluster.add_joining(options).start_with(release()));
+    for _ in 2..=3 {
+        cluster.add_joining(options).start_with(release());
+    }
     cluster[1].options = format!("--join {} {options}", cluster[2].address);
     cluster
 }
@@ -27,9 +29,12 @@ fn grown(dir: &Path, release: fn() -> Command, founding: &str, options: &str) ->
 #[test]
 #[ignore = "needs an earlier build: FLOE_0_1=PATH cargo test --workspace upgrade -- --ignored"]
 fn a_cluster_is_upgraded_node_by_node_and_then_grows() {
-    let (dir, before) = (temp_dir(), || earlier_floe("FLOE_0_1"));
+    let dir = temp_dir();
+    let before = || earlier_floe("FLOE_0_1");
     let mut cluster = Processes::prepare(dir.path(), 3, "shards = 4");
-    (1..=3).for_each(|node| cluster[node].start_with(before()));
+    for node in 1..=3 {
+        cluster[node].start_with(before());
+    }
     let addresses = cluster.addresses();
     let connect = || Client::connect(&addresses).unwrap().with_timeout(GUARD);
     next_round(&connect(), 0);
@@ -67,9 +72,11 @@ fn a_cluster_is_upgraded_node_by_node_and_then_grows() {
 #[test]
 #[ignore = "needs release 0.2.0: FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
 fn a_grown_cluster_of_the_second_release_is_upgraded_node_by_node_and_obeys_both_commands() {
-    let (dir, last) = (temp_dir(), || earlier_floe("FLOE_0_2"));
+    let dir = temp_dir();
+    let last = || earlier_floe("FLOE_0_2");
     let mut cluster = grown(dir.path(), last, "--set shards=4", "");
-    let (addresses, client) = (cluster.addresses(), cluster.client());
+    let addresses = cluster.addresses();
+    let client = cluster.client();
     // Each command goes through each node, whichever build leads the meta shard.
     let administer = |round: u8| {
         await_rest(&client, 3);

@@ -24,7 +24,9 @@ fn the_size_of_a_range_is_estimated_over_shards_in_both_stores() {
         let cluster = start_cluster(3, |it| {
             it.boundaries(["b", "b500"]).set("store.kind", kind).set("flush_log_bytes", "300KiB")
         });
-        ["a", "b", "c"].into_iter().for_each(|prefix| fill(&cluster.client(1), prefix));
+        for prefix in ["a", "b", "c"] {
+            fill(&cluster.client(1), prefix);
+        }
         for admin in [cluster.client(2).admin(), cluster.connect().unwrap().admin()] {
             let sizes = [
                 (admin.size_of_blocking(..), 3000),
@@ -48,7 +50,9 @@ fn compact_merges_the_replicas_of_a_range_and_names_a_node_that_is_down() {
         never_merged.boundaries(["b"]).set("flush_log_bytes", "600KiB")
     });
     let address = cluster.engine(1).local_addr().unwrap().to_string();
-    ["a", "b", "a", "b", "a", "b"].into_iter().for_each(|prefix| fill(&cluster.client(1), prefix));
+    for prefix in ["a", "b", "a", "b", "a", "b"] {
+        fill(&cluster.client(1), prefix);
+    }
     let await_megabytes = |range: std::ops::Range<u64>| {
         let of_node = |node| metric(cluster.engine(node), "store_disk_bytes") / 1_000_000;
         eventually(|| holds([1, 2, 3].map(of_node), |all| all.iter().all(|it| range.contains(it))));
@@ -67,7 +71,8 @@ fn compact_merges_the_replicas_of_a_range_and_names_a_node_that_is_down() {
 fn writers_are_slowed_and_not_refused_while_scans_hold_most_of_the_write_buffer() {
     let dir = temp_dir();
     let engine = Engine::builder(dir.path()).set("store.write_buffer_bytes", "4MiB").open().unwrap();
-    let (client, mut held) = (engine.client(), Vec::new());
+    let client = engine.client();
+    let mut held = Vec::new();
     await_that("a writer is slowed", || {
         client.put_blocking(held.len().to_string(), [7; 100_000]).unwrap();
         let mut pages = client.pages(ScanOptions::default());

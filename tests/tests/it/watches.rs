@@ -70,7 +70,8 @@ pub fn next(events: &mut WatchIter) -> Event {
 fn write_any(client: &Client, random: &mut Random) {
     let [one, other] =
         [(); 2].map(|()| format!("{}{:02}", char::from(b'a' + random.below(26) as u8), random.below(50)));
-    let (value, mut batch) = (random.below(1000).to_string(), WriteBatch::new());
+    let value = random.below(1000).to_string();
+    let mut batch = WriteBatch::new();
     match random.below(20) {
         0 => batch.delete_range(one.clone(), format!("{}~", &one[..1])),
         1..4 => batch.delete(one),
@@ -86,13 +87,15 @@ fn write_any(client: &Client, random: &mut Random) {
 fn a_mirror_outlasts_kills_splits_moves_and_merges_and_equals_an_export() {
     let dir = temp_dir();
     let mut nodes = Processes::start(dir.path(), 3, "cores = 1");
-    let (client, mut mirror) = (&nodes.client().exactly_once(), Mirror::default());
+    let client = &nodes.client().exactly_once();
+    let mut mirror = Mirror::default();
     await_rest(client, 3);
     nodes.says(&["balance", "--mode", "off"]);
     mirror.catch_up(client);
     std::thread::scope(|scope| {
-        let ((_running, stop), (consuming, consumed), mirror) =
-            (channel::<()>(), channel::<()>(), &mut mirror);
+        let (_running, stop) = channel::<()>();
+        let (consuming, consumed) = channel::<()>();
+        let mirror = &mut mirror;
         scope.spawn(move || {
             let mut random = Random::new(1);
             while consumed.recv_timeout(Duration::from_millis(1)) == Err(RecvTimeoutError::Timeout) {
@@ -100,7 +103,8 @@ fn a_mirror_outlasts_kills_splits_moves_and_merges_and_equals_an_export() {
             }
         });
         scope.spawn(move || {
-            let (_consuming, mut random) = (consuming, Random::new(2));
+            let _consuming = consuming;
+            let mut random = Random::new(2);
             while stop.recv_timeout(Duration::ZERO) == Err(RecvTimeoutError::Timeout) {
                 mirror.follow(client, |_| random.percent(2));
             }
@@ -131,7 +135,8 @@ fn a_mirror_outlasts_kills_splits_moves_and_merges_and_equals_an_export() {
 fn a_consumer_that_stops_gets_a_gap_and_holds_no_memory() {
     side_by_side(["lsm", "memory"], |store| {
         let cluster = start_cluster(1, |it| it.set("store.kind", store).set("watch.buffer_bytes", "1MiB"));
-        let (client, mut mirror) = (cluster.client(1), Mirror::default());
+        let client = cluster.client(1);
+        let mut mirror = Mirror::default();
         let mut bare = client.watch("b".."y").changes_only().into_iter();
         assert_eq!(next(&mut bare), Event::CaughtUp);
         mirror.catch_up(&client);
@@ -170,7 +175,8 @@ fn a_thousand_parked_watchers_take_no_writers_place_and_all_get_their_event() {
 
 #[test]
 fn a_cursor_outlasts_a_restart_and_any_other_is_refused_by_name() {
-    let ([mut cluster, other], mut mirror) = ([(); 2].map(|()| start_cluster(1, |it| it)), Mirror::default());
+    let [mut cluster, other] = [(); 2].map(|()| start_cluster(1, |it| it));
+    let mut mirror = Mirror::default();
     mirror.catch_up(&cluster.client(1));
     cluster.client(1).put_blocking("c", "").unwrap();
     cluster.restart(1).unwrap();
@@ -199,8 +205,11 @@ fn a_stream_says_that_its_shard_is_silent_and_goes_on() {
 
 #[test]
 fn the_command_prints_events_and_resumes_from_its_last_line() {
-    let (cluster, dir) = (start_cluster(1, |it| it), temp_dir());
-    let (client, address, file) = (cluster.client(1), cluster.address(1), dir.path().join("cursor"));
+    let cluster = start_cluster(1, |it| it);
+    let dir = temp_dir();
+    let client = cluster.client(1);
+    let address = cluster.address(1);
+    let file = dir.path().join("cursor");
     let version = client.put_blocking("a\"", [0xff]).unwrap();
     let first = said(address, "watch --prefix a --once");
     let rows = format!(

@@ -20,9 +20,11 @@ fn docs(name: &str) -> String {
 
 /// What a node says to `/metrics` after five writes. It is started as the unit for systemd starts it.
 fn served() -> String {
-    let (dir, ports) = (temp_dir(), free_ports(2));
+    let dir = temp_dir();
+    let ports = free_ports(2);
     let [address, metrics] = [0, 1].map(|at| format!("127.0.0.1:{}", ports[at]));
-    let (data, file) = (dir.path().join("data"), dir.path().join("node.toml"));
+    let data = dir.path().join("data");
+    let file = dir.path().join("node.toml");
     // With TLS a node serves more.
     let authority = Ca::new();
     let Tls { ca, cert, key, .. } = authority.node(1);
@@ -66,7 +68,8 @@ fn complaints(family: &str) -> Vec<String> {
     let Some((_, kind)) = described.filter(|(described, _)| *described == name) else {
         return vec![format!("{name} has no type")];
     };
-    let (is_histogram, is_summary) = (kind == "histogram", kind == "summary");
+    let is_histogram = kind == "histogram";
+    let is_summary = kind == "summary";
     let mut wrong = Vec::new();
     let mut check = |is_right: bool, why: &str| {
         if !is_right {
@@ -154,13 +157,14 @@ fn buckets_hold_all_that_took_no_longer() {
         .collect();
     assert!(buckets.len() > 10 && buckets.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1), "{buckets:?}");
     let samples = samples(&served);
-    let (count, sum) =
-        (samples["floe_request_duration_seconds_count"], samples["floe_request_duration_seconds_sum"]);
+    let count = samples["floe_request_duration_seconds_count"];
+    let sum = samples["floe_request_duration_seconds_sum"];
     let (bound, all) = *buckets.last().unwrap();
     assert!(bound.is_infinite() && all as f64 == count && count >= 5.0, "{served}");
     // Each took at least as long as the bound below its bucket, and no longer than the bucket's own.
     let mut below = (0.0, 0);
-    let (mut least, mut most) = (0.0, 0.0);
+    let mut least = 0.0;
+    let mut most = 0.0;
     for (bound, so_far) in buckets {
         let here = (so_far - below.1) as f64;
         least += here * below.0;
@@ -222,7 +226,8 @@ fn a_drained_node_is_not_healthy() {
 
 #[test]
 fn a_node_that_nobody_reaches_is_not_healthy() {
-    let (dir, wrong) = (temp_dir(), address());
+    let dir = temp_dir();
+    let wrong = address();
     let mut cluster = watched(dir.path(), "");
     cluster.add_joining(&format!("--set cores=1 --set advertise={wrong}")).with_metrics().start();
     cluster[2].await_page(

@@ -33,7 +33,8 @@ pub(super) fn prepare(client: &Client, shards: u32, nodes: usize) -> Result<(), 
     if shards == 1 {
         return Ok(());
     }
-    let (admin, progress) = (client.admin(), Progress::new("splitting", shards.into()));
+    let admin = client.admin();
+    let progress = Progress::new("splitting", shards.into());
     for (done, some) in boundaries(prefix::get(), shards).chunks(AT_ONCE).enumerate() {
         progress.at((done * AT_ONCE) as u64, String::new);
         admin.split_all_blocking(some).inspect_err(|_| warn("--shards 1 needs no split"))?;
@@ -53,7 +54,8 @@ pub(super) fn prepare(client: &Client, shards: u32, nodes: usize) -> Result<(), 
     }
 
     // Give each shard to the voter that leads the fewest of the benchmark's shards so far.
-    let (own, mut leads) = (prefix::range(), BTreeMap::<u64, u32>::new());
+    let own = prefix::range();
+    let mut leads = BTreeMap::<u64, u32>::new();
     for (shard, _) in admin.shards().into_iter().filter(|(_, range)| own.covers(range)) {
         let voters = admin.explain(shard).wait()?.voters;
         let Some(node) = voters.into_iter().min_by_key(|node| leads.get(node)) else { continue };

@@ -34,7 +34,8 @@ fn only_a_committed_clock_makes_a_mark_due() {
 
 #[test]
 fn a_mark_stays_until_all_its_span_is_swept() {
-    let (mut expiry, rest) = (marked(), Span::Range("m".into(), "".into()));
+    let mut expiry = marked();
+    let rest = Span::Range("m".into(), "".into());
     for (asked, left) in [(KeyRange::all().into(), Some(rest.clone())), (rest, None)] {
         let (span, sweep) = sweep_at(&mut expiry, TTL_NS).unwrap();
         assert_eq!((span, sweep.rest.set(left), expiry.dropped.len()), (asked, Ok(()), 0));
@@ -45,7 +46,8 @@ fn a_mark_stays_until_all_its_span_is_swept() {
 
 #[test]
 fn tasks_that_are_dropped_are_begun_again() {
-    let (mut expiry, mut surveys) = (marked(), 0);
+    let mut expiry = marked();
+    let mut surveys = 0;
     let map = ShardMap::new(floe_shard::pre_split(&[floe_shard::NodeId(1)], 1, 1));
     for _ in 0..2 {
         assert!(sweep_at(&mut expiry, TTL_NS).is_some());
@@ -57,7 +59,8 @@ fn tasks_that_are_dropped_are_begun_again() {
 
 #[test]
 fn a_rule_is_overdue_while_a_shard_does_not_answer() {
-    let (mut expiry, map) = (marked(), ShardMap::new(floe_shard::pre_split(&[floe_shard::NodeId(1)], 1, 1)));
+    let mut expiry = marked();
+    let map = ShardMap::new(floe_shard::pre_split(&[floe_shard::NodeId(1)], 1, 1));
     for (now, answers, overdue_ns) in [(10, 0, 0), (50, 0, 40), (60, 1, 0)] {
         expiry.survey(now, &map, |task| {
             let ExpiryTask::Survey(survey) = task else { panic!("it is another task") };

@@ -150,7 +150,8 @@ impl ClusterState {
             record.settled && !record.knew_splits || record.stage == Stage::Joined;
         self.pins().knew_versions = record.knew_versions;
         let node_info = &mut self.pins().node_info;
-        (node_info.store, node_info.boot_epoch) = (record.store_uuid, record.boot_epoch);
+        node_info.store = record.store_uuid;
+        node_info.boot_epoch = record.boot_epoch;
     }
 
     /// Records the release of a peer that has connected.
@@ -227,7 +228,8 @@ impl ClusterState {
     /// The members that are not known to support commands of version 2. The flag is true if the member is known not
     /// to.
     pub(crate) fn stragglers(&self) -> Vec<(NodeId, bool)> {
-        let (members, pins) = (self.members(), self.pins());
+        let members = self.members();
+        let pins = self.pins();
         let noted = |is_so: &dyn Fn(&Registry) -> bool| pins.registry.as_deref().is_some_and(is_so);
         let is_out = |node: &NodeId| {
             noted(&|it| it.node(node.0).is_some_and(|record| record.standing == MemberState::Evicted))
@@ -278,7 +280,8 @@ impl ClusterState {
     /// connected to.
     pub fn unmet_predecessor(&self) -> Option<String> {
         let pins = self.pins();
-        let (me, is_new) = (pins.node_info.node, pins.node_info.boot_epoch == 1);
+        let me = pins.node_info.node;
+        let is_new = pins.node_info.boot_epoch == 1;
         if self.setup.founding.members.contains(&NodeId(me)) {
             return None;
         }
@@ -297,7 +300,8 @@ impl ClusterState {
 
     /// Records the nodes that the meta shard's core is connected to.
     pub(crate) fn note_connected(&self, now: Nanos, connected: BTreeSet<NodeId>) {
-        let (members, mut pins) = (self.members(), self.pins());
+        let members = self.members();
+        let mut pins = self.pins();
         let absent =
             members.into_keys().filter(|node| node.0 != pins.node_info.node && !connected.contains(node));
         pins.absent = absent.map(|node| (node, pins.absent.get(&node).copied().unwrap_or(now))).collect();
@@ -354,7 +358,9 @@ impl ClusterState {
     /// statement about itself is trusted, and the most recently received one wins. It is ignored if the node is
     /// currently connected with a different boot epoch.
     pub fn see(&self, mut node_infos: Vec<NodeInfo>, copy: Option<Registry>) {
-        copy.into_iter().for_each(|copy| self.offer(copy));
+        if let Some(copy) = copy {
+            self.offer(copy);
+        }
         let Some(registry) = self.registry() else { return };
         let is_member = |node_info: &NodeInfo| {
             registry.node(node_info.node).is_some_and(|it| it.node_info.store == node_info.store)
@@ -372,7 +378,8 @@ impl ClusterState {
     /// The addresses to gossip with in this round. `seeds` resolves the addresses at which the node joins, if it
     /// has any.
     pub fn whom_to_ask(&self, round: usize, seeds: Option<impl FnOnce() -> Vec<String>>) -> BTreeSet<String> {
-        let (setup, connected) = (&self.setup, self.pins().connected.clone());
+        let setup = &self.setup;
+        let connected = self.pins().connected.clone();
         let hearsay = std::mem::take(&mut self.pins().hearsay);
         // After this node's address has changed, a peer may be using the new one for only some of its connections.
         // So gossip with connected peers too, until the registry has the new address.
@@ -399,7 +406,8 @@ impl ClusterState {
     /// All nodes that are not gone, with their addresses. An address in the `members` setting takes precedence over
     /// any other.
     pub fn members(&self) -> BTreeMap<NodeId, String> {
-        let (pins, mut members) = (self.pins(), self.setup.listed.clone());
+        let pins = self.pins();
+        let mut members = self.setup.listed.clone();
         members.entry(NodeId(pins.node_info.node)).or_insert_with(|| pins.node_info.address.clone());
         for NodeRecord { node_info, standing } in pins.registry.iter().flat_map(|registry| &registry.nodes) {
             let newest = pins
@@ -433,7 +441,8 @@ impl ClusterState {
         if let Some(registry) = &mut self.pins().registry
             && let Ok(record) = Arc::make_mut(registry).node_mut(node.0)
         {
-            (record.node_info.store, record.node_info.boot_epoch) = (0, 0);
+            record.node_info.store = 0;
+            record.node_info.boot_epoch = 0;
         }
     }
 

@@ -252,7 +252,8 @@ impl Directory {
     /// The reported descriptor cannot be decoded.
     pub fn hear(&mut self, node: u64, report: &ShardReport) -> Result<Option<Vec<u8>>, BadDescriptor> {
         let told = Descriptor::decode(&report.descriptor)?;
-        let (shard, epoch) = (told.shard.0, told.epoch);
+        let shard = told.shard.0;
+        let epoch = told.epoch;
         if let Some(owner) = self.superseder(&told) {
             return Ok(Some(owner.encode().to_vec()));
         }
@@ -260,18 +261,24 @@ impl Directory {
         // Take the listing out of the totals while it is being changed. `put` adds it again.
         let known = self.take(shard);
         let is_news = known.as_ref().is_none_or(|known| known.descriptor.epoch < epoch);
-        known.iter().filter(|_| is_news).for_each(|known| self.unindex(&known.descriptor));
+        for known in known.iter().filter(|_| is_news) {
+            self.unindex(&known.descriptor);
+        }
         let mut listing = known.unwrap_or_else(|| Listing::new(told.clone()));
         if is_news {
             self.index(&told);
-            (listing.descriptor, listing.split_at) = (told, None);
+            listing.descriptor = told;
+            listing.split_at = None;
             self.unstored.extend((!listing.is_meta()).then_some(shard));
         }
 
         match report.term {
             Some(term) if term >= listing.term => {
-                (listing.leader, listing.term, listing.is_busy) = (Some(node), term, report.is_busy);
-                (listing.bytes, listing.percent) = (report.bytes.min(BYTES_MAX), report.percent.min(100));
+                listing.leader = Some(node);
+                listing.term = term;
+                listing.is_busy = report.is_busy;
+                listing.bytes = report.bytes.min(BYTES_MAX);
+                listing.percent = report.percent.min(100);
                 listing.split_at = report
                     .split_at
                     .clone()
@@ -289,11 +296,15 @@ impl Directory {
 
     /// Passes the outdated rows to `write`, which returns whether it has appended them to the Raft log.
     pub fn store(&mut self, mut write: impl FnMut(&WriteBatch) -> bool) {
-        let (mut batch, mut bytes, mut last) = (WriteBatch::new(), 0, 0);
+        let mut batch = WriteBatch::new();
+        let mut bytes = 0;
+        let mut last = 0;
         for &shard in self.unstored.iter().take(ROWS_MAX) {
             let descriptor = &self.shards[&shard].descriptor;
-            let (key, value) = (row_key(descriptor), descriptor.encode());
-            (bytes, last) = (bytes + key.len() + value.len(), shard);
+            let key = row_key(descriptor);
+            let value = descriptor.encode();
+            bytes = bytes + key.len() + value.len();
+            last = shard;
             batch.put(key, value);
             if bytes >= WRITE_BYTES_MAX {
                 break;

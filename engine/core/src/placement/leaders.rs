@@ -155,11 +155,11 @@ impl Leaders {
             self.count(now, directory);
         }
 
-        let (mut named, mut is_overloaded, ordered) = (Vec::new(), false, registry.ordered());
-        let (shards, may_cool) = (
-            self.shards_to_look_at(now, load.node, registry, directory),
-            now >= self.nodes[&load.node].relaxed_at + LASTING,
-        );
+        let mut named = Vec::new();
+        let mut is_overloaded = false;
+        let ordered = registry.ordered();
+        let shards = self.shards_to_look_at(now, load.node, registry, directory);
+        let may_cool = now >= self.nodes[&load.node].relaxed_at + LASTING;
 
         // Skip shards that are being moved or split.
         for shard in
@@ -201,7 +201,8 @@ impl Leaders {
             node.takes_from = node.takes_from.max(now + CALM);
         }
 
-        (node.load, node.heard_at) = (load.clone(), now);
+        node.load = load.clone();
+        node.heard_at = now;
         // Shortly after a transfer, the report still includes requests for shards that have moved. Keep the
         // estimate from `book` until then.
         if now >= node.measured_from {
@@ -226,7 +227,8 @@ impl Leaders {
         for (number, node) in &mut self.nodes {
             // The verdict flips only after the latencies have contradicted it for `LASTING` intervals.
             if node.is_slow == slow.contains(number) || now >= node.agreed_at + LASTING {
-                (node.is_slow, node.agreed_at) = (slow.contains(number), now);
+                node.is_slow = slow.contains(number);
+                node.agreed_at = now;
             }
             // That delay can leave earlier verdicts in place, so enforce the limit of one third again.
             node.is_slow &= room > 0;
@@ -237,7 +239,9 @@ impl Leaders {
     /// Removes the transfers that have completed or failed, and recounts the shards that each node leads.
     fn count(&mut self, now: Intervals, directory: &Directory) {
         self.resting_until.retain(|_, until| now < *until);
-        self.nodes.iter_mut().for_each(|(&number, node)| node.leads = directory.holding(number).leads);
+        for (&number, node) in &mut self.nodes {
+            node.leads = directory.holding(number).leads;
+        }
 
         let mut has_taken = BTreeMap::new();
         self.under_way.retain(|&shard, &mut (from, to, since)| {
@@ -273,7 +277,8 @@ impl Leaders {
         registry: &Registry,
         directory: &Directory,
     ) -> Vec<u64> {
-        let (node, held) = (&self.nodes[&number], &directory.holding(number).shards);
+        let node = &self.nodes[&number];
+        let held = &directory.holding(number).shards;
         let has_reason = node.is_slow
             || registry.pins.iter().any(|pin| pin.leader.is_some())
             || self
@@ -336,9 +341,11 @@ impl Leaders {
         from.leads = from.leads.saturating_sub(1);
         // A hot shard takes its request rate with it.
         if let Some(rate) = from.hot.remove(&shard) {
-            (from.rate, from.measured_from) = (from.rate.saturating_sub(rate), now + MEASURED_WITHIN);
+            from.rate = from.rate.saturating_sub(rate);
+            from.measured_from = now + MEASURED_WITHIN;
             let to = self.node(to);
-            (to.rate, to.measured_from) = (to.rate + rate, now + MEASURED_WITHIN);
+            to.rate += rate;
+            to.measured_from = now + MEASURED_WITHIN;
             to.hot.insert(shard, rate);
         }
     }

@@ -122,7 +122,8 @@ impl Merges {
         let limit = setting.limit(draft.policy.split_bytes);
         if limit > 0 && left.bytes + right.bytes >= limit {
             let (side, larger) = if left.bytes >= right.bytes { ("left", left) } else { ("right", right) };
-            let (shard, bytes) = (larger.shard(), mebibytes(larger.bytes));
+            let shard = larger.shard();
+            let bytes = mebibytes(larger.bytes);
             return Err(format!(
                 "the {side} side, shard {shard}, is too large: with its {bytes} the merged shard would split again"
             ));

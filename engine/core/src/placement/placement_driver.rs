@@ -139,7 +139,9 @@ impl PlacementDriver {
             MetaRequest::Split(keys) => {
                 self.plan_splits(now, draft);
                 let reply = draft.cut(keys, &self.directory)?;
-                keys.iter().for_each(|key| self.directory.kept.set(key, true));
+                for key in keys.iter() {
+                    self.directory.kept.set(key, true);
+                }
                 self.plan_splits(now, draft);
                 reply
             }
@@ -323,8 +325,11 @@ impl PlacementDriver {
 
         let votes = self.directory.get(0).is_some_and(|meta| meta.voters().any(|voter| voter == node));
         let notes = self.notes.entry(node).or_default();
-        (notes.heard_at, notes.room, notes.replicas) = (Some(now), report.room, report.replicas);
-        (notes.lacks_merge, notes.boot_epoch) = (!report.can_merge, boot_epoch);
+        notes.heard_at = Some(now);
+        notes.room = report.room;
+        notes.replicas = report.replicas;
+        notes.lacks_merge = !report.can_merge;
+        notes.boot_epoch = boot_epoch;
         notes.lacks_meta_since =
             notes.lacks_meta_since.or(Some(now)).filter(|_| votes && !report.has_meta_replica);
 
@@ -434,8 +439,8 @@ impl PlacementDriver {
                 let is_full = state == NodeState::Up && room == 0 && record.shard > 0;
                 let is_leaving = draft.node(to).is_none_or(|target| target.standing != MemberState::Active);
                 if state == NodeState::Dead || is_full || is_leaving {
-                    (record.is_given_up, record.reason) =
-                        (true, format!("given up, since node {to} can't take it"));
+                    record.is_given_up = true;
+                    record.reason = format!("given up, since node {to} can't take it");
                 }
             }
             draft.moves.push(record);
@@ -474,7 +479,9 @@ impl PlacementDriver {
         if reply == MetaReply::NotYet && !accept(seen, changed, draft) {
             return Ok(MetaReply::Version(draft.version));
         }
-        keys.iter().for_each(|key| self.directory.kept.set(key, true));
+        for key in keys.iter() {
+            self.directory.kept.set(key, true);
+        }
         self.plan_splits(now, draft);
         Ok(reply)
     }
@@ -525,7 +532,9 @@ impl PlacementDriver {
                     }
                 };
                 refusal.map_or(Ok(()), |why| Err(format!("shard {shard} can't move: {why}")))?;
-                let (from, to, reason) = (Some(from), Some(to), "the operator asked for it".into());
+                let from = Some(from);
+                let to = Some(to);
+                let reason = "the operator asked for it".into();
                 draft.moves.push(MoveRecord { shard, epoch, from, to, is_given_up: false, reason });
                 Ok(())
             }
@@ -537,7 +546,8 @@ impl PlacementDriver {
         // A removal can simply be withdrawn. Any other move has to be undone by the shard's leader.
         draft.moves.retain(|record| record.shard != shard || record.to.is_some());
         for record in draft.moves.iter_mut().filter(|record| record.shard == shard && !record.is_given_up) {
-            (record.is_given_up, record.reason) = (true, "cancelled by the operator".into());
+            record.is_given_up = true;
+            record.reason = "cancelled by the operator".into();
         }
         Ok(())
     }

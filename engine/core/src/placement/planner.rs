@@ -117,15 +117,19 @@ impl<'a> Planner<'a> {
     ) -> Self {
         let fixed_load = SMALL_BYTES + directory.bytes() / directory.count().max(1) / 4;
         let host = |record: &'a NodeRecord| {
-            let (node, holding) = (record.node_info.node, directory.holding(record.node_info.node));
+            let node = record.node_info.node;
+            let holding = directory.holding(record.node_info.node);
             let load = holding.bytes + holding.replicas() * fixed_load;
             (node, Host { record, health: health(node), load, sending: 0, receiving: 0 })
         };
-        let (hosts, ordered) = (registry.nodes.iter().map(host).collect(), registry.ordered());
+        let hosts = registry.nodes.iter().map(host).collect();
+        let ordered = registry.ordered();
         let knows_loads = has_waited || directory.is_measured();
         let mut planner =
             Self { registry, directory, left, hosts, fixed_load, knows_loads, ordered, moves_left: 0 };
-        registry.moves.iter().for_each(|record| planner.book(record));
+        for record in registry.moves.iter() {
+            planner.book(record);
+        }
 
         // A blocked move does not count against the concurrency limit, so it cannot hold up the others.
         let gets_on = |record: &&MoveRecord| {
@@ -140,7 +144,8 @@ impl<'a> Planner<'a> {
 
     /// Plans moves for these shards. Takes O(shards × nodes) time.
     pub fn plan(mut self, shards: impl Iterator<Item = u64>) -> Plan {
-        let (mut plan, directory) = (Plan::default(), self.directory);
+        let mut plan = Plan::default();
+        let directory = self.directory;
         let free = shards.filter(|shard| !self.ordered.contains(shard));
         let mut open = Vec::from_iter(free.filter_map(|shard| directory.get(shard)));
         for concern in CONCERNS {
@@ -193,7 +198,8 @@ impl<'a> Planner<'a> {
     /// meta shard are exempt.
     fn is_due(&self, shard: &Listing, record: &MoveRecord) -> bool {
         let (Some(source), Some(to)) = (self.leader(shard), record.to) else { return true };
-        let (target, most) = (&self.hosts[&to], self.registry.policy.moves_per_node * SMALL_PER_MOVE);
+        let target = &self.hosts[&to];
+        let most = self.registry.policy.moves_per_node * SMALL_PER_MOVE;
         let has_turn = source.sending < most && target.receiving < most;
         shard.is_meta() || has_turn && source.health.may_send && target.health.may_receive
     }
@@ -286,7 +292,8 @@ impl<'a> Planner<'a> {
         if let Some(host) = dead {
             return self.replace(shard, host, format!("node {} is dead", host.node()));
         }
-        let (voters, wanted) = (shard.voters().count(), self.voters_wanted(shard));
+        let voters = shard.voters().count();
+        let wanted = self.voters_wanted(shard);
         if voters >= wanted {
             return None;
         }
@@ -347,7 +354,8 @@ impl<'a> Planner<'a> {
 
     /// Removes a surplus voter, preferring one that shares labels with the others, and then the most loaded.
     fn trim(&self, shard: &Listing) -> Option<MoveRecord> {
-        let (voters, wanted) = (shard.voters().count(), self.voters_wanted(shard));
+        let voters = shard.voters().count();
+        let wanted = self.voters_wanted(shard);
         let all = self.voters(shard).filter(|_| voters > wanted);
         let from = all.max_by_key(|host| (self.crowding(shard, Some(host), host), host.load))?;
         Some(record(shard, Some(from), None, format!("it has {voters} voters and needs {wanted}")))
@@ -426,6 +434,8 @@ impl Host<'_> {
 }
 
 fn record(shard: &Listing, from: Option<&Host>, to: Option<&Host>, reason: String) -> MoveRecord {
-    let (from, to, epoch) = (from.map(Host::node), to.map(Host::node), shard.descriptor.epoch.membership);
+    let from = from.map(Host::node);
+    let to = to.map(Host::node);
+    let epoch = shard.descriptor.epoch.membership;
     MoveRecord { shard: shard.shard(), epoch, from, to, is_given_up: false, reason }
 }

@@ -34,7 +34,8 @@ pub struct RangePin {
 impl RangePin {
     /// Creates a pin without any rules for the keys from `start`, inclusive, to `end`, exclusive.
     pub fn range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
-        let (start, end) = (start.as_ref().to_vec(), end.as_ref().to_vec());
+        let start = start.as_ref().to_vec();
+        let end = end.as_ref().to_vec();
         Self { start, end, may_split: true, replication: None, labels: Vec::new(), leader: None }
     }
 

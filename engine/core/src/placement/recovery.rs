@@ -170,8 +170,8 @@ impl Plan {
 
         // A recovered shard has only one voter, so repairs must be on. Its log also has entries that releases
         // before 0.3 cannot apply, so the cluster version must be at least 0.3.
-        (next.policy.balance, next.policy.balance_after_split) =
-            (next.policy.balance.max(Balance::RepairOnly), false);
+        next.policy.balance = next.policy.balance.max(Balance::RepairOnly);
+        next.policy.balance_after_split = false;
         Some(Registry { transactions: Transactions::On, has_merges: true, ..next })
     }
 }

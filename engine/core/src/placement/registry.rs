@@ -198,7 +198,8 @@ impl MoveRecord {
         let place = self.to.and_then(|to| descriptor.replica_on(NodeId(to)));
         let epoch = descriptor.epoch.membership;
         if epoch > self.epoch + 2 && place.is_some_and(|place| place.role == ReplicaRole::Learner) {
-            (self.epoch, self.is_given_up) = (epoch - 1, true);
+            self.epoch = epoch - 1;
+            self.is_given_up = true;
             self.reason = "given up, since the shard's members have changed meanwhile".into();
         }
     }

@@ -64,7 +64,9 @@ impl Registry {
     /// Marks the cuts of a committed registry as kept boundaries. If a concurrent merge has removed a kept
     /// boundary, requests it again.
     pub(super) fn keep_cuts(&mut self, directory: &mut Directory) {
-        self.cuts.iter().for_each(|key| directory.kept.set(key, true));
+        for key in self.cuts.iter() {
+            directory.kept.set(key, true);
+        }
         let mut lost = std::mem::take(&mut directory.kept.lost);
         lost.retain(|key| {
             !directory.is_boundary(key) && self.pin_against(key).is_none() && self.cuts.insert(key.to_vec())
@@ -86,7 +88,9 @@ impl Registry {
 
     /// Stops keeping these boundaries, except for those that are still pending as cuts.
     pub(super) fn make_automatic(&self, keys: &[Vec<u8>], directory: &mut Directory) -> MetaReply {
-        keys.iter().filter(|key| !self.cuts.contains(*key)).for_each(|key| directory.kept.set(key, false));
+        for key in keys.iter().filter(|key| !self.cuts.contains(*key)) {
+            directory.kept.set(key, false);
+        }
         if directory.kept.is_stored() { self.automatic_among(keys, directory) } else { MetaReply::NotYet }
     }
 
@@ -175,7 +179,8 @@ impl Registry {
     /// Cancels a shard's split and drops the cuts in its range. `outdated` names a node whose release is too old to
     /// support cancellation, if there is one.
     pub(super) fn cancel_splits(&mut self, parent: &Listing, outdated: Option<u64>) -> Result<(), String> {
-        let (shard, Descriptor { range, epoch, .. }) = (parent.shard(), &parent.descriptor);
+        let shard = parent.shard();
+        let Descriptor { range, epoch, .. } = &parent.descriptor;
         let is_open = |order: &&mut SplitRecord| order.shard == shard && epoch.range <= order.range_epoch;
         if let Some(order) = self.splits.iter_mut().find(is_open).filter(|order| !order.is_cancelled()) {
             if let Some(node) = outdated {
@@ -248,14 +253,17 @@ impl Registry {
     /// Returns the first id after `next_shard` that maps to the core with the fewest shards. With many shards,
     /// chance already spreads them evenly enough.
     fn id_on_emptiest_core(&self, directory: &Directory, cores: u16) -> u64 {
-        let (first, core_of) = (self.next_shard + 1, |id| usize::from(ShardId(id).core(cores)));
+        let first = self.next_shard + 1;
+        let core_of = |id| usize::from(ShardId(id).core(cores));
         if directory.count() > EVENED_MAX {
             return first;
         }
         let mut counts = vec![0; cores.into()];
         let unborn =
             self.splits.iter().map(|order| order.child).filter(|&child| directory.get(child).is_none());
-        directory.ids_from(1).chain(unborn).for_each(|id| counts[core_of(id)] += 1);
+        for id in directory.ids_from(1).chain(unborn) {
+            counts[core_of(id)] += 1;
+        }
         let fewest = counts.iter().min();
         (first..SKIPPED_BELOW).find(|&id| counts.get(core_of(id)) == fewest).unwrap_or(first)
     }
@@ -278,7 +286,9 @@ impl Registry {
 
 /// Returns the descriptors on both sides of as many of the keys as fit into one page.
 fn page_beside(keys: &BTreeSet<&[u8]>, directory: &Directory) -> MetaReply {
-    let (mut page, mut bytes, mut last) = (Vec::new(), 0, None);
+    let mut page = Vec::new();
+    let mut bytes = 0;
+    let mut last = None;
     for (done, key) in (0..).zip(keys) {
         if bytes >= PAGE_BYTES {
             return MetaReply::Ranges(done, page);

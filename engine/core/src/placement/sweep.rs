@@ -46,7 +46,8 @@ impl Sweep {
         }
         self.next = slice.last().map_or(0, |last| last.saturating_add(1));
         if self.circumstances.as_ref() != Some(&circumstances) {
-            (self.circumstances, self.unseen) = (Some(circumstances), directory.count());
+            self.circumstances = Some(circumstances);
+            self.unseen = directory.count();
         }
         self.unseen = self.unseen.saturating_sub(slice.len() as u64);
         slice.into_iter().chain(self.again.drain(..)).collect()

@@ -38,8 +38,8 @@ struct Play {
 
 fn setup(shards: u32) -> ClusterStateSetup {
     let founding = Founding { members: vec![NodeId(1)], shards, replication: 1, boundaries: Vec::new() };
-    let (node_info, policy) =
-        (NodeInfo { node: 1, store: 1, ..NodeInfo::default() }, Policy::new(Balance::Full, 3));
+    let node_info = NodeInfo { node: 1, store: 1, ..NodeInfo::default() };
+    let policy = Policy::new(Balance::Full, 3);
     let (listed, machine) = Default::default();
     ClusterStateSetup {
         cluster: 1,
@@ -60,13 +60,12 @@ fn setup(shards: u32) -> ClusterStateSetup {
 impl Play {
     /// One node with all shards; then nodes with these labels join.
     fn new(shards: u32, labels: &[&str]) -> Self {
-        let (setup, (silent, cramped)) = (setup(shards), Default::default());
+        let setup = setup(shards);
+        let (silent, cramped) = Default::default();
         let mut shards = pre_split(&setup.founding.members, shards, 1);
         shards.insert(0, Descriptor { shard: ShardId::META, ..shards[0].clone() });
-        let (registry, placement_driver) = (
-            ClusterState::new(setup, None).first_registry(),
-            PlacementDriver::new(0, 1, 1, SECOND, [].into_iter()),
-        );
+        let registry = ClusterState::new(setup, None).first_registry();
+        let placement_driver = PlacementDriver::new(0, 1, 1, SECOND, [].into_iter());
         let mut play = Self {
             now: 0,
             placement_driver,
@@ -82,7 +81,9 @@ impl Play {
             takes_rows: true,
             told: None,
         };
-        labels.iter().for_each(|labels| play.join(labels));
+        for labels in labels.iter() {
+            play.join(labels);
+        }
         play
     }
 
@@ -96,8 +97,8 @@ impl Play {
     }
 
     fn join(&mut self, labels: &str) {
-        let (store, labels) =
-            (self.registry.nodes.len() as u128 + 1, labels.split_whitespace().map(Into::into).collect());
+        let store = self.registry.nodes.len() as u128 + 1;
+        let labels = labels.split_whitespace().map(Into::into).collect();
         self.change(Change::Join(NodeInfo { store, labels, ..NodeInfo::default() }, String::new())).unwrap();
     }
 
@@ -121,8 +122,8 @@ impl Play {
                     split_at: self.wish.clone(),
                 },
             );
-        let (shards, room) =
-            (shards.collect(), if self.cramped.contains(&node_info.node) { 50 * MIB } else { u64::MAX });
+        let shards = shards.collect();
+        let room = if self.cramped.contains(&node_info.node) { 50 * MIB } else { u64::MAX };
         let report = Report {
             node_info,
             known: 0,
@@ -164,9 +165,12 @@ impl Play {
     fn run(&mut self, seconds: u64) -> ClusterStatus {
         for _ in 0..seconds {
             self.now += SECOND;
-            let (registry, disobeying) = (self.registry.clone(), &self.unled | &self.idle);
+            let registry = self.registry.clone();
+            let disobeying = &self.unled | &self.idle;
             let obeys = |shard: ShardId| !disobeying.contains(&shard.0);
-            registry.splits().filter(|order| obeys(order.shard)).for_each(|order| self.commit_split(&order));
+            for order in registry.splits().filter(|order| obeys(order.shard)) {
+                self.commit_split(&order);
+            }
             for (shard, range_epoch) in registry.cancelled_splits().filter(|(shard, _)| obeys(*shard)) {
                 let at = self.at(shard);
                 self.shards[at].epoch.range = self.shards[at].epoch.range.max(range_epoch + 1);
@@ -190,7 +194,8 @@ impl Play {
                     let staying =
                         shard.replicas.iter().copied().filter(|place| Some(place.node) != order.from);
                     shard.replicas = staying.chain(newcomer).collect();
-                    (shard.next_replica_id, shard.epoch.membership) = (replica.get() + 1, order.epoch + 3);
+                    shard.next_replica_id = replica.get() + 1;
+                    shard.epoch.membership = order.epoch + 3;
                     self.moves += 1;
                 }
             }
@@ -219,7 +224,8 @@ fn replicas(status: &ClusterStatus) -> Vec<u64> {
 fn shards_of_different_sizes_spread_evenly_and_then_stay() {
     let mut play = Play::new(48, &[""; 4]);
     play.bytes = |shard| (10 + shard * 37 % 60) * MIB;
-    let (status, moves) = (play.run(200), play.moves);
+    let status = play.run(200);
+    let moves = play.moves;
     let bytes = || status.nodes.iter().map(|node| node.bytes);
     assert!(status.is_settled && bytes().max().unwrap() * 10 < bytes().min().unwrap() * 11, "{status:?}");
     assert_eq!((replicas(&status).iter().sum::<u64>(), status.meta_voters.len()), (144, 5));
@@ -254,7 +260,9 @@ fn a_zone_counts_more_than_load_and_a_node_without_room_gets_nothing() {
     let mut play = Play::new(12, &["zone=a rack=1", "zone=a rack=2"]);
     play.run(60);
     play.cramped.insert(5);
-    ["zone=b rack=1", "zone=c"].into_iter().for_each(|labels| play.join(labels));
+    for labels in ["zone=b rack=1", "zone=c"] {
+        play.join(labels);
+    }
     assert_eq!(replicas(&play.run(60)), [12, 0, 12, 12, 0]);
 }
 
@@ -331,7 +339,8 @@ fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
     let mut status = play.run(2);
     assert!(play.registry.moves().count() > 0);
     // An older node has padding where transactions and merges have their fields.
-    (play.registry.policy.merge_after_seconds, status.policy.merge_after_seconds) = (0, 0);
+    play.registry.policy.merge_after_seconds = 0;
+    status.policy.merge_after_seconds = 0;
     status.version = ClusterVersion::UNKNOWN;
     let heard = MetaReply::Heard {
         term: 1,
@@ -467,11 +476,15 @@ fn an_order_without_progress_is_named_with_its_reason_until_it_gets_on() {
     for (steps, reason) in cases {
         let mut play = Play::new(1, &[""; 2]);
         assert_eq!(play.stuck_after(60), []);
-        steps.iter().for_each(|step| step(&mut play));
+        for step in steps.iter() {
+            step(&mut play);
+        }
         assert_eq!(play.stuck_after(20), [], "{reason}");
         let stuck = play.stuck_after(20);
         assert!(stuck.iter().any(|order| order.reason.contains(reason)), "{reason}: {stuck:?}");
-        (play.idle, play.unled, play.takes_rows) = (BTreeSet::new(), BTreeSet::new(), true);
+        play.idle = BTreeSet::new();
+        play.unled = BTreeSet::new();
+        play.takes_rows = true;
         play.change(Change::Admit(3)).unwrap();
         assert_eq!(play.stuck_after(5), [], "{reason}");
     }

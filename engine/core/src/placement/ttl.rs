@@ -39,7 +39,8 @@ impl TtlRule {
 
 impl fmt::Display for TtlRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (KeyRange { start, end }, seconds) = (&self.range, self.ttl.as_secs_f64());
+        let KeyRange { start, end } = &self.range;
+        let seconds = self.ttl.as_secs_f64();
         let units = [(86_400.0, 'd'), (3600.0, 'h'), (60.0, 'm')];
         let (each, unit) = units.into_iter().find(|(each, _)| seconds % each == 0.0).unwrap_or((1.0, 's'));
         write!(f, "\"{}\"..\"{}\" after {}{unit}", escape(start), escape(end), seconds / each)

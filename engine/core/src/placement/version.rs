@@ -104,7 +104,8 @@ impl Registry {
     pub(super) fn raise_to(&mut self, version: ClusterVersion) {
         self.transactions = Transactions::On;
         if version > ClusterVersion::V0_3 {
-            (self.finished, self.is_new) = (self.finished.max(version), false);
+            self.finished = self.finished.max(version);
+            self.is_new = false;
         }
     }
 

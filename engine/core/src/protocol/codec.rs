@@ -263,7 +263,8 @@ fn parse_header_of(kinds: &[FrameKind], header: &[u8; HEADER_LEN]) -> Result<Fra
     if header[7] & FLAGS_MUST != 0 {
         return Err(CodecError::Flags(header[7]));
     }
-    let (meta_len, payload_len) = (u32_at(header, 8), u32_at(header, 12));
+    let meta_len = u32_at(header, 8);
+    let payload_len = u32_at(header, 12);
     let body = PROLOGUE_LEN as u64 + u64::from(meta_len) + u64::from(payload_len);
     if body > FRAME_BYTES_MAX as u64 {
         return Err(CodecError::TooLong(body));

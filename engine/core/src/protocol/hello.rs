@@ -319,7 +319,8 @@ impl Hello {
 
     pub fn with_postscript(self, bytes: &[u8; POSTSCRIPT_LEN]) -> Result<Self, HelloError> {
         check_seal(POSTSCRIPT_MAGIC, bytes)?;
-        let (origin, target) = (u128::from_le_bytes(field(bytes, 8)), u64::from_le_bytes(field(bytes, 24)));
+        let origin = u128::from_le_bytes(field(bytes, 8));
+        let target = u64::from_le_bytes(field(bytes, 24));
         Ok(Self { origin, target: NodeId(target), ..self })
     }
 

@@ -114,7 +114,8 @@ impl PeerIncarnations {
     /// # Errors
     /// Either node has a copied, replaced or outdated directory.
     pub fn judge(&self, own: &Hello, peer: &Hello) -> Result<(), Objection> {
-        let (node, store) = (peer.node, peer.store_uuid);
+        let node = peer.node;
+        let store = peer.store_uuid;
         if self.is_older_copy {
             return Err(self.verdict(own.node));
         }
@@ -165,7 +166,8 @@ impl PeerIncarnations {
 
     /// Records that this node runs on an older copy of its directory.
     pub fn give_up(&mut self) {
-        (self.is_older_copy, self.is_certain) = (true, true);
+        self.is_older_copy = true;
+        self.is_certain = true;
     }
 
     /// Drops an earlier build's verdict that this node runs on an older copy. Returns whether there was one.
@@ -205,7 +207,9 @@ impl PeerIncarnations {
             out.put_u64_le(peer.boot_epoch);
             out.put_u32_le(peer.start);
         }
-        self.starts.iter().for_each(|start| out.put_u32_le(*start));
+        for start in &self.starts {
+            out.put_u32_le(*start);
+        }
         out.put_u32_le(checksum(&out));
         out.freeze()
     }
@@ -220,7 +224,8 @@ impl PeerIncarnations {
             return Err("it is damaged, or no list of Floe's".into());
         }
         let mut rest = &body[MAGIC.len()..];
-        let (version, peers) = (rest.get_u32_le(), rest.get_u32_le() as usize);
+        let version = rest.get_u32_le();
+        let peers = rest.get_u32_le() as usize;
         let (flags, starts, peer_len) = match version {
             1 => (0, 0, PEER_LEN_1),
             VERSION if rest.len() >= 8 => (rest.get_u32_le(), rest.get_u32_le() as usize, PEER_LEN),
@@ -231,7 +236,8 @@ impl PeerIncarnations {
         }
 
         let mut peer = || {
-            let (node, store) = (NodeId(rest.get_u64_le()), rest.get_u128_le());
+            let node = NodeId(rest.get_u64_le());
+            let store = rest.get_u128_le();
             let (boot_epoch, start) =
                 if version == 1 { (0, 0) } else { (rest.get_u64_le(), rest.get_u32_le()) };
             (node, Peer { store, boot_epoch, start })
@@ -325,7 +331,8 @@ mod tests {
     /// Runs a handshake. If neither end objects, they record each other. Otherwise returns who is found to run on
     /// an older copy.
     fn connect(one: &mut Node, other: &mut Node) -> Option<u64> {
-        let (from_one, from_other) = (one.hello(other), other.hello(one));
+        let from_one = one.hello(other);
+        let from_other = other.hello(one);
         let verdicts = [
             one.incarnations.judge(&from_one, &from_other),
             other.incarnations.judge(&from_other, &from_one),
@@ -345,7 +352,8 @@ mod tests {
 
     #[test]
     fn an_older_copy_is_refused_however_often_it_is_started() {
-        let (mut first, mut second) = (Node::new(1), Node::new(2));
+        let mut first = Node::new(1);
+        let mut second = Node::new(2);
         first.start(11);
         for number in [21, 22, 23] {
             second.start(number);
@@ -358,7 +366,9 @@ mod tests {
         assert_eq!(connect(&mut first, &mut second), None);
         for starts in 1..6 {
             let mut restored = copy.clone();
-            (0..starts).for_each(|number| restored.start(90 + number));
+            for number in 0..starts {
+                restored.start(90 + number);
+            }
             assert_eq!(connect(&mut first, &mut restored), Some(2), "started {starts} times");
         }
         assert_eq!(connect(&mut first, &mut second), None, "the right directory is taken back");
@@ -368,8 +378,12 @@ mod tests {
 
     #[test]
     fn who_knows_that_it_is_an_older_copy_stays_away_from_all() {
-        let (mut first, mut second, mut third) = (Node::new(1), Node::new(2), Node::new(3));
-        [&mut first, &mut second, &mut third].into_iter().for_each(|node| node.start(node.id as u32));
+        let mut first = Node::new(1);
+        let mut second = Node::new(2);
+        let mut third = Node::new(3);
+        for node in [&mut first, &mut second, &mut third] {
+            node.start(node.id as u32);
+        }
         second.incarnations.give_up();
         second.incarnations = PeerIncarnations::decode(&second.incarnations.encode()).unwrap();
         second.start(22);
@@ -378,7 +392,8 @@ mod tests {
 
     #[test]
     fn a_node_that_made_its_list_anew_is_no_copy() {
-        let (mut first, mut second) = (Node::new(1), Node::new(2));
+        let mut first = Node::new(1);
+        let mut second = Node::new(2);
         first.start(11);
         second.start(21);
         assert_eq!(connect(&mut first, &mut second), None);
@@ -395,7 +410,8 @@ mod tests {
 
     #[test]
     fn a_node_of_an_older_build_tells_its_boot_epoch_alone() {
-        let (mut first, mut second) = (Node::new(1), Node::new(2));
+        let mut first = Node::new(1);
+        let mut second = Node::new(2);
         first.start(11);
         let connect = |first: &mut Node, second: &mut Node| {
             second.incarnations = PeerIncarnations::default();
@@ -410,8 +426,11 @@ mod tests {
     #[test]
     fn every_flipped_bit_and_every_cut_is_noticed() {
         let mut incarnations = PeerIncarnations::default();
-        [3, 5, 7].into_iter().for_each(|start| incarnations.begin(start));
-        let (mut one, mut other) = (Node::new(1), Node::new(7));
+        for start in [3, 5, 7] {
+            incarnations.begin(start);
+        }
+        let mut one = Node::new(1);
+        let mut other = Node::new(7);
         one.start(9);
         other.boots = u64::MAX;
         incarnations.note(&one.hello(&other));
@@ -423,7 +442,8 @@ mod tests {
             bad[bit / 8] ^= 1 << (bit % 8);
             assert!(PeerIncarnations::decode(&bad).is_err(), "bit {bit}");
         }
-        (0..bytes.len())
-            .for_each(|len| assert!(PeerIncarnations::decode(&bytes[..len]).is_err(), "cut at {len}"));
+        for len in 0..bytes.len() {
+            assert!(PeerIncarnations::decode(&bytes[..len]).is_err(), "cut at {len}");
+        }
     }
 }

@@ -271,7 +271,8 @@ impl Op {
     pub fn for_0_3(&self) -> Option<Self> {
         Some(match self {
             Self::Leader(route, request) if let LeaderRequest::ReadMany(reads) = &**request => {
-                let (reader, span) = (reads.reader.unwrap_or(0), reads.spans.first()?.0.clone());
+                let reader = reads.reader.unwrap_or(0);
+                let span = reads.spans.first()?.0.clone();
                 let read = LeaderRequest::Read {
                     reader,
                     lock: None,

@@ -118,7 +118,8 @@ impl RoutingTable {
 
     /// Encodes the next descriptors that were learned after the first `count` ones.
     pub(crate) fn since(&self, count: u64) -> Vec<Vec<u8>> {
-        let (journal, mut bytes) = (self.journal.lock(), 0);
+        let journal = self.journal.lock();
+        let mut bytes = 0;
         let encoded = journal.iter().skip(count as usize).map(|descriptor| descriptor.encode().to_vec());
         let fitting = encoded.take_while(|descriptor| {
             bytes += descriptor.len();

@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn a_thread_waits_for_a_core_that_hangs_until_the_deadline_and_a_grace_and_no_longer() {
-        let (slot, deadline) = (Slot::new(), clock::now());
+        let slot = Slot::new();
+        let deadline = clock::now();
         let unknown = Reply::Unknown(UnknownReason::DeadlinePassed);
         assert_eq!(Wait { slot: slot.clone(), deadline }.wait(), unknown, "nobody answers");
         assert!(clock::now() >= deadline + GRACE_NS, "the core may be late");

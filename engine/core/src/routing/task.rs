@@ -63,7 +63,8 @@ impl Wake for Unpark {
 /// Blocks this thread on a future. Returns `None` if the future is still pending one second after its deadline,
 /// which happens when a core hangs.
 pub fn block_on<T>(future: impl Future<Output = T>, deadline: Nanos) -> Option<T> {
-    let (mut future, waker) = (pin!(future), Waker::from(Arc::new(Unpark(thread::current()))));
+    let mut future = pin!(future);
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return Some(output);

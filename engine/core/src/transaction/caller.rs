@@ -63,7 +63,9 @@ impl Caller {
 
     /// Starts to commit a batch. The commit continues whether or not the result is awaited.
     pub fn begin_commit(self, batch: Part) -> Result<Wait, WriteError> {
-        let (mut transact, slot, deadline) = (checked(batch, None)?, Slot::new(), self.deadline());
+        let mut transact = checked(batch, None)?;
+        let slot = Slot::new();
+        let deadline = self.deadline();
         let wait = Wait { slot: slot.clone(), deadline };
         spawn(async move { slot.answer(self.commit(&mut transact, None, deadline).await.into()) });
         Ok(wait)
@@ -91,10 +93,8 @@ impl Caller {
     /// there.
     async fn key_of_largest_part(&self, batch: &Part, deadline: Nanos) -> Outcome<SmallBytes> {
         let changes = batch.changes.iter().map(|it| (it.span(), it.size()));
-        let (all, mut parts) = (
-            Vec::from_iter(changes.chain(batch.checks.iter().map(|it| (it.span(), it.size())))),
-            BTreeMap::new(),
-        );
+        let all = Vec::from_iter(changes.chain(batch.checks.iter().map(|it| (it.span(), it.size()))));
+        let mut parts = BTreeMap::new();
         for (Span::Key(key) | Span::Range(key, _), bytes) in all {
             let route =
                 || self.port.routing_table().map().locate(key).expect("the map covers every key").route();
@@ -116,7 +116,9 @@ impl Caller {
         mut line: Option<Line>,
         deadline: Nanos,
     ) -> Outcome {
-        let (mut backoff, mut patience_ns, mut horizon) = (Backoff::default(), PATIENCE_NS, 0);
+        let mut backoff = Backoff::default();
+        let mut patience_ns = PATIENCE_NS;
+        let mut horizon = 0;
         loop {
             let write =
                 session.open(self.port.wall().max(horizon)).ok_or(Reply::busy(BusyReason::Requests))?;
@@ -137,7 +139,9 @@ impl Caller {
                 result => return result,
             }
             // The previous copy may have left claims, which must not block the next one.
-            line.iter_mut().for_each(|line| line.is_joined = true);
+            if let Some(line) = line.as_mut() {
+                line.is_joined = true;
+            }
             patience_ns = patience_ns.saturating_mul(2);
             backoff.wait(&*self.port, deadline).await?;
         }
@@ -148,7 +152,8 @@ impl Caller {
     async fn probe(&self, primary: &SmallBytes, stamp: Stamp, deadline: Nanos) -> Option<bool> {
         // No row has version 0, so the condition always fails.
         let probe = Part { checks: vec![Check::Version(primary.clone(), 0)], changes: Vec::new() };
-        let (mut backoff, position) = (Backoff::default(), Position::At(primary.to_bytes()));
+        let mut backoff = Backoff::default();
+        let position = Position::At(primary.to_bytes());
         loop {
             let until = deadline.min(self.port.now() + PATIENCE_NS);
             let sent = self.port.route(&position, until, |shard| {

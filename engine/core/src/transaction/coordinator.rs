@@ -85,7 +85,8 @@ impl Coordinator {
         metrics: Arc<CoreMetrics>,
     ) -> Arc<Self> {
         let (attempts, bytes) = Default::default();
-        let (resolver, sharing) = (Resolver::new(port.clone()), Sharing::new(port.clone()));
+        let resolver = Resolver::new(port.clone());
+        let sharing = Sharing::new(port.clone());
         Arc::new(Self { port, directory_id, boot_epoch, attempts, bytes, resolver, sharing, metrics })
     }
 
@@ -142,7 +143,8 @@ impl Coordinator {
         transact.batch.check().map_err(|error| Reply::bad(error.to_string()))?;
         // The client's role was checked only against the batch's keys, so the primary key must be one of them. A
         // range with an empty start uses the lowest valid key, a single zero byte.
-        let (Transact { batch, primary, .. }, key) = (transact, Span::Key(&transact.primary));
+        let Transact { batch, primary, .. } = transact;
+        let key = Span::Key(&transact.primary);
         let mut spans = batch.changes.iter().map(Change::span).chain(batch.checks.iter().map(Check::span));
         if primary.len() > KEY_BYTES_MAX
             || !spans.any(|span| span.overlaps(&key) || span.start().is_empty() && **primary == [0])
@@ -156,7 +158,9 @@ impl Coordinator {
             return Err(Reply::bad("leaders vouch only for a transaction that has a ticket".into()));
         }
 
-        let (mut backoff, mut time_to_live_ms, mut refusals) = (Backoff::default(), TIME_TO_LIVE_MS, 0);
+        let mut backoff = Backoff::default();
+        let mut time_to_live_ms = TIME_TO_LIVE_MS;
+        let mut refusals = 0;
         let mut turn = Turn::new(&*self.port, line.is_some());
         loop {
             let mut result = self.attempt(transact, Attempt { ticket, time_to_live_ms, deadline }).await;
@@ -196,7 +200,9 @@ impl Coordinator {
     async fn attempt(&self, transact: &Transact, attempt: Attempt) -> Outcome {
         let mut plan = Plan::new(transact, &self.port.routing_table().map());
         if attempt.ticket.is_some() && Bug::ClaimTrusted.is_planted() {
-            plan.iter_mut().for_each(|it| it.primary.1.part.checks.clear());
+            for it in plan.iter_mut() {
+                it.primary.1.part.checks.clear();
+            }
         }
         let Plan { primary: (route, Share { part, numbers }), others } = match plan {
             Ok(plan) => plan,
@@ -205,7 +211,8 @@ impl Coordinator {
 
         // The boot epoch keeps ids increasing across restarts, which the primaries' abort watermarks rely on.
         let serial = (self.boot_epoch, self.attempts.fetch_add(1, Relaxed) + 1);
-        let (id, primary) = (TransactionId { coordinator: self.directory_id, serial }, &transact.primary);
+        let id = TransactionId { coordinator: self.directory_id, serial };
+        let primary = &transact.primary;
         let (prepared, mut result) = self.prepare(id, primary, others, attempt).await;
         if result == Ok(Reply::Done) {
             // Only the deciding entry carries the exactly-once stamp, so the primary's session table records the
@@ -249,13 +256,14 @@ impl Coordinator {
         let attempt = Attempt { deadline: attempt.deadline.min(overdue_at + time_to_live_ns), ..attempt };
 
         let sent = Vec::from_iter(shares.into_iter().map(|(route, Share { part, numbers })| {
-            let (hull, step) =
-                (part.hull(), Step::Prepare { id, primary: primary.clone(), time_to_live_ms, part });
+            let hull = part.hull();
+            let step = Step::Prepare { id, primary: primary.clone(), time_to_live_ms, part };
             (self.write(route, step.encode(route.range_epoch, None), attempt), hull, numbers)
         }));
 
         // Wait for every response even after a failure, to learn which parts have to be aborted.
-        let (mut prepared, mut verdict) = (Vec::new(), Ok(Reply::Done));
+        let mut prepared = Vec::new();
+        let mut verdict = Ok(Reply::Done);
         for (answer, hull, numbers) in sent {
             let result = numbers.translate(answer.await.outcome());
             // A `Prepare` whose outcome is unknown may have taken its locks.

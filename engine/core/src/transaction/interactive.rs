@@ -100,7 +100,8 @@ impl Caller {
         F: Future<Output = Result<T, E>>,
         E: From<TransactError>,
     {
-        let (deadline, mut backoff) = (self.deadline(), Backoff::for_conflicts());
+        let deadline = self.deadline();
+        let mut backoff = Backoff::for_conflicts();
         let mut transaction = self.begin_as(true, Place::default(), None);
         loop {
             let result = body(transaction.clone()).await;
@@ -120,7 +121,8 @@ impl Caller {
         self,
         mut body: impl FnMut(Transaction) -> Result<T, E>,
     ) -> Result<T, E> {
-        let (deadline, mut backoff) = (self.deadline(), Backoff::for_conflicts());
+        let deadline = self.deadline();
+        let mut backoff = Backoff::for_conflicts();
         let mut transaction = self.begin_as(true, Place::default(), None);
         loop {
             let result = body(transaction.clone());
@@ -191,7 +193,9 @@ impl Transaction {
     ) -> Result<Vec<Option<Bytes>>, TransactError> {
         // Keys that the transaction has overwritten or deleted are answered from the write buffer. They are not
         // read, so they do not become conditions of the commit.
-        let (keys, mut values, mut unknown) = (keys.map_err(ReadError::from)?, Vec::new(), Vec::new());
+        let keys = keys.map_err(ReadError::from)?;
+        let mut values = Vec::new();
+        let mut unknown = Vec::new();
         {
             let writes = &self.state()?.writes;
             for key in keys {
@@ -264,7 +268,9 @@ impl Transaction {
     /// # Errors
     /// The same as for [`Transaction::get`].
     pub async fn scan(&self, options: ScanOptions) -> Result<Vec<Row>, TransactError> {
-        let (mut pages, deadline, mut rows) = (self.pages(options), self.deadline(), Vec::new());
+        let mut pages = self.pages(options);
+        let deadline = self.deadline();
+        let mut rows = Vec::new();
         while let Some(page) = pages.next_by(deadline).await? {
             rows.extend(page);
         }
@@ -445,7 +451,8 @@ impl Transaction {
             None => self.note(self.shared.reader.page(piece, how, self.mode, deadline).await)?,
         };
 
-        let (writes, covered) = (&mut self.state()?.writes, page.covered.to_range());
+        let writes = &mut self.state()?.writes;
+        let covered = page.covered.to_range();
         if self.mode != Mode::Unchecked {
             writes.on_page(&covered, &page.rows);
         }
@@ -455,8 +462,8 @@ impl Transaction {
 
     /// Prepares the next attempt after a conflict. Returns `None` if the call's deadline has passed.
     async fn next_attempt(self, backoff: &mut Backoff, deadline: Nanos) -> Option<Self> {
-        let (mut place, changes) =
-            (self.shared.reader.take_place(), self.shared.state.lock().writes.changes());
+        let mut place = self.shared.reader.take_place();
+        let changes = self.shared.state.lock().writes.changes();
         let has_line = place.on_lost(&changes, self.port());
         let next = self.shared.reader.caller.clone().begin_as(true, place, None);
         // Leaders that support claims queue the next attempt themselves. Only older ones require a backoff.
@@ -498,7 +505,8 @@ impl Transaction {
             return ControlFlow::Break(Err(state.fail(failure)));
         }
 
-        (state.outcome, state.has_ended) = (commits.then_some(Ok(())), true);
+        state.outcome = commits.then_some(Ok(()));
+        state.has_ended = true;
         // A read-only transaction needs no commit, because each read was validated before it was returned.
         let Some(primary) = state.writes.primary().filter(|_| commits) else {
             return ControlFlow::Break(Ok(()));
@@ -523,8 +531,9 @@ impl Transaction {
         };
 
         let reply = Reply::from(caller.commit(&mut transact, Some(line), self.deadline()).await);
-        let (writes, mut reading, batch) =
-            (&self.shared.state.lock().writes, reading.lock(), &transact.batch);
+        let writes = &self.shared.state.lock().writes;
+        let mut reading = reading.lock();
+        let batch = &transact.batch;
         reading.place.on_commit(batch, reply == Reply::Done, &self.port().routing_table().map());
 
         match reply {

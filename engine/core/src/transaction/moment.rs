@@ -90,7 +90,8 @@ impl Moment {
         age_ns: Nanos,
         now: Nanos,
     ) -> bool {
-        let (answered_at, mut has_broken) = (self.tick(now), false);
+        let answered_at = self.tick(now);
+        let mut has_broken = false;
         // The leader read the rows at an unknown time between request and response, so use the pessimistic end for
         // each bound.
         let from = if Bug::AgeFromSend.is_planted() { sent_at } else { answered_at }.saturating_sub(age_ns);
@@ -129,15 +130,18 @@ impl Moment {
         // earlier reads were still valid, so this read validates them for free. If the two requests overlapped, the
         // leader may have served them in either order, so keep the weaker bounds.
         if own.answered_at < sent_at {
-            (own.true_until, own.needed_until) = (until, self.true_from);
+            own.true_until = until;
+            own.needed_until = self.true_from;
         } else {
-            (own.true_until, own.needed_until) = (own.true_until.min(until), self.true_from.max(from));
+            own.true_until = own.true_until.min(until);
+            own.needed_until = self.true_from.max(from);
         }
 
         // A round that is in flight may have reached the leader before this read did, so it cannot extend the lock
         // beyond this read's own bound.
         own.validating = own.validating.map(|began| began.min(until));
-        (own.answered_at, self.true_from) = (answered_at, self.true_from.max(from));
+        own.answered_at = answered_at;
+        self.true_from = self.true_from.max(from);
         has_broken
     }
 

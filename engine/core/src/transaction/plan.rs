@@ -46,7 +46,8 @@ impl Plan {
     pub(super) fn new(Transact { batch, primary, .. }: &Transact, map: &ShardMap) -> Outcome<Self> {
         let owner = |key| map.locate(key).expect("the map covers every key");
         let mut plan = Self { primary: (owner(primary).route(), Share::default()), others: BTreeMap::new() };
-        let (mut number, mut bytes) = (0, 0);
+        let mut number = 0;
+        let mut bytes = 0;
         // This fails early if the primary's shard is unknown.
         plan.share_of(owner(primary))?;
 
@@ -61,7 +62,8 @@ impl Plan {
             }
             share.part.checks.push(check.clone());
             share.numbers.0.push(number);
-            (number, bytes) = (number + 1, bytes + check.size());
+            number += 1;
+            bytes += check.size();
         }
 
         let mut add = |shard, change: Change| {

@@ -148,8 +148,8 @@ impl Reader {
         mode: Mode,
         deadline: Nanos,
     ) -> Result<Values, TransactError> {
-        let (wanted, mut values) =
-            (keys.iter().cloned().map(Span::Key).zip(0..).collect(), vec![None; keys.len()]);
+        let wanted = keys.iter().cloned().map(Span::Key).zip(0..).collect();
+        let mut values = vec![None; keys.len()];
         let take = |at: usize, mut page: Page| values[at] = page.rows.pop().map(|(.., value)| value);
         self.read(wanted, &Reads::default(), mode, deadline, take).await.map(|()| values)
     }
@@ -177,14 +177,17 @@ impl Reader {
         deadline: Nanos,
         mut take: impl FnMut(usize, Page),
     ) -> Result<(), TransactError> {
-        let (port, mut backoff) = (&*self.caller.port, Backoff::default());
-        let (mut keys_max, mut requests_max) = (READ_KEYS_MAX, REQUESTS_MAX);
+        let port = &*self.caller.port;
+        let mut backoff = Backoff::default();
+        let mut keys_max = READ_KEYS_MAX;
+        let mut requests_max = REQUESTS_MAX;
         while !wanted.is_empty() {
             // Sorting makes the keys of each shard adjacent, so that `send` can take them off the end.
             wanted.sort_unstable();
             let send = || self.send(&mut wanted, keys_max, how, mode, deadline);
             let sent = Vec::from_iter(std::iter::from_fn(send).take(requests_max));
-            let (count, mut pauses) = (sent.len(), sent.is_empty());
+            let count = sent.len();
+            let mut pauses = sent.is_empty();
             // Nothing could be sent if the routing table has no entry for the last span.
             if let Some((in_gap, _)) = wanted.last().filter(|_| pauses) {
                 port.look_up(position(in_gap, how.reverse), deadline)
@@ -216,7 +219,9 @@ impl Reader {
                     }
                 };
                 // A response may cover only the first of the spans. The rest are requested again.
-                asked.drain(..pages.len()).zip(pages).for_each(|((_, at), page)| take(at, page));
+                for ((_, at), page) in asked.drain(..pages.len()).zip(pages) {
+                    take(at, page);
+                }
                 wanted.append(&mut asked);
             }
 
@@ -238,21 +243,25 @@ impl Reader {
         mode: Mode,
         deadline: Nanos,
     ) -> Option<Sent> {
-        let (port, (last, _)) = (&*self.caller.port, wanted.last()?);
+        let port = &*self.caller.port;
+        let (last, _) = wanted.last()?;
         let map = port.routing_table().map();
         let shard = shard_of(&map, last, how.reverse).filter(|it| it.epoch.range > 0)?;
         // A count of 0 means a range that extends beyond the shard. It is sent alone, clipped to the shard.
         let count =
             wanted.iter().rev().take(keys_max).take_while(|(span, _)| span.lies_in(&shard.range)).count();
-        let (route, left) = (shard.route(), wanted.len() - count.max(1));
+        let route = shard.route();
+        let left = wanted.len() - count.max(1);
         let wanted = if left == 0 { std::mem::take(wanted) } else { wanted.split_off(left) };
 
-        let (mut reads, mut state) = (how.clone(), self.state.lock());
+        let mut reads = how.clone();
+        let mut state = self.state.lock();
         if mode == Mode::ForUpdate {
             state.place.join(port);
         }
         if mode != Mode::Unchecked {
-            (reads.reader, reads.ticket) = (Some(self.id), state.place.ticket_for(route));
+            reads.reader = Some(self.id);
+            reads.ticket = state.place.ticket_for(route);
         }
         reads.begins_retry = std::mem::take(&mut state.place.is_uncounted_retry);
         reads.spans = Vec::from_iter(wanted.iter().map(|(span, _)| {
@@ -283,7 +292,8 @@ impl Reader {
         reverse: bool,
         mode: Mode,
     ) -> Option<Vec<Page>> {
-        let (port, mut state) = (&*self.caller.port, self.state.lock());
+        let port = &*self.caller.port;
+        let mut state = self.state.lock();
         // Only a leader that supports claims responds with `Pages`.
         state.place.has_line = matches!(reply, LeaderReply::Pages(_));
         let Pages { pages, age_ns, highest_ticket, are_claimed } = match reply {
@@ -301,7 +311,9 @@ impl Reader {
             let has_broken =
                 state.moment.add((route, first.lock), &first.covered, sent_at, age_ns, port.now());
             state.is_overtaken |= has_broken || are_claimed;
-            pages.iter().for_each(|page| state.reads.add((route, first.lock), page));
+            for page in pages.iter() {
+                state.reads.add((route, first.lock), page);
+            }
         }
         Some(pages)
     }
@@ -322,14 +334,18 @@ impl Reader {
                 let begun = round.is_none().then(|| moment.begin_round(self.caller.port.now()));
                 (round.get_or_insert_default().clone(), begun)
             };
-            begun.into_iter().for_each(|(began, locks)| spawn(self.clone().validate(began, locks, deadline)));
+            if let Some((began, locks)) = begun {
+                spawn(self.clone().validate(began, locks, deadline));
+            }
             round.wait().await.clone()?;
         }
     }
 
     /// Runs one validation round, and wakes the reads that wait for it.
     async fn validate(self: Arc<Self>, began: Nanos, locks: Vec<LockId>, deadline: Nanos) {
-        let (port, reader, mut result) = (&*self.caller.port, self.id, Ok(()));
+        let port = &*self.caller.port;
+        let reader = self.id;
+        let mut result = Ok(());
         let ask = |(route, lock)| port.ask_leader(route, LeaderRequest::Validate { reader, lock }, deadline);
         for reply in Vec::from_iter(locks.into_iter().map(ask)) {
             result = Err(match reply.await.of_leader() {
@@ -375,7 +391,8 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         // Nobody waits for these requests. If one is lost, the leader expires the claim or lock.
-        let (port, reader) = (&*self.caller.port, self.id);
+        let port = &*self.caller.port;
+        let reader = self.id;
         self.take_place().leave(port);
         for route in self.state.get_mut().moment.locked_shards() {
             port.ask_leader(route, LeaderRequest::Release { reader }, port.now() + UNAWAITED_NS);

@@ -49,14 +49,18 @@ impl Resolver {
 
     /// Starts to discard the parts of a transaction that is guaranteed not to have committed.
     pub(super) fn abort(self: &Arc<Self>, id: TransactionId, spans: Vec<Span>) {
-        let (this, deadline) = (Arc::clone(self), self.port.now() + UNAWAITED_NS);
+        let this = Arc::clone(self);
+        let deadline = self.port.now() + UNAWAITED_NS;
         spawn(async move { drop(this.resolve(parts_of(id, spans).collect(), false, deadline).await) });
     }
 
     /// Starts the recoveries that a core's leaders have requested in one turn. Committed transactions are resolved
     /// together, so that they share requests.
     pub fn recover(self: &Arc<Self>, recoveries: Vec<Recovery>) {
-        let (now, mut records, mut parts, mut deadline) = (self.port.now(), Vec::new(), Vec::new(), 0);
+        let now = self.port.now();
+        let mut records = Vec::new();
+        let mut parts = Vec::new();
+        let mut deadline = 0;
         for Recovery { id, primary, spans, has_record, patience_ns } in recoveries {
             if has_record {
                 records.push((primary, id));
@@ -84,7 +88,8 @@ impl Resolver {
     /// Asks the primary whether the transaction has committed. If it has not, it never will. Returns `None` if the
     /// primary gives no answer.
     async fn check_status(&self, id: TransactionId, primary: SmallBytes, deadline: Nanos) -> Option<bool> {
-        let (port, position) = (&*self.port, Position::At(primary.to_bytes()));
+        let port = &*self.port;
+        let position = Position::At(primary.to_bytes());
         let request = LeaderRequest::Cleanup(Cleanup::CheckStatus { id, primary });
         match port
             .route(&position, deadline, |it| port.ask_leader(it.route(), request.clone(), deadline))
@@ -104,11 +109,13 @@ impl Resolver {
         commits: bool,
         deadline: Nanos,
     ) -> BTreeSet<TransactionId> {
-        let (mut backoff, mut unresolved) = (Backoff::default(), BTreeSet::new());
+        let mut backoff = Backoff::default();
+        let mut unresolved = BTreeSet::new();
         let together = if commits && self.is_upgraded.load(Relaxed) { PARTS_MAX } else { 1 };
         loop {
             // Route again in each iteration, because a shard may have split since the part was prepared.
-            let (routed, mut sent) = (self.route(std::mem::take(&mut parts)), Vec::new());
+            let routed = self.route(std::mem::take(&mut parts));
+            let mut sent = Vec::new();
             for group in routed.chunk_by(|one, other| one.0 == other.0).flat_map(|all| all.chunks(together)) {
                 let cleanup = match group {
                     [(_, (id, _))] => Cleanup::Resolve { id: *id, commits },
@@ -137,7 +144,8 @@ impl Resolver {
 
     /// Routes the parts and sorts them by shard. A span that a split has divided goes to each shard that it covers.
     fn route(&self, parts: Vec<Locked>) -> Vec<(Route, Locked)> {
-        let (map, mut routed) = (self.port.routing_table().map(), Vec::with_capacity(parts.len()));
+        let map = self.port.routing_table().map();
+        let mut routed = Vec::with_capacity(parts.len());
         for (id, span) in parts {
             match map.locate(span.start()).filter(|shard| span.lies_in(&shard.range)) {
                 Some(shard) => routed.push((shard.route(), (id, span))),
@@ -163,8 +171,10 @@ impl Resolver {
             }
         }
         self.port.sleep(FORGET_AFTER_NS).await;
-        let (finished, map) = (std::mem::take(&mut *self.finished.lock()), self.port.routing_table().map());
-        let (mut by_shard, deadline) = (BTreeMap::<_, Vec<_>>::new(), self.port.now() + UNAWAITED_NS);
+        let finished = std::mem::take(&mut *self.finished.lock());
+        let map = self.port.routing_table().map();
+        let mut by_shard = BTreeMap::<_, Vec<_>>::new();
+        let deadline = self.port.now() + UNAWAITED_NS;
         for (primary, id) in finished {
             let shard = map.locate(&primary).expect("the map covers every key");
             by_shard.entry(shard.route()).or_default().push(id);

@@ -98,7 +98,8 @@ impl TransactionPages {
             true => (covered.start != range.start).then_some(KeyRange { end: covered.start, ..range }),
             false => (covered.end != range.end).then_some(KeyRange { start: covered.end, ..range }),
         };
-        (self.left, self.page_rows) = (self.left - rows.len(), PAGE_ROWS_MAX.min(4 * self.page_rows));
+        self.left -= rows.len();
+        self.page_rows = PAGE_ROWS_MAX.min(4 * self.page_rows);
         Ok(Some(rows))
     }
 }
@@ -210,7 +211,8 @@ impl<T> Stream for TransactionStream<T> {
             let (page, pages) = ready!(future.as_mut().poll(context));
             *fetch = None;
             if let Some(page) = page.transpose()? {
-                (rows.pages, rows.page) = (Some(pages), page.into_iter());
+                rows.pages = Some(pages);
+                rows.page = page.into_iter();
             }
         }
         Poll::Ready(rows.next())

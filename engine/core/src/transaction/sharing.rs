@@ -50,7 +50,8 @@ impl Sharing {
 
     /// Queues a caller. The result is its snapshot, or the reason why the shared attempt failed.
     pub(super) fn take(self: &Arc<Self>, shards: Shards, travel_ns: Nanos) -> Wait {
-        let (slot, mut askers) = (Slot::new(), self.askers.lock());
+        let slot = Slot::new();
+        let mut askers = self.askers.lock();
         let is_idle = askers.is_none();
         askers.get_or_insert_default().push_back(Asker { shards, travel_ns, slot: slot.clone() });
         drop(askers);
@@ -62,7 +63,8 @@ impl Sharing {
 
     /// Takes the callers for the next snapshot. If there are none, marks the queue as idle and returns `None`.
     fn next_askers(&self) -> Option<Vec<Asker>> {
-        let (mut all, mut bytes) = (self.askers.lock(), 0);
+        let mut all = self.askers.lock();
+        let mut bytes = 0;
         all.take_if(|it| it.is_empty());
         let fits = |Asker { shards, .. }: &&Asker| {
             let before = bytes;
@@ -75,7 +77,8 @@ impl Sharing {
 
     async fn serve(self: Arc<Self>) {
         while let Some(mut askers) = self.next_askers() {
-            let (began, id) = (self.port.now(), self.port.random_id());
+            let began = self.port.now();
+            let id = self.port.random_id();
             let travel_ns = askers.iter().map(|it| it.travel_ns).fold(0, Nanos::max);
             let views = first_attempt(&*self.port, union(&askers), id, travel_ns).await;
             let rest_ns = REST_PER_PAUSE * (self.port.now() - began);
@@ -115,7 +118,8 @@ fn union(askers: &[Asker]) -> Shards {
 /// Derives a separate snapshot for each caller from the common one.
 async fn share(port: Arc<dyn Port>, common: u128, views: Vec<HeldView>, askers: Vec<Asker>) {
     let by_shard = BTreeMap::from_iter(views.iter().map(|view| (view.shard, view)));
-    let (mut snapshots, mut shares) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    let mut snapshots = Vec::new();
+    let mut shares = BTreeMap::<_, Vec<_>>::new();
     for Asker { shards, slot, .. } in askers {
         let own = Vec::from_iter(
             shards.iter().filter_map(|(route, _)| by_shard.get(&route.shard.0).copied().cloned()),
@@ -126,13 +130,16 @@ async fn share(port: Arc<dyn Port>, common: u128, views: Vec<HeldView>, askers: 
             .for_each(|(node, numbers)| shares.entry(node).or_default().push((id, numbers)));
         snapshots.push((id, own, slot));
     }
-    let (deadline, mut failure) = (port.now() + SHARE_NS, None);
+    let deadline = port.now() + SHARE_NS;
+    let mut failure = None;
     let send = |(node, shares)| port.send(Op::Holder(node, HolderRequest::Share(common, shares)), deadline);
     for result in Vec::from_iter(shares.into_iter().map(send)) {
         failure = failure.or(result.await.outcome().err());
     }
     for (id, own, slot) in snapshots {
-        failure.iter().for_each(|_| release_views(&*port, id, &own, false));
+        if failure.is_some() {
+            release_views(&*port, id, &own, false);
+        }
         slot.answer(failure.clone().unwrap_or_else(|| Reply::Snapshot((id, own).into())));
     }
 }

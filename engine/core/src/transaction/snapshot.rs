@@ -75,10 +75,12 @@ pub(super) async fn take(
     deadline: Nanos,
 ) -> Outcome {
     let ranges = normalized(spans.iter().map(Span::to_range).collect()).map_err(Reply::bad)?;
-    let (mut backoff, mut stretch) = (Backoff::default(), 1_u64);
+    let mut backoff = Backoff::default();
+    let mut stretch = 1_u64;
     let mut leaders = Leaders { port, window: WINDOW_MAX };
     loop {
-        let (shards, pinged_at) = (shards_of(port, &ranges)?, port.now());
+        let shards = shards_of(port, &ranges)?;
+        let pinged_at = port.now();
         if ping(&mut leaders, &shards, deadline).await? {
             let travel_ns = (PINGS_PER_PAUSE * (port.now() - pinged_at)).min(PAUSE_NS_MAX / 2);
             if let Some(sharing) = sharing.take() {
@@ -88,7 +90,8 @@ pub(super) async fn take(
                 }
             }
 
-            let (began, id) = (port.now(), backup.unwrap_or_else(|| port.random_id()));
+            let began = port.now();
+            let id = backup.unwrap_or_else(|| port.random_id());
             let per_shard_ns = if backup.is_some() { PAUSE_PER_CHECKPOINT_NS } else { PAUSE_PER_SHARD_NS };
             let first_ns = PAUSE_NS.max(travel_ns) + per_shard_ns * shards.len() as u64;
             let limit_ns = first_ns.saturating_mul(stretch).min(PAUSE_NS_MAX.max(2 * first_ns));
@@ -107,7 +110,9 @@ pub(super) async fn take(
 
 /// Returns the shards that overlap the ranges, in key order, each with its part of them.
 fn shards_of(port: &dyn Port, ranges: &[KeyRange]) -> Outcome<Shards> {
-    let (map, mut shards, mut bytes) = (port.routing_table().map(), Shards::new(), 0);
+    let map = port.routing_table().map();
+    let mut shards = Shards::new();
+    let mut bytes = 0;
     for range in ranges {
         for shard in map.covering(range) {
             let own = Span::from(range.clone()).clip(&shard.range).map(Span::from);
@@ -167,8 +172,8 @@ impl Leaders<'_> {
 
 /// Waits until every shard has a leader. Returns `false` if the routing table turns out to be outdated.
 async fn ping(leaders: &mut Leaders<'_>, shards: &[(Route, Vec<Span>)], deadline: Nanos) -> Outcome<bool> {
-    let (pings, mut is_right) =
-        (shards.iter().map(|(route, _)| (*route, LeaderRequest::Ping)).collect(), true);
+    let pings = shards.iter().map(|(route, _)| (*route, LeaderRequest::Ping)).collect();
+    let mut is_right = true;
     let take = |_, result: Outcome| {
         match result {
             Err(Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })) => is_right = false,
@@ -198,7 +203,9 @@ async fn attempt(
     is_for_backup: bool,
     limit_ns: Nanos,
 ) -> Outcome<Vec<HeldView>> {
-    let (port, mut paused, mut failure) = (leaders.port, Vec::new(), None);
+    let port = leaders.port;
+    let mut paused = Vec::new();
+    let mut failure = None;
     let pause = |(route, spans)| (route, LeaderRequest::Pause { spans, limit_ns, snapshot, is_for_backup });
     let take = |route, result: Outcome| {
         match result.and_then(Reply::of_leader) {
@@ -211,7 +218,9 @@ async fn attempt(
 
     // Resume every paused shard even after a failure, so that its writers do not wait for the time limit. These
     // requests need no window, because a core never rejects them as busy.
-    let (keeps_view, until, mut views) = (failure.is_none(), port.now() + 2 * limit_ns, Vec::new());
+    let keeps_view = failure.is_none();
+    let until = port.now() + 2 * limit_ns;
+    let mut views = Vec::new();
     let resume = |(route, pause)| port.ask_leader(route, LeaderRequest::Resume { pause, keeps_view }, until);
     for result in Vec::from_iter(paused.into_iter().map(resume)) {
         match result.await.outcome() {
@@ -242,6 +251,8 @@ pub(super) fn release_views(port: &dyn Port, snapshot: u128, views: &[HeldView],
 /// Groups the view numbers by the node that holds them.
 pub(super) fn by_node(views: &[HeldView]) -> BTreeMap<NodeId, Vec<u64>> {
     let mut by_node = BTreeMap::<_, Vec<_>>::new();
-    views.iter().for_each(|view| by_node.entry(NodeId(view.node)).or_default().push(view.number));
+    for view in views.iter() {
+        by_node.entry(NodeId(view.node)).or_default().push(view.number);
+    }
     by_node
 }

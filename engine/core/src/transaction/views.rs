@@ -72,7 +72,8 @@ impl Views {
     /// Returns the shard and the view in which a scan of this range starts.
     pub fn first_of(&self, range: &KeyRange, reverse: bool) -> Result<(Descriptor, ViewId), ReadError> {
         if !self.ranges.iter().any(|own| own.covers(range)) {
-            let (start, end) = (escape(&range.start), escape(&range.end));
+            let start = escape(&range.start);
+            let end = escape(&range.end);
             return Err(ReadError::Refused(format!(
                 "the keys \"{start}\"..\"{end}\" lie outside of the snapshot's ranges"
             )));
@@ -129,12 +130,13 @@ impl Views {
         keys: &[SmallBytes],
         deadline: Nanos,
     ) -> Result<Vec<Option<SmallBytes>>, ReadError> {
-        let (mut values, mut at_once) = (Vec::with_capacity(keys.len()), GETS_MAX);
+        let mut values = Vec::with_capacity(keys.len());
+        let mut at_once = GETS_MAX;
         while values.len() < keys.len() {
             let ask =
                 |key: &SmallBytes| self.page(port, &Span::Key(key.clone()), &Reads::default(), deadline);
-            let (pages, mut is_busy) =
-                (Vec::from_iter(keys[values.len()..].iter().take(at_once).map(ask)), false);
+            let pages = Vec::from_iter(keys[values.len()..].iter().take(at_once).map(ask));
+            let mut is_busy = false;
             for page in pages {
                 match page?.await {
                     _ if is_busy => {}

@@ -123,7 +123,9 @@ impl WriteSet {
         let range = change.span().cloned().to_range();
         let replaced =
             self.by_key.extract_if(SmallBytes::from(&range.start)..SmallBytes::from(&range.end), |_, _| true);
-        Vec::from_iter(replaced).into_iter().for_each(|(key, former)| self.on_replaced(key, Some(former)));
+        for (key, former) in Vec::from_iter(replaced) {
+            self.on_replaced(key, Some(former));
+        }
         self.bytes += change.size();
         self.deleted.push(range);
         Ok(())
@@ -168,7 +170,8 @@ impl WriteSet {
         self.deleted.truncate(mark.deleted);
         // The rollback may have made rows in these ranges visible again.
         self.emptied.clear();
-        (self.primary, self.bytes) = (mark.primary.clone(), mark.bytes);
+        self.primary = mark.primary.clone();
+        self.bytes = mark.bytes;
         self.rejection.clone_from(&mark.rejection);
         Ok(())
     }
@@ -256,7 +259,8 @@ impl WriteSet {
         let written = self.by_key.range::<[u8], _>((Bound::Included(&range.start[..]), end));
         let mut own = written.filter(|(_, change)| !matches!(change, Change::Delete(_))).map(|(key, _)| key);
         let mut own = std::iter::from_fn(|| if reverse { own.next_back() } else { own.next() }).peekable();
-        let (mut rows, mut stored) = (Vec::with_capacity(stored.len()), stored.into_iter().peekable());
+        let mut rows = Vec::with_capacity(stored.len());
+        let mut stored = stored.into_iter().peekable();
         while rows.len() < limit {
             let comes_first =
                 |(key, ..): &Stored| own.peek().is_none_or(|own| if reverse { key > own } else { key < own });

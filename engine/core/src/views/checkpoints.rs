@@ -53,7 +53,8 @@ impl Checkpoints {
             }
             list.drop_all();
         }
-        (list.backup, list.used_at) = (backup, now);
+        list.backup = backup;
+        list.used_at = now;
         list.states.insert(number, None);
         Ok(())
     }
@@ -125,8 +126,8 @@ mod tests {
 
     #[test]
     fn checkpoints_give_way_only_when_their_backup_has_ended_or_the_disk_is_short() {
-        let (all, dropped) =
-            (Checkpoints::default(), |numbers: &[u64]| Vec::from_iter(numbers.iter().map(|it| (*it, None))));
+        let all = Checkpoints::default();
+        let dropped = |numbers: &[u64]| Vec::from_iter(numbers.iter().map(|it| (*it, None)));
         all.begin(0, 1, 10).unwrap();
         assert_eq!(all.list(RUNNING_NS, 1), [(10, false)]);
         assert!(all.begin(2 * RUNNING_NS - 1, 2, 20).unwrap_err().contains("another backup"));

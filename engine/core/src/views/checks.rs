@@ -95,7 +95,8 @@ impl Checks {
     /// Reads pages without holding the lock, and returns their total size.
     fn read(&self, id: u128, bytes_max: u64, clock: &impl Fn() -> Nanos) -> u64 {
         let next = || self.0.lock().running.get_mut(&id)?.unread.pop();
-        let (mut bytes, until) = (0, clock() + STEP_NS);
+        let mut bytes = 0;
+        let until = clock() + STEP_NS;
         while bytes < bytes_max
             && clock() < until
             && let Some(mut reading) = next()
@@ -165,7 +166,8 @@ impl Reading {
     /// Adds the next page to the checksum, and its size to `bytes`. Returns the result after the last page.
     fn read_page(&mut self, bytes: &mut u64) -> Option<Contents> {
         let Some(StateView { view, range }) = &self.state.rows else { return Some(Contents::Opaque) };
-        let (start, end) = (self.start.clone(), range.end.clone());
+        let start = self.start.clone();
+        let end = range.end.clone();
         let query = Query::Scan { start, end, limit: 0, bytes_max: PAGE_BYTES, reverse: false, view: None };
         let (rows, has_more) = match view.read(&query, range) {
             Ok(QueryResult::Rows(rows, has_more)) => (rows, has_more),

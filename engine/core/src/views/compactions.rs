@@ -75,7 +75,9 @@ impl Compactions {
         if self.has_any.load(Relaxed) {
             let mut orders = self.orders.lock();
             orders.retain(|_, order| now < order.used_at + UNUSED_NS);
-            orders.values_mut().for_each(|order| order.go_on(core, multi));
+            for order in orders.values_mut() {
+                order.go_on(core, multi);
+            }
             self.has_any.store(!orders.is_empty(), Relaxed);
         }
     }

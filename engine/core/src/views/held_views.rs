@@ -252,10 +252,12 @@ mod tests {
 
     #[test]
     fn a_view_of_another_node_or_boot_is_gone() {
-        let (before, after) = (HeldViews::new(NodeId(3), 1), HeldViews::new(NodeId(3), 2));
+        let before = HeldViews::new(NodeId(3), 1);
+        let after = HeldViews::new(NodeId(3), 2);
         let view = hold(&before, 1).expect("there is room");
         hold(&after, 1).expect("there is room");
-        let (start, end) = (Bytes::new(), Bytes::new());
+        let start = Bytes::new();
+        let end = Bytes::new();
         let query = Query::Scan { start, end, limit: 0, bytes_max: 1, reverse: false, view: Some(view) };
         assert_eq!(after.read(1, view, &query), Reply::Refused(Refusal::ViewGone));
         assert_eq!(

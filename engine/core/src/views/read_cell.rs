@@ -94,7 +94,8 @@ impl<'a> Current<'a> {
 impl Grant {
     fn new(now: &Current<'_>) -> Arc<Self> {
         let (needed, supports) = now.supports();
-        let (until, supports) = (AtomicU64::new(now.until()), supports.cloned().collect());
+        let until = AtomicU64::new(now.until());
+        let supports = supports.cloned().collect();
         Arc::new(Self { term: now.term, range_epoch: now.readable.range_epoch, until, supports, needed })
     }
 
@@ -326,7 +327,8 @@ impl Cell {
 
     fn publish(&self, now: &Current<'_>, grant: Arc<Grant>) {
         let Some(state) = now.multi.view(now.shard) else { return };
-        let (applied, fresh_at) = (now.readable.applied, AtomicU64::new(now.readable.fresh_at));
+        let applied = now.readable.applied;
+        let fresh_at = AtomicU64::new(now.readable.fresh_at);
         self.is_open.store(true, Ordering::Relaxed);
         self.open.store(Some(Arc::new(Open {
             grant,
@@ -455,7 +457,8 @@ mod tests {
     /// A sole voter that leads, and cells in which its state is published, also for linearizable reads.
     fn opened() -> (MultiRaft, Arc<ReadCells>) {
         let descriptors = pre_split(&[NodeId(1)], 1, 1);
-        let (multi, cells) = (sole_leader(&descriptors), ReadCells::new(NodeId(1), 1, &descriptors));
+        let multi = sole_leader(&descriptors);
+        let cells = ReadCells::new(NodeId(1), 1, &descriptors);
         assert!(cells.load(SHARD, Consistency::Linearizable).is_none());
         cells.refresh(SHARD, &multi);
         assert_eq!(get(&cells, || 20), Some(None));

@@ -109,7 +109,9 @@ impl Snapshots {
         let is_over =
             |it: &Snapshot| now > HELD_NS_MAX + if is_disk_short { it.taken_at } else { it.renewed_at };
         let over = Vec::from_iter(self.by_id.iter().filter(|(_, it)| is_over(it)).map(|(id, _)| *id));
-        over.into_iter().for_each(|id| self.release(id));
+        for id in over {
+            self.release(id);
+        }
     }
 
     /// Updates the charges of the views whose shards `current` knows, and enforces the budget. Takes time linear in

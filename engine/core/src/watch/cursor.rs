@@ -52,7 +52,8 @@ impl Cursor {
 
     /// Returns the pieces that overlap `range`, clipped to it.
     pub(super) fn within(&self, range: &KeyRange) -> Vec<(KeyRange, Option<u64>)> {
-        let (mut all, mut last) = (Vec::new(), (range.clone(), self.at(&range.start)));
+        let mut all = Vec::new();
+        let mut last = (range.clone(), self.at(&range.start));
         for (start, version) in self.pieces.range::<Bytes, _>(bounds(range)).filter(|it| *it.0 > range.start)
         {
             let next = (
@@ -83,7 +84,9 @@ impl Cursor {
     pub(super) fn raise(&mut self, range: &KeyRange, version: u64) -> bool {
         let mut lower = self.within(range);
         lower.retain(|(_, own)| own.is_some_and(|own| own < version));
-        lower.iter().for_each(|(piece, _)| self.set(piece, Some(version)));
+        for (piece, _) in lower.iter() {
+            self.set(piece, Some(version));
+        }
         !lower.is_empty()
     }
 
@@ -92,7 +95,8 @@ impl Cursor {
             (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
         };
         let mut fields = body.strip_prefix(MAGIC)?.split('.');
-        let (origin, end) = (u128::from_str_radix(fields.next()?, 16).ok()?, key(fields.next()?)?);
+        let origin = u128::from_str_radix(fields.next()?, 16).ok()?;
+        let end = key(fields.next()?)?;
         let piece = |text: &str| {
             text.split_once('-')
                 .and_then(|(start, version)| Some((key(start)?, u64::from_str_radix(version, 16).ok())))

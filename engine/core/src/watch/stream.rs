@@ -171,7 +171,8 @@ impl WatchStream {
     /// lets the feed continue.
     pub(super) fn next_at_hand(&mut self) -> Option<Item> {
         let batch = self.batch.as_mut()?;
-        let (mut rest, own) = (Records(&batch.records), |bytes| batch.records.slice_ref(bytes));
+        let mut rest = Records(&batch.records);
+        let own = |bytes| batch.records.slice_ref(bytes);
         let Some((version, record)) = rest.next() else {
             let Batch { feed, range, through, .. } = self.batch.take()?;
             if self.cursor.raise(&range, through) {
@@ -221,7 +222,8 @@ impl WatchStream {
 
     fn add_feed(&mut self, range: KeyRange) {
         self.feeds_made += 1;
-        let (start, is_fresh) = (range.start.clone(), !self.is_resumed || self.behind.is_none());
+        let start = range.start.clone();
+        let is_fresh = !self.is_resumed || self.behind.is_none();
         self.feeds.insert(start.clone(), Feed::new(range, self.feeds_made, is_fresh));
         self.queue((start, self.feeds_made));
     }
@@ -252,7 +254,8 @@ impl WatchStream {
 
     fn send(&mut self, id: FeedId, parks: bool) {
         let Some(feed) = self.feeds.get(&id.0).filter(|feed| feed.number == id.1) else { return };
-        let (port, map) = (&*self.caller.port, self.caller.port.routing_table().map());
+        let port = &*self.caller.port;
+        let map = self.caller.port.routing_table().map();
         let shard = map.locate(&id.0).expect("the map covers every key");
         let range =
             Span::from(shard.range.clone()).clip(&self.cursor.range).expect("both have the feed's first key");
@@ -298,7 +301,9 @@ impl WatchStream {
         }
         let below = (first != range.start).then(|| KeyRange { start: first, end: range.start.clone() });
         let above = (end != range.end).then(|| KeyRange { start: range.end.clone(), end });
-        below.into_iter().chain([range]).chain(above).for_each(|range| self.add_feed(range));
+        for range in below.into_iter().chain([range]).chain(above) {
+            self.add_feed(range);
+        }
     }
 
     // --- replies
@@ -337,9 +342,11 @@ impl WatchStream {
         } else if !fits(&found, &asked) {
             return self.on_failure(id, false, Reply::MISFIT);
         }
-        let (with_rows, feed) =
-            (self.with_rows, self.feeds.get_mut(&id.0).filter(|feed| feed.number == id.1)?);
-        (self.cursor.origin, feed.failing, feed.polls_next) = (origin, None, matches!(found, Found::Page(_)));
+        let with_rows = self.with_rows;
+        let feed = self.feeds.get_mut(&id.0).filter(|feed| feed.number == id.1)?;
+        self.cursor.origin = origin;
+        feed.failing = None;
+        feed.polls_next = matches!(found, Found::Page(_));
         let (range, version, event) = match found {
             Found::Page(Page { covered, rows, .. }) => {
                 let range = covered.to_range();
@@ -379,13 +386,15 @@ impl WatchStream {
 
     /// Schedules a retry for a failed request, or ends the stream if a retry cannot help.
     fn on_failure(&mut self, id: FeedId, has_parked: bool, failure: Reply) -> Option<Item> {
-        let (port, timeout_ns, now) =
-            (self.caller.port.clone(), self.caller.timeout_ns, self.caller.port.now());
+        let port = self.caller.port.clone();
+        let timeout_ns = self.caller.timeout_ns;
+        let now = self.caller.port.now();
         let feed = self.feed(&id)?;
         let (since, tries) = feed.failing.unwrap_or((now, 0));
         // If there is no room for another parked poll, fall back to polling once a second.
         let has_no_place = has_parked && failure == Reply::busy(BusyReason::Requests);
-        (feed.failing, feed.may_park) = (Some((since, tries + 1)), feed.may_park && !has_no_place);
+        feed.failing = Some((since, tries + 1));
+        feed.may_park = feed.may_park && !has_no_place;
         let error = match port.mend_route(&Position::At(id.0.clone()), failure, self.caller.deadline()) {
             Err(Reply::Refused(Refusal::Disabled { .. })) if now < since + NEWS_NS.min(timeout_ns) => None,
             Err(Reply::Refused(Refusal::Disabled { reason })) => {

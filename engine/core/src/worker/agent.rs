@@ -75,7 +75,9 @@ impl Agent {
             cx.multi.note_meta_alive();
         }
         cx.multi.allow_expiry(cluster_state.is_none_or(ClusterState::all_know_expiry));
-        cluster_state.into_iter().for_each(|it| maybe_survey(it, cx));
+        if let Some(it) = cluster_state {
+            maybe_survey(it, cx);
+        }
 
         let Some(cluster_state) = cluster_state.filter(|_| takes_part) else { return };
         if let Some(reply) = router.take_report_reply() {
@@ -92,7 +94,9 @@ impl Agent {
 
         if cx.config.owns(ShardId::META) {
             let founders = cluster_state.pins().founders.take();
-            founders.into_iter().for_each(|founders| cx.multi.maybe_found_meta(cx.now, founders));
+            if let Some(founders) = founders {
+                cx.multi.maybe_found_meta(cx.now, founders);
+            }
             router.seat.maybe_vacate(cx.multi);
             router.seat.look_after_expiry(cx);
             self.maybe_report(cluster_state, router, cx);
@@ -108,11 +112,13 @@ impl Agent {
         if pins.registry.as_ref().is_some_and(|it| it.cluster_version() >= ClusterVersion::V0_4) {
             cx.multi.prefer_leaders(pins.preferred.extract_if(.., |shard, _| cx.config.owns(*shard)));
         }
-        let (registry, has_older) =
-            (pins.registry.clone(), pins.older().any(|node| cx.connections.reaches(node)));
+        let registry = pins.registry.clone();
+        let has_older = pins.older().any(|node| cx.connections.reaches(node));
         drop(pins);
 
-        newer.iter().for_each(|(_, descriptor)| cx.multi.maybe_leave(descriptor));
+        for (_, descriptor) in &newer {
+            cx.multi.maybe_leave(descriptor);
+        }
         match registry {
             Some(registry) => {
                 cx.multi.note_meta_alive();
@@ -120,9 +126,15 @@ impl Agent {
                 cx.multi.set_origin(registry.origin);
                 let moving = registry.moves().map(|order| order.shard).collect();
                 let before = std::mem::replace(&mut self.moving, moving);
-                before.difference(&self.moving).for_each(|&shard| cx.multi.withdraw_move(shard));
-                registry.moves().for_each(|order| cx.multi.order_move(cx.now, order));
-                registry.splits().for_each(|order| cx.multi.order_split(cx.now, order));
+                for &shard in before.difference(&self.moving) {
+                    cx.multi.withdraw_move(shard);
+                }
+                for order in registry.moves() {
+                    cx.multi.order_move(cx.now, order);
+                }
+                for order in registry.splits() {
+                    cx.multi.order_split(cx.now, order);
+                }
                 for (shard, range_epoch) in registry.cancelled_splits() {
                     cx.multi.cancel_split(cx.now, shard, range_epoch);
                 }
@@ -159,9 +171,12 @@ impl Agent {
 
         self.looked.get_or_insert((cx.now, 0));
         let shards = self.unseen.split_off(self.unseen.len().saturating_sub(LOOKS_MAX));
-        shards.iter().for_each(|&shard| maybe_give_way(shard, cx));
+        for &shard in shards.iter() {
+            maybe_give_way(shard, cx);
+        }
         look_for_splits(cluster_state, &shards, cx);
-        let (news, replicas) = (self.news_of(&shards, cx), cx.multi.replica_count() as u64);
+        let news = self.news_of(&shards, cx);
+        let replicas = cx.multi.replica_count() as u64;
         // A shard without a leader may have been merged away, so have the routing table checked against the peers.
         if !self.unled.is_empty() {
             cx.config.cells.routing_table.doubt();
@@ -188,7 +203,8 @@ impl Agent {
             self.unled.extend(
                 (!glance.knows_leader || cx.multi.service(shard) != Some(Service::Serving)).then_some(shard),
             );
-            let (percent, is_busy) = (glance.percent, cx.multi.is_busy(shard));
+            let percent = glance.percent;
+            let is_busy = cx.multi.is_busy(shard);
             let bytes = match self.told.get(&shard) {
                 Some(&(_, _, told, ..))
                     if is_crowded && told.abs_diff(glance.bytes) < SIZE_NEWS_BYTES_MIN =>
@@ -229,7 +245,8 @@ impl Agent {
             return;
         }
         cluster_state.note_connected(cx.now, cx.connections.nodes().collect());
-        let (interval, mut pins) = (cluster_state.setup.interval_ns, cluster_state.pins());
+        let interval = cluster_state.setup.interval_ns;
+        let mut pins = cluster_state.pins();
 
         // If any core has stopped or hangs, send nothing, so that the whole node is considered silent.
         if pins.cores.values().filter(|(at, _)| cx.now < at + 3 * interval).count()
@@ -260,9 +277,10 @@ impl Agent {
     /// Sends the node's load to the leader balancer, at most once per interval.
     fn maybe_tell_load(&mut self, cluster_state: &ClusterState, router: &mut Router, cx: &mut Context) {
         if cx.now >= self.load_at && cluster_state.cluster_version() >= ClusterVersion::V0_4 {
-            let (interval, boot_epoch) =
-                (cluster_state.setup.interval_ns, cluster_state.pins().node_info.boot_epoch);
-            (self.load_at, self.reporting) = (cx.now + interval, Some(Vec::new()));
+            let interval = cluster_state.setup.interval_ns;
+            let boot_epoch = cluster_state.pins().node_info.boot_epoch;
+            self.load_at = cx.now + interval;
+            self.reporting = Some(Vec::new());
             let op = Op::Meta(MetaRequest::Load(load::of_node(boot_epoch, cx)).into());
             router.admit(Origin::Agent, cx.now + interval, cx.now + interval / 20, op, cx);
         }
@@ -270,7 +288,8 @@ impl Agent {
 
     /// Handles the reply to a regular report or a load report.
     fn take_reply(&mut self, reply: MetaResult, cluster_state: &ClusterState, cx: &mut Context) {
-        let (shards, mut pins) = (self.reporting.take().unwrap_or_default(), cluster_state.pins());
+        let shards = self.reporting.take().unwrap_or_default();
+        let mut pins = cluster_state.pins();
         if let Ok(MetaReply::Leaders(named)) = reply {
             return pins.preferred =
                 named.into_iter().map(|(shard, node)| (ShardId(shard), NodeId(node))).collect();
@@ -307,7 +326,9 @@ impl Agent {
         cx.config.cells.routing_table.learn(newer.values());
         pins.newer.extend(newer);
         drop(pins);
-        registry.into_iter().for_each(|registry| cluster_state.offer(registry));
+        if let Some(registry) = registry {
+            cluster_state.offer(registry);
+        }
         self.report_at = if has_more { cx.now } else { cx.now + cluster_state.pause_ns() };
     }
 }
@@ -329,7 +350,8 @@ fn look_for_splits(cluster_state: &ClusterState, shards: &[ShardId], cx: &mut Co
 
 /// Takes as much news as fits into one report.
 fn take_news(untold: &mut BTreeMap<ShardId, ShardReport>) -> Vec<(ShardId, ShardReport)> {
-    let (mut news, mut bytes) = (Vec::new(), 0);
+    let mut news = Vec::new();
+    let mut bytes = 0;
     while news.len() < SHARDS_MAX
         && bytes < REPORT_BYTES_MAX
         && let Some((shard, report)) = untold.pop_first()

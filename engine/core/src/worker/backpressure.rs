@@ -56,7 +56,8 @@ pub(crate) fn refuse_proposals(
 
 /// Logs when the core becomes too unhealthy to lead, and when it recovers.
 pub(crate) fn report_fitness(config: &WorkerConfig, multi: &MultiRaft) {
-    let (core, fitness) = (config.me, multi.liveness().fitness);
+    let core = config.me;
+    let fitness = multi.liveness().fitness;
     let unfit = u64::from(fitness != Fitness::Fit);
     match fitness {
         _ if config.metrics.cores_unfit.swap(unfit, Ordering::Relaxed) == unfit => {}

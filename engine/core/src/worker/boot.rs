@@ -284,7 +284,8 @@ mod tests {
             assert!(error.contains(&format!("`{dir}` is there")) && error.contains("stay down"), "{error}");
         }
         let boot_with = |trees: &[&str]| {
-            let (mut boot, mut calls) = (boot(|_| {}), DiskCalls::default());
+            let mut boot = boot(|_| {});
+            let mut calls = DiskCalls::default();
             boot.on_disk(listed(&["store"]), &mut calls)?;
             assert!(matches!(&calls[..], [(_, DiskCall::List { dir })] if &**dir == "store"), "{calls:?}");
             calls.clear();
@@ -303,7 +304,8 @@ mod tests {
     }
 
     fn refusal_of(record: &BootRecord, change: impl Fn(&mut Identity)) -> Option<String> {
-        let (mut boot, mut calls) = (boot(change), DiskCalls::default());
+        let mut boot = boot(change);
+        let mut calls = DiskCalls::default();
         boot.on_disk(listed(&[FILE]), &mut calls).expect("a boot record is there");
         boot.on_disk(Ok(DiskDone::Read(record.encode())), &mut calls).err()
     }

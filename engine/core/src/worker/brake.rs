@@ -71,7 +71,9 @@ mod tests {
 
     /// The megabytes per second that a caller achieves if it waits for each 10 KB write.
     fn rate_at(strain: u8) -> u64 {
-        let (mut brake, mut now, mut writes) = (Brake::<()>::default(), 0, 0);
+        let mut brake = Brake::<()>::default();
+        let mut now = 0;
+        let mut writes = 0;
         while now < 1_000_000_000 {
             now = brake.charge(now, 10_000, strain, Nanos::MAX).unwrap_or(now);
             writes += 1;

@@ -8,7 +8,8 @@ use crate::views::checks::CoreOrder;
 
 /// Executes the pending orders, and frees the states of abandoned checks. Called during housekeeping.
 pub(super) fn look_after_checks(cx: &mut Context) {
-    let (checks, metrics) = (&cx.config.cells.checks, &cx.config.metrics);
+    let checks = &cx.config.cells.checks;
+    let metrics = &cx.config.metrics;
     // Releases before 0.4 cannot apply a check's log entry.
     let all_know_entry =
         || cx.config.cluster_state.as_ref().is_some_and(|it| it.cluster_version() >= ClusterVersion::V0_4);

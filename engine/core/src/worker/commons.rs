@@ -64,7 +64,8 @@ impl Claims {
     /// Publishes this core's usage, and raises its limits by whatever the other cores are not using. Returns the
     /// size to which its WAL may grow. Called during housekeeping.
     pub(super) fn renew(&mut self, cx: &mut Context) -> u64 {
-        let (commons, cores) = (&cx.config.commons, u64::from(cx.config.cores));
+        let commons = &cx.config.commons;
+        let cores = u64::from(cx.config.cores);
         // Replaces this core's claim on one budget, and returns its limit.
         let limit = |sum: &AtomicU64, own: &mut u64, used: u64, part: u64| {
             // Half of each part is never lent, so only usage above that half affects the other cores.
@@ -83,17 +84,20 @@ impl Claims {
             part.saturating_add((part / 2).saturating_mul(cores - 1).saturating_sub(all - before))
         };
 
-        let (used, part) = (cx.multi.watch_stats().0, self.watch.buffer_bytes as u64 / cores);
+        let used = cx.multi.watch_stats().0;
+        let part = self.watch.buffer_bytes as u64 / cores;
         let buffer_bytes = limit(&commons.watch_buffers, &mut self.watch_buffers, used, part) as usize;
         cx.multi.limit_watches(WatchLimits { buffer_bytes, ..self.watch });
 
         // A core starts to free log memory at half of its limit (`shard/src/snapshot/log_budget.rs`). Doubling the
         // usage makes the claim reach the full part at that point.
-        let (used, part) = (2 * cx.multi.log_bytes() as u64, cx.config.shard.core_log_bytes_max as u64);
+        let used = 2 * cx.multi.log_bytes() as u64;
+        let part = cx.config.shard.core_log_bytes_max as u64;
         cx.multi
             .lend_log_memory((limit(&commons.log_memory, &mut self.log_memory, used, part) - part) as usize);
 
-        let (used, part) = (cx.wal.bytes_in_use(), cx.config.wal.bytes_max);
+        let used = cx.wal.bytes_in_use();
+        let part = cx.config.wal.bytes_max;
         // Let the segment size follow the WAL's size, including borrowed space, rounded down to a power of two.
         if cores > 1 {
             cx.wal.limit_segments(1 << (used.max(part) / SEGMENTS_PER_LOG).max(1).ilog2());

@@ -68,7 +68,9 @@ impl Connections {
     pub(crate) fn set_timeout(&mut self, election_timeout_max_ns: Nanos, interval_ns: Nanos) {
         let Self { looks_max, .. } = Self::new(election_timeout_max_ns, interval_ns);
         if std::mem::replace(&mut self.looks_max, looks_max) != looks_max {
-            self.up.values_mut().for_each(|connection| connection.silent_looks = 0);
+            for connection in self.up.values_mut() {
+                connection.silent_looks = 0;
+            }
         }
     }
 
@@ -83,14 +85,16 @@ impl Connections {
     /// Records that data was received from the peer.
     pub(crate) fn heard(&mut self, peer: CoreAddr) {
         if let Some(connection) = self.up.get_mut(&peer) {
-            (connection.is_heard, connection.silent_looks) = (true, 0);
+            connection.is_heard = true;
+            connection.silent_looks = 0;
         }
     }
 
     /// Records that a frame was sent to the peer.
     pub(crate) fn said(&mut self, peer: CoreAddr) {
         if let Some(connection) = self.up.get_mut(&peer) {
-            (connection.unsaid_looks, connection.reserved_bytes) = (0, 0);
+            connection.unsaid_looks = 0;
+            connection.reserved_bytes = 0;
         }
     }
 
@@ -214,7 +218,8 @@ mod tests {
 
     #[test]
     fn a_connection_that_is_silent_beyond_a_lowered_timeout_is_still_found() {
-        let (mut connections, peer) = (Connections::new(100, 1), CoreAddr { node: NodeId(2), core: 0 });
+        let mut connections = Connections::new(100, 1);
+        let peer = CoreAddr { node: NodeId(2), core: 0 };
         connections.up(peer, 1, CONTROL_VERSION);
         assert!((0..100).all(|_| connections.look().stuck.is_empty()));
         connections.set_timeout(2, 1);

@@ -196,7 +196,8 @@ impl Core {
         result: DiskResult,
         effects: &mut Effects,
     ) -> Result<(), Failure> {
-        let (Shared { wal, multi, .. }, calls) = (&mut self.shared, &mut effects.disk);
+        let Shared { wal, multi, .. } = &mut self.shared;
+        let calls = &mut effects.disk;
         match op.owner {
             OpOwner::Wal => {
                 wal.on_disk(now, op.number, result, calls).map_err(|it| Failure::Disk(it.to_string()))?
@@ -242,7 +243,9 @@ impl Core {
         self.agent.ranges.note_heard(peer.node, 0);
         // Queued messages must not reach the peer's next process, which reuses the same request ids.
         cx.outbox.forget(peer);
-        self.held.iter_mut().for_each(|held| held.sends.retain(|(to, _)| *to != peer));
+        for held in &mut self.held {
+            held.sends.retain(|(to, _)| *to != peer);
+        }
         cx.multi.peer_down(now, peer);
         self.router.peer_down(peer, cx);
     }
@@ -250,7 +253,8 @@ impl Core {
     /// Passes new settings to each component. Work in progress that exceeds a lowered limit is allowed to finish.
     pub(crate) fn tune(&mut self, now: Nanos, tuning: &CoreTuning) {
         let CoreTuning { shard, limits, sessions, wal, .. } = tuning;
-        (self.shared.config.shard, self.shared.config.wal) = (shard.clone(), wal.clone());
+        self.shared.config.shard = shard.clone();
+        self.shared.config.wal = wal.clone();
         self.shared.multi.tune(now, shard.clone(), *limits);
         self.shared.multi.limit_sessions(*sessions);
         self.promise.want(now, wanted_promise_ns(&shard.raft), &mut self.shared.wal, &mut self.shared.multi);
@@ -369,14 +373,17 @@ impl Core {
 
     /// Steps the replicas that have work, and dispatches their output.
     fn collect(&mut self, now: Nanos, effects: &mut Effects) {
-        let (cx, output) = (&mut self.shared.at(now, effects), &mut self.output);
+        let cx = &mut self.shared.at(now, effects);
+        let output = &mut self.output;
         output.turned.clear();
         backpressure::refuse_proposals(self.backpressure.log_bytes_max, cx.config, cx.wal, cx.multi);
         cx.multi.collect_into(now, output, &mut Encoding { wal: cx.wal, outbox: cx.outbox });
 
         // Publish the new views before anything else leaves. A writer that gets its response must be able to read
         // its write, and a lease must stop being served before a vote or a transfer ends it.
-        output.turned.iter().for_each(|&shard| cx.config.cells.refresh(shard, cx.multi));
+        for &shard in output.turned.iter() {
+            cx.config.cells.refresh(shard, cx.multi);
+        }
         splits::pass_splits_on(&self.founders, cx);
 
         hold_back(&mut self.held, output, cx.wal);
@@ -442,7 +449,9 @@ impl Core {
         let slept = ((now - self.housekeeping_at) / HOUSEKEEPING_NS).min(may_sleep);
         self.housekeeping_at = now + HOUSEKEEPING_NS;
         // Connections measure silence in rounds, so make up for the rounds that were skipped on purpose.
-        (0..=slept).for_each(|_| look_after_connections(cx));
+        for _ in 0..=slept {
+            look_after_connections(cx);
+        }
 
         self.backpressure.log_bytes_max = self.claims.renew(cx);
         self.founders.look_after_founding(cx);
@@ -491,7 +500,8 @@ impl Core {
 
 /// Dispatches the replicas' events. Called in each turn, after the views have been published.
 fn pass_events_on(router: &mut Router, cx: &mut Context) {
-    let (mut absorbs, mut recoveries) = (Vec::new(), Vec::new());
+    let mut absorbs = Vec::new();
+    let mut recoveries = Vec::new();
     for event in cx.multi.take_events() {
         match event {
             Event::Reply(id, reply) => router.on_answer(id, Reply::Leader(reply.into()), None, cx),

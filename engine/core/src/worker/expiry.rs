@@ -54,16 +54,16 @@ impl ExpirySeat {
         let version = cx.config.cluster_state.as_ref().map(|state| state.cluster_version());
         let sweeper =
             if version >= Some(ClusterVersion::V0_5) { Sweeper::Leader } else { Sweeper::PlacementDriver };
-        let (metrics, mut start) =
-            (&cx.config.metrics, |task| cx.effects.tasks.push(BackgroundTask::Expiry(task)));
+        let metrics = &cx.config.metrics;
+        let mut start = |task| cx.effects.tasks.push(BackgroundTask::Expiry(task));
         add(&metrics.ttl_deleted_rows, self.expiry.follow_tasks(cx.now, sweeper, &mut start));
         let overdue_ns = self.expiry.rules.all.iter().map(|rule| self.expiry.overdue_ns(cx.now, rule)).max();
         set(&metrics.ttl_overdue_seconds, overdue_ns.unwrap_or(0) / 1_000_000_000);
 
         if cx.now >= self.survey_at {
             // Schedule the tick a little after the survey, when most shards will have responded.
-            (self.survey_at, self.tick_at) =
-                (cx.now + interval_ns, self.tick_at.min(cx.now + interval_ns / 4));
+            self.survey_at = cx.now + interval_ns;
+            self.tick_at = self.tick_at.min(cx.now + interval_ns / 4);
             self.expiry.survey(cx.now, &cx.config.cells.routing_table.map(), start);
         }
         if cx.now >= self.tick_at && may_write {

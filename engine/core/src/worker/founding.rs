@@ -142,7 +142,8 @@ impl Founders {
                     let wanted = self.others().filter(|node| wanted(self.heard.get(node)));
                     wanted.map(|node| node.0.to_string()).collect::<Vec<_>>().join(", ")
                 };
-                let (other, unheard) = (list(&|said| said == Some(&None)), list(&|said| said.is_none()));
+                let other = list(&|said| said == Some(&None));
+                let unheard = list(&|said| said.is_none());
                 let new = list(&|said| said == Some(&Some(Stage::New)));
                 let reason = match () {
                     () if !other.is_empty() => {
@@ -302,7 +303,9 @@ mod tests {
     fn after(stage: Stage, answers: [Option<Said>; 2]) -> Option<Stage> {
         let mut founders = founders(stage);
         for (node, answer) in (2..).map(NodeId).zip(answers) {
-            answer.into_iter().for_each(|(stage, digest)| founders.hear(node, stage, digest));
+            if let Some((stage, digest)) = answer {
+                founders.hear(node, stage, digest);
+            }
         }
         founders.next()
     }

@@ -48,7 +48,8 @@ pub(super) fn count(load: &mut LoadWatch, cx: &mut Context) {
 }
 
 pub(super) fn count_stalled(cx: &mut Context) {
-    let (metric, stalled) = (&cx.config.metrics.replicas_standing, cx.multi.standing_still() as u64);
+    let metric = &cx.config.metrics.replicas_standing;
+    let stalled = cx.multi.standing_still() as u64;
     if stalled > metric.load(Ordering::Relaxed) {
         tracing::error!(core = %cx.config.me, stalled, "replicas apply nothing; `floe status` names them");
     }

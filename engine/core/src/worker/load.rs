@@ -41,8 +41,10 @@ impl LoadWatch {
         if lasted < WINDOW * cx.config.cluster_state.as_ref().map_or(SECOND, |it| it.setup.interval_ns) {
             return;
         }
-        let (metrics, stats) = (&cx.config.metrics, cx.multi.stats());
-        let (busy_ns, requests) = (metrics.turn_lengths.read().sum_ns, stats.proposals + stats.reads);
+        let metrics = &cx.config.metrics;
+        let stats = cx.multi.stats();
+        let busy_ns = metrics.turn_lengths.read().sum_ns;
+        let requests = stats.proposals + stats.reads;
         let load = CoreLoad {
             busy_percent: (100 * (busy_ns - self.busy_ns) / lasted).min(100) as u8,
             requests_per_second: (requests - self.requests) * SECOND / lasted,
@@ -60,7 +62,8 @@ impl LoadWatch {
 
 /// Combines the latest windows of all cores into the node's load report.
 pub(super) fn of_node(boot_epoch: u64, cx: &Context) -> Load {
-    let (all, rate) = (cx.config.commons.loads.lock(), |rate: u64| u32::try_from(rate).unwrap_or(u32::MAX));
+    let all = cx.config.commons.loads.lock();
+    let rate = |rate: u64| u32::try_from(rate).unwrap_or(u32::MAX);
     let cores = || all.values().map(|(load, _)| load);
     // Keep only the shortest round trip to each peer node.
     let mut round_trips = Vec::from_iter(cores().flat_map(|it| &it.round_trips));

@@ -143,7 +143,9 @@ impl Outbox {
         );
         into.beat = into.beat.take().or(batch.beat);
         into.beat_reply = into.beat_reply.take().or(batch.beat_reply);
-        batch.messages.into_iter().for_each(|message| waiting.push(message));
+        for message in batch.messages {
+            waiting.push(message);
+        }
     }
 
     pub(crate) fn on_peer_up(&mut self, peer: CoreAddr, version: u16) {
@@ -189,7 +191,9 @@ impl Outbox {
             if !connections.has_control_frames(peer) {
                 waiting.transactions.clear();
                 let messages = waiting.controls.drain(..).filter_map(|message| v5::encode(message, me));
-                messages.for_each(|message| waiting.encoder.push(&message));
+                for message in messages {
+                    waiting.encoder.push(&message);
+                }
             }
 
             waiting.flush(is_silent, peer, &mut send);
@@ -197,6 +201,8 @@ impl Outbox {
                 self.spare.push(waiting.encoder);
             }
         }
-        later_farewells.into_iter().for_each(|peer| self.send_control(peer, ControlMessage::Farewell));
+        for peer in later_farewells {
+            self.send_control(peer, ControlMessage::Farewell);
+        }
     }
 }

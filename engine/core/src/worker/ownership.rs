@@ -69,8 +69,8 @@ pub(super) fn maybe_survey(cluster_state: &ClusterState, cx: &mut Context) {
         }
     }
 
-    let ((replicas, tombstones), connected) =
-        (cx.multi.survey(), cx.connections.nodes().map(|it| it.0).collect());
+    let (replicas, tombstones) = cx.multi.survey();
+    let connected = cx.connections.nodes().map(|it| it.0).collect();
     cluster_state.pins().recovery.add(
         round,
         core,

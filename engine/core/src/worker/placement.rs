@@ -73,7 +73,8 @@ impl DriverSeat {
         meta_request: &MetaRequest,
         cx: &mut Context,
     ) -> Option<Result<MetaReply, String>> {
-        let (cluster_state, multi) = (cx.config.cluster_state.as_ref()?, &mut *cx.multi);
+        let cluster_state = cx.config.cluster_state.as_ref()?;
+        let multi = &mut *cx.multi;
         // A new leader must first apply an entry of its own term, or its state could lack committed changes.
         let status = multi.status(ShardId::META).filter(|it| it.is_leader && it.applied.term == it.term)?;
         let state = multi.view(ShardId::META)?;
@@ -178,12 +179,16 @@ fn take_seat(
     cluster_state: &ClusterState,
     config: &WorkerConfig,
 ) -> Result<(PlacementDriver, ExpirySeat), String> {
-    let (stored, setup) = (directory(state)?, &cluster_state.setup);
+    let stored = directory(state)?;
+    let setup = &cluster_state.setup;
     // This is the only source for the ranges of shards whose nodes are all down.
     config.cells.routing_table.learn(&stored);
     let mut driver = PlacementDriver::new(now, config.me.node.0, term, setup.interval_ns, stored.into_iter());
-    rows(state, KeyRange::prefix(KEPT_PREFIX.into()))?.iter().for_each(|row| driver.load_kept(&row.key));
-    (driver.has_files, driver.finishes_alone) = (setup.has_files, setup.finishes_alone);
+    for row in rows(state, KeyRange::prefix(KEPT_PREFIX.into()))?.iter() {
+        driver.load_kept(&row.key);
+    }
+    driver.has_files = setup.has_files;
+    driver.finishes_alone = setup.finishes_alone;
     Ok((driver, ExpirySeat::new(now, state)?))
 }
 
@@ -199,7 +204,8 @@ fn committed_registry(
         .view
         .get(REGISTRY_KEY)
         .map_err(|why| format!("the meta shard's registry can't be read: {why}"))?;
-    let (plan, mut condition) = (cluster_state.pins().recovery.stored.clone(), WriteBatch::new());
+    let plan = cluster_state.pins().recovery.stored.clone();
+    let mut condition = WriteBatch::new();
     let version_floor = plan.as_ref().and_then(|plan| plan.version_floor());
     let due = match stored {
         None => {

@@ -52,7 +52,8 @@ pub(super) fn detour(op: &Op, answer: &Reply, cx: &Context) -> Option<Reply> {
     if !matches!(answer, Reply::Refused(Refusal::Unavailable { .. })) {
         return None;
     }
-    let (shard, views) = (op.shard(), &cx.config.cells.views);
+    let shard = op.shard();
+    let views = &cx.config.cells.views;
     if op.changes_something() || cx.multi.is_last_resort(shard) {
         return None;
     }

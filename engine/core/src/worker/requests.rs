@@ -96,14 +96,17 @@ impl Requests {
     pub fn insert(&mut self, pending: Pending) -> RequestId {
         self.earliest = self.earliest.min(pending.deadline);
         if pending.op.parks() {
-            (self.polls, self.poll_bytes) = (self.polls + 1, self.poll_bytes + poll_bytes(&pending.op));
+            self.polls += 1;
+            self.poll_bytes += poll_bytes(&pending.op);
         }
         let Some(at) = self.free.pop() else {
             let at = u32::try_from(self.slots.len()).expect("requests_max is far below 2^32");
             self.slots.push((0, Some(pending)));
             return id(at, 0);
         };
-        self.free.last().into_iter().for_each(|&next| self.prefetch(id(next, 0)));
+        if let Some(&next) = self.free.last() {
+            self.prefetch(id(next, 0));
+        }
         let (usage, slot) = &mut self.slots[at as usize];
         assert!(slot.is_none(), "slot {at} of the free list is in use");
         *slot = Some(pending);
@@ -131,7 +134,8 @@ impl Requests {
     pub fn remove(&mut self, request: RequestId) -> Option<Pending> {
         let op = &self.get(request)?.op;
         if op.parks() {
-            (self.polls, self.poll_bytes) = (self.polls - 1, self.poll_bytes - poll_bytes(op));
+            self.poll_bytes -= poll_bytes(op);
+            self.polls -= 1;
         }
         let (at, _) = parts(request);
         let (usage, slot) = &mut self.slots[at as usize];

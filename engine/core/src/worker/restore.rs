@@ -189,7 +189,8 @@ fn restore(
     multi: &mut MultiRaft,
 ) -> Result<(), Failure> {
     let FoundShard { mut state, dump: snapshot, moved } = found;
-    let (shard, mut machine) = (state.shard, config.machine(state.shard));
+    let shard = state.shard;
+    let mut machine = config.machine(state.shard);
     let restored = snapshot
         .map(|snapshot| restore_state(&mut state, snapshot, &mut *machine, config.descriptors_lacked))
         .transpose();

@@ -109,7 +109,9 @@ impl Router {
     /// Handles a peer's farewell. Every request that it has not answered is guaranteed to have had no effect, so
     /// even writes can be retried.
     pub(super) fn peer_stops(&mut self, peer: CoreAddr) {
-        self.forwarded_to(peer).into_iter().for_each(|id| self.park(id));
+        for id in self.forwarded_to(peer) {
+            self.park(id);
+        }
     }
 
     /// Handles a closed connection. Writes that were forwarded to the peer have an unknown outcome, and reads are
@@ -192,11 +194,13 @@ impl Router {
             return self.go_on_in(id, view, cx);
         }
         pending.place = Place::Submitted;
-        let (op, is_local) = (pending.op.clone(), pending.origin.is_local());
+        let op = pending.op.clone();
+        let is_local = pending.origin.is_local();
         if let Err(reply) = self.gate.check(&op, cx) {
             return self.on_answer(id, reply, None, cx);
         }
-        let (multi, views) = (&mut *cx.multi, &cx.config.cells.views);
+        let multi = &mut *cx.multi;
+        let views = &cx.config.cells.views;
         let submitted = match op {
             Op::Write { shard, command } => multi.submit_write(cx.now, id, shard, command),
             Op::Read { shard, range_epoch, query, consistency, .. } => {
@@ -301,7 +305,8 @@ impl Router {
         {
             self.members_found.note(pending.op.shard(), from.node, &answer, &cx.config.metrics);
         }
-        let (is_meta, is_read) = (pending.op.lane() == Lane::Meta, pending.op.is_read());
+        let is_meta = pending.op.lane() == Lane::Meta;
+        let is_read = pending.op.is_read();
         let shard = pending.op.shard();
         if let Reply::Refused(refusal) = &answer
             && let Some(better) = ownership::successor_of(shard, refusal, self.has_merges, cx)
@@ -390,7 +395,8 @@ impl Router {
             return self.park(id);
         };
 
-        let (op, bytes_max) = (&pending.op, cx.config.send_queue_bytes_max);
+        let op = &pending.op;
+        let bytes_max = cx.config.send_queue_bytes_max;
         let refused = match (op.lane(), check_protocol(op, peer.node, cx.connections.version(peer))) {
             (Lane::Meta, Err(why)) => Some(MetaResult::Err(ControlError::Refused(why)).into()),
             (Lane::Shard, Err(reason)) => Some(Reply::Refused(Refusal::Unavailable { reason })),
@@ -490,7 +496,9 @@ impl Router {
         let due = BTreeSet::from_iter(
             self.parked.extract_if(.., |id| self.requests.get_mut(*id).is_some_and(is_due)),
         );
-        due.into_iter().for_each(|id| self.try_once(id, cx));
+        for id in due {
+            self.try_once(id, cx);
+        }
     }
 
     /// Handles an unknown outcome. A local request without side effects is parked for a retry. Any other request

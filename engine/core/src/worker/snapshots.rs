@@ -69,7 +69,8 @@ impl Snapshots {
     /// Starts to read part of a snapshot.
     pub fn read(&mut self, read: DumpRead, calls: &mut DiskCalls) {
         let DumpRead { token, shard, replica, generation, offset, len } = read;
-        let (path, len) = (snapshot_path(shard, replica, generation), len as usize);
+        let path = snapshot_path(shard, replica, generation);
+        let len = len as usize;
         self.issue(Op::Read { token, len }, DiskCall::Read { path, offset, len }, calls);
     }
 

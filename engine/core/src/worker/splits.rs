@@ -23,7 +23,8 @@ const ASK_AFTER: Nanos = 10;
 
 /// Dispatches the replicas' split events. Called in each turn, after the views have been published.
 pub(super) fn pass_splits_on(founders: &Founders, cx: &mut Context) {
-    let (mut ranges, cores) = (Vec::new(), cx.config.cores);
+    let mut ranges = Vec::new();
+    let cores = cx.config.cores;
     for event in cx.multi.take_split_events() {
         match event {
             SplitEvent::Range(descriptor) => ranges.push(descriptor),
@@ -96,7 +97,8 @@ pub(super) fn look_at_missed(cluster_state: &ClusterState, cx: &mut Context) {
         .shards()
         .filter(|&shard| shard != ShardId::META && cx.multi.service(shard) != Some(Service::Held));
     let ranges = shards.filter_map(|shard| Some(&cx.multi.descriptor(shard)?.range));
-    let (covered, mut pins) = (within(starts, ranges), cluster_state.pins());
+    let covered = within(starts, ranges);
+    let mut pins = cluster_state.pins();
     for shard in covered {
         pins.missed.entry(shard).and_modify(|missed| missed.since = cx.now);
     }
@@ -119,10 +121,8 @@ impl RangePoller {
 
     /// Asks all peers for new ranges if the routing table may be missing some.
     pub(super) fn maybe_ask(&mut self, cluster_state: &ClusterState, has_merges: bool, cx: &mut Context) {
-        let (routing_table, shards) = (
-            &cx.config.cells.routing_table,
-            cluster_state.pins().status.as_ref().map_or(0, |(_, status)| status.shards),
-        );
+        let routing_table = &cx.config.cells.routing_table;
+        let shards = cluster_state.pins().status.as_ref().map_or(0, |(_, status)| status.shards);
         let known = routing_table.map().len() as u64;
         let may_miss_a_merge = has_merges && (known > shards || cx.now >= self.ask_at);
         if !routing_table.take_doubt() && !routing_table.has_gaps() && known >= shards && !may_miss_a_merge {
@@ -209,7 +209,8 @@ mod tests {
     #[test]
     fn the_search_for_parents_of_missed_voters_does_not_grow_with_the_square() {
         let [few, many] = [400, 4000].map(|count| {
-            let (shards, looks) = (floe_shard::pre_split(&[NodeId(1)], count, 1), Cell::new(0));
+            let shards = floe_shard::pre_split(&[NodeId(1)], count, 1);
+            let looks = Cell::new(0);
             let starts = shards.iter().rev().map(|it| (Counted(&it.range.start, &looks), it.shard)).collect();
             let here = || shards.iter().step_by(2);
             assert_eq!(within(starts, here().map(|it| &it.range)), Vec::from_iter(here().map(|it| it.shard)));

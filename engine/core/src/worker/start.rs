@@ -222,7 +222,9 @@ impl Start {
                 None => {}
             }
         }
-        named.into_values().for_each(|at| self.found[at].dump = Some(Err("the file is missing".into())));
+        for at in named.into_values() {
+            self.found[at].dump = Some(Err("the file is missing".into()));
+        }
     }
 
     fn issue(&mut self, load: Load, call: DiskCall, calls: &mut DiskCalls) {
@@ -329,7 +331,8 @@ mod tests {
 
     #[test]
     fn a_replica_that_was_destroyed_after_its_move_does_not_come_back() {
-        let (live, gone) = (stream(Some((3, 1)), None), stream(None, Some(4)));
+        let live = stream(Some((3, 1)), None);
+        let gone = stream(None, Some(4));
         assert_eq!(chosen(&[(1, live.clone()), (OWN, gone.clone())]), (None, Some(4)));
         // The tombstone counts in an old stream, too.
         assert_eq!(chosen(&[(1, live), (2, gone), (OWN, stream(None, None))]), (None, Some(4)));

@@ -68,7 +68,8 @@ impl Stopping {
         let now = cx.now;
         // Wait for the leadership transfers for as long as they make progress.
         if cx.multi.leaders() < self.leads {
-            (self.leads, self.next_until) = (cx.multi.leaders(), next_until(cx));
+            self.leads = cx.multi.leaders();
+            self.next_until = next_until(cx);
         }
         if self.requests_until.is_none() && !cx.multi.has_retired() && now < self.next_until {
             return Progress::Running;
@@ -87,7 +88,9 @@ impl Stopping {
         // Every accepted request has been answered, so the farewell is now true.
         if self.seal_at.is_none() {
             self.seal_at = Some(now + FAREWELL_NS);
-            cx.connections.complete().for_each(|peer| cx.outbox.send_control(peer, ControlMessage::Farewell));
+            for peer in cx.connections.complete() {
+                cx.outbox.send_control(peer, ControlMessage::Farewell);
+            }
         }
         let is_awaited = |peer| cx.connections.takes_requests(peer);
         if self.seal_at.is_some_and(|at| now < at) && cx.connections.complete().any(is_awaited) {

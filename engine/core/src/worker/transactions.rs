@@ -27,11 +27,13 @@ const SNAPSHOTS_EVERY_NS: Nanos = 250 * MS;
 /// Holds a shard's state for a snapshot, in memory or as a backup's checkpoint, and returns the reply that names
 /// it.
 pub(super) fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> Outcome {
-    let (views, Resumed { snapshot, index, state, checkpoint }) = (&cx.config.cells.views, resumed);
+    let views = &cx.config.cells.views;
+    let Resumed { snapshot, index, state, checkpoint } = resumed;
     let span = state.range.clone().into();
     let number = match checkpoint {
         None => {
-            let (number, footprint) = (views.new_number(), cx.multi.footprint(shard).unwrap_or_default());
+            let number = views.new_number();
+            let footprint = cx.multi.footprint(shard).unwrap_or_default();
             let is_held = views.snapshots.lock().hold(cx.now, snapshot, number, shard, state, footprint);
             is_held.then_some(number).ok_or(Reply::busy(BusyReason::Views))?
         }
@@ -51,7 +53,8 @@ pub(super) fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> O
 /// Ends the lock waits that are about to time out, drops unused checkpoints, and publishes the lock metrics. Called
 /// during housekeeping.
 pub(super) fn look_after_transactions(router: &Router, cx: &mut Context) {
-    let (config, multi) = (cx.config, &mut *cx.multi);
+    let config = cx.config;
+    let multi = &mut *cx.multi;
     let is_late = |it: &Pending| {
         !it.origin.is_local() && cx.now + FORWARDED_MARGIN_NS.min((it.deadline - it.since) / 2) >= it.deadline
     };
@@ -67,7 +70,9 @@ pub(super) fn look_after_transactions(router: &Router, cx: &mut Context) {
         cx.effects.tasks.push(BackgroundTask::RemoveCheckpoint(number));
     }
 
-    let (metrics, stats, map) = (&config.metrics, multi.lock_stats(), config.cells.routing_table.map());
+    let metrics = &config.metrics;
+    let stats = multi.lock_stats();
+    let map = config.cells.routing_table.map();
     metrics.transaction_conflicts.fetch_add(multi.take_conflicts(), Relaxed);
     set(&metrics.transaction_retries, multi.transaction_retries());
     *metrics.contended_keys.lock() =
@@ -87,7 +92,8 @@ pub(super) fn look_after_transactions(router: &Router, cx: &mut Context) {
 /// Accounts for the memory that snapshots hold in this core's shards, and releases expired snapshots. Returns when
 /// to do this next.
 pub(super) fn look_after_snapshots(cx: &Context) -> Nanos {
-    let (config, mut snapshots) = (cx.config, cx.config.cells.views.snapshots.lock());
+    let config = cx.config;
+    let mut snapshots = cx.config.cells.views.snapshots.lock();
     // A replica that no longer exists shares no memory with its views, so its footprint is empty.
     snapshots.charge(|shard| {
         (shard.core(config.cores) == config.me.core).then(|| cx.multi.footprint(shard).unwrap_or_default())

@@ -34,7 +34,8 @@ pub(super) fn checksum(bytes: &[u8]) -> u64 {
     // If the first block has fewer than eight bytes, the rest of the initial value applies to the second block.
     let mut initial_left = INITIAL.checked_shr(8 * first_len as u32).unwrap_or(0);
 
-    let (fold, barrett) = (register(FOLD), register(BARRETT));
+    let fold = register(FOLD);
+    let barrett = register(BARRETT);
     for block in bytes[first_len..].as_chunks().0 {
         let next = register(u128::from_le_bytes(*block) ^ std::mem::take(&mut initial_left));
         state = xor(xor(multiply::<0x00>(state, fold), next), multiply::<0x11>(state, fold));

@@ -77,7 +77,8 @@ pub fn enable(EnableCommand::Transactions(cluster): &EnableCommand) -> Result<()
 }
 
 pub fn backup(BackupArgs { common, verify }: &BackupArgs) -> Result<(), Failure> {
-    let (client, dir) = (common.cluster.client()?, &common.dir);
+    let client = common.cluster.client()?;
+    let dir = &common.dir;
     let options = common.options()?;
     let done = with_progress("the same command", |show| backup::create(&client, dir, &options, show))?;
     tell(&format!("{} rows of {} shards are in {}\n", done.rows, done.files, dir.display()));
@@ -127,7 +128,9 @@ fn moment_of(done: &Progress) -> String {
         Some((at, SystemTime::from(at).elapsed().unwrap_or_default()))
     });
     let Some((at, age)) = known else { return "the backup has no note of its moment\n".into() };
-    let (date, (hour, minute, second), age) = (at.date(), at.to_hms(), HumanDuration(age));
+    let date = at.date();
+    let (hour, minute, second) = at.to_hms();
+    let age = HumanDuration(age);
     format!("the backup holds the state of {date} {hour:02}:{minute:02}:{second:02} UTC, and is {age} old\n")
 }
 
@@ -137,9 +140,12 @@ fn with_progress(
     again: &str,
     work: impl FnOnce(&mut dyn FnMut(&Progress)) -> Result<Progress, BackupError>,
 ) -> Result<Progress, Failure> {
-    let (mut spinner, mut warned) = (Spinner::new(), 0);
+    let mut spinner = Spinner::new();
+    let mut warned = 0;
     let done = work(&mut |progress| {
-        progress.warnings[warned..].iter().for_each(|warning| spinner.warn(warning));
+        for warning in progress.warnings[warned..].iter() {
+            spinner.warn(warning);
+        }
         warned = progress.warnings.len();
         spinner.show(progress);
     });

@@ -118,7 +118,8 @@ pub fn run(CertArgs { dir, command }: CertArgs) -> Result<(), Failure> {
             let authority = Authority::open(&dir)?;
             let serials = files.iter().map(|file| authority.serial_of(file));
             let serials: Result<Vec<_>, _> = serials.chain(serial.into_iter().map(|it| Ok(it.0))).collect();
-            let (count, file) = (authority.revoke(&serials?)?, dir.join("ca.crt"));
+            let count = authority.revoke(&serials?)?;
+            let file = dir.join("ca.crt");
             tell(&format!(
                 "{}: {count} revoked in all; copy the file to every node and client\n",
                 file.display()
@@ -176,7 +177,8 @@ fn issue(dir: &Path, holders: &[Holder], hosts: &[String], terms: &Terms) -> Res
 }
 
 fn describe(file: &Path) -> Result<String, Failure> {
-    let (mut text, name) = (String::new(), file.display());
+    let mut text = String::new();
+    let name = file.display();
     for Certificate { holder, serial, expires_at } in Certificate::read(file).map_err(String::from)? {
         let role = match &holder {
             Holder::Client { role: Some(role), .. } => format!(" with role {role}"),

@@ -36,8 +36,10 @@ pub struct CheckArgs {
 pub fn run(args: &CheckArgs) -> Result<(), Failure> {
     let mut options = CheckOptions::default();
     options.shards = args.shards.iter().copied().map(ShardId).collect();
-    (options.repair, options.bytes_per_second) = (!args.no_repair, u64::from(args.rate.unwrap_or(0)) << 20);
-    let (admin, mut spinner) = (args.cluster.administer()?.admin(), Spinner::new());
+    options.repair = !args.no_repair;
+    options.bytes_per_second = u64::from(args.rate.unwrap_or(0)) << 20;
+    let admin = args.cluster.administer()?.admin();
+    let mut spinner = Spinner::new();
     let report = admin.check_blocking(&options, move |it| spinner.show(it))?;
 
     let findings = String::from_iter(report.findings.iter().map(|finding| format!("{finding}\n")));

@@ -301,7 +301,8 @@ pub fn scan(args: ScanArgs) -> Result<(), Failure> {
     let options = ScanOptions { limit: args.limit, reverse: args.reverse, ..options };
     let mut pages = args.cluster.client()?.pages(options);
 
-    let (mut printed, mut is_answered) = (0, false);
+    let mut printed = 0;
+    let mut is_answered = false;
     while let Some(page) = pages.next_blocking() {
         let rows = match page {
             // The cluster has just served a page, so the hint about missing leaders would be misleading.
@@ -324,7 +325,8 @@ pub fn scan(args: ScanArgs) -> Result<(), Failure> {
             false => [&form.write(&row.key), &b"\t"[..], &form.write(&row.value.value), b"\n"].concat(),
         };
         crate::show(&rows.iter().flat_map(shown).collect::<Vec<_>>())?;
-        (printed, is_answered) = (printed + rows.len(), true);
+        printed += rows.len();
+        is_answered = true;
     }
 
     if args.limit > 0 && printed == args.limit {

@@ -26,7 +26,8 @@ pub struct CompactArgs {
 
 pub fn run(args: CompactArgs) -> Result<(), Failure> {
     let range = args.range.parse(EmptyBound::Allow, EmptyBound::Allow)?;
-    let (admin, mut spinner) = (args.cluster.administer()?.admin(), Spinner::new());
+    let admin = args.cluster.administer()?.admin();
+    let mut spinner = Spinner::new();
     let report = admin.compact_blocking(range, move |so_far| spinner.show(so_far))?;
     crate::print(&format!("{report}\n"))?;
     if report.failures.is_empty() { Ok(()) } else { Err(Failure::No(report.failures.join("\n      "))) }

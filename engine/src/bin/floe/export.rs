@@ -159,7 +159,8 @@ fn unreadable(error: &ReadError, pages: &Pages) -> String {
     let Some((shard, KeyRange { start, end })) = pages.shard() else { return error.to_string() };
     let bound =
         |key: &[u8], open: &str| if key.is_empty() { open.into() } else { format!("'{}'", escape(key)) };
-    let (start, end) = (bound(&start, "the start"), bound(&end, "the end"));
+    let start = bound(&start, "the start");
+    let end = bound(&end, "the end");
     format!("can't read shard {} (keys from {start} to {end}): {error}", shard.0)
 }
 
@@ -187,7 +188,8 @@ fn csv_line(key: &[u8], value: &[u8]) -> Result<String, String> {
 
 /// Ends an export early. Returns a message that says what was written and how to resume.
 fn cut(args: &ExportArgs, output: Output, progress: &Progress) -> String {
-    let (name, rows) = (output.name().to_owned(), progress.rows);
+    let name = output.name().to_owned();
+    let rows = progress.rows;
     let has_rows = rows > 0 || args.append.is_some();
     let can_print_rest = args.output.is_none() && format(args) != Some(Format::Csv);
     let go_on = |append| command(&progress.start, None, append);

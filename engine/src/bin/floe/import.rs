@@ -245,7 +245,8 @@ fn resume(
         },
     };
     eprintln!("beginning anew, not where an earlier import of {name} was cut: {useless}");
-    (load.bad, load.repeats) = (Vec::new(), Repeats::default());
+    load.bad = Vec::new();
+    load.repeats = Repeats::default();
     Ok(false)
 }
 

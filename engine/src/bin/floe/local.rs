@@ -153,7 +153,8 @@ fn write_founder(args: &LocalArgs, dir: &Path, node: u16) -> Result<(), String> 
     };
     let members = (1..=args.nodes).map(member).collect();
     let mut config = Config::member(dir.join(format!("node-{node}")), NodeId(u64::from(node)), members);
-    (config.shards, config.cores) = (args.shards, args.cores);
+    config.shards = args.shards;
+    config.cores = args.cores;
     config.store = match args.store {
         StoreKind::Lsm => Store::Lsm(LsmSettings::default()),
         StoreKind::Memory => Store::Memory,
@@ -193,7 +194,8 @@ fn greeting(addresses: &[String], admin: Option<Tls>) -> String {
     let exports = admin.map_or_else(String::new, |Tls { ca, cert, key, .. }| {
         format!("  export FLOE_CA={ca:?}\n  export FLOE_CERT={cert:?}\n  export FLOE_KEY={key:?}\n")
     });
-    let (nodes, addresses) = (addresses.len(), addresses.join(","));
+    let nodes = addresses.len();
+    let addresses = addresses.join(",");
     format!(
         "{nodes} nodes are starting. Ctrl-C stops all of them. In another terminal:\n  \
          export FLOE_ENDPOINTS={addresses}\n{exports}  floe put greeting hello\n  floe get greeting\n  floe status --watch\n"
@@ -254,7 +256,8 @@ fn end_of(child: &mut Child, log: &Path) -> String {
 
 /// Reports events and forwards stop signals until every node has exited.
 fn follow(nodes: &[Node], files: &Files, arrived: &Receiver<Event>) -> Result<(), String> {
-    let (mut running, mut asked) = (nodes.len(), false);
+    let mut running = nodes.len();
+    let mut asked = false;
     while running > 0 {
         match arrived.recv().map_err(|_| "all threads have ended")? {
             Event::Said(line) => crate::output::tell(&format!("{line}\n")),

@@ -33,7 +33,8 @@ pub struct MayStopArgs {
 }
 
 pub fn run(args: &MayStopArgs) -> Result<(), Failure> {
-    let (connector, limit) = (args.cluster.connector()?, args.cluster.limit());
+    let connector = args.cluster.connector()?;
+    let limit = args.cluster.limit();
     let nodes = match (&args.nodes[..], args.cluster.named()?) {
         ([], [only]) => vec![connector.ask_status(only, limit).map_err(|error| error.to_string())?.node],
         ([], _) => {

@@ -261,7 +261,9 @@ impl<'a> Task<'a> {
     /// Requests changes until `next` wants none for any shard, and returns the number of changes made. `next` is
     /// given the status of the shard's leader.
     fn change_all(&mut self, next: impl Fn(&Self, ShardId, &ReplicaStatus) -> Next) -> Result<usize, String> {
-        let (mut changed, mut progress, mut told) = (0, Instant::now(), Instant::now());
+        let mut changed = 0;
+        let mut progress = Instant::now();
+        let mut told = Instant::now();
         let mut left_before = usize::MAX;
         loop {
             let Look { left, done, trouble } = self.change_once(&next)?;
@@ -271,7 +273,9 @@ impl<'a> Task<'a> {
             }
 
             if done > 0 || left < left_before {
-                (progress, told, left_before) = (Instant::now(), Instant::now(), left);
+                progress = Instant::now();
+                told = Instant::now();
+                left_before = left;
             }
             let trouble = format!("{left} shards are left, and nothing moves: {trouble}{}", self.absent());
             if progress.elapsed() > Duration::from_secs(self.args.patience) {
@@ -381,7 +385,8 @@ impl<'a> Task<'a> {
     /// Repeatedly asks node `id` to forget the evicted node's directory id. The node agrees once it has applied the
     /// eviction.
     fn until_forgotten(&self, id: u64, address: &str) -> Result<(), String> {
-        let (begun, mut told) = (Instant::now(), Instant::now());
+        let begun = Instant::now();
+        let mut told = Instant::now();
         let connector = self.args.cluster.connector()?.for_node(NodeId(id));
         while let Err(reason) = connector.ask_to_forget_store(address, NodeId(self.args.node), ASK_LIMIT) {
             let reason = format!(

@@ -228,7 +228,8 @@ fn give_up_later(reason: String) -> Result<(), String> {
 
 fn started(config: &Config, engine: &Engine, took: Duration) -> String {
     let StartReport { shards, bytes, torn_bytes, boot_epoch, .. } = engine.start_report();
-    let (node, dir) = (config.node.0, config.dir.display());
+    let node = config.node.0;
+    let dir = config.dir.display();
     let recovered = match boot_epoch {
         1 => "new directory".into(),
         _ => format!(

@@ -93,11 +93,13 @@ impl Stream {
         loop {
             let mut queue = self.queue.lock();
             while queue.bytes.is_empty() {
-                (queue.is_busy, queue.is_behind) = (false, false);
+                queue.is_busy = false;
+                queue.is_behind = false;
                 self.changed.notify_all();
                 self.changed.wait(&mut queue);
             }
-            let (mut bytes, dropped) = (std::mem::take(&mut queue.bytes), std::mem::take(&mut queue.dropped));
+            let mut bytes = std::mem::take(&mut queue.bytes);
+            let dropped = std::mem::take(&mut queue.dropped);
             drop(queue);
             if dropped > 0 {
                 bytes.extend(

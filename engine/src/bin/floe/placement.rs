@@ -147,7 +147,9 @@ pub fn say(line: &str) -> Result<(), Failure> {
 pub fn watch<T>(
     mut look: impl FnMut() -> Result<ControlFlow<T, String>, ClusterError>,
 ) -> Result<T, Failure> {
-    let (mut told, mut told_at, began) = (String::new(), Instant::now(), Instant::now());
+    let mut told = String::new();
+    let mut told_at = Instant::now();
+    let began = Instant::now();
     loop {
         let text = match look() {
             Ok(ControlFlow::Break(result)) => return Ok(result),
@@ -157,14 +159,16 @@ pub fn watch<T>(
         };
         if text != told && told_at.elapsed() >= TELL_EVERY {
             eprintln!("{text}");
-            (told, told_at) = (text, Instant::now());
+            told = text;
+            told_at = Instant::now();
         }
         std::thread::sleep((began.elapsed() / 50).clamp(LOOK_EVERY / 10, LOOK_EVERY));
     }
 }
 
 pub fn move_replica(args: &MoveArgs) -> Result<(), Failure> {
-    let (client, MoveArgs { shard, from, to, .. }) = (args.cluster.administer()?, args);
+    let client = args.cluster.administer()?;
+    let MoveArgs { shard, from, to, .. } = args;
     client.move_replica_blocking(ShardId(*shard), NodeId(*from), NodeId(*to))?;
     let voters = watch(|| {
         let found = client.explain(ShardId(*shard)).wait()?;
@@ -183,7 +187,8 @@ pub fn move_replica(args: &MoveArgs) -> Result<(), Failure> {
 }
 
 pub fn cancel(args: &CancelArgs) -> Result<(), Failure> {
-    let (client, shard) = (args.cluster.administer()?, args.shard);
+    let client = args.cluster.administer()?;
+    let shard = args.shard;
     client.cancel_order(ShardId(shard)).wait()?;
     crate::output::tell(&format!(
         "any move or split of shard {shard} is cancelled; `floe explain {shard}` shows what comes of it\n"
@@ -192,7 +197,8 @@ pub fn cancel(args: &CancelArgs) -> Result<(), Failure> {
 }
 
 pub fn drain(args: &DrainArgs) -> Result<(), Failure> {
-    let (client, node) = (args.cluster.administer()?, args.node);
+    let client = args.cluster.administer()?;
+    let node = args.node;
     if args.cancel {
         client.readmit(NodeId(node)).wait()?;
         crate::output::tell(&format!("node {node} may have replicas again\n"));
@@ -203,7 +209,8 @@ pub fn drain(args: &DrainArgs) -> Result<(), Failure> {
 
 pub fn drain_node(client: &Client, node: u64) -> Result<(), Failure> {
     client.drain(NodeId(node)).wait()?;
-    let (began, mut first) = (Instant::now(), None);
+    let began = Instant::now();
+    let mut first = None;
     let is_gone = watch(|| {
         let cluster = client.cluster().wait()?;
         let Some(now) = cluster.node(node).filter(|now| now.state == NodeState::Draining) else {
@@ -221,7 +228,8 @@ pub fn drain_node(client: &Client, node: u64) -> Result<(), Failure> {
             Some(left) => format!("about {} to go", HumanDuration(left)),
             None => cluster.moves.first().map_or_else(|| "moves begin".into(), ToString::to_string),
         };
-        let (replicas, bytes) = (now.replicas, BinaryBytes(now.bytes));
+        let replicas = now.replicas;
+        let bytes = BinaryBytes(now.bytes);
         Ok(ControlFlow::Continue(format!(
             "node {node}: {replicas} of {} replicas are left ({bytes}); {outlook}",
             first.replicas
@@ -246,7 +254,8 @@ fn estimate(first: &ClusterNode, now: &ClusterNode, so_far: Duration) -> Option<
 }
 
 pub fn explain(args: &ExplainArgs) -> Result<(), Failure> {
-    let (shard, found) = (args.shard, args.cluster.administer()?.explain(ShardId(args.shard)).wait()?);
+    let shard = args.shard;
+    let found = args.cluster.administer()?.explain(ShardId(args.shard)).wait()?;
     if args.json {
         let object = json!({
             "shard": shard, "voters": found.voters, "leader": found.leader, "bytes": found.bytes,
@@ -262,7 +271,9 @@ pub fn explain(args: &ExplainArgs) -> Result<(), Failure> {
         format!("it has the keys \"{}\"..\"{}\"{pin}\n", escape(&found.start), escape(&found.end))
     };
     let leader = found.leader.map_or_else(|| "no leader reports".into(), |node| format!("node {node} leads"));
-    let (bytes, voters, nodes) = (BinaryBytes(found.bytes), listed(&found.voters), found.nodes.join("\n  "));
+    let bytes = BinaryBytes(found.bytes);
+    let voters = listed(&found.voters);
+    let nodes = found.nodes.join("\n  ");
     say(&format!(
         "shard {shard} ({bytes}) has voters on nodes {voters}; {leader}\n{keys}{}\n  {nodes}",
         found.verdict

@@ -38,7 +38,8 @@ pub struct RecoverArgs {
 }
 
 pub fn run(args: &RecoverArgs) -> Result<(), Failure> {
-    let (connector, endpoints) = (args.cluster.connector()?, args.cluster.named()?);
+    let connector = args.cluster.connector()?;
+    let endpoints = args.cluster.named()?;
     let mut options = RecoveryOptions::lost(args.lost.clone());
     for key in &args.found_empty {
         options.found_empty.push(args.form.key(key.clone())?.to_vec());

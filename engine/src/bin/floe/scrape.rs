@@ -40,7 +40,8 @@ pub fn start(
     engine: &Arc<Engine>,
     keyring: Option<Arc<Keyring>>,
 ) -> Result<(), String> {
-    let (engine, probes) = (Arc::downgrade(engine), Arc::new(Probes::default()));
+    let engine = Arc::downgrade(engine);
+    let probes = Arc::new(Probes::default());
     let serve = move || {
         let mut clients: VecDeque<Weak<TcpStream>> = VecDeque::new();
         while engine.strong_count() > 0 {
@@ -64,7 +65,9 @@ pub fn start(
             }
             clients.push_back(Arc::downgrade(&client));
 
-            let (engine, keyring, probes) = (engine.clone(), keyring.clone(), probes.clone());
+            let engine = engine.clone();
+            let keyring = keyring.clone();
+            let probes = probes.clone();
             let serve_one = move || {
                 if let Err(error) =
                     converse(&client, keyring.as_deref(), |head| answer(head, node, &engine, &probes))
@@ -110,7 +113,8 @@ fn converse(
 /// being queried, because shutdown waits until nobody else holds it.
 fn answer(head: &str, node: NodeId, engine: &Weak<Engine>, probes: &Probes) -> String {
     let mut words = head.split(' ');
-    let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let method = words.next().unwrap_or_default();
+    let target = words.next().unwrap_or_default();
     let path = target.split('?').next().unwrap_or_default();
     let Some(engine) = engine.upgrade() else { return String::new() };
     let (status, body) =
@@ -207,10 +211,8 @@ fn health(engine: &Engine) -> Result<String, String> {
         let _ = writeln!(wrong, "nobody can connect by TLS: {why}");
     }
     if counted.disk_full > 0 {
-        let (left, taken) = (
-            counted.disk_free_bytes >> 20,
-            if counted.disk_full == 1 { "only deletes" } else { "no writes" },
-        );
+        let left = counted.disk_free_bytes >> 20;
+        let taken = if counted.disk_full == 1 { "only deletes" } else { "no writes" };
         let _ = writeln!(wrong, "the disk has {left} MiB left: {taken} are accepted until space is freed");
     }
     if open_files::are_lacking() {

@@ -103,7 +103,8 @@ impl Node {
 
 /// Fetches the status of all of a cluster's nodes in parallel.
 pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Node>), String> {
-    let (map, connector) = (first_map(cluster, limit)?, cluster.connector()?);
+    let map = first_map(cluster, limit)?;
+    let connector = cluster.connector()?;
     let ask = |(id, address): (u64, String)| {
         let connector = connector.clone();
         thread::spawn(move || {
@@ -206,7 +207,8 @@ impl Picture {
             node.status.as_ref().ok().map(|it| it.shards.iter().filter(|it| it.is_leader).count())
         };
         let asked = nodes.iter().max_by_key(leads).ok_or("the cluster has no nodes")?;
-        let (connector, limit) = (args.cluster.connector()?, args.cluster.limit().min(ASK_LIMIT));
+        let connector = args.cluster.connector()?;
+        let limit = args.cluster.limit().min(ASK_LIMIT);
         let mut stuck = Vec::new();
         let cluster = connector.ask_cluster(&asked.address, limit).and_then(|cluster| {
             stuck = overview::unless_older(connector.ask_stuck_orders(&asked.address, limit))?;
@@ -269,7 +271,8 @@ impl Picture {
         wrong.extend(self.nodes.iter().filter_map(refused).chain(self.faults()));
         wrong.extend(overview::stuck_lines(&self.stuck));
         wrong.extend(self.locked_keys().map(|LockedKey { key, shard, waits_for, age, .. }| {
-            let (key, seconds) = (escape(key), age.as_secs());
+            let key = escape(key);
+            let seconds = age.as_secs();
             format!("key \"{key}\" in shard {shard}: locked {seconds} s ago, waits for shard {waits_for}")
         }));
         if wrong.is_empty() { Ok(()) } else { Err(wrong.join("\n      ")) }
@@ -356,7 +359,9 @@ impl Picture {
                 fault => format!("{node}: {lag} ({fault})"),
             });
             let leader = if shard.leader == 0 { "none".into() } else { shard.leader.to_string() };
-            let (id, term, commit) = (shard.id, shard.term, shard.commit);
+            let id = shard.id;
+            let term = shard.term;
+            let commit = shard.commit;
             let replicas = replicas.collect::<Vec<_>>().join(", ");
             let _ = writeln!(out, "{id:>6} {leader:>6} {term:>6} {commit:>10}  {replicas}");
         }
@@ -449,7 +454,8 @@ impl Picture {
 
 /// Fetches the map of the cluster's nodes and shards from the first endpoint that responds.
 pub fn first_map(cluster: &Cluster, limit: Duration) -> Result<MapInfo, String> {
-    let (connector, mut reasons) = (cluster.connector()?, Vec::new());
+    let connector = cluster.connector()?;
+    let mut reasons = Vec::new();
     connector.choose_cluster(cluster.named()?).map_err(|error| error.to_string())?;
     for endpoint in cluster.named()? {
         match connector.ask_map(endpoint, limit) {

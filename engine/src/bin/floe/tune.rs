@@ -111,7 +111,8 @@ fn show(names: &[String], nodes: &Nodes, json: bool) -> Result<(), Failure> {
 
 fn set(changes: &[(String, String)], nodes: &Nodes) -> Result<(), Failure> {
     let changes: Vec<_> = changes.iter().map(|(name, value)| (&**name, &**value)).collect();
-    let ((meant, others), limit) = (nodes.find()?, nodes.cluster.limit());
+    let (meant, others) = nodes.find()?;
+    let limit = nodes.cluster.limit();
     let connector = nodes.cluster.connector()?;
     // Do a dry run first, so that nothing changes if any node would reject the change.
     let before =
@@ -185,7 +186,9 @@ impl Replies {
         let configs = self.settings.iter().map(|(node, told)| {
             let mut settings = Settings::default();
             // Ignore errors, because a node of a later release may have settings that this one does not know.
-            told.iter().for_each(|setting| drop(settings.set(&setting.name, &setting.value)));
+            for setting in told.iter() {
+                drop(settings.set(&setting.name, &setting.value));
+            }
             (*node, settings.config)
         });
         let (beat, slow) = configs.clone().map(|(node, config)| (config.heartbeat_interval, node)).max()?;

@@ -72,7 +72,8 @@ fn summary(stream: &Survey) -> String {
         Some(end) => format!("ends at segment {}, offset {}, frame {}", end.segment, end.offset, end.seq),
         None => "can't be replayed".into(),
     };
-    let (id, torn) = (stream.stream, stream.torn_bytes);
+    let id = stream.stream;
+    let torn = stream.torn_bytes;
     let segments = stream.segments.len();
     format!(
         "stream {id}: {segments} segments, {frames} frames of {bytes} bytes, {end}, {torn} bytes torn off"
@@ -98,7 +99,9 @@ fn contents(stream: &Survey) -> Vec<String> {
     }
     for (shard, state) in &stream.shards {
         let last = state.entries.last().map_or(state.flushed, |entry| entry.mark);
-        let (hard, flushed, generation) = (&state.hard_state, state.flushed, state.generation);
+        let hard = &state.hard_state;
+        let flushed = state.flushed;
+        let generation = state.generation;
         let vote = hard.vote.map_or("nobody".into(), |vote| vote.to_string());
         lines.push(format!(
             "  shard {shard}: replica {}, flushed {flushed} (generation {generation}), last {last}, term {}, voted for {vote}, commit {}",

@@ -133,7 +133,8 @@ impl SpareBuffers {
 
 /// Delivers results and wakes the callers. No lock may be held.
 pub(super) fn deliver(all: impl IntoIterator<Item = Done>) {
-    let (mut all, mut wakers) = (all.into_iter().peekable(), Vec::new());
+    let mut all = all.into_iter().peekable();
+    let mut wakers = Vec::new();
     while let Some(done) = all.next() {
         match done {
             Done::Succeeded(block, place, answer) => {

@@ -112,7 +112,9 @@ pub(super) enum Choice {
 /// Chooses a cluster from the `origins` that endpoints have reported, given that `untried` more may still respond.
 pub(super) fn choose(origins: &[u128], untried: usize) -> Choice {
     let mut votes = BTreeMap::<u128, usize>::new();
-    origins.iter().for_each(|origin| *votes.entry(*origin).or_default() += 1);
+    for origin in origins.iter() {
+        *votes.entry(*origin).or_default() += 1;
+    }
     let abstentions = votes.remove(&0).unwrap_or(0);
     let mut votes = Vec::from_iter(votes);
     votes.sort_by_key(|(_, count)| Reverse(*count));

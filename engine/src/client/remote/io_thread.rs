@@ -138,7 +138,9 @@ impl IoThread {
         let mut table = self.inner.table.lock();
         let mut late = Vec::new();
         if now >= table.tick_at() {
-            self.wires().for_each(|(at, wire)| table.links[at].moved_at = wire.moved_at);
+            for (at, wire) in self.wires() {
+                table.links[at].moved_at = wire.moved_at;
+            }
             late = table.tick(now);
         }
         table.links.settle();
@@ -175,9 +177,11 @@ impl IoThread {
             self.on_down(at, reason.into());
         } else if table.links[at].state == State::Wanted && now >= self.lines[at].dial_at {
             table.links[at].state = State::Dialing;
-            let (address, cluster) = (table.links[at].address.clone(), table.cluster);
+            let address = table.links[at].address.clone();
+            let cluster = table.cluster;
             drop(table);
-            let (inner, dialed) = (Arc::clone(&self.inner), self.dialed.0.clone());
+            let inner = Arc::clone(&self.inner);
+            let dialed = self.dialed.0.clone();
             let attempt = thread::Builder::new().name("floe-dial".into()).spawn(move || {
                 // The client may be gone by then.
                 let _ = dialed.send((at, inner.connector.dial(&address, cluster, inner.for_rows)));
@@ -233,8 +237,8 @@ impl IoThread {
     /// Exchanges another hello in the background, which compares the lists of lost nodes. If it fails, a later
     /// hello does the comparison.
     fn compare_losses_with(&self, at: usize) {
-        let (connector, address) =
-            (self.inner.connector.clone(), self.inner.table.lock().links[at].address.clone());
+        let connector = self.inner.connector.clone();
+        let address = self.inner.table.lock().links[at].address.clone();
         let _ = thread::Builder::new().name("floe-dial".into()).spawn(move || connector.identify(&address));
     }
 
@@ -285,7 +289,8 @@ impl IoThread {
         }
         self.identify_at = now + IDENTIFY_EVERY_NS;
         let Some((at, wire)) = self.wires().find(|(_, wire)| wire.hello.knows_origins()) else { return };
-        let (connector, store) = (self.inner.connector.clone(), wire.hello.store_uuid);
+        let connector = self.inner.connector.clone();
+        let store = wire.hello.store_uuid;
         let address = self.inner.table.lock().links[at].address.clone();
         // A failure here is harmless, because the request is repeated.
         let _ = thread::Builder::new().name("floe-dial".into()).spawn(move || {
@@ -307,7 +312,8 @@ impl IoThread {
         table.cluster = hello.cluster;
         table.links[at].protocol = hello.protocol_max;
         table.up(at, hello.node, hello.has_control_frames());
-        let (reader, writer) = (FrameReader::new(cipher.clone()), FrameWriter::new(cipher.clone()));
+        let reader = FrameReader::new(cipher.clone());
+        let writer = FrameWriter::new(cipher.clone());
         self.lines[at].wire =
             Some(Wire { socket, cipher, reader, writer, hello: *hello, since: now, moved_at: now });
         Ok(())
@@ -315,7 +321,8 @@ impl IoThread {
 
     /// Handles a lost connection or a failed attempt to connect.
     fn on_down(&mut self, at: usize, reason: String) {
-        let (line, now) = (&mut self.lines[at], clock::now());
+        let line = &mut self.lines[at];
+        let now = clock::now();
         // Reset the backoff only if the connection lasted, so that a node which accepts connections and drops them
         // at once is not hammered.
         let has_lasted = line.wire.take().is_some_and(|wire| now - wire.since > BACKOFF_MAX_NS);

@@ -36,7 +36,9 @@ impl Lane {
             return Err(ConnectError::NoEndpoints);
         }
         let mut table = Table::default();
-        endpoints.iter().for_each(|endpoint| table.links.add_endpoint(endpoint.as_ref().into()));
+        for endpoint in endpoints.iter() {
+            table.links.add_endpoint(endpoint.as_ref().into());
+        }
         let inner = Arc::new(Inner {
             table: Mutex::new(table),
             bell: Bell::new().map_err(ConnectError::Thread)?,

@@ -152,7 +152,9 @@ impl Conversation {
         let (socket, cipher) = channel.hand_over()?;
         socket.set_read_timeout(Some(limit.max(LIMIT_MIN)))?;
         socket.set_write_timeout(Some(limit.max(LIMIT_MIN)))?;
-        let (reader, buffer, frames) = (FrameReader::new(cipher.clone()), vec![0; BUFFER_BYTES], Vec::new());
+        let reader = FrameReader::new(cipher.clone());
+        let buffer = vec![0; BUFFER_BYTES];
+        let frames = Vec::new();
         Ok(Self { limit, hello, socket, cipher, reader, buffer, frames })
     }
 
@@ -191,7 +193,8 @@ impl Conversation {
 
     fn send(&self, frame: Option<Vec<u8>>) -> Result<(), String> {
         let frame = frame.ok_or("the request is too long")?;
-        let (mut left, mut socket) = (&frame[..], &self.socket);
+        let mut left = &frame[..];
+        let mut socket = &self.socket;
         while !left.is_empty() {
             let (taken, bytes) = match &self.cipher {
                 Some(cipher) => cipher.seal([left].into_iter())?,
@@ -269,7 +272,8 @@ impl Conversation {
         self.send(Lookup::Members.encode())?;
         let Listing::Members(members) = self.receive_listing()? else { return Err(MISFIT.into()) };
         let (nodes, addresses) = members.nodes.into_iter().unzip();
-        let (version, replication) = (MapInfo::version_of(descriptors.iter()), members.replication);
+        let version = MapInfo::version_of(descriptors.iter());
+        let replication = members.replication;
         Ok(MapInfo { nodes, addresses, version, replication, shards, leaders })
     }
 }

@@ -77,7 +77,8 @@ mod tests {
 
     /// Lists a map in pages of two shards. `boundaries` has the map's boundaries at the time of each page.
     fn list(boundaries: impl Fn(usize) -> &'static str) -> Result<String, String> {
-        let (mut map, mut pages) = (MapPages::default(), 0..);
+        let mut map = MapPages::default();
+        let mut pages = 0..;
         while let Some(key) = map.next_key() {
             let inner = boundaries(pages.next().unwrap()).split(' ');
             let ends = Vec::from_iter([""].into_iter().chain(inner).chain([""]));

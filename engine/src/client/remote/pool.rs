@@ -153,8 +153,12 @@ impl Pool {
 
     pub(super) fn up(&mut self, at: usize, node: NodeId, has_pages: bool) {
         let link = &mut self.links[at];
-        (link.node, link.state, link.has_pages, link.failure) = (Some(node), State::Up, has_pages, None);
-        (link.asks, link.asked_at) = (true, None);
+        link.node = Some(node);
+        link.state = State::Up;
+        link.has_pages = has_pages;
+        link.failure = None;
+        link.asks = true;
+        link.asked_at = None;
         self.match_members();
     }
 
@@ -233,7 +237,8 @@ impl Pool {
     /// long. Connects to all replicas in order to measure them.
     pub(super) fn much_nearer(&mut self, leader: NodeId, replicas: &[ReplicaPlace]) -> Option<NodeId> {
         let far = self.links.iter().filter(|link| link.node == Some(leader)).find_map(Link::round_trip);
-        let (mut shortest, mut nearest) = (far.filter(|ns| *ns > FAR_NS)? / 2, None);
+        let mut shortest = far.filter(|ns| *ns > FAR_NS)? / 2;
+        let mut nearest = None;
         for link in self
             .links
             .iter_mut()
@@ -241,7 +246,8 @@ impl Pool {
         {
             link.want();
             if let Some(ns) = link.round_trip().filter(|ns| *ns < shortest) {
-                (shortest, nearest) = (ns, link.node);
+                shortest = ns;
+                nearest = link.node;
             }
         }
         nearest
@@ -306,7 +312,9 @@ mod tests {
     fn dialed(pool: &mut Pool) -> Vec<String> {
         pool.settle();
         let wanted = Vec::from_iter((0..pool.len()).filter(|at| pool[*at].state == State::Wanted));
-        wanted.iter().for_each(|at| pool.down(*at, "refused".into()));
+        for at in &wanted {
+            pool.down(*at, "refused".into());
+        }
         wanted.iter().map(|at| pool[*at].address.clone()).collect()
     }
 

@@ -67,7 +67,9 @@ impl Connector {
         mut on_progress: impl FnMut(&RecoveryPlan),
     ) -> Result<RecoveryPlan, ClusterError> {
         let (mut run, mut left) = Run::begin(self, endpoints, options)?;
-        let (mut carries_out, mut got_on_at, mut why) = (None, clock::now(), String::new());
+        let mut carries_out = None;
+        let mut got_on_at = clock::now();
+        let mut why = String::new();
         while !left.is_empty() || left.is_begun {
             let surveys = run.survey_all(carries_out.take())?;
             let before =
@@ -129,7 +131,8 @@ impl<'a> Run<'a> {
             survivors: BTreeMap::new(),
             origin: 0,
         };
-        let (refused, mut failure) = (ClusterError::Refused, "no endpoint is given".to_owned());
+        let refused = ClusterError::Refused;
+        let mut failure = "no endpoint is given".to_owned();
         let node_at = |address: &str| connector.converse(address, PROBE_LIMIT).map(|it| it.hello.node.0);
         let runs = |node, address: &str| {
             refused(format!("node {node} answers at {address}: a lost node must be off"))
@@ -185,7 +188,8 @@ impl<'a> Run<'a> {
         address: String,
         carries_out: Option<u64>,
     ) -> Result<Survey, ClusterError> {
-        let (round, mut replicas) = (clock::random(), Vec::new());
+        let round = clock::random();
+        let mut replicas = Vec::new();
         loop {
             let request =
                 RecoveryRequest::Survey(SurveyPage { round, carries_out, skipped: replicas.len() as u64 });

@@ -138,7 +138,8 @@ impl Table {
         let Some(pending) = self.requests.get_mut(id) else { return };
         // A plain request names no view, and nodes of every protocol version understand it.
         let request = if let Call::Op(request, _) = &pending.call { Some(request) } else { None };
-        let (view, shard) = (request.and_then(|request| request.view()), pending.call.shard());
+        let view = request.and_then(|request| request.view());
+        let shard = pending.call.shard();
         // A later page of a scan belongs on the node that holds its view. Anything else goes to the leader, except
         // that the first try of a stale read may use a much nearer replica.
         let best = view.map(|view| view.node).or_else(|| {
@@ -159,7 +160,9 @@ impl Table {
             && let Some(Err(reason)) = request.map(|op| check_protocol(op, node, self.links[at].protocol))
         {
             let refusal = Refusal::Unavailable { reason };
-            (pending.refusal, pending.avoid, target) = (Some(Box::new(refusal)), Some(at), None);
+            pending.refusal = Some(Box::new(refusal));
+            pending.avoid = Some(at);
+            target = None;
             self.links.want_all();
         }
 
@@ -173,7 +176,8 @@ impl Table {
 
     /// Takes the requests for a connection's next frame. From now on they count as sent.
     pub(super) fn take_requests(&mut self, at: usize, now: Nanos) -> Outgoing {
-        let (link, mut out) = (&mut self.links[at], Outgoing::default());
+        let link = &mut self.links[at];
+        let mut out = Outgoing::default();
         let count = link.queue.len().min(FRAME_REQUESTS_MAX);
         for id in link.queue.drain(..count) {
             // Skip a request that has expired or has been moved since it was queued.
@@ -187,7 +191,8 @@ impl Table {
             {
                 link.used.push(shard);
             }
-            let (origin, remaining_ns) = (NodeId(0), pending.deadline.saturating_sub(now));
+            let origin = NodeId(0);
+            let remaining_ns = pending.deadline.saturating_sub(now);
             let message = |request| PeerMessage::Request { id, origin, remaining_ns, request };
             match &pending.call {
                 Call::Plain(call) if out.messages.is_empty() => {
@@ -202,7 +207,9 @@ impl Table {
                     out.messages.push(message(call.request.with(Bytes::copy_from_slice(&call.payload))));
                 }
                 Call::Op(op, _) if link.protocol < PROTOCOL_0_4 && op.lane() == Lane::Coordination => {
-                    op.for_0_3().iter().for_each(|op| out.push(Message::of_op(id, origin, remaining_ns, op)));
+                    if let Some(op) = &op.for_0_3() {
+                        out.push(Message::of_op(id, origin, remaining_ns, op));
+                    }
                 }
                 Call::Op(op, _) => match Message::of_op(id, origin, remaining_ns, op) {
                     Message::Control(message) if !link.has_pages => {
@@ -217,7 +224,8 @@ impl Table {
 
     /// Takes the frames for a connection's heartbeat and range lookup, if they are due.
     pub(super) fn take_questions(&mut self, at: usize, map: &ShardMap) -> Vec<Option<Vec<u8>>> {
-        let (link, mut lookups) = (&mut self.links[at], Vec::new());
+        let link = &mut self.links[at];
+        let mut lookups = Vec::new();
         if std::mem::take(&mut link.asks) {
             let used = BTreeSet::from_iter(link.used.drain(..)).into_iter();
             let known = used.filter_map(|shard| Some((shard.0, map.get(shard)?.epoch.range)));
@@ -281,7 +289,8 @@ impl Table {
         self.links[at].queue.clear();
         for id in self.on_link(at) {
             let pending = self.requests.get_mut(id).expect("listed right above");
-            (pending.place, pending.avoid) = (Place::Parked, Some(at));
+            pending.place = Place::Parked;
+            pending.avoid = Some(at);
             self.has_parked = true;
         }
     }
@@ -400,12 +409,14 @@ impl Table {
                         .and_then(|it| self.leaders.get(it))
                         .is_some_and(|it| Some(it) != self.links[at].node) =>
             {
-                (pending.avoid, pending.place) = (Some(at), Place::Parked);
+                pending.avoid = Some(at);
+                pending.place = Place::Parked;
                 self.has_parked = true;
                 return None;
             }
             Reply::Unknown(_) if !pending.call.changes_something() => {
-                (pending.avoid, pending.place) = (Some(at), Place::Parked);
+                pending.avoid = Some(at);
+                pending.place = Place::Parked;
                 self.has_parked = true;
                 return None;
             }
@@ -438,7 +449,9 @@ impl Table {
         let busy = !self.is_idle();
         for link in self.links.iter_mut() {
             if busy && link.is_up() && link.asked_at.is_none() && now >= link.asked_last + ASK_EVERY_NS {
-                (link.asks, link.asked_at, link.asked_last) = (true, Some(now), now);
+                link.asks = true;
+                link.asked_at = Some(now);
+                link.asked_last = now;
             }
             if link.is_silent(now, DEAD_AFTER_NS) {
                 link.given_up = Some("the node doesn't answer");
@@ -463,7 +476,8 @@ impl Table {
             for id in self.on_link(at) {
                 let pending = self.requests.get_mut(id).expect("listed right above");
                 if pending.place == Place::Queued(at) || !pending.call.changes_something() {
-                    (pending.place, pending.avoid) = (Place::Parked, Some(at));
+                    pending.place = Place::Parked;
+                    pending.avoid = Some(at);
                     self.has_parked = true;
                 }
             }

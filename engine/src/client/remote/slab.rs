@@ -51,7 +51,9 @@ impl<T> Slab<T> {
             self.places.push(None);
             self.places.len() as u32 - 1
         });
-        self.free.last().into_iter().for_each(|&next| self.prefetch(next.into()));
+        if let Some(&next) = self.free.last() {
+            self.prefetch(next.into());
+        }
         self.inserted += 1;
         let id = self.inserted << PLACE_BITS | u64::from(place);
         self.places[place as usize] = Some((id, value));
@@ -103,7 +105,8 @@ mod tests {
     #[test]
     fn an_old_id_finds_nothing_in_a_place_that_is_used_again() {
         let mut slab = Slab::default();
-        let (first, second) = (slab.insert("first"), slab.insert("second"));
+        let first = slab.insert("first");
+        let second = slab.insert("second");
         assert_eq!(slab.remove(first), Some("first"));
         let third = slab.insert("third");
         assert_eq!(place_of(third), place_of(first));

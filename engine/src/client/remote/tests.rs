@@ -31,7 +31,8 @@ impl Site {
         let listen = Some(TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string());
         let mut config =
             Config { listen, shards: 4, cores: 1, timeout: GUARD, ..Config::embedded(dir.path()) };
-        (config.wal.segment_bytes_min, config.wal.segment_bytes_max) = (256 << 10, 256 << 10);
+        config.wal.segment_bytes_min = 256 << 10;
+        config.wal.segment_bytes_max = 256 << 10;
         let engine = Engine::open(config).unwrap();
         let client = engine.client();
         let whole = client.routing_table().map().get(ShardId(2)).unwrap().clone();
@@ -56,10 +57,13 @@ impl Site {
 
     /// A new client, behind a relay that counts.
     fn client(&self) -> Client {
-        let (relay, received) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::clone(&self.received));
-        let (endpoint, address) = (relay.local_addr().unwrap().to_string(), self.address().to_owned());
+        let relay = TcpListener::bind("127.0.0.1:0").unwrap();
+        let received = Arc::clone(&self.received);
+        let endpoint = relay.local_addr().unwrap().to_string();
+        let address = self.address().to_owned();
         thread::spawn(move || {
-            let (client, node) = (relay.accept().unwrap().0, TcpStream::connect(address).unwrap());
+            let client = relay.accept().unwrap().0;
+            let node = TcpStream::connect(address).unwrap();
             thread::scope(|scope| {
                 scope.spawn(|| pass_on(&client, &node, &AtomicUsize::new(0)));
                 pass_on(&node, &client, &received);
@@ -94,7 +98,8 @@ fn a_new_client_of_a_hundred_thousand_shards_gets_two_pages_for_its_first_call_a
 
     let here = site.engine.client();
     here.split_blocking(IN_FOURTH).unwrap();
-    let (until, mut gets) = (clock::now() + GUARD.as_nanos() as Nanos, 0);
+    let until = clock::now() + GUARD.as_nanos() as Nanos;
+    let mut gets = 0;
     while client.shard_of(IN_FOURTH) != here.shard_of(IN_FOURTH) {
         assert!(clock::now() < until, "the client keeps its old route");
         assert_eq!(client.get_blocking(IN_FOURTH).unwrap().unwrap(), "first");
@@ -107,12 +112,14 @@ fn a_new_client_of_a_hundred_thousand_shards_gets_two_pages_for_its_first_call_a
 #[test]
 fn calls_all_over_the_keys_fetch_each_range_once() {
     let site = Site::new(20_000, 8);
-    let (client, here) = (site.client(), site.engine.client());
+    let client = site.client();
+    let here = site.engine.client();
     for step in 0..20_000_u32 {
         let key = [&[0x41][..], &(step * 7919 % 20_000).to_be_bytes(), b"\xFF"].concat();
         assert_eq!(client.shard_of(&key), here.shard_of(&key));
     }
-    let (bytes, map) = (site.take_received(), here.routing_table().map());
+    let bytes = site.take_received();
+    let map = here.routing_table().map();
     let needed: usize = map.iter().map(|shard| shard.encode().len() + 16).sum();
     assert!(bytes < needed + needed / 10, "{bytes} bytes for a map of {needed}");
 }

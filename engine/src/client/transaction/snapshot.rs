@@ -91,7 +91,8 @@ impl Snapshot {
         keys: I,
     ) -> impl Future<Output = Result<Vec<Option<Bytes>>, ReadError>> + Send + use<I> {
         let keys = Result::<Vec<_>, _>::from_iter(keys.into_iter().map(|key| checked_key(key.as_ref())));
-        let (views, caller) = (self.views.clone(), self.client.caller());
+        let views = self.views.clone();
+        let caller = self.client.caller();
         async move {
             let values = views.get_many(&*caller.port, &keys?, caller.deadline()).await?;
             Ok(values.into_iter().map(|value| value.map(|it| it.to_bytes())).collect())

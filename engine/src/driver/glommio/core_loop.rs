@@ -74,12 +74,16 @@ impl CoreLoop {
 
     fn collect(&mut self) {
         self.inbox.take(&mut self.host.inputs);
-        self.links.all().for_each(|connection| connection.on_taken());
+        for connection in self.links.all() {
+            connection.on_taken();
+        }
         for ended in self.inbox.take_ended() {
             self.links.on_ended(&mut self.host, ended.id, &ended.reason);
         }
         let collected = self.host.collect();
-        collected.names.into_iter().for_each(|change| self.files.on_name_change(change));
+        for change in collected.names {
+            self.files.on_name_change(change);
+        }
         let start = |opened| Connection::start(opened, Rc::clone(&self.inbox));
         self.links.update(&mut self.host, collected.accepted, collected.leaves_peers, start);
     }
@@ -144,7 +148,8 @@ fn timer_at(deadline: Nanos, now: Nanos) -> Option<Timer> {
 fn start_call(files: &Rc<Files>, background: &Background, inbox: &Rc<Inbox>, op: OpId, call: DiskCall) {
     match call {
         DiskCall::Write { path, offset, data } if files.direct => {
-            let (files, inbox) = (Rc::clone(files), Rc::clone(inbox));
+            let files = Rc::clone(files);
+            let inbox = Rc::clone(inbox);
             files.writing.set(files.writing.get() + 1);
             spawn_local(async move {
                 let result = files.write(path, offset, data).await;

@@ -88,7 +88,8 @@ impl Connection {
 
     /// Starts a receive into the assembler's buffer. `wait` is a hint that the socket is probably empty.
     pub(super) fn receive(&mut self, proactor: &mut impl Proactor, wait: bool) {
-        let (socket, landing) = (Rc::clone(&self.socket), self.assembler.lend());
+        let socket = Rc::clone(&self.socket);
+        let landing = self.assembler.lend();
         proactor.start(Work::Receive { of: self.id, socket, landing, wait });
     }
 

@@ -84,7 +84,9 @@ impl<P: Proactor> CoreLoop<P> {
 
     fn collect(&mut self) {
         let collected = self.host.collect();
-        collected.names.into_iter().for_each(|change| self.files.on_name_change(change));
+        for change in collected.names {
+            self.files.on_name_change(change);
+        }
         let start = |opened| Connection::start(opened, &mut self.proactor);
         self.links.update(&mut self.host, collected.accepted, collected.leaves_peers, start);
         if let Some(clients) = collected.clients {
@@ -97,7 +99,9 @@ impl<P: Proactor> CoreLoop<P> {
     /// core's.
     fn carry_out(&mut self) {
         self.links.queue_frames(&mut self.host);
-        self.links.all().for_each(|connection| connection.send(&mut self.proactor));
+        for connection in self.links.all() {
+            connection.send(&mut self.proactor);
+        }
         for (op, call) in self.host.effects.disk.drain(..) {
             if let Err(error) = self.files.start_call(&mut self.proactor, &self.host.background, op, call) {
                 self.host.inputs.push(Input::Disk { op, result: Err(error) });

@@ -171,7 +171,9 @@ impl Files {
     /// Retries the writes that found the disk full, once their delay has passed.
     pub(super) fn try_again(&mut self, proactor: &mut impl Proactor) {
         if !self.waiting.is_empty() && clock::now() >= self.again_at {
-            self.waiting.drain(..).for_each(|write| proactor.start(Work::Write(write)));
+            for write in self.waiting.drain(..) {
+                proactor.start(Work::Write(write));
+            }
         }
     }
 

@@ -32,7 +32,9 @@ impl LogDisk {
     /// Fails if the directory is not writable or io_uring is unavailable.
     pub fn open(dir: &Path) -> io::Result<Self> {
         let files = Files::new(dir.into(), 0).map_err(|error| io::Error::other(error.message))?;
-        let (mailbox, bell, mut ring) = (Arc::new(Mailbox::new(1)), Arc::new(Bell::new()?), Uring::new()?);
+        let mailbox = Arc::new(Mailbox::new(1));
+        let bell = Arc::new(Bell::new()?);
+        let mut ring = Uring::new()?;
         ring.start(Work::wake(&bell));
         Ok(Self {
             background: Background::new("log", dir, &mailbox),
@@ -48,7 +50,8 @@ impl LogDisk {
     /// # Errors
     /// Fails if the ring has become unusable.
     pub fn turn(&mut self, calls: &mut DiskCalls) -> io::Result<Vec<(OpId, DiskResult)>> {
-        let (mut completed, mut results) = (Vec::new(), Vec::new());
+        let mut completed = Vec::new();
+        let mut results = Vec::new();
         self.background.note_writes(calls);
         for (op, call) in calls.drain(..) {
             let started = self.files.start_call(&mut self.ring, &self.background, op, call);
@@ -66,7 +69,9 @@ impl LogDisk {
             }
         }
         while let Some(done) = self.background.take_done() {
-            done.change.into_iter().for_each(|change| self.files.on_name_change(change));
+            if let Some(change) = done.change {
+                self.files.on_name_change(change);
+            }
             results.push((done.op, done.result));
         }
         Ok(results)

@@ -86,7 +86,9 @@ impl Gateway {
 
     /// Closes all client sessions, after this node has learned that it was declared lost.
     pub(crate) fn dismiss_clients(&self) {
-        self.all_sessions().iter().for_each(|session| session.close());
+        for session in self.all_sessions().iter() {
+            session.close();
+        }
     }
 
     /// Frees a node's id in the registry, if there is a registry, and waits until the node has also left the meta
@@ -98,7 +100,8 @@ impl Gateway {
         }
         let deadline = clock::now() + EVICT_LIMIT_NS;
         loop {
-            let (slot, evict) = (Slot::new(), MetaRequest::ChangeAt(None, Change::Evict(node.0)));
+            let slot = Slot::new();
+            let evict = MetaRequest::ChangeAt(None, Change::Evict(node.0));
             change::ask(&self.shared, evict, deadline, slot.clone());
             let registry = match (Wait { slot, deadline }).wait().into_meta() {
                 Ok(MetaReply::Changed(registry)) => registry,
@@ -128,7 +131,8 @@ impl Gateway {
 
     /// Explains why the registry assigns no replicas to this node, if that is the case.
     pub(super) fn cluster_notice(&self) -> Option<Notice> {
-        let (cluster_state, node) = (&self.shared.cluster_state, self.node.0);
+        let cluster_state = &self.shared.cluster_state;
+        let node = self.node.0;
         let is_newcomer = !cluster_state.setup.founding.members.contains(&self.node)
             && self.metrics.iter().all(|core| core.leaders.lock().is_empty());
         let standing = cluster_state.record_of(self.node)?.standing;

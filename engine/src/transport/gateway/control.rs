@@ -57,7 +57,8 @@ impl Visit {
         deadline: Nanos,
         done: impl FnOnce(Result<ControlReply, ControlError>) + Send + 'static,
     ) {
-        let (gateway, permit) = (&self.gateway, self.permit.as_ref());
+        let gateway = &self.gateway;
+        let permit = self.permit.as_ref();
         if let Some(Err(reason)) = permit.map(|permit| check(permit, &request)) {
             return done(Err(ControlError::Denied(reason)));
         }

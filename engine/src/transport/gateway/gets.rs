@@ -64,8 +64,8 @@ impl Gets {
                 let PlainRequest::Get { shard, range_epoch, consistency } = get.request else {
                     unreachable!("a write is among the gets")
                 };
-                let (loaded, key) =
-                    (&mut views[shard.0 as usize % VIEWS_MAX], &self.body[get.payload.clone()]);
+                let loaded = &mut views[shard.0 as usize % VIEWS_MAX];
+                let key = &self.body[get.payload.clone()];
                 // Read the clock after loading the view, so that the lease is checked at a time when the view was
                 // already held.
                 if loaded.as_ref().is_none_or(|loaded| loaded.shard != shard) {
@@ -115,7 +115,8 @@ impl Gateway {
         if gets.left.len() == 0 || session.is_closed() {
             return Ok(());
         }
-        let (gateway, session) = (Arc::clone(self), Arc::clone(session));
+        let gateway = Arc::clone(self);
+        let session = Arc::clone(session);
         self.helpers.run(move || match gateway.read(&session, gets, follows, clock::now()) {
             Ok(()) => session.send(),
             Err(_) => session.close(),
@@ -160,7 +161,8 @@ mod tests {
         }
         // Each clock reading advances the time by a nanosecond.
         let read = |gets: &mut Gets, until| {
-            let (mut now, mut missed) = (0, Vec::new());
+            let mut now = 0;
+            let mut missed = Vec::new();
             let clock = || {
                 now += 1;
                 now

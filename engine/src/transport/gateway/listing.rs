@@ -22,7 +22,8 @@ impl Visit {
     /// Handles a lookup. Anything that is slow or may block runs on a pool thread.
     pub(super) fn on_lookup(&self, lookup: Lookup) -> Result<(), String> {
         self.session.begin_question()?;
-        let (gateway, session) = (Arc::clone(&self.gateway), Arc::clone(&self.session));
+        let gateway = Arc::clone(&self.gateway);
+        let session = Arc::clone(&self.session);
         match lookup {
             Lookup::Members => {
                 if !self.is_spare {
@@ -90,7 +91,8 @@ impl Gateway {
 
     /// Builds the reply to [`Lookup::Ranges`].
     fn ranges(&self, within: &KeyRange, from: Option<Vec<u8>>) -> Page {
-        let (map, mut room) = (self.routing_table().map(), PAGE_BYTES);
+        let map = self.routing_table().map();
+        let mut room = PAGE_BYTES;
         let first = from.map_or_else(|| map.last_below(&within.end), |key| map.locate(&key));
         let Some(first) = first else { return Page::default() };
         // Fill the page upwards from the first shard, and use any remaining room for the shards below it.
@@ -100,13 +102,16 @@ impl Gateway {
             (shard.range.start > within.start).then(|| map.last_below(&shard.range.start)).flatten()
         };
         let below = self.fill(&mut room, std::iter::successors(Some(first), next_below).skip(1));
-        below.into_iter().for_each(|shard| shards.push_front(shard));
+        for shard in below {
+            shards.push_front(shard);
+        }
         Page { shards: shards.into() }
     }
 
     /// Builds the reply to [`Lookup::Leaders`].
     fn leaders(&self, shards: &[(u64, u64)]) -> Listing {
-        let (map, mut room) = (self.routing_table().map(), PAGE_BYTES);
+        let map = self.routing_table().map();
+        let mut room = PAGE_BYTES;
         let newer = |&(shard, epoch): &(u64, u64)| {
             map.get(ShardId(shard))
                 .or_else(|| map.successor(ShardId(shard)))
@@ -127,7 +132,8 @@ impl Gateway {
     /// Builds the reply to [`Info::AskMap`]. If the map no longer fits in a frame, a client that has a `known` map
     /// keeps it, and this node reroutes its gets and batches. For any other client the result is `None`.
     pub(super) fn map_frame(&self, known: u64) -> Option<Vec<u8>> {
-        let (map, Members { nodes, replication, .. }) = (self.routing_table().map(), self.members());
+        let map = self.routing_table().map();
+        let Members { nodes, replication, .. } = self.members();
         let (nodes, addresses) = nodes.into_iter().unzip();
         let version = MapInfo::version_of(map.iter());
         let mut info = MapInfo { nodes, addresses, version, replication, ..MapInfo::default() };
@@ -144,9 +150,11 @@ impl Gateway {
 
 /// Builds the reply to [`Lookup::Status`], with one frame per page.
 fn status_pages(mut status: NodeStatus) -> Option<Vec<u8>> {
-    let (mut replicas, mut frames) = (std::mem::take(&mut status.shards).into_iter(), Vec::new());
+    let mut replicas = std::mem::take(&mut status.shards).into_iter();
+    let mut frames = Vec::new();
     loop {
-        let (mut page, mut bytes) = (status.clone(), 0);
+        let mut page = status.clone();
+        let mut bytes = 0;
         while bytes < PAGE_BYTES
             && let Some(replica) = replicas.next()
         {
@@ -179,7 +187,9 @@ mod tests {
     use floe_core::protocol::control::ControlMessage;
 
     fn frames_in(mut bytes: &[u8]) -> Vec<Frame> {
-        let (mut reader, mut buffer, mut frames) = (FrameReader::default(), vec![0; 1 << 20], Vec::new());
+        let mut reader = FrameReader::default();
+        let mut buffer = vec![0; 1 << 20];
+        let mut frames = Vec::new();
         while reader.read(&mut bytes, &mut buffer, &mut frames).is_ok() {}
         frames
     }

@@ -303,7 +303,8 @@ mod tests {
         };
         // A split, and then a merge.
         for (end, is_allowed) in [("b0", true), ("c", false)] {
-            (shard.shard, shard.range) = (ShardId(2), KeyRange { start: "b/".into(), end: end.into() });
+            shard.shard = ShardId(2);
+            shard.range = KeyRange { start: "b/".into(), end: end.into() };
             shard.epoch.range += 1;
             assert_eq!(check(&shard), Err(Refusal::NotLeader { leader: None }));
             assert!(table.take_doubt());

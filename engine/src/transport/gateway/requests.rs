@@ -96,7 +96,8 @@ impl Visit {
         // Clients use the map as a liveness check, so it must not queue behind questions that wait for a core.
         let is_quick = matches!(question, Info::AskMap { .. });
         let pool = if is_quick { &self.gateway.helpers } else { &self.gateway.clerks };
-        let (gateway, session) = (Arc::clone(&self.gateway), Arc::clone(&self.session));
+        let gateway = Arc::clone(&self.gateway);
+        let session = Arc::clone(&self.session);
         pool.run(move || match gateway.reply_to(question) {
             Ok(reply) => {
                 session.reply(reply);
@@ -118,20 +119,24 @@ impl Visit {
             return Err("a client sent a heartbeat, as only nodes do".into());
         }
 
-        let (now, count, mut gets, mut writes) = (clock::now(), messages.len(), Vec::new(), Vec::new());
+        let now = clock::now();
+        let count = messages.len();
+        let mut gets = Vec::new();
+        let mut writes = Vec::new();
         let deadline_of = |remaining_ns: Nanos| now + remaining_ns.min(REMAINING_MAX_NS);
         for message in messages {
             let (id, remaining_ns, request) = match message {
                 ClientMessage::Request { id, remaining_ns, request, payload }
                     if payload.len() <= SHARED_COMMAND_BYTES_MAX =>
                 {
-                    let (bytes, is_get) =
-                        (&body[payload.clone()], matches!(request, PlainRequest::Get { .. }));
+                    let bytes = &body[payload.clone()];
+                    let is_get = matches!(request, PlainRequest::Get { .. });
                     if let Err(refusal) = self.check_plain(request, bytes) {
                         self.session.refuse(id, Lane::Shard, refusal);
                         continue;
                     }
-                    let (ticket, deadline) = (Ticket::of_plain(id, bytes, is_get), deadline_of(remaining_ns));
+                    let ticket = Ticket::of_plain(id, bytes, is_get);
+                    let deadline = deadline_of(remaining_ns);
                     let all = if is_get { &mut gets } else { &mut writes };
                     all.reserve(count - all.len());
                     all.push(Plain { ticket, deadline, request, payload });
@@ -305,8 +310,10 @@ impl Gateway {
         session: &Arc<Session>,
         Taken { ticket, request, deadline, follows }: Taken,
     ) {
-        let (asker, gateway) = (Arc::clone(session), Arc::downgrade(self));
-        let (shard, is_later_page) = (request.shard(), request.view().is_some());
+        let asker = Arc::clone(session);
+        let gateway = Arc::downgrade(self);
+        let shard = request.shard();
+        let is_later_page = request.view().is_some();
         let read_at = match request {
             Op::Read { range_epoch, .. } => Some(range_epoch),
             Op::Query { route, .. } => Some(route.range_epoch),

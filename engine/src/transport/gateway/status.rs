@@ -28,8 +28,8 @@ impl Gateway {
     }
 
     pub(super) fn figures(&self) -> NodeFigures {
-        let (sum, config) =
-            (Metrics::sum(self.metrics.iter().map(|core| &**core)), self.tuner.settings().config);
+        let sum = Metrics::sum(self.metrics.iter().map(|core| &**core));
+        let config = self.tuner.settings().config;
         let log_writes =
             sum.wal_write_latency.iter_recorded().map(|it| (it.value_iterated_to(), it.count_at_value()));
         NodeFigures {
@@ -63,7 +63,8 @@ impl Gateway {
             replied
         };
         let asked: Vec<_> = self.shared.mailboxes.iter().map(ask).collect();
-        let (mut shards, mut cores) = (Vec::new(), Vec::new());
+        let mut shards = Vec::new();
+        let mut cores = Vec::new();
         for ((core, replied), metrics) in (0..).zip(asked).zip(&self.metrics) {
             let replied = replied.recv_timeout(STATUS_LIMIT);
             cores.push(core_status(metrics, replied.is_ok()));
@@ -84,7 +85,9 @@ impl Gateway {
         // Report a node-level fault on each healthy replica, because clients of all versions display those.
         if let Some(why) = self.stores.exclusion(self.node).or_else(disk).or_else(lacking) {
             let sound = shards.iter_mut().filter(|shard| shard.fault.is_empty());
-            sound.for_each(|shard| shard.fault.clone_from(&why));
+            for shard in sound {
+                shard.fault.clone_from(&why);
+            }
         }
         NodeStatus {
             node: self.node.0,

@@ -58,8 +58,8 @@ impl Visit {
 
         let mut place = 0;
         while let Some(first) = all.get(place) {
-            let (core, mut group) =
-                (core_of(first), Writes::new(recipient.clone(), place as u32, now + PARK_NS));
+            let core = core_of(first);
+            let mut group = Writes::new(recipient.clone(), place as u32, now + PARK_NS);
             group.reserve((all.len() - place).min(WRITES_MAX), first.payload.len());
             while let Some(write) = all.get(place).filter(|write| !group.is_full() && core_of(write) == core)
             {

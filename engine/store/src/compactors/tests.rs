@@ -60,13 +60,19 @@ fn the_tree_in_which_most_waits_is_compacted_first_and_one_that_is_gone_is_not()
         let tree = home.tree_or_new(&stores).unwrap();
         // Their keys overlap, or they would be one run.
         let put = |key: &[u8]| tree.ingest(|rows| rows.put(key, 1, b"").and(rows.put(b"x", 1, b"")), None);
-        (0..runs).for_each(|_| put(b"a").unwrap());
+        for _ in 0..runs {
+            put(b"a").unwrap();
+        }
         home
     };
     let homes = [2, 3, RUNS_MAX, 3].map(home_with);
     let due = Due::default();
-    homes.iter().for_each(|home| due.add(home));
-    homes.iter().for_each(|home| due.add(home));
+    for home in homes.iter() {
+        due.add(home);
+    }
+    for home in homes.iter() {
+        due.add(home);
+    }
     let [least, first, most, second] = homes;
     let number = |home: Option<Arc<Home>>| home.unwrap().number();
     assert_eq!(number(due.next()), most.number());

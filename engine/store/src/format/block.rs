@@ -77,7 +77,8 @@ impl Head {
         let (head, mut checksum) = bytes.get(..HEAD_BYTES).ok_or_else(damaged)?.split_at(HEAD_BYTES - 4);
         let is_sound = xxh3_128(head) as u32 == checksum.get_u32_le();
         let mut head = head.strip_prefix(MAGIC).filter(|_| is_sound).ok_or_else(damaged)?;
-        let (kind, checksum) = (head.get_u8(), head.get_u128_le());
+        let kind = head.get_u8();
+        let checksum = head.get_u128_le();
         Ok(Self { kind, checksum, len: head.get_u32_le() as usize, plain_len: head.get_u32_le() as usize })
     }
 
@@ -118,7 +119,8 @@ impl Compressor {
             self.skips = 0;
             return &self.buffer[..len];
         }
-        (self.skips_left, self.skips) = (self.skips, SKIPPED_MAX.min(2 * self.skips + 1));
+        self.skips_left = self.skips;
+        self.skips = SKIPPED_MAX.min(2 * self.skips + 1);
         plain
     }
 }
@@ -147,8 +149,11 @@ impl<const INTERVAL: u32> Entries<INTERVAL> {
     pub(super) fn finish<T>(&mut self, see: impl FnOnce(&[u8]) -> T) -> T {
         let Self { bytes, restarts, count } = self;
         bytes.push(END_MARK);
-        let (start, width) = (bytes.len() as u32, if restarts.last() > Some(&0xFFFF) { 4 } else { 2 });
-        restarts.iter().for_each(|&offset| bytes.put_uint_le(offset.into(), width));
+        let start = bytes.len() as u32;
+        let width = if restarts.last() > Some(&0xFFFF) { 4 } else { 2 };
+        for &offset in restarts.iter() {
+            bytes.put_uint_le(offset.into(), width);
+        }
         bytes.extend([INTERVAL as u8, width as u8]);
         bytes.put_u32_le(restarts.drain(..).len() as u32);
         bytes.put_u32_le(start);

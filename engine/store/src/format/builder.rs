@@ -32,7 +32,8 @@ impl Partitions {
 
     /// Encodes the top-level index, given that the partitions start at file offset `start`.
     fn listing(&self, start: u64) -> Vec<u8> {
-        let (mut entries, mut out) = (Entries::default(), Vec::new());
+        let mut entries = Entries::default();
+        let mut out = Vec::new();
         for (last, place) in &self.listed {
             listing::add(&mut entries, last, Place { offset: start + place.offset, ..*place });
         }

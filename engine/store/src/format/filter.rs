@@ -34,10 +34,12 @@ impl Layout {
         let mut see = |bit: u64| see((bit / 8) as usize, 0x80 >> (bit % 8));
         match self {
             Self::Spread => {
-                let (mut at, mut stride) = (hash, (hash >> 32).wrapping_mul(0x517C_C1B7_2722_0A95));
+                let mut at = hash;
+                let mut stride = (hash >> 32).wrapping_mul(0x517C_C1B7_2722_0A95);
                 (1..probes + 1).all(|probe| {
                     let bit = at % bits;
-                    (at, stride) = (at.wrapping_add(stride), stride.wrapping_mul(probe));
+                    at = at.wrapping_add(stride);
+                    stride = stride.wrapping_mul(probe);
                     see(bit)
                 })
             }
@@ -78,8 +80,9 @@ pub(crate) struct Filter {
 impl Filter {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut bytes = bytes.strip_prefix(MAGIC)?;
-        let (layout, bits, probes) =
-            (bytes.try_get_u16_le().ok()?, bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+        let layout = bytes.try_get_u16_le().ok()?;
+        let bits = bytes.try_get_u64_le().ok()?;
+        let probes = bytes.try_get_u64_le().ok()?;
         let layout = [Layout::Spread, Layout::OneLine].into_iter().find(|it| *it as u16 == layout)?;
         let mut lines = vec![Line([0; LINE_BYTES]); bytes.len().div_ceil(LINE_BYTES)].into_boxed_slice();
         lines

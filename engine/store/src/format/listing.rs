@@ -51,7 +51,9 @@ impl Listing {
     }
 
     pub(crate) fn new<'a>(listed: impl Iterator<Item = (&'a [u8], Place)>) -> Self {
-        let (mut keys, mut blocks, mut end) = (Vec::new(), Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut blocks = Vec::new();
+        let mut end = 0;
         for (last, place) in listed {
             blocks.push((keys.len() as u32..(keys.len() + last.len()) as u32, place.offset));
             keys.extend_from_slice(last);

@@ -83,7 +83,8 @@ impl Metadata {
         let compressed = |name| ways.into_iter().find(|it| value(name) == Some(&[*it as u8]));
         let blocks = [count("block_count#data")?, count("block_count#index")?, count("block_count#filter")?];
         let bytes = count("user_data_size")? + blocks[0] * HEAD_BYTES as u64;
-        let (keys, deleted) = (count("item_count")?, count("tombstone_count")?);
+        let keys = count("item_count")?;
+        let deleted = count("tombstone_count")?;
         let row_bytes_max = count("row_size#max").unwrap_or(bytes);
         let summary = Summary {
             identity: count("created_at")?,
@@ -127,8 +128,11 @@ impl Metadata {
             ("weak_tombstone_count", &[0; 8]),
             ("weak_tombstone_reclaimable", &[0; 8]),
         ];
-        let (mut rows, mut out) = (RowsBuilder::default(), Vec::new());
-        named.into_iter().for_each(|(name, value)| rows.add(name.as_bytes(), Some(&[value])));
+        let mut rows = RowsBuilder::default();
+        let mut out = Vec::new();
+        for (name, value) in named {
+            rows.add(name.as_bytes(), Some(&[value]));
+        }
         rows.entries.finish(|content| block::write(&mut out, Kind::Metadata, content, content.len()));
         out
     }

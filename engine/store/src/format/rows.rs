@@ -28,7 +28,8 @@ impl RowsBuilder {
     /// Adds a row. The value is given in parts, and `None` writes a tombstone.
     #[inline]
     pub(super) fn add(&mut self, key: &[u8], value: Option<&[&[u8]]>) {
-        let (is_restart, mut shared) = (self.entries.begin(), 0);
+        let is_restart = self.entries.begin();
+        let mut shared = 0;
         let out = &mut self.entries.bytes;
         out.extend_from_slice(&[u8::from(value.is_none()), 0]);
         if is_restart {
@@ -41,7 +42,9 @@ impl RowsBuilder {
         out.extend_from_slice(&key[shared..]);
         if let Some(parts) = value {
             put_var(out, parts.iter().map(|part| part.len() as u64).sum());
-            parts.iter().for_each(|part| out.extend_from_slice(part));
+            for part in parts.iter() {
+                out.extend_from_slice(part);
+            }
         }
     }
 }
@@ -94,7 +97,9 @@ impl RowBlock {
 
     #[inline]
     fn rows_at(&self, mut at: usize) -> impl Iterator<Item = RowPlace> {
-        let (bytes, mut until_restart, mut restart_key) = (&self.0[..], 0, 0);
+        let bytes = &self.0[..];
+        let mut until_restart = 0;
+        let mut restart_key = 0;
         std::iter::from_fn(move || {
             let kind = Some(bytes[at]).filter(|kind| *kind != END_MARK)?;
             at += 1;
@@ -102,7 +107,8 @@ impl RowBlock {
             let shared = if until_restart == 0 { 0 } else { take_var(bytes, &mut at) as usize };
             let rest = take_bytes(bytes, &mut at);
             if until_restart == 0 {
-                (until_restart, restart_key) = (bytes[bytes.len() - TRAILER_BYTES], rest.start);
+                until_restart = bytes[bytes.len() - TRAILER_BYTES];
+                restart_key = rest.start;
             }
             until_restart -= 1;
             let value = (kind == 0).then(|| take_bytes(bytes, &mut at));

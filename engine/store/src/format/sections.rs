@@ -18,7 +18,8 @@ const CONTENTS_BYTES_MAX: u64 = 4096;
 
 /// Encodes the table of contents and the trailer for sections with these names and lengths.
 pub(crate) fn ending<'a>(sections: impl ExactSizeIterator<Item = (&'a str, u64)>) -> Vec<u8> {
-    let (mut contents, mut offset) = (b"TOC!".to_vec(), 0);
+    let mut contents = b"TOC!".to_vec();
+    let mut offset = 0;
     contents.put_u32_le(sections.len() as u32);
     for (name, len) in sections {
         contents.put_u64_le(offset);
@@ -34,14 +35,16 @@ pub(crate) fn ending<'a>(sections: impl ExactSizeIterator<Item = (&'a str, u64)>
 /// Decodes a trailer that starts at offset `end`. Returns the position and the checksum of the table of contents.
 pub(crate) fn contents_by(trailer: &[u8], end: u64) -> Option<(Place, u128)> {
     let mut trailer = trailer.strip_prefix(TRAILER_MAGIC)?;
-    let (checksum, offset) = (trailer.get_u128_le(), trailer.get_u64_le());
+    let checksum = trailer.get_u128_le();
+    let offset = trailer.get_u64_le();
     Some((Place { offset, len: end.checked_sub(offset).filter(|len| *len <= CONTENTS_BYTES_MAX)? }, checksum))
 }
 
 pub(crate) fn find(contents: &[u8], name: &str) -> Option<Place> {
     let mut entries = contents.get(8..)?;
     loop {
-        let (offset, len) = (entries.try_get_u64_le().ok()?, entries.try_get_u64_le().ok()?);
+        let offset = entries.try_get_u64_le().ok()?;
+        let len = entries.try_get_u64_le().ok()?;
         let name_len = usize::from(entries.try_get_u16_le().ok()?);
         if entries.split_off(..name_len)? == name.as_bytes() {
             return offset.checked_add(len).map(|_| Place { offset, len });

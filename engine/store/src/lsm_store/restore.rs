@@ -21,7 +21,9 @@ impl LsmStore {
         self.deletions = Deletions::default();
         self.drop_memtables();
         self.retire_home();
-        (self.hash, self.found, self.fetched) = (0, None, Fetched::default());
+        self.hash = 0;
+        self.found = None;
+        self.fetched = Fetched::default();
         self.applied_bytes = 0;
         self.open_error = None;
         self.range = KeyRange::all();
@@ -39,7 +41,8 @@ impl LsmStore {
         let Some(staged) = self.staged.take_if(|staged| staged.home().number() == number) else {
             return self.open_tree(number).map_err(BadPayload::Malformed);
         };
-        (self.home, self.hash) = (staged.keep(), hash);
+        self.home = staged.keep();
+        self.hash = hash;
         Ok(())
     }
 
@@ -64,7 +67,9 @@ impl LsmStore {
         } else if !self.is_frozen {
             self.stores.compactors.watch(&home);
         }
-        (self.home, self.hash, self.range) = (home, hash, head.descriptor.range.clone());
+        self.home = home;
+        self.hash = hash;
+        self.range = head.descriptor.range.clone();
         self.found = Some(Box::new((head, Mutex::new(results.encode()))));
         Ok(())
     }
@@ -81,11 +86,14 @@ impl LsmStore {
             // The checkpoint holds only the changes since the flush at `needed`, so an older tree would lose rows.
             if index < needed {
                 self.retire_home();
-                (self.hash, self.found) = (0, None);
+                self.hash = 0;
+                self.found = None;
                 return Err(format!("tree {number} stands at index {index}, but was flushed up to {needed}"));
             }
         }
-        (self.hash, self.range, self.found) = (saved.hash, saved.range, None);
+        self.hash = saved.hash;
+        self.range = saved.range;
+        self.found = None;
         self.active = Mutex::new(Active::restored(saved.rows));
         self.charge.set(self.active.get_mut().bytes());
         Ok(())

@@ -92,7 +92,8 @@ impl Active {
     pub(crate) fn end_command(&mut self, now: impl FnOnce() -> Nanos, budget: &Budget) {
         let rows = self.unsorted.len();
         if rows >= if self.is_busy { UNSORTED_MAX } else { UNSORTED_SLOW } {
-            let (now, allowed_ns) = (now(), FILLED_WITHIN_NS / UNSORTED_MAX as Nanos * rows as Nanos);
+            let now = now();
+            let allowed_ns = FILLED_WITHIN_NS / UNSORTED_MAX as Nanos * rows as Nanos;
             let before = std::mem::replace(&mut self.filled_at, NonZeroU64::new(now));
             self.is_busy = before.is_some_and(|at| now.saturating_sub(at.get()) <= allowed_ns);
             self.settled();
@@ -112,7 +113,8 @@ impl Active {
 
     /// Moves the tree's rows into a new hashed layer, which also receives subsequent rows.
     fn hash(&mut self) {
-        let (mut hashed, mut batch) = (HashedRows::new(), Box::<Batch>::default());
+        let mut hashed = HashedRows::new();
+        let mut batch = Box::<Batch>::default();
         std::mem::take(self.settled()).rows.visit(&StoredKey::new(b""), None, false, &mut |key, entry| {
             let version = entry.as_ref().map_or(0, |row| row.version);
             batch.push(&key.to_bytes(), version, entry.as_ref().map(|row| &row.value[..]));
@@ -122,7 +124,8 @@ impl Active {
             true
         });
         hashed.add(&mut batch);
-        (self.memtable.hashed, self.batch) = (Some(Arc::new(hashed)), Some(batch));
+        self.memtable.hashed = Some(Arc::new(hashed));
+        self.batch = Some(batch);
     }
 
     /// Sends all further rows to the tree, including those that are buffered for the hashed layer.
@@ -153,7 +156,8 @@ impl Active {
     /// Returns the memtable and starts an empty one.
     pub(crate) fn take(&mut self) -> Memtable {
         let memtable = std::mem::take(self.settled());
-        (self.batch, self.stays_in_tree) = (None, false);
+        self.batch = None;
+        self.stays_in_tree = false;
         memtable
     }
 
@@ -203,7 +207,9 @@ mod tests {
 
     #[test]
     fn only_a_shard_that_is_written_quickly_has_a_long_list_and_its_room_counts() {
-        let (budget, mut active, mut now) = (Budget::new(1 << 20), Active::default(), 0);
+        let budget = Budget::new(1 << 20);
+        let mut active = Active::default();
+        let mut now = 0;
         // Writes rows with this pause between them. Returns the highest number of rows that were buffered.
         let mut write = |active: &mut Active, rows: usize, pause_ns: Nanos| {
             let one = |_| {
@@ -232,7 +238,8 @@ mod tests {
 
     /// Gives every key this version, in all words of its value as well.
     fn overwrite(active: &mut Active, version: u64) {
-        let (budget, value) = (Budget::new(1 << 20), [version.to_le_bytes(); 4]);
+        let budget = Budget::new(1 << 20);
+        let value = [version.to_le_bytes(); 4];
         for key in 0..KEYS {
             active.set(&[key], version, Some(value.as_flattened()));
             active.end_command(|| 1, &budget);
@@ -241,15 +248,20 @@ mod tests {
 
     fn assert_version(view: &Memtable, version: u64) {
         let expected = value(version, [version.to_le_bytes(); 4].as_flattened());
-        (0..KEYS).for_each(|key| assert_eq!(view.get(&[key]), Some(expected.clone()), "key {key}"));
+        for key in 0..KEYS {
+            assert_eq!(view.get(&[key]), Some(expected.clone()), "key {key}");
+        }
     }
 
     #[test]
     fn overwritten_rows_take_no_memory_without_views_and_little_with_them() {
         let mut active = Active::default();
         overwrite(&mut active, 1);
-        let (bytes, mut most) = (active.settled().bytes(), 0);
-        (2..20).for_each(|version| overwrite(&mut active, version));
+        let bytes = active.settled().bytes();
+        let mut most = 0;
+        for version in 2..20 {
+            overwrite(&mut active, version);
+        }
         assert_eq!(active.settled().bytes(), bytes);
         for version in 20..200 {
             let view = active.settled().clone();
@@ -279,12 +291,15 @@ mod tests {
 
     #[test]
     fn a_view_on_another_thread_stays_as_it_was_while_its_rows_are_overwritten() {
-        let (mut active, is_done) = (Active::default(), AtomicBool::new(false));
+        let mut active = Active::default();
+        let is_done = AtomicBool::new(false);
         let published = parking_lot::Mutex::new(None);
         let read = || {
             while !is_done.load(Ordering::Relaxed) {
                 let taken = published.lock().take();
-                taken.into_iter().for_each(|(view, version)| assert_version(&view, version));
+                if let Some((view, version)) = taken {
+                    assert_version(&view, version);
+                }
                 std::thread::yield_now();
             }
         };

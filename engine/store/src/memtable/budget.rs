@@ -126,7 +126,8 @@ impl Charge {
         // If the charge shrinks, the difference wraps around, and the sum wraps back.
         self.budget.used.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
         self.budget.reclassify(self.class, class_of(bytes));
-        (self.bytes, self.class) = (bytes, class_of(bytes));
+        self.bytes = bytes;
+        self.class = class_of(bytes);
     }
 
     /// Removes the memtable from the size classes, because it is already being flushed. Its bytes remain charged.

@@ -333,7 +333,9 @@ impl HashedRows {
 
         // Prefetch all slots, and then all rows that will be replaced, so that the batch's cache misses overlap.
         // Within a batch, `row.link()` is the hash of the key.
-        batch.rows().for_each(|row| prefetch(&shared.slots[shared.first_slot(row.link())]));
+        for row in batch.rows() {
+            prefetch(&shared.slots[shared.first_slot(row.link())]);
+        }
         for row in batch.rows() {
             if let Some(old) = shared.probe(row.link(), |address| Some(shared.words_from(address))).1 {
                 prefetch(&old[..old.len().min(if has_views { 4 } else { row.words.len() })]);
@@ -373,7 +375,8 @@ impl HashedRows {
         // Assume the worst case: every key is new, and every chunk wastes a maximum-size row at its end.
         let slots = (self.counts.keys + batch.len) * 4 / 3 + 1;
         let chunks = self.end / CHUNK_WORDS + batch.words.len() / (CHUNK_WORDS - ROW_WORDS_MAX) + 2;
-        let (has_slots, has_chunks) = (self.shared.slots.len(), self.shared.chunks.len());
+        let has_slots = self.shared.slots.len();
+        let has_chunks = self.shared.chunks.len();
         if slots > has_slots || chunks > has_chunks {
             let [slots, chunks] =
                 [slots.max(has_slots), chunks.max(has_chunks)].map(usize::next_power_of_two);
@@ -415,12 +418,15 @@ impl HashedRows {
 
     /// Sorts the keys that this view sees, in O(n log n).
     fn sort(&self) -> Order {
-        let (mut order, mut buffer) = (Vec::with_capacity(self.counts.keys), Vec::new());
+        let mut order = Vec::with_capacity(self.counts.keys);
+        let mut buffer = Vec::new();
         // The writer may be updating slots concurrently. `own` maps whichever address is loaded to this view's row.
         let addresses = self.shared.slots.iter().filter_map(|slot| self.own(slot.load(Acquire) as u32));
         let addresses = Vec::from_iter(addresses);
         for (at, &address) in addresses.iter().enumerate() {
-            addresses.get(at + ROWS_AHEAD).into_iter().for_each(|next| self.shared.prefetch(*next, 4));
+            if let Some(next) = addresses.get(at + ROWS_AHEAD) {
+                self.shared.prefetch(*next, 4);
+            }
             order.push((self.shared.row(address).key(&mut buffer), address));
         }
         order.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
@@ -438,7 +444,9 @@ impl HashedRows {
         let cut = high.as_ref().filter(|high| from_low.last().is_some_and(|(last, _)| last >= *high));
         let len = cut.map_or(from_low.len(), |high| from_low.partition_point(|(key, _)| key < high));
         from_low[..len].iter().enumerate().map(move |(at, (key, address))| {
-            from_low.get(at + ROWS_AHEAD).into_iter().for_each(|next| self.shared.prefetch(next.1, 24));
+            if let Some(next) = from_low.get(at + ROWS_AHEAD) {
+                self.shared.prefetch(next.1, 24);
+            }
             (key, self.shared.row(*address))
         })
     }

@@ -129,7 +129,9 @@ impl<'a> Packed<'a> {
     pub(super) fn lend(self, buffer: &mut Vec<u8>, see: &mut dyn FnMut(&[u8], Lent) -> bool) -> bool {
         buffer.resize(8 * self.words.len(), 0);
         let words = buffer.as_chunks_mut().0.iter_mut().zip(self.words);
-        words.for_each(|(bytes, word)| *bytes = word.load(Relaxed).to_le_bytes());
+        for (bytes, word) in words {
+            *bytes = word.load(Relaxed).to_le_bytes();
+        }
         let value = self.value_len().map(|len| (self.version(), &buffer[8 * self.value_at()..][..len]));
         see(&buffer[8 * HEAD_WORDS..][..self.key_len()], value)
     }
@@ -137,8 +139,11 @@ impl<'a> Packed<'a> {
     /// Copies out the version and value, so that a caller who keeps them does not pin the chunk.
     pub(super) fn entry(self) -> Entry {
         let mut value = vec![0; self.value_len()?];
-        let (words, (whole, rest)) = (&self.words[self.value_at()..], value.as_chunks_mut());
-        whole.iter_mut().zip(words).for_each(|(bytes, word)| *bytes = word.load(Relaxed).to_le_bytes());
+        let words = &self.words[self.value_at()..];
+        let (whole, rest) = value.as_chunks_mut();
+        for (bytes, word) in whole.iter_mut().zip(words) {
+            *bytes = word.load(Relaxed).to_le_bytes();
+        }
         if let Some(last) = words.get(whole.len()) {
             rest.copy_from_slice(&last.load(Relaxed).to_le_bytes()[..rest.len()]);
         }

@@ -20,7 +20,8 @@ fn a_checkpoint_makes_no_tree_and_brings_rows_and_their_memory_back() {
     put(&mut store, 1, "a", "1");
     put(&mut store, 2, "empty", "");
     let checkpoint = store.checkpoint(&head(2)).unwrap();
-    let (before, used) = (state(&store), stores.budget().used());
+    let before = state(&store);
+    let used = stores.budget().used();
     put(&mut store, 3, "a", "too late");
     let snapshot = saved(checkpoint);
     drop(store);
@@ -40,7 +41,8 @@ fn a_backup_makes_no_tree_of_a_small_shard_and_sees_none_of_its_later_flushes() 
     apply(&mut store, 1, &payload(WriteBatch::new().put("a", "1").put("gone", "1")));
     let _under_way = store.flush(&head(1));
     apply(&mut store, 2, &payload(WriteBatch::new().put("gone too", "2").delete_range("g", "h")));
-    let (mut copy, before) = (store.split(shard(), &KeyRange::all()).unwrap(), state(&store));
+    let mut copy = store.split(shard(), &KeyRange::all()).unwrap();
+    let before = state(&store);
     copy.freeze();
     let snapshot = saved(copy.flush(&head(2)).unwrap());
     copy.flush_ended();
@@ -61,7 +63,8 @@ fn a_checkpoint_lies_over_its_tree_yields_to_a_newer_one_and_refuses_an_older_on
     put(&mut store, 2, "in the tree", "2");
     saved(store.flush(&head(2)).unwrap());
     apply(&mut store, 3, &payload(WriteBatch::new().delete("gone").put("a", "3")));
-    let (snapshot, at_3) = (saved(store.checkpoint(&head(3)).unwrap()), state(&store));
+    let snapshot = saved(store.checkpoint(&head(3)).unwrap());
+    let at_3 = state(&store);
     assert_eq!(at_3.0.len(), 2);
     drop(store);
 
@@ -112,7 +115,9 @@ fn what_a_checkpoint_can_not_hold_is_left_to_a_flush() {
 fn a_larger_memtable_takes_a_checkpoint_only_while_it_is_mostly_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
-    let (mut store, mut index, value) = (LsmStore::new(shard(), &stores), 0, "v".repeat(1000));
+    let mut store = LsmStore::new(shard(), &stores);
+    let mut index = 0;
+    let value = "v".repeat(1000);
     let mut checkpoint_after = |store: &mut LsmStore, puts: u64| {
         for _ in 0..puts {
             index += 1;

@@ -16,7 +16,9 @@ fn queue(dir: &Path) -> (Arc<Stores>, LsmStore) {
     let (stores, janitor) = stores(dir);
     drop(janitor);
     let mut store = LsmStore::new(shard(), &stores);
-    (0..ROWS).for_each(|row| put(&mut store, row + 1, &name(row), "value"));
+    for row in 0..ROWS {
+        put(&mut store, row + 1, &name(row), "value");
+    }
     saved(store.flush(&head(ROWS)).unwrap());
     store.flush_ended();
     (stores, store)
@@ -103,9 +105,12 @@ fn a_scan_that_has_walked_through_deleted_rows_once_does_not_again() {
 
 /// All pages of a scan; each goes on behind the last row of the one before.
 fn pages(view: &LsmView, bytes_max: u32, reverse: bool) -> Vec<Vec<Row>> {
-    let (mut start, mut end, mut pages) = (Bytes::from("job/"), Bytes::from("job0"), Vec::new());
+    let mut start = Bytes::from("job/");
+    let mut end = Bytes::from("job0");
+    let mut pages = Vec::new();
     loop {
-        let (from, to) = (start.clone(), end.clone());
+        let from = start.clone();
+        let to = end.clone();
         let query = Query::Scan { start: from, end: to, limit: 0, bytes_max, reverse, view: None };
         let found = view.read(&query, &KeyRange::all()).unwrap();
         let QueryResult::Rows(rows, more) = found else { panic!("{found:?}") };
@@ -193,7 +198,9 @@ fn a_rewrite_that_freed_little_is_not_tried_again_soon() {
 /// A store of 200 rows of 16 KiB in tables, which nobody compacts.
 fn with_large_rows(stores: &Arc<Stores>) -> LsmStore {
     let mut store = LsmStore::new(shard(), stores);
-    (1..=200).for_each(|row| put(&mut store, row, &name(row), &random_text(row)));
+    for row in 1..=200 {
+        put(&mut store, row, &name(row), &random_text(row));
+    }
     saved(store.flush(&head(200)).unwrap());
     store.flush_ended();
     store
@@ -210,9 +217,11 @@ fn two_threads_that_compact_one_tree_do_not_wait_for_each_other() {
     let index = delete_rows(&mut store, 1..=120, 200);
     saved(store.flush(&head(index)).unwrap());
     assert!(store.is_rewrite_due());
-    let (store, (ended, ends)) = (Arc::new(store), std::sync::mpsc::channel());
+    let store = Arc::new(store);
+    let (ended, ends) = std::sync::mpsc::channel();
     for _ in 0..2 {
-        let (store, ended) = (store.clone(), ended.clone());
+        let store = store.clone();
+        let ended = ended.clone();
         std::thread::spawn(move || {
             while store.is_rewrite_due() {
                 store.compact_now();
@@ -253,7 +262,9 @@ fn a_store_says_when_a_flush_would_free_most_of_its_files() {
 fn a_few_deleted_rows_that_are_most_of_the_bytes_give_their_space_back() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = with_large_rows(&stores(dir.path()).0);
-    (201..ROWS).for_each(|row| put(&mut store, row, &name(row), "small"));
+    for row in 201..ROWS {
+        put(&mut store, row, &name(row), "small");
+    }
     saved(store.flush(&head(ROWS)).unwrap());
     let index = delete_rows(&mut store, 1..=200, ROWS);
     assert!(store.is_mostly_deleted());

@@ -46,7 +46,8 @@ fn a_tree_that_a_snapshot_replaces_keeps_no_file_open() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, tree) = stores_without_threads(dir.path());
     let mut store = with_open_tables(&stores, &tree);
-    let (rows, staging) = (saved(store.dump()), store.stage_in_batches_of(1));
+    let rows = saved(store.dump());
+    let staging = store.stage_in_batches_of(1);
     store.restore(&staged(staging, &head(2), &rows, 50).unwrap()).unwrap();
     store.installed();
     assert_eq!(all_rows(&*store.view().unwrap()).len(), 2);
@@ -59,7 +60,8 @@ fn a_child_that_takes_a_snapshot_before_its_first_flush_lets_go_of_its_parents_t
     let (stores, tree) = stores_without_threads(dir.path());
     let mut parent = with_open_tables(&stores, &tree);
     let mut child = parent.split(shard(), &KeyRange::all()).unwrap();
-    let (mut stage, rows) = (child.stage(), saved(parent.dump()));
+    let mut stage = child.stage();
+    let rows = saved(parent.dump());
     stage.take(rows)().unwrap();
     let Ok(JobDone::Staged(body)) = stage.finish(&head(2))() else { panic!("it isn't staged") };
     child.restore(&body).unwrap();

@@ -72,7 +72,9 @@ impl Flushed {
     /// Does `step` in the directory `node`. Whichever file call a kill or a power cut comes before, the next start
     /// loses nothing. Afterwards the last snapshot is durable.
     fn survive_crashes(&mut self, node: &Path, mut durable: Durable, step: Work, when: &str) {
-        let (image, named, known) = (node.with_extension("image"), self.named.clone(), self.rows.clone());
+        let image = node.with_extension("image");
+        let named = self.named.clone();
+        let known = self.rows.clone();
         let crash = |call: &Call| {
             if call.is_change {
                 copy(node, &image);
@@ -129,8 +131,12 @@ fn fail_at(fails_at: u64, format: Format, prepare: fn(&mut Flushed), step: Work)
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let node = dir.path().join("node");
     let mut flushed = Flushed::new(&node, format, prepare);
-    let (view, mut calls, mut has_tables) = (flushed.store.view().unwrap(), 0, false);
-    let (rows, before, mut durable) = (all_rows(&*view), files(&node), synced(&node));
+    let view = flushed.store.view().unwrap();
+    let mut calls = 0;
+    let mut has_tables = false;
+    let rows = all_rows(&*view);
+    let before = files(&node);
+    let mut durable = synced(&node);
     let fail = |call: &Call| {
         calls = call.number;
         if let Some(path) = call.synced.as_ref().filter(|_| calls != fails_at) {
@@ -237,9 +243,11 @@ fn a_split_loses_nothing_of_either_half_by_a_crash_at_any_step() {
             Flushed::new(&node, format, |it| it.write(FLUSHES + 1));
         stores.tune(&LsmSettings::default(), Compaction { after_tables: 2, ..Compaction::default() });
         let [mut left, mut right] = [(); 2].map(|()| head(FLUSHES + 1));
-        (left.descriptor.range.end, right.descriptor.range.start) = ("k3".into(), "k3".into());
+        left.descriptor.range.end = "k3".into();
+        right.descriptor.range.start = "k3".into();
         let of_child = BTreeMap::from([(FLUSHES + 1, rows.get_mut(&(FLUSHES + 1)).unwrap().split_off(3))]);
-        let (child_named, mut durable) = (std::sync::OnceLock::new(), synced(&node));
+        let child_named = std::sync::OnceLock::new();
+        let mut durable = synced(&node);
         let split = || {
             let mut child = store.split(shard(), &right.descriptor.range).unwrap();
             store.shrink(&left.descriptor.range);
@@ -256,7 +264,9 @@ fn a_split_loses_nothing_of_either_half_by_a_crash_at_any_step() {
                 }
                 check_start(&image, named, rows, &format!("{format:?}, at call {}", call.number));
             }
-            call.synced.iter().for_each(|path| durable.sync(path));
+            for path in call.synced.iter() {
+                durable.sync(path);
+            }
             None
         };
         watch(split, crash);
@@ -287,7 +297,8 @@ fn fail_once_named(fails: fn(&Call) -> bool) {
     let dir = tempfile::tempdir().unwrap();
     let node = dir.path().join("node");
     let mut flushed = Flushed::new(&node, Format::Released, |it| it.write(FLUSHES + 1));
-    let (list, mut since_named) = (current(&node), None);
+    let list = current(&node);
+    let mut since_named = None;
     let fail = |call: &Call| {
         since_named = since_named.map(|calls: u64| calls + 1).or(call.is_rename.then_some(0));
         (since_named == Some(1) || since_named > Some(1) && fails(call)).then_some(libc::ENOSPC)
@@ -326,7 +337,8 @@ fn a_merge_begins_only_where_there_is_room() {
     // What isn't flushed yet needs all of the disk.
     let mut charge = Charge::new(flushed.stores.budget());
     charge.set(1 << 60);
-    let (before, error) = (files(dir.path()), flushed.store.try_compact().unwrap_err());
+    let before = files(dir.path());
+    let error = flushed.store.try_compact().unwrap_err();
     assert!(error.contains("too little of the disk is free"), "{error}");
     assert_eq!(files(dir.path()), before);
     drop(charge);

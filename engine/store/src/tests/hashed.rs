@@ -34,7 +34,8 @@ impl Pair {
             _ => &mut batch,
         };
         for _ in 0..if self.random.below(8) == 0 { 1 + self.random.below(9) } else { 1 } {
-            let (key, other) = (self.key(), self.key());
+            let key = self.key();
+            let other = self.key();
             let value = |len: u64| Vec::from_iter((index..index + len).map(|byte| byte as u8));
             match self.random.below(1500) {
                 0 if key != other => batch.delete_range(key.clone().min(other.clone()), key.max(other)),
@@ -64,8 +65,8 @@ impl Pair {
             assert_eq!(view.get(&key), model.get(&key), "seed {}: {key:?}", self.seed);
         }
         if scans {
-            let (start, end) =
-                (self.key().into(), if self.random.below(2) == 0 { self.key() } else { Vec::new() });
+            let start = self.key().into();
+            let end = if self.random.below(2) == 0 { self.key() } else { Vec::new() };
             let reverse = self.random.below(2) == 0;
             let query =
                 Query::Scan { start, end: end.into(), limit: 0, bytes_max: 1 << 20, reverse, view: None };
@@ -99,10 +100,14 @@ fn run(seed: u64) -> (u64, u64) {
     let (stores, janitor) = stores(dir.path());
     // Nobody compacts, so that a tree may be opened anew.
     drop(janitor);
-    let (store, model, random) = (LsmStore::new(shard(), &stores), MemoryStore::new(), Random::new(seed));
-    let (keys, lengths) = ([20, 50, 90, 130][seed as usize % 4], [1, 9, 150][seed as usize % 3]);
+    let store = LsmStore::new(shard(), &stores);
+    let model = MemoryStore::new();
+    let random = Random::new(seed);
+    let keys = [20, 50, 90, 130][seed as usize % 4];
+    let lengths = [1, 9, 150][seed as usize % 3];
     let mut pair = Pair { store, model, views: Vec::new(), random, keys, lengths, seed };
-    let (mut all_hashed, mut some_hashed) = (0, 0);
+    let mut all_hashed = 0;
+    let mut some_hashed = 0;
     for index in 1..3_000 {
         pair.write(index);
         match pair.random.below(1000) {

@@ -86,7 +86,8 @@ fn an_item_of_a_large_batch_costs_what_one_of_a_small_batch_does() {
     let (stores, _janitor) = stores(dir.path());
     for (name, _, kind) in KINDS {
         let [small, large] = [2_000, 16_000].map(|items| {
-            let (mut store, batch) = (store_with(&stores, &rows_for(items)), batch_of(kind, items));
+            let mut store = store_with(&stores, &rows_for(items));
+            let batch = batch_of(kind, items);
             allocated_by(|| assert_eq!(apply(&mut store, 2, &batch).0, CommandResult::Written)) / items
         });
         assert!(large <= 2 * small && large < 4096, "{name}: {small} and {large} bytes for each");
@@ -100,7 +101,8 @@ fn a_range_delete_after_a_read_copies_few_of_the_ranges_before_it() {
     let [small, large] = [2_000, 64_000].map(|items| {
         let mut store = LsmStore::new(shard(), &stores);
         apply(&mut store, 1, &batch_of(KINDS[3].2, items));
-        let (_view, one) = (store.view(), payload(WriteBatch::new().delete_range(key(2), key(3))));
+        let _view = store.view();
+        let one = payload(WriteBatch::new().delete_range(key(2), key(3)));
         allocated_by(|| _ = apply(&mut store, 2, &one))
     });
     assert!(large <= 2 * small, "{small} and {large} bytes");
@@ -122,12 +124,15 @@ fn processor_ms(work: impl FnOnce()) -> u64 {
 fn times_of_the_largest_batches() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _janitor) = stores(dir.path());
-    let (at, range) = (Mark::new(1, 2), KeyRange::all());
+    let at = Mark::new(1, 2);
+    let range = KeyRange::all();
     for (name, bytes, kind) in KINDS {
         let most = (BATCH_BYTES_MAX - 64) / bytes;
         for items in [most / 8, most] {
-            let (rows, batch) = (rows_for(items), batch_of(kind, items));
-            let (mut durable, mut memory) = (store_with(&stores, &rows), MemoryStore::new());
+            let rows = rows_for(items);
+            let batch = batch_of(kind, items);
+            let mut durable = store_with(&stores, &rows);
+            let mut memory = MemoryStore::new();
             memory.apply(Mark::new(1, 1), &rows, &range);
             let in_memory =
                 processor_ms(|| assert_eq!(memory.apply(at, &batch, &range), CommandResult::Written));

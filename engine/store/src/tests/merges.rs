@@ -10,7 +10,8 @@ fn a_merge_brings_no_old_row_back_and_its_rows_outlast_compactions_and_a_restart
     let [mut left, mut right] = [(); 2].map(|()| LsmStore::new(shard(), &stores));
     let flush = |store: &mut LsmStore, index, end: &'static str| {
         let mut head = head(index);
-        (head.descriptor.range.end, head.descriptor.epoch.range) = (end.into(), index);
+        head.descriptor.range.end = end.into();
+        head.descriptor.epoch.range = index;
         store.shrink(&head.descriptor.range);
         saved(store.flush(&head).unwrap())
     };

@@ -16,16 +16,19 @@ fn key(number: u64) -> Vec<u8> {
 
 /// Adds a table with the even keys among `numbers`.
 fn ingest(tree: &Tree, numbers: Range<u64>, value_bytes: usize) {
-    let (mut numbers, value) = (numbers.step_by(2), vec![7; value_bytes]);
+    let mut numbers = numbers.step_by(2);
+    let value = vec![7; value_bytes];
     tree.ingest(|rows| numbers.try_for_each(|number| rows.put(&key(number), 1, &value)), None).unwrap();
 }
 
 /// Makes a tree as [`ingest`] did up to the release 64bff7d: its table's filter and index are one block each.
 fn create_as_released(dir: &Path, numbers: Range<u64>, value_bytes: usize) {
     let tree: AnyTree = lsm_tree::Config::new(dir, Default::default(), Default::default()).open().unwrap();
-    let (mut rows, value) =
-        (tree.ingestion().unwrap(), [&1u64.to_le_bytes()[..], &vec![7; value_bytes]].concat());
-    numbers.step_by(2).for_each(|number| rows.write(key(number), &value[..]).unwrap());
+    let mut rows = tree.ingestion().unwrap();
+    let value = [&1u64.to_le_bytes()[..], &vec![7; value_bytes]].concat();
+    for number in numbers.step_by(2) {
+        rows.write(key(number), &value[..]).unwrap();
+    }
     rows.finish().unwrap();
 }
 
@@ -67,12 +70,15 @@ fn bytes_read_per_get(tables: &Tables, end: u64) -> u64 {
 fn a_get_reads_a_few_blocks_of_a_table_whose_filter_and_index_outgrow_the_cache() {
     // The filter has 62 KB and the index 13 KB. The cache has four shards or more, so none takes either of them.
     const END: u64 = 100_000;
-    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(32 << 10));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(32 << 10);
     let path = dir.path().join("tree");
     let tree = Tree::create(&path, &shared).unwrap();
     ingest(&tree, 0..END, 100);
     let ingested = bytes_read_per_get(&tree.tables(), END);
-    (1..4).for_each(|_| ingest(&tree, 0..END, 100));
+    for _ in 1..4 {
+        ingest(&tree, 0..END, 100);
+    }
     while tree.compact().unwrap() == Step::Done {}
     assert_eq!(tree.tables().runs(), 1);
     let merged = bytes_read_per_get(&tree.tables(), END);
@@ -85,7 +91,8 @@ fn a_get_reads_a_few_blocks_of_a_table_whose_filter_and_index_outgrow_the_cache(
 #[test]
 fn a_released_table_is_read_beside_new_ones_and_partitioned_by_its_next_merge() {
     const END: u64 = 100_000;
-    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(32 << 10));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(32 << 10);
     create_as_released(dir.path(), 0..END, 100);
     let tree = Tree::open(dir.path(), &shared).unwrap();
     while tree.compact().unwrap() == Step::Done {}
@@ -93,7 +100,9 @@ fn a_released_table_is_read_beside_new_ones_and_partitioned_by_its_next_merge() 
     let tree = Tree::open(dir.path(), &shared).unwrap();
     ingest(&tree, 0..100, 100);
     let before = bytes_read_per_get(&tree.tables(), END);
-    (0..2).for_each(|_| ingest(&tree, 0..END / 3, 100));
+    for _ in 0..2 {
+        ingest(&tree, 0..END / 3, 100);
+    }
     while tree.compact().unwrap() == Step::Done {}
     let after = bytes_read_per_get(&tree.tables(), END);
     assert!(before > 60_000 && after < 12_000, "{before} bytes per get, then {after}");
@@ -101,12 +110,14 @@ fn a_released_table_is_read_beside_new_ones_and_partitioned_by_its_next_merge() 
 
 #[test]
 fn a_cached_partition_rules_out_absent_keys_and_no_others() {
-    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(64 << 20);
     // A filter's partition is full with 3,277 keys.
     for rows in [2, 3200, 3276, 3277, 3278, 10_000] {
         let tree = Tree::create(&dir.path().join(rows.to_string()), &shared).unwrap();
         ingest(&tree, 0..2 * rows, 0);
-        let (tables, mut reads) = (tree.tables(), 0);
+        let tables = tree.tables();
+        let mut reads = 0;
         for number in 0..2 * rows {
             if tables.surely_lack(&key(number)) {
                 assert_eq!(number % 2, 1, "key {number} of {rows} rows is there");
@@ -123,7 +134,8 @@ fn a_cached_partition_rules_out_absent_keys_and_no_others() {
 fn scans_and_samples_see_every_block_of_a_partitioned_index() {
     // Each row is a block, and about 70 blocks are a partition.
     const END: u64 = 500;
-    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(64 << 20);
     let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
     ingest(&tree, 0..END, 5000);
     let tables = tree.tables();
@@ -142,7 +154,8 @@ fn scans_and_samples_see_every_block_of_a_partitioned_index() {
 
 #[test]
 fn opening_a_table_reads_neither_its_index_nor_its_filter() {
-    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(64 << 20);
     let path = dir.path().join("tree");
     ingest(&Tree::create(&path, &shared).unwrap(), 0..4000, 5000);
     let bytes = counted("rchar", || drop(Tree::open(&path, &shared).unwrap()));
@@ -152,7 +165,8 @@ fn opening_a_table_reads_neither_its_index_nor_its_filter() {
 #[test]
 fn rows_push_no_filter_or_index_out_of_memory_and_a_table_gives_back_what_it_has_held() {
     const END: u64 = 100_000;
-    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(256 << 10));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(256 << 10);
     for name in ["first", "second"] {
         let tree = Tree::create(&dir.path().join(name), &shared).unwrap();
         ingest(&tree, 0..END, 100);
@@ -182,7 +196,8 @@ fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
     let scan = |reverse| keys_of(tables.rows(b"", None, reverse, Reach::Memory).ok()).len();
     // The kernel may move or drop a page at any time, and a read then misses.
     let is_missed = |number: &u64| {
-        let (at_once, found) = (tables.get_now(&key(*number)), tables.get(&key(*number)).unwrap());
+        let at_once = tables.get_now(&key(*number));
+        let found = tables.get(&key(*number)).unwrap();
         at_once.inspect(|at_once| assert_eq!(*at_once, found, "{number}")).is_none()
     };
     let missed = (0..END).filter(is_missed).count();
@@ -209,9 +224,12 @@ fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
 
 #[test]
 fn the_last_reader_of_a_replaced_table_leaves_its_removal_to_another_thread() {
-    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(64 << 20);
     let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
-    (0..4).for_each(|_| ingest(&tree, 0..100, 100));
+    for _ in 0..4 {
+        ingest(&tree, 0..100, 100);
+    }
     let held = tree.tables();
     while tree.compact().unwrap() == Step::Done {}
     let (go_on, gate) = std::sync::mpsc::channel::<()>();

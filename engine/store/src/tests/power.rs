@@ -26,7 +26,9 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
 impl Durable {
     pub(super) fn sync_all(&mut self, path: &Path) {
         self.sync(path);
-        entries(path).for_each(|entry| self.sync_all(&entry));
+        for entry in entries(path) {
+            self.sync_all(&entry);
+        }
     }
 
     pub(super) fn sync(&mut self, path: &Path) {

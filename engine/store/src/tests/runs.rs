@@ -65,8 +65,8 @@ fn flush_any(tree: &Tree, model: &mut Model, random: &mut Random, version: u64) 
 }
 
 fn scan(tables: &Tables, keys: Range<u64>, reverse: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let (mut cursor, mut rows) =
-        (tables.rows(&key(keys.start), Some(&key(keys.end)), reverse, Reach::Disk).unwrap(), Vec::new());
+    let mut cursor = tables.rows(&key(keys.start), Some(&key(keys.end)), reverse, Reach::Disk).unwrap();
+    let mut rows = Vec::new();
     while let Some(key) = cursor.key() {
         rows.extend(cursor.value().map(|value| (key.into_owned(), value.to_vec())));
         cursor.step().unwrap();
@@ -92,23 +92,30 @@ fn compare(tables: &Tables, model: &Model, random: &mut Random) {
 
 /// Reads and compacts the tree as release 0.3.0 does.
 fn visit_by_lsm_tree(dir: &Path, model: &Model) {
-    let (next, newest) = (SequenceNumberCounter::default(), u64::MAX >> 1);
+    let next = SequenceNumberCounter::default();
+    let newest = u64::MAX >> 1;
     let tree = lsm_tree::Config::new(dir, next.clone(), Default::default()).open().unwrap();
     next.fetch_max(tree.get_highest_persisted_seqno().unwrap() + 1);
     let rows = tree.range(..key(KEYS), newest, None).map(|row| row.into_inner().unwrap());
     assert!(rows.map(|(key, value)| (key.to_vec(), value.to_vec())).eq(model.clone()));
-    model.iter().for_each(|(key, value)| assert_eq!(*tree.get(key, newest).unwrap().unwrap(), **value));
+    for (key, value) in model.iter() {
+        assert_eq!(*tree.get(key, newest).unwrap().unwrap(), **value);
+    }
     let leveled =
         lsm_tree::compaction::Leveled::default().with_l0_threshold(2).with_table_target_size(8 << 10);
-    (0..3).for_each(|_| tree.compact(Arc::new(leveled.clone()), newest).unwrap());
+    for _ in 0..3 {
+        tree.compact(Arc::new(leveled.clone()), newest).unwrap();
+    }
 }
 
 #[test]
 fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
     for seed in 0..std::env::var("TREE_SEEDS").map_or(4, |it| it.parse().unwrap()) {
-        let (dir, shared) =
-            (tempfile::tempdir().unwrap(), resources([4, 12, 24, 100][seed as usize % 4] << 10));
-        let (path, mut model, mut random) = (dir.path().join("tree"), Model::new(), Random::new(seed));
+        let dir = tempfile::tempdir().unwrap();
+        let shared = resources([4, 12, 24, 100][seed as usize % 4] << 10);
+        let path = dir.path().join("tree");
+        let mut model = Model::new();
+        let mut random = Random::new(seed);
         let mut tree = Tree::create(&path, &shared).unwrap();
         for round in 0..24 {
             shared.limiter.is_upgraded.store(round > 8 * (seed % 3), Relaxed);
@@ -140,7 +147,8 @@ fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
 
 #[test]
 fn ascending_keys_are_written_once_and_a_deleted_range_drops_whole_tables() {
-    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 10));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(64 << 10);
     let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
     for flush in 0..20 {
         fill(&tree, flush * 400..(flush + 1) * 400, || vec![7; 100]);
@@ -156,7 +164,9 @@ fn ascending_keys_are_written_once_and_a_deleted_range_drops_whole_tables() {
 
 #[test]
 fn a_table_is_compressed_only_if_that_is_allowed_and_wanted_and_its_values_shrink() {
-    let (dir, shared, mut random) = (tempfile::tempdir().unwrap(), resources(1 << 20), Random::new(1));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(1 << 20);
+    let mut random = Random::new(1);
     let mut is_compressed = |name: &str, repeats: usize| {
         let tree = Tree::create(&dir.path().join(name), &shared).unwrap();
         fill(&tree, 0..1000, || {
@@ -173,11 +183,16 @@ fn a_table_is_compressed_only_if_that_is_allowed_and_wanted_and_its_values_shrin
 
 #[test]
 fn many_scans_make_a_merge_due() {
-    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(1 << 20));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(1 << 20);
     let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
-    (0..3).for_each(|_| fill(&tree, 0..2, Vec::new));
+    for _ in 0..3 {
+        fill(&tree, 0..2, Vec::new);
+    }
     for step in [Step::Idle, Step::Done] {
-        (0..5000).for_each(|_| drop(scan(&tree.tables(), 0..2, false)));
+        for _ in 0..5000 {
+            drop(scan(&tree.tables(), 0..2, false));
+        }
         assert_eq!((tree.is_due_for_reads(), tree.compact()), (step == Step::Done, Ok(step)));
     }
 }
@@ -186,9 +201,12 @@ fn many_scans_make_a_merge_due() {
 fn a_merge_under_way_brings_back_no_dropped_table_and_drops_no_row_of_a_wider_range() {
     let keep_to = |tree: &Tree, end| Overlay::flush(tree, &[], flushed(2, end), |_| Ok(())).unwrap();
     for (is_widened, rows) in [(false, 100), (true, 300)] {
-        let (dir, shared) = (tempfile::tempdir().unwrap(), resources(1 << 20));
+        let dir = tempfile::tempdir().unwrap();
+        let shared = resources(1 << 20);
         let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
-        [100..300, 100..300, 100..300, 0..100].into_iter().for_each(|keys| fill(&tree, keys, Vec::new));
+        for keys in [100..300, 100..300, 100..300, 0..100] {
+            fill(&tree, keys, Vec::new);
+        }
         keep_to(&tree, 200);
         let mut overtake = Some(|| match is_widened {
             true => keep_to(&tree, 300),
@@ -202,7 +220,8 @@ fn a_merge_under_way_brings_back_no_dropped_table_and_drops_no_row_of_a_wider_ra
 
 #[test]
 fn a_deleted_range_within_a_table_writes_no_row_and_its_space_comes_back() {
-    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(64 << 20);
     shared.limiter.is_upgraded.store(true, Relaxed);
     let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
     fill(&tree, 0..KEYS, || vec![7; 2000]);
@@ -218,9 +237,12 @@ fn a_deleted_range_within_a_table_writes_no_row_and_its_space_comes_back() {
 
 #[test]
 fn an_idle_node_merges_what_it_has_written_and_not_what_it_has_only_opened() {
-    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(64 << 20);
     let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
-    (0..2).for_each(|_| fill(&tree, 0..9, || vec![7; 1 << 20]));
+    for _ in 0..2 {
+        fill(&tree, 0..9, || vec![7; 1 << 20]);
+    }
     assert!(!tree.is_due_for_reads());
     shared.limiter.is_idle.store(true, Relaxed);
     assert!(!Tree::open(&dir.path().join("tree"), &shared).unwrap().is_due_for_reads());

@@ -9,7 +9,8 @@ fn key(number: u64) -> String {
 
 /// Puts rows of 1,000 bytes that don't compress.
 fn fill(store: &mut LsmStore, index: u64, numbers: impl Iterator<Item = u64>) {
-    let (mut batch, mut random) = (WriteBatch::new(), Random::new(index));
+    let mut batch = WriteBatch::new();
+    let mut random = Random::new(index);
     for number in numbers {
         batch.put(key(number), Vec::from_iter((0..125).flat_map(|_| random.below(u64::MAX).to_le_bytes())));
     }
@@ -81,7 +82,8 @@ fn each_half_counts_sends_and_keeps_only_its_own_rows() {
     let (first, _) = stores(dir.path());
     let mut parent = LsmStore::new(shard(), &first);
     fill(&mut parent, 1, (0..4000).filter(|number| number % 10 > 0));
-    let (rows, staging) = (saved(parent.dump()), parent.stage_in_batches_of(1_500_000));
+    let rows = saved(parent.dump());
+    let staging = parent.stage_in_batches_of(1_500_000);
     parent.restore(&staged(staging, &head(1), &rows, 4096).unwrap()).unwrap();
     fill(&mut parent, 2, (0..4000).step_by(10));
     let (mut child, heads) = split(&mut parent, 1000);
@@ -96,7 +98,8 @@ fn each_half_counts_sends_and_keeps_only_its_own_rows() {
 
     let (second, _) = stores(dir.path());
     for (head, snapshot, rows) in [(&heads[0], of_parent, 1000), (&heads[1], of_child, 3000)] {
-        let (mut half, range) = (LsmStore::new(head.shard, &second), &head.descriptor.range);
+        let mut half = LsmStore::new(head.shard, &second);
+        let range = &head.descriptor.range;
         half.restore(&snapshot).unwrap();
         assert_eq!(half.newer_results(), Some(results.encode()));
         let mut sampled = 0;

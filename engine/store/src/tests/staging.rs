@@ -31,7 +31,8 @@ fn a_staged_snapshot_is_swapped_in_from_its_tree_without_a_memtable_and_a_restar
     let body = staged(follower.stage_in_batches_of(1), &head(3), &rows, 50).unwrap();
     assert_eq!(all_rows(&*follower.view().unwrap()).len(), 1, "only staged");
     // The core looks for nothing on the disk: it would find no tree there.
-    let (tree, away) = (dir.path().join("store/t3"), dir.path().join("away"));
+    let tree = dir.path().join("store/t3");
+    let away = dir.path().join("away");
     std::fs::rename(&tree, &away).unwrap();
     follower.restore(&body).unwrap();
     std::fs::rename(&away, &tree).unwrap();
@@ -112,7 +113,9 @@ fn batches_of_a_snapshot_form_one_run() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _janitor) = stores(dir.path());
     let mut leader = LsmStore::new(shard(), &stores);
-    (1..200).for_each(|index| put(&mut leader, index, &format!("k{index:05}"), &"v".repeat(100)));
+    for index in 1..200 {
+        put(&mut leader, index, &format!("k{index:05}"), &"v".repeat(100));
+    }
     let mut follower = LsmStore::new(shard(), &stores);
     let rows = saved(leader.dump());
     let body = staged(follower.stage_in_batches_of(2_000), &head(199), &rows, 500).unwrap();

@@ -37,7 +37,8 @@ impl Node {
 
     /// Has a table of 100 rows, and 100 more rows in memory.
     fn leader() -> Self {
-        let (mut leader, mut random) = (Self::empty(), Random::new(1));
+        let mut leader = Self::empty();
+        let mut random = Random::new(1);
         for index in 1..=200 {
             put(
                 &mut leader.store,
@@ -63,7 +64,8 @@ impl Node {
     }
 
     fn offer(&mut self, head: DumpHead) -> Offer {
-        let (export, mut manifest) = (self.store.export().unwrap(), Vec::new());
+        let export = self.store.export().unwrap();
+        let mut manifest = Vec::new();
         export.write_manifest(&mut manifest).unwrap();
         Offer { head, manifest: manifest.into(), export }
     }
@@ -83,7 +85,8 @@ impl Node {
                 while place.offset < end {
                     let len @ 1.. = CHUNK.min(end - place.offset).min(*budget) else { return Ok(None) };
                     stage.take_file_chunks(vec![(place, offer.export.read(place, len as u32)?)])()?;
-                    (place.offset, *budget) = (place.offset + len, *budget - len);
+                    place.offset += len;
+                    *budget -= len;
                 }
             }
         }
@@ -111,9 +114,11 @@ fn flip_a_bit(path: &Path) {
 
 #[test]
 fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
-    let (mut leader, mut follower) = (Node::leader(), Node::empty());
+    let mut leader = Node::leader();
+    let mut follower = Node::empty();
     saved(leader.store.flush(&head(200)).unwrap());
-    let (first, cuts) = (leader.offer(head(200)), [1, 20_001, 30_000, 7]);
+    let first = leader.offer(head(200));
+    let cuts = [1, 20_001, 30_000, 7];
     for mut budget in cuts {
         assert_eq!(follower.pull(&first, &mut budget), Ok(None));
         follower.store.unstage();
@@ -135,8 +140,10 @@ fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
 
 #[test]
 fn the_leader_writes_no_table_and_sends_the_state_that_it_has_offered() {
-    let (mut leader, mut follower) = (Node::leader(), Node::empty());
-    let (tables, offered) = (leader.store.table_numbers(), saved(leader.store.dump()));
+    let mut leader = Node::leader();
+    let mut follower = Node::empty();
+    let tables = leader.store.table_numbers();
+    let offered = saved(leader.store.dump());
     let offer = leader.offer(head(200));
     assert_eq!(leader.store.table_numbers(), tables);
     put(&mut leader.store, 201, "k150", "later");
@@ -153,7 +160,8 @@ fn the_leader_writes_no_table_and_sends_the_state_that_it_has_offered() {
 
 #[test]
 fn a_shard_stays_the_same_from_node_to_node_whatever_its_memtables_hold() {
-    let (mut node, mut random) = (Node::leader(), Asker(Random::new(1)));
+    let mut node = Node::leader();
+    let mut random = Asker(Random::new(1));
     for index in 201..3000 {
         apply(&mut node.store, index, &payload(&random.batch(index)));
         match random.below(300) {
@@ -164,7 +172,8 @@ fn a_shard_stays_the_same_from_node_to_node_whatever_its_memtables_hold() {
                 _ = apply(&mut node.store, index, &payload(WriteBatch::new().delete_range(random.key(), "")))
             }
             5..9 => {
-                let (offer, mut next) = (node.offer(head(index)), Node::empty());
+                let offer = node.offer(head(index));
+                let mut next = Node::empty();
                 let Manifest { tree, unflushed } = offer.decoded();
                 let read = |offset, len| {
                     offer.export.read(FilePlace { file: tree.tables.len(), offset }, len).unwrap()
@@ -182,13 +191,18 @@ fn a_shard_stays_the_same_from_node_to_node_whatever_its_memtables_hold() {
 
 #[test]
 fn a_merge_that_isnt_flushed_brings_no_old_row_back_on_the_follower() {
-    let (mut leader, mut right, mut follower, mut head) =
-        (Node::leader(), Node::empty(), Node::empty(), head(200));
-    (head.descriptor.range.end, head.descriptor.epoch.range) = ("k090".into(), 2);
+    let mut leader = Node::leader();
+    let mut right = Node::empty();
+    let mut follower = Node::empty();
+    let mut head = head(200);
+    head.descriptor.range.end = "k090".into();
+    head.descriptor.epoch.range = 2;
     leader.store.shrink(&head.descriptor.range);
     saved(leader.store.flush(&head).unwrap());
     put(&mut right.store, 300, "k095", "right");
-    (head.mark.index, head.descriptor.range.end, head.descriptor.epoch.range) = (301, "".into(), 3);
+    head.mark.index = 301;
+    head.descriptor.range.end = "".into();
+    head.descriptor.epoch.range = 3;
     let range = KeyRange { start: "k090".into(), end: "".into() };
     leader.store.merge(head.mark, &range, &saved(right.store.dump())).unwrap();
 
@@ -211,7 +225,8 @@ fn a_manifest_of_another_state_and_a_pull_beyond_the_tables_are_refused() {
 #[test]
 fn compaction_waits_for_an_export_until_tables_pile_up() {
     let mut leader = Node::leader();
-    let (offer, home) = (leader.offer(head(200)), leader.store.current_view().home.upgrade().unwrap());
+    let offer = leader.offer(head(200));
+    let home = leader.store.current_view().home.upgrade().unwrap();
     // This thread is the only one that compacts.
     drop(leader.janitor);
     let flushes = (201..300).position(|index| {
@@ -249,7 +264,8 @@ fn a_table_that_has_rotted_isnt_sent() {
 
 #[test]
 fn a_staged_table_that_is_damaged_is_pulled_again() {
-    let (mut leader, mut follower) = (Node::leader(), Node::empty());
+    let mut leader = Node::leader();
+    let mut follower = Node::empty();
     let offer = leader.offer(head(200));
     assert_eq!(follower.pull(&offer, &mut 1000), Ok(None));
     flip_a_bit(&fs::read_dir(follower.folder()).unwrap().next().unwrap().unwrap().path());
@@ -262,7 +278,9 @@ fn a_staged_table_that_is_damaged_is_pulled_again() {
 fn a_transfer_goes_on_after_any_failed_file_call_and_keeps_no_file_whose_sync_has_failed() {
     let mut leader = Node::leader();
     for fails_at in 1.. {
-        let (offer, mut follower, mut was_sync) = (leader.offer(head(200)), Node::empty(), None);
+        let offer = leader.offer(head(200));
+        let mut follower = Node::empty();
+        let mut was_sync = None;
         // No other thread makes file calls.
         follower.janitor = None;
         let fail = |call: &Call| {
@@ -294,8 +312,11 @@ fn nothing_is_pulled_without_room_for_all() {
 
 #[test]
 fn a_received_tree_keeps_to_its_range() {
-    let (mut leader, mut follower, mut head) = (Node::leader(), Node::empty(), head(200));
-    (head.descriptor.range.end, head.descriptor.epoch.range) = ("k080".into(), 2);
+    let mut leader = Node::leader();
+    let mut follower = Node::empty();
+    let mut head = head(200);
+    head.descriptor.range.end = "k080".into();
+    head.descriptor.epoch.range = 2;
     leader.store.shrink(&head.descriptor.range);
     follower.install(&leader.offer(head)).unwrap();
     assert_eq!(saved(follower.store.dump()).len(), saved(leader.store.dump()).len());
@@ -303,7 +324,8 @@ fn a_received_tree_keeps_to_its_range() {
 
 #[test]
 fn a_start_removes_the_staged_tables_of_a_replica_that_is_gone() {
-    let (mut leader, mut follower) = (Node::leader(), Node::empty());
+    let mut leader = Node::leader();
+    let mut follower = Node::empty();
     assert_eq!(follower.pull(&leader.offer(head(200)), &mut 1000), Ok(None));
     let follower = follower.restart();
     assert!(follower.folder().exists());

@@ -72,7 +72,8 @@ impl Merges {
 
     fn give_order_up(&mut self, why: &str) {
         if self.is_ordered() {
-            (self.ordered, self.refusal) = (0, Some(why.into()));
+            self.ordered = 0;
+            self.refusal = Some(why.into());
         }
     }
 }
@@ -146,8 +147,8 @@ impl Tree {
     fn step(&self) -> Result<Step, StoreError> {
         self.maybe_end_doubt()?;
         // Read the flushed index before choosing the inputs, so that a rewrite covers at least this index.
-        let (is_sampled, index) =
-            (self.maybe_sample()?, self.tables().flushed.as_ref().map_or(0, |it| it.index));
+        let is_sampled = self.maybe_sample()?;
+        let index = self.tables().flushed.as_ref().map_or(0, |it| it.index);
         let (mut merge, is_rewrite) = match self.choose() {
             Ok(chosen) => chosen,
             Err(step) => return Ok(if is_sampled { step } else { Step::Blocked }),
@@ -162,7 +163,8 @@ impl Tree {
         merges.busy.retain(|extent| !inputs.contains(extent));
         merges.has_failed = merge.is_deepest && is_whole.is_err();
         if is_whole? && is_rewrite {
-            (merges.has_much_hidden, merges.sampled) = (false, None);
+            merges.has_much_hidden = false;
+            merges.sampled = None;
             merges.rewritten = if merge.rewrites_all { index } else { merges.rewritten };
         }
         Ok(Step::Done)
@@ -171,7 +173,9 @@ impl Tree {
     /// Updates the estimate of whether tombstones hide much of the data. Returns false if a new sample is needed
     /// but has to wait.
     fn maybe_sample(&self) -> Result<bool, StoreError> {
-        let (tables, begun, mut merges) = (self.tables(), Instant::now(), self.merges.lock());
+        let tables = self.tables();
+        let begun = Instant::now();
+        let mut merges = self.merges.lock();
         match merges.sampled {
             _ if !tables.may_have_much_hidden() => (merges.has_much_hidden, merges.sampled) = (false, None),
             // The previous result still applies.
@@ -193,15 +197,17 @@ impl Tree {
     fn choose(&self) -> Result<(Merge, bool), Step> {
         // This makes a system call, so it comes before the lock is taken.
         let has_room = self.has_room_to_rewrite(self.tables().size);
-        let (mut merges, tables) = (self.merges.lock(), self.tables());
+        let mut merges = self.merges.lock();
+        let tables = self.tables();
         if !has_room {
             merges.give_order_up("too little of the disk is free for a merge of tables");
         }
 
-        let (mut shape, all) = (tables.shape(self.limiter.compact_after_tables()), tables.runs());
+        let mut shape = tables.shape(self.limiter.compact_after_tables());
+        let all = tables.runs();
         shape.free = tables.runs.iter().take_while(|run: &&Run| !run.iter().any(|it| merges.has(it))).count();
-        let (is_rewrite_due, has_failed) =
-            (merges.has_much_hidden || merges.is_ordered(), std::mem::take(&mut merges.has_failed));
+        let is_rewrite_due = merges.has_much_hidden || merges.is_ordered();
+        let has_failed = std::mem::take(&mut merges.has_failed);
         let is_rewrite = is_rewrite_due && !has_failed && shape.free == all && has_room;
 
         let for_reads = || self.due_for_reads(&shape).inspect(|_| self.folder.scans.store(0, Relaxed));

@@ -44,7 +44,9 @@ impl Tree {
         drop(held);
         // If the copy cannot be opened, verify the source, so that corruption in it is recorded.
         let copy = Self::load_checked(dir, shared).inspect_err(|_| _ = self.tables().check_contents())?;
-        self.tables().damage().into_iter().for_each(|damage| copy.folder.note_damage(damage.clone()));
+        if let Some(damage) = self.tables().damage() {
+            copy.folder.note_damage(damage.clone());
+        }
         Ok(copy)
     }
 
@@ -68,7 +70,8 @@ impl Tree {
 fn lay_out(dir: &Path, version: &TreeVersion, source: impl Fn(&TableFile) -> PathBuf) -> io::Result<()> {
     fs::create_dir_all(dir.join(TABLES))?;
     for table in &version.tables {
-        let (from, to) = (source(table), dir.join(format!("{TABLES}/{}", table.number)));
+        let from = source(table);
+        let to = dir.join(format!("{TABLES}/{}", table.number));
         // Fall back to copying, because not every file system supports hard links.
         let copy = |_| {
             let mut file = File::create_new(&to)?;

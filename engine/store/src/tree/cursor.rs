@@ -161,9 +161,12 @@ impl RunCursor<'_> {
     fn step(&mut self, course: &Course) -> Result<bool, StoreError> {
         loop {
             if let Some((block, row)) = self.block.as_ref().zip(course.next(&mut self.rows)) {
-                let (bytes, RowPlace { key, value }): (&[u8], _) = (&block.rows().0, &self.row_places[row]);
+                let bytes: &[u8] = &block.rows().0;
+                let RowPlace { key, value } = &self.row_places[row];
                 self.key.clear();
-                key.iter().for_each(|part| self.key.extend_from_slice(&bytes[part.clone()]));
+                for part in key.iter() {
+                    self.key.extend_from_slice(&bytes[part.clone()]);
+                }
                 self.key_front = front_of(bytes, &key[0])
                     | front_of(bytes, &key[1]).unbounded_shr(8 * key[0].len() as u32);
                 self.value.clone_from(value);
@@ -190,15 +193,16 @@ impl RunCursor<'_> {
             } else if let Some((table, at)) = self.table.zip(course.next(&mut self.partitions)) {
                 let partition =
                     table.layout(course.reach)?.index.get(table, at, course.reach, course.used)?;
-                (self.blocks, self.partition) =
-                    (partition.listing().span(self.keys(course)), Some(partition));
+                self.blocks = partition.listing().span(self.keys(course));
+                self.partition = Some(partition);
             } else {
                 let Some(extent) = course.next(&mut self.extents) else { return Ok(None) };
                 let table = &*extent.table;
                 self.narrowed = (!extent.is_whole()).then(|| common(&extent.keys, &course.keys));
                 self.partitions =
                     table.layout(course.reach)?.index.listing(table, course.reach)?.span(self.keys(course));
-                (self.table, self.block) = (Some(table), None);
+                self.table = Some(table);
+                self.block = None;
                 self.reader = Reader { bytes_passed: self.reader.bytes_passed, ..Reader::default() };
             }
         }
@@ -211,8 +215,10 @@ impl RunCursor<'_> {
     fn enter(&mut self, block: Arc<Decoded>, Course { keys, reverse, .. }: &Course) {
         // Only the first and last blocks can contain keys outside the bounds.
         let ends = [self.block.is_none(), self.blocks.is_empty()];
-        let (is_lowest, is_highest) = (ends[usize::from(*reverse)], ends[usize::from(!reverse)]);
-        let (rows, keys) = (block.rows(), self.narrowed.as_ref().unwrap_or(keys));
+        let is_lowest = ends[usize::from(*reverse)];
+        let is_highest = ends[usize::from(!reverse)];
+        let rows = block.rows();
+        let keys = self.narrowed.as_ref().unwrap_or(keys);
         self.row_places.clear();
         self.row_places.reserve(rows.len());
         self.row_places.extend(rows.rows_from(is_lowest.then_some(&keys.start)));
@@ -220,7 +226,8 @@ impl RunCursor<'_> {
             self.row_places
                 .truncate(self.row_places.partition_point(|row| rows.compare(row, &keys.end).is_lt()));
         }
-        (self.rows, self.block) = (0..self.row_places.len(), Some(block));
+        self.rows = 0..self.row_places.len();
+        self.block = Some(block);
     }
 }
 

@@ -58,7 +58,9 @@ impl Table {
         if error.is_corruption() && self.folder.damage.get().is_none() {
             let trees = self.folder.files.trees();
             let copies = trees.iter().flat_map(|tree| &tree.files).filter(|it| it.checksum == self.checksum);
-            copies.filter(|copy| inode(copy) == inode(self)).for_each(|link| link.folder.note(error));
+            for link in copies.filter(|copy| inode(copy) == inode(self)) {
+                link.folder.note(error);
+            }
             self.folder.note(error);
         }
     }

@@ -165,7 +165,9 @@ impl Files {
     }
 
     pub(super) fn read(&self, file: &File, place: Place, reach: Reach) -> io::Result<Vec<u8>> {
-        let (cache, offset, len) = (&self.page_cache, place.offset, place.len as usize);
+        let cache = &self.page_cache;
+        let offset = place.offset;
+        let len = place.len as usize;
         let cached = match reach {
             _ if place.len > QUICK_BYTES_MAX => None,
             Reach::Memory => cache.read(clock::now(), file, offset, len),

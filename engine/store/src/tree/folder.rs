@@ -65,6 +65,8 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        self.removal.take().into_iter().for_each(|remove| remove());
+        if let Some(remove) = self.removal.take() {
+            remove();
+        }
     }
 }

@@ -52,8 +52,11 @@ impl Tables {
         if !self.is_worth_freeing(self.size_of_files.bytes.saturating_sub(self.size.bytes), CUT_PART) {
             return None;
         }
-        let (cut, mut left) = (|| self.extents().filter(|it| !it.is_whole()), BTreeMap::new());
-        cut().for_each(|it| *left.entry(it.table.id).or_insert(0) += it.size.bytes);
+        let cut = || self.extents().filter(|it| !it.is_whole());
+        let mut left = BTreeMap::new();
+        for it in cut() {
+            *left.entry(it.table.id).or_insert(0) += it.size.bytes;
+        }
         cut().min_by_key(|it| 100 * left[&it.table.id] / it.table.summary.size.bytes)
     }
 
@@ -68,7 +71,8 @@ impl Tables {
     pub(super) fn have_much_hidden(&self) -> Result<bool, StoreError> {
         // Treat all extents as one sequence of bytes, and sample the keys at evenly spaced offsets.
         let stride = self.size.disk_bytes.div_ceil(SAMPLES).max(1);
-        let (mut offset, mut hidden) = (stride / 2, 0);
+        let mut offset = stride / 2;
+        let mut hidden = 0;
         for (age, run) in self.runs.iter().enumerate() {
             for Extent { table, keys, size, .. } in run.iter().map(Arc::as_ref) {
                 while offset < size.disk_bytes {

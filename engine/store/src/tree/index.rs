@@ -72,7 +72,8 @@ impl Partitions {
             return Ok(Cow::Borrowed(partition));
         }
 
-        let (place, cache) = (listing.place(at), table.cache());
+        let place = listing.place(at);
+        let cache = table.cache();
         if used == Use::Once {
             return table.load(place, self.kind, reach).map(Cow::Owned);
         } else if reach == Reach::Cache || !cache.spares(place.len, used) {
@@ -117,7 +118,9 @@ impl Table {
             let partition = index.get(self, at, Reach::Disk, Use::Once)?;
             let listing = partition.listing();
             let within = listing.span(keys).filter(|&block| *listing.last_key(block) < *keys.end);
-            within.for_each(|block| see(listing.last_key(block), listing.place(block).len));
+            for block in within {
+                see(listing.last_key(block), listing.place(block).len);
+            }
         }
         Ok(())
     }
@@ -130,7 +133,8 @@ impl Table {
 
     /// Returns the on-disk size of all blocks before the one that can contain the key.
     pub(super) fn offset_of(&self, key: &[u8]) -> Result<u64, StoreError> {
-        let (keys, end) = (&self.summary.keys, self.summary.size.disk_bytes);
+        let keys = &self.summary.keys;
+        let end = self.summary.size.disk_bytes;
         Ok(match key {
             _ if *key <= *keys.start => 0,
             _ if *key >= *keys.end => end,
@@ -147,7 +151,8 @@ impl Table {
         let index = &self.layout(Reach::Disk)?.index;
         let partition = |at| index.get(self, at, Reach::Disk, Use::Sometimes);
         // Binary search for the last partition whose first block starts at or before `offset`.
-        let (mut low, mut high) = (0, index.listing(self, Reach::Disk)?.len());
+        let mut low = 0;
+        let mut high = index.listing(self, Reach::Disk)?.len();
         while let middle = (low + high) / 2
             && middle > low
         {

@@ -183,7 +183,8 @@ impl List {
         }
 
         // Protect the new SSTables from deletion before writing, because even a failed write may become durable.
-        let (folder, named) = (&tree.folder, tables_of(&runs));
+        let folder = &tree.folder;
+        let named = tables_of(&runs);
         let new = named.iter().filter(|table| !table.is_listed());
         self.in_doubt.get_or_insert_default().extend(new.inspect(|table| table.set_listed(true)).cloned());
 
@@ -202,12 +203,17 @@ impl List {
         let former = tables_of(&self.runs).into_iter().chain(self.in_doubt.take().unwrap_or_default());
         let is_replaced =
             |table: &Arc<Table>| named.binary_search_by_key(&table.number, |it| it.number).is_err();
-        former.filter(is_replaced).for_each(|table| table.set_listed(false));
-        (self.runs, self.head) = (runs, head);
+        for table in former.filter(is_replaced) {
+            table.set_listed(false);
+        }
+        self.runs = runs;
+        self.head = head;
 
         folder.remove_leftovers();
         if self.has_released_files {
-            self.outdated_files(&folder.path).for_each(|path| folder.remove(path));
+            for path in self.outdated_files(&folder.path) {
+                folder.remove(path);
+            }
             self.has_released_files = matches!(self.format, Format::Released(_));
         }
         Ok(())

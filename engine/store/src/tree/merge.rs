@@ -89,7 +89,8 @@ impl Merge {
         let read = without(&self.inputs, is_moved);
         let mut cursor =
             Cursor::new(&read, Course { keys, reverse: false, reach: Reach::Disk, used: Use::Once })?;
-        let (mut moved, mut rows) = (moved.into_iter().peekable(), Rows::new(tree, Reason::Merge(&tree.lag)));
+        let mut moved = moved.into_iter().peekable();
+        let mut rows = Rows::new(tree, Reason::Merge(&tree.lag));
 
         while let Some(key) = cursor.stored_key() {
             // Interleave the moved extents with the merged rows, so that the output stays sorted.
@@ -109,7 +110,8 @@ impl Merge {
     /// Replaces the inputs of the slice that ends at `high` with its output. Returns false, without a change, if an
     /// input is no longer part of the tree.
     fn commit(&mut self, tree: &Tree, output: Run, high: &[u8]) -> Result<bool, StoreError> {
-        let (mut list, tables) = (tree.list.lock(), tree.tables());
+        let mut list = tree.list.lock();
+        let tables = tree.tables();
         // If a flush has cut or dropped an input, the output may contain deleted rows and must be discarded.
         let listed = BTreeSet::from_iter(tables.extents().map(|extent| extent.id));
         if self.inputs.iter().flatten().any(|extent| !listed.contains(&extent.id)) {

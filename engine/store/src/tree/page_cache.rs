@@ -115,7 +115,8 @@ mod tests {
             return eprintln!("skipped: the file system refuses RWF_NOWAIT");
         }
         let cache = PageCache { cannot_ask: true.into(), ..PageCache::default() };
-        let (now, block) = (QUICK_SUCCESSION_NS, Some(b"block".to_vec()));
+        let now = QUICK_SUCCESSION_NS;
+        let block = Some(b"block".to_vec());
         for _ in 0..STREAK_MIN {
             assert_eq!(cache.read(now, &file, 0, 5), None, "the streak is too short");
             assert_eq!(cache.try_read(now, &file, 0, 5), block);

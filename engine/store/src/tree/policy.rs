@@ -183,15 +183,17 @@ mod tests {
     /// Overwrites a shard of the given size, in flushes, twice. Returns the write amplification and the highest
     /// number of runs that remained after compaction.
     fn overwrite(flushes: u64, width: usize) -> (u64, usize) {
-        let (mut shape, mut merged, mut most) =
-            (Shape { sizes: vec![flushes * FLUSH], free: 1, width, newer_percent: 50 }, 0, 0);
+        let mut shape = Shape { sizes: vec![flushes * FLUSH], free: 1, width, newer_percent: 50 };
+        let mut merged = 0;
+        let mut most = 0;
         for flush in 0..2 * flushes {
             shape.sizes.insert(0, FLUSH * (80 + flush * 17 % 41) / 100);
             shape.free += 1;
             while let Some(runs) = shape.due() {
                 let bytes = shape.bytes(runs.clone()).min(flushes * FLUSH);
                 shape.sizes.splice(runs, [bytes]);
-                (merged, shape.free) = (merged + bytes, shape.sizes.len());
+                merged += bytes;
+                shape.free = shape.sizes.len();
             }
             most = most.max(shape.free);
         }
@@ -206,7 +208,9 @@ mod tests {
 
     #[test]
     fn no_setting_lets_runs_pile_up() {
-        (2..=16).for_each(|width| assert!(overwrite(10_000, width).1 < RUNS_CROWDED, "{width}"));
+        for width in 2..=16 {
+            assert!(overwrite(10_000, width).1 < RUNS_CROWDED, "{width}");
+        }
     }
 
     #[test]

@@ -55,10 +55,12 @@ struct Plan {
 
 impl Scrub {
     pub(crate) fn new(dir: &Path, files: &Arc<Files>) -> Arc<Self> {
-        let (path, now) = (dir.join(CURSOR), Instant::now());
+        let path = dir.join(CURSOR);
+        let now = Instant::now();
         let saved = fs::read(&path).ok().and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
         let anywhere = || (UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64).reverse_bits();
-        let (period, cursor) = (Duration::MAX, saved.unwrap_or_else(anywhere));
+        let period = Duration::MAX;
+        let cursor = saved.unwrap_or_else(anywhere);
         let plan = Plan { period, cursor, stepped_at: now, saved_at: now, is_stepping: false, stops: false };
         let thread = Pool::new("floe-scrub", 1);
         Arc::new(Self { files: files.clone(), path, thread, plan: plan.into(), stopped: Condvar::new() })
@@ -67,17 +69,20 @@ impl Scrub {
     pub(crate) fn tune(&self, period: Duration) {
         let mut plan = self.plan.lock();
         if plan.period != period {
-            (plan.period, plan.stepped_at) = (period, Instant::now());
+            plan.period = period;
+            plan.stepped_at = Instant::now();
         }
     }
 
     /// Starts the next step if it is due.
     pub(crate) fn maybe_step(self: &Arc<Self>) {
         let mut plan = self.plan.lock();
-        let (passed, period) = (plan.stepped_at.elapsed(), plan.period);
+        let passed = plan.stepped_at.elapsed();
+        let period = plan.period;
         if !plan.is_stepping && period < Duration::MAX && passed >= STEP_MAX.min(period / STEPS_MIN) {
             let span = (passed.div_duration_f64(period) * u64::MAX as f64) as u64;
-            let (this, from) = (self.clone(), plan.cursor);
+            let this = self.clone();
+            let from = plan.cursor;
             plan.stepped_at += passed;
             plan.is_stepping = self.thread.run(move || this.step(from, span, period)).is_ok();
         }
@@ -103,12 +108,16 @@ impl Scrub {
                 if self.plan.lock().stops {
                     return;
                 }
-                newest().into_iter().for_each(|tables| tables.on_scrubbed(number, is_sound));
+                if let Some(tables) = newest() {
+                    tables.on_scrubbed(number, is_sound);
+                }
             }
         }
 
-        let (mut plan, cursor) = (self.plan.lock(), from.wrapping_add(span));
-        (plan.cursor, plan.is_stepping) = (cursor, false);
+        let mut plan = self.plan.lock();
+        let cursor = from.wrapping_add(span);
+        plan.cursor = cursor;
+        plan.is_stepping = false;
         if plan.saved_at.elapsed() >= SAVED_EVERY {
             plan.saved_at = Instant::now();
             drop(plan);
@@ -121,9 +130,11 @@ impl Scrub {
     /// the page cache may hide corruption on the disk.
     fn checksum_of(&self, path: &Path, rate: f64) -> io::Result<u128> {
         let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(path);
-        let (file, mut buffer) = (direct.or_else(|_| File::open(path))?, vec![0; READ_BYTES + ALIGNMENT]);
+        let file = direct.or_else(|_| File::open(path))?;
+        let mut buffer = vec![0; READ_BYTES + ALIGNMENT];
         let aligned = buffer.as_ptr().addr().wrapping_neg() % ALIGNMENT;
-        let (buffer, mut sum) = (&mut buffer[aligned..][..READ_BYTES], Xxh3Default::new());
+        let buffer = &mut buffer[aligned..][..READ_BYTES];
+        let mut sum = Xxh3Default::new();
         for offset in (0..file.metadata()?.len()).step_by(READ_BYTES) {
             let len = file.read_at(buffer, offset)?;
             sum.update(&buffer[..len]);

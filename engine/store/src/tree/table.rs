@@ -84,8 +84,11 @@ impl Table {
         folder: &Arc<Folder>,
         ListedTable { number, checksum, stamp, summary }: ListedTable,
     ) -> Self {
-        let (id, (hits, layout)) = (folder.files.next_id.fetch_add(1, Relaxed), Default::default());
-        let (folder, stamp, is_listed) = (folder.clone(), stamp.into(), true.into());
+        let id = folder.files.next_id.fetch_add(1, Relaxed);
+        let (hits, layout) = Default::default();
+        let folder = folder.clone();
+        let stamp = stamp.into();
+        let is_listed = true.into();
         Self { folder, number, id, checksum, summary, stamp, hits, layout, is_listed }
     }
 

@@ -44,7 +44,8 @@ impl Drop for Tables {
 impl Tables {
     pub(super) fn new(folder: &Arc<Folder>, mut runs: Vec<Run>, flushed: Option<Flushed>) -> Self {
         runs.retain(|run| !run.is_empty());
-        let (size, files) = (runs.iter().flatten().map(|extent| extent.size).sum(), tables_of(&runs));
+        let size = runs.iter().flatten().map(|extent| extent.size).sum();
+        let files = tables_of(&runs);
         let size_of_files = files.iter().map(|table| table.summary.size).sum();
         Self { runs, size, files, size_of_files, folder: folder.clone(), flushed }
     }
@@ -58,7 +59,8 @@ impl Tables {
     /// after the end of the newest run, it extends that run instead, so sequential inserts create no additional
     /// runs.
     pub(super) fn below(&self, newer: Run, bytes_min: u64) -> Vec<Run> {
-        let (mut runs, first) = (self.runs.clone(), newer.first().filter(|it| it.size.bytes >= bytes_min));
+        let mut runs = self.runs.clone();
+        let first = newer.first().filter(|it| it.size.bytes >= bytes_min);
         let is_continued =
             |run: &&mut Run| run.last().zip(first).is_some_and(|(old, new)| old.keys.end <= new.keys.start);
         match runs.first_mut().filter(is_continued) {

@@ -89,7 +89,8 @@ pub(crate) fn check_whole(path: &Path, checksum: u128) -> Result<(), StoreError>
 /// format version.
 pub(super) fn check_blocks(path: &Path) -> Result<(), StoreError> {
     let file = open(path)?;
-    let (mut offset, end) = (0, Sections::read(&file, path)?.need("table_version")?.offset);
+    let mut offset = 0;
+    let end = Sections::read(&file, path)?.need("table_version")?.offset;
     while offset < end {
         offset = check_block(&file, offset).map_err(StoreError::reading(path, offset))?;
     }

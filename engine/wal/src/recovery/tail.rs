@@ -32,7 +32,8 @@ impl Recovery {
 
         let bad = ahead.bad.clone();
         let file_bytes = self.found[found].file.bytes;
-        let (mut at, salt) = (offset, self.salt(found));
+        let mut at = offset;
+        let salt = self.salt(found);
         // The bad frame's length cannot be trusted, so check every block for a frame header.
         while at + BLOCK as u64 <= file_bytes {
             let block = Wanted { found, offset: at, len: BLOCK as u64 };
@@ -125,8 +126,8 @@ impl Recovery {
     fn check_complete(&self) -> Result<(), RecoveryError> {
         if_planted!(Planted::TornTailIgnored => return Ok(()));
         let missing = |id| {
-            let (file, reason) =
-                (segment_path(&self.dir, id), "the segment is missing, or has no sound header");
+            let file = segment_path(&self.dir, id);
+            let reason = "the segment is missing, or has no sound header";
             Err(RecoveryError::Corruption { file, offset: 0, seq: 0, shards: Vec::new(), reason })
         };
 
@@ -149,8 +150,8 @@ impl Recovery {
 
         let shards = Vec::from_iter(self.replay.orphans.iter().copied());
         if !shards.is_empty() {
-            let (file, reason) =
-                (first.path.clone(), "there are records of a shard, but not the state they build on");
+            let file = first.path.clone();
+            let reason = "there are records of a shard, but not the state they build on";
             return Err(RecoveryError::Corruption { file, offset: FRAMES_AT, seq: 0, shards, reason });
         }
         Ok(())

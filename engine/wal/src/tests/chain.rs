@@ -140,7 +140,9 @@ fn what_a_boot_has_freed_stays_free_although_it_wrote_no_frame() {
             node.disk.remove(&path);
         } else if header.boot_start.is_some() {
             header.oldest = base;
-            (0..2).for_each(|copy| header.encode(copy, &mut bytes[copy * BLOCK..][..BLOCK]));
+            for copy in 0..2 {
+                header.encode(copy, &mut bytes[copy * BLOCK..][..BLOCK]);
+            }
         }
     }
     let found = recover(&mut node.disk).expect("nothing that is needed is missing");
@@ -158,7 +160,8 @@ fn a_recycled_segment_whose_new_name_was_lost_holds_nothing() {
         let (id, path) = segments[2].clone();
         let bytes = node.disk.bytes(&path);
         let mut header = parse_segment_header(0, &bytes[..BLOCK]).expect("it is headed");
-        (header.segment, header.oldest) = (id + 5, id + freed);
+        header.segment = id + 5;
+        header.oldest = id + freed;
         for copy in 0..2 {
             header.encode(copy, &mut bytes[copy * BLOCK..][..BLOCK]);
         }

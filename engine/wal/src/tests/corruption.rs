@@ -60,7 +60,8 @@ fn every_flipped_byte_is_reported_or_harmless() {
     node.seal();
     let mut disk = node.disk;
     let expected = Model::of(&recover(&mut disk).expect("nothing is wrong"));
-    let (mut reported, mut harmless) = (0, 0);
+    let mut reported = 0;
+    let mut harmless = 0;
     let last = frames(&mut disk).last().cloned().expect("there are frames");
     for (path, _, offset, header) in frames(&mut disk) {
         let used = 72 + header.body_bytes as usize;

@@ -30,7 +30,8 @@ fn recover_or_crash(
     rng: &mut Rng,
     calls_max: u64,
 ) -> Result<Option<Recovered>, RecoveryError> {
-    let (mut calls, mut pending) = (Vec::new(), Vec::new());
+    let mut calls = Vec::new();
+    let mut pending = Vec::new();
     let mut recovery = Recovery::new(DIR.into(), 1, STORE, &mut calls);
     for _ in 0..calls_max {
         take(&mut calls, &mut pending);
@@ -211,7 +212,8 @@ fn boots_of(seed: u64) {
     let mut node = Node::boot(Disk::default(), config);
     for _boot in 0..1 + rng.below(10) {
         node = live_and_crash(node, &mut rng);
-        let (calls_max, crashes) = (rng.below(30), rng.below(3));
+        let calls_max = rng.below(30);
+        let crashes = rng.below(3);
         for _ in 0..crashes {
             let found = recover_or_crash(&mut node.disk, &mut rng, calls_max);
             drop(found.unwrap_or_else(|error| panic!("seed {seed}: {error}")));
@@ -310,7 +312,8 @@ fn a_failing_call_never_leads_to_a_false_ack() {
 fn a_failure_during_recovery_changes_nothing() {
     let mut node = Node::boot(Disk::default(), config);
     scripted(&mut node, 20);
-    let (disk, calls) = (node.disk.clone(), node.disk.calls);
+    let disk = node.disk.clone();
+    let calls = node.disk.calls;
     let mut clean = disk.clone();
     let expected = Model::of(&recover(&mut clean).expect("nothing is wrong"));
     for at in calls + 1..=clean.calls {
@@ -417,7 +420,9 @@ fn a_segment_with_only_torn_frames_is_not_reused_before_the_log_goes_on() {
     node.complete(node.pending.len() - 1);
     for seed in 0..200 {
         let mut next = Node::boot(node.disk.clone(), config);
-        (0..seed % 3).for_each(|_| next.complete(0));
+        for _ in 0..seed % 3 {
+            next.complete(0);
+        }
         next.disk.power_failure(next.pending, &mut Rng::new(seed));
         node.check(&recover(&mut next.disk).unwrap_or_else(|error| panic!("seed {seed}: {error}")));
     }

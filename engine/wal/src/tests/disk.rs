@@ -147,7 +147,8 @@ impl Disk {
             }
             DiskCall::Write { path, offset, .. } => {
                 let file = self.names[&**path];
-                let (at, file) = (*offset as usize, &mut self.files[file]);
+                let at = *offset as usize;
+                let file = &mut self.files[file];
                 file.live[at..at + data.len()].copy_from_slice(data);
                 file.durable[at..at + data.len()].copy_from_slice(data);
                 Ok(DiskDone::Done)
@@ -215,7 +216,8 @@ impl Disk {
             apply(&mut names, change);
         }
         self.changes.clear();
-        (self.names, self.names_durable) = (names.clone(), names);
+        self.names = names.clone();
+        self.names_durable = names;
         let all = rng.one_in(2);
         for file in &mut self.files {
             for (live, durable) in file.live.chunks_mut(SECTOR).zip(file.durable.chunks_mut(SECTOR)) {

@@ -16,7 +16,8 @@ pub struct Model {
 
 impl Model {
     pub fn of(found: &Recovered) -> Self {
-        let (shards, tombstones) = (found.shards.clone(), found.tombstones.clone());
+        let shards = found.shards.clone();
+        let tombstones = found.tombstones.clone();
         Self { shards, tombstones, promise_ns: found.promise_ns }
     }
 
@@ -44,13 +45,16 @@ impl Model {
                 let live = self.live(shard);
                 if generation >= live.generation {
                     live.entries.retain(|entry| entry.mark.index > flushed.index);
-                    (live.flushed, live.generation) = (flushed, generation);
+                    live.flushed = flushed;
+                    live.generation = generation;
                 }
             }
             Record::SnapshotInstall { shard, mark, generation, descriptor, keep_suffix, .. } => {
                 let live = self.live(shard);
                 live.entries.retain(|entry| keep_suffix && entry.mark.index > mark.index);
-                (live.flushed, live.generation, live.descriptor) = (mark, generation, descriptor);
+                live.flushed = mark;
+                live.generation = generation;
+                live.descriptor = descriptor;
             }
         }
     }
@@ -137,7 +141,8 @@ pub fn random_record(model: &Model, rng: &mut Rng) -> Record {
             let keep_suffix = rng.one_in(2);
             let index = if keep_suffix { last } else { last + rng.below(5) };
             let term = if keep_suffix { term_at(live, index) } else { term_at(live, last) + rng.below(2) };
-            let (mark, generation) = (Mark::new(term, index), live.generation + 1);
+            let mark = Mark::new(term, index);
+            let generation = live.generation + 1;
             let descriptor = Bytes::from(vec![7; rng.below(40) as usize]);
             Record::SnapshotInstall { shard, replica, mark, generation, descriptor, keep_suffix }
         }

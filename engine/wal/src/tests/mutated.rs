@@ -47,7 +47,8 @@ fn item(model: &mut Model, rng: &mut Rng) -> Item {
 #[test]
 fn spoiled_records_under_right_checksums_never_panic() {
     let mut rng = Rng::new(11);
-    let (mut read, mut refused) = (0, 0);
+    let mut read = 0;
+    let mut refused = 0;
     for _ in 0..100 {
         let mut model = Model::default();
         for _ in 0..40 {
@@ -83,8 +84,10 @@ fn spoiled_records_under_right_checksums_never_panic() {
 #[test]
 fn spoiled_frames_under_right_checksums_never_panic() {
     let mut rng = Rng::new(12);
-    let (salt, offset) = (salt(STORE, 1, 1), 2 * BLOCK as u64);
-    let (mut read, mut refused) = (0, 0);
+    let salt = salt(STORE, 1, 1);
+    let offset = 2 * BLOCK as u64;
+    let mut read = 0;
+    let mut refused = 0;
     for _ in 0..40 {
         let mut model = Model::default();
         let items: Vec<Item> = (0..4).map(|_| item(&mut model, &mut rng)).collect();
@@ -102,7 +105,9 @@ fn spoiled_frames_under_right_checksums_never_panic() {
             records_crc: 0,
         };
         let mut body = Gather::default();
-        items.iter().for_each(|item| put_item(item, &mut body));
+        for item in &items {
+            put_item(item, &mut body);
+        }
         let recipe = FrameRecipe { header, salt, offset, body };
         let mut sound = vec![0; recipe.len()];
         recipe.encode_into(&mut sound);
@@ -143,7 +148,8 @@ fn spoiled_segment_headers_under_right_checksums_never_panic() {
     let mut sound = vec![0; BLOCK];
     header.encode(0, &mut sound);
     let crc_seed = u32_at(&sound, BLOCK - 4) ^ checksum(0, &sound[..BLOCK - 4]);
-    let (mut read, mut unknown) = (0, 0);
+    let mut read = 0;
+    let mut unknown = 0;
     for _ in 0..10_000 {
         let mut block = sound.clone();
         let mut front = block[8..128].to_vec();

@@ -48,7 +48,8 @@ fn space_stays_bounded_while_shards_are_reset() {
     let used = write_much(&mut node, 3000, 600 << 10);
     assert!(used < 2 << 20, "{used} bytes");
     assert_eq!(node.wal.bytes_used(), node.disk.used(), "what is counted is what is there");
-    let (renames, creates) = (node.disk.renames, node.disk.creates);
+    let renames = node.disk.renames;
+    let creates = node.disk.creates;
     assert!(renames > creates, "freed segments are reused: {renames} renamed, {creates} made");
     let found = recover(&mut node.disk).expect("nothing is wrong");
     assert_eq!(Model::of(&found), node.model, "nothing of a file's former life is replayed");
@@ -158,7 +159,9 @@ fn shards_that_were_created_together_get_their_new_bases_evenly_and_once_per_lap
     const SHARDS: u64 = 1000;
     const LAP: u64 = 8 * (192 << 10);
     let mut node = Node::boot(Disk::default(), config);
-    (0..SHARDS).for_each(|shard| node.append(Record::ShardReset(Box::new(state(shard, 1)))));
+    for shard in 0..SHARDS {
+        node.append(Record::ShardReset(Box::new(state(shard, 1))));
+    }
     // The resets in each sixteenth of a lap.
     let mut resets = [0; 6 * 16];
     let mut index = 0;
@@ -181,7 +184,9 @@ fn shards_that_were_created_together_get_their_new_bases_evenly_and_once_per_lap
 fn bases_that_are_spread_over_more_blocks_than_a_lap_has_come_to_rest() {
     const LAP: u64 = 1 << 20;
     let mut node = Node::boot(Disk::default(), config);
-    (0..400).for_each(|shard| node.append(Record::ShardReset(Box::new(state(shard, 1)))));
+    for shard in 0..400 {
+        node.append(Record::ShardReset(Box::new(state(shard, 1))));
+    }
     for index in 1..500 {
         node.append(append(0, 1, entries(1, index, 1, &[3; 3000])));
         let due = node.wal.bases_due(LAP);

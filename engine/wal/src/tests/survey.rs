@@ -70,7 +70,9 @@ fn every_flipped_byte_of_a_durable_frame_is_found_with_file_offset_and_shard() {
 fn every_one_of_several_damages_is_found() {
     let mut disk = sealed_log().disk;
     let all = frames(&mut disk);
-    let (body, head, gone) = (&all[2], &all[5], &all[9]);
+    let body = &all[2];
+    let head = &all[5];
+    let gone = &all[9];
     disk.bytes(&body.0)[body.2 as usize + 80] ^= 1;
     disk.bytes(&head.0)[head.2 as usize + 20] ^= 1;
     disk.bytes(&gone.0)[gone.2 as usize..][..gone.3.frame_bytes() as usize].fill(0);

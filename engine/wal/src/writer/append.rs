@@ -45,7 +45,8 @@ impl Wal {
         if entries.is_empty() {
             return;
         }
-        (self.has_entries, self.has_entries_since_reset) = (true, true);
+        self.has_entries = true;
+        self.has_entries_since_reset = true;
         self.check(shard, &(replica, entries), |bounds| bounds.on_entries(replica, entries));
 
         for (run, bytes) in split_entries(entries, self.body_bytes_max() - RECORD_HEAD) {
@@ -114,7 +115,8 @@ impl Wal {
         let id = mix(mix(0, self.seq_next), records_open);
         let parts = shares.len();
         for (part, entries) in shares.into_iter().enumerate() {
-            let (begins, last) = (part == 0, part + 1 == parts);
+            let begins = part == 0;
+            let last = part + 1 == parts;
             let item = reset_item(ShardState { entries, ..state.clone() }, id, part as u32, last);
             let begin = PinMove::ResetBegins { shard, id };
             let end = PinMove::ResetEnds { shard, id, clears_tombstone };
@@ -176,7 +178,8 @@ impl Wal {
         self.sealed = false;
         let open = self.open.get_or_insert_with(|| {
             self.seq_next += 1;
-            let (seq, body) = (self.seq_next - 1, Gather::expecting(self.copied_last));
+            let seq = self.seq_next - 1;
+            let body = Gather::expecting(self.copied_last);
             Open { seq, body, ..Open::default() }
         });
         open.body_bytes += len;
@@ -194,13 +197,15 @@ fn reset_item(state: ShardState, id: u64, part: u32, last: bool) -> Item {
 /// run of its own.
 fn split_entries(mut rest: Entries<'_>, room: usize) -> impl Iterator<Item = (Entries<'_>, usize)> {
     std::iter::from_fn(move || {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for entry in rest.iter() {
             assert!(entry.mark.index <= INDEX_MAX, "{entry:?}");
             if count > 0 && bytes + entry_len(entry) > room {
                 break;
             }
-            (count, bytes) = (count + 1, bytes + entry_len(entry));
+            count += 1;
+            bytes += entry_len(entry);
         }
         let (run, after) = rest.split_at(count);
         rest = after;

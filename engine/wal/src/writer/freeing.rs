@@ -114,8 +114,10 @@ impl Wal {
     /// time.
     fn bases_early(&self, lap: u64) -> usize {
         let Some(current) = &self.current else { return 0 };
-        let (all, spread) = (self.pins.bases.len() as u128, u128::from(lap / 4 * SPREAD_QUARTERS).max(1));
-        let (mut older, mut early) = (0, 0);
+        let all = self.pins.bases.len() as u128;
+        let spread = u128::from(lap / 4 * SPREAD_QUARTERS).max(1);
+        let mut older = 0;
+        let mut early = 0;
         for (bases, bytes) in self.past_segments() {
             older += bases as u128;
             // How much can still be written before this segment is overdue.

@@ -143,7 +143,8 @@ impl<T: Item> Tree<T> {
     /// Iterates in order, starting at the item that [`Tree::last_before`] finds, or at the first item if it finds
     /// none.
     pub(super) fn iter_from(&self, head: u64, is_before: impl Fn(&[u8]) -> bool) -> Iter<'_, T> {
-        let (mut node, mut above) = (self, Vec::new());
+        let mut node = self;
+        let mut above = Vec::new();
         loop {
             match node {
                 Self::Leaf(row) => {
@@ -206,7 +207,8 @@ impl<T: Item> Tree<T> {
             Self::Inner(row) => {
                 let after = row.count_before(head, &|key| key <= &item.key()[..]);
                 if after == 0 {
-                    (row.heads[0], row.items[0].key) = (head, item.key().clone());
+                    row.heads[0] = head;
+                    row.items[0].key = item.key().clone();
                 }
                 let at = after.saturating_sub(1);
                 let upper = Arc::make_mut(&mut row.items[at].tree).put_below(head, item, replaced)?;

@@ -5,7 +5,9 @@ use super::*;
 #[test]
 fn a_pause_that_lasts_does_not_wake_its_core() {
     let [idle, paused] = [false, true].map(|is_paused| {
-        let (mut leader, spans, mut wakeups) = (Leader::new(), vec![KeyRange::all().into()], 0);
+        let mut leader = Leader::new();
+        let spans = vec![KeyRange::all().into()];
+        let mut wakeups = 0;
         // Out of step with the heartbeats.
         leader.pass(SECOND / 77);
         leader.ask(match is_paused {

@@ -22,7 +22,8 @@ impl Leader {
 
     /// Reads the first row of a span, for update if it has a ticket. `None` = it waits.
     pub(super) fn read(&mut self, number: Option<u64>, span: Span) -> Option<Pages> {
-        let (reader, spans) = (Some(self.requests.into()), vec![(span, Access::Write)]);
+        let reader = Some(self.requests.into());
+        let spans = vec![(span, Access::Write)];
         let reads = Reads { reader, ticket: number.map(ticket), spans, limit: 1, ..Reads::default() };
         self.send(LeaderRequest::ReadMany(reads.into())).map(|reply| match reply {
             LeaderReply::Pages(pages) => pages,

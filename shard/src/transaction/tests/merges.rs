@@ -7,7 +7,8 @@ const RIGHT: ShardId = ShardId(2);
 
 /// The leader of a shard that has the keys from "a" on.
 fn right_shard() -> Leader {
-    let (mut leader, mut descriptor) = (Leader::new(), pre_split(&[NodeId(1)], 2, 1).remove(1));
+    let mut leader = Leader::new();
+    let mut descriptor = pre_split(&[NodeId(1)], 2, 1).remove(1);
     descriptor.range.start = "a".into();
     leader.multi.bootstrap(leader.now, descriptor, Box::new(MemoryStore::new()));
     leader.pass(SECOND);
@@ -56,7 +57,8 @@ fn a_merge_behind_a_lock_delays_no_other_key_and_goes_on_when_the_lock_is_gone()
 
 #[test]
 fn attempts_that_hold_writers_in_vain_leave_them_most_of_the_time() {
-    let (mut leader, mut delayed) = (right_shard(), 0);
+    let mut leader = right_shard();
+    let mut delayed = 0;
     // Each attempt finds no lock at its start, and then one that outlasts it.
     for number in 1..=10 {
         ask(&mut leader, LeaderRequest::Merge(MergeRequest::Freeze));

@@ -155,7 +155,8 @@ impl Durability {
     /// # Errors
     /// Returns a violation if an outcome contradicts the history.
     pub fn replay(&self, shard: ShardId, history: &RaftSafety) -> Result<Changes, Violation> {
-        let (mut replayed, family) = (Replayed::default(), history.family(shard));
+        let mut replayed = Replayed::default();
+        let family = history.family(shard);
         let founded =
             Position { shard, index: FOUNDED_AT.index, range_epoch: 1, results: Results::default() };
         match self.has_merges {
@@ -209,7 +210,9 @@ impl Durability {
         history: &RaftSafety,
         replayed: &mut Replayed,
     ) -> Result<(), Violation> {
-        let (shard, after, children) = (at.shard, at.index, history.children(at.shard));
+        let shard = at.shard;
+        let after = at.index;
+        let children = history.children(at.shard);
         let range_epochs = BTreeMap::from_iter(history.range_epochs(shard));
         for (index, committed) in history.history(shard).filter(|(index, _)| *index > after) {
             at.index += 1;
@@ -237,8 +240,8 @@ impl Durability {
             {
                 continue;
             }
-            let (command, head) =
-                (self.command_in(&committed), self.copies.get(&committed.hash).map(|(_, head)| *head));
+            let command = self.command_in(&committed);
+            let head = self.copies.get(&committed.hash).map(|(_, head)| *head);
             let Some(sent) = self.sent.get(&(founder, command)) else {
                 if self.reached.is_some() {
                     continue;
@@ -263,7 +266,9 @@ impl Durability {
                 let is_written = replayed.execute(index, command, &sent.intent);
                 let value = if is_written && wants_reply { REPLY } else { &[] }.into();
                 let as_long = Answer::Value(Some(Versioned { version: index, value }));
-                stamp.into_iter().for_each(|stamp| at.results.note_at(index, stamp, &as_long));
+                if let Some(stamp) = stamp {
+                    at.results.note_at(index, stamp, &as_long);
+                }
             }
         }
         Ok(())

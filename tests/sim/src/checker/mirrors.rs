@@ -92,7 +92,8 @@ fn versions_in(cursor: &str) -> impl Fn(&Bytes) -> Option<u64> {
 
 /// The lowest version that a cursor's text gives any key of a range.
 pub fn lowest_version(cursor: &str, range: &KeyRange) -> Option<u64> {
-    let (start, end) = (format!("{:x}", range.start), format!("{:x}", range.end));
+    let start = format!("{:x}", range.start);
+    let end = format!("{:x}", range.end);
     let pieces = cursor.split('.').filter_map(|piece| piece.split_once('-'));
     let further = pieces.filter(|(first, _)| *start < **first && (end.is_empty() || **first < *end));
     let versions = further.filter_map(|(_, version)| u64::from_str_radix(version, 16).ok());
@@ -106,7 +107,8 @@ impl Mirror {
     /// # Errors
     /// Returns a violation of one of the properties in the module's header.
     pub fn follow(&mut self, event: &Event, cursor: &Cursor, history: &RowHistory) -> Result<(), Violation> {
-        let (named, former) = (self.apply(event), std::mem::replace(&mut self.cursor, cursor.to_string()));
+        let named = self.apply(event);
+        let former = std::mem::replace(&mut self.cursor, cursor.to_string());
         let broken = |property, what: String| {
             Err(Violation::new(property, format!("{what} after {event:?}, from {former} to {cursor}")))
         };
@@ -114,9 +116,11 @@ impl Mirror {
             return broken("only watched keys", format!("{stray:?}"));
         }
 
-        let (before, after) = (versions_in(&former), versions_in(&self.cursor));
+        let before = versions_in(&former);
+        let after = versions_in(&self.cursor);
         for (key, changes) in history.0.iter().filter(|(key, _)| self.range.contains(key)) {
-            let (before, after) = (before(key), after(key));
+            let before = before(key);
+            let after = after(key);
             // These are the changes of this key that the cursor has just moved past.
             let mut passed =
                 changes.range(before.unwrap_or(0) + 1..).map(|it| *it.0).take_while(|it| Some(*it) <= after);

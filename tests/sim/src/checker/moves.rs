@@ -138,7 +138,8 @@ impl Moves {
     /// # Errors
     /// Returns a violation of one of the properties in the module's header.
     pub fn observe(&mut self, descriptor: &Descriptor, raft: &Raft, applied: u64) -> Result<(), Violation> {
-        let (shard, epoch) = (descriptor.shard, descriptor.epoch.membership);
+        let shard = descriptor.shard;
+        let epoch = descriptor.epoch.membership;
         if applied > 0 {
             self.fed.insert((shard, raft.id()));
         }
@@ -166,7 +167,8 @@ impl Moves {
     }
 
     fn on_new(&mut self, descriptor: &Descriptor) -> Result<(), Violation> {
-        let (shard, epoch) = (descriptor.shard, descriptor.epoch.membership);
+        let shard = descriptor.shard;
+        let epoch = descriptor.epoch.membership;
         self.descriptors.insert((shard, epoch), descriptor.clone());
         let ordered = self.orders.get(&(shard, epoch - 1)).and_then(|order| order.to);
         for place in descriptor.replicas.iter().filter(|place| place.role == ReplicaRole::Learner) {

@@ -232,7 +232,8 @@ impl RaftSafety {
         }
 
         let history = self.shards.entry(shard).or_default();
-        let (checked, elections) = (&mut self.checked, &mut self.elections);
+        let checked = &mut self.checked;
+        let elections = &mut self.elections;
         let mut look = Look { node, shard, view, replica, history, checked, elections };
         if !fresh {
             look.nothing_goes_back()?;
@@ -311,7 +312,8 @@ impl Look<'_> {
     }
 
     fn nothing_goes_back(&self) -> Result<(), Violation> {
-        let (view, old) = (self.view, &*self.replica);
+        let view = self.view;
+        let old = &*self.replica;
         let pairs = [
             ("term", old.term, view.term),
             ("commit", old.commit, view.commit),
@@ -343,7 +345,8 @@ impl Look<'_> {
             common -= 1;
         }
         if self.leads_on() && common < self.replica.last() {
-            let (end, last) = (self.replica.last(), view.last);
+            let end = self.replica.last();
+            let last = view.last;
             return Err(self.broken(
                 "leader append-only",
                 format!("the leader of term {} had entries to {end}, now its log ends at {last} and agrees to {common}", view.term),
@@ -390,7 +393,8 @@ impl Look<'_> {
             if index != before.index + 1 || term < before.term {
                 return Err(self.broken("log matching", format!("entry {} follows {before}", entry.mark)));
             }
-            let (kind, holders) = (entry.kind, Replicas::default());
+            let kind = entry.kind;
+            let holders = Replicas::default();
             let new = Known { kind, hash: entry_hash(kind, &entry.data), term_before: before.term, holders };
             let known = self.history.entries.entry((index, term)).or_insert(new);
             known.holders.insert(view.replica);
@@ -464,7 +468,8 @@ impl Look<'_> {
     /// Checks that a majority holds what a leader has committed since the last observation. Any membership that was
     /// in force since then counts.
     fn commit_has_a_quorum(&self) -> Result<(), Violation> {
-        let (view, old) = (self.view, &*self.replica);
+        let view = self.view;
+        let old = &*self.replica;
         if !self.leads_on() || view.commit <= old.commit {
             return Ok(());
         }

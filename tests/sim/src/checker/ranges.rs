@@ -30,7 +30,8 @@ impl Ranges {
     /// Returns a violation if the range overlaps another shard's, or differs from an earlier observation in the
     /// same epoch.
     pub fn observe(&mut self, descriptor: &Descriptor) -> Result<(), Violation> {
-        let (shard, version) = (descriptor.shard, descriptor.epoch.range);
+        let shard = descriptor.shard;
+        let version = descriptor.epoch.range;
         let range = &descriptor.range;
         let broken = |detail: String| Err(Violation::new("one shard per key", detail));
         match self.newest.get(&shard) {
@@ -72,7 +73,9 @@ mod tests {
         let shards = pre_split(&[NodeId(1)], 3, 1);
         let sound = || {
             let mut ranges = Ranges::default();
-            shards.iter().for_each(|shard| ranges.observe(shard).expect("they were split"));
+            for shard in shards.iter() {
+                ranges.observe(shard).expect("they were split");
+            }
             ranges
         };
         let mut newer = shards[1].clone();

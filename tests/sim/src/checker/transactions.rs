@@ -113,15 +113,20 @@ impl CommittedState {
 
         // No state matches as it is. Find those that match once their blanks are filled in.
         let fitting = self.states[since..].iter().filter_map(|state| {
-            let (guesses, mut state) = (self.guesses(state, reads), state.clone());
-            guesses.iter().for_each(|guess| fill(&mut state, guess));
+            let guesses = self.guesses(state, reads);
+            let mut state = state.clone();
+            for guess in guesses.iter() {
+                fill(&mut state, guess);
+            }
             agrees(&state, reads).then_some(guesses)
         });
 
         // The read may have seen any of these states, so keep only the guesses that all of them share.
         let sure = fitting.reduce(|sure, other| sure.into_iter().filter(|it| other.contains(it)).collect());
         for guess in sure.iter().flatten() {
-            self.states.iter_mut().for_each(|state| fill(state, guess));
+            for state in &mut self.states {
+                fill(state, guess);
+            }
         }
         sure.is_some()
     }
@@ -155,7 +160,8 @@ impl CommittedState {
         }
         let is_first = self.writes[writer].applied.is_empty();
         let is_serial = is_first && self.explain(self.moment(), &self.writes[writer].reads.clone());
-        let (mut state, write) = (self.states[self.moment()].clone(), &mut self.writes[writer]);
+        let mut state = self.states[self.moment()].clone();
+        let write = &mut self.writes[writer];
         // Every replica reports each put, but always with the same version. Only the first report commits the
         // write.
         let broken = match *write.applied.entry(key).or_insert(index) {
@@ -200,7 +206,8 @@ impl CommittedState {
     /// Checks all reads of a call that began at the moment `since`.
     pub fn on_read(&mut self, property: &'static str, since: usize, reads: &Reads) {
         if !self.explain(since, reads) {
-            let (now, last) = (self.moment(), self.states.last());
+            let now = self.moment();
+            let last = self.states.last();
             let detail =
                 format!("{reads:?} is no state of the moments {since} to {now}; the last is {last:?}");
             self.violation.get_or_insert(Violation::new(property, detail));
@@ -224,7 +231,8 @@ mod tests {
     /// begun after it. Each read lists the writers that it finds. The second write commits just before the read
     /// with the index `commits_at`.
     fn passes(reads: &[[Option<usize>; 2]], commits_at: usize) -> bool {
-        let (mut checker, keys) = (CommittedState::default(), ["a", "b"]);
+        let mut checker = CommittedState::default();
+        let keys = ["a", "b"];
         let mut changes = keys.map(|key| Change::Put(key.into(), "".into()));
         checker.begin(Reads::new(), &mut changes);
         checker.on_applied(0, "a".into(), 1);

@@ -103,7 +103,8 @@ impl Clients {
         let found = self.keys_of(page, rows)?;
         let mut taken_by = now;
         if let Some((_, called, answered)) = page.earlier {
-            (pending.called, taken_by) = (called, answered);
+            pending.called = called;
+            taken_by = answered;
         }
         // If more rows follow, the page says nothing about the keys beyond its last row.
         let mut known = self.keys.within(&page.shard, &page.range);
@@ -154,7 +155,8 @@ impl Clients {
         }
         let ends_at = match rest {
             Rest::Nothing => {
-                let (shard, left) = (&page.shard.range, &page.range);
+                let shard = &page.shard.range;
+                let left = &page.range;
                 let is_done = match page.reverse {
                     true => shard.start <= left.start,
                     false => shard.end.is_empty() || (!left.end.is_empty() && shard.end >= left.end),

@@ -102,7 +102,8 @@ impl Clients {
     }
 
     pub(super) fn send(&mut self, now: Nanos, client: ClientId, write: Write) -> Call {
-        let (shard, founder) = (write.shard.shard, self.keys.founder_of(&write.shard));
+        let shard = write.shard.shard;
+        let founder = self.keys.founder_of(&write.shard);
         let (command, number, intent) = self.command(&write, write.shard.epoch.range, true);
         let doing = Doing::Write { write, intent, command: number };
         self.call(now, client, founder, doing, Op::Write { shard, command })
@@ -165,7 +166,9 @@ impl Clients {
 
         let intent = Intent { conditions: write.conditions.clone(), changes, is_at_home };
         let number = self.durability.sent(self.keys.founder_of(&write.shard), &command, intent.clone());
-        self.values.range_mut(first_value..).for_each(|(_, value)| value.command = number);
+        for (_, value) in self.values.range_mut(first_value..) {
+            value.command = number;
+        }
         (command, number, intent)
     }
 

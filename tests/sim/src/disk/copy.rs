@@ -39,8 +39,12 @@ impl Disk {
     pub fn put_back(&mut self, copy: DiskCopy) {
         assert!(self.in_flight.is_empty(), "a running process has its files open");
         let DiskCopy { names, durable_names, dirs, changes, files, damaged, machine_files } = copy;
-        (self.names, self.durable_names, self.dirs) = (names, durable_names, dirs);
-        (self.changes, self.files, self.damaged) = (changes, files, damaged);
+        self.names = names;
+        self.durable_names = durable_names;
+        self.dirs = dirs;
+        self.changes = changes;
+        self.files = files;
+        self.damaged = damaged;
         self.machine_files = machine_files;
         self.frames = FrameLog::default();
     }

@@ -57,7 +57,9 @@ fn what_completed_and_is_linked_survives_a_power_cut() {
 
 #[test]
 fn any_subset_of_the_sectors_of_a_write_in_flight_lands() {
-    let (mut torn, mut all, mut none) = (0, 0, 0);
+    let mut torn = 0;
+    let mut all = 0;
+    let mut none = 0;
     for seed in 0..200 {
         let mut bench = Bench::new(seed);
         bench.call(create("a")).unwrap();
@@ -93,7 +95,8 @@ fn what_landed_before_a_kill_may_still_go_in_a_later_power_cut() {
 
 #[test]
 fn names_are_durable_only_after_the_directory_is_synced() {
-    let (mut kept, mut gone) = (0, 0);
+    let mut kept = 0;
+    let mut gone = 0;
     for seed in 0..100 {
         let mut bench = Bench::new(seed);
         for call in [create("old"), write("old", 1, 4), create("new"), sync(""), write("new", 2, 4)] {

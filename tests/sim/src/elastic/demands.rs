@@ -30,7 +30,8 @@ impl Cluster {
             self.condemn(node, "its directory is lost".into());
         }
         self.demand_end_of_splits()?;
-        let (end, mut calm) = (self.now() + PATIENCE_NS, 0);
+        let end = self.now() + PATIENCE_NS;
+        let mut calm = 0;
         while calm < CALM_LOOKS {
             // No node is declared dead while more than a third of them are silent. After a while, the operator
             // therefore adds enough nodes to outweigh the lost ones.

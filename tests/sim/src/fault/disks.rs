@@ -26,7 +26,8 @@ impl Cluster {
                 disk.profile.write_error_ppm = *self.random.pick(&[3_000, 100_000]);
             }
             FaultKind::FailedCall => {
-                let (call, nth) = (*self.random.pick(&CallKind::ALL), self.random.skewed(8) + 1);
+                let call = *self.random.pick(&CallKind::ALL);
+                let nth = self.random.skewed(8) + 1;
                 return self.fail_disk_call(node, call, nth);
             }
             _ => {

@@ -122,7 +122,9 @@ impl Cluster {
         let apart: Vec<_> = others.flat_map(|other| pair.map(|one| (id(one), id(other)))).collect();
         // Cut the connections first, so that the frames held back on them are lost rather than delivered by
         // `open_all`.
-        apart.iter().for_each(|&(one, other)| self.network.cut(now, one, Some(other)));
+        for &(one, other) in &apart {
+            self.network.cut(now, one, Some(other));
+        }
         self.network.open_all(now);
         self.block(apart.into_iter().flat_map(|(one, other)| [(one, other), (other, one)]).collect(), lasts);
         Act::End(now + lasts)

@@ -15,7 +15,8 @@ impl Cluster {
     /// already.
     pub(super) fn spoil_some_state(&mut self) {
         let shards = Vec::from_iter(self.shard_ids());
-        let (shard, node) = (*self.random.pick(&shards), self.random.index(self.nodes.len()));
+        let shard = *self.random.pick(&shards);
+        let node = self.random.index(self.nodes.len());
         let has_voters =
             |multi: &MultiRaft| multi.raft(shard).is_none_or(|it| it.membership().voters.len() >= 3);
         let corrupt = self.multis().filter(|(_, multi)| multi.is_damaged(shard)).count();

@@ -17,7 +17,9 @@ impl Cluster {
             0 => lines = vec![*self.random.pick(&lines)],
             1 => {}
             kind => {
-                lines.iter_mut().for_each(|line| *line = (line.1, line.0));
+                for line in lines.iter_mut() {
+                    *line = (line.1, line.0);
+                }
                 if kind == 3 {
                     // Mute the node too. Its followers then vote while their responses are still in flight, and a
                     // new support epoch overtakes those responses.
@@ -73,7 +75,9 @@ impl Cluster {
     /// Makes a node's leader of a shard fail. The node is restarted after `lasts`.
     pub fn break_leader(&mut self, node: usize, shard: ShardId, lasts: Nanos) {
         self.meddle(node, |multi| multi.break_leader(shard));
-        self.nodes[node].process.iter_mut().for_each(|process| process.has_broken = true);
+        for process in self.nodes[node].process.iter_mut() {
+            process.has_broken = true;
+        }
         self.queue.after(lasts, Event::Undo(Fault::Broken(node)));
     }
 
@@ -95,6 +99,8 @@ impl Cluster {
             change(multi);
             woken.extend(multi.has_work().then_some(core));
         }
-        woken.into_iter().for_each(|core| self.wake(node, core));
+        for core in woken {
+            self.wake(node, core);
+        }
     }
 }

@@ -85,7 +85,8 @@ impl Files {
         trees.process += 1;
         trees.strays = trees.trees.keys().copied().collect();
         trees.next = trees.strays.last().map_or(1, |last| last + 1);
-        let (process, trees) = (trees.process, self.0.clone());
+        let process = trees.process;
+        let trees = self.0.clone();
         Arc::new(Opened { trees, process, written: AtomicU64::new(0), written_max })
     }
 
@@ -194,7 +195,9 @@ impl Opened {
 
     /// Counts a state machine that starts from a checkpoint.
     pub(super) fn count_checkpoint(&self) {
-        self.lock().iter_mut().for_each(|trees| trees.checkpoints_restored += 1);
+        for trees in self.lock().iter_mut() {
+            trees.checkpoints_restored += 1;
+        }
     }
 
     /// Opens the tree that a snapshot names, and returns its state.

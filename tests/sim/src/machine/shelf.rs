@@ -117,7 +117,8 @@ impl Shelf {
 
     /// Evaluates a command's conditions. Returns `Pending` if a row must be fetched first.
     fn judge(&mut self, payload: &[u8], range: &KeyRange) -> CommandResult {
-        let (view, mut fetched) = (rows_of(&self.rows), std::mem::take(&mut self.fetched));
+        let view = rows_of(&self.rows);
+        let mut fetched = std::mem::take(&mut self.fetched);
         let judged = with_batch(payload, |batch @ &Batch { command, .. }| {
             if command.conditions.is_empty() || !is_within(command, range) {
                 return CommandResult::Written;
@@ -164,7 +165,9 @@ impl Shelf {
             Some(staged) => staged.keep(),
             None => (self.found, self.results) = (Some(head), results),
         }
-        (self.rows, self.hash, self.tree) = (rows, hash, name.tree);
+        self.rows = rows;
+        self.hash = hash;
+        self.tree = name.tree;
         self.flushed_bytes = self.rows.size_bytes();
         Ok(())
     }
@@ -178,7 +181,9 @@ impl Shelf {
                 return Ok(());
             }
         }
-        (self.rows, self.hash, self.found) = (saved.rows, saved.hash, None);
+        self.rows = saved.rows;
+        self.hash = saved.hash;
+        self.found = None;
         self.written.add(saved.written_bytes);
         Ok(())
     }
@@ -252,7 +257,8 @@ impl StateMachine for Shelf {
             failed => failed,
         };
         let puts = if result == CommandResult::Written { marked_puts(payload) } else { Vec::new() };
-        let (range, rows) = (range.clone(), rows_of(&self.rows));
+        let range = range.clone();
+        let rows = rows_of(&self.rows);
         self.files.note_applied(Applied { shard: self.shard, version: at.index, puts, range, rows });
         self.note_applied(at, payload, result);
         result
@@ -281,7 +287,9 @@ impl StateMachine for Shelf {
         if matches!(query, Query::Get { key } if self.knows(key)) {
             return None;
         }
-        let (view, query, range) = (self.rows.view()?, query.clone(), range.clone());
+        let view = self.rows.view()?;
+        let query = query.clone();
+        let range = range.clone();
         Some(Box::new(move || view.read(&query, &range).map(JobDone::Read)))
     }
 
@@ -321,7 +329,8 @@ impl StateMachine for Shelf {
         self.flushing.0.append(&mut self.written);
         self.flushing.1 = Arc::default();
         self.flushed_bytes = self.rows.size_bytes();
-        let (hash, rows) = (self.hash, self.rows.clone());
+        let hash = self.hash;
+        let rows = self.rows.clone();
         Some(Box::new(Flush {
             files: self.files.clone(),
             tree: self.tree,
@@ -375,8 +384,12 @@ impl StateMachine for Shelf {
 
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
         self.leave_tree();
-        (self.rows, self.hash, self.found) = (MemoryStore::new(), 0, None);
-        (self.fetched, self.waited, self.flushed_bytes) = (Fetched::default(), Default::default(), 0);
+        self.rows = MemoryStore::new();
+        self.hash = 0;
+        self.found = None;
+        self.fetched = Fetched::default();
+        self.waited = Default::default();
+        self.flushed_bytes = 0;
         self.written = Written::new(&self.files);
         self.flushing = (Written::new(&self.files), Arc::default());
         if let Some(saved) = Checkpoint::decode(snapshot) {
@@ -388,7 +401,9 @@ impl StateMachine for Shelf {
 
     fn installed(&mut self) {
         self.files.with_staged(self.shard, |files| files.clear());
-        self.former.drain(..).for_each(|tree| self.files.remove(tree));
+        for tree in self.former.drain(..) {
+            self.files.remove(tree);
+        }
     }
 
     fn newer(&self) -> Option<DumpHead> {
@@ -461,7 +476,9 @@ impl Dump for Flush {
         let name = Name { tree: self.tree, hash: self.flushed.hash };
         self.files.write(self.tree, self.flushed);
         self.is_done.store(true, Ordering::Relaxed);
-        self.former.iter().for_each(|tree| self.files.remove(*tree));
+        for tree in &self.former {
+            self.files.remove(*tree);
+        }
         out.write_all(&name.encode())
     }
 }

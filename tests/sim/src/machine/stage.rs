@@ -22,7 +22,8 @@ pub(super) struct Staged {
 
 impl Staged {
     pub(super) fn new(files: &Arc<Opened>, shard: ShardId) -> Arc<Self> {
-        let (files, number) = (files.clone(), files.take_number());
+        let number = files.take_number();
+        let files = files.clone();
         Arc::new(Self {
             files,
             number,
@@ -52,7 +53,8 @@ impl Staged {
     fn gather(&self, manifest: &[[u64; 2]]) -> Option<Vec<u8>> {
         self.files.with_staged(self.shard, |staged| {
             staged.retain(|sum, _| manifest.iter().any(|[wanted, _]| wanted == sum));
-            let (mut lacking, mut whole) = (self.lacking.lock().expect("nobody panics with it"), Vec::new());
+            let mut lacking = self.lacking.lock().expect("nobody panics with it");
+            let mut whole = Vec::new();
             for (file, &[sum, len]) in manifest.iter().enumerate() {
                 let has = staged.entry(sum).or_default();
                 let offset = has.len() as u64;
@@ -68,7 +70,9 @@ impl Staged {
         self.files.with_staged(self.shard, |staged| {
             // Ignore a late chunk from an abandoned transfer.
             let file = staged.get_mut(&sum).filter(|file| file.len() as u64 == offset);
-            file.into_iter().for_each(|file| file.extend_from_slice(bytes));
+            if let Some(file) = file {
+                file.extend_from_slice(bytes);
+            }
         });
     }
 
@@ -107,13 +111,16 @@ impl Stage for Staging {
     fn take_file_chunks(&mut self, chunks: Vec<(FilePlace, Bytes)>) -> Job {
         let staged = self.0.clone();
         Box::new(move || {
-            chunks.iter().for_each(|(place, bytes)| staged.take_chunk(*place, bytes));
+            for (place, bytes) in chunks.iter() {
+                staged.take_chunk(*place, bytes);
+            }
             Ok(JobDone::Done)
         })
     }
 
     fn finish(&mut self, head: &DumpHead) -> Job {
-        let (staged, head) = (self.0.clone(), head.clone());
+        let staged = self.0.clone();
+        let head = head.clone();
         Box::new(move || staged.finish(head))
     }
 }

@@ -67,7 +67,8 @@ fn a_snapshot_that_is_given_up_leaves_nothing_and_one_that_is_taken_replaces_the
     let before = files.trees();
     let stage = |shelf: &mut Shelf| {
         let mut stage = shelf.stage();
-        let (one, other) = (whole.slice(..9), whole.slice(9..));
+        let one = whole.slice(..9);
+        let other = whole.slice(9..);
         for job in [stage.take(one), stage.take(other)] {
             assert_eq!(job(), Ok(JobDone::Done));
         }

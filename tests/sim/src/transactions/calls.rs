@@ -43,7 +43,8 @@ impl Script {
     }
 
     async fn call(&self, port: &SimPort, timeout_ns: Nanos) -> Result<(), TransactError> {
-        let (port, writer) = (&port.sibling(0), &AtomicUsize::new(NO_WRITER));
+        let port = &port.sibling(0);
+        let writer = &AtomicUsize::new(NO_WRITER);
         let end_attempt = |is_done| match writer.swap(NO_WRITER, Relaxed) {
             NO_WRITER => {}
             last => port.world.lock().checker.on_outcome(last, is_done),
@@ -89,7 +90,8 @@ fn put(key: &SmallBytes) -> Change {
 
 /// Runs a random call that reads a key that it also writes, and possibly some others.
 pub(super) async fn any(port: Arc<SimPort>) {
-    let (changes, any_key) = (port.any_changes(), || port.key(port.any_place()));
+    let changes = port.any_changes();
+    let any_key = || port.key(port.any_place());
     let written = SmallBytes::from(changes[0].span().start());
     if port.below(30) == 0 {
         return die_with_claim(&port, written).await;
@@ -117,9 +119,12 @@ async fn die_with_claim(port: &SimPort, key: SmallBytes) {
 /// of the keys continue throughout.
 pub(super) async fn crowd(port: Arc<SimPort>) {
     let last = port.world.lock().keys - 2;
-    let (keys, has_ended) = ([0, last].map(|at| port.key(at)), Arc::new(AtomicBool::new(false)));
+    let keys = [0, last].map(|at| port.key(at));
+    let has_ended = Arc::new(AtomicBool::new(false));
     let puts = start({
-        let (port, key, has_ended) = (port.clone(), keys[0].clone(), has_ended.clone());
+        let port = port.clone();
+        let key = keys[0].clone();
+        let has_ended = has_ended.clone();
         async move {
             while !has_ended.load(Relaxed) {
                 drop(Attempt::begin(&port).commit(vec![put(&key)]).await);
@@ -128,8 +133,8 @@ pub(super) async fn crowd(port: Arc<SimPort>) {
         }
     });
     let calls = Vec::from_iter((0..5).map(|at| {
-        let (changes, pause_ns) =
-            (vec![put(&keys[at % 2]), put(&keys[1 - at % 2])], if at == 0 { 150 * MS } else { 0 });
+        let changes = vec![put(&keys[at % 2]), put(&keys[1 - at % 2])];
+        let pause_ns = if at == 0 { 150 * MS } else { 0 };
         start(Script { keys: keys.to_vec(), pause_ns, changes, ..Script::default() }.demand_end(port.clone()))
     }));
     for call in calls {

@@ -38,7 +38,8 @@ impl Cluster {
         if self.disaster.awaits_recovery {
             return;
         }
-        let (is_last, longest) = (self.traffic != Traffic::Load, *self.random.pick(&[10 * MS, SEC]));
+        let is_last = self.traffic != Traffic::Load;
+        let longest = *self.random.pick(&[10 * MS, SEC]);
         let pause = MS + self.random.below(longest);
         self.operate(
             move |port| follow(port, consumer, is_last),
@@ -76,15 +77,17 @@ fn check_cause(event: &Event, cursor: &str, causes: &GapCauses) -> Result<(), Vi
 }
 
 async fn follow(port: Arc<SimPort>, consumer: usize, is_last: bool) {
-    let (range, (rows, cursor)) =
-        (if consumer == 0 { KeyRange::all() } else { port.any_range(8) }, Default::default());
+    let range = if consumer == 0 { KeyRange::all() } else { port.any_range(8) };
+    let (rows, cursor) = Default::default();
     let mut mirror = port.world.lock().mirrors.remove(&consumer).unwrap_or(Mirror { range, rows, cursor });
-    let (since, watch) = (port.moment(), port.caller().watch(Some(mirror.range.clone())));
+    let since = port.moment();
+    let watch = port.caller().watch(Some(mirror.range.clone()));
     let mut stream = match &*mirror.cursor {
         "" => watch.stream(),
         text => watch.resume(text.parse().expect("it is a cursor's text")).stream(),
     };
-    let (mut end, mut is_caught_up) = (pin!(port.sleep(port.below(3 * SEC))), false);
+    let mut end = pin!(port.sleep(port.below(3 * SEC)));
+    let mut is_caught_up = false;
     while let Some(item) = next_before(&mut stream, end.as_mut()).await {
         match item {
             Ok(event) => {

@@ -59,7 +59,8 @@ impl Cluster {
     /// Asks once for the TTL rule to be set or removed, and ignores the outcome. The request names the version of
     /// the rules that it expects: 0 to set the rule, and 1 to remove it.
     fn ask_for_rule(&mut self, ttl_ns: Option<Nanos>) {
-        let (mut version, span) = (ttl_ns.is_none().into(), KeyRange::prefix(PREFIX.into()).into());
+        let mut version = ttl_ns.is_none().into();
+        let span = KeyRange::prefix(PREFIX.into()).into();
         // The disaster phase sets the rule again, also after each recovery of the meta shard, so look the version
         // up.
         if self.disaster.has_begun {
@@ -84,7 +85,8 @@ impl Cluster {
         if self.random.percent(4) {
             self.split_again(key.to_vec());
         }
-        let (pause, again) = (TTL_NS + self.random.below(TTL_NS), key.clone());
+        let pause = TTL_NS + self.random.below(TTL_NS);
+        let again = key.clone();
         let put = move |port: Arc<SimPort>| async move {
             let route = port.routing_table().map().locate(&key).expect("the map covers every key").route();
             let command = floe_shard::encode_put(route.range_epoch, &key, b"expires").expect("it is small");
@@ -95,7 +97,8 @@ impl Cluster {
 
     /// Checks that all rows expire. Then removes the rule, so that the cluster can become quiet.
     pub(super) fn demand_expiry(&mut self) -> Result<(), Violation> {
-        let (world, end) = (self.transactions.world.clone().expect("the run has one"), self.now() + 30 * SEC);
+        let world = self.transactions.world.clone().expect("the run has one");
+        let end = self.now() + 30 * SEC;
         while let Some(key) = keys().find(|key| world.lock().history.row_at(key, u64::MAX).is_some()) {
             if self.now() > end {
                 return Err(Violation::new("expiry", format!("{key:?} stays")));
@@ -106,7 +109,9 @@ impl Cluster {
                 // drained.
                 let lost =
                     self.nodes.iter().filter(|node| node.is_condemned).map(|node| Change::Drain(node.id.0));
-                Vec::from_iter(lost).into_iter().for_each(|drain| self.ask_for(drain));
+                for drain in Vec::from_iter(lost) {
+                    self.ask_for(drain);
+                }
             }
             self.ask_for_rule(Some(TTL_NS));
             self.run_for(200 * MS)?;

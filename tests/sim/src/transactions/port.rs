@@ -65,7 +65,8 @@ pub(super) struct Shared {
 impl World {
     pub(super) fn new(seed: u64, foreign_keys: Vec<Bytes>) -> Self {
         let mut random = Random::new(seed ^ 0x7A45);
-        let (keys, checker) = (*random.pick(&[8, 24, 64]), CommittedState::default());
+        let keys = *random.pick(&[8, 24, 64]);
+        let checker = CommittedState::default();
         Self(Arc::new(Mutex::new(Shared {
             now: 0,
             faults_on: false,
@@ -90,7 +91,8 @@ impl World {
 
     pub(super) fn set_time(&self, now: Nanos, faults_on: bool) {
         let shared = &mut *self.lock();
-        (shared.now, shared.faults_on) = (now, faults_on);
+        shared.now = now;
+        shared.faults_on = faults_on;
     }
 
     pub(super) fn after(&self, ns: Nanos, job: impl FnOnce(&mut Cluster) + Send + 'static) {
@@ -167,13 +169,16 @@ fn nobody() -> Refusal {
 impl SimPort {
     pub(super) fn of_coordinator(world: &World, cluster: &Cluster, node: usize) -> Self {
         let cells = cluster.nodes[node].process.as_ref().expect("it has started").cells.clone();
-        let ((is_dead, tickets), incarnation) = (Default::default(), Some(cluster.nodes[node].incarnation));
+        let (is_dead, tickets) = Default::default();
+        let incarnation = Some(cluster.nodes[node].incarnation);
         Self { world: world.clone(), cells, node, incarnation, lag_ns: 0, is_dead, tickets }
     }
 
     /// Creates another client of the same node.
     pub(super) fn sibling(&self, lag_ns: Nanos) -> Arc<Self> {
-        let (world, cells, (is_dead, tickets)) = (self.world.clone(), self.cells.clone(), Default::default());
+        let world = self.world.clone();
+        let cells = self.cells.clone();
+        let (is_dead, tickets) = Default::default();
         Arc::new(Self { world, cells, node: self.node, incarnation: None, lag_ns, is_dead, tickets })
     }
 
@@ -194,7 +199,9 @@ impl SimPort {
         stalls: bool,
         arrive: impl FnOnce(&mut Cluster, Option<usize>, Nanos, Arc<Slot>) + Send + 'static,
     ) -> Wait {
-        let (slot, node, incarnation) = (Slot::new(), self.node, self.incarnation);
+        let slot = Slot::new();
+        let node = self.node;
+        let incarnation = self.incarnation;
         let wait = Wait { slot: slot.clone(), deadline };
         self.world.after_travel(stalls, self.lag(), move |cluster| {
             let node = match incarnation {
@@ -223,7 +230,8 @@ impl Port for SimPort {
     }
 
     fn sleep(&self, ns: Nanos) -> Wait {
-        let (slot, deadline) = (Slot::new(), self.now() + ns);
+        let slot = Slot::new();
+        let deadline = self.now() + ns;
         let wait = Wait { slot: slot.clone(), deadline };
         self.world.after(ns, move |_| slot.answer(Reply::Done));
         wait
@@ -270,7 +278,9 @@ impl Port for SimPort {
 impl SimPort {
     /// Sends a coordination request. A client's goes to its node's coordinator, and a coordinator's goes to a core.
     fn coordinate(&self, request: Op, deadline: Nanos) -> Wait {
-        let (world, is_client, lag_ns) = (self.world.clone(), self.incarnation.is_none(), self.lag());
+        let world = self.world.clone();
+        let is_client = self.incarnation.is_none();
+        let lag_ns = self.lag();
         self.travel(deadline, false, move |cluster, node, patience_ns, slot: Arc<Slot>| {
             let Some(node) = node else { return slot.answer(Reply::Refused(nobody())) };
             let Some(coordinator) = cluster.coordinator(node).filter(|_| is_client) else {

@@ -45,7 +45,8 @@ async fn commit(port: Arc<SimPort>, [first, second]: [SmallBytes; 2]) {
 
 /// Reads one key at about the time of a commit, and the other one after it.
 async fn reads_around_commit(port: Arc<SimPort>, pause_ns_max: Nanos) {
-    let (keys, attempt) = (any_keys(&port), Attempt::begin(&port.sibling(port.below(2) * 60 * MS)));
+    let keys = any_keys(&port);
+    let attempt = Attempt::begin(&port.sibling(port.below(2) * 60 * MS));
     // This first read makes the leaders start to keep a history of writes.
     drop(Attempt::begin(&port).get_many(&keys).await);
     let committed = start(commit(port.clone(), keys.clone()));
@@ -58,7 +59,8 @@ async fn reads_around_commit(port: Arc<SimPort>, pause_ns_max: Nanos) {
 
 /// Lets a commit be applied while a job reads the page with one of its keys, and reads the other key afterwards.
 async fn commit_during_page(port: Arc<SimPort>) {
-    let (keys, attempt) = (any_keys(&port), Attempt::begin(&port));
+    let keys = any_keys(&port);
+    let attempt = Attempt::begin(&port);
     let committed = start(commit(port.clone(), keys.clone()));
     port.sleep(port.below((MS / 4) << port.below(5))).await;
     drop(attempt.read(Span::Range(keys[0].clone(), keys[0].successor().successor()), 0, false).await);
@@ -69,7 +71,8 @@ async fn commit_during_page(port: Arc<SimPort>) {
 /// Reads a freshly written row, which forces a validation round. A commit and another read may come before that
 /// round's response.
 async fn commit_during_round(port: Arc<SimPort>) {
-    let ([first, new, last], attempt) = (any_keys(&port), Attempt::begin(&port.sibling(80 * MS)));
+    let [first, new, last] = any_keys(&port);
+    let attempt = Attempt::begin(&port.sibling(80 * MS));
     drop(attempt.get_many(std::slice::from_ref(&first)).await);
     commit(port.clone(), [new.clone(), new.clone()]).await;
     let other = attempt.clone();
@@ -84,7 +87,8 @@ async fn commit_during_round(port: Arc<SimPort>) {
 /// arrive.
 async fn snapshots_around_commit(port: Arc<SimPort>) {
     let snapshot = |port: Arc<SimPort>| start(async move { port.snapshot(KeyRange::all()).await });
-    let (first, [key]) = (snapshot(port.clone()), any_keys(&port));
+    let first = snapshot(port.clone());
+    let [key] = any_keys(&port);
     port.sleep(port.below(20 * MS)).await;
     commit(port.clone(), [key.clone(), key]).await;
     for taken in [first, snapshot(port.clone()), snapshot(port)] {

@@ -38,7 +38,8 @@ pub(super) async fn any(port: Arc<SimPort>) {
 
 /// Reads all keys and writes one at each end of the key space, in either order. Retries until that commits.
 pub(super) async fn opposed(port: Arc<SimPort>, is_reversed: bool) {
-    let (until, last) = (port.now() + 30 * SEC, port.world.lock().keys - 2);
+    let until = port.now() + 30 * SEC;
+    let last = port.world.lock().keys - 2;
     let mut changes = [0, last].map(|at| Change::Put(port.key(at), "".into()));
     changes.rotate_left(usize::from(is_reversed));
     let mut failure = None;
@@ -243,14 +244,18 @@ impl SimPort {
 
     /// Runs a transaction that reads sequentially or concurrently, and usually writes.
     async fn transact(self: Arc<Self>) {
-        let (attempt, is_parallel, mut under_way) = (Attempt::begin(&self), self.below(3) == 0, Vec::new());
+        let attempt = Attempt::begin(&self);
+        let is_parallel = self.below(3) == 0;
+        let mut under_way = Vec::new();
         for _ in 0..=self.below(4) {
             let span = if self.below(3) == 0 {
                 self.any_range(8).into()
             } else {
                 Span::Key(self.key(self.any_place()))
             };
-            let (limit, reverse, attempt) = (self.below(4) as usize, self.below(2) == 0, attempt.clone());
+            let limit = self.below(4) as usize;
+            let reverse = self.below(2) == 0;
+            let attempt = attempt.clone();
             // Continue after an error, as a careless application would.
             under_way.push(start(async move { drop(attempt.read(span, limit, reverse).await) }));
             if let Some(read) = under_way.pop_if(|_| !is_parallel) {
@@ -283,7 +288,9 @@ impl SimPort {
 
     /// Commits a conditional batch that may span shards. If it falls into one shard, it becomes a plain write.
     async fn write_across(self: Arc<Self>) {
-        let (since, mut changes, mut reads) = (self.moment(), self.any_changes(), Reads::new());
+        let since = self.moment();
+        let mut changes = self.any_changes();
+        let mut reads = Reads::new();
         let checks = Vec::from_iter((0..self.below(3)).map(|_| {
             let key = self.key(self.any_place());
             let value = self.world.lock().checker.get(&key.to_bytes());
@@ -310,11 +317,14 @@ impl SimPort {
     /// then.
     async fn snapshot_for(&self, range: KeyRange, renewals: u32) -> usize {
         let span = Span::from(range);
-        let (since, request) = (self.moment(), Op::Snapshot { spans: vec![span.clone()], backup: None });
+        let since = self.moment();
+        let request = Op::Snapshot { spans: vec![span.clone()], backup: None };
         let Reply::Snapshot(snapshot) = self.send(request, self.now() + SEC / 2).await else {
             return 0;
         };
-        let ((id, views), mut reads, mut gone) = (*snapshot, Reads::new(), 0);
+        let (id, views) = *snapshot;
+        let mut reads = Reads::new();
+        let mut gone = 0;
         for _ in 0..renewals {
             self.sleep(HELD_NS_MAX * 2 / 5).await;
             for view in &views {
@@ -348,7 +358,8 @@ impl SimPort {
 
     /// Runs a get or a single-shard scan outside a transaction, on a leader or on a follower.
     async fn read_plainly(&self) {
-        let (key, stale) = (self.key(self.any_place()), Consistency::Stale { max: Duration::from_secs(1) });
+        let key = self.key(self.any_place());
+        let stale = Consistency::Stale { max: Duration::from_secs(1) };
         let shard = self.routing_table().map().locate(&key).expect("the map covers every key").clone();
         let consistency =
             [Consistency::Linearizable, Consistency::LinearizableLocal, stale][self.below(3) as usize];

@@ -22,7 +22,8 @@ fn led() -> (Cluster, usize, [usize; 2]) {
 
 fn patient(tuning: &mut CoreTuning) {
     let raft = &mut tuning.shard.raft;
-    (raft.election_timeout_min_ns, raft.election_timeout_max_ns) = (5 * SEC, 6 * SEC);
+    raft.election_timeout_min_ns = 5 * SEC;
+    raft.election_timeout_max_ns = 6 * SEC;
 }
 
 fn raft(cluster: &Cluster, node: usize) -> &Raft {
@@ -36,13 +37,19 @@ fn lease_left(cluster: &Cluster, node: usize) -> Nanos {
 #[test]
 fn a_promise_outlasts_lower_timeouts_and_a_restart() {
     let (mut cluster, leader, followers) = led();
-    (0..3).for_each(|node| cluster.tune(node, patient));
+    for node in 0..3 {
+        cluster.tune(node, patient);
+    }
     cluster.run_for(SEC).unwrap();
     assert!(lease_left(&cluster, leader) > 4 * SEC);
     cluster.isolate(leader, false, false, 60 * SEC);
-    followers.into_iter().for_each(|node| cluster.tune(node, |_| {}));
+    for node in followers {
+        cluster.tune(node, |_| {});
+    }
     cluster.run_for(SEC).unwrap();
-    followers.into_iter().for_each(|node| cluster.crash_node(node, Crash::Power, MS));
+    for node in followers {
+        cluster.crash_node(node, Crash::Power, MS);
+    }
     cluster.run_for(10 * SEC).unwrap();
     assert!(followers.iter().any(|&node| raft(&cluster, node).is_leader()), "the promises end");
 }
@@ -73,7 +80,9 @@ fn timeouts_that_all_nodes_raise_and_lower_cost_no_election() {
             });
         }
         cluster.run_for(9 * SEC).unwrap();
-        (0..3).for_each(|node| cluster.tune(node, |_| {}));
+        for node in 0..3 {
+            cluster.tune(node, |_| {});
+        }
         cluster.run_for(7 * SEC).unwrap();
     }
     assert_eq!((cluster.leader(SHARD), raft(&cluster, leader).term()), (Some(leader), term));

@@ -74,7 +74,8 @@ impl Core {
         let worker = Worker::new(config, 1, SEC, &mut effects);
         let disk = Disk::new(Random::new(1), DiskProfile::default());
         let inputs = vec![Input::PeerUp { peer: PEER, cores: 1, version }];
-        let (calls, answers) = (Vec::new(), Vec::new());
+        let calls = Vec::new();
+        let answers = Vec::new();
         let mut core = Self { worker, disk, calls, inputs, now: SEC, answers, has_stopped: false, version };
         core.carry_out(&mut effects);
         while core.worker.multi().is_none() {

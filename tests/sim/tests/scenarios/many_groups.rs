@@ -13,8 +13,10 @@ fn plan() -> Plan {
     plan.shards = GROUPS;
     plan.load.clients = 0;
     plan.shard.quiet_after_ns = 200 * MS;
-    (plan.wal.segment_bytes_min, plan.wal.segment_bytes_max) = (4 << 20, 16 << 20);
-    (plan.wal.bytes_max, plan.wal.queued_bytes_max) = (128 << 20, 64 << 20);
+    plan.wal.segment_bytes_min = 4 << 20;
+    plan.wal.segment_bytes_max = 16 << 20;
+    plan.wal.bytes_max = 128 << 20;
+    plan.wal.queued_bytes_max = 64 << 20;
     plan
 }
 
@@ -62,7 +64,8 @@ fn ten_thousand_idle_groups_say_nothing_and_survive_a_node_without_a_burst() {
         .collect();
     assert!(orphans.len() > GROUPS as usize / 4, "{} groups are led from node 1", orphans.len());
     cluster.crash_node(0, Crash::Process, 60 * SEC);
-    let (mut before, mut most) = (campaigns(&cluster), 0);
+    let mut before = campaigns(&cluster);
+    let mut most = 0;
     let within = 3 * cluster.plan.election_timeout_ns();
     let end = cluster.run_until(within, |cluster| {
         let now = campaigns(cluster);

@@ -104,7 +104,9 @@ fn a_founder_that_never_reported_is_drained() -> Result<(), Violation> {
     cluster.run_until(5 * SEC, |cluster| cluster.leader(shard(cluster)).is_some())?;
     cluster.crash_node(2, Crash::Process, 6 * SEC);
     cluster.run_for(2 * SEC)?;
-    (0..8).for_each(|_| cluster.ask_for(Change::Drain(3)));
+    for _ in 0..8 {
+        cluster.ask_for(Change::Drain(3));
+    }
     cluster.join();
     cluster.run_for(5 * SEC)?;
     cluster.demand_rest()?;
@@ -118,7 +120,8 @@ fn replicas_that_were_fed_from_before_a_split_can_campaign() {
     let plan = |seed: u64| {
         // Seeds of this kind split only by hand.
         let mut plan = Plan { shards: 1, replication: 1, ..Plan::quiet(seed * 60 - 1, 3) };
-        (plan.meta, plan.splits) = (Meta::Idle, true);
+        plan.meta = Meta::Idle;
+        plan.splits = true;
         plan
     };
     on_plans(plan, |cluster| {
@@ -152,7 +155,9 @@ fn a_learner_that_missed_its_removal_is_destroyed() -> Result<(), Violation> {
     make(cluster, 4, Seat::Vacant)?;
     // The next leader owes it no farewell.
     cluster.run_for(SEC)?;
-    (0..3).for_each(|node| cluster.crash_node(node, Crash::Process, MS));
+    for node in 0..3 {
+        cluster.crash_node(node, Crash::Process, MS);
+    }
     let is_gone =
         |cluster: &mut Cluster| cluster.multis().filter(|(_, it)| it.raft(of).is_some()).count() == 3;
     cluster.run_for(4 * SEC)?;

@@ -16,7 +16,8 @@ const CHILD: ShardId = ShardId(2);
 /// Seeds of this kind split only by hand.
 fn plan(seed: u64) -> Plan {
     let mut plan = Plan { shards: 1, meta: Meta::Idle, splits: true, ..Plan::quiet(seed * 60 - 1, 3) };
-    (plan.shard.flush_log_bytes, plan.shard.log_bytes_max) = (4 << 10, 8 << 10);
+    plan.shard.flush_log_bytes = 4 << 10;
+    plan.shard.log_bytes_max = 8 << 10;
     plan.load.think_ns = 10 * MS;
     plan
 }

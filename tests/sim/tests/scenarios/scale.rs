@@ -20,8 +20,9 @@ fn plan(nodes: usize, cores: u16, shards: u32) -> Plan {
 
 fn patient(mut plan: Plan) -> Plan {
     let raft = &mut plan.shard.raft;
-    (raft.heartbeat_interval_ns, raft.election_timeout_min_ns, raft.election_timeout_max_ns) =
-        (150 * MS, 750 * MS, 1500 * MS);
+    raft.heartbeat_interval_ns = 150 * MS;
+    raft.election_timeout_min_ns = 750 * MS;
+    raft.election_timeout_max_ns = 1500 * MS;
     plan
 }
 
@@ -32,7 +33,9 @@ fn started(plan: Plan) -> Result<Cluster, Violation> {
 
 fn led(cluster: &Cluster) -> Vec<usize> {
     let mut led = vec![0; cluster.plan.cores.len()];
-    cluster.shards.iter().filter_map(|it| cluster.leader(it.shard)).for_each(|node| led[node] += 1);
+    for node in cluster.shards.iter().filter_map(|it| cluster.leader(it.shard)) {
+        led[node] += 1;
+    }
     led
 }
 
@@ -85,7 +88,8 @@ fn four_hot_shards_of_one_node_get_four_leaders() -> Outcome {
         |cluster: &Cluster| [0, 6, 12, 18].map(|at| cluster.leader(cluster.shards[at].shard).unwrap());
     assert_eq!(leaders(cluster), [0; 4]);
     for call in 0..20_000 {
-        let (client, now) = (PROBES + call, cluster.now());
+        let client = PROBES + call;
+        let now = cluster.now();
         let put = cluster.clients.put(now, client, call % 4 * 6);
         cluster.ask(client, 1, put);
         cluster.run_for(600 * US)?;
@@ -97,7 +101,8 @@ fn four_hot_shards_of_one_node_get_four_leaders() -> Outcome {
 #[test]
 fn cores_that_share_no_group_say_little_and_stay_connected() -> Outcome {
     let cluster = &mut started(plan(25, 4, 25))?;
-    let (frames, connections) = (cluster.network.sent.frames, cluster.network.connections_made());
+    let frames = cluster.network.sent.frames;
+    let connections = cluster.network.connections_made();
     cluster.run_for(3 * SEC)?;
     // At the full rate each core sends each of 24 others a heartbeat and an answer in each of 100 intervals.
     let frames = cluster.network.sent.frames - frames;
@@ -109,20 +114,26 @@ fn cores_that_share_no_group_say_little_and_stay_connected() -> Outcome {
 #[test]
 fn the_logs_of_64_cores_leave_room_on_a_slow_disk_and_delay_no_lone_write() -> Outcome {
     let mut plan = Plan { write_every_ns: SEC / 3000, meta: Meta::Absent, ..patient(plan(3, 64, 384)) };
-    (plan.load.clients, plan.load.keys, plan.wal.segment_bytes_min, plan.wal.segment_bytes_max) =
-        (0, 384, 1 << 20, 1 << 20);
+    plan.load.clients = 0;
+    plan.load.keys = 384;
+    plan.wal.segment_bytes_min = 1 << 20;
+    plan.wal.segment_bytes_max = 1 << 20;
     let cluster = &mut started(plan)?;
-    (0..3).for_each(|node| cluster.tune(node, |it| it.frame_gap_ns = MS));
+    for node in 0..3 {
+        cluster.tune(node, |it| it.frame_gap_ns = MS);
+    }
     let mut calls = PROBES..;
     let mut put = |cluster: &mut Cluster| {
-        let (client, now) = (calls.next().unwrap(), cluster.now());
+        let client = calls.next().unwrap();
+        let now = cluster.now();
         let put = cluster.clients.put(now, client, (floe_raft::mix(client.into()) % 384) as u32);
         cluster.ask(client, 0, put);
         client
     };
     let mut writes = 0;
     for _ in 0..2 {
-        let (before, began) = (cluster.node(0).writes.count, cluster.now());
+        let before = cluster.node(0).writes.count;
+        let began = cluster.now();
         (0..10_000).try_for_each(|_| (put(cluster), cluster.run_for(100 * US)).1)?;
         writes = (cluster.node(0).writes.count - before) * SEC / (cluster.now() - began);
     }
@@ -142,11 +153,14 @@ fn the_logs_of_64_cores_leave_room_on_a_slow_disk_and_delay_no_lone_write() -> O
 #[ignore = "takes minutes: .ci/nightly runs it"]
 fn a_hundred_nodes_with_ten_thousand_shards_lose_a_zone_and_get_it_back() -> Outcome {
     let mut plan = Plan { distance_ns_max: 2 * MS, ..patient(plan(100, 1, 10_000)) };
-    (plan.load.keys, plan.load.think_ns) = (200, 100 * MS);
+    plan.load.keys = 200;
+    plan.load.think_ns = 100 * MS;
     let cluster = &mut started(plan)?;
     cluster.start_clients();
     cluster.run_for(2 * SEC)?;
-    (2..100).step_by(3).for_each(|node| cluster.crash_node(node, Crash::Power, 8 * SEC));
+    for node in (2..100).step_by(3) {
+        cluster.crash_node(node, Crash::Power, 8 * SEC);
+    }
     cluster.run_for(6 * SEC)?;
     let written = cluster.clients.counts.written;
     cluster.run_for(SEC)?;

@@ -73,7 +73,8 @@ fn is_served(
     node: usize,
     call: impl FnOnce(&mut Clients, Nanos, ClientId) -> Call,
 ) -> Result<bool, Violation> {
-    let (now, before) = (cluster.now(), cluster.clients.counts);
+    let now = cluster.now();
+    let before = cluster.clients.counts;
     let client = PROBES + 50_000 + before.begun as ClientId;
     let call = call(&mut cluster.clients, now, client);
     cluster.ask(client, node, call);
@@ -88,7 +89,8 @@ fn isolated_leader_serves_no_stale_read() {
     let scenario = |cluster: &mut Cluster| {
         cluster.wait_until_started()?;
         cluster.demand_fresh_writes()?;
-        let (shard, get) = (cluster.clients.shard_of(0), |it: &mut Clients, now, id| it.get(now, id, 0));
+        let shard = cluster.clients.shard_of(0);
+        let get = |it: &mut Clients, now, id| it.get(now, id, 0);
         let old = cluster.leader(shard).unwrap();
         assert!(is_served(cluster, old, get)?);
         cluster.isolate(old, false, false, 600 * SEC);
@@ -185,7 +187,8 @@ fn writes_go_on_while_the_leaders_disk_is_stuck() {
         let shard = cluster.shards[0].shard;
         let leader = cluster.leader(shard).expect("the load has found one");
         cluster.slow_disk(leader, 50_000, SEC);
-        let (stalled_at, bound) = (cluster.now(), 3 * cluster.plan.election_timeout_ns());
+        let stalled_at = cluster.now();
+        let bound = 3 * cluster.plan.election_timeout_ns();
         // A write that the stuck leader has taken waits for its disk.
         cluster.run_until(bound, |cluster| {
             cluster.multis().all(|(of, it)| of.id != NodeId(leader as u64 + 1) || it.leaders() == 0)
@@ -369,7 +372,9 @@ fn a_full_disk_refuses_and_recovers() {
         load(cluster, 100)?;
         let processes = |cluster: &Cluster| [0, 1, 2].map(|node| cluster.node(node).incarnation);
         let before_fault = processes(cluster);
-        (0..3).for_each(|node| cluster.fill_disk(node, 600 * SEC));
+        for node in 0..3 {
+            cluster.fill_disk(node, 600 * SEC);
+        }
         loop {
             let before = cluster.clients.counts;
             load(cluster, before.begun + 200)?;
@@ -393,13 +398,16 @@ fn a_full_disk_refuses_and_recovers() {
 fn disks_that_are_nearly_full_take_deletes_and_nothing_that_grows() {
     on_seeds(3, |cluster| {
         load(cluster, 200)?;
-        (0..3).for_each(|node| cluster.shorten_disk(node, 600 * SEC));
+        for node in 0..3 {
+            cluster.shorten_disk(node, 600 * SEC);
+        }
         // What was taken in before is done by then.
         cluster.run_for(5 * SEC)?;
         let before = cluster.clients.counts;
         load(cluster, before.begun + 600)?;
         let counts = cluster.clients.counts;
-        let (written, busy) = (counts.written - before.written, counts.busy - before.busy);
+        let written = counts.written - before.written;
+        let busy = counts.busy - before.busy;
         assert!(written > 0 && busy > written, "{written} written, {busy} busy");
         heal_and_judge(cluster).map(|_| ())
     });
@@ -410,7 +418,9 @@ fn disks_that_are_nearly_full_take_deletes_and_nothing_that_grows() {
 fn what_a_full_disk_cut_off_is_removed() {
     on_seeds(3, |cluster| {
         load(cluster, 300)?;
-        (0..3).for_each(|node| cluster.fill_disk(node, 2 * SEC));
+        for node in 0..3 {
+            cluster.fill_disk(node, 2 * SEC);
+        }
         load(cluster, 900)?;
         heal_and_judge(cluster)?;
         cluster.run_for(2 * SEC)?;
@@ -436,7 +446,9 @@ fn a_damaged_disk_is_refused_by_name_and_served_by_the_others() {
             load(cluster, 300)?;
             let node = cluster.leader(cluster.shards[0].shard).expect("the load has found one");
             // Enough for something that is needed to be among it.
-            (0..20).for_each(|_| cluster.strike_at(kind, node));
+            for _ in 0..20 {
+                cluster.strike_at(kind, node);
+            }
             cluster.crash_node(node, Crash::Power, 10 * MS);
             load(cluster, 600)?;
             heal_and_judge(cluster)?;
@@ -503,7 +515,8 @@ fn an_answer_of_the_wrong_kind_is_no_outcome() {
                 (PROBES + 3, Answer::Written { version: 1 }),
                 (PROBES + 4, Answer::Rows { rows: Vec::new(), rest: Rest::More }),
             ] {
-                let (now, before) = (cluster.now(), cluster.clients.counts);
+                let now = cluster.now();
+                let before = cluster.clients.counts;
                 let reads = client > PROBES + 2;
                 let call = match reads {
                     true => cluster.clients.get(now, client, 0),
@@ -520,7 +533,8 @@ fn an_answer_of_the_wrong_kind_is_no_outcome() {
                 }
                 cluster.run_until(SEC, |cluster| !cluster.clients.is_waiting(client))?;
                 let after = cluster.clients.counts;
-                let (unknown, refused) = (after.unknown - before.unknown, after.refused - before.refused);
+                let unknown = after.unknown - before.unknown;
+                let refused = after.refused - before.refused;
                 assert_eq!((unknown, refused), (u64::from(!reads), u64::from(reads)), "{answer:?}");
             }
             heal_and_judge(&mut cluster).map(|_| ())

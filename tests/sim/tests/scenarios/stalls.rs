@@ -13,7 +13,8 @@ use floe_sim::support::Older;
 /// 48 shards on three nodes of one core, under a light load.
 fn plan(seed: u64) -> Plan {
     let mut plan = Plan { shards: 48, cores: vec![1; 3], retunes: false, ..Plan::quiet(seed, 3) };
-    (plan.load.keys, plan.load.think_ns) = (96, 100 * MS);
+    plan.load.keys = 96;
+    plan.load.think_ns = 100 * MS;
     plan
 }
 
@@ -31,7 +32,8 @@ fn await_even(cluster: &mut Cluster) -> Result<(), Violation> {
 /// Sends a write that waits for ten seconds to each node.
 fn put_patiently(cluster: &mut Cluster, first: u32) {
     for node in 0..3 {
-        let (client, now) = (PROBES + first + node, cluster.now());
+        let client = PROBES + first + node;
+        let now = cluster.now();
         let mut call = cluster.clients.put(now, client, 30 * node);
         call.patience_ns = 10 * SEC;
         cluster.ask(client, node as usize, call);
@@ -46,7 +48,9 @@ fn a_stall_of_all_disks_costs_no_election_and_no_outcome() {
         let elections = cluster.safety.elections;
         for (first, lasts) in [(500, 350 * MS), (510, SEC), (520, 5 * SEC), (530, 7 * SEC)] {
             // They don't all recover at the same moment.
-            (0..3).for_each(|node| cluster.stall_disk(node, lasts + node as Nanos * 30 * MS));
+            for node in 0..3 {
+                cluster.stall_disk(node, lasts + node as Nanos * 30 * MS);
+            }
             put_patiently(cluster, first);
             cluster.run_for(lasts + SEC)?;
             assert_eq!(cluster.safety.elections, elections, "after a stall of {lasts} ns");

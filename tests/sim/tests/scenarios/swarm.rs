@@ -29,7 +29,8 @@ fn all_pass(seeds: impl Iterator<Item = u64>) {
 #[test]
 fn same_seed_same_hash() {
     for seed in [1, 2, 3, 50] {
-        let (first, second) = (run_seed(seed), run_seed(seed));
+        let first = run_seed(seed);
+        let second = run_seed(seed);
         assert_eq!(first.hash, second.hash, "seed {seed}");
         assert_eq!(first.operations, second.operations, "seed {seed}");
     }
@@ -101,7 +102,8 @@ fn fresh_seeds_pass() {
 fn spoiled_replicas_are_repaired_amid_other_faults() {
     for seed in 0..budget() {
         let mut plan = Plan::draw(seed);
-        (plan.load.operations, plan.spoils_states) = (700, true);
+        plan.load.operations = 700;
+        plan.spoils_states = true;
         passes(plan);
     }
 }

@@ -23,7 +23,8 @@ fn retry<T>(mut call: impl FnMut() -> Result<T, floe::Error>) -> Result<T, floe:
 
 #[test]
 fn the_manual_shows_the_retry_loop_that_is_tested() {
-    let (code, manual) = (include_str!("errors.rs"), include_str!("../../../../docs/src/embedding.md"));
+    let code = include_str!("errors.rs");
+    let manual = include_str!("../../../../docs/src/embedding.md");
     let function = &code[code.find("fn retry").unwrap()..code.find("#[test]").unwrap()];
     assert!(manual.contains(function));
 }

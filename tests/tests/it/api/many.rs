@@ -95,7 +95,9 @@ fn a_remote_range_delete_reaches_shards_that_the_client_has_not_looked_up() {
     let boundaries = Vec::from_iter((0..24).map(|at| numbered(at) + &"x".repeat(15 << 10)));
     let cluster = start_cluster(1, |node| node);
     cluster.client(1).admin().split_all_blocking(&boundaries[..3]).unwrap();
-    boundaries[3..].chunks(3).for_each(|keys| cluster.client(1).admin().split_all_blocking(keys).unwrap());
+    for keys in boundaries[3..].chunks(3) {
+        cluster.client(1).admin().split_all_blocking(keys).unwrap();
+    }
     fill(&cluster.client(1), (0..=24).map(numbered));
     cluster.connect().unwrap().delete_range_blocking(numbered(20)..).unwrap();
     assert_eq!(all_keys(&cluster.client(1)).len(), 20);

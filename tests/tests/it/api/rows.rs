@@ -13,7 +13,8 @@ fn keys(scan: Scan) -> Vec<Bytes> {
 
 fn streamed<T: Send>(scan: Scan<T>) -> Vec<Result<T, ReadError>> {
     block_on(async {
-        let (mut stream, mut items) = (scan.stream(), Vec::new());
+        let mut stream = scan.stream();
+        let mut items = Vec::new();
         while let Some(item) = stream.next().await {
             items.push(item);
         }
@@ -25,10 +26,12 @@ fn streamed<T: Send>(scan: Scan<T>) -> Vec<Result<T, ReadError>> {
 #[test]
 fn every_pair_of_bounds_selects_what_it_selects_in_rust() {
     let cluster = start_cluster(1, |node| node.boundaries(["b", "c"]));
-    let (longest, highest) = (vec![b'b'; KEY_BYTES_MAX], vec![0xFF; KEY_BYTES_MAX]);
+    let longest = vec![b'b'; KEY_BYTES_MAX];
+    let highest = vec![0xFF; KEY_BYTES_MAX];
     let stored = BTreeSet::from([&b"\0"[..], b"a", b"b", b"b\0", &longest, b"c", &highest]);
     fill(&cluster.client(1), &stored);
-    let (too_long, too_high) = (vec![b'b'; KEY_BYTES_MAX + 9], vec![0xFF; KEY_BYTES_MAX + 1]);
+    let too_long = vec![b'b'; KEY_BYTES_MAX + 9];
+    let too_high = vec![0xFF; KEY_BYTES_MAX + 1];
     let edges = stored.iter().copied().chain([&b""[..], &too_long, &too_high]);
     let bounds: Vec<Bound<&[u8]>> =
         edges.flat_map(|key| [Included(key), Excluded(key)]).chain([Unbounded]).collect();
@@ -118,10 +121,11 @@ fn keys_only_sends_no_values_between_nodes() {
     for store in ["lsm", "memory"] {
         // Only node 1 has the shard, so node 2 forwards.
         let cluster = start_cluster(2, |node| node.set("replication", 1).set("store.kind", store));
-        (0..30).for_each(|at| {
+        for at in 0..30 {
             _ = cluster.client(1).put_blocking(numbered(at), [7; VALUE_BYTES as usize]).unwrap()
-        });
-        let (scan, sent) = (cluster.client(2).scan_range(..), || cluster.engine(1).metrics().bytes_sent);
+        }
+        let scan = cluster.client(2).scan_range(..);
+        let sent = || cluster.engine(1).metrics().bytes_sent;
         let before = sent();
         assert!(scan.clone().keys_only().into_iter().map(Result::unwrap).eq((0..30).map(numbered)));
         assert!(sent() - before < VALUE_BYTES, "{store}: {} bytes", sent() - before);

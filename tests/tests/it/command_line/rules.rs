@@ -86,7 +86,8 @@ fn a_shorter_ttl_counts_from_the_change() {
 
 #[test]
 fn a_restore_never_shortens_a_ttl_and_reports_each_difference() {
-    let (cluster, dir) = (one_node(), temp_dir());
+    let cluster = one_node();
+    let dir = temp_dir();
     let backup = dir.path().join("backup").display().to_string();
     for line in ["ttl s/ 1h", "put s/a/1 x", "put t/1 x", &format!("backup {backup}")] {
         said(cluster.address(1), line);
@@ -118,7 +119,8 @@ fn a_restore_never_shortens_a_ttl_and_reports_each_difference() {
 
 #[test]
 fn a_restore_keeps_a_pin_that_has_changed_since_the_backup() {
-    let (cluster, dir) = (one_node(), temp_dir());
+    let cluster = one_node();
+    let dir = temp_dir();
     let backup = dir.path().join("backup").display().to_string();
     for line in ["pin eu/ --replication 1", &format!("backup {backup}"), "pin eu/ --label zone=a"] {
         said(cluster.address(1), line);

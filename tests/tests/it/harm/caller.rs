@@ -130,11 +130,13 @@ impl Caller {
     }
 
     fn write_batch(&mut self, first: u64) {
-        let (mut batch, deleted) = (WriteBatch::new(), key(first)..key(first + self.random.between(1, 6)));
+        let mut batch = WriteBatch::new();
+        let deleted = key(first)..key(first + self.random.between(1, 6));
         batch.delete_range(&deleted.start, &deleted.end);
         self.model.retain(|key, _| !deleted.contains(key));
         for _ in 0..8 {
-            let (key, value) = (key(self.random.below(KEYS)), self.value());
+            let key = key(self.random.below(KEYS));
+            let value = self.value();
             batch.put(&key, &value);
             self.model.insert(key, value);
         }
@@ -191,7 +193,8 @@ impl Caller {
     }
 
     fn back_up(&self) {
-        let (dir, mut options) = (temp_dir(), backup::Options::default());
+        let dir = temp_dir();
+        let mut options = backup::Options::default();
         options.patience = GUARD;
         let files = dir.path().join("backup");
         backup::create(&self.client.with_timeout(Duration::from_secs(3)), &files, &options, |_| {}).unwrap();

@@ -101,7 +101,8 @@ impl Harm {
     }
 
     fn change(&self, path: &Path, other: &Path, random: &mut Random) -> io::Result<()> {
-        let (file, bytes) = (File::options().write(true).open(path)?, fs::read(path)?);
+        let file = File::options().write(true).open(path)?;
+        let bytes = fs::read(path)?;
         let at = random.index(bytes.len().max(1));
         match self.1 {
             Way::Flip => {

@@ -57,7 +57,8 @@ impl Nodes {
 
     /// Stops a node as planned, and starts this build in its place. Returns the time that the stop took.
     pub fn restart(&mut self, at: usize) -> Duration {
-        let (process, begun) = (self.processes[at].take().unwrap(), Instant::now());
+        let process = self.processes[at].take().unwrap();
+        let begun = Instant::now();
         process.signal("TERM");
         assert!(process.rest().1.success());
         let took = begun.elapsed();
@@ -154,7 +155,8 @@ pub fn under_load(client: &Client, step: impl FnOnce()) -> Vec<String> {
         Vec::from_iter(callers.into_iter().flat_map(|caller| caller.join().unwrap()))
     });
     rounds.sort();
-    let (count, longest) = (rounds.len(), rounds.last().unwrap().0);
+    let count = rounds.len();
+    let longest = rounds.last().unwrap().0;
     let failures = Vec::from_iter(rounds.into_iter().filter_map(|(_, outcome)| outcome.err()));
     println!("{count} puts with their gets: {} failed, the longest took {longest:.2?}", failures.len());
     failures
@@ -165,7 +167,8 @@ fn call(client: &Client, first: u64, is_over: &AtomicBool) -> Vec<(Duration, Res
     let round = |number: u64| {
         thread::sleep(THINK);
         let key = (number * CALLERS + first).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes();
-        let (value, begun) = (key.repeat(16), Instant::now());
+        let value = key.repeat(16);
+        let begun = Instant::now();
         let put = client.put_blocking(key, &value).map_err(|error| format!("put: {error}"));
         let read = put.and_then(|_| client.get_blocking(key).map_err(|error| format!("get: {error}")));
         (begun.elapsed(), read.map(|read| assert_eq!(read.as_deref(), Some(&value[..]))))

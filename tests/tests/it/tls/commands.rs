@@ -75,7 +75,8 @@ impl Shell {
 
     /// Runs the guide's first example, and starts its node with further options. Returns it with its log in `log`.
     pub fn follow_guide(&mut self, options: &str) -> Process {
-        let (address, blocks) = (address(), blocks_of("security.md"));
+        let address = address();
+        let blocks = blocks_of("security.md");
         let mut scripts = blocks.iter().filter(|(language, _)| language == "sh");
         let mut next = || scripts.next().unwrap().1.replace("10.0.0.1:7401", &address);
         let certify = next();
@@ -89,7 +90,8 @@ impl Shell {
 }
 
 pub fn https(address: &str, ca: &Path, path: &str) -> String {
-    let (mut stream, mut said) = (dial(address, "127.0.0.1", ca, None), String::new());
+    let mut stream = dial(address, "127.0.0.1", ca, None);
+    let mut said = String::new();
     stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: floe\r\n\r\n").as_bytes()).unwrap();
     stream.read_to_string(&mut said).unwrap();
     said
@@ -97,9 +99,11 @@ pub fn https(address: &str, ca: &Path, path: &str) -> String {
 
 #[test]
 fn status_and_metrics_follow_a_renewed_certificate() {
-    let (mut shell, metrics) = (Shell::new(), address());
+    let mut shell = Shell::new();
+    let metrics = address();
     let _node = shell.follow_guide(&format!("--metrics {metrics} --metrics-tls"));
-    let (ca, file) = (shell.dir().join("certs/ca.crt"), shell.dir().join("certs/node-1.crt"));
+    let ca = shell.dir().join("certs/ca.crt");
+    let file = shell.dir().join("certs/node-1.crt");
     assert!(https(&metrics, &ca, "/health").starts_with("HTTP/1.1 200"));
     assert!(!shell.run("floe status").contains("RENEW"));
     shell.run("floe cert node 1 --renew --days 3");
@@ -189,7 +193,8 @@ fn floe_cert_overwrites_nothing_unasked_and_names_mistakes() {
 
 #[test]
 fn a_local_cluster_with_tls_says_how_to_get_in_and_grows() {
-    let (mut shell, port) = (Shell::new(), consecutive_ports(3));
+    let mut shell = Shell::new();
+    let port = consecutive_ports(3);
     let mut local =
         shell.start(&format!("floe local --tls --nodes 2 --shards 2 --dir 'i c e' --port {port}"));
     shell.run(&local.await_line("export FLOE_ENDPOINTS"));
@@ -217,7 +222,8 @@ fn a_node_that_others_can_reach_without_tls_says_so_once() {
         ("0.0.0.0", tls, None),
     ] {
         let own = address();
-        let (listen, node) = (own.replace("127.0.0.1", host), "env RUST_LOG=info floe node --new");
+        let listen = own.replace("127.0.0.1", host);
+        let node = "env RUST_LOG=info floe node --new";
         shell
             .start(&format!("{node} --listen {listen} --set advertise={own} {options} 2>log"))
             .await_line("serves on");

@@ -55,7 +55,9 @@ fn floe_cert_signs_nothing_under_a_name_that_it_cannot_write() {
 #[test]
 fn two_cas_of_one_name_beside_a_list_are_named_as_the_cause() {
     let mut shell = Shell::new();
-    ["old", "new"].into_iter().for_each(|dir| openssl_ca(&mut shell, dir, "/CN=ours", ""));
+    for dir in ["old", "new"] {
+        openssl_ca(&mut shell, dir, "/CN=ours", "");
+    }
     shell.run("floe cert node 1 --dir new; cp new/ca.crt new.crt; cat old/ca.crt >>new/ca.crt");
     shell.run("floe cert show new/ca.crt");
     shell.fails("floe cert revoke --dir new --serial 7", "has two CAs named \"CN=ours\"");
@@ -68,7 +70,8 @@ fn two_cas_of_one_name_beside_a_list_are_named_as_the_cause() {
 
 #[test]
 fn a_revoked_intermediate_is_not_trusted_although_it_stands_in_the_ca_file() {
-    let (mut shell, address) = (Shell::new(), address());
+    let mut shell = Shell::new();
+    let address = address();
     openssl_ca(&mut shell, "root", "/CN=root", "");
     openssl_ca(&mut shell, "team", "/CN=team", "-CA root/ca.crt -CAkey root/ca.key -set_serial 7");
     openssl_ca(&mut shell, "desk", "/CN=desk", "-CA team/ca.crt -CAkey team/ca.key");
@@ -94,9 +97,11 @@ fn a_revoked_intermediate_is_not_trusted_although_it_stands_in_the_ca_file() {
 #[test]
 fn a_client_leaves_a_revoked_node_that_it_is_connected_to() {
     let ca = Ca::new();
-    let (mut settings, app) = (ca.settings(1).remove(0), ca.client("app", Some("write")));
+    let mut settings = ca.settings(1).remove(0);
+    let app = ca.client("app", Some("write"));
     // Whoever has stolen a node's key gives the node no new list.
-    let (files, own_ca) = (settings.tls().unwrap(), ca.dir().join("own.crt"));
+    let files = settings.tls().unwrap();
+    let own_ca = ca.dir().join("own.crt");
     fs::copy(&files.ca, &own_ca).unwrap();
     settings = settings.with_tls(Tls::new(own_ca, &files.cert, &files.key));
     let engine = floe::Engine::open_tuned(settings).unwrap();

@@ -90,10 +90,13 @@ fn only_an_admin_of_all_keys_changes_the_cluster_or_a_node() {
     const LACKS: &str = "lacks `admin` on all keys";
     let ca = Ca::new();
     let engine = ca.cluster(1).remove(0);
-    let (at, files) = (engine.address().unwrap(), ca.client("shop", Some("write,admin:b/")));
-    let (client, connector) = (connect(&engine, &files), Connector::with_tls(&files).unwrap());
+    let at = engine.address().unwrap();
+    let files = ca.client("shop", Some("write,admin:b/"));
+    let client = connect(&engine, &files);
+    let connector = Connector::with_tls(&files).unwrap();
     client.split_blocking("b/5").unwrap();
-    let (policy, shard) = (client.cluster().wait().unwrap().policy, ShardId(1));
+    let policy = client.cluster().wait().unwrap().policy;
+    let shard = ShardId(1);
     assert!(client.explain(shard).wait().is_ok() && connector.ask_status(at, GUARD).is_ok());
     assert!(connector.ask_notice(at, GUARD).is_ok() && connector.ask_tls(at, GUARD).unwrap().is_some());
 
@@ -106,7 +109,9 @@ fn only_an_admin_of_all_keys_changes_the_cluster_or_a_node() {
         client.pin(RangePin::prefix("b/")),
         client.unpin("b/"),
     ];
-    changes.into_iter().for_each(|change| denied(change.wait(), LACKS));
+    for change in changes {
+        denied(change.wait(), LACKS);
+    }
     denied(
         client.change_members_blocking(shard, &[MemberChange { node: NodeId(1), to: Seat::Vacant }], true),
         LACKS,
@@ -126,7 +131,8 @@ fn only_an_admin_of_all_keys_changes_the_cluster_or_a_node() {
 #[test]
 fn the_default_role_can_be_narrowed() {
     let ca = Ca::new();
-    let (mut settings, plain) = (ca.settings(1).remove(0), ca.client("first-try", None));
+    let mut settings = ca.settings(1).remove(0);
+    let plain = ca.client("first-try", None);
     settings.set("tls.default_role", "read").unwrap();
     let engine = Engine::open_tuned(settings.clone()).unwrap();
     assert_eq!(connect(&engine, &plain).get_blocking("a"), Ok(None));
@@ -147,7 +153,8 @@ fn exchange(engine: &Engine, files: &Tls, frame: &[u8]) -> Bytes {
     stream.write_all(&Hello::of_client(0).encode()).unwrap();
     stream.read_exact(&mut [0; REPLY_LEN]).unwrap();
     stream.write_all(frame).unwrap();
-    let (mut header, mut body) = ([0; HEADER_LEN], rkyv::util::AlignedVec::<16>::new());
+    let mut header = [0; HEADER_LEN];
+    let mut body = rkyv::util::AlignedVec::<16>::new();
     stream.read_exact(&mut header).unwrap();
     body.resize(codec::parse_header(&header).unwrap().body_len(), 0);
     stream.read_exact(&mut body).unwrap();
@@ -179,13 +186,16 @@ fn transactions_keep_to_a_role_and_no_client_sends_their_steps() {
         floe::backup::create(&client, ca.dir().join("backup"), &Default::default(), |_| {}),
         "`admin` on all keys",
     );
-    let (dir, mut options) = (ca.dir().join("shop"), floe::backup::Options::default());
-    (options.range, options.resume) = (floe::KeyRange::prefix("b/".into()), true);
+    let dir = ca.dir().join("shop");
+    let mut options = floe::backup::Options::default();
+    options.range = floe::KeyRange::prefix("b/".into());
+    options.resume = true;
     floe::backup::create(&engine.client(), &dir, &options, |_| {}).unwrap();
     let warnings = floe::backup::restore(&client, &dir, &options, |_| {}).unwrap().warnings.concat();
     assert!(warnings.contains("versions") && warnings.contains("`admin` on all keys"), "{warnings}");
 
-    let (admin, remaining_ns) = (ca.client("admin", Some("admin")), GUARD.as_nanos() as u64);
+    let admin = ca.client("admin", Some("admin"));
+    let remaining_ns = GUARD.as_nanos() as u64;
     // A short command and a long one take different ways.
     for cleanup in [1, 1000].map(|ids| Cleanup::Forget(vec![Default::default(); ids])) {
         let request = floe_shard::Request::Write {
@@ -230,7 +240,8 @@ fn ask(engine: &Engine, files: &Tls, question: &MetaRequest) -> Result<ControlRe
 fn only_members_tell_a_node_where_its_peers_are_and_which_are_lost() {
     let ca = Ca::new();
     let founder = Config { listen: Some(address()), ..Config::embedded(ca.dir().join("1")) };
-    let (files, admin) = ([1, 2, 3].map(|node| ca.node(node)), ca.client("admin", Some("admin")));
+    let files = [1, 2, 3].map(|node| ca.node(node));
+    let admin = ca.client("admin", Some("admin"));
     let first = Engine::open_tuned(small(founder).tls(files[0].clone())).unwrap();
     let [second, third] = [2, 3].map(|node| {
         let config = Config::joining(ca.dir().join(node.to_string()), address(), &[first.address().unwrap()]);

@@ -32,7 +32,8 @@ struct Load {
 impl Load {
     fn run(&self, writer: u8) {
         for round in (0_u64..).take_while(|_| !self.is_over.load(Ordering::Relaxed)) {
-            let (client, value) = (self.client.lock().unwrap().with_timeout(GUARD), round.to_be_bytes());
+            let client = self.client.lock().unwrap().with_timeout(GUARD);
+            let value = round.to_be_bytes();
             let keys = || (0..=u8::MAX).step_by(16).map(|first| [first, writer]);
             let puts = Vec::from_iter(keys().map(|key| client.put(key, value)));
             let mut failed =
@@ -69,12 +70,15 @@ fn a_running_cluster_changes_to_tls_without_a_failed_request() {
     let mut cluster = Processes::prepare(shell.dir(), 3, SETTINGS);
     let addresses = cluster.addresses();
     shell.run(&format!("export FLOE_ENDPOINTS={}", addresses.join(",")));
-    (1..=3).for_each(|node| start(&mut cluster, &shell, node, ""));
+    for node in 1..=3 {
+        start(&mut cluster, &shell, node, "");
+    }
     eventually(|| shell.try_run("floe status"));
     let client = Mutex::new(Client::connect(&addresses).unwrap());
     let load = Load { client, rounds: 0.into(), failures: Mutex::default(), is_over: false.into() };
     thread::scope(|scope| {
-        let (load, _end) = (&load, End(&load));
+        let _end = End(&load);
+        let load = &load;
         (0..WRITERS).for_each(|writer| _ = scope.spawn(move || load.run(writer)));
         for (language, block) in blocks_of("changing-to-tls.md") {
             match &*language {

@@ -12,21 +12,25 @@ use std::path::Path;
 fn forms_of(key: &Path) -> [Vec<u8>; 2] {
     // What stands before the 32 bytes of a key on P-256: version 1, and their length.
     const BEFORE: [u8; 5] = [2, 1, 1, 4, 32];
-    let (text, decoded) = (fs::read_to_string(key).unwrap(), PrivateKeyDer::from_pem_file(key).unwrap());
+    let text = fs::read_to_string(key).unwrap();
+    let decoded = PrivateKeyDer::from_pem_file(key).unwrap();
     let number = decoded.secret_der().windows(37).find_map(|window| window.strip_prefix(&BEFORE)).unwrap();
     [text.lines().nth(2).unwrap()[..24].into(), number.into()]
 }
 
 /// All that a child process can write to.
 fn memory_of(process: u32) -> Vec<u8> {
-    let (memory, mut all) = (File::open(format!("/proc/{process}/mem")).unwrap(), Vec::new());
+    let memory = File::open(format!("/proc/{process}/mem")).unwrap();
+    let mut all = Vec::new();
     for line in fs::read_to_string(format!("/proc/{process}/maps"))
         .unwrap()
         .lines()
         .filter(|line| line.contains(" rw-p "))
     {
         let mut bounds = line.split(['-', ' ']).map(|hex| u64::from_str_radix(hex, 16).unwrap());
-        let (start, end, mut page) = (bounds.next().unwrap(), bounds.next().unwrap(), [0; 4096]);
+        let start = bounds.next().unwrap();
+        let end = bounds.next().unwrap();
+        let mut page = [0; 4096];
         for at in (start..end).step_by(page.len()) {
             // A thread may have ended meanwhile.
             if memory.read_exact_at(&mut page, at).is_ok() && page != [0; 4096] {
@@ -43,7 +47,8 @@ fn has(all: &[u8], part: &[u8]) -> bool {
 
 #[test]
 fn a_key_is_neither_told_nor_left_in_memory() {
-    let (mut shell, metrics) = (Shell::new(), address());
+    let mut shell = Shell::new();
+    let metrics = address();
     let node = shell.follow_guide(&format!("--metrics {metrics} --metrics-tls"));
     let [ca, cert, key] =
         ["ca.crt", "node-1.crt", "node-1.key"].map(|name| shell.dir().join("certs").join(name));

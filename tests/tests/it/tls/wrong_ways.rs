@@ -95,7 +95,8 @@ impl Target {
 
     /// The first half of what begins a handshake.
     fn half_handshake(&self) -> TcpStream {
-        let (StreamOwned { mut conn, mut sock }, mut first) = (self.dial(None), Vec::new());
+        let StreamOwned { mut conn, mut sock } = self.dial(None);
+        let mut first = Vec::new();
         conn.write_tls(&mut first).unwrap();
         // In a flood the node may have closed the connection already.
         let _ = sock.write_all(&first[..first.len() / 2]);
@@ -122,7 +123,8 @@ fn an_expired_certificate() {
 
 #[test]
 fn a_certificate_of_another_ca() {
-    let (target, other) = (Target::new(1), Ca::new());
+    let target = Target::new(1);
+    let other = Ca::new();
     let foreign = other.client("app", None);
     target.refuses(
         &Tls::new(&target.app.ca, &foreign.cert, &foreign.key),
@@ -169,7 +171,8 @@ fn a_node_as_another_node() {
 
 /// What a client says to a server that shows `files` and answers its hello as `node`.
 fn poses_as_node(files: &Tls, node: u64, client: &Tls) -> String {
-    let (listener, (chain, key)) = (TcpListener::bind("127.0.0.1:0").unwrap(), own(files));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (chain, key) = own(files);
     let address = listener.local_addr().unwrap().to_string();
     let config = ServerConfig::builder_with_provider(default_provider().into());
     let config = config
@@ -217,7 +220,8 @@ fn plain_text_to_a_port_with_tls() {
 
 #[test]
 fn tls_to_a_plain_port() {
-    let (ca, dir) = (Ca::new(), temp_dir());
+    let ca = Ca::new();
+    let dir = temp_dir();
     let engine =
         Engine::open(small(Config { listen: Some(address()), ..Config::embedded(dir.path()) })).unwrap();
     let at = [engine.address().unwrap()];
@@ -233,7 +237,8 @@ fn tls_to_a_plain_port() {
 #[test]
 fn half_a_handshake() {
     let target = Target::new(1);
-    let (mut in_a_record, mut between_records) = (target.half_handshake(), target.dial(None));
+    let mut in_a_record = target.half_handshake();
+    let mut between_records = target.dial(None);
     between_records.conn.write_tls(&mut between_records.sock).unwrap();
     drop(target.half_handshake());
     await_end(&mut in_a_record);
@@ -254,7 +259,8 @@ fn many_half_handshakes() {
 #[test]
 fn a_revoked_number() {
     let target = Target::new(3);
-    let (gone, first) = (target.ca.client("gone", None), target.engines[0].settings().tls().unwrap());
+    let gone = target.ca.client("gone", None);
+    let first = target.engines[0].settings().tls().unwrap();
     let connected = connect(&target.engines[2], &gone);
     connected.put_blocking("before", "it belongs").unwrap();
     target.ca.revoke(&gone);

@@ -44,9 +44,11 @@ fn a_backup_under_transfers_outlasts_a_break_a_split_a_move_and_restarts() {
         let configure = |it: floe::EngineBuilder| {
             it.boundaries(["g", "n", "t"]).set("store.kind", store).set("flush_log_bytes", "16KiB")
         };
-        let (mut source, dir, is_over) = (start_cluster(4, configure), temp_dir(), &AtomicBool::new(false));
-        let (client, options) =
-            (&source.connect().unwrap().with_timeout(GUARD).exactly_once(), &Options::default());
+        let mut source = start_cluster(4, configure);
+        let dir = temp_dir();
+        let is_over = &AtomicBool::new(false);
+        let client = &source.connect().unwrap().with_timeout(GUARD).exactly_once();
+        let options = &Options::default();
         (0..200).for_each(|at| _ = client.put_blocking(account(at), format!("{:01000}", 50)).unwrap());
         client.pin(RangePin::range("g", "n").no_split()).wait().unwrap();
         std::thread::scope(|scope| {
@@ -63,13 +65,13 @@ fn a_backup_under_transfers_outlasts_a_break_a_split_a_move_and_restarts() {
             client.split_blocking("w").unwrap();
             let shard = client.shard_of("o");
             let has = |node: u64| source.engine(node).leaders().get(&shard).copied();
-            let (from, to) = (
-                (1..=4).find_map(|node| has(node)?).unwrap(),
-                (1..=4).find(|node| has(*node).is_none()).unwrap(),
-            );
+            let from = (1..=4).find_map(|node| has(node)?).unwrap();
+            let to = (1..=4).find(|node| has(*node).is_none()).unwrap();
             client.move_replica_blocking(shard, from, NodeId(to)).unwrap();
             eventually(|| holds("the replica stays", |_| has(from.0).is_none()));
-            (1..=4).for_each(|node| source.restart(node).unwrap());
+            for node in 1..=4 {
+                source.restart(node).unwrap();
+            }
             let done = backup::create(client, &dir, options, |_| {});
             is_over.store(true, Relaxed);
             assert_eq!(done.map(|it| (it.files, it.rows)).unwrap(), (4, 200));
@@ -88,8 +90,10 @@ fn a_backup_under_transfers_outlasts_a_break_a_split_a_move_and_restarts() {
 
 #[test]
 fn a_backup_whose_checkpoints_are_lost_again_and_again_fails_and_has_no_manifest() {
-    let (mut cluster, dir) = (cluster(1, "lsm"), temp_dir());
-    let (client, mut losses) = (cluster.connect().unwrap(), 0);
+    let mut cluster = cluster(1, "lsm");
+    let dir = temp_dir();
+    let client = cluster.connect().unwrap();
+    let mut losses = 0;
     let failed = backup::create(&client, &dir, &Options::default(), |progress| {
         if (progress.stage, progress.files, progress.warnings.len()) == ("copying", 0, losses) && losses < 9 {
             cluster.stop(1);
@@ -105,8 +109,10 @@ fn a_backup_whose_checkpoints_are_lost_again_and_again_fails_and_has_no_manifest
 
 #[test]
 fn the_commands_refuse_any_flipped_bit_and_foreign_rows_and_go_on_after_a_break() {
-    let ([source, target, other], home) = ([(); 3].map(|()| cluster(1, "lsm")), temp_dir());
-    let (dir, rows) = (home.path().join("all"), [&b"a\t\n"[..], b"h\\", b"hh", b"z\xff", b"\xef\xbb\xbf"]);
+    let [source, target, other] = [(); 3].map(|()| cluster(1, "lsm"));
+    let home = temp_dir();
+    let dir = home.path().join("all");
+    let rows = [&b"a\t\n"[..], b"h\\", b"hh", b"z\xff", b"\xef\xbb\xbf"];
     rows.iter().for_each(|key| _ = source.client(1).put_blocking(key, &key[2..]).unwrap());
     let run = |cluster: &floe::testing::Cluster, line: &str| {
         said(cluster.address(1), &format!("{line} {}", dir.display()))

@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 
 #[test]
 fn a_crowd_on_two_keys_takes_few_attempts_and_the_status_names_a_key() {
-    let (cluster, attempts) = (cluster(3, "lsm"), AtomicU64::new(0));
+    let cluster = cluster(3, "lsm");
+    let attempts = AtomicU64::new(0);
     let clients = clients(&cluster).map(|it| it.with_timeout(GUARD).exactly_once());
     side_by_side(0..24, |caller| {
-        let (client, keys) = (&clients[caller % 2], [["a-hot", "z-hot"], ["z-hot", "a-hot"]][caller / 12]);
+        let client = &clients[caller % 2];
+        let keys = [["a-hot", "z-hot"], ["z-hot", "a-hot"]][caller / 12];
         for _ in 0..5 {
             let raise = |tx: floe::Transaction| {
                 attempts.fetch_add(1, Relaxed);
@@ -50,7 +52,8 @@ fn a_put_waits_for_a_claim_until_that_lapses() {
     let cluster = cluster(1, "lsm");
     for client in clients(&cluster) {
         client.write_across_blocking(WriteBatch::new().put("a", "")).unwrap().committed().unwrap();
-        let (silent, began) = (client.begin(), Instant::now());
+        let silent = client.begin();
+        let began = Instant::now();
         silent.get_for_update_blocking("a").unwrap();
         client.with_timeout(GUARD).put_blocking("a", "plain").unwrap();
         assert!(began.elapsed() >= Duration::from_millis(900));

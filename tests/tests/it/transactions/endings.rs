@@ -22,11 +22,14 @@ fn the_closure_of_transact_cant_commit() {
 fn a_second_commit_repeats_the_outcome_of_the_first() {
     let cluster = start_cluster(1, |node| node);
     let client = cluster.client(1);
-    let (winner, loser) = (client.begin(), client.begin());
+    let winner = client.begin();
+    let loser = client.begin();
     loser.get_blocking("balance").unwrap();
     for (tx, outcome) in [(&winner, Ok(())), (&loser, Err(TransactError::Conflict))] {
         tx.add("balance", 40);
-        (0..2).for_each(|_| assert_eq!(tx.clone().commit_blocking(), outcome));
+        for _ in 0..2 {
+            assert_eq!(tx.clone().commit_blocking(), outcome);
+        }
     }
     winner.add("balance", 1);
     assert!(winner.commit_blocking().is_err(), "that addition came too late");

@@ -87,7 +87,9 @@ fn lists_that_transactions_append_to_show_no_cycle_under_kills() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 5\ncores = 2\nflush_log_bytes = \"64KiB\"");
     let client = &cluster.client().exactly_once();
-    let (ticks, is_over, history) = (&AtomicUsize::new(0), &AtomicBool::new(false), &Mutex::new(Vec::new()));
+    let ticks = &AtomicUsize::new(0);
+    let is_over = &AtomicBool::new(false);
+    let history = &Mutex::new(Vec::new());
     let await_commits = || {
         let before = history.lock().unwrap().len();
         eventually(|| holds("nothing commits", |_| history.lock().unwrap().len() >= before + 100));
@@ -103,11 +105,15 @@ fn lists_that_transactions_append_to_show_no_cycle_under_kills() {
         }
         for killed in [1..2, 2..3, 3..4, 1..4] {
             await_commits();
-            killed.clone().for_each(|node| cluster[node].kill());
+            for node in killed.clone() {
+                cluster[node].kill();
+            }
             if killed.len() == 1 {
                 await_commits();
             }
-            killed.for_each(|node| cluster[node].start());
+            for node in killed {
+                cluster[node].start();
+            }
         }
         await_commits();
         is_over.store(true, SeqCst);
@@ -125,7 +131,8 @@ fn a_key_that_stays_locked_shows_in_the_status_and_the_metrics() {
     let mut cluster = Processes::prepare(dir.path(), 2, settings);
     cluster[1].with_metrics().start();
     cluster[2].start();
-    let (primary, connect) = (&cluster[2], || client_at(&cluster[1].address));
+    let primary = &cluster[2];
+    let connect = || client_at(&cluster[1].address);
     let mut batch = WriteBatch::new();
     connect().write_across_blocking(batch.add(&[0xF0], 1).add("a", 1)).unwrap().committed().unwrap();
     assert_eq!(connect().get_blocking("a"), Ok(Some("1".into())));

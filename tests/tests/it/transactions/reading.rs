@@ -62,7 +62,8 @@ fn a_rollback_keeps_its_reads_and_an_unchecked_read_is_no_condition() {
     for (changed, outcome) in [("unchecked", Ok(())), ("checked", Err(TransactError::Conflict))] {
         let tx = client.begin();
         tx.put("kept", "");
-        let (savepoint, size) = (tx.savepoint(), tx.size_bytes());
+        let savepoint = tx.savepoint();
+        let size = tx.size_bytes();
         tx.put("undone", "");
         assert_eq!(tx.unchecked().scan_prefix("un").into_iter().last().unwrap().unwrap().key, "undone");
         tx.get_blocking("checked").unwrap();
@@ -140,9 +141,11 @@ fn a_transaction_does_not_read_its_own_deleted_rows_again() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     for reverse in [false, true] {
-        let (keys, tx, mut taken) = (fill(&client, 200), client.begin(), 0);
-        let (first, before) =
-            (ScanOptions { reverse, ..ScanOptions::default().limit(1) }, cluster.engine(1).metrics().reads);
+        let keys = fill(&client, 200);
+        let tx = client.begin();
+        let mut taken = 0;
+        let first = ScanOptions { reverse, ..ScanOptions::default().limit(1) };
+        let before = cluster.engine(1).metrics().reads;
         while let Some(row) = tx.scan_blocking(first.clone()).unwrap().pop() {
             tx.delete(row.key);
             taken += 1;
@@ -158,15 +161,17 @@ fn callers_that_share_a_snapshot_see_their_own_writes_and_release_only_their_own
     let cluster = cluster(3, "lsm");
     let clients = clients(&cluster).map(|it| it.exactly_once());
     side_by_side(0..8, |caller| {
-        let (client, key) = (&clients[caller % 2], format!("{}{caller}", ["a", "z"][caller / 4]));
+        let client = &clients[caller % 2];
+        let key = format!("{}{caller}", ["a", "z"][caller / 4]);
         let mut kept = Vec::new();
         for round in (0..20).map(|it| Bytes::from(it.to_string())) {
             client.put_blocking(&key, &round).unwrap();
             let snapshot = client.snapshot_blocking(&[KeyRange::prefix(key.clone().into())]).unwrap();
             kept.extend((caller % 4 < 2).then_some((snapshot, round)));
         }
-        kept.into_iter()
-            .for_each(|(snapshot, round)| assert_eq!(snapshot.get_blocking(&key), Ok(Some(round))));
+        for (snapshot, round) in kept {
+            assert_eq!(snapshot.get_blocking(&key), Ok(Some(round)));
+        }
     });
 }
 

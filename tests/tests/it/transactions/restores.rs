@@ -44,7 +44,8 @@ fn no_version_comes_again_after_a_restore() {
             |it: &Cluster| (0..20).map(|_| it.client(1).put_blocking("page", "").unwrap()).max().unwrap();
         edit(&source);
         let first = backup_of(&source.client(1));
-        let (mut highest, mut latest) = (edit(&source), None);
+        let mut highest = edit(&source);
+        let mut latest = None;
         // The same backup twice, and then one of a restored cluster.
         for round in 0..3 {
             let mut target = start_cluster(1, |it| it.boundaries(["c", "x"]).set("store.kind", store));
@@ -65,9 +66,11 @@ fn no_version_comes_again_after_a_restore() {
 
 #[test]
 fn a_range_that_must_not_split_is_one_pinned_shard_before_its_first_row() {
-    let (source, pin) = (cluster(1, "lsm"), RangePin::range("g", "n").no_split());
+    let source = cluster(1, "lsm");
+    let pin = RangePin::range("g", "n").no_split();
     source.client(1).pin(pin.clone()).wait().unwrap();
-    let (dir, target) = (backup_of(&source.client(1)), start_cluster(1, |it| it.boundaries(["c", "k"])));
+    let dir = backup_of(&source.client(1));
+    let target = start_cluster(1, |it| it.boundaries(["c", "k"]));
     let client = target.client(1);
     cut_off("writing", 0, |cut| backup::restore(&client, &dir, &Options::default(), cut));
     assert_eq!(client.cluster().wait().unwrap().pins, [pin]);
@@ -77,7 +80,8 @@ fn a_range_that_must_not_split_is_one_pinned_shard_before_its_first_row() {
 
 #[test]
 fn a_restore_keeps_the_clusters_own_pins_and_settings_and_says_what_differs() {
-    let (source, target) = (cluster(1, "lsm"), start_cluster(1, |it| it.boundaries(["f", "h"])));
+    let source = cluster(1, "lsm");
+    let target = start_cluster(1, |it| it.boundaries(["f", "h"]));
     for line in ["put user/1 x", "pin user/ --no-split", "balance --split-size 0"] {
         said(source.address(1), line);
     }
@@ -93,20 +97,22 @@ fn a_restore_keeps_the_clusters_own_pins_and_settings_and_says_what_differs() {
 fn long_boundaries_are_restored() {
     let source = cluster(1, "memory");
     let keys = Vec::from_iter((0..20).map(|at| format!("{at:016000}")));
-    keys.chunks(10).for_each(|keys| source.client(1).split_all_blocking(keys).unwrap());
+    for keys in keys.chunks(10) {
+        source.client(1).split_all_blocking(keys).unwrap();
+    }
     let target = restored(backup_of(&source.client(1)));
     eventually(|| holds("other boundaries", |_| boundaries(&target) == boundaries(&source)));
 }
 
 #[test]
 fn only_the_boundaries_that_came_by_themselves_go_by_themselves() {
-    let (source, mut random) =
-        (start_cluster(1, |it| it.boundaries(["b"]).set("store.kind", "memory")), Random::new(1));
+    let source = start_cluster(1, |it| it.boundaries(["b"]).set("store.kind", "memory"));
+    let mut random = Random::new(1);
     said(source.address(1), "split c");
     said(source.address(1), "balance --split-size 1");
-    (0..200).for_each(|at| {
+    for at in 0..200 {
         _ = source.client(1).put_blocking(format!("d{at}"), noise(&mut random, 1000)).unwrap()
-    });
+    }
     eventually(|| holds(boundaries(&source), |all| all.len() > 2));
     let mut target = restored(backup_of(&source.client(1)));
     eventually(|| holds(boundaries(&target), |all| all.len() > 2));
@@ -119,7 +125,8 @@ fn only_the_boundaries_that_came_by_themselves_go_by_themselves() {
 
 #[test]
 fn a_prefix_without_rows_is_no_success() {
-    let (source, dir) = (cluster(1, "lsm"), temp_dir());
+    let source = cluster(1, "lsm");
+    let dir = temp_dir();
     let dir = dir.path().display();
     said(source.address(1), "put users/1 ann");
     said(source.address(1), &format!("backup {dir}/all"));
@@ -136,7 +143,8 @@ fn a_command_empties_the_range_that_a_restore_asks_for() {
     ["a", "b1", "b2", "c", "h", "o", "u", "z"]
         .iter()
         .for_each(|key| _ = client.put_blocking(*key, "").unwrap());
-    let (rows, dir) = (all_rows(&client), backup_of(&client));
+    let rows = all_rows(&client);
+    let dir = backup_of(&client);
     let restore = format!("restore {}", dir.path().display());
     assert!(outcome(&cluster, &restore).1.contains("floe delete"));
     for slip in [
@@ -170,8 +178,10 @@ fn a_command_empties_the_range_that_a_restore_asks_for() {
 
 #[test]
 fn until_an_upgrade_is_finished_backups_and_restores_write_what_the_former_release_does() {
-    let (temp, options) = (crate::released::unpacked("b15f867.tar.gz"), Options::default());
-    let (theirs, ours) = (temp.path().join("backup"), temp.path().join("ours"));
+    let temp = crate::released::unpacked("b15f867.tar.gz");
+    let options = Options::default();
+    let theirs = temp.path().join("backup");
+    let ours = temp.path().join("ours");
     let builder = floe::Engine::builder(temp.path().join("embedded"));
     let engine = builder.set("finish_upgrade_alone", false).open().unwrap();
     let client = engine.client().with_timeout(GUARD);

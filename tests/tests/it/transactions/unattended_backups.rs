@@ -16,7 +16,8 @@ use tempfile::TempDir;
 
 /// A backup that has copied two of four shards. Its first and its last shard were written afterwards.
 fn broken_backup(cluster: &Cluster) -> TempDir {
-    let (client, dir) = (cluster.client(1).exactly_once(), temp_dir());
+    let client = cluster.client(1).exactly_once();
+    let dir = temp_dir();
     let write = |value| ["a", "z"].map(|key| client.put_blocking(key, value).unwrap());
     write("old");
     cut_off("copying", 2, |cut| backup::create(&client, &dir, &Options::default(), cut));
@@ -40,7 +41,8 @@ fn with_patience(patience: Duration) -> Options {
 
 #[test]
 fn a_second_run_says_that_it_goes_on_and_all_commands_name_the_moment() {
-    let (source, target) = (cluster(1, "lsm"), cluster(1, "lsm"));
+    let source = cluster(1, "lsm");
+    let target = cluster(1, "lsm");
     let dir = broken_backup(&source);
     let run = |cluster: &Cluster, line| said(cluster.address(1), &format!("{line} {}", dir.path().display()));
     let moment =
@@ -69,7 +71,9 @@ fn a_backup_that_cannot_go_on_begins_anew_and_keeps_nothing_of_the_old_state() {
         cluster.stop(1);
         harms[at](&cluster.dir(1), dir.path());
         cluster.restart(1).unwrap();
-        ["t", "n", "g"].iter().for_each(|key| cluster.client(1).admin().merge_blocking(key).unwrap());
+        for key in ["t", "n", "g"].iter() {
+            cluster.client(1).admin().merge_blocking(key).unwrap();
+        }
         let (status, text) = outcome(&cluster, &format!("backup {}", dir.path().display()));
         assert!(status == 0 && text.contains("begins anew") && !text.contains("an earlier run"), "{text}");
         assert_eq!(values_in(&dir), ["new", "new"]);
@@ -82,10 +86,12 @@ fn a_backup_that_cannot_go_on_begins_anew_and_keeps_nothing_of_the_old_state() {
 fn a_backup_does_without_a_node_that_is_drained_or_dead() {
     side_by_side([(false, Duration::from_secs(10)), (true, GUARD)], |(is_drained, patience)| {
         let mut cluster = cluster(4, "lsm");
-        let (dir, client) = (broken_backup(&cluster), cluster.connect().unwrap());
+        let dir = broken_backup(&cluster);
+        let client = cluster.connect().unwrap();
         let notes = fs::read_to_string(dir.path().join("unfinished")).unwrap();
         let last = notes.lines().rfind(|line| line.starts_with("shard")).unwrap();
-        let (shard, node) = (client.shard_of("z").0, last.rsplit('\t').nth(1).unwrap().parse().unwrap());
+        let shard = client.shard_of("z").0;
+        let node = last.rsplit('\t').nth(1).unwrap().parse().unwrap();
         if is_drained {
             client.drain(NodeId(node)).wait().unwrap();
             let state = || client.cluster().wait().map(|it| it.node(node).unwrap().state);
@@ -105,12 +111,12 @@ fn a_backup_does_without_a_node_that_is_drained_or_dead() {
 
 #[test]
 fn a_backup_names_the_shard_without_a_leader_and_waits_for_it() {
-    let (mut cluster, dir) =
-        (start_cluster(3, |it| it.boundaries(["g", "n"]).set("replication", "1")), temp_dir());
+    let mut cluster = start_cluster(3, |it| it.boundaries(["g", "n"]).set("replication", "1"));
+    let dir = temp_dir();
     let client = cluster.connect().unwrap();
     drop(client.snapshot_blocking(&[KeyRange::all()]).unwrap());
-    let (meta, client) =
-        (client.cluster().wait().unwrap().meta_leader, client.with_timeout(Duration::from_secs(4)));
+    let meta = client.cluster().wait().unwrap().meta_leader;
+    let client = client.with_timeout(Duration::from_secs(4));
     let node = meta % 3 + 1;
     let shard = cluster.engine(node).leaders().into_keys().max().unwrap().0;
     cluster.stop(node);
@@ -118,7 +124,8 @@ fn a_backup_names_the_shard_without_a_leader_and_waits_for_it() {
     let error = backup::create(&client, &dir, &with_patience(Duration::from_secs(2)), |_| {}).unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains(&named), "{error}");
     // Each attempt waits out several deadlines. This backup has the patience to repeat a call that misses one.
-    let (client, mut stopped) = (client.with_timeout(Duration::from_secs(2)), Some(node));
+    let client = client.with_timeout(Duration::from_secs(2));
+    let mut stopped = Some(node);
     let done = backup::create(&client, &dir, &with_patience(GUARD), |progress| {
         if let Some(node) = stopped.take_if(|_| progress.to_string().contains(&named)) {
             cluster.restart(node).unwrap();
@@ -139,7 +146,8 @@ fn more_shards_than_a_core_takes_requests_are_backed_up() {
 #[test]
 fn the_status_shows_the_checkpoints_that_a_backup_has_left() {
     let cluster = cluster(1, "lsm");
-    let (dir, status) = (broken_backup(&cluster), |line| outcome(&cluster, line).1);
+    let dir = broken_backup(&cluster);
+    let status = |line| outcome(&cluster, line).1;
     eventually(|| holds(status("status"), |text| text.contains("node 1 holds 2 checkpoints")));
     assert!(status("status --json").contains("\"unused_ms\""));
     backup::create(&cluster.client(1), &dir, &Options::default(), |_| {}).unwrap();
@@ -148,8 +156,11 @@ fn the_status_shows_the_checkpoints_that_a_backup_has_left() {
 
 #[test]
 fn the_files_are_private_and_hardly_larger_than_values_that_do_not_compress() {
-    let (source, home, mut random) = (cluster(1, "lsm"), temp_dir(), Random::new(1));
-    let (client, dir) = (source.client(1), home.path().join("backups/monday"));
+    let source = cluster(1, "lsm");
+    let home = temp_dir();
+    let mut random = Random::new(1);
+    let client = source.client(1);
+    let dir = home.path().join("backups/monday");
     for at in 0..50 {
         client.put_blocking(noise(&mut random, 20), noise(&mut random, 10_000)).unwrap();
         client.put_blocking(format!("text {at}"), "again and ".repeat(1000)).unwrap();
@@ -170,7 +181,9 @@ fn a_backup_begins_anew_if_a_checkpoint_cannot_be_read() {
             false => Vec::from_iter(path.metadata().is_ok_and(|it| it.len() > 100_000).then(|| path.into())),
         }
     }
-    let (cluster, dir, mut random) = (cluster(1, "lsm"), temp_dir(), Random::new(1));
+    let cluster = cluster(1, "lsm");
+    let dir = temp_dir();
+    let mut random = Random::new(1);
     let client = cluster.client(1);
     (0..20).for_each(|at| _ = client.put_blocking(format!("z{at}"), noise(&mut random, 10_000)).unwrap());
     cut_off("copying", 0, |cut| backup::create(&client, &dir, &Options::default(), cut));

@@ -97,12 +97,15 @@ fn load(client: &Client, stop: &Receiver<()>) -> i64 {
 /// `version` is the cluster version of the `former` release.
 fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion) {
     let mut mirror = Mirror::default();
-    let (dir, options) = (temp_dir(), "--set flush_log_bytes=32KiB");
+    let dir = temp_dir();
+    let options = "--set flush_log_bytes=32KiB";
     let mut cluster = grown(dir.path(), former, "--set boundaries=b,m", options);
-    let (addresses, client) = (cluster.addresses(), cluster.client().exactly_once());
+    let addresses = cluster.addresses();
+    let client = cluster.client().exactly_once();
     await_rest(&client, 3);
     check_watches_and_expiry(&cluster, version, &mut mirror);
-    let ((running, stop), writer) = (channel(), client.clone());
+    let (running, stop) = channel();
+    let writer = client.clone();
     let writer = std::thread::spawn(move || load(&writer, &stop));
     for (round, release) in [floe as fn() -> Command, former, floe].into_iter().enumerate() {
         for node in 1..=3 {
@@ -129,7 +132,9 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
     says("nodes on release 0.5: 1, 2, 3\nall nodes run release 0.5: `floe upgrade finish`");
     check_watches_and_expiry(&cluster, version, &mut mirror);
     assert_eq!(said(&addresses[1], "upgrade finish"), "the cluster's version is 0.5\n");
-    (1..=3).for_each(|node| await_stored_version(&cluster[node].data));
+    for node in 1..=3 {
+        await_stored_version(&cluster[node].data);
+    }
     check_watches_and_expiry(&cluster, ClusterVersion::NEWEST, &mut mirror);
     let joined = cluster.add_joining(options).command(former()).output().unwrap();
     let rejection = format!("runs release {version}: upgrade it");
@@ -172,13 +177,14 @@ fn await_stored_version(data: &Path) {
 }
 
 fn move_tables_both_ways(former: fn() -> Command) {
-    let (dir, options) =
-        (temp_dir(), "--set flush_log_bytes=2MiB --set store.compact_after_tables=16 --set cores=1");
+    let dir = temp_dir();
+    let options = "--set flush_log_bytes=2MiB --set store.compact_after_tables=16 --set cores=1";
     let mut cluster = Processes::new(dir.path());
     cluster.add(&format!("--new --set replication=1 {options}")).start_with(former());
     let mut rows = 0;
     for (from, release) in [(1, floe as fn() -> Command), (2, former), (3, floe)] {
-        let (address, client) = (cluster[from].address.clone(), client_at(&cluster[from].address));
+        let address = cluster[from].address.clone();
+        let client = client_at(&cluster[from].address);
         for _ in 0..100 {
             let mut batch = WriteBatch::new();
             (rows..rows + 100).for_each(|row| _ = batch.put(format!("{row:06}"), value(row)));

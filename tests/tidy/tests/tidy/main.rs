@@ -103,10 +103,13 @@ fn prose_is_not_wide() {
             comment.is_some_and(|text| !text.starts_with('|'))
         };
         let comments = source.text.lines().enumerate().filter(|(_, line)| is_prose(line));
-        comments.for_each(|(at, line)| note(&source.path, at, line));
+        for (at, line) in comments {
+            note(&source.path, at, line);
+        }
     }
     for page in pages::pages() {
-        let (text, mut in_code) = (fs::read_to_string(&page).expect("a page is text"), false);
+        let text = fs::read_to_string(&page).expect("a page is text");
+        let mut in_code = false;
         for (at, line) in text.lines().enumerate() {
             in_code ^= line.trim_start().starts_with("```");
             if !in_code && !line.starts_with('|') {

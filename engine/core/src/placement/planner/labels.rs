@@ -22,7 +22,8 @@ impl Planner<'_> {
         {
             return Some(Ok(record));
         }
-        let (zone, id) = (self.needless_majority(shard)?, shard.shard());
+        let zone = self.needless_majority(shard)?;
+        let id = shard.shard();
         let outlook = match silent {
             _ if is_off => "`floe balance --mode repair-only` spreads the voters of all such shards".into(),
             Some(node) => format!("Its voters are spread once node {node} is back"),

@@ -10,7 +10,8 @@ impl Planner<'_> {
     /// Runs one planning pass over the sweep's next shards. Returns the cluster's status and the moves that may
     /// start now.
     pub fn survey(self, placement_driver: u64, sweep: &mut Sweep) -> (ClusterStatus, Vec<MoveRecord>) {
-        let (registry, directory) = (self.registry, self.directory);
+        let registry = self.registry;
+        let directory = self.directory;
         let all_are_led = directory.are_all_led(|node| self.is_up(node));
         let shards = sweep.begin(directory, self.circumstances());
         for shard in shards.range(1..).filter_map(|&shard| directory.get(shard)) {

@@ -103,7 +103,8 @@ impl ClusterState {
     /// have been through a recovery without this node. If there has possibly been a recovery, the other members and
     /// the lost nodes are also included until they are known to `agree`.
     pub fn whom_to_compare_with(&self, agree: &BTreeSet<NodeId>) -> BTreeMap<NodeId, String> {
-        let (mut members, pins) = (self.members(), self.pins());
+        let mut members = self.members();
+        let pins = self.pins();
         let Some(registry) = pins.registry.as_deref() else { return BTreeMap::new() };
         let NodeRecovery { losses, is_lost, .. } = &pins.recovery;
         let may_have_recovered = *is_lost || registry.members().count() < registry.nodes.len();

@@ -77,7 +77,8 @@ impl ClusterState {
 
     /// Starts a survey, or returns one of its pages once all cores have contributed.
     fn survey(&self, page: SurveyPage, cores: u16) -> Result<RecoveryReply, String> {
-        let (members, mut pins) = (self.members(), self.pins());
+        let members = self.members();
+        let mut pins = self.pins();
         let Some((_, survey, done)) =
             pins.recovery.survey.as_ref().filter(|(asked, ..)| asked.round == page.round)
         else {
@@ -93,7 +94,8 @@ impl ClusterState {
             return Ok(RecoveryReply::NotYet);
         }
 
-        let (rest, mut bytes) = (survey.replicas.get(page.skipped as usize..).unwrap_or_default(), 0);
+        let rest = survey.replicas.get(page.skipped as usize..).unwrap_or_default();
+        let mut bytes = 0;
         let last = rest.iter().position(|it| {
             bytes += 256
                 + it.descriptor.len()
@@ -128,6 +130,8 @@ impl ClusterState {
     pub fn on_plan_saved(&self, plan: Arc<Plan>, wall: Nanos) {
         let recovery = &mut self.pins().recovery;
         recovery.losses.add(&plan, wall);
-        (recovery.stored, recovery.unsaved, recovery.survey) = (Some(plan), None, None);
+        recovery.stored = Some(plan);
+        recovery.unsaved = None;
+        recovery.survey = None;
     }
 }

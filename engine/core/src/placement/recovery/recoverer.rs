@@ -80,8 +80,9 @@ impl Recoverer {
 
     /// The survivors that are missing from these surveys, each with its known addresses.
     pub fn unsurveyed(&self, surveys: &[Survey]) -> BTreeMap<u64, BTreeSet<String>> {
-        let (lost, registry, mut missing) =
-            (self.lost(surveys), newest_registry(surveys).ok(), BTreeMap::<_, BTreeSet<_>>::new());
+        let lost = self.lost(surveys);
+        let registry = newest_registry(surveys).ok();
+        let mut missing = BTreeMap::<_, BTreeSet<_>>::new();
         for (node, address) in surveys.iter().flat_map(|it| &it.members) {
             let standing = registry.and_then(|it| it.node(*node)).map(|record| record.standing);
             let is_out =
@@ -98,8 +99,9 @@ impl Recoverer {
     /// # Errors
     /// The options do not match the cluster, for example because they name an unknown node.
     pub fn assess(&self, surveys: &[Survey]) -> Result<RecoveryPlan, String> {
-        let (report, registry, lost) =
-            (RecoveryReport::new(surveys)?, newest_registry(surveys)?, self.lost(surveys));
+        let report = RecoveryReport::new(surveys)?;
+        let registry = newest_registry(surveys)?;
+        let lost = self.lost(surveys);
         let voters = surveys.iter().flat_map(|it| &it.replicas).flat_map(|it| it.voters.iter().flatten());
         let hosts = BTreeSet::from_iter(voters.map(|(_, node)| *node));
         let is_barred = |node: &u64| surveys.iter().any(|it| it.plan.lost.contains(node));
@@ -122,7 +124,9 @@ impl Recoverer {
     /// # Errors
     /// No survivor has a registry, or a survey contains an invalid descriptor.
     pub fn next(&mut self, surveys: &[Survey]) -> Result<Step, String> {
-        let (registry, lost, wanted) = (newest_registry(surveys)?, self.lost(surveys), self.wanted.take());
+        let registry = newest_registry(surveys)?;
+        let lost = self.lost(surveys);
+        let wanted = self.wanted.take();
         let stored =
             surveys.iter().map(|it| &it.plan).max_by_key(|plan| plan.number).expect("one has a registry");
 
@@ -195,7 +199,8 @@ impl<'a> Orders<'a> {
     /// Adds the orders of the first phase that is not complete: salvage rows, force quorums, and finally release
     /// shards. Returns what the later phases are waiting for.
     fn make(mut self, options: &RecoveryOptions, emptiest: u64) -> Option<String> {
-        let (report, meta) = (self.report, self.report.shards.get(&0));
+        let report = self.report;
+        let meta = self.report.shards.get(&0);
         if meta.is_none_or(|meta| !meta.has_majority) {
             let version = self.plan.registry.as_ref().map_or(0, |(_, it)| *it).max(self.registry.version)
                 + VERSIONS_AHEAD;
@@ -213,8 +218,9 @@ impl<'a> Orders<'a> {
         }
         // Skip a shard whose old leader still has a lease. Without a majority, the lease soon expires.
         for shard in report.shards.values().filter(|it| !it.has_majority && !it.has_lease) {
-            let (replica, last, through) =
-                (shard.best.replica, shard.best.last, report.trusted_through(shard.best, &shard.descriptor));
+            let replica = shard.best.replica;
+            let last = shard.best.last;
+            let through = report.trusted_through(shard.best, &shard.descriptor);
             self.add(
                 shard.node,
                 shard.descriptor.shard,
@@ -229,7 +235,9 @@ impl<'a> Orders<'a> {
         }
 
         // Every shard has applied its whole log, so the owner of each key is now known.
-        report.shards.values().filter(|it| report.needs_release(it)).for_each(|shard| self.release(shard));
+        for shard in report.shards.values().filter(|it| report.needs_release(it)) {
+            self.release(shard);
+        }
         for range in report.unowned(&KeyRange::all()) {
             if options.found_empty.iter().any(|start| *start == range.start) {
                 let shard = self.new_shard();
@@ -260,7 +268,8 @@ impl<'a> Orders<'a> {
     /// For each replica with stale copies, orders a copy of the ranges that it would lose first when it applies its
     /// log.
     fn salvage(&mut self) {
-        let (mut stale_copies, mut first) = (Vec::from_iter(&self.report.stale_copies), BTreeMap::new());
+        let mut stale_copies = Vec::from_iter(&self.report.stale_copies);
+        let mut first = BTreeMap::new();
         stale_copies.retain(|it| !it.ends_one_of(&self.report.stale_copies));
         stale_copies.sort_by_key(|it| it.through);
         for &StaleCopy { node, shard, report, ref range, through, .. } in stale_copies {

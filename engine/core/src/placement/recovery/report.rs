@@ -48,8 +48,9 @@ type Replicas<'a> = Vec<(u64, &'a ReplicaReport, Descriptor)>;
 impl<'a> RecoveryReport<'a> {
     /// Takes O(replicas × log shards) time.
     pub fn new(surveys: &'a [Survey]) -> Result<Self, String> {
-        let (mut groups, mut tombstones, mut highest) =
-            (BTreeMap::<u64, Replicas>::new(), BTreeMap::new(), Floors::default());
+        let mut groups = BTreeMap::<u64, Replicas>::new();
+        let mut tombstones = BTreeMap::new();
+        let mut highest = Floors::default();
         for Survey { node, replicas, tombstones: own, .. } in surveys {
             tombstones.insert(*node, BTreeMap::from_iter(own.iter().copied()));
             highest.shard = own.iter().map(|(shard, _)| *shard).fold(highest.shard, u64::max);
@@ -66,7 +67,9 @@ impl<'a> RecoveryReport<'a> {
             Vec::from_iter(groups.values().filter_map(|replicas| Shard::of(replicas, &tombstones)));
         shards.sort_by_key(|shard| Reverse((shard.descriptor.epoch.range, shard.is_serving())));
         let mut report = Self { highest, ..Self::default() };
-        shards.into_iter().for_each(|shard| report.add(shard));
+        for shard in shards {
+            report.add(shard);
+        }
 
         // Find the rows that survive only in replicas that the recovery would destroy or split.
         let absorbs = Vec::from_iter(report.shards.values().flat_map(|it| &it.best.absorbs));
@@ -152,7 +155,8 @@ impl<'a> RecoveryReport<'a> {
     fn gaps(&self, range: &KeyRange, counts: impl Fn(u64) -> bool) -> Vec<KeyRange> {
         let first =
             self.owners.range(..=range.start.clone()).next_back().map_or(&range.start, |(start, _)| start);
-        let (mut free, mut from) = (Vec::new(), range.start.clone());
+        let mut free = Vec::new();
+        let mut from = range.start.clone();
         let pieces =
             self.owners.range(first.clone()..).take_while(|(it, _)| range.end.is_empty() || **it < range.end);
         for (start, (end, _)) in pieces.filter(|(_, (_, shard))| counts(*shard)) {

@@ -40,20 +40,20 @@ impl<'a> StaleCopy<'a> {
     /// Simulates a replica's log up to `through`. Returns the range that each split gives away, followed by the
     /// range that remains. Takes O(splits + merges) time.
     pub fn all_of(node: u64, report: &'a ReplicaReport, applied: &Descriptor, through: Index) -> Vec<Self> {
-        let (shard, range, range_epoch) = (applied.shard.0, applied.range.clone(), applied.epoch.range);
-        let (mut all, mut rest) = (
-            Vec::new(),
-            Self {
-                node,
-                shard,
-                shard_start: range.start.clone(),
-                report,
-                range,
-                through,
-                range_epoch,
-                is_split_off: false,
-            },
-        );
+        let shard = applied.shard.0;
+        let range = applied.range.clone();
+        let range_epoch = applied.epoch.range;
+        let mut all = Vec::new();
+        let mut rest = Self {
+            node,
+            shard,
+            shard_start: range.start.clone(),
+            report,
+            range,
+            through,
+            range_epoch,
+            is_split_off: false,
+        };
 
         let mut absorbs = report.absorbs.iter().filter(|it| it.index <= through).peekable();
         for split in report.splits.iter().filter(|it| it.index <= through) {
@@ -74,7 +74,9 @@ impl<'a> StaleCopy<'a> {
             }
         }
 
-        absorbs.for_each(|absorb| rest.widen(absorb));
+        for absorb in absorbs {
+            rest.widen(absorb);
+        }
         all.push(rest);
         all
     }
@@ -86,7 +88,8 @@ impl<'a> StaleCopy<'a> {
 
     fn widen(&mut self, absorb: &PendingAbsorb) {
         if absorb.boundary == self.range.end && absorb.epochs.0 >= self.range_epoch {
-            (self.range.end, self.range_epoch) = (absorb.end.clone(), absorb.epochs.1);
+            self.range.end = absorb.end.clone();
+            self.range_epoch = absorb.epochs.1;
         }
     }
 

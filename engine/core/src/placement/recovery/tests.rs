@@ -8,8 +8,8 @@ use crate::placement::Policy;
 
 /// A leader that votes alone.
 fn led(shard: u64, [start, end]: [&'static str; 2], range_epoch: u64, service: Service) -> ReplicaReport {
-    let (range, epoch) =
-        (KeyRange { start: start.into(), end: end.into() }, Epoch { range: range_epoch, membership: 1 });
+    let range = KeyRange { start: start.into(), end: end.into() };
+    let epoch = Epoch { range: range_epoch, membership: 1 };
     ReplicaReport {
         descriptor: Descriptor {
             shard: ShardId(shard),
@@ -41,10 +41,8 @@ fn outvoted(report: ReplicaReport) -> ReplicaReport {
 
 fn survey(mut replicas: Vec<ReplicaReport>) -> Survey {
     replicas.push(led(0, ["", ""], 1, Service::Serving));
-    let (registry, plan) = (
-        Registry::empty(Policy::new(Balance::Full, 3)),
-        Plan { number: 1, lost: vec![2, 3], ..Plan::default() },
-    );
+    let registry = Registry::empty(Policy::new(Balance::Full, 3));
+    let plan = Plan { number: 1, lost: vec![2, 3], ..Plan::default() };
     Survey { node: 1, registry: Some(registry), plan, replicas, ..Survey::default() }
 }
 

@@ -55,8 +55,8 @@ fn the_learner_of_a_cancelled_move_goes_although_other_changes_came_in_between()
     let shard = &mut play.shards[1];
     let replica = floe_raft::ReplicaId::new(shard.next_replica_id).unwrap();
     let learner = ReplicaPlace { replica, node: NodeId(4), role: ReplicaRole::Learner };
-    (shard.replicas, shard.next_replica_id) =
-        ([&shard.replicas[..], &[learner]].concat().into(), replica.get() + 1);
+    shard.replicas = [&shard.replicas[..], &[learner]].concat().into();
+    shard.next_replica_id = replica.get() + 1;
     for changes in [3, 1] {
         play.shards[1].epoch.membership += changes;
         play.run(5);

@@ -9,19 +9,21 @@ fn at_rest(shards: u32) -> Play {
     let mut play = Play::new(shards, &[""; 2]);
     play.shards = pre_split(&[1, 2, 3].map(NodeId), shards, 3);
     play.shards.insert(0, Descriptor { shard: ShardId::META, ..play.shards[0].clone() });
-    (play.told, play.bytes) = (Some(BTreeMap::new()), |_| 0);
+    play.told = Some(BTreeMap::new());
+    play.bytes = |_| 0;
     assert!(play.run(20).is_settled);
     play
 }
 
 /// Runs until the cluster is settled. Returns the most listings that a second has looked at, and the most moves.
 fn settle(play: &mut Play) -> (u64, usize) {
-    let (mut visits, mut moves) = (0, 0);
+    let mut visits = 0;
+    let mut moves = 0;
     for _ in 0..400 {
         let before = play.placement_driver.visits();
         let status = play.run(1);
-        (visits, moves) =
-            (visits.max(play.placement_driver.visits() - before), moves.max(status.moves.len()));
+        visits = visits.max(play.placement_driver.visits() - before);
+        moves = moves.max(status.moves.len());
         if status.is_settled {
             return (visits, moves);
         }
@@ -48,7 +50,8 @@ fn a_cluster_is_not_settled_before_every_slice_was_looked_at() {
     let mut play = at_rest(10_000);
     for at in [1, 5000, 10_000] {
         let shard = &mut play.shards[at];
-        (shard.replicas, shard.epoch.membership) = (shard.replicas[..2].into(), 2);
+        shard.replicas = shard.replicas[..2].into();
+        shard.epoch.membership = 2;
         settle(&mut play);
         assert_eq!(play.shards[at].replicas.len(), 3);
     }
@@ -67,7 +70,8 @@ fn the_removals_that_an_earlier_release_has_piled_up_are_cut_down() {
         is_given_up: false,
         reason: "surplus".into(),
     };
-    (play.registry.moves, play.idle) = ((1..=5000).map(removal).collect(), (1..=5000).collect());
+    play.registry.moves = (1..=5000).map(removal).collect();
+    play.idle = (1..=5000).collect();
     assert_eq!(play.run(1).moves.len(), MOVE_RECORDS_MAX);
 }
 

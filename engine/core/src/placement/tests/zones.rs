@@ -30,7 +30,8 @@ fn voters_spread_over_zones_without_full_balance() {
 #[test]
 fn with_balance_off_nothing_moves_and_the_status_names_a_zone_that_needlessly_has_a_majority() {
     let mut play = founders(2, Policy::new(Balance::Off, 3));
-    let (before, said) = (play.shards[1..].to_vec(), play.run(60).hindrance);
+    let before = play.shards[1..].to_vec();
+    let said = play.run(60).hindrance;
     assert!(said.contains("zone=1 holds a majority of shard 1") && said.contains("floe balance"), "{said}");
     assert_eq!(play.shards[1..], before);
     assert_eq!(founders(3, Policy::new(Balance::Off, 3)).run(60).hindrance, "", "one of two zones must");

@@ -27,7 +27,8 @@ pub(super) fn frame_head(
     sum_payloads: impl FnOnce(&mut Digest),
 ) -> Vec<u8> {
     // Leave room for the header and the lengths, which are known only after serializing.
-    let (mut head, meta_at) = (Vec::with_capacity(capacity), HEADER_LEN + PROLOGUE_LEN);
+    let mut head = Vec::with_capacity(capacity);
+    let meta_at = HEADER_LEN + PROLOGUE_LEN;
     head.resize(meta_at, 0);
     let mut head = rkyv::api::high::to_bytes_in::<_, Panic>(meta, head).always_ok();
     let meta_len = (head.len() - meta_at) as u32;

@@ -55,7 +55,8 @@ impl<'a> Columns<'a> {
         if !(body.as_ptr() as usize).is_multiple_of(8) {
             return Err(CodecError::Misaligned);
         }
-        let (meta_len, payload_len) = (u32_at(body, 0) as usize, u32_at(body, 4) as usize);
+        let meta_len = u32_at(body, 0) as usize;
+        let payload_len = u32_at(body, 4) as usize;
         let payload_at = PROLOGUE_LEN + meta_len;
         if payload_at + payload_len != body.len() {
             return Err(CodecError::BodyLength { expected: payload_at + payload_len, got: body.len() });
@@ -101,7 +102,8 @@ impl<'a> Columns<'a> {
     /// Consumes the next payload, and returns its position in the body.
     fn place(&mut self, len: usize) -> Result<Range<usize>> {
         // `payload_at` is within the body and `len` is below 2^32, so neither sum can overflow.
-        let (start, end) = (self.payload_at, self.payload_at + len);
+        let start = self.payload_at;
+        let end = self.payload_at + len;
         let next = end.next_multiple_of(8);
         if next > self.body.len() {
             return Err(CodecError::Inconsistent("a payload ends after the body"));
@@ -130,24 +132,29 @@ impl<'a> Columns<'a> {
         Ok(match row {
             Row::Raft { route, epoch_range, epoch_membership, term, body } => {
                 let (shard, from, to) = ids(route)?;
-                let (range, membership) = (epoch_range.to_native(), epoch_membership.to_native());
+                let range = epoch_range.to_native();
+                let membership = epoch_membership.to_native();
                 let term = term.to_native();
                 let message = Message { from, to, term, body: self.body(body, term)? };
                 PeerMessage::Raft { shard, epoch: Epoch { range, membership }, message }
             }
             Row::DumpOffer { route, term, generation, mark: at, len } => {
                 let (shard, from, to) = ids(route)?;
-                let (term, generation, len) = (term.to_native(), generation.to_native(), len.to_native());
+                let term = term.to_native();
+                let generation = generation.to_native();
+                let len = len.to_native();
                 PeerMessage::DumpOffer { shard, from, to, term, generation, mark: mark(at), len }
             }
             Row::DumpPull { route, generation, offset, len } => {
                 let (shard, from, to) = ids(route)?;
-                let (generation, offset) = (generation.to_native(), offset.to_native());
+                let generation = generation.to_native();
+                let offset = offset.to_native();
                 PeerMessage::DumpPull { shard, from, to, generation, offset, len: len.to_native() }
             }
             Row::DumpChunk { route, generation, offset } => {
                 let (shard, from, to) = ids(route)?;
-                let (generation, offset) = (generation.to_native(), offset.to_native());
+                let generation = generation.to_native();
+                let offset = offset.to_native();
                 PeerMessage::DumpChunk { shard, from, to, generation, offset, data: self.payload()? }
             }
             Row::Request { id, origin, remaining_ns, request } => PeerMessage::Request {
@@ -177,7 +184,8 @@ impl<'a> Columns<'a> {
             Row::VoteReply { granted } => Body::VoteReply { granted: *granted },
             Row::Append { prev, commit, held_by_all, entries, runs, stamp } => {
                 let prev = mark(prev);
-                let (count, runs) = (entries.to_native() as usize, runs.to_native() as usize);
+                let count = entries.to_native() as usize;
+                let runs = runs.to_native() as usize;
                 Body::Append {
                     prev,
                     commit: commit.to_native(),
@@ -244,7 +252,8 @@ impl<'a> Columns<'a> {
         entries.reserve_exact(count);
         let mut last = prev.term;
         for (run_term, run) in terms.iter().zip(counts) {
-            let (run_term, run) = (run_term.to_native(), run.to_native() as usize);
+            let run_term = run_term.to_native();
+            let run = run.to_native() as usize;
             let from = entries.len();
             if run_term < last || run_term > term || run > count - from {
                 return Err(CodecError::Inconsistent("terms of entries are out of order"));
@@ -334,7 +343,8 @@ impl<'a> Columns<'a> {
             }
             Row::NoValue => return Ok(Answer::Value(None)),
             Row::Value { version } => {
-                let (version, value) = (version.to_native(), self.payload()?);
+                let version = version.to_native();
+                let value = self.payload()?;
                 return Ok(Answer::Value(Some(Versioned { version, value })));
             }
             Row::Rows { rows, more, view } => {
@@ -380,7 +390,8 @@ impl<'a> Columns<'a> {
         let versions = take(&self.meta.row_versions, &mut self.version_at, count as usize)?;
         let mut rows = Vec::with_capacity(versions.len());
         for version in versions {
-            let (key, value) = (self.payload()?, self.payload()?);
+            let key = self.payload()?;
+            let value = self.payload()?;
             rows.push(Row { key, value: Versioned { version: version.to_native(), value } });
         }
         Ok(rows)
@@ -414,7 +425,8 @@ impl<'a> Columns<'a> {
 }
 
 fn view_of(view: &ArchivedWireView) -> Option<ViewId> {
-    let (node, number) = (NodeId(view.node.to_native()), view.number.to_native());
+    let node = NodeId(view.node.to_native());
+    let number = view.number.to_native();
     (number > 0).then_some(ViewId { node, number })
 }
 

@@ -144,7 +144,9 @@ impl Encoder {
         {
             self.meta.beat_reply = Some(wire_beat_reply(reply));
         }
-        batch.messages.iter().for_each(|message| self.push(message));
+        for message in batch.messages.iter() {
+            self.push(message);
+        }
     }
 
     /// Adds a message.
@@ -217,7 +219,8 @@ impl Encoder {
             false => self.meta.clear(),
         }
         self.payloads.move_behind(head, &mut self.ended.parts);
-        (self.planned_bytes, self.short_rows) = (0, 0);
+        self.planned_bytes = 0;
+        self.short_rows = 0;
     }
 
     /// Adds a payload. A large one is shared instead of being copied.
@@ -331,7 +334,8 @@ impl Encoder {
         entries: Entries<'_>,
         stamp: LeaderStamp,
     ) -> WireBody {
-        let (mut runs, mut term) = (0, None);
+        let mut runs = 0;
+        let mut term = None;
         for (entry, index) in entries.iter().zip(prev.index.wrapping_add(1)..) {
             debug_assert_eq!(entry.mark.index, index, "entries of an append are contiguous");
             let meta = &mut self.meta;
@@ -348,7 +352,9 @@ impl Encoder {
             meta.entry_versions.push(entry.version);
             self.shared(&entry.data);
         }
-        let (prev, entries, stamp) = (wire_mark(prev), narrow(entries.len()), leader_stamp(stamp));
+        let prev = wire_mark(prev);
+        let entries = narrow(entries.len());
+        let stamp = leader_stamp(stamp);
         WireBody::Append { prev, commit, held_by_all, entries, runs, stamp }
     }
 
@@ -367,8 +373,9 @@ impl Encoder {
                 WireRequest::Write { shard: shard.0 }
             }
             Request::Read { shard, range_epoch, query, consistency } => {
-                let (shard, range_epoch, consistency) =
-                    (shard.0, *range_epoch, wire_consistency(*consistency));
+                let shard = shard.0;
+                let range_epoch = *range_epoch;
+                let consistency = wire_consistency(*consistency);
                 if let Some((key, payload)) = query.as_custom() {
                     self.shared(key);
                     self.shared(payload);

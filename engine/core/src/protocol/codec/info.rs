@@ -171,7 +171,8 @@ mod tests {
             voters: vec![5, 6],
             ..Default::default()
         };
-        let (cores, shards) = (vec![core; 2], vec![replica; 3]);
+        let cores = vec![core; 2];
+        let shards = vec![replica; 3];
         let map = MapInfo {
             nodes: vec![1, 2],
             addresses: vec!["one:1".into(), "two:2".into()],
@@ -181,8 +182,8 @@ mod tests {
             replication: 3,
         };
         let status = NodeStatus { node: 5, boot_epoch: 6, uptime_ms: 7, cores, shards };
-        let (forget, forgotten) =
-            (Info::ForgetStore { node: 8 }, Info::Forgotten { refusal: "it is a member".into() });
+        let forget = Info::ForgetStore { node: 8 };
+        let forgotten = Info::Forgotten { refusal: "it is a member".into() };
         [Info::AskMap { known: 3 }, Info::AskStatus, Info::Map(map), Info::Status(status), forget, forgotten]
     }
 
@@ -212,7 +213,9 @@ mod tests {
         for info in infos() {
             let frame = encode_info(&info).expect("it is small");
             let body = &frame[HEADER_LEN..];
-            (0..body.len()).for_each(|len| drop(decode_info(&aligned(&body[..len]))));
+            for len in 0..body.len() {
+                drop(decode_info(&aligned(&body[..len])));
+            }
             for at in 0..body.len() {
                 for change in [1, 0x80, 0xFF] {
                     let mut spoiled = aligned(body);

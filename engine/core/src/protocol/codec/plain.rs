@@ -145,8 +145,10 @@ impl PlainFrames {
         if self.rows.is_empty() {
             return;
         }
-        let (messages, lens) = (std::mem::take(&mut self.rows), std::mem::take(&mut self.lens));
-        let (meta, payloads) = (WireBatch { messages, lens, ..WireBatch::default() }, &mut self.payloads);
+        let messages = std::mem::take(&mut self.rows);
+        let lens = std::mem::take(&mut self.lens);
+        let meta = WireBatch { messages, lens, ..WireBatch::default() };
+        let payloads = &mut self.payloads;
         let capacity = HEADER_LEN + PROLOGUE_LEN + meta.messages.len() * (ROW_BYTES + 4) + 8 + ROOT_BYTES;
         let head =
             frame_head(FrameKind::Batch, &meta, capacity, payloads.len() as u32, |it| it.update(payloads));

@@ -87,7 +87,8 @@ impl Prng {
             }
         });
         let entries = entries.collect();
-        let (commit, held_by_all) = (self.number(), self.number());
+        let commit = self.number();
+        let held_by_all = self.number();
         Body::Append { prev, commit, held_by_all, entries, stamp: self.leader_stamp() }
     }
 
@@ -133,7 +134,8 @@ impl Prng {
             2 => Consistency::ANY_AGE,
             _ => Consistency::Stale { max: Duration::from_nanos(self.number().min(u64::MAX - 1)) },
         };
-        let (shard, range_epoch) = (self.shard(), self.number());
+        let shard = self.shard();
+        let range_epoch = self.number();
         match self.below(6) {
             0 => Request::Write { shard, command: self.bytes() },
             5 => Request::Read {
@@ -174,12 +176,14 @@ impl Prng {
     }
 
     fn descriptor(&mut self) -> Box<Descriptor> {
-        let (mut id, count) = (0, 1 + self.below(6));
+        let mut id = 0;
+        let count = 1 + self.below(6);
         // The first replica votes in both halves, so any roles of the others make a sound membership.
         let place = |at: u64| {
             id += 1 + self.below(1 << 20);
             let role = if at == 0 { 0 } else { self.below(5) as u8 };
-            let (replica, role) = (ReplicaId::new(id).unwrap(), ReplicaRole::from_u8(role).unwrap());
+            let replica = ReplicaId::new(id).unwrap();
+            let role = ReplicaRole::from_u8(role).unwrap();
             ReplicaPlace { replica, node: self.node(), role }
         };
         let replicas = (0..count).map(place).collect();
@@ -256,20 +260,26 @@ impl Prng {
     }
 
     fn message(&mut self) -> PeerMessage {
-        let (shard, from, to, generation) = (self.shard(), self.id(), self.id(), self.number());
+        let shard = self.shard();
+        let from = self.id();
+        let to = self.id();
+        let generation = self.number();
         let term = self.number();
         match self.below(10) {
             9 => PeerMessage::Placement { shard, from, to, descriptor: self.descriptor() },
             0 => {
-                let (mark, len) = (self.mark(), self.number());
+                let mark = self.mark();
+                let len = self.number();
                 PeerMessage::DumpOffer { shard, from, to, term, generation, mark, len }
             }
             1 => {
-                let (offset, len) = (self.number(), self.next() as u32);
+                let offset = self.number();
+                let len = self.next() as u32;
                 PeerMessage::DumpPull { shard, from, to, generation, offset, len }
             }
             2 => {
-                let (offset, data) = (self.number(), self.bytes());
+                let offset = self.number();
+                let data = self.bytes();
                 PeerMessage::DumpChunk { shard, from, to, generation, offset, data }
             }
             3 => PeerMessage::Request {
@@ -298,7 +308,8 @@ impl Prng {
 
     /// An append or an acknowledgement as busy groups send them.
     fn steady_message(&mut self) -> PeerMessage {
-        let (term, index) = (self.around(32), self.below(1 << 40));
+        let term = self.around(32);
+        let index = self.below(1 << 40);
         let body = if self.flag() {
             let prev = Mark::new(term - u64::from(self.below(20) == 0), index);
             let entry = |n| Entry {
@@ -307,7 +318,8 @@ impl Prng {
                 version: 1,
                 data: "put".into(),
             };
-            let (commit, held_by_all) = (index + self.around(31), index.saturating_sub(self.around(31) + 1));
+            let commit = index + self.around(31);
+            let held_by_all = index.saturating_sub(self.around(31) + 1);
             Body::Append {
                 prev,
                 commit,
@@ -426,7 +438,8 @@ fn every_batch_comes_back_exactly() {
 
 #[test]
 fn short_rows_come_back_exactly_from_a_reused_decoder() {
-    let (mut decoder, mut saved) = (Decoder::default(), 0);
+    let mut decoder = Decoder::default();
+    let mut saved = 0;
     for seed in 1..=300 {
         let batch = Prng::new(seed).busy_batch();
         let wire = flat(&encode_for_peer(&batch));
@@ -440,7 +453,8 @@ fn short_rows_come_back_exactly_from_a_reused_decoder() {
 
 #[test]
 fn an_older_peer_gets_no_short_rows() {
-    let (batch, mut encoder) = (Prng::new(1).busy_batch(), Encoder::default().for_version(6));
+    let batch = Prng::new(1).busy_batch();
+    let mut encoder = Encoder::default().for_version(6);
     encoder.push_batch(&batch);
     assert_eq!(flat(&encoder.finish()), flat(&encode(&batch)));
 }

@@ -175,8 +175,9 @@ impl ShortRow {
                 if prev.term == term =>
             {
                 let offset = |index: u64| i32::try_from(index.wrapping_sub(prev.index).cast_signed()).ok();
-                let (entries, commit, held_by_all) =
-                    (entries.try_into().ok()?, offset(commit)?, offset(held_by_all)?);
+                let entries = entries.try_into().ok()?;
+                let commit = offset(commit)?;
+                let held_by_all = offset(held_by_all)?;
                 (prev.index, stamp.sent_at_ns, stamp.echo, ShortBody::Append { entries, commit, held_by_all })
             }
             WireBody::AppendAccepted { matched, stamp } => {

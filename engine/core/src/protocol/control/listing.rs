@@ -103,6 +103,7 @@ impl Page {
 pub fn span_of(shards: &[Descriptor]) -> Option<KeyRange> {
     let joins =
         |pair: &[Descriptor]| !pair[0].range.end.is_empty() && pair[0].range.end == pair[1].range.start;
-    let (start, end) = (shards.first()?.range.start.clone(), shards.last()?.range.end.clone());
+    let start = shards.first()?.range.start.clone();
+    let end = shards.last()?.range.end.clone();
     shards.windows(2).all(joins).then_some(KeyRange { start, end })
 }

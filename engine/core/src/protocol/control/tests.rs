@@ -74,7 +74,8 @@ fn requests_and_replies_come_back_from_the_older_encoding() {
 
 #[test]
 fn a_founding_is_asked_and_told_as_older_nodes_do() {
-    let (id, query) = (u64::MAX - 1, Query::Get { key: "".into() });
+    let id = u64::MAX - 1;
+    let query = Query::Get { key: "".into() };
     let read = Request::Read { shard: ShardId(0), range_epoch: 0, query, consistency: Consistency::ANY_AGE };
     let asked = PeerMessage::Request { id, origin: NodeId(1), remaining_ns: 2, request: read };
     assert_eq!(v5::encode(request(ControlRequest::Founding), NodeId(1)).as_ref(), Some(&asked));

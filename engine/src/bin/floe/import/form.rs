@@ -497,7 +497,8 @@ impl Head<'_> {
 /// Detects whether JSON has one row per line, or rows that span or share lines.
 fn json_layout(text: &[u8], is_whole: bool) -> Layout {
     let mut lines = text.split(|&byte| byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
-    let (first, next) = (lines.next().unwrap_or_default(), lines.next());
+    let first = lines.next().unwrap_or_default();
+    let next = lines.next();
     let parsed: Result<&RawValue, _> = serde_json::from_slice(first);
     let is_open = parsed.is_err_and(|error| error.is_eof()) && (is_whole || next.is_some());
     let begins_rows = first.strip_prefix(b"[").map(<[u8]>::trim_ascii_start).and_then(<[u8]>::first);

@@ -57,7 +57,8 @@ impl Grid {
     }
 
     fn width_fault(&self, record: &Record<'_>) -> Option<String> {
-        let (named, width) = (self.named?, self.width(record));
+        let named = self.named?;
+        let width = self.width(record);
         // Some programs end every row with a separator, which is harmless. If only this row has one, its columns
         // have probably been shifted.
         let is_padded = || width <= self.usual && self.is_empty_from(record, named);
@@ -70,7 +71,8 @@ impl Grid {
 
     /// Returns what is suspicious, if anything, about a row that passes [`Grid::check`].
     pub fn doubt(&self, record: &Record<'_>) -> Option<Doubt> {
-        let (width, usual) = (self.width(record), self.usual);
+        let width = self.width(record);
+        let usual = self.usual;
         if width != usual && Some(width) != self.named {
             return Some(Doubt::Width { width, usual });
         }

@@ -100,7 +100,8 @@ impl Batch {
     fn part(self, boundary: &[u8]) -> [Open; 2] {
         let mut halves: [Open; 2] = Default::default();
         for ((key, value, end), number) in self.rows.into_iter().zip(self.numbers) {
-            let (key, value) = (&self.text[key..value], &self.text[value..end]);
+            let key = &self.text[key..value];
+            let value = &self.text[value..end];
             halves[usize::from(key >= boundary)].add(number, key, value);
         }
         halves
@@ -260,7 +261,8 @@ impl Lanes {
             }
             Err(WriteError::SpansShards { boundary }) => {
                 let Lane { start, open, .. } = std::mem::take(&mut self.lanes[at]);
-                let ([lower, upper], [below, above]) = (batch.part(&boundary), open.close().part(&boundary));
+                let [lower, upper] = batch.part(&boundary);
+                let [below, above] = open.close().part(&boundary);
                 self.lanes.splice(
                     at..=at,
                     [Lane::after_split(start, lower, below), Lane::after_split(boundary, upper, above)],
@@ -270,7 +272,8 @@ impl Lanes {
             Err(error) => error,
         };
 
-        let (now, row) = (Instant::now(), batch.numbers[0]);
+        let now = Instant::now();
+        let row = batch.numbers[0];
         let since = failing.unwrap_or(now);
         let is_hopeless =
             matches!(error, WriteError::Invalid(_) | WriteError::Denied(_)) || since + self.patience < now;
@@ -325,9 +328,13 @@ mod tests {
         let client = engine.client().with_timeout(Duration::from_secs(60));
         let mut lanes = Lanes::new(client.clone(), Duration::from_secs(30));
         client.split_all_blocking(&[[2], [5], [7]]).unwrap();
-        (0..100).for_each(|row| assert!(lanes.add(row.into(), &[row % 10], &[row; 5000]).is_ok()));
+        for row in 0..100 {
+            assert!(lanes.add(row.into(), &[row % 10], &[row; 5000]).is_ok());
+        }
         assert_eq!((all(&mut lanes).len(), lanes.lanes.len(), lanes.take_trouble()), (100, 4, None));
-        (0..10).for_each(|key| assert_eq!(client.get_blocking([key]).unwrap().unwrap()[0], 90 + key));
+        for key in 0..10 {
+            assert_eq!(client.get_blocking([key]).unwrap().unwrap()[0], 90 + key);
+        }
     }
 
     #[test]

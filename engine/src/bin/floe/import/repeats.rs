@@ -70,7 +70,9 @@ mod tests {
 
     fn told(keys: impl Iterator<Item = u32>) -> String {
         let mut repeats = Repeats::default();
-        (1..).zip(keys).for_each(|(line, key)| repeats.add(line, &key.to_be_bytes()));
+        for (line, key) in (1..).zip(keys) {
+            repeats.add(line, &key.to_be_bytes());
+        }
         assert!(repeats.hashes.capacity() < 2 * HASHES_MAX);
         repeats.told().unwrap_or_default()
     }

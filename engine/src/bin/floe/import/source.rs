@@ -238,7 +238,9 @@ struct ReturnsToNewlines<R>(R);
 impl<R: Read> Read for ReturnsToNewlines<R> {
     fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
         let len = self.0.read(into)?;
-        into[..len].iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
+        for byte in into[..len].iter_mut().filter(|byte| **byte == b'\r') {
+            *byte = b'\n';
+        }
         Ok(len)
     }
 }
@@ -306,7 +308,9 @@ mod tests {
             let frame = zstd(text, 20);
             [&b"\x50\x2a\x4d\x18\x04\0\0\0"[..], &(frame.len() as u32).to_le_bytes(), &frame].concat()
         };
-        let (first, second, both) = ("a\t1\n", "b\t2\n", "a\t1\nb\t2\n");
+        let first = "a\t1\n";
+        let second = "b\t2\n";
+        let both = "a\t1\nb\t2\n";
         for (name, bytes, told) in [
             ("zeros behind", [gzip(first), gzip(second), vec![0; 3 << 20]].concat(), "gzip"),
             ("zeros between", [gzip(first), vec![0; 9], gzip(second)].concat(), "gzip"),

@@ -22,7 +22,8 @@ fn connect(dir: &Path, files: &Files) -> Result<Client, String> {
 /// Writes the configuration of a new node, and returns it as the only node to start.
 pub(super) fn add(dir: &Path) -> Result<Files, Failure> {
     let files = files_in(dir);
-    let (client, others) = (connect(dir, &files)?, addresses(&files)?);
+    let client = connect(dir, &files)?;
+    let others = addresses(&files)?;
     let number = (1..).find(|&number| !file_of(dir, number).exists()).ok_or("no number is left")?;
     let mut settings = config_file::read_settings(&file_of(dir, 1))?;
     let first_port =
@@ -50,7 +51,8 @@ pub(super) fn add(dir: &Path) -> Result<Files, Failure> {
         settings = settings.with_tls(certs::of_node(dir, number)?);
     }
     settings.config.join_at(&others);
-    (settings.config.dir, settings.config.listen) = (dir.join(format!("node-{number}")), Some(listen));
+    settings.config.dir = dir.join(format!("node-{number}"));
+    settings.config.listen = Some(listen);
     write(&file_of(dir, number), &config_file::explain_settings(&settings))?;
     Ok([(number, file_of(dir, number))].into())
 }

@@ -117,7 +117,8 @@ fn leaders(answers: &Answers) -> BTreeMap<u64, &ReplicaStatus> {
 /// Builds each shard's quorum from its leader's list of voters, because the map may be stale. The map is used only
 /// for shards that have no leader or are changing their voters.
 fn quorums(listed: &[Descriptor], before: &Answers, now: &Answers) -> Vec<Quorum> {
-    let (earlier, leaders) = (leaders(before), leaders(now));
+    let earlier = leaders(before);
+    let leaders = leaders(now);
     let led = leaders.iter().map(|(&shard, leader)| {
         let commit = earlier.get(&shard).unwrap_or(leader).commit;
         let judge = |&node: &u64| (node, fault(node, shard, commit, now));

@@ -18,7 +18,8 @@ const LATENCY_BOUNDS_US: [u64; 19] = [
 
 /// Renders the body of `/metrics`.
 pub fn metrics(node: NodeId, engine: &Engine) -> String {
-    let (counted, leaders) = (engine.metrics(), engine.leaders());
+    let counted = engine.metrics();
+    let leaders = engine.leaders();
     let mut out = String::new();
     for (name, about, value) in counted.counters() {
         if let Some(stem) = name.strip_suffix("_milliseconds") {
@@ -67,8 +68,12 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
     let heard = engine.cluster();
     let about = "1 if the meta shard's leader has answered this node within five seconds.";
     gauge(&mut out, "meta_shard_heard", about, u8::from(heard.is_some()));
-    heard.iter().for_each(|heard| cluster(&mut out, heard));
-    engine.tls_status().iter().for_each(|status| tls(&mut out, status));
+    for heard in heard.iter() {
+        cluster(&mut out, heard);
+    }
+    for status in engine.tls_status().iter() {
+        tls(&mut out, status);
+    }
     out
 }
 
@@ -156,7 +161,8 @@ fn sum_and_count(out: &mut String, name: &str, latencies: &Histogram<u64>) {
     let bins = latencies.iter_recorded().map(|bin| {
         u128::from(latencies.median_equivalent(bin.value_iterated_to())) * u128::from(bin.count_at_value())
     });
-    let (sum, count) = (bins.sum::<u128>() as f64 / 1e9, latencies.len());
+    let sum = bins.sum::<u128>() as f64 / 1e9;
+    let count = latencies.len();
     let _ = writeln!(out, "floe_{name}_sum {sum}\nfloe_{name}_count {count}");
 }
 

@@ -47,7 +47,8 @@ impl Load<'_> {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let (links, mut warnings) = (self.links(), Vec::new());
+        let links = self.links();
+        let mut warnings = Vec::new();
         let times = self.nodes.iter().map(|(node, figures)| {
             let trips = links.iter().filter(|it| it.0.contains(node)).map(|it| *it.1);
             (*node, Times::of(trips, figures.cores.iter().filter_map(|core| core.log_write_ns)))
@@ -58,7 +59,8 @@ impl Load<'_> {
         }
         let allowed = self.nodes.values().map(|it| it.round_trip_ns_max).min().unwrap_or(u64::MAX);
         if let Some(longest) = links.into_values().max().filter(|ns| *ns > allowed) {
-            let (fitting_ms, longest) = (longest / 100_000, ms(longest));
+            let fitting_ms = longest / 100_000;
+            let longest = ms(longest);
             warnings.push(format!("no lease lasts at a round trip of {longest}: raise election_timeout_min to about {fitting_ms} ms"));
         }
         warnings
@@ -72,7 +74,8 @@ impl Load<'_> {
             out += &format!("load of node {node}: {rate} requests/s, cores busy {busy} %\n");
         }
         for (rate, shard, node, KeyRange { start, end }) in self.hot_shards() {
-            let (start, end) = (escape(start), escape(end));
+            let start = escape(start);
+            let end = escape(end);
             out += &format!(
                 "hot shard {shard} on node {node}: about {rate} requests/s in \"{start}\"..\"{end}\"\n"
             );
@@ -98,7 +101,8 @@ impl Load<'_> {
             })
         });
         let shards = self.hot_shards().into_iter().map(|(rate, shard, node, range)| {
-            let (start, end) = (escape(&range.start), escape(&range.end));
+            let start = escape(&range.start);
+            let end = escape(&range.end);
             json!({ "shard": shard, "node": node, "requests_per_second": rate, "start": start, "end": end })
         });
         let links =
@@ -120,7 +124,8 @@ mod tests {
     /// Three nodes, each with its WAL write latency and its round-trip time to the next node, in milliseconds.
     fn warnings(times: [(u64, u64); 3]) -> Vec<String> {
         let figures = Vec::from_iter(times.into_iter().zip([2, 3, 1]).map(|((log, trip), next)| {
-            let (log_write_ns, round_trips) = (Some(log * 1_000_000), vec![(next, trip * 1_000_000)]);
+            let log_write_ns = Some(log * 1_000_000);
+            let round_trips = vec![(next, trip * 1_000_000)];
             let cores = vec![CoreLoad { log_write_ns, round_trips, ..CoreLoad::default() }];
             NodeFigures { cores, round_trip_ns_max: 120_000_000, ..NodeFigures::default() }
         }));

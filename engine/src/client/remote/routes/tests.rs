@@ -15,7 +15,8 @@ const WRITE: PlainRequest = PlainRequest::Write { shard: ShardId(1) };
 
 fn plain(request: PlainRequest) -> Call {
     let completion = Places::default().next(0, || Weak::<Remote>::new() as Weak<dyn Rerouter>);
-    let (block, place) = (Arc::clone(completion.block()), completion.place());
+    let block = Arc::clone(completion.block());
+    let place = completion.place();
     Call::Plain(PlainCall { request, payload: b"p".into(), block, place })
 }
 
@@ -87,7 +88,8 @@ fn answered(table: &mut Table, at: usize, answer: PlainAnswer) -> Vec<Done> {
 
 #[test]
 fn a_plain_answer_counts_only_from_where_the_request_was_sent_and_only_if_it_fits() {
-    let (written, value) = (PlainAnswer::Written { version: 1 }, PlainAnswer::Value(None));
+    let written = PlainAnswer::Written { version: 1 };
+    let value = PlainAnswer::Value(None);
     for (request, fitting, other) in [(GET, &value, &written), (WRITE, &written, &value)] {
         let mut table = sent(plain(request));
         assert!(answered(&mut table, 1, fitting.clone()).is_empty());
@@ -105,7 +107,8 @@ fn a_plain_answer_counts_only_from_where_the_request_was_sent_and_only_if_it_fit
 #[test]
 fn a_plain_call_whose_route_is_refused_is_handed_back_whole() {
     let mut table = sent(plain(WRITE));
-    let (id, refusal) = (table.requests.ids_of(|_| true)[0], Refusal::NoSuchShard { shard: ShardId(1) });
+    let id = table.requests.ids_of(|_| true)[0];
+    let refusal = Refusal::NoSuchShard { shard: ShardId(1) };
     let Some(Done::Misrouted(.., misrouted)) = table.on_answer(0, id, Reply::Refused(refusal)) else {
         panic!("the call has ended")
     };
@@ -115,7 +118,9 @@ fn a_plain_call_whose_route_is_refused_is_handed_back_whole() {
 #[test]
 fn a_plain_request_overtakes_no_other_one() {
     let mut table = sent(plain(GET));
-    [plain(GET), general(WRITE), plain(GET)].into_iter().for_each(|call| table.start(call, Nanos::MAX));
+    for call in [plain(GET), general(WRITE), plain(GET)] {
+        table.start(call, Nanos::MAX);
+    }
     let outgoing = table.take_requests(0, 0);
     assert_eq!(outgoing.plain.len(), 1);
     assert!(matches!(

@@ -74,7 +74,8 @@ impl Pair {
             sync(dir)?;
         }
 
-        (self.next, self.is_settled) = (1 - self.next, second.exists());
+        self.next = 1 - self.next;
+        self.is_settled = second.exists();
         // The change is already durable, so an error here is ignored.
         _ = overwrite(&second, &bytes);
         Ok(())
@@ -167,7 +168,8 @@ fn read_one(dir: &Path, file: usize) -> Result<(Pair, Bytes), StoreError> {
     let path = path_of(dir, file);
     let decode = |bytes: Bytes| {
         let mut head = bytes.get(..40)?;
-        let (checksum, [identity, sequence, len]) = (head.get_u128_le(), [(); 3].map(|()| head.get_u64_le()));
+        let checksum = head.get_u128_le();
+        let [identity, sequence, len] = [(); 3].map(|()| head.get_u64_le());
         let summed = bytes.get(16..(len as usize).checked_add(40)?).filter(|it| xxh3_128(it) == checksum)?;
         Some((Pair { identity, sequence, next: 1 - file, is_settled: false }, bytes.slice_ref(&summed[24..])))
     };

@@ -150,7 +150,8 @@ fn current_for(number: u64, list: &[u8]) -> Vec<u8> {
 
 pub(super) fn encode(runs: &[Run]) -> Vec<u8> {
     let span = |run: &Run| 1 + run.iter().map(|it| it.table.summary.sequence_max).max().unwrap_or(0);
-    let (mut tables, mut base) = (vec![LEVELS], runs.iter().map(span).sum::<u64>());
+    let mut tables = vec![LEVELS];
+    let mut base = runs.iter().map(span).sum::<u64>();
     let mut levels: [&[Run]; LEVELS as usize] = Default::default();
     (levels[0], levels[LEVELS as usize - 1]) = runs.split_at(runs.len().saturating_sub(1));
     for level in levels {

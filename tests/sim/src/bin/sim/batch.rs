@@ -60,7 +60,8 @@ impl Totals {
         next_seed: u64,
         started: Instant,
     ) -> Vec<(FaultKind, Role)> {
-        let (change, count_max) = (&options.change, 2 * self.count);
+        let change = &options.change;
+        let count_max = 2 * self.count;
         let has_changes =
             change.elastic || change.splits || change.transactions || change.merges || change.combined;
         let mut later = (next_seed..u64::MAX).map(|seed| change.plan(seed));
@@ -135,7 +136,8 @@ impl Totals {
 
 /// Runs the seeds `from..to`.
 pub fn run_seeds(options: &Options, (from, to): (u64, u64)) -> ExitCode {
-    let (started, mut totals) = (Instant::now(), Totals::default());
+    let started = Instant::now();
+    let mut totals = Totals::default();
     totals.run(options, (from..to).map(|seed| options.change.plan(seed)).collect(), started);
     if options.hashes {
         return if totals.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
@@ -143,7 +145,8 @@ pub fn run_seeds(options: &Options, (from, to): (u64, u64)) -> ExitCode {
     let least = options.coverage.unwrap_or(u64::from(to - from >= coverage::BATCH_MIN));
     let rare = totals.top_up(options, least, to, started);
     eprintln!();
-    let (elapsed, cpu) = (started.elapsed().as_secs_f64(), cpu_seconds());
+    let elapsed = started.elapsed().as_secs_f64();
+    let cpu = cpu_seconds();
     totals.print(elapsed, cpu);
     if let Some(path) = &options.json
         && let Err(error) = write_json(path, &totals.json(from, elapsed, cpu))

@@ -109,7 +109,9 @@ struct Tally {
 /// is deliberately made non-linearizable. Fails if a verdict is wrong, or is still unknown after `seconds`.
 pub fn check_random(seeds: Range<u64>, seconds: u64, jobs: usize) -> ExitCode {
     let count = seeds.end - seeds.start;
-    let (started, tally, seeds) = (Instant::now(), Mutex::new(Tally::default()), Mutex::new(seeds));
+    let started = Instant::now();
+    let tally = Mutex::new(Tally::default());
+    let seeds = Mutex::new(seeds);
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {

@@ -128,7 +128,8 @@ Exit status: 0 all passed (with --planted: all found; with --minimise: shrunk), 
 fn parse_range(text: &str) -> Result<(u64, u64), String> {
     let (from, to) = text.split_once("..").ok_or("not of the form A..B")?;
     let number = |text: &str| text.parse::<u64>().map_err(|error| format!("{text}: {error}"));
-    let (from, to) = (number(from)?, number(to)?);
+    let from = number(from)?;
+    let to = number(to)?;
     if from < to { Ok((from, to)) } else { Err(format!("{from}..{to} is empty")) }
 }
 

@@ -106,7 +106,9 @@ fn minimise(
     at_once: usize,
     first_failing: &mut dyn FnMut(&[Case]) -> Option<usize>,
 ) -> Case {
-    let (mut smallest, mut tried, mut left) = (whole, BTreeSet::new(), runs);
+    let mut smallest = whole;
+    let mut tried = BTreeSet::new();
+    let mut left = runs;
     'smaller: loop {
         let mut cases = smallest.smaller();
         cases.retain(|case| tried.insert(case.clone()));

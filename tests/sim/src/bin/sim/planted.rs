@@ -80,7 +80,8 @@ pub fn run_planted(options: &Options) -> ExitCode {
     let mut missed = 0;
     let bugs = Vec::from_iter(Bug::all().filter(|&bug| options.change.bug.is_none_or(|only| only == bug)));
     for (&bug, again) in bugs.iter().zip(find_again(options, &bugs, &before)) {
-        let (started, change) = (Instant::now(), change_for(bug, options));
+        let started = Instant::now();
+        let change = change_for(bug, options);
         let Hunt { seeds, reached, found } = again.unwrap_or_else(|| search(options, &change));
         missed += u32::from(found.is_none());
         let found = found.map_or("NOT FOUND".into(), |(seed, property)| format!("{property} (seed {seed})"));

@@ -72,13 +72,16 @@ pub fn run_all(jobs: usize, plans: Vec<Plan>) -> Receiver<Finished> {
     let queue = Arc::new(Mutex::new(plans.into_iter().enumerate()));
     let (back, finished) = channel();
     let spawn = move || {
-        let (back, queue) = (back.clone(), queue.clone());
+        let back = back.clone();
+        let queue = queue.clone();
         std::thread::spawn(move || {
             let next = || queue.lock().ok()?.next();
             while next().is_some_and(|(number, plan)| run_one(number, plan, &back)) {}
         });
     };
-    (0..jobs.max(1)).for_each(|_| spawn());
+    for _ in 0..jobs.max(1) {
+        spawn();
+    }
     std::thread::spawn(move || {
         // `spawn` holds a sender, so this loop ends only when the receiver of the results is gone.
         for done in finished {

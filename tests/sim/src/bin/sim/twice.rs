@@ -19,10 +19,12 @@ pub fn run_twice(options: &Options, (from, to): (u64, u64)) -> ExitCode {
     let started = Instant::now();
     let seeds = Mutex::new(from..to);
     let (send, pairs) = std::sync::mpsc::channel::<Pair>();
-    let (mut differ, mut failed) = (0, 0);
+    let mut differ = 0;
+    let mut failed = 0;
     std::thread::scope(|scope| {
         for _ in 0..options.jobs.max(1) {
-            let (send, seeds) = (send.clone(), &seeds);
+            let send = send.clone();
+            let seeds = &seeds;
             scope.spawn(move || {
                 let next = || seeds.lock().ok()?.next();
                 while let Some(seed) = next() {

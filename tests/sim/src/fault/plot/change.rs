@@ -107,7 +107,9 @@ impl Cluster {
 
     pub(super) fn replace_member(&mut self) -> Option<Act> {
         let (descriptor, leader, others) = self.draw_group(3, true)?;
-        let (shard, cut_off, renewed) = (descriptor.shard, others[0], others[1]);
+        let shard = descriptor.shard;
+        let cut_off = others[0];
+        let renewed = others[1];
         let learner = *nodes_of(&descriptor, ReplicaRole::Learner).first()?;
         self.count_fault(FaultKind::Replaced, renewed);
         self.isolate(cut_off, false, false, 20 * self.plan.election_timeout_ns());

@@ -71,7 +71,8 @@ impl Columns<'_> {
             ArchivedWireMessage::Request { id, remaining_ns, request, .. } => {
                 if let Some(request) = plain_request(request) {
                     let len = take(&self.meta.lens, &mut self.len_at, 1)?[0].to_native();
-                    let (id, remaining_ns) = (id.to_native(), remaining_ns.to_native());
+                    let id = id.to_native();
+                    let remaining_ns = remaining_ns.to_native();
                     let payload = self.place(len as usize)?;
                     return Ok(ClientMessage::Request { id, remaining_ns, request, payload });
                 }

@@ -81,7 +81,8 @@ impl Columns<'_> {
         let [from, to] = [row.from, row.to].map(|id| u64::from(id.to_native()));
         let body = match row.body {
             ArchivedShortBody::Append { entries, commit, held_by_all } => {
-                let (prev, count) = (Mark::new(term, index), usize::from(entries.to_native()));
+                let prev = Mark::new(term, index);
+                let count = usize::from(entries.to_native());
                 Body::Append {
                     prev,
                     commit: index.wrapping_add_signed(commit.to_native().into()),

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 /// Adds the plain message with this number, and returns it in its general form.
 fn add(frames: &mut PlainFrames, id: u64) -> PeerMessage {
-    let (shard, payload) = (ShardId(id + 1), Bytes::from(vec![id as u8; id as usize % 300]));
+    let shard = ShardId(id + 1);
+    let payload = Bytes::from(vec![id as u8; id as usize % 300]);
     let consistency = Consistency::Stale { max: Duration::from_nanos(id) };
     let request = match id % 5 {
         0 => PlainRequest::Get { shard, range_epoch: 2 * id, consistency },
@@ -28,9 +29,11 @@ fn add(frames: &mut PlainFrames, id: u64) -> PeerMessage {
 
 /// The messages of each frame, and how many of all were plain.
 fn decoded(mut bytes: &[u8]) -> (Vec<Vec<PeerMessage>>, usize) {
-    let (mut frames, mut plain) = (Vec::new(), 0);
+    let mut frames = Vec::new();
+    let mut plain = 0;
     while let Some((header, rest)) = bytes.split_first_chunk() {
-        let (head, mut body) = (parse_client_header(header).unwrap().0, AlignedVec::<16>::new());
+        let head = parse_client_header(header).unwrap().0;
+        let mut body = AlignedVec::<16>::new();
         body.extend_from_slice(&rest[..head.body_len()]);
         bytes = &rest[head.body_len()..];
         crate::protocol::codec::check_body(&head, &body).unwrap();
