@@ -205,7 +205,7 @@ struct Applied {
 
 /// Puts of random keys into one shard's store.
 fn apply_for(time: Duration, dir: &Path, options: &LsmOptions) -> Result<Applied, BenchError> {
-    let (stores, _janitor) = Stores::open(dir, &LsmSettings::default()).map_err(BenchError::file(dir))?;
+    let (stores, _background) = Stores::open(dir, &LsmSettings::default()).map_err(BenchError::file(dir))?;
     let descriptor = pre_split(&[NodeId(1)], 1, 1).remove(0);
     let membership = descriptor.membership();
     let mut store = LsmStore::new(descriptor.shard, &stores);

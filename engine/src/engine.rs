@@ -52,7 +52,7 @@ use floe_os::space::Needs;
 use floe_os::{clock, space};
 use floe_raft::ConfigError;
 use floe_shard::{MemoryStore, NodeId, ShardId};
-use floe_store::{Figures, Janitor, LsmStore, Stores};
+use floe_store::{BackgroundGuard, LsmStore, StoreMetrics, Stores};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
@@ -74,7 +74,7 @@ pub struct Engine {
     /// Serves remote clients. It is set from the end of startup until the node stops.
     gateway: Mutex<Option<Arc<Gateway>>>,
     /// Owns the background threads of the durable stores. It outlives the cores.
-    janitor: Mutex<Option<Janitor>>,
+    background: Mutex<Option<BackgroundGuard>>,
     /// Held for the whole shutdown, so that concurrent callers of `stop` all wait for it. Nothing else takes this
     /// lock.
     running: Mutex<Running>,
@@ -89,7 +89,7 @@ struct Running {
     registry_watcher: Option<RegistryWatcher>,
     row_scrub: Option<Sender<()>>,
     /// Monitors free disk space.
-    disk_watch: Option<space::Watch>,
+    space_monitor: Option<space::SpaceMonitor>,
     /// Held until the cores have exited.
     lock: Option<DirLock>,
 }
@@ -166,7 +166,7 @@ impl Engine {
         // Free the space that the previous start reserved, so that this start succeeds even on a full disk.
         space::release_spare(&config.dir);
         let listener = listen(config, keyring.as_deref())?;
-        let (machines, janitor) = match machines {
+        let (machines, background) = match machines {
             Some(machines) => (machines, None),
             None => own_machines(&settings)?,
         };
@@ -182,13 +182,17 @@ impl Engine {
 
         let config = &settings.config;
         let parts = Parts::new(&settings, machines, stores, entry);
-        let tuner =
-            Arc::new(Tuner::new(&settings, parts.mailboxes.clone(), janitor.as_ref().map(Janitor::stores)));
-        let needs: Box<dyn Fn() -> Needs + Send> = match &janitor {
-            Some(janitor) => Box::new(parts.look_after(janitor)),
+        let tuner = Arc::new(Tuner::new(
+            &settings,
+            parts.mailboxes.clone(),
+            background.as_ref().map(BackgroundGuard::stores),
+        ));
+        let needs: Box<dyn Fn() -> Needs + Send> = match &background {
+            Some(background) => Box::new(parts.maintenance_task(background)),
             None => Box::new(Needs::default),
         };
-        let disk_watch = space::Watch::start(&config.dir, &parts.disk, needs).map_err(OpenError::Spawn)?;
+        let space_monitor =
+            space::SpaceMonitor::start(&config.dir, &parts.disk, needs).map_err(OpenError::Spawn)?;
 
         let (events, arrived) = channel();
         let mut cores = (0..).zip(fit::pins(config).map_err(OpenError::Spawn)?);
@@ -202,9 +206,9 @@ impl Engine {
         let shared = parts.access(config, driver);
 
         let local = Arc::new(LocalNode { tuner, keyring: parts.entry.keyring.clone() });
-        let disk_watch = Some(disk_watch);
+        let space_monitor = Some(space_monitor);
         let lock = Some(lock);
-        let running = Running { threads, disk_watch, lock, ..Running::default() };
+        let running = Running { threads, space_monitor, lock, ..Running::default() };
         // Build the engine before waiting for the cores, so that its `Drop` stops them if a later step fails.
         let mut engine = Self {
             shared,
@@ -214,7 +218,7 @@ impl Engine {
             bound: None,
             local,
             gateway: Mutex::default(),
-            janitor: Mutex::new(janitor),
+            background: Mutex::new(background),
             running: Mutex::new(running),
         };
 
@@ -229,8 +233,8 @@ impl Engine {
         }
 
         // Only now that all replicas are restored is it known which store files are unused.
-        for janitor in engine.janitor.get_mut().iter() {
-            parts.remove_strays(janitor);
+        for background in engine.background.get_mut().iter() {
+            parts.remove_strays(background);
         }
         parts.start_transactions(&engine.shared, &engine.report);
         engine.connect(config, listener, parts).map_err(OpenError::Spawn)?;
@@ -355,10 +359,10 @@ impl Engine {
     /// Counters and latency histograms, summed over all cores.
     pub fn metrics(&self) -> Metrics {
         let mut sum = Metrics::sum(self.metrics.iter().map(|core| &**core));
-        if let Some(janitor) = &*self.janitor.lock() {
-            janitor.apply_latency().add_to(&mut sum.apply_latency);
-            sum.write_buffer_bytes = janitor.write_buffer_bytes();
-            Figures {
+        if let Some(background) = &*self.background.lock() {
+            background.apply_latency().add_to(&mut sum.apply_latency);
+            sum.write_buffer_bytes = background.write_buffer_bytes();
+            StoreMetrics {
                 flushed_bytes: sum.store_flushed_bytes,
                 merged_bytes: sum.store_merged_bytes,
                 merges_failed: sum.store_merges_failed,
@@ -368,7 +372,7 @@ impl Engine {
                 cache_bytes: sum.store_cache_bytes,
                 cache_hits: sum.store_cache_hits,
                 cache_misses: sum.store_cache_misses,
-            } = janitor.figures();
+            } = background.figures();
         }
         sum.clients = self.gateway.lock().as_ref().map_or(0, |gateway| gateway.clients() as u64);
         sum.descriptors_lacked = floe_os::open_files::lacked();
@@ -481,7 +485,7 @@ impl Engine {
         let mut running = self.running.lock();
         running.peer_prober = None;
         running.row_scrub = None;
-        running.disk_watch = None;
+        running.space_monitor = None;
         running.acceptor = None;
 
         for mailbox in &self.shared.mailboxes {
@@ -495,7 +499,7 @@ impl Engine {
         // Take both out of their mutexes before closing them, so that a concurrent status or metrics call does not
         // block on the shutdown.
         let gateway = self.gateway.lock().take();
-        let janitor = self.janitor.lock().take();
+        let background = self.background.lock().take();
         if let Some(gateway) = gateway {
             gateway.close();
         }
@@ -504,7 +508,7 @@ impl Engine {
         }
         drop(self.shared.cells.checks.take_unused(u64::MAX));
         self.checkpoints.close();
-        janitor.into_iter().for_each(Janitor::close);
+        background.into_iter().for_each(BackgroundGuard::close);
 
         // The registry watcher writes to the directory, so it must exit before the lock is released.
         running.registry_watcher = None;
@@ -555,16 +559,17 @@ impl Drop for Engine {
     }
 }
 
-/// Returns the factory for the configured built-in store. For the durable store it also returns the `Janitor`,
+/// Returns the factory for the configured built-in store. For the durable store it also returns the `BackgroundGuard`,
 /// which owns the store's background threads.
-fn own_machines(settings: &Settings) -> Result<(MachineFactory, Option<Janitor>), OpenError> {
+fn own_machines(settings: &Settings) -> Result<(MachineFactory, Option<BackgroundGuard>), OpenError> {
     let config = &settings.config;
     let Store::Lsm(lsm) = &config.store else {
         return Ok((Arc::new(|_| Box::new(MemoryStore::new())), None));
     };
     let fail = |source| OpenError::Dir { dir: config.dir.clone(), source };
-    let (stores, janitor) = Stores::open_with(&config.dir, lsm, settings.compaction.threads).map_err(fail)?;
-    Ok((Arc::new(move |shard| Box::new(LsmStore::new(shard, &stores))), Some(janitor)))
+    let (stores, background) =
+        Stores::open_with(&config.dir, lsm, settings.compaction.threads).map_err(fail)?;
+    Ok((Arc::new(move |shard| Box::new(LsmStore::new(shard, &stores))), Some(background)))
 }
 
 /// Binds the listen address, if the node has one. Warns if it is reachable from other hosts without mandatory TLS.

@@ -26,7 +26,7 @@ use crate::mailbox::writes::Writes;
 use crate::session::client_poller::PollerLoan;
 use crate::tls::Cipher;
 use crossbeam_queue::SegQueue;
-use floe_core::op::{Lane, Op, Reply};
+use floe_core::op::{Op, OpClass, Reply};
 use floe_core::seam::{BackgroundTask, CoreMessage, Misrouted};
 use floe_core::tuning::CoreTuning;
 use floe_raft::Nanos;
@@ -130,7 +130,7 @@ pub struct PeerSocket {
 /// A message to a core, other than a request for a shard. The control queue itself is unbounded, so each sender
 /// must limit what it sends.
 pub enum Control {
-    /// A caller's operation whose lane is not [`Lane::Shard`].
+    /// A caller's operation whose class is not [`OpClass::Shard`].
     Post(Post),
     /// The node has booted, and this runner executes the core's background tasks from now on.
     RunTasks(TaskRunner),
@@ -211,7 +211,7 @@ impl Mailbox {
     /// # Errors
     /// Returns `Busy` if the mailbox is full or the core is overloaded, and `Unavailable` if the mailbox is closed.
     pub fn post(&self, post: Post) -> Result<(), Refusal> {
-        if post.request.lane() != Lane::Shard {
+        if post.request.class() != OpClass::Shard {
             // A request that releases a lock, a pause or frozen keys is exempt from backpressure.
             let has_room = self.control.len() < self.capacity || post.request.frees();
             return has_room

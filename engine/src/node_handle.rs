@@ -12,7 +12,7 @@ use self::readers::Readers;
 use crate::config::DriverKind;
 use crate::dispatch;
 use crate::mailbox::{Mailbox, Post, completions};
-use floe_core::op::{Lane, Op};
+use floe_core::op::{Op, OpClass};
 use floe_core::placement::{ClusterState, MemberState};
 use floe_core::routing::routing_table;
 use floe_core::routing::slot::Slot;
@@ -48,7 +48,7 @@ impl dispatch::RequestSink for NodeHandle {
     }
 
     fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
-        if request.lane() == Lane::Meta && self.mailbox_of(ShardId::META).is_closed() {
+        if request.class() == OpClass::Meta && self.mailbox_of(ShardId::META).is_closed() {
             return Err(Refusal::Stopped);
         }
         self.post(request, deadline, deadline, slot).map_err(for_embedded)
@@ -107,7 +107,7 @@ impl NodeHandle {
         let core = usize::from(request.shard().core(self.cores));
         let mailbox = &self.mailboxes[core];
 
-        if request.lane() == Lane::Coordination {
+        if request.class() == OpClass::Coordination {
             let service = self.transactions.get().filter(|_| !mailbox.is_closed()).ok_or(Refusal::Stopped)?;
             if service.passes(&request) {
                 return mailbox.post(Post { request, deadline, park_until: clock::now() + PARK_NS, slot });

@@ -20,7 +20,7 @@ pub(crate) mod frames;
 use crate::session::client_poller::PollerHandle;
 use crate::session::frames::{FrameWriter, Outgoing};
 use crate::tls::Cipher;
-use floe_core::op::{Lane, Op, Reply};
+use floe_core::op::{Op, OpClass, Reply};
 use floe_core::protocol::codec::{COPY_BYTES_MAX, PlainRequest};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply};
 use floe_core::protocol::ops::Message;
@@ -95,7 +95,7 @@ pub(crate) struct Ticket {
     /// Whether the request is a long poll. These do not count toward the session's limits, because the core limits
     /// them.
     parks: bool,
-    lane: Lane,
+    class: OpClass,
 }
 
 impl Ticket {
@@ -107,7 +107,7 @@ impl Ticket {
             only_reads: is_get,
             is_keys_only: false,
             parks: false,
-            lane: Lane::Shard,
+            class: OpClass::Shard,
         }
     }
 }
@@ -123,18 +123,18 @@ impl State {
         bytes == 0 || held == 0 || held + bytes <= ANSWER_BYTES_MAX
     }
 
-    fn push(&mut self, id: u64, lane: Lane, answer: Reply) {
+    fn push(&mut self, id: u64, class: OpClass, answer: Reply) {
         let bytes = answer.row_bytes();
         self.waiting_bytes += bytes;
         match answer {
-            Reply::Written { version } if lane == Lane::Shard => {
+            Reply::Written { version } if class == OpClass::Shard => {
                 if self.waiting.plain.is_empty() {
                     self.waiting.plain.reserve(ANSWERS_RESERVED_MAX.min(self.requests + 1), 0);
                 }
                 self.waiting.plain.written(id, version);
             }
             Reply::Value(found) if bytes < COPY_BYTES_MAX => self.waiting.plain.value(id, found.as_ref()),
-            answer => self.waiting.push(Message::of_reply(id, lane, answer)),
+            answer => self.waiting.push(Message::of_reply(id, class, answer)),
         }
     }
 
@@ -148,7 +148,7 @@ impl State {
             answer = Reply::Refused(Refusal::Busy(BusyReason::Transport));
         }
         self.count_out(ticket);
-        self.push(ticket.id, ticket.lane, answer);
+        self.push(ticket.id, ticket.class, answer);
         has_room
     }
 
@@ -203,7 +203,7 @@ impl Session {
             only_reads: request.is_read() || matches!(request, Op::Leader(..)),
             is_keys_only: matches!(request, Op::Read { is_keys_only: true, .. }),
             parks: request.parks(),
-            lane: request.lane(),
+            class: request.class(),
         })
     }
 
@@ -215,7 +215,7 @@ impl Session {
             only_reads: false,
             is_keys_only: false,
             parks: false,
-            lane: Lane::Shard,
+            class: OpClass::Shard,
         })
     }
 
@@ -234,7 +234,7 @@ impl Session {
             let ticket = ticket_of(request);
             let counted = state.count_in(ticket);
             counted
-                .map_err(|reason| state.push(ticket.id, ticket.lane, Reply::Refused(Refusal::Busy(reason))))
+                .map_err(|reason| state.push(ticket.id, ticket.class, Reply::Refused(Refusal::Busy(reason))))
                 .is_ok()
         });
     }
@@ -260,7 +260,7 @@ impl Session {
             return self.send_control(&ControlMessage::Farewell);
         }
         let (id, answer) = v5::farewell();
-        self.queue(|state| state.push(id, Lane::Shard, answer.into()));
+        self.queue(|state| state.push(id, OpClass::Shard, answer.into()));
     }
 
     /// Responds to an admitted request. The client poller sends the response.
@@ -302,8 +302,8 @@ impl Session {
     }
 
     /// Rejects an operation that was not admitted. The client poller sends the rejection.
-    pub(crate) fn refuse(&self, id: u64, lane: Lane, refusal: Refusal) {
-        match Message::of_reply(id, lane, Reply::Refused(refusal)) {
+    pub(crate) fn refuse(&self, id: u64, class: OpClass, refusal: Refusal) {
+        match Message::of_reply(id, class, Reply::Refused(refusal)) {
             Message::Control(message) => self.send_control(&message),
             message => self.queue(|state| state.waiting.push(message)),
         }
@@ -387,7 +387,7 @@ impl Session {
         self.state.lock().takes_more()
     }
 
-    pub(super) fn note_heard(&self, now: Nanos) {
+    pub(super) fn record_heard(&self, now: Nanos) {
         self.heard_at.store(now, Ordering::Relaxed);
     }
 

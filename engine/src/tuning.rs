@@ -127,8 +127,8 @@ mod tests {
     #[test]
     fn a_change_reaches_the_stores() {
         let dir = tempfile::tempdir().unwrap();
-        let (stores, janitor) = Stores::open(dir.path(), &Default::default()).unwrap();
-        let tuner = Tuner::new(&Settings::default(), Vec::new(), Some(janitor.stores()));
+        let (stores, background) = Stores::open(dir.path(), &Default::default()).unwrap();
+        let tuner = Tuner::new(&Settings::default(), Vec::new(), Some(background.stores()));
         tuner.tune(&[("store.compact_after_tables", "6")]).unwrap();
         assert_eq!(stores.compact_after_tables(), 6);
     }

@@ -5,7 +5,7 @@ use crate::follower::can_wait_for_room;
 use crate::leader::View;
 use crate::lend::{LentAppend, SendAppend};
 use crate::message::{Body, LeaderStamp};
-use crate::output::Outbox;
+use crate::output::RaftOutbox;
 use crate::planted::{self, Planted};
 use crate::progress::{Feed, Progress};
 use crate::types::{Entry, Index, Mark};
@@ -15,10 +15,10 @@ fn stamp_for(peer: &Progress, view: &View<'_>) -> LeaderStamp {
 }
 
 /// Sends a heartbeat, which also asks the follower to confirm `read_round` unless that is 0.
-pub(crate) fn send_heartbeat(peer: &mut Progress, read_round: u64, view: &View<'_>, outbox: &mut Outbox) {
+pub(crate) fn send_heartbeat(peer: &mut Progress, read_round: u64, view: &View<'_>, outbox: &mut RaftOutbox) {
     // A heartbeat has no consistency check, so it may only commit what the follower is known to match.
     let commit = view.tellable.min(peer.matched);
-    peer.note_sent(commit, view.tellable, view.now);
+    peer.record_sent(commit, view.tellable, view.now);
     peer.told_commit = peer.told_commit.max(commit);
 
     // The echo would vouch for the freshness of this lower commit index (rule 3 of `freshness.rs`).
@@ -37,7 +37,7 @@ fn send_append(
     held_by_all: Index,
     max_bytes: Option<usize>,
     view: &View<'_>,
-    outbox: &mut Outbox,
+    outbox: &mut RaftOutbox,
     send: &mut SendAppend<'_>,
 ) -> Option<(Index, usize)> {
     let prev = Mark::new(view.log.term_at(peer.next - 1)?, peer.next - 1);
@@ -53,7 +53,7 @@ fn send_append(
     let entries = view.log.lend(peer.next..peer.next + slice.len().min(room) as u64);
     let sent = (prev.index + entries.len() as u64, entries.iter().map(Entry::size).sum());
 
-    peer.note_sent(sent.0, view.tellable, view.now);
+    peer.record_sent(sent.0, view.tellable, view.now);
     peer.told_commit = view.tellable;
     let stamp = stamp_for(peer, view);
     let from = view.id;
@@ -70,7 +70,7 @@ pub(crate) fn feed_probe(
     peer: &mut Progress,
     held_by_all: Index,
     view: &View<'_>,
-    outbox: &mut Outbox,
+    outbox: &mut RaftOutbox,
     send: &mut SendAppend<'_>,
 ) {
     let Feed::Probe { sent_at: None, bare } = peer.feed else { return };
@@ -100,7 +100,7 @@ pub(crate) fn feed_replicate(
     peer: &mut Progress,
     held_by_all: Index,
     view: &View<'_>,
-    outbox: &mut Outbox,
+    outbox: &mut RaftOutbox,
     send: &mut SendAppend<'_>,
 ) {
     let is_paced = view.pressed && peer.matched < view.commit;

@@ -71,13 +71,13 @@ impl Follower {
     }
 
     /// Returns when the oldest forwarded read times out.
-    pub(crate) fn reads_deadline(&self, patience: Nanos) -> Nanos {
-        self.forwarded.front().map_or(Nanos::MAX, |read| read.asked_at.saturating_add(patience))
+    pub(crate) fn reads_deadline(&self, timeout: Nanos) -> Nanos {
+        self.forwarded.front().map_or(Nanos::MAX, |read| read.asked_at.saturating_add(timeout))
     }
 
     /// Drops the forwarded reads that have timed out.
-    pub(crate) fn drop_overdue_reads(&mut self, now: Nanos, patience: Nanos, dropped: &mut Vec<u64>) {
-        while self.reads_deadline(patience) <= now
+    pub(crate) fn drop_overdue_reads(&mut self, now: Nanos, timeout: Nanos, dropped: &mut Vec<u64>) {
+        while self.reads_deadline(timeout) <= now
             && let Some(read) = self.forwarded.pop_front()
         {
             dropped.push(read.context);
@@ -189,7 +189,7 @@ impl Raft {
             return;
         }
 
-        self.note_echo(commit, stamp.echo);
+        self.record_echo(commit, stamp.echo);
         self.held_by_all = held_by_all;
 
         // The log must not change while a snapshot is being installed. The leader will send the entries again.
@@ -211,7 +211,7 @@ impl Raft {
         self.cut_to_room(entries, commit);
         let matched = prev.index + entries.len() as u64;
         self.take_entries(entries);
-        self.note_match(matched);
+        self.record_match(matched);
 
         // Entries beyond this append may be left over from an older leader, so they must not be committed.
         let known = if planted::is(Planted::CommitBeyondMatch) { self.log.last_index() } else { matched };
@@ -287,7 +287,7 @@ impl Raft {
     /// Records that the log matches the leader's up to `matched`. If that much is already durable, it is
     /// acknowledged immediately, because the earlier acknowledgement of a resent append may have been lost.
     /// Otherwise it is acknowledged once it is persisted.
-    fn note_match(&mut self, matched: Index) {
+    fn record_match(&mut self, matched: Index) {
         let durable = self.writes.durable();
         let commit = self.commit;
         // A snapshot may finish installing after the leader that sent it has lost its leadership.
@@ -330,7 +330,7 @@ impl Raft {
         if self.follow(from, stamp).is_none() {
             return;
         }
-        self.note_echo(commit, stamp.echo);
+        self.record_echo(commit, stamp.echo);
         if self.installing.is_none() || self.is_repairing_below_log() {
             self.commit_to(commit.min(self.writes.durable()));
         }
@@ -354,7 +354,7 @@ impl Raft {
         if let (Some(at), true) = (asked, follower.leader == Some(from)) {
             let read = follower.forwarded.remove(at).expect("it was just found there");
             self.outbox.reads.push(ReadState { context, index });
-            self.note_fresh(index, read.asked_at);
+            self.record_fresh(index, read.asked_at);
         }
     }
 
@@ -386,7 +386,7 @@ impl Raft {
         // An outdated snapshot is not installed. An acknowledgement tells the leader where to continue.
         if !self.takes_snapshot_at(mark.index) {
             let durable_commit = self.commit.min(self.writes.durable());
-            return self.note_match(durable_commit);
+            return self.record_match(durable_commit);
         }
 
         // If the log contains the snapshot's last entry, the entries after it stay, because they may have been
@@ -425,6 +425,6 @@ impl Raft {
         self.applying = mark.index;
         self.members.installed(install.membership, mark.index, install.keep_suffix);
         self.timer.restart(self.now);
-        self.note_match(mark.index);
+        self.record_match(mark.index);
     }
 }

@@ -151,14 +151,14 @@ impl Raft {
     }
 
     /// Handles a stamp that the leader has echoed together with its commit index.
-    pub(crate) fn note_echo(&mut self, commit: Index, echo: u64) {
+    pub(crate) fn record_echo(&mut self, commit: Index, echo: u64) {
         if let Some(at) = self.freshness.made_at(echo, self.now) {
-            self.note_fresh(commit, at);
+            self.record_fresh(commit, at);
         }
     }
 
     /// Records that the log up to `index` includes every write that had been acknowledged at time `at`.
-    pub(crate) fn note_fresh(&mut self, index: Index, at: Nanos) {
+    pub(crate) fn record_fresh(&mut self, index: Index, at: Nanos) {
         if at > 0 {
             self.freshness.note(index, at, self.applied);
         }

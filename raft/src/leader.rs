@@ -12,7 +12,7 @@ use crate::lend::SendAppend;
 use crate::log::Log;
 use crate::membership::Membership;
 use crate::message::{Body, FollowerStamp};
-use crate::output::Outbox;
+use crate::output::RaftOutbox;
 use crate::planted::{self, Planted};
 use crate::progress::{Feed, FeedState, Progress};
 use crate::quiescence::Asleep;
@@ -198,7 +198,12 @@ impl Leader {
     }
 
     /// Sends every follower whatever is due. Returns the result of [`Leader::prove_stamps`].
-    pub(crate) fn flush(&mut self, view: &View<'_>, outbox: &mut Outbox, send: &mut SendAppend<'_>) -> Nanos {
+    pub(crate) fn flush(
+        &mut self,
+        view: &View<'_>,
+        outbox: &mut RaftOutbox,
+        send: &mut SendAppend<'_>,
+    ) -> Nanos {
         self.needs_flush = false;
         self.told = self.told.max(view.tellable);
         let led_at = self.prove_stamps(view);
@@ -219,7 +224,7 @@ impl Leader {
     }
 
     /// Starts one ReadIndex round for all queued reads, provided that an entry of this term is committed.
-    fn maybe_begin_read_round(&mut self, view: &View<'_>, outbox: &mut Outbox) {
+    fn maybe_begin_read_round(&mut self, view: &View<'_>, outbox: &mut RaftOutbox) {
         let may = view.commit >= self.term_start || planted::is(Planted::ReadBeforeOwnCommit);
         if !self.reads.is_waiting() || !may {
             return;
@@ -236,7 +241,7 @@ impl Leader {
     }
 
     /// Answers the reads of all rounds that a quorum has confirmed.
-    pub(crate) fn confirm_reads(&mut self, view: &View<'_>, outbox: &mut Outbox) {
+    pub(crate) fn confirm_reads(&mut self, view: &View<'_>, outbox: &mut RaftOutbox) {
         let newest = self.reads.newest_round();
         let mut confirmed = self.quorum_of(view, newest, |peer| peer.read_round);
         if_planted!(Planted::ReadWithoutRound => confirmed = newest);
@@ -249,7 +254,13 @@ impl Leader {
 
     /// Reports that a read may be served once `index` is applied. If a follower asked, it is also sent that commit
     /// index without the usual delay, because it cannot serve the read before it knows.
-    pub(crate) fn answer_read(&mut self, asked: Asked, index: Index, view: &View<'_>, outbox: &mut Outbox) {
+    pub(crate) fn answer_read(
+        &mut self,
+        asked: Asked,
+        index: Index,
+        view: &View<'_>,
+        outbox: &mut RaftOutbox,
+    ) {
         let Asked { context, from } = asked;
         let Some(to) = from else { return outbox.reads.push(ReadState { context, index }) };
         outbox.send(view, to, Body::ReadIndexReply { context, index });
@@ -304,7 +315,7 @@ impl Leader {
     }
 
     /// Sends TimeoutNow once the transfer's target has the whole log on disk.
-    fn maybe_tell_successor(&mut self, view: &View<'_>, outbox: &mut Outbox) {
+    fn maybe_tell_successor(&mut self, view: &View<'_>, outbox: &mut RaftOutbox) {
         let Some(Transfer { to, told: false, .. }) = self.transfer else { return };
         let last = view.log.last_index();
         if self.peer(to).is_some_and(|peer| peer.matched == last) {
@@ -461,7 +472,7 @@ impl Raft {
     /// Runs `act` if this replica leads.
     pub(crate) fn with_leader<T: Default>(
         &mut self,
-        act: impl FnOnce(&mut Leader, &View<'_>, &mut Lazy<Outbox>) -> T,
+        act: impl FnOnce(&mut Leader, &View<'_>, &mut Lazy<RaftOutbox>) -> T,
     ) -> T {
         let Role::Leader(leader) = &mut self.role else { return T::default() };
         act(leader, &view_of!(self), &mut self.outbox)
@@ -552,10 +563,10 @@ impl Raft {
     /// Handles a heartbeat response, which shows that the follower is alive and confirms a read round.
     pub(crate) fn on_heartbeat_reply(&mut self, from: ReplicaId, read_round: u64, stamp: FollowerStamp) {
         let now = self.now;
-        let patience = 2 * self.config.heartbeat_interval_ns;
+        let timeout = 2 * self.config.heartbeat_interval_ns;
         let Some(peer) = self.heard(from, stamp) else { return };
         peer.read_round = peer.read_round.max(read_round);
-        let needs_flush = peer.alive(now, patience);
+        let needs_flush = peer.alive(now, timeout);
         self.with_leader(|leader, view, outbox| {
             leader.needs_flush |= needs_flush;
             if stamp.echo_ns == 0 {

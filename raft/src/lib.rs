@@ -113,7 +113,7 @@
 //! | §5.3 | Followers check log consistency, truncate conflicts, and learn the commit index. | `Raft::on_append`, `Raft::cut_conflict`, `Raft::on_append_rejected`, `Progress::accepted` |
 //! | §5.4.1 | Votes go only to logs that are at least as up to date. | `Raft::is_up_to_date` |
 //! | §5.4.2 | Only entries of the leader's own term are committed by counting replicas. | `Leader::newly_committed` |
-//! | §5.5 | Repeated messages are harmless. | `Raft::take_entries`, `Raft::note_match`, `Raft::is_vote_free_for` |
+//! | §5.5 | Repeated messages are harmless. | `Raft::take_entries`, `Raft::record_match`, `Raft::is_vote_free_for` |
 //! | §5.6 | The broadcast time must be below the election timeout. | [`Config::validate`] |
 //! | §6, thesis ch. 4 | Membership changes | `change.rs`, `membership.rs`, `membership_log.rs` |
 //! | §7 | Snapshots. The caller transfers the data. | `Raft::on_install_snapshot`, [`Raft::snapshot_installed`], [`Raft::compact`], [`Raft::report_snapshot`] |

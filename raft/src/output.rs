@@ -1,6 +1,6 @@
 //! A replica's output, [`Raft::ready`], and the accessors for its state.
 //!
-//! Inputs only change the replica's state and queue messages in its `Outbox`. `ready` then collects everything that
+//! Inputs only change the replica's state and queue messages in its `RaftOutbox`. `ready` then collects everything that
 //! is due. It also enforces Raft's persistence rule: a message that reveals a term or a vote is not sent before
 //! they are durable.
 
@@ -20,7 +20,7 @@ use std::ops::Range;
 
 /// Output that is waiting for the next `ready`.
 #[derive(Debug, Default)]
-pub(crate) struct Outbox {
+pub(crate) struct RaftOutbox {
     /// Messages that can be sent immediately.
     pub(crate) messages: Vec<Message>,
     /// Messages that must wait until the term and the vote that they reveal are durable.
@@ -30,7 +30,7 @@ pub(crate) struct Outbox {
     pub(crate) snapshots_needed: Vec<ReplicaId>,
 }
 
-impl Outbox {
+impl RaftOutbox {
     /// Queues a leader's message. It never waits for the disk, because a replica leads only once its term is
     /// durable.
     pub(crate) fn send(&mut self, view: &View<'_>, to: ReplicaId, body: Body) {
@@ -38,9 +38,9 @@ impl Outbox {
     }
 }
 
-impl Part for Outbox {
+impl Part for RaftOutbox {
     fn empty() -> &'static Self {
-        static EMPTY: Outbox = Outbox {
+        static EMPTY: RaftOutbox = RaftOutbox {
             messages: Vec::new(),
             revealing: Vec::new(),
             reads: Vec::new(),
@@ -130,7 +130,7 @@ impl Raft {
             }
             led_at
         });
-        self.note_fresh(self.commit, led_at);
+        self.record_fresh(self.commit, led_at);
 
         let written = self.put_write(out);
         self.put_messages(out);

@@ -253,11 +253,11 @@ impl Progress {
             }
     }
 
-    /// Handles a heartbeat response. If the follower is alive but has not responded to an append for `patience`, a
+    /// Handles a heartbeat response. If the follower is alive but has not responded to an append for `timeout`, a
     /// message was lost. This then allows another probe, or an empty append that the follower must accept or
     /// reject. Returns whether there is something to send.
-    pub(crate) fn alive(&mut self, now: Nanos, patience: Nanos) -> bool {
-        let overdue = |since: Nanos| now.saturating_sub(since) >= patience;
+    pub(crate) fn alive(&mut self, now: Nanos, timeout: Nanos) -> bool {
+        let overdue = |since: Nanos| now.saturating_sub(since) >= timeout;
         match &mut self.feed {
             Feed::Probe { sent_at: None, .. } => true,
             Feed::Probe { sent_at: Some(since), .. } if overdue(*since) => {
@@ -283,7 +283,7 @@ impl Progress {
 
     /// Records that a message is being sent. It lets the follower commit up to `reach`, while the leader's full
     /// commit index is `commit`.
-    pub(crate) fn note_sent(&mut self, reach: Index, commit: Index, now: Nanos) {
+    pub(crate) fn record_sent(&mut self, reach: Index, commit: Index, now: Nanos) {
         self.sent_at = now;
         if reach < commit {
             self.told_at = Nanos::MAX;

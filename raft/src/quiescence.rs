@@ -118,9 +118,9 @@ impl Raft {
         }
 
         let now = self.now;
-        let patience = self.config.election_timeout_max_ns;
+        let timeout = self.config.election_timeout_max_ns;
         if let Role::Leader(leader) = &mut self.role {
-            return leader.wake(self.log.last_index(), now, patience);
+            return leader.wake(self.log.last_index(), now, timeout);
         }
 
         self.timer.redraw(&self.config);
@@ -145,9 +145,9 @@ impl Raft {
     /// core is still detected, after [`LATE_MAX`] election timeouts.
     pub fn vouch(&mut self, now: Nanos, heard_at: impl Fn(ReplicaId) -> Nanos) {
         self.advance_clock(now);
-        let patience = self.config.election_timeout_max_ns;
+        let timeout = self.config.election_timeout_max_ns;
         // A replica that has been silent since before this time is no longer excused by its core.
-        let earliest = self.now.saturating_sub(LATE_MAX * patience);
+        let earliest = self.now.saturating_sub(LATE_MAX * timeout);
 
         match &self.role {
             Role::Leader(_) => self.with_leader(|leader, view, _| {
@@ -156,7 +156,7 @@ impl Raft {
                     at => at,
                 };
                 let alive_at = leader.quorum_of(view, view.now, alive_at);
-                leader.check_quorum_at = leader.check_quorum_at.max(alive_at.saturating_add(patience));
+                leader.check_quorum_at = leader.check_quorum_at.max(alive_at.saturating_add(timeout));
             }),
             Role::Follower(Follower { leader: Some(leader), .. })
                 if self.leader_heard_at.is_some_and(|at| at > earliest) =>
@@ -198,8 +198,8 @@ impl Leader {
     }
 
     /// Restores the followers' progress, and restarts the CheckQuorum timer. The log ends at `last`.
-    fn wake(&mut self, last: Index, now: Nanos, patience: Nanos) {
-        self.check_quorum_at = now.saturating_add(patience);
+    fn wake(&mut self, last: Index, now: Nanos, timeout: Nanos) {
+        self.check_quorum_at = now.saturating_add(timeout);
         let asleep = std::mem::take(&mut self.asleep);
         self.peers = asleep.iter().map(|peer| peer.awake(last, now)).collect();
     }

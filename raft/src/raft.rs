@@ -20,7 +20,7 @@ use crate::lease::Promise;
 use crate::log::Log;
 use crate::membership_log::MembershipLog;
 use crate::message::{Body, Message};
-use crate::output::Outbox;
+use crate::output::RaftOutbox;
 use crate::planted::{self, Bug, Planted, wrong};
 use crate::read_index::{Asked, Forwarded};
 use crate::restored::Restored;
@@ -100,7 +100,7 @@ pub struct Raft {
     pub(crate) pressed: bool,
     /// A snapshot that is being installed. The log does not change until that is done.
     pub(crate) installing: Option<Box<Installing>>,
-    pub(crate) outbox: Lazy<Outbox>,
+    pub(crate) outbox: Lazy<RaftOutbox>,
     /// The term and the leader that were last reported in [`crate::Ready::leadership`].
     pub(crate) announced: (Term, Option<ReplicaId>),
 }
@@ -210,8 +210,8 @@ impl Raft {
         match &mut self.role {
             Role::Leader(_) => self.tick_leader(),
             Role::Follower(follower) => {
-                let patience = self.config.election_timeout_max_ns;
-                follower.drop_overdue_reads(self.now, patience, &mut self.outbox.reads_dropped);
+                let timeout = self.config.election_timeout_max_ns;
+                follower.drop_overdue_reads(self.now, timeout, &mut self.outbox.reads_dropped);
                 self.maybe_campaign();
             }
             Role::PreCandidate(_) | Role::Candidate(_) => self.maybe_campaign(),

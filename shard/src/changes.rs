@@ -35,5 +35,5 @@ pub(crate) use parked::ParkedPolls;
 pub(crate) use recorders::Recorders;
 pub use recorders::WatchLimits;
 pub use records::{Record, Records, Written};
-pub(crate) use replica::note_write;
-pub use request::{ChangesReply, ChangesRequest, Found, PIECES_MAX, Patience, Piece, SHORT_REPLY_BYTES};
+pub(crate) use replica::record_write;
+pub use request::{ChangesReply, ChangesRequest, Found, PIECES_MAX, Piece, SHORT_REPLY_BYTES, WaitPolicy};

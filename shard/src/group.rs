@@ -11,7 +11,7 @@
 //! - `detach` copies long-lived entries out of shared buffers.
 //! - `interner` deduplicates values that many replicas of a core have in common.
 //!
-//! The core's `Table` owns the replicas. Code in this module never looks at another replica of the core.
+//! The core's `ReplicaTable` owns the replicas. Code in this module never looks at another replica of the core.
 //!
 //! Invariant: `flushed <= applied <= min(commit, own durable index)`.
 

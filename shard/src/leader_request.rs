@@ -11,11 +11,11 @@ use crate::changes::{ChangesReply, ChangesRequest};
 use crate::command::CommandHead;
 use crate::descriptor::KeyRange;
 use crate::group::Replica;
-use crate::outbox::{Outbox, Waiter};
+use crate::outbox::{TurnOutbox, Waiter};
 use crate::ownership::{MergeRequest, OWNERSHIP_VERSION, OwnershipEntry};
 use crate::released::job::job;
 use crate::request::{Refusal, RequestId};
-use crate::transaction::{Claim, Cleanup, Page, Pages, Reads, Span, Step, Ticket, Token};
+use crate::transaction::{Claim, Cleanup, Page, Pages, Reads, Span, Ticket, Token, TransactionStep};
 use bytes::Bytes;
 use floe_raft::{Bug, EntryKind, Nanos};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -179,7 +179,7 @@ impl Replica {
         now: Nanos,
         id: RequestId,
         request: LeaderRequest,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) -> Result<(), Refusal> {
         self.check_leads()?;
         match request {
@@ -205,7 +205,7 @@ impl Replica {
                 outbox.start_job(Waiter::Size(id, size), job);
             }
             LeaderRequest::Cleanup(cleanup) => {
-                let command = Step::Cleanup(cleanup).encode(self.descriptor.epoch.range, None);
+                let command = TransactionStep::Cleanup(cleanup).encode(self.descriptor.epoch.range, None);
                 self.propose(now, id, EntryKind::Command, CommandHead::version_of(&command), command)?;
                 outbox.stats.proposals += 1;
             }

@@ -14,51 +14,51 @@
 //! | `heartbeat` | The core's periodic work, and the heartbeats of individual groups. |
 //! | `pauses` | Warns peers before the core applies a large entry. |
 //! | `peers` | Which cores are reachable, and when each was last heard. |
-//! | `fitness` | The core's health, which it announces to its peers. |
-//! | `hand_overs` | Transfers leaderships away from a core that is stopping or unhealthy, or when the placement driver asks. |
-//! | `spreading` | Balances leaders where no placement driver does. |
+//! | `health` | The core's health, which it announces to its peers. |
+//! | `transfers` | Transfers leaderships away from a core that is stopping or unhealthy, or when the placement driver asks. |
+//! | `local_balancer` | Balances leaders where no placement driver does. |
 //! | `stall` | Gives up leadership when the WAL's disk stalls, provided that other nodes can still commit. |
 //! | `apply_stall` | Keeps a replica that cannot apply committed entries from leading. |
 //! | `older` | Groups with a member on a node that does not take part in support. |
 //!
 //! The safety of leases depends on the rules of `support` and `passes`. The other modules affect only liveness.
 //!
-//! `MultiRaft` reports events to its `Leadership`, and lends it the [`Table`] of replicas for each call. An event
-//! that concerns only one component goes directly to that component.
+//! `MultiRaft` reports events to its `Leadership`, and lends it the [`ReplicaTable`] of replicas for each call. An
+//! event that concerns only one component goes directly to that component.
 
 mod apply_stall;
 mod elections;
-mod fitness;
-mod hand_overs;
+mod health;
 mod heartbeat;
 mod lists;
+mod local_balancer;
 mod older;
 mod passes;
 mod pauses;
 mod peers;
 mod planted;
-mod spreading;
 mod stall;
 pub mod support;
+mod transfers;
 
-pub use fitness::Fitness;
-pub(crate) use hand_overs::{Successor, successors};
+pub use health::CoreHealth;
 pub(crate) use heartbeat::post;
 pub(crate) use peers::Peers;
+pub(crate) use transfers::{Successor, successors};
 
 use crate::ids::{CoreAddr, NodeId};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use apply_stall::ApplyStalls;
 use elections::Elections;
-use fitness::Gauge;
 use floe_raft::{Entries, Nanos, ReplicaId};
-use hand_overs::HandOvers;
+use health::HealthSampler;
 use lists::Lists;
+use local_balancer::LocalLeaderBalancer;
 use older::Older;
 use pauses::Pauses;
-use spreading::Spreading;
 use stall::Stall;
 use support::{Boot, Supports};
+use transfers::LeaderTransfers;
 
 /// Counters of a core's support, and the lengths of its leaders' lists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub struct Liveness {
     /// for it.
     pub settling: usize,
     /// The health that the core announces to its peers.
-    pub fitness: Fitness,
+    pub health: CoreHealth,
     /// Whether the core accepts leadership transfers. It does unless its node is stopping or its disk has stalled.
     pub takes_hand_overs: bool,
 }
@@ -94,9 +94,9 @@ pub(crate) struct Leadership {
     lists: Lists,
     pub(crate) elections: Elections,
     pauses: Pauses,
-    gauge: Gauge,
-    pub(crate) hand_overs: HandOvers,
-    pub(crate) spreading: Spreading,
+    health_sampler: HealthSampler,
+    pub(crate) transfers: LeaderTransfers,
+    pub(crate) local_balancer: LocalLeaderBalancer,
     pub(crate) apply_stalls: ApplyStalls,
     pub(crate) older: Older,
     /// Present while the WAL's disk is not responding.
@@ -117,9 +117,9 @@ impl Leadership {
             lists: Lists::default(),
             elections: Elections::default(),
             pauses: Pauses::default(),
-            gauge: Gauge::default(),
-            hand_overs: HandOvers::default(),
-            spreading: Spreading::default(),
+            health_sampler: HealthSampler::default(),
+            transfers: LeaderTransfers::default(),
+            local_balancer: LocalLeaderBalancer::default(),
             apply_stalls: ApplyStalls::default(),
             older: Older::default(),
             stall: None,
@@ -149,14 +149,14 @@ impl Leadership {
             epochs,
             retrying,
             settling,
-            fitness: self.gauge.announced(),
+            health: self.health_sampler.announced(),
             takes_hand_overs: self.takes_hand_overs(),
         }
     }
 
     /// Whether the core's next turn has heartbeats to send or leadership transfers to start.
     pub(crate) fn has_work(&self) -> bool {
-        self.older.is_heartbeat_due() || self.hand_overs.may_hand_over()
+        self.older.is_heartbeat_due() || self.transfers.may_hand_over()
     }
 
     // --- peers
@@ -167,7 +167,7 @@ impl Leadership {
         self.peers.up(node, cores);
         self.older.note(node);
         self.is_pass_due = true;
-        self.spreading.on_unrest(now);
+        self.local_balancer.on_unrest(now);
     }
 
     pub(crate) fn on_supporting_peer_up(&mut self, now: Nanos, peer: CoreAddr) {
@@ -187,7 +187,7 @@ impl Leadership {
     // --- one replica
 
     /// Handles a replica that has just been added to this core.
-    pub(crate) fn on_added(&mut self, slot: usize, table: &mut Table) {
+    pub(crate) fn on_added(&mut self, slot: usize, table: &mut ReplicaTable) {
         let now = table.now();
         let replica = &mut table[slot];
         replica.raft.set_wedged(now, self.is_wedged || replica.has_missed_split());
@@ -197,29 +197,35 @@ impl Leadership {
     }
 
     /// Queues the replica's campaign if it has a head start to use (see `elections.rs`).
-    pub(crate) fn maybe_start_ahead(&mut self, slot: usize, table: &Table) {
+    pub(crate) fn maybe_start_ahead(&mut self, slot: usize, table: &ReplicaTable) {
         if table[slot].may_start_ahead() {
             self.elections.on_due(slot);
         }
     }
 
     /// Wakes a quiesced replica before it handles a read or a message from `from`.
-    pub(crate) fn wake_by(&self, slot: usize, from: ReplicaId, table: &mut Table) {
+    pub(crate) fn wake_by(&self, slot: usize, from: ReplicaId, table: &mut ReplicaTable) {
         self.older.wake_by(slot, from, &self.peers, table);
     }
 
     /// Handles a peer's request to quiesce the replica, which came in a heartbeat with `boot_epoch`.
-    pub(crate) fn on_quiesce(&mut self, slot: usize, peer: CoreAddr, boot_epoch: u64, table: &mut Table) {
+    pub(crate) fn on_quiesce(
+        &mut self,
+        slot: usize,
+        peer: CoreAddr,
+        boot_epoch: u64,
+        table: &mut ReplicaTable,
+    ) {
         self.older.depend_on(slot, (peer, boot_epoch), &self.peers, table);
     }
 
     /// Records a read or a write on a leader, which may keep its group from quiescing.
-    pub(crate) fn note_use(&mut self, slot: usize, is_write: bool, table: &Table) {
-        self.older.note_use(slot, table.now(), is_write, table.config().quiet_after_ns);
+    pub(crate) fn record_use(&mut self, slot: usize, is_write: bool, table: &ReplicaTable) {
+        self.older.record_use(slot, table.now(), is_write, table.config().quiet_after_ns);
     }
 
     /// Handles entries that were appended to the replica's log, and announces a pause if one of them is large.
-    pub(crate) fn on_appended(&mut self, slot: usize, entries: Entries<'_>, table: &Table) {
+    pub(crate) fn on_appended(&mut self, slot: usize, entries: Entries<'_>, table: &ReplicaTable) {
         if self.pauses.note(slot, entries) {
             self.supports.announce_pause(self.pauses.longest_ahead(table));
         }
@@ -227,8 +233,8 @@ impl Leadership {
 
     /// Records the replica's progress after its turn. A stalled replica that applies entries again may also lead
     /// again.
-    pub(crate) fn note_progress(&mut self, slot: usize, table: &mut Table) {
-        if self.apply_stalls.note_progress(table.now(), slot, &table[slot]) {
+    pub(crate) fn record_progress(&mut self, slot: usize, table: &mut ReplicaTable) {
+        if self.apply_stalls.record_progress(table.now(), slot, &table[slot]) {
             set_wedged(slot, self.is_wedged, table);
         }
     }
@@ -238,19 +244,19 @@ impl Leadership {
     /// Whether this core accepts leadership transfers. It does not while its node is stopping or its disk is
     /// stalled, and the sender then soon abandons the transfer.
     pub(crate) fn takes_hand_overs(&self) -> bool {
-        !self.hand_overs.is_leaving() && self.stall.is_none()
+        !self.transfers.is_leaving() && self.stall.is_none()
     }
 
     /// Records a sample of the core's health, which says what currently keeps it from writing. Called with each
     /// heartbeat.
-    pub(crate) fn sample_fitness(&mut self, latest: Fitness, table: &Table) {
-        self.gauge.sample(table.now(), table.config().raft.heartbeat_interval_ns, latest);
+    pub(crate) fn sample_health(&mut self, latest: CoreHealth, table: &ReplicaTable) {
+        self.health_sampler.sample(table.now(), table.config().raft.heartbeat_interval_ns, latest);
     }
 
     /// Checks the outcome of the leadership transfers in progress, and starts the next queued ones.
-    pub(crate) fn hand_over_next(&mut self, table: &mut Table) {
-        if self.hand_overs.is_handing_over() {
-            self.hand_overs.hand_over_next(&self.peers, table);
+    pub(crate) fn hand_over_next(&mut self, table: &mut ReplicaTable) {
+        if self.transfers.is_handing_over() {
+            self.transfers.hand_over_next(&self.peers, table);
         }
     }
 
@@ -259,8 +265,8 @@ impl Leadership {
     }
 
     /// Handles the start or the end of a stall of the WAL's disk.
-    pub(crate) fn set_stalled(&mut self, is_stalled: bool, patience_ns: Nanos, table: &mut Table) {
-        self.stall = is_stalled.then(|| Stall::new(table.now(), patience_ns));
+    pub(crate) fn set_stalled(&mut self, is_stalled: bool, timeout_ns: Nanos, table: &mut ReplicaTable) {
+        self.stall = is_stalled.then(|| Stall::new(table.now(), timeout_ns));
         if self.is_wedged && !is_stalled {
             self.set_wedged(false, table);
         }
@@ -271,7 +277,7 @@ impl Leadership {
     }
 
     /// Makes all replicas give up leading, or lets them lead again. O(shards of this core).
-    pub(crate) fn set_wedged(&mut self, is_wedged: bool, table: &mut Table) {
+    pub(crate) fn set_wedged(&mut self, is_wedged: bool, table: &mut ReplicaTable) {
         self.is_wedged = is_wedged;
         for slot in 0..table.slot_count() {
             set_wedged(slot, !self.may_lead(slot), table);
@@ -279,7 +285,7 @@ impl Leadership {
     }
 
     /// Lets the replica campaign, unless it or the core has given up leading.
-    pub(crate) fn maybe_let_lead(&self, slot: usize, table: &mut Table) {
+    pub(crate) fn maybe_let_lead(&self, slot: usize, table: &mut ReplicaTable) {
         if self.may_lead(slot) {
             set_wedged(slot, false, table);
         }
@@ -290,13 +296,13 @@ impl Leadership {
     }
 
     /// Makes replicas that cannot apply entries give up leading. Called with each heartbeat.
-    pub(crate) fn check_apply_stalls(&mut self, table: &mut Table) {
-        self.apply_stalls.look_after(self.stall.is_some(), table);
+    pub(crate) fn check_apply_stalls(&mut self, table: &mut ReplicaTable) {
+        self.apply_stalls.tick(self.stall.is_some(), table);
     }
 }
 
 /// Makes one replica give up leading, or lets it lead again. A replica that has missed a split stays wedged.
-fn set_wedged(slot: usize, is_wedged: bool, table: &mut Table) {
+fn set_wedged(slot: usize, is_wedged: bool, table: &mut ReplicaTable) {
     let now = table.now();
     let replica = &mut table[slot];
     replica.raft.set_wedged(now, is_wedged || replica.has_missed_split());

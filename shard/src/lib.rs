@@ -27,15 +27,15 @@
 //!
 //! | owner | module | its state |
 //! |---|---|---|
-//! | `Table` | `table` | the replicas, their ready queue and timers; the current time and the settings |
-//! | `Outbox` | `outbox` | the output of the next turn; open requests and background jobs |
+//! | `ReplicaTable` | `table` | the replicas, their ready queue and timers; the current time and the settings |
+//! | `TurnOutbox` | `outbox` | the output of the next turn; open requests and background jobs |
 //! | `Leadership` | `leadership` | heartbeats between cores, elections, and leader balancing |
 //! | `Snapshots` | `snapshot` | `Schedule`, `Sender`, `Receiver`, and the `LogBudget` for Raft logs in memory |
 //! | `Repairs` | `repair` | corrupt replicas, until snapshots have replaced them |
 //! | `Splits` | `split` | unfinished splits, and the `Finder` of split keys |
 //! | `Placement` | `placement` | tombstones, membership changes and moves |
 //! | `Sessions` | `sessions` | memory accounting and expiry of the session tables for exactly-once writes |
-//! | `Watch` | `transaction` | memory accounting of locks, and the age of prepared parts and commit records |
+//! | `LockMonitor` | `transaction` | memory accounting of locks, and the age of prepared parts and commit records |
 //! | `Recorders` | `changes` | the budget for the change buffers that watches read, and the timers of their polls |
 //!
 //! All but the first two borrow the table and the outbox for the duration of a call, and hold no reference to each
@@ -146,7 +146,7 @@ pub use ids::{CoreAddr, Epoch, NodeId, Route, ShardId};
 #[doc(hidden)]
 pub use leader_request::{LeaderReply, LeaderRequest};
 #[doc(hidden)]
-pub use leadership::{Fitness, Liveness, support};
+pub use leadership::{CoreHealth, Liveness, support};
 #[doc(hidden)]
 pub use log_throttle::LogThrottle;
 pub use machine::{

@@ -1,7 +1,7 @@
 //! [`MultiRaft`] is the facade that ties the components of a core together. The crate documentation lists them.
 //!
 //! No component changes the state of another. When an event concerns several of them, the code here calls them one
-//! after another, and lends each the [`Table`] and the [`Outbox`].
+//! after another, and lends each the [`ReplicaTable`] and the [`TurnOutbox`].
 //!
 //! - This file handles peer connections, time, and completed disk work.
 //! - `submit` takes requests from callers, and `receive` takes messages from peers.
@@ -26,15 +26,15 @@ use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::leadership::Leadership;
 use crate::leadership::support::Boot;
 use crate::machine::JobDone;
-use crate::outbox::{Outbox, Waiter};
+use crate::outbox::{TurnOutbox, Waiter};
 use crate::output::PersistToken;
 use crate::placement::Placement;
 use crate::repair::Repairs;
 use crate::sessions::Sessions;
 use crate::snapshot::{RETRY_AFTER_NS, Snapshots, finish_install, with_outgoing};
 use crate::split::{self, Splits};
-use crate::table::Table;
-use crate::transaction::Watch;
+use crate::table::ReplicaTable;
+use crate::transaction::LockMonitor;
 use floe_raft::{Nanos, ReplicaId, WriteId};
 use std::io;
 use std::sync::Arc;
@@ -46,15 +46,15 @@ use turn::Turn;
 /// The `now` argument of the methods is a monotonic time in nanoseconds. If a call passes an earlier time than a
 /// previous call, the latest time seen so far is used.
 pub struct MultiRaft {
-    table: Table,
-    outbox: Outbox,
+    table: ReplicaTable,
+    outbox: TurnOutbox,
     leadership: Leadership,
     snapshots: Snapshots,
     repairs: Repairs,
     splits: Splits,
     placement: Placement,
     sessions: Sessions,
-    transactions: Watch,
+    transactions: LockMonitor,
     recorders: Recorders,
     admission: Admission,
     turn: Turn,
@@ -73,13 +73,13 @@ impl MultiRaft {
         Self {
             leadership: Leadership::new(me, config.cores, Boot { epoch: boot_epoch, nonce: seed }),
             snapshots: Snapshots::new(&config),
-            table: Table::new(config, seed),
-            outbox: Outbox::default(),
+            table: ReplicaTable::new(config, seed),
+            outbox: TurnOutbox::default(),
             repairs: Repairs::default(),
             splits: Splits::default(),
             placement: Placement::new(me),
             sessions: Sessions::default(),
-            transactions: Watch::default(),
+            transactions: LockMonitor::default(),
             recorders: Recorders::default(),
             admission: Admission::default(),
             turn: Turn::new(boot_epoch),
@@ -160,7 +160,7 @@ impl MultiRaft {
 
     /// The periodic work of each heartbeat interval. A core whose WAL is stuck only sends its heartbeats.
     fn heartbeat(&mut self) {
-        self.leadership.sample_fitness(self.fitness(), &self.table);
+        self.leadership.sample_health(self.health(), &self.table);
         self.leadership.heartbeat(&mut self.table, &mut self.outbox);
         for slot in self.leadership.take_idle() {
             self.on_idle(slot);
@@ -213,9 +213,9 @@ impl MultiRaft {
     /// If the core itself has not run for a while, messages from its peers may still be waiting to be read. Their
     /// silence is therefore ignored for one more heartbeat interval.
     fn advance_clock(&mut self, now: Nanos) -> Nanos {
-        let patience = self.table.config().raft.heartbeat_interval_ns;
-        if now.saturating_sub(self.table.now()) > patience {
-            self.leadership.peers.set_deaf_until(now.saturating_add(patience));
+        let timeout = self.table.config().raft.heartbeat_interval_ns;
+        if now.saturating_sub(self.table.now()) > timeout {
+            self.leadership.peers.set_deaf_until(now.saturating_add(timeout));
         }
         self.table.advance_clock(now);
         self.table.now()
@@ -292,7 +292,7 @@ impl MultiRaft {
             snapshots.schedule.on_saved(slot, ok.as_ref().ok().copied(), table, outbox);
             if ok.is_err() {
                 self.repairs.on_save_failed(slot, generation, &self.leadership.peers, table, outbox);
-            } else if table[slot].machine.strain() > 0
+            } else if table[slot].machine.write_pressure() > 0
                 && table[slot].machine.pressure() > crate::Pressure::None
             {
                 // Writers are being throttled, so start the next flush now instead of at the worker's next periodic

@@ -1,4 +1,4 @@
-//! [`Outbox`] collects the output that a core produces between two turns, and remembers who waits for each result.
+//! [`TurnOutbox`] collects the output that a core produces between two turns, and remembers who waits for each result.
 //!
 //! Every component adds messages, answers and disk work here, and the end of the turn moves them into the `Output`.
 //!
@@ -80,7 +80,7 @@ pub(crate) enum Waiter {
 
 /// The pending output of the next turn ([`Output`]), the open requests, and the jobs in progress.
 #[derive(Default)]
-pub(crate) struct Outbox {
+pub(crate) struct TurnOutbox {
     sends: Vec<(CoreAddr, PeerMessage)>,
     next: Output,
     jobs: BTreeMap<u64, Waiter>,
@@ -104,7 +104,7 @@ pub(crate) struct Outbox {
     pub(crate) stats: Stats,
 }
 
-impl Outbox {
+impl TurnOutbox {
     /// Queues a message, or drops it if there is no route.
     pub(crate) fn send(&mut self, route: Option<CoreAddr>, message: PeerMessage) {
         self.sends.extend(route.map(|to| (to, message)));

@@ -22,11 +22,11 @@ use crate::descriptor::{Descriptor, ReplicaPlace, ReplicaRole};
 use crate::group::{Asked, AskedChange, Lifecycle, Replica};
 use crate::ids::{CoreAddr, ShardId};
 use crate::leadership::Peers;
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use crate::ownership::Service;
 use crate::peer::PeerMessage;
 use crate::request::{Answer, BusyReason, Refusal};
-use crate::table::{Lap, Table};
+use crate::table::{Lap, ReplicaTable};
 use floe_raft::ReplicaId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,7 +69,7 @@ impl Placement {
 
     /// The replica that `descriptor` places on this core, if it may be created. It may not if the shard already has
     /// a replica here, or if a tombstone forbids it.
-    pub(crate) fn creatable(&self, descriptor: &Descriptor, table: &Table) -> Option<ReplicaPlace> {
+    pub(crate) fn creatable(&self, descriptor: &Descriptor, table: &ReplicaTable) -> Option<ReplicaPlace> {
         let shard = descriptor.shard;
         let place = descriptor.replica_on(self.me.node)?;
         let is_home = shard.core(table.config().cores) == self.me.core;
@@ -110,7 +110,7 @@ impl Placement {
 
     /// Makes the replicas that may have been removed send their descriptors to the other members. It is called once
     /// per heartbeat interval.
-    pub(crate) fn ask_members(&mut self, table: &Table, outbox: &mut Outbox) {
+    pub(crate) fn ask_members(&mut self, table: &ReplicaTable, outbox: &mut TurnOutbox) {
         for slot in self.unled_lap.next(|from| self.unled.range(from..).map(|(&slot, _)| slot)) {
             let (Some(left), replica) = (self.unled.remove(&slot), &table[slot]) else { continue };
             if replica.lifecycle == Lifecycle::Booting {
@@ -128,7 +128,7 @@ impl Placement {
         &self,
         slot: usize,
         asked: AskedChange,
-        table: &mut Table,
+        table: &mut ReplicaTable,
     ) -> Result<(), Refusal> {
         let now = table.now();
         let replica = &mut table[slot];
@@ -153,7 +153,13 @@ impl Placement {
     }
 
     /// Retries the replica's waiting change, and advances its move. It is called once per heartbeat interval.
-    pub(crate) fn check_changes(&self, slot: usize, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn check_changes(
+        &self,
+        slot: usize,
+        peers: &Peers,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
+    ) {
         if let Some(asked @ AskedChange { id: Some(id), .. }) = table[slot].work.asked_change.take() {
             match self.ask_change(slot, asked, table) {
                 Ok(()) => table.touch(slot),
@@ -171,14 +177,14 @@ impl Replica {
     }
 
     /// Sends the replica's descriptor to all members that can be reached.
-    pub(crate) fn show_descriptor(&self, outbox: &mut Outbox) {
+    pub(crate) fn show_descriptor(&self, outbox: &mut TurnOutbox) {
         for &(_, addr) in self.routes.iter() {
             outbox.send(Some(addr), self.placement(self.id));
         }
     }
 
     /// Tells `from` that it was removed, if it was. It has asked for votes, or asked whether it is still a member.
-    pub(crate) fn tell_removed(&self, addr: CoreAddr, from: ReplicaId, outbox: &mut Outbox) {
+    pub(crate) fn tell_removed(&self, addr: CoreAddr, from: ReplicaId, outbox: &mut TurnOutbox) {
         if self.descriptor.has_removed(from) {
             outbox.send(Some(addr), self.placement(from));
         }
@@ -186,7 +192,7 @@ impl Replica {
 
     /// Sends a leader's orders: to create the replicas that have never responded, and to destroy the removed ones.
     /// It is called whenever the leader's work list is served.
-    pub(crate) fn order_placements(&mut self, peers: &Peers, outbox: &mut Outbox) {
+    pub(crate) fn order_placements(&mut self, peers: &Peers, outbox: &mut TurnOutbox) {
         for &ReplicaPlace { replica, role, .. } in &*self.descriptor.replicas {
             if (role == ReplicaRole::Learner || self.descriptor.has_split()) && self.raft.is_unheard(replica)
             {

@@ -4,7 +4,7 @@
 use crate::QueryResult;
 use crate::group::Replica;
 use crate::split::SavedState;
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::Mark;
 
 /// Omits a row from a page.
@@ -21,7 +21,7 @@ pub(crate) fn older_mark(replica: &Replica) -> Mark {
 }
 
 /// Replaces a running replica's machine with that of a split child. Returns the child if there is no such replica.
-pub(crate) fn replace(child: SavedState, table: &mut Table) -> Option<SavedState> {
+pub(crate) fn replace(child: SavedState, table: &mut ReplicaTable) -> Option<SavedState> {
     let Some(slot) = table.running(child.descriptor.shard) else { return Some(child) };
     table[slot].machine = child.machine.into_inner().expect("nobody has locked it");
     None

@@ -43,9 +43,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::group::{Fetching, OnDurable, Replica};
 use crate::ids::{CoreAddr, ShardId};
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use crate::request::{Answer, Refusal};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 
 /// A corrupt replica becomes the last resort after this many election timeouts without a leader.
 const UNLED_TIMEOUTS: u64 = 3;
@@ -146,7 +146,7 @@ impl Repairs {
     }
 
     /// Whether a replica has had I/O errors for so long that they are unlikely to be transient.
-    pub(crate) fn has_persistent_io_errors(&self, table: &Table) -> bool {
+    pub(crate) fn has_persistent_io_errors(&self, table: &ReplicaTable) -> bool {
         let mut all = self.slots().filter_map(|slot| table[slot].work.damage.as_ref());
         all.any(|it| it.severity == Severity::IoErrors && table.now() >= it.found_at + PERSISTENT_AFTER_NS)
     }
@@ -158,8 +158,8 @@ impl Repairs {
         reason: String,
         severity: Severity,
         peers: &Peers,
-        table: &mut Table,
-        outbox: &mut Outbox,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
     ) {
         let now = table.now();
         let replica = &mut table[slot];
@@ -183,7 +183,13 @@ impl Repairs {
     }
 
     /// Checks one replica's machine for corruption and I/O errors.
-    pub(crate) fn examine(&mut self, slot: usize, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn examine(
+        &mut self,
+        slot: usize,
+        peers: &Peers,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
+    ) {
         if let Some(reason) = table[slot].machine.damage() {
             self.note(slot, reason, Severity::Corrupt, peers, table, outbox);
         } else if let Some(reason) = table[slot].machine.io_error() {
@@ -194,7 +200,7 @@ impl Repairs {
     }
 
     /// Returns the replica to normal service, if it was impaired.
-    fn clear(&mut self, slot: usize, table: &mut Table) {
+    fn clear(&mut self, slot: usize, table: &mut ReplicaTable) {
         if !self.slots.remove(&slot) {
             return;
         }
@@ -210,7 +216,7 @@ impl Repairs {
     }
 
     /// Checks all machines, if any machine of the node has reported a change since the last call.
-    pub(crate) fn examine_all(&mut self, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn examine_all(&mut self, peers: &Peers, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         let first = table.range(..).find(|(_, replica)| replica.shard != ShardId::META);
         let count = first.map_or(0, |(_, replica)| replica.machine.damage_count());
         if std::mem::replace(&mut self.count_seen, count) != count {
@@ -230,8 +236,8 @@ impl Repairs {
         slot: usize,
         generation: u64,
         peers: &Peers,
-        table: &mut Table,
-        outbox: &mut Outbox,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
     ) {
         let replica = &mut table[slot];
         let Some(reason) = replica.machine.damage() else { return };
@@ -246,7 +252,7 @@ impl Repairs {
     }
 
     /// Advances every repair. It takes O(impaired replicas).
-    pub(crate) fn advance_all(&mut self, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn advance_all(&mut self, peers: &Peers, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         for slot in self.slots.clone() {
             self.advance(slot, peers, table, outbox);
         }
@@ -260,7 +266,7 @@ impl Repairs {
 
     /// Advances one repair: decides whether the replica may lead, transfers its leadership, and asks for a
     /// snapshot.
-    fn advance(&mut self, slot: usize, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
+    fn advance(&mut self, slot: usize, peers: &Peers, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         let able = successors(slot, peers, table);
         let now = table.now();
         let (replica, config) = table.with_config(slot);
@@ -317,7 +323,7 @@ impl Repairs {
         slot: usize,
         (from, core): (ReplicaId, CoreAddr),
         message: RepairMessage,
-        table: &mut Table,
+        table: &mut ReplicaTable,
     ) -> bool {
         let now = table.now();
         let timeout = table.config().raft.election_timeout_max_ns;
@@ -352,8 +358,8 @@ impl Repairs {
         &mut self,
         slot: usize,
         peers: &Peers,
-        table: &mut Table,
-        outbox: &mut Outbox,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
     ) {
         self.clear(slot, table);
         self.examine(slot, peers, table, outbox);
@@ -366,7 +372,7 @@ impl Repairs {
     }
 
     /// Whether the replica is waiting for a repair, and its unapplied log has reached its share of memory.
-    pub(crate) fn is_log_full(&self, slot: usize, table: &Table) -> bool {
+    pub(crate) fn is_log_full(&self, slot: usize, table: &ReplicaTable) -> bool {
         let share = || table.config().core_log_bytes_max / LOG_PART / self.slots.len().max(1);
         table[slot].awaits_repair() && table[slot].raft.log_bytes() >= share()
     }

@@ -19,7 +19,7 @@ use crate::config::SessionLimits;
 use crate::group::Replica;
 use crate::request::{BusyReason, Refusal};
 use crate::session_table::{EXPIRY_VERSION, Expiry};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{EntryKind, Index, Nanos};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,7 +63,7 @@ impl Sessions {
     }
 
     /// Updates the accounting after the replica's session table may have changed.
-    pub(crate) fn count(&mut self, slot: usize, table: &Table) {
+    pub(crate) fn count(&mut self, slot: usize, table: &ReplicaTable) {
         let Replica { system, applied, .. } = &table[slot];
         if !system.is_there() {
             return;
@@ -89,7 +89,7 @@ impl Sessions {
     }
 
     /// Proposes an [`Expiry`] on each leader that is due.
-    pub(crate) fn expire(&mut self, table: &mut Table) {
+    pub(crate) fn expire(&mut self, table: &mut ReplicaTable) {
         for _ in 0..LOOKS_AT_ONCE {
             let Some(&(_, slot)) = self.queue.first().filter(|_| self.deadline() <= table.now()) else {
                 return;
@@ -110,7 +110,7 @@ impl Sessions {
     ///
     /// The session table checks the write again when it is applied, because this check does not count the writes
     /// that are still in the log.
-    pub(crate) fn admit(&self, slot: usize, stamp: Stamp, table: &mut Table) -> Result<(), Refusal> {
+    pub(crate) fn admit(&self, slot: usize, stamp: Stamp, table: &mut ReplicaTable) -> Result<(), Refusal> {
         let replica = &table[slot];
         if !self.may_expire(replica) {
             return Ok(());
@@ -132,7 +132,7 @@ impl Sessions {
         self.is_expiry_known && replica.machine.takes_long_results() || replica.system.sessions.expires()
     }
 
-    fn propose_expiry(&self, slot: usize, through: Index, table: &mut Table) -> Result<(), Refusal> {
+    fn propose_expiry(&self, slot: usize, through: Index, table: &mut ReplicaTable) -> Result<(), Refusal> {
         let now = table.now();
         let data = Expiry::new(through, self.limits.shard_bytes_max).encode();
         let proposed = table[slot].raft.propose(now, EntryKind::Admin, EXPIRY_VERSION, data);

@@ -31,8 +31,8 @@
 //!   report_snapshot(delivered)
 //! ```
 //!
-//! Either side gives up after [`PATIENCE`] election timeouts of silence, and the leader's Raft then asks for a new
-//! transfer. An empty chunk means that the snapshot no longer exists.
+//! Either side gives up after [`SILENT_ELECTION_TIMEOUTS_MAX`] election timeouts of silence, and the leader's Raft then
+//! asks for a new transfer. An empty chunk means that the snapshot no longer exists.
 //!
 //! If the machine [exports](crate::StateMachine::export) its files, the snapshot is only a manifest of them. The
 //! follower then pulls the parts of the files that it lacks before it saves the snapshot. The high bits of `offset`
@@ -66,9 +66,9 @@ pub(crate) use sender::{Outgoing, end_transfers, with_outgoing};
 use crate::config::ShardConfig;
 use crate::ids::CoreAddr;
 use crate::machine::FilePlace;
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use crate::peer::PeerMessage;
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{Nanos, ReplicaId};
 use log_budget::LogBudget;
 use receiver::{Offer, Receiver};
@@ -77,13 +77,13 @@ use sender::{Chunk, Sender};
 
 /// The position of a chunk: in the snapshot itself, or in one of the files that its manifest lists.
 #[derive(Clone, Copy)]
-pub(crate) enum Place {
+pub(crate) enum ChunkPosition {
     Snapshot(u64),
     File(FilePlace),
 }
 
 /// A transfer is aborted after this many election timeouts of silence.
-const PATIENCE: u64 = 4;
+const SILENT_ELECTION_TIMEOUTS_MAX: u64 = 4;
 
 /// The four components that manage a core's snapshots and logs. The methods here handle the events that concern
 /// more than one of them.
@@ -107,8 +107,8 @@ impl Snapshots {
         slot: usize,
         (peer, round_trip_ns): (CoreAddr, Nanos),
         message: PeerMessage,
-        table: &mut Table,
-        outbox: &mut Outbox,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
     ) {
         let now = table.now();
         match message {
@@ -121,14 +121,14 @@ impl Snapshots {
             PeerMessage::DumpPull { from, generation, offset, len, .. } => {
                 self.sender.on_pull(
                     slot,
-                    Chunk { peer: from, generation, place: Place::decode(offset) },
+                    Chunk { peer: from, generation, place: ChunkPosition::decode(offset) },
                     len,
                     table,
                     outbox,
                 );
             }
             PeerMessage::DumpChunk { from, generation, offset, data, .. } => {
-                let chunk = Chunk { peer: from, generation, place: Place::decode(offset) };
+                let chunk = Chunk { peer: from, generation, place: ChunkPosition::decode(offset) };
                 self.receiver.on_chunk(now, &mut table[slot], chunk, data, outbox);
             }
             _ => {}
@@ -142,8 +142,8 @@ impl Snapshots {
         slot: usize,
         to: ReplicaId,
         takes_files: bool,
-        table: &mut Table,
-        outbox: &mut Outbox,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
     ) {
         if table[slot].routes.to(to).is_some() {
             table.watch(slot);
@@ -155,7 +155,7 @@ impl Snapshots {
 
     /// Starts a transfer to a corrupt follower. It always gets a new snapshot, because it has already applied what
     /// the existing one holds.
-    pub(crate) fn begin_repair(&mut self, slot: usize, to: ReplicaId, table: &mut Table) {
+    pub(crate) fn begin_repair(&mut self, slot: usize, to: ReplicaId, table: &mut ReplicaTable) {
         if table[slot].work.outgoing.add_waiting(to, true) {
             table.watch(slot);
             self.schedule.want_for_follower(slot, table);
@@ -163,8 +163,10 @@ impl Snapshots {
     }
 
     /// Aborts silent transfers, and keeps slow ones alive. It is called once per heartbeat interval.
-    pub(crate) fn check_transfers(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
-        let silent_since = table.now().saturating_sub(PATIENCE * table.config().raft.election_timeout_max_ns);
+    pub(crate) fn check_transfers(&mut self, slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
+        let silent_since = table
+            .now()
+            .saturating_sub(SILENT_ELECTION_TIMEOUTS_MAX * table.config().raft.election_timeout_max_ns);
         with_outgoing(slot, table, outbox, |it, leader| it.check(silent_since, leader));
         self.receiver.check(&mut table[slot], silent_since, outbox);
     }
@@ -174,15 +176,15 @@ impl Snapshots {
         &mut self,
         slot: usize,
         peer: ReplicaId,
-        table: &mut Table,
-        outbox: &mut Outbox,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
     ) {
         sender::fail(slot, |transfer| transfer.to == peer, table, outbox);
         self.receiver.on_unreachable(&mut table[slot], peer, outbox);
     }
 
     /// Aborts all snapshot work of a replica that is about to be destroyed.
-    pub(crate) fn on_leaving(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn on_leaving(&mut self, slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         end_transfers(slot, table, outbox);
         self.receiver.abort(&mut table[slot], outbox);
         self.schedule.forget(&mut table[slot]);

@@ -1,12 +1,12 @@
-//! [`Table`] owns the replicas of one core, and schedules their turns.
+//! [`ReplicaTable`] owns the replicas of one core, and schedules their turns.
 //!
 //! Each replica is stored in a *slot*, a small index by which all other modules refer to it. A destroyed replica
 //! stays in its slot, inert, until a new one reuses the slot, so a stale slot in some queue is harmless. The table
 //! also holds what all replicas share: the current time, the settings, and the backpressure flags for their Raft
 //! groups.
 //!
-//! Invariant: whatever may give a replica work must also queue it and arm its timer ([`Table::touch`]). A turn of
-//! the core steps only the queued replicas, which is why idle replicas cost no CPU time.
+//! Invariant: whatever may give a replica work must also queue it and arm its timer ([`ReplicaTable::touch`]). A turn
+//! of the core steps only the queued replicas, which is why idle replicas cost no CPU time.
 
 mod lap;
 mod planted;
@@ -32,12 +32,12 @@ use std::ops::{Index, IndexMut, RangeBounds};
 use std::sync::Arc;
 use timers::Timers;
 
-/// The number of unchanged replicas that [`Table::take_changed`] adds to the changed ones.
+/// The number of unchanged replicas that [`ReplicaTable::take_changed`] adds to the changed ones.
 const UNCHANGED_PER_LOOK: usize = 1024;
 
 /// The replicas of one core, indexed by slot.
 #[derive(Default)]
-pub(crate) struct Table {
+pub(crate) struct ReplicaTable {
     now: Nanos,
     config: ShardConfig,
     limits: BatchLimits,
@@ -79,7 +79,7 @@ pub(crate) struct Table {
     unchanged_at: usize,
 }
 
-impl Index<usize> for Table {
+impl Index<usize> for ReplicaTable {
     type Output = Replica;
 
     fn index(&self, slot: usize) -> &Replica {
@@ -87,13 +87,13 @@ impl Index<usize> for Table {
     }
 }
 
-impl IndexMut<usize> for Table {
+impl IndexMut<usize> for ReplicaTable {
     fn index_mut(&mut self, slot: usize) -> &mut Replica {
         &mut self.replicas[slot]
     }
 }
 
-impl Table {
+impl ReplicaTable {
     pub(crate) fn new(config: ShardConfig, seed: u64) -> Self {
         Self { raft_config: Arc::new(config.raft.clone()), config, seed, ..Self::default() }
     }
@@ -356,7 +356,7 @@ impl Table {
 
     /// Takes the next replica from the ready queue.
     pub(crate) fn pop_ready(&mut self) -> Option<usize> {
-        self.queue.pop().inspect(|&slot| self.note_changed(slot))
+        self.queue.pop().inspect(|&slot| self.record_changed(slot))
     }
 
     /// A lower bound on the deadlines of all replicas.
@@ -379,7 +379,7 @@ impl Table {
     }
 
     /// Records that the replica's summary may have changed. It takes O(1).
-    pub(crate) fn note_changed(&mut self, slot: usize) {
+    pub(crate) fn record_changed(&mut self, slot: usize) {
         if slot / 64 >= self.changed.len() {
             self.changed.resize(slot / 64 + 1, 0);
         }
@@ -390,7 +390,7 @@ impl Table {
     pub(crate) fn take_changed(&mut self) -> Vec<ShardId> {
         for _ in 0..UNCHANGED_PER_LOOK.min(self.replicas.len()) {
             self.unchanged_at = (self.unchanged_at + 1) % self.replicas.len();
-            self.note_changed(self.unchanged_at);
+            self.record_changed(self.unchanged_at);
         }
         let words = std::mem::take(&mut self.changed).into_iter().enumerate().filter(|(_, word)| *word != 0);
         let bits = |word: u64| (0..64).filter(move |bit| (word >> bit) & 1 == 1);

@@ -25,10 +25,10 @@
 //! | prepared parts, commit records, abort watermarks | replicated, and saved with the rows | `lock_table` |
 //! | optimistic locks on what transactions have read | the leader's memory | `optimistic` |
 //! | claims, which queue the calls that have conflicted | the leader's memory | `claims` |
-//! | when versions were applied; writes in flight | the leader's memory | `history`, `tail` |
+//! | when versions were applied; writes in flight | the leader's memory | `history`, `inflight_writes` |
 //! | requests that wait for a lock, a claim or a pause | the leader's memory | `waiting` |
 //! | ranges whose writers a snapshot has paused | the leader's memory | `pauses` |
-//! | the age of parts and records | each replica's memory | `watch` |
+//! | the age of parts and records | each replica's memory | `lock_monitor` |
 //!
 //! `step` defines the log entries, and `apply` applies them. `request` defines the requests that need no log entry,
 //! which a replica's `Participant` serves. `leader_locks` decides what waits for what.
@@ -37,7 +37,7 @@
 //!
 //! - A commit does not depend on a leader's memory, because every replica checks the conditions and locks when it
 //!   applies the entry. The exception is a large scan, which the leader validates against the log that precedes the
-//!   entry (`Voucher`).
+//!   entry (`LeaderValidatedRange`).
 //! - A timeout never aborts a part. Only the primary's log does, or a coordinator whose `Commit` is guaranteed not
 //!   to have been applied.
 //! - A transaction that may hold locks never waits, so there are no deadlocks.
@@ -50,7 +50,9 @@ mod evaluate;
 mod few_keys;
 mod footprint;
 mod history;
+mod inflight_writes;
 mod leader_locks;
+mod lock_monitor;
 mod lock_table;
 mod optimistic;
 mod page;
@@ -63,24 +65,23 @@ mod small_bytes;
 mod span;
 mod span_index;
 mod step;
-mod tail;
 #[cfg(test)]
 mod tests;
 mod waiting;
-mod watch;
 
 pub(crate) use contention::Contention;
 pub use footprint::Footprint;
+pub(crate) use lock_monitor::LockMonitor;
+pub use lock_monitor::{LockStats, OverdueLock};
 pub(crate) use lock_table::{LOCKS_ENCODED_BYTES_MAX, LockTable};
 pub(crate) use page::PageUnderWay;
 pub use part::{
-    Change, Check, LOCKED_PART_BYTES_MAX, Part, RANGE_DELETES_MAX, TRANSACTION_BYTES_MAX, Voucher,
+    Change, Check, LOCKED_PART_BYTES_MAX, LeaderValidatedRange, Part, RANGE_DELETES_MAX,
+    TRANSACTION_BYTES_MAX,
 };
 pub(crate) use participant::Participant;
 pub use request::{Checkpoint, Claim, Page, Pages, READ_KEYS_MAX, Reads, Recovery, Resumed, Ticket, Token};
 pub use small_bytes::SmallBytes;
 pub use span::{Access, Span};
 pub(crate) use span_index::SpanIndex;
-pub use step::{Cleanup, STEP_VERSION, Step, TransactionId};
-pub(crate) use watch::Watch;
-pub use watch::{LockStats, OverdueLock};
+pub use step::{Cleanup, STEP_VERSION, TransactionId, TransactionStep};

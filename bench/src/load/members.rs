@@ -255,11 +255,11 @@ impl Members {
             route,
             payload: options.payload as usize,
         };
-        self.note_leaders(&site);
+        self.record_leaders(&site);
         Ok(site)
     }
 
-    fn note_leaders(&self, site: &Site) {
+    fn record_leaders(&self, site: &Site) {
         for (slot, leader) in site.leaders.iter().zip(self.leaders().into_values()) {
             if let Some(place) = leader.and_then(|place| u8::try_from(place).ok()) {
                 slot.store(place, Ordering::Relaxed);
@@ -334,7 +334,7 @@ impl Nodes for Members {
     fn refresh(&self, site: &Site) {
         let changes = self.leader_changes();
         if self.changes_seen.swap(changes, Ordering::Relaxed) != changes {
-            self.note_leaders(site);
+            self.record_leaders(site);
         }
     }
 }

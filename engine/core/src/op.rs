@@ -13,7 +13,7 @@ pub use transaction::{HeldView, HolderRequest, Line, Transact};
 
 use crate::placement::MetaRequest;
 use bytes::Bytes;
-use floe_shard::changes::{ChangesRequest, Patience};
+use floe_shard::changes::{ChangesRequest, WaitPolicy};
 use floe_shard::transaction::Span;
 use floe_shard::{
     Answer, BusyReason, CommandHead, Consistency, LeaderReply, LeaderRequest, MemberChange, NodeId, Query,
@@ -51,10 +51,10 @@ pub enum Op {
     Meta(Arc<MetaRequest>),
 }
 
-/// The class of an op, which selects the queues and frames that it and its reply use. Only [`Lane::Shard`]
+/// The class of an op, which selects the queues and frames that it and its reply use. Only [`OpClass::Shard`]
 /// preserves order and sheds load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lane {
+pub enum OpClass {
     /// Reads, writes, queries, leadership transfers and membership changes.
     Shard,
     /// Commits, snapshots, and the other requests to leaders and to holders of views.
@@ -110,13 +110,13 @@ impl Op {
     }
 
     #[inline]
-    pub fn lane(&self) -> Lane {
+    pub fn class(&self) -> OpClass {
         match self {
             Self::Leader(..) | Self::Transact(..) | Self::Snapshot { .. } | Self::Holder(..) => {
-                Lane::Coordination
+                OpClass::Coordination
             }
-            Self::Meta(_) => Lane::Meta,
-            _ => Lane::Shard,
+            Self::Meta(_) => OpClass::Meta,
+            _ => OpClass::Shard,
         }
     }
 
@@ -173,7 +173,7 @@ impl Op {
     /// other.
     #[inline]
     pub fn parks(&self) -> bool {
-        matches!(self, Self::Leader(_, it) if matches!(**it, LeaderRequest::Changes(ChangesRequest::Poll { patience: Patience::Write, .. })))
+        matches!(self, Self::Leader(_, it) if matches!(**it, LeaderRequest::Changes(ChangesRequest::Poll { wait_policy: WaitPolicy::Write, .. })))
     }
 
     /// Whether the op belongs to a watch or to TTL expiry.
@@ -215,7 +215,7 @@ impl Op {
     }
 
     /// Whether a correct node could have given this reply to the op. For example, a faulty node might return rows
-    /// that would make a scan skip keys or never end. Outside `Lane::Shard` the check is loose, because the senders
+    /// that would make a scan skip keys or never end. Outside `OpClass::Shard` the check is loose, because the senders
     /// of those ops validate their replies themselves.
     pub fn accepts(&self, reply: &Reply) -> bool {
         match (self, reply) {
@@ -229,7 +229,7 @@ impl Op {
             }
             (Self::Read { query, .. }, Reply::Rows { rows, rest }) => query.accepts(rows, rest),
             (_, Reply::Written { .. } | Reply::Value(_) | Reply::Rows { .. }) => false,
-            _ => self.lane() != Lane::Shard,
+            _ => self.class() != OpClass::Shard,
         }
     }
 }

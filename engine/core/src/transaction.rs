@@ -11,8 +11,8 @@
 //! | runs in | module | purpose |
 //! |---|---|---|
 //! | client | `interactive`, `scan`, `write_set` | the `Transaction` API, its retry loop and its write buffer |
-//! | client | `reader`, `read_set`, `moment` | sends reads, records them, and validates that they are consistent |
-//! | client | `place` | the call's ticket and claims, which order it on contended keys |
+//! | client | `reader`, `read_set`, `read_validator` | sends reads, records them, and validates that they are consistent |
+//! | client | `queue_position` | the call's ticket and claims, which order it on contended keys |
 //! | client | `caller`, `views` | sends a commit; holds and renews a snapshot |
 //! | node | `service` | admits requests once the cluster has enabled transactions |
 //! | node | `coordinator`, `plan` | the two-phase commit, and the division of a batch by shard |
@@ -22,10 +22,10 @@
 mod caller;
 mod coordinator;
 mod interactive;
-mod moment;
-mod place;
 mod plan;
+mod queue_position;
 mod read_set;
+mod read_validator;
 mod reader;
 mod resolver;
 mod scan;

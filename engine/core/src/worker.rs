@@ -31,9 +31,7 @@
 mod agent;
 mod backpressure;
 pub mod boot;
-mod brake;
 mod checks;
-pub mod commons;
 mod connections;
 mod context;
 pub mod core;
@@ -44,6 +42,7 @@ mod gauges;
 mod inbox;
 mod load;
 mod members_found;
+pub mod node_budgets;
 mod outbox;
 mod ownership;
 mod placement;
@@ -59,6 +58,7 @@ mod splits;
 pub mod start;
 mod stopping;
 mod transactions;
+mod write_throttle;
 
 use crate::boot_record::{BootRecord, Founding};
 use crate::metrics::{CoreMetrics, add};
@@ -115,7 +115,7 @@ pub struct WorkerConfig {
     /// The core's metrics.
     pub metrics: Arc<CoreMetrics>,
     /// What the node's cores share.
-    pub commons: Arc<commons::Commons>,
+    pub node_budgets: Arc<node_budgets::NodeBudgets>,
     /// How full the node's disk is.
     pub disk: Arc<DiskSpace>,
     /// Returns how often this thread has run out of file descriptors. A restore that fails for that reason is not a

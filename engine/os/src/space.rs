@@ -159,11 +159,11 @@ pub struct Needs {
 }
 
 /// Polls a disk until this handle is dropped.
-pub struct Watch {
+pub struct SpaceMonitor {
     _until_dropped: Sender<()>,
 }
 
-impl Watch {
+impl SpaceMonitor {
     /// Polls the disk once, and then keeps polling on a background thread. That thread is never joined, because the
     /// disk may not respond.
     pub fn start(

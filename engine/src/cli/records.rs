@@ -14,7 +14,7 @@ pub const RECORD_BYTES_MAX: usize = 6 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + 4096
 
 /// A position between two records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct RecordPosition {
     /// The number of bytes before this position.
     pub offset: u64,
     /// The number of lines before this position.
@@ -70,7 +70,7 @@ pub struct Record<'a> {
     /// The record's text, without its line ending.
     pub text: &'a [u8],
     /// The position after the record.
-    pub end: Place,
+    pub end: RecordPosition,
     cells: &'a Cells,
 }
 
@@ -118,8 +118,8 @@ impl<R: BufRead> Records<R> {
     }
 
     /// The position after the last record read.
-    pub fn place(&self) -> Place {
-        Place { offset: self.digest.get_amount(), lines: self.lines, hash: self.digest.get_state() }
+    pub fn place(&self) -> RecordPosition {
+        RecordPosition { offset: self.digest.get_amount(), lines: self.lines, hash: self.digest.get_state() }
     }
 
     /// Reads the next record, or returns `None` at the end of the input.

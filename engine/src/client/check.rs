@@ -37,7 +37,7 @@ const BATCH_BYTES: u64 = 128 << 20;
 /// How many times a shard is tried if it moves, splits or holds an election during the check.
 const PASSES: u32 = 3;
 /// How long to wait for a replica to apply the entry, and for the list of shards to become complete.
-const PATIENCE_NS: Nanos = 5_000_000_000;
+const TIMEOUT_NS: Nanos = 5_000_000_000;
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 
 /// The options of [`Admin::check_blocking`](crate::Admin::check_blocking).
@@ -164,7 +164,7 @@ impl Run<'_> {
         if !self.options.shards.is_empty() {
             return Ok(self.options.shards.iter().copied().collect());
         }
-        let until = clock::now() + PATIENCE_NS;
+        let until = clock::now() + TIMEOUT_NS;
         loop {
             let listed = self.client.cluster().wait()?.shards;
             let known = self.client.shards();
@@ -267,7 +267,7 @@ impl Run<'_> {
             sleep(due.saturating_sub(Duration::from_nanos(clock::now() - began_at)));
             is_stalled = most == 0;
             got_on_at = if is_stalled { got_on_at } else { clock::now() };
-            if is_done || clock::now() > got_on_at + PATIENCE_NS {
+            if is_done || clock::now() > got_on_at + TIMEOUT_NS {
                 return Ok(sums);
             }
         }

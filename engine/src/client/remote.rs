@@ -58,7 +58,7 @@ pub use plain::{
 use self::call::{Call, PlainCall, deliver};
 use self::link::MISFIT;
 use self::lookups::Waiter;
-use self::routes::Table;
+use self::routes::RequestTable;
 use crate::dispatch::RequestSink;
 use crate::mailbox::completions::Completion;
 use bytes::Bytes;
@@ -69,11 +69,11 @@ use floe_core::protocol::ops::check_protocol;
 use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
 use floe_os::clock;
-use floe_os::sys::poll::Bell;
+use floe_os::sys::poll::EventFd;
 use floe_raft::Nanos;
 use floe_shard::request::Refusal;
 use floe_shard::{Descriptor, KeyRange, ShardId};
-use lane::Lane;
+use lane::ClientLane;
 use parking_lot::{Condvar, Mutex};
 use std::sync::{Arc, OnceLock};
 
@@ -81,14 +81,14 @@ use std::sync::{Arc, OnceLock};
 /// have an unknown outcome.
 pub(crate) struct Remote {
     /// The first lane also performs the range lookups.
-    lanes: Vec<Lane>,
+    lanes: Vec<ClientLane>,
 }
 
 /// The state that calling threads share with a lane's I/O thread.
 struct Inner {
-    table: Mutex<Table>,
+    table: Mutex<RequestTable>,
     /// Wakes the I/O thread.
-    bell: Bell,
+    event_fd: EventFd,
     /// Wakes the thread that is connecting and waits for the first ranges.
     changed: Condvar,
     routing_table: Arc<RoutingTable>,
@@ -110,13 +110,13 @@ impl Remote {
         let count = if for_rows { connector.lanes.max(1) } else { 1 };
         let routing_table = Arc::new(RoutingTable::blank());
         let connector = connector.for_one_cluster();
-        let lanes =
-            (0..count).map(|_| Lane::connect(connector.clone(), routing_table.clone(), endpoints, for_rows));
+        let lanes = (0..count)
+            .map(|_| ClientLane::connect(connector.clone(), routing_table.clone(), endpoints, for_rows));
         Ok(Self { lanes: lanes.collect::<Result<_, _>>()? })
     }
 
     /// A shard always uses the same lane, so that its writes stay in order.
-    fn lane_of(&self, shard: ShardId) -> &Lane {
+    fn lane_of(&self, shard: ShardId) -> &ClientLane {
         if let [only] = &self.lanes[..] { only } else { &self.lanes[shard.0 as usize % self.lanes.len()] }
     }
 
@@ -242,7 +242,7 @@ impl Inner {
     fn learn(&self, page: &Page) -> Result<Vec<Descriptor>, String> {
         let shards = page.descriptors()?;
         self.routing_table.learn(&shards);
-        self.table.lock().note_leaders(shards.iter().zip(page.shards.iter().map(|(_, leader)| *leader)));
+        self.table.lock().record_leaders(shards.iter().zip(page.shards.iter().map(|(_, leader)| *leader)));
         Ok(shards)
     }
 

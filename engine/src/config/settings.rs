@@ -10,7 +10,7 @@ use super::tls::TlsSettings;
 use super::value::{Value, nanos};
 use super::{Config, DriverKind, LsmSettings, Store, Unit, WalSettings};
 use floe_core::tuning::CoreTuning;
-use floe_core::worker::commons::SEGMENTS_PER_LOG;
+use floe_core::worker::node_budgets::SEGMENTS_PER_LOG;
 use floe_raft::ConfigError;
 use floe_store::Compaction;
 use std::ops::RangeInclusive;

@@ -19,7 +19,7 @@ use rkyv::util::AlignedVec;
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// The buffer for one receive. Bytes are written to `buffer[from..]`.
-pub(super) struct Landing {
+pub(super) struct ReceiveBuffer {
     pub(super) buffer: AlignedVec,
     pub(super) from: usize,
     /// Whether the buffer is a frame's body. If so, the driver may wait until it is full, because nothing can be
@@ -113,7 +113,7 @@ impl Assembler {
     }
 
     /// Lends a buffer for the next receive. It must be returned with [`Assembler::take_back`].
-    pub(super) fn lend(&mut self) -> Landing {
+    pub(super) fn lend(&mut self) -> ReceiveBuffer {
         let is_plain = self.cipher.is_none();
         let (frame, most) = self.current();
         if is_plain && let Some(body) = &mut frame.body {
@@ -122,10 +122,10 @@ impl Assembler {
                 let mut buffer = std::mem::take(&mut body.bytes);
                 let from = buffer.len();
                 buffer.resize(from + len, 0);
-                return Landing { buffer, from, whole: true };
+                return ReceiveBuffer { buffer, from, whole: true };
             }
         }
-        Landing { buffer: std::mem::take(&mut self.buffer), from: 0, whole: false }
+        ReceiveBuffer { buffer: std::mem::take(&mut self.buffer), from: 0, whole: false }
     }
 
     /// Takes back a lent buffer into which `got` bytes were received, and passes each completed frame to `each`.
@@ -134,11 +134,11 @@ impl Assembler {
     /// Fails if the bytes are not a valid frame. The rest of the stream cannot be parsed after that.
     pub(super) fn take_back(
         &mut self,
-        landing: Landing,
+        receive_buffer: ReceiveBuffer,
         got: usize,
         each: &mut impl FnMut(FrameKind, Bytes),
     ) -> Result<(), FrameError> {
-        let Landing { mut buffer, from, whole } = landing;
+        let ReceiveBuffer { mut buffer, from, whole } = receive_buffer;
         if !whole {
             let result = match self.cipher.clone() {
                 Some(cipher) => cipher.open(&buffer[..got], |opened| Ok(self.feed(opened, each)?)),
@@ -211,12 +211,12 @@ mod tests {
         let mut assembler = Assembler::new(None);
         let mut bodies = Vec::new();
         while !stream.is_empty() {
-            let mut landing = assembler.lend();
-            let into = &mut landing.buffer[landing.from..];
+            let mut receive_buffer = assembler.lend();
+            let into = &mut receive_buffer.buffer[receive_buffer.from..];
             let got = piece.min(into.len()).min(stream.len());
             into[..got].copy_from_slice(&stream[..got]);
             stream = &stream[got..];
-            if let Err(error) = assembler.take_back(landing, got, &mut |_, body| bodies.push(body)) {
+            if let Err(error) = assembler.take_back(receive_buffer, got, &mut |_, body| bodies.push(body)) {
                 let FrameError::Codec(error) = error else { panic!("{error}") };
                 return Err(error);
             }

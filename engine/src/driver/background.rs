@@ -128,7 +128,7 @@ impl Background {
     }
 
     /// Records the size of a turn's WAL writes, including direct ones, in order to pace segment preallocation.
-    pub(super) fn note_writes(&self, calls: &[(OpId, DiskCall)]) {
+    pub(super) fn record_writes(&self, calls: &[(OpId, DiskCall)]) {
         for (_, call) in calls {
             if let DiskCall::Write { data, .. } = call {
                 self.shared.disk.log_writes.note(data.len() as u64);

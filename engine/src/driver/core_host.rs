@@ -340,7 +340,7 @@ impl CoreHost {
         }
         self.turn_began = Some(now);
         self.worker.step(now, &mut self.inputs, &mut self.effects);
-        self.background.note_writes(&self.effects.disk);
+        self.background.record_writes(&self.effects.disk);
         self.inputs.clear();
         true
     }

@@ -12,7 +12,7 @@ use floe_core::tuning::FRAMES_IN_FLIGHT_MAX;
 use floe_os::pool::Pool;
 use floe_os::sys;
 use floe_os::sys::poll;
-use floe_os::sys::poll::{Bell, Epoll, Interest};
+use floe_os::sys::poll::{Epoll, EventFd, Interest};
 use rustix::net::{RecvFlags, recv};
 use std::collections::BTreeMap;
 use std::io;
@@ -62,14 +62,14 @@ struct Watched {
 /// Completed WAL writes, and the eventfd that announces them.
 struct Written {
     writes: SegQueue<(DiskWrite, io::Result<usize>)>,
-    bell: Bell,
+    event_fd: EventFd,
 }
 
 impl Poller {
     fn new(writers: Arc<Pool>) -> io::Result<Self> {
         let set = Epoll::new()?;
-        let written = Written { writes: SegQueue::new(), bell: Bell::new()? };
-        set.add(written.bell.as_fd(), WRITTEN)?;
+        let written = Written { writes: SegQueue::new(), event_fd: EventFd::new()? };
+        set.add(written.event_fd.as_fd(), WRITTEN)?;
         let watched = BTreeMap::new();
         let changed = Vec::new();
         let completed = Vec::new();
@@ -88,7 +88,7 @@ impl Poller {
             let (offset, rest) = write.rest();
             let result = write.file().write_at(rest, offset);
             written.writes.push((write, result));
-            written.bell.ring();
+            written.event_fd.ring();
         });
     }
 
@@ -116,7 +116,7 @@ impl Poller {
         if ready.token == WRITTEN {
             // Reset the eventfd before draining the queue, so that a write that completes in between signals it
             // again.
-            self.written.bell.silence();
+            self.written.event_fd.silence();
             while let Some((write, result)) = self.written.writes.pop() {
                 self.completed.push(Completion { work: Work::Write(write), result, more: false });
             }
@@ -138,7 +138,7 @@ impl Proactor for Poller {
         self.in_flight += 1;
         let (descriptor, is_send): (Box<dyn AsFd>, _) = match work {
             Work::Write(write) => return self.write(write),
-            Work::Wake { ref bell, .. } => (Box::new(Arc::clone(bell)), false),
+            Work::Wake { ref event_fd, .. } => (Box::new(Arc::clone(event_fd)), false),
             Work::Clients(ref poller_handle) => (Box::new(Arc::clone(poller_handle)), false),
             Work::Receive { ref socket, .. } => (Box::new(Rc::clone(socket)), false),
             Work::Send { ref socket, .. } => (Box::new(Rc::clone(socket)), true),
@@ -183,10 +183,11 @@ impl Drop for Poller {
 /// Tries an operation without blocking. Returns the operation if it has to wait for its descriptor.
 fn attempt(mut work: Work, completed: &mut Vec<Completion>) -> Option<Work> {
     let result = match &mut work {
-        Work::Wake { bell, count } => rustix::io::read(bell, &mut count[..]).map_err(io::Error::from),
+        Work::Wake { event_fd, count } => rustix::io::read(event_fd, &mut count[..]).map_err(io::Error::from),
         Work::Clients(_) => Ok(0),
-        Work::Receive { socket, landing, .. } => {
-            let received = recv(&**socket, &mut landing.buffer[landing.from..], RecvFlags::DONTWAIT);
+        Work::Receive { socket, receive_buffer, .. } => {
+            let received =
+                recv(&**socket, &mut receive_buffer.buffer[receive_buffer.from..], RecvFlags::DONTWAIT);
             received.map(|(bytes, _)| bytes).map_err(io::Error::from)
         }
         Work::Send { socket, parts, .. } => sys::send_parts(socket.as_fd(), parts.iter()),

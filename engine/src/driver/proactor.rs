@@ -17,7 +17,7 @@ mod log_disk;
 use self::core_loop::CoreLoop;
 pub(super) use self::files::DiskWrite;
 pub use self::log_disk::LogDisk;
-use super::assembler::Landing;
+use super::assembler::ReceiveBuffer;
 use super::background::Background;
 use super::links::ConnectionId;
 use super::{CloseMailbox, CoreSetup, launch};
@@ -25,7 +25,7 @@ use crate::session::client_poller::PollerHandle;
 use bytes::Bytes;
 use floe_core::seam::{Event, Failure};
 use floe_os::sys;
-use floe_os::sys::poll::Bell;
+use floe_os::sys::poll::EventFd;
 use rkyv::util::AlignedVec;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -54,12 +54,12 @@ pub(super) trait Proactor {
 
 /// One operation, with the buffers and descriptors that it needs. Sockets are in blocking mode.
 pub(super) enum Work {
-    /// Waits until the eventfd (`Bell`) is signaled, and resets it by reading its count.
-    Wake { bell: Arc<Bell>, count: AlignedVec<8> },
+    /// Waits until the `EventFd` is signaled, and resets it by reading its count.
+    Wake { event_fd: Arc<EventFd>, count: AlignedVec<8> },
     /// Waits until a client poller has work.
     Clients(Arc<PollerHandle>),
     /// Receives at least one byte. `wait` is a hint that the socket is probably empty.
-    Receive { of: ConnectionId, socket: Rc<OwnedFd>, landing: Landing, wait: bool },
+    Receive { of: ConnectionId, socket: Rc<OwnedFd>, receive_buffer: ReceiveBuffer, wait: bool },
     /// Sends as much of the concatenated parts as the socket accepts at once, and at least one byte.
     Send { of: ConnectionId, socket: Rc<OwnedFd>, parts: Vec<Bytes> },
     /// Writes the remainder of a WAL write.
@@ -67,10 +67,10 @@ pub(super) enum Work {
 }
 
 impl Work {
-    pub(super) fn wake(bell: &Arc<Bell>) -> Self {
+    pub(super) fn wake(event_fd: &Arc<EventFd>) -> Self {
         let mut count = AlignedVec::new();
         count.resize(size_of::<u64>(), 0);
-        Self::Wake { bell: Arc::clone(bell), count }
+        Self::Wake { event_fd: Arc::clone(event_fd), count }
     }
 }
 

@@ -32,7 +32,7 @@ pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
 
 /// A slot for an operation in flight.
 #[derive(Default)]
-struct Place {
+struct OpSlot {
     work: Option<Work>,
     message: Box<Message>,
 }
@@ -55,7 +55,7 @@ impl Default for Message {
 pub(super) struct Uring {
     ring: IoUring,
     /// The operations in flight. An operation's index is its `user_data`.
-    places: Vec<Place>,
+    places: Vec<OpSlot>,
     free: Vec<usize>,
     /// The indexes of the operations that are not in the submission queue yet.
     unsubmitted: VecDeque<usize>,
@@ -117,7 +117,7 @@ impl Uring {
         while !queue.is_full()
             && let Some(at) = self.unsubmitted.pop_front()
         {
-            let Place { work, message } = &mut self.places[at];
+            let OpSlot { work, message } = &mut self.places[at];
             let work = work.as_mut().expect("a place is freed only by a completion");
             let entry = describe(work, message, self.takes_hints).user_data(at as u64);
             // SAFETY: The memory that the entry points to is on the heap and is owned by `places[at]`, so it stays
@@ -131,7 +131,7 @@ impl Uring {
 impl Proactor for Uring {
     fn start(&mut self, work: Work) {
         let at = self.free.pop().unwrap_or_else(|| {
-            self.places.push(Place::default());
+            self.places.push(OpSlot::default());
             self.places.len() - 1
         });
         self.places[at].work = Some(work);
@@ -194,15 +194,15 @@ impl Drop for Uring {
 /// Builds the submission queue entry for an operation.
 fn describe(work: &mut Work, message: &mut Message, takes_hints: bool) -> squeue::Entry {
     match work {
-        Work::Wake { bell, count } => {
-            opcode::Read::new(Fd(bell.as_fd().as_raw_fd()), count.as_mut_ptr(), len(count.len())).build()
+        Work::Wake { event_fd, count } => {
+            opcode::Read::new(Fd(event_fd.as_fd().as_raw_fd()), count.as_mut_ptr(), len(count.len())).build()
         }
         Work::Clients(poller_handle) => {
             opcode::PollAdd::new(Fd(poller_handle.as_fd().as_raw_fd()), libc::POLLIN as u32).build()
         }
-        Work::Receive { socket, landing, wait, .. } => {
-            let into = &mut landing.buffer[landing.from..];
-            let flags = if landing.whole { libc::MSG_WAITALL } else { 0 };
+        Work::Receive { socket, receive_buffer, wait, .. } => {
+            let into = &mut receive_buffer.buffer[receive_buffer.from..];
+            let flags = if receive_buffer.whole { libc::MSG_WAITALL } else { 0 };
             let hints = if *wait && takes_hints { POLL_FIRST } else { 0 };
             let receive = opcode::Recv::new(Fd(socket.as_raw_fd()), into.as_mut_ptr(), len(into.len()));
             receive.flags(flags).ioprio(hints).build()
@@ -242,7 +242,7 @@ fn len(bytes: usize) -> u32 {
 mod tests {
     use super::*;
     use crate::driver::probe;
-    use floe_os::sys::poll::Bell;
+    use floe_os::sys::poll::EventFd;
     use std::sync::Arc;
 
     /// A busy core never waits in the ring, but must still receive its completions.
@@ -252,10 +252,10 @@ mod tests {
             return;
         }
         let mut ring = Uring::new().unwrap();
-        let bell = Arc::new(Bell::new().unwrap());
-        ring.start(Work::wake(&bell));
+        let event_fd = Arc::new(EventFd::new().unwrap());
+        ring.start(Work::wake(&event_fd));
         ring.enter(None).unwrap();
-        bell.ring();
+        event_fd.ring();
         let mut completed = Vec::new();
         for _ in 0..100_000 {
             ring.enter(None).unwrap();

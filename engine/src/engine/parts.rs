@@ -19,12 +19,12 @@ use floe_core::seam::{BackgroundTask, Event, StartReport};
 use floe_core::transaction::Service;
 use floe_core::tuning::CoreTuning;
 use floe_core::views::read_cell::ReadCells;
-use floe_core::worker::commons::Commons;
+use floe_core::worker::node_budgets::NodeBudgets;
 use floe_core::worker::{MachineFactory, Worker, WorkerConfig};
 use floe_os::space::DiskSpace;
 use floe_os::space::Needs;
 use floe_shard::{CoreAddr, Descriptor};
-use floe_store::Janitor;
+use floe_store::BackgroundGuard;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
@@ -37,7 +37,7 @@ pub(super) struct Parts {
     cells: Arc<ReadCells>,
     pub identity: Arc<OnceLock<HelloIdentity>>,
     pub stores: Arc<PeerStores>,
-    commons: Arc<Commons>,
+    node_budgets: Arc<NodeBudgets>,
     dial_pool: Arc<DialPool>,
     machines: MachineFactory,
     pub entry: Entry,
@@ -64,7 +64,7 @@ impl Parts {
             stores: Arc::new(stores.with_cluster_state(entry.cluster_state.clone())),
             machines,
             disk: Arc::default(),
-            commons: Arc::default(),
+            node_budgets: Arc::default(),
             dial_pool: Arc::default(),
             tuning: settings.core_tuning(),
             entry,
@@ -115,19 +115,20 @@ impl Parts {
 
     /// Removes store files that no replica needs. A replica that has lost its snapshot cannot tell which LSM tree
     /// is its own, so no tree is removed while any replica is awaiting repair.
-    pub fn remove_strays(&self, janitor: &Janitor) {
+    pub fn remove_strays(&self, background: &BackgroundGuard) {
         let cores = self.metrics.clone();
-        janitor.remove_strays_once(move || {
+        background.remove_strays_once(move || {
             cores.iter().all(|core| core.replicas_damaged.load(Ordering::Relaxed) == 0)
         });
-        janitor.keep_staged(|shard| self.metrics.iter().any(|core| core.leaders.lock().contains_key(&shard)));
+        background
+            .keep_staged(|shard| self.metrics.iter().any(|core| core.leaders.lock().contains_key(&shard)));
     }
 
     /// Returns the callback for the periodic disk space check. It reports how much space the store needs, and also
     /// switches the store to the newer file formats once the cluster version allows them.
-    pub fn look_after(&self, janitor: &Janitor) -> impl Fn() -> Needs + Send + use<> {
-        let needs = janitor.needs();
-        let stores = janitor.stores();
+    pub fn maintenance_task(&self, background: &BackgroundGuard) -> impl Fn() -> Needs + Send + use<> {
+        let needs = background.needs();
+        let stores = background.stores();
         let cluster_state = self.entry.cluster_state.clone();
         move || {
             if cluster_state.cluster_version() >= ClusterVersion::V0_4
@@ -155,7 +156,7 @@ impl Parts {
             cells: self.cells.clone(),
             metrics: self.metrics[usize::from(me.core)].clone(),
             disk: self.disk.clone(),
-            commons: self.commons.clone(),
+            node_budgets: self.node_budgets.clone(),
             descriptors_lacked: floe_os::open_files::lacked_here,
             cluster_state: Some(self.entry.cluster_state.clone()),
         }

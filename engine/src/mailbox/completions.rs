@@ -25,7 +25,7 @@ use std::time::Duration;
 pub(super) const PLACES: usize = 64;
 
 #[derive(Default)]
-enum Place {
+enum CompletionState {
     #[default]
     Empty,
     Awaited(Waker),
@@ -38,7 +38,7 @@ enum Place {
     Closed,
 }
 
-impl Place {
+impl CompletionState {
     fn of(answer: Reply) -> Self {
         match answer {
             Reply::Written { version } => Self::Written(version),
@@ -66,7 +66,7 @@ impl Place {
 
 /// A block of response slots for up to 64 calls.
 pub(crate) struct Completions {
-    places: Mutex<[Place; PLACES]>,
+    places: Mutex<[CompletionState; PLACES]>,
     arrived: Condvar,
     /// Weak to avoid a reference cycle, because the rerouter holds the completions of its requests.
     rerouter: Weak<dyn Rerouter>,
@@ -86,12 +86,12 @@ impl Completions {
             let place = &mut places[place as usize];
             if place.is_open() {
                 let answered = match answer {
-                    PlainAnswer::Written { version } => Place::Written(version),
-                    PlainAnswer::Value(value) => Place::Value(value),
+                    PlainAnswer::Written { version } => CompletionState::Written(version),
+                    PlainAnswer::Value(value) => CompletionState::Value(value),
                 };
                 match std::mem::replace(place, answered) {
-                    Place::Awaited(waker) => wakers.push(waker),
-                    Place::Blocks => has_blocked = true,
+                    CompletionState::Awaited(waker) => wakers.push(waker),
+                    CompletionState::Blocks => has_blocked = true,
                     _ => {}
                 }
             }
@@ -112,11 +112,11 @@ impl Recipient for Completions {
         if !place.is_open() {
             return;
         }
-        let before = std::mem::replace(place, Place::of(answer));
+        let before = std::mem::replace(place, CompletionState::of(answer));
         drop(places);
         match before {
-            Place::Awaited(waker) => waker.wake(),
-            Place::Blocks => drop(self.arrived.notify_all()),
+            CompletionState::Awaited(waker) => waker.wake(),
+            CompletionState::Blocks => drop(self.arrived.notify_all()),
             _ => {}
         }
     }
@@ -147,7 +147,7 @@ impl Places {
             *self = Self::default();
         }
         let block = self.block.get_or_insert_with(|| {
-            let places = Mutex::new([const { Place::Empty }; PLACES]);
+            let places = Mutex::new([const { CompletionState::Empty }; PLACES]);
             Arc::new(Completions { places, arrived: Condvar::new(), rerouter: rerouter() })
         });
         self.used += 1;
@@ -182,9 +182,9 @@ impl Completion {
             return Poll::Ready(answer);
         }
 
-        if !matches!(place, Place::Awaited(old) if old.will_wake(waker)) {
+        if !matches!(place, CompletionState::Awaited(old) if old.will_wake(waker)) {
             // Keep the old waker alive until the lock is released (see the module's invariant).
-            let _before = std::mem::replace(place, Place::Awaited(waker.clone()));
+            let _before = std::mem::replace(place, CompletionState::Awaited(waker.clone()));
             drop(places);
         }
         Poll::Pending
@@ -205,7 +205,7 @@ impl Completion {
             if left == 0 {
                 return Reply::Unknown(UnknownReason::DeadlinePassed);
             }
-            before.get_or_insert_with(|| std::mem::replace(place, Place::Blocks));
+            before.get_or_insert_with(|| std::mem::replace(place, CompletionState::Blocks));
             self.block.arrived.wait_for(&mut places, Duration::from_nanos(left));
         }
     }
@@ -215,7 +215,10 @@ impl Drop for Completion {
     /// Clears the place, so that the block's other calls do not keep this call's value or task alive.
     fn drop(&mut self) {
         if !self.is_done {
-            let before = std::mem::replace(&mut self.block.places.lock()[self.place as usize], Place::Closed);
+            let before = std::mem::replace(
+                &mut self.block.places.lock()[self.place as usize],
+                CompletionState::Closed,
+            );
             drop(before);
         }
     }

@@ -51,7 +51,7 @@ struct Reads {
 }
 
 /// A permit for one in-flight read. Dropping it releases the permit, even if the view panics.
-struct Place {
+struct ReadPermit {
     readers: Arc<Readers>,
     key: (Nanos, u64),
     /// Whether the reader thread or the core will respond. If not, the read stays in `awaited` and the watchdog
@@ -59,7 +59,7 @@ struct Place {
     is_settled: bool,
 }
 
-impl Drop for Place {
+impl Drop for ReadPermit {
     fn drop(&mut self) {
         let mut reads = self.readers.reads.lock();
         reads.under_way -= 1;
@@ -99,7 +99,7 @@ impl Readers {
         self.threads.run(move || place.read(post, state, &mailbox)).or_else(|reason| self.refuse(key, reason))
     }
 
-    fn enter(self: &Arc<Self>, post: &Post) -> Result<Place, Refusal> {
+    fn enter(self: &Arc<Self>, post: &Post) -> Result<ReadPermit, Refusal> {
         let mut reads = self.reads.lock();
         if reads.under_way >= self.reads_max {
             return Err(Refusal::Busy(BusyReason::Requests));
@@ -114,7 +114,7 @@ impl Readers {
         reads.last_number += 1;
         let key = (post.deadline, reads.last_number);
         reads.awaited.insert(key, post.slot.clone());
-        Ok(Place { readers: self.clone(), key, is_settled: false })
+        Ok(ReadPermit { readers: self.clone(), key, is_settled: false })
     }
 
     /// Rejects a read that no thread will run, unless it has already been answered.
@@ -153,7 +153,7 @@ impl Readers {
     }
 }
 
-impl Place {
+impl ReadPermit {
     fn read(mut self, post: Post, state: StateView, mailbox: &Mailbox) {
         let Op::Read { query, .. } = &post.request else { unreachable!("only a read has a state") };
         let views = &self.readers.cells.views;

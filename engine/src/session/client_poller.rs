@@ -17,7 +17,7 @@
 use crate::session::Session;
 use crate::session::frames::{BUFFER_BYTES, Frame, FrameError, FrameReader};
 use floe_os::clock;
-use floe_os::sys::poll::{Bell, Epoll};
+use floe_os::sys::poll::{Epoll, EventFd};
 use floe_raft::Nanos;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The epoll token of the `Bell`, the eventfd that wakes the poller. Sessions use their numbers as tokens.
+/// The epoll token of the `EventFd` that wakes the poller. Sessions use their numbers as tokens.
 const BELL: u64 = u64::MAX;
 /// The maximum number of bytes read per turn, divided equally among the clients that are ready.
 const TURN_BYTES_MAX: usize = 1 << 20;
@@ -36,7 +36,7 @@ const TURN_BYTES_MAX: usize = 1 << 20;
 pub(crate) type OnFrame = Box<dyn FnMut(Frame, Nanos) -> Result<(), String> + Send>;
 
 /// A client connection: the shared session, plus the state that only the poller's thread uses.
-struct Guest {
+struct ClientConnection {
     session: Arc<Session>,
     reader: FrameReader,
     on_frame: OnFrame,
@@ -45,13 +45,13 @@ struct Guest {
 /// A thread-safe handle to a client poller. Its descriptor is readable while the poller has work.
 pub struct PollerHandle {
     pub(super) sockets: Epoll,
-    bell: Bell,
+    event_fd: EventFd,
     news: Mutex<News>,
 }
 
 #[derive(Default)]
 struct News {
-    arrived: Vec<Guest>,
+    arrived: Vec<ClientConnection>,
     /// The numbers of the sessions that have something to send.
     due: Vec<u64>,
     /// Whether the poller will check `due` without another wake-up.
@@ -63,11 +63,11 @@ impl PollerHandle {
     /// Creates a client poller.
     pub(crate) fn open() -> io::Result<(Arc<Self>, PollerLoan)> {
         let poller_handle =
-            Arc::new(Self { sockets: Epoll::new()?, bell: Bell::new()?, news: Mutex::default() });
-        poller_handle.sockets.add(poller_handle.bell.as_fd(), BELL)?;
+            Arc::new(Self { sockets: Epoll::new()?, event_fd: EventFd::new()?, news: Mutex::default() });
+        poller_handle.sockets.add(poller_handle.event_fd.as_fd(), BELL)?;
         let client_poller = ClientPoller {
             poller_handle: Arc::clone(&poller_handle),
-            guests: BTreeMap::new(),
+            clients: BTreeMap::new(),
             buffer: vec![0; BUFFER_BYTES],
         };
         Ok((poller_handle, PollerLoan(Some(client_poller))))
@@ -80,7 +80,11 @@ impl PollerHandle {
             return Err(io::Error::other("the node serves no more clients"));
         }
         self.sockets.add(session.socket.as_fd(), session.number)?;
-        news.arrived.push(Guest { reader: FrameReader::new(session.cipher.clone()), session, on_frame });
+        news.arrived.push(ClientConnection {
+            reader: FrameReader::new(session.cipher.clone()),
+            session,
+            on_frame,
+        });
         Ok(())
     }
 
@@ -97,7 +101,7 @@ impl PollerHandle {
 
     /// Wakes the thread that waits for the client poller.
     pub fn ring(&self) {
-        self.bell.ring();
+        self.event_fd.ring();
     }
 
     /// Stops the poller's dedicated thread, which ends all of its sessions.
@@ -121,7 +125,7 @@ impl AsFd for PollerHandle {
 pub struct ClientPoller {
     /// The handle whose descriptor the owning thread waits on.
     pub poller_handle: Arc<PollerHandle>,
-    guests: BTreeMap<u64, Guest>,
+    clients: BTreeMap<u64, ClientConnection>,
     buffer: Vec<u8>,
 }
 
@@ -141,14 +145,14 @@ impl ClientPoller {
         self.seat_arrived();
         for ready in all {
             if ready.token == BELL {
-                self.poller_handle.bell.silence();
+                self.poller_handle.event_fd.silence();
             } else if ready.is_over {
-                self.guests.remove(&ready.token);
-            } else if let Some(guest) = self.guests.get_mut(&ready.token) {
+                self.clients.remove(&ready.token);
+            } else if let Some(client) = self.clients.get_mut(&ready.token) {
                 if ready.is_readable {
-                    guest.receive(&mut self.buffer[..part.min(BUFFER_BYTES)], part, began);
+                    client.receive(&mut self.buffer[..part.min(BUFFER_BYTES)], part, began);
                 }
-                guest.session.send();
+                client.session.send();
             }
         }
     }
@@ -160,15 +164,15 @@ impl ClientPoller {
         let due = std::mem::take(&mut news.due);
         drop(news);
         self.seat_arrived();
-        for guest in due.iter().filter_map(|number| self.guests.get(number)) {
-            guest.session.send();
+        for client in due.iter().filter_map(|number| self.clients.get(number)) {
+            client.session.send();
         }
     }
 
     /// Takes ownership of newly added sessions.
     fn seat_arrived(&mut self) {
         let arrived = std::mem::take(&mut self.poller_handle.news.lock().arrived);
-        self.guests.extend(arrived.into_iter().map(|guest| (guest.session.number, guest)));
+        self.clients.extend(arrived.into_iter().map(|client| (client.session.number, client)));
     }
 
     fn serve_until_closed(mut self) {
@@ -186,12 +190,12 @@ impl Drop for ClientPoller {
     }
 }
 
-impl Guest {
+impl ClientConnection {
     /// Reads at most about `bytes_max` bytes. Closes the session if the client has disconnected or sent invalid
     /// data.
     fn receive(&mut self, buffer: &mut [u8], bytes_max: usize, began: Nanos) {
         let mut frames = Vec::new();
-        self.session.note_heard(began);
+        self.session.record_heard(began);
         for _ in 0..bytes_max / buffer.len() {
             let read = self.reader.read(&self.session.socket, buffer, &mut frames);
             let reason = match (frames.drain(..).try_for_each(|frame| (self.on_frame)(frame, began)), read) {
@@ -208,7 +212,7 @@ impl Guest {
     }
 }
 
-impl Drop for Guest {
+impl Drop for ClientConnection {
     fn drop(&mut self) {
         self.session.end();
     }

@@ -21,11 +21,11 @@ const GRACE: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub(super) struct PendingHandshakes {
     /// The connections, in order of arrival.
-    guests: Mutex<BTreeMap<u64, Guest>>,
+    pending: Mutex<BTreeMap<u64, PendingHandshake>>,
     left: Condvar,
 }
 
-struct Guest {
+struct PendingHandshake {
     from: IpAddr,
     since: Instant,
     /// The socket, for evicting the connection. It is `None` once the connection has sent its hello or was evicted.
@@ -41,14 +41,15 @@ pub(super) struct Seat {
 impl PendingHandshakes {
     /// Assigns a slot to a new connection. Returns `None` if none becomes free within a short time.
     pub(super) fn enter(self: &Arc<Self>, socket: &Arc<TcpStream>, from: IpAddr) -> Option<Seat> {
-        let mut guests = self.guests.lock();
-        let is_full = |guests: &mut BTreeMap<u64, Guest>| guests.len() >= SEATS;
-        if is_full(&mut guests)
-            && let Some(number) = least_welcome(&guests)
+        let mut pending = self.pending.lock();
+        let is_full = |pending: &mut BTreeMap<u64, PendingHandshake>| pending.len() >= SEATS;
+        if is_full(&mut pending)
+            && let Some(number) = least_welcome(&pending)
         {
-            let due = guests[&number].since + GRACE;
-            if self.left.wait_while_until(&mut guests, is_full, due).timed_out()
-                && let Some(stranger) = guests.get_mut(&number).and_then(|guest| guest.stranger.take())
+            let due = pending[&number].since + GRACE;
+            if self.left.wait_while_until(&mut pending, is_full, due).timed_out()
+                && let Some(stranger) =
+                    pending.get_mut(&number).and_then(|handshake| handshake.stranger.take())
             {
                 // The shutdown makes the victim's thread exit and free its slot. An error means that the connection
                 // is already closed.
@@ -56,34 +57,37 @@ impl PendingHandshakes {
             }
         }
 
-        self.left.wait_while_for(&mut guests, is_full, 10 * GRACE);
-        if is_full(&mut guests) {
+        self.left.wait_while_for(&mut pending, is_full, 10 * GRACE);
+        if is_full(&mut pending) {
             return None;
         }
-        let number = guests.last_key_value().map_or(0, |(last, _)| last + 1);
-        guests.insert(number, Guest { from, since: Instant::now(), stranger: Some(Arc::clone(socket)) });
+        let number = pending.last_key_value().map_or(0, |(last, _)| last + 1);
+        pending.insert(
+            number,
+            PendingHandshake { from, since: Instant::now(), stranger: Some(Arc::clone(socket)) },
+        );
         Some(Seat { handshakes: Arc::clone(self), number })
     }
 }
 
-fn least_welcome(guests: &BTreeMap<u64, Guest>) -> Option<u64> {
-    let strangers = || guests.iter().filter(|(_, guest)| guest.stranger.is_some());
-    let seats_of = |from| strangers().filter(|(_, guest)| guest.from == from).count();
+fn least_welcome(pending: &BTreeMap<u64, PendingHandshake>) -> Option<u64> {
+    let strangers = || pending.iter().filter(|(_, handshake)| handshake.stranger.is_some());
+    let seats_of = |from| strangers().filter(|(_, handshake)| handshake.from == from).count();
     strangers()
-        .max_by_key(|(number, guest)| (seats_of(guest.from), Reverse(**number)))
+        .max_by_key(|(number, handshake)| (seats_of(handshake.from), Reverse(**number)))
         .map(|(number, _)| *number)
 }
 
 impl Seat {
     /// Protects the connection from eviction, once it has sent its hello.
     pub(super) fn keep(&self) {
-        self.handshakes.guests.lock().entry(self.number).and_modify(|guest| guest.stranger = None);
+        self.handshakes.pending.lock().entry(self.number).and_modify(|handshake| handshake.stranger = None);
     }
 }
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        self.handshakes.guests.lock().remove(&self.number);
+        self.handshakes.pending.lock().remove(&self.number);
         self.handshakes.left.notify_one();
     }
 }
@@ -100,9 +104,9 @@ mod tests {
         let handshakes = Arc::<PendingHandshakes>::default();
         let seats = [1, 2, 2, 2].map(|host| handshakes.enter(&socket, [127, 0, 0, host].into()).unwrap());
         for next in [1, 2, 0, 3] {
-            assert_eq!(least_welcome(&handshakes.guests.lock()), Some(seats[next].number));
+            assert_eq!(least_welcome(&handshakes.pending.lock()), Some(seats[next].number));
             seats[next].keep();
         }
-        assert_eq!(least_welcome(&handshakes.guests.lock()), None);
+        assert_eq!(least_welcome(&handshakes.pending.lock()), None);
     }
 }

@@ -110,7 +110,7 @@ impl PeerStores {
             tracing::warn!("{FILE} is another node's, so it is made anew");
             (self.incarnations, self.is_older_copy, self.barred) = Default::default();
         }
-        cluster_state.pins().is_older_copy = self.is_older_copy();
+        cluster_state.locked().is_older_copy = self.is_older_copy();
         Self { cluster_state: Some(cluster_state), ..self }
     }
 
@@ -159,14 +159,14 @@ impl PeerStores {
     ) -> Option<NodeRecord> {
         let cluster_state =
             self.cluster_state.as_ref().filter(|cluster_state| cluster_state.registry().is_some())?;
-        let heard_at = || cluster_state.pins().status.as_ref().map(|(at, _)| *at);
+        let heard_at = || cluster_state.locked().status.as_ref().map(|(at, _)| *at);
         let before = heard_at();
         let until = Instant::now() + NEWS_LIMIT;
         while !is_welcome(cluster_state.record_of(node).as_ref())
             && heard_at() == before
             && Instant::now() < until
         {
-            cluster_state.pins().wants_news = true;
+            cluster_state.locked().wants_news = true;
             std::thread::sleep(NEWS_LIMIT / 10);
         }
         cluster_state.record_of(node)
@@ -284,7 +284,7 @@ impl PeerStores {
             tracing::error!("{text}");
         }
         if let Some(cluster_state) = &self.cluster_state {
-            cluster_state.pins().is_older_copy = true;
+            cluster_state.locked().is_older_copy = true;
         }
         let mut incarnations = self.incarnations.lock();
         if !incarnations.is_older_copy() {

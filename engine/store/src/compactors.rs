@@ -9,7 +9,7 @@
 mod tests;
 
 use super::stores::Home;
-use super::tree::{Step, Tree};
+use super::tree::{CompactionStep, Tree};
 use floe_os::clock;
 use floe_os::pool::Pool;
 use floe_shard::LogThrottle;
@@ -59,7 +59,7 @@ impl Compactors {
         self.watch(home);
         self.due.add(home);
 
-        if home.lag().is_urgent() && self.urgent.lock().insert(home.number()) {
+        if home.debt().is_urgent() && self.urgent.lock().insert(home.number()) {
             let this = self.clone();
             let tree = home.clone();
             if self.urgent_threads.run(move || this.catch_up(&tree)).is_err() {
@@ -115,7 +115,7 @@ impl Compactors {
     /// flushed in the meantime.
     fn catch_up(self: &Arc<Self>, home: &Arc<Home>) {
         self.urgent.lock().remove(&home.number());
-        if home.lag().is_urgent() && self.step(home) {
+        if home.debt().is_urgent() && self.step(home) {
             self.compact(home);
         }
     }
@@ -125,9 +125,9 @@ impl Compactors {
         let begun = Instant::now();
         let step = home.compact();
         match &step {
-            Ok(Step::Done) => self.due.add(home),
-            Ok(Step::Idle) => {}
-            Ok(Step::Blocked) => self.due.add_later(home, RETRY_AFTER),
+            Ok(CompactionStep::Done) => self.due.add(home),
+            Ok(CompactionStep::Idle) => {}
+            Ok(CompactionStep::Blocked) => self.due.add_later(home, RETRY_AFTER),
             Err(_) if self.have_stopped() => {}
             Err(error) => {
                 self.failures.fetch_add(1, Ordering::Relaxed);
@@ -137,7 +137,7 @@ impl Compactors {
                 self.due.add_later(home, RETRY_AFTER.max(RETRY_PART * begun.elapsed()));
             }
         }
-        step == Ok(Step::Done)
+        step == Ok(CompactionStep::Done)
     }
 }
 

@@ -27,12 +27,12 @@ pub(super) type Keys = std::ops::Range<Vec<u8>>;
 
 /// A byte range within a file.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Place {
+pub(super) struct FileSpan {
     pub(super) offset: u64,
     pub(super) len: u64,
 }
 
-impl Place {
+impl FileSpan {
     pub(super) fn end(self) -> u64 {
         self.offset + self.len
     }

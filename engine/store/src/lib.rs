@@ -14,7 +14,7 @@
 //! | `lsm_store`, `state_hash` | the state machine, which runs on the shard's core |
 //! | `memtable`, `ranges` | rows and range tombstones in memory, and the node's write buffer |
 //! | `view`, `estimate` | point-in-time views that any thread can read, and size estimates for key ranges |
-//! | `gaps` | key ranges known to contain only deleted rows, which scans skip |
+//! | `empty_ranges` | *gaps*: key ranges known to contain only deleted rows, which scans skip |
 //! | `flush`, `staging`, `snapshot_format` | writing a memtable or a leader's snapshot to SSTables, and the snapshot formats |
 //! | `manifest`, `export`, `unflushed`, `download` | sending SSTables and memtables to a follower |
 //! | `checkpoint` | saving a small memtable without creating an SSTable |
@@ -40,12 +40,12 @@
 mod checkpoint;
 mod compactors;
 mod download;
+mod empty_ranges;
 mod error;
 mod estimate;
 mod export;
 mod flush;
 mod format;
-mod gaps;
 mod limiter;
 mod lsm_store;
 pub mod manifest;
@@ -68,5 +68,9 @@ mod tests;
 pub use lsm_store::LsmStore;
 pub use salvage::salvage;
 pub use settings::{Compaction, Compression, LsmSettings};
-pub use stores::{Figures, Janitor, Stores};
+pub use stores::{BackgroundGuard, StoreMetrics, Stores};
+
+/// The name that release 0.1.0 exposed.
+#[doc(hidden)]
+pub type Janitor = BackgroundGuard;
 pub use tree::{Corruption, tables_of_tree};

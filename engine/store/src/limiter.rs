@@ -15,7 +15,7 @@
 //! and aborts rather than use the space that flushes and the WAL need.
 
 use super::memtable::Budget;
-use super::tree::Lag;
+use super::tree::CompactionDebt;
 use crate::{Compaction, Compression};
 use floe_os::space::{Measured, Needs};
 use floe_os::sys;
@@ -172,8 +172,8 @@ impl Limiter {
 #[derive(Clone, Copy)]
 pub(super) enum Reason<'a> {
     Flush,
-    /// A compaction, with its tree's current debt ([`Lag`]).
-    Merge(&'a AtomicU8),
+    /// A compaction, with its tree's current [`CompactionDebt`].
+    Compaction(&'a AtomicU8),
 }
 
 /// The rate limiting state of one flush or one compaction slice.
@@ -214,13 +214,13 @@ impl<'a> Writing<'a> {
             _ if self.limiter.stops.load(Ordering::Relaxed) => {
                 return Err(io::Error::other("the node stops"));
             }
-            Reason::Merge(lag) => {
+            Reason::Compaction(debt) => {
                 self.merged += step;
                 self.limiter.merged.fetch_add(step, Ordering::Relaxed);
                 self.limiter.check_room(dir)?;
-                let lag = Lag(lag.load(Ordering::Relaxed));
-                if !lag.is_urgent() {
-                    self.limiter.take(step / (1 + u64::from(lag.0)));
+                let debt = CompactionDebt(debt.load(Ordering::Relaxed));
+                if !debt.is_urgent() {
+                    self.limiter.take(step / (1 + u64::from(debt.0)));
                 }
             }
         }
@@ -272,7 +272,7 @@ mod tests {
         let mut charge = Charge::new(&memory);
         charge.set(600);
         assert!(!keeps_to_the_rate(Reason::Flush));
-        assert_eq!(lags.each_ref().map(Reason::Merge).map(keeps_to_the_rate), [true, false]);
+        assert_eq!(lags.each_ref().map(Reason::Compaction).map(keeps_to_the_rate), [true, false]);
     }
 
     #[test]
@@ -280,9 +280,9 @@ mod tests {
         let table = tempfile::NamedTempFile::new().unwrap();
         let memory = Budget::new(1000);
         let limiter = limiter(1 << 40, &memory);
-        let lag = AtomicU8::new(4);
+        let debt = AtomicU8::new(4);
         let begin = |reason| Writing::new(&limiter, reason);
-        let mut merge = begin(Reason::Merge(&lag));
+        let mut merge = begin(Reason::Compaction(&debt));
         let mut flush = begin(Reason::Flush);
         merge.wrote(STEP_BYTES, table.as_file(), table.path()).unwrap();
         let mut charge = Charge::new(&memory);

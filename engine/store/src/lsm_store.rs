@@ -16,11 +16,11 @@ mod probes;
 mod restore;
 
 use super::checkpoint::{Checkpoint, suits_checkpoint};
+use super::empty_ranges::Deletions;
 use super::error::StoreError;
 use super::estimate::estimate;
 use super::export::{InMemory, TreeExport};
 use super::flush::{TreeFlush, body};
-use super::gaps::Deletions;
 use super::memtable::{Active, Charge, Entry, Memtable, Sealed};
 use super::snapshot_format::{self, WholeSnapshot};
 use super::staging::{StagedTree, Staging};
@@ -121,14 +121,14 @@ impl LsmStore {
     /// Returns a point-in-time view. The SSTables are captured last, so they contain every memtable that was
     /// released earlier.
     pub(super) fn current_view(&self) -> LsmView {
-        let (at, gaps) = self.deletions.known();
+        let (at, empty_ranges) = self.deletions.known();
         LsmView {
             active: self.active.lock().settled().clone(),
             sealed: self.sealed.clone(),
             tables: self.published_tables(),
             home: Arc::downgrade(&self.home),
             at,
-            gaps,
+            empty_ranges,
         }
     }
 
@@ -240,9 +240,9 @@ impl LsmStore {
         self.active.get_mut().end_command(clock::now, self.stores.budget());
         // This comes last, because the search for gaps must see the state after the whole command.
         if let Some(row) = self.deletions.take_to_look_around()
-            && self.deletions.lookout().add(self.current_view(), row)
+            && self.deletions.tombstone_scanner().add(self.current_view(), row)
         {
-            self.stores.look(self.deletions.lookout());
+            self.stores.look(self.deletions.tombstone_scanner());
         }
     }
 
@@ -424,7 +424,7 @@ impl StateMachine for LsmStore {
         self.origin.take_if(|_| self.home.tables().is_some());
         self.release_flushed();
         self.has_failed_flush = !self.sealed.is_empty();
-        self.has_lagged = self.home.lag().is_urgent();
+        self.has_lagged = self.home.debt().is_urgent();
     }
 
     fn stage(&mut self) -> Box<dyn Stage> {
@@ -597,8 +597,12 @@ impl StateMachine for LsmStore {
         self.pressure() == Pressure::None || self.stores.budget().is_among_largest(self.unflushed_bytes())
     }
 
-    fn strain(&self) -> u8 {
-        self.stores.budget().strain().max(if self.has_lagged { self.home.lag().strain() } else { 0 })
+    fn write_pressure(&self) -> u8 {
+        self.stores.budget().write_pressure().max(if self.has_lagged {
+            self.home.debt().write_pressure()
+        } else {
+            0
+        })
     }
 
     fn size_of(&self, range: KeyRange) -> Estimate {

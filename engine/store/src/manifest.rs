@@ -8,7 +8,7 @@
 //! A manifest identifies files by number instead of by name, so a peer cannot make a follower write outside its own
 //! directories. The module is public for the sake of its fuzz target.
 
-use crate::format::Place;
+use crate::format::FileSpan;
 use crate::tree::read_at;
 use floe_shard::archive::{pack_behind, unpack_behind};
 use std::fs::File;
@@ -92,7 +92,7 @@ impl SummedFile {
 
     /// Reads the next bytes.
     pub(super) fn read(&mut self, len: usize) -> io::Result<Vec<u8>> {
-        read_at(&self.file, Place { offset: self.len, len: len as u64 }).inspect(|bytes| self.add(bytes))
+        read_at(&self.file, FileSpan { offset: self.len, len: len as u64 }).inspect(|bytes| self.add(bytes))
     }
 
     /// Writes the next bytes.

@@ -11,12 +11,12 @@
 
 use super::compactors::Compactors;
 use super::download::{Download, Folders, UNUSED_MAX};
+use super::empty_ranges::TombstoneScanner;
 use super::error::StoreError;
-use super::gaps::Lookout;
 use super::manifest::Manifest;
 use super::memtable::Budget;
 use super::removal;
-use super::tree::{Lag, Scrub, Step, Tables, Tree, TreeResources};
+use super::tree::{CompactionDebt, CompactionStep, Scrub, Tables, Tree, TreeResources};
 use crate::{Compaction, LsmSettings};
 use floe_os::latency::Latency;
 use floe_os::pool::Pool;
@@ -67,7 +67,7 @@ pub struct Stores {
 
 /// The metrics of a node's store. The descriptions of the `store_*` metrics explain the fields.
 #[derive(Default)]
-pub struct Figures {
+pub struct StoreMetrics {
     pub flushed_bytes: u64,
     pub merged_bytes: u64,
     pub merges_failed: u64,
@@ -81,7 +81,7 @@ pub struct Figures {
 
 /// A guard for the store's background threads, which stops them when it is dropped. The node also uses it for
 /// periodic maintenance and to read metrics.
-pub struct Janitor {
+pub struct BackgroundGuard {
     stores: Arc<Stores>,
 }
 
@@ -91,7 +91,7 @@ impl Stores {
     ///
     /// # Errors
     /// Fails if the directory cannot be created or listed.
-    pub fn open(dir: &Path, settings: &LsmSettings) -> io::Result<(Arc<Self>, Janitor)> {
+    pub fn open(dir: &Path, settings: &LsmSettings) -> io::Result<(Arc<Self>, BackgroundGuard)> {
         Self::open_with(dir, settings, Compaction::default().threads)
     }
 
@@ -100,7 +100,7 @@ impl Stores {
         dir: &Path,
         settings: &LsmSettings,
         compactors: usize,
-    ) -> io::Result<(Arc<Self>, Janitor)> {
+    ) -> io::Result<(Arc<Self>, BackgroundGuard)> {
         let dir = dir.join(DIR);
         let is_new = !dir.exists();
         fs::create_dir_all(&dir)?;
@@ -133,7 +133,7 @@ impl Stores {
             tree_remover: Pool::new("floe-trees", 1),
             compactors: Compactors::new(compactors),
         });
-        Ok((stores.clone(), Janitor { stores }))
+        Ok((stores.clone(), BackgroundGuard { stores }))
     }
 
     /// Changes how SSTables are written and compacted. Running writers pick up the change at their next step.
@@ -204,8 +204,8 @@ impl Stores {
     }
 
     /// Records the error of a flush, if it is an I/O error.
-    pub(super) fn note_io_error(&self, home: &Home, error: &StoreError) {
-        self.shared.files.note_io_error(&self.path(home.number), None, error);
+    pub(super) fn record_io_error(&self, home: &Home, error: &StoreError) {
+        self.shared.files.record_io_error(&self.path(home.number), None, error);
     }
 
     /// The I/O error that the tree's files currently fail with.
@@ -284,18 +284,18 @@ impl Stores {
     }
 
     /// Searches for gaps in the background.
-    pub(super) fn look(&self, lookout: &Arc<Lookout>) {
-        let lookout = lookout.clone();
+    pub(super) fn look(&self, tombstone_scanner: &Arc<TombstoneScanner>) {
+        let tombstone_scanner = tombstone_scanner.clone();
         let _ = self.cleanup.run(move || {
             // Gaps only speed up scans, and the tree itself reports files that can't be read.
-            if let Err(error) = lookout.look() {
+            if let Err(error) = tombstone_scanner.look() {
                 tracing::debug!(%error, "cannot look for ranges of deleted rows");
             }
         });
     }
 }
 
-impl Janitor {
+impl BackgroundGuard {
     pub fn stores(&self) -> Weak<Stores> {
         Arc::downgrade(&self.stores)
     }
@@ -330,12 +330,12 @@ impl Janitor {
     }
 
     /// Returns the store's metrics. Takes O(SSTables).
-    pub fn figures(&self) -> Figures {
+    pub fn figures(&self) -> StoreMetrics {
         let trees = self.stores.shared.files.trees();
         let cache = &self.stores.shared.files.cache;
         let [flushed_bytes, merged_bytes] = self.stores.shared.limiter.written();
         let (cache_hits, cache_misses) = cache.lookups();
-        Figures {
+        StoreMetrics {
             flushed_bytes,
             merged_bytes,
             merges_failed: self.stores.compactors.failures.load(Ordering::Relaxed),
@@ -367,8 +367,8 @@ impl Janitor {
         self.remove_strays_once(|| true);
     }
 
-    /// Like [`Janitor::remove_strays`], but waits until `are_known` returns true, either now or at a later periodic
-    /// disk check.
+    /// Like [`BackgroundGuard::remove_strays`], but waits until `are_known` returns true, either now or at a later
+    /// periodic disk check.
     pub fn remove_strays_once(&self, are_known: impl Fn() -> bool + Send + Sync + 'static) {
         self.stores.are_strays_known.get_or_init(|| Box::new(are_known));
         self.stores.maybe_remove_strays();
@@ -385,7 +385,7 @@ impl Janitor {
     }
 }
 
-impl Drop for Janitor {
+impl Drop for BackgroundGuard {
     fn drop(&mut self) {
         self.stores.compactors.stop();
         self.stores.scrub.stop();
@@ -436,11 +436,11 @@ impl Home {
 
     /// Runs one compaction step. While an export is running, compaction waits unless its debt is urgent, because
     /// the export pins the input SSTables and the compaction would use space without freeing any.
-    pub(super) fn compact(&self) -> Result<Step, StoreError> {
-        if self.exports.load(Ordering::Relaxed) > 0 && !self.lag().is_urgent() {
-            return Ok(Step::Blocked);
+    pub(super) fn compact(&self) -> Result<CompactionStep, StoreError> {
+        if self.exports.load(Ordering::Relaxed) > 0 && !self.debt().is_urgent() {
+            return Ok(CompactionStep::Blocked);
         }
-        self.tree().map_or(Ok(Step::Idle), Tree::compact)
+        self.tree().map_or(Ok(CompactionStep::Idle), Tree::compact)
     }
 
     /// Returns the first corruption that was found in the tree.
@@ -448,8 +448,8 @@ impl Home {
         self.tables()?.damage().cloned()
     }
 
-    pub(super) fn lag(&self) -> Lag {
-        self.tree().map(Tree::lag).unwrap_or_default()
+    pub(super) fn debt(&self) -> CompactionDebt {
+        self.tree().map(Tree::debt).unwrap_or_default()
     }
 
     pub(super) fn runs(&self) -> usize {

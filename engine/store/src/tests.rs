@@ -34,12 +34,12 @@ mod staging;
 mod transfers;
 mod upkeep;
 
-fn stores(dir: &Path) -> (Arc<Stores>, Janitor) {
+fn stores(dir: &Path) -> (Arc<Stores>, BackgroundGuard) {
     Stores::open(dir, &LsmSettings::default()).inspect(|(stores, _)| stores.finish_upgrade()).unwrap()
 }
 
 /// They write what release 0.3.0 can read.
-fn stores_before_the_upgrade(dir: &Path) -> (Arc<Stores>, Janitor) {
+fn stores_before_the_upgrade(dir: &Path) -> (Arc<Stores>, BackgroundGuard) {
     Stores::open(dir, &LsmSettings::default()).unwrap()
 }
 
@@ -190,7 +190,7 @@ fn restore_at(store: &mut LsmStore, index: u64, snapshot: &Bytes) -> u64 {
 
 fn model_run(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
-    let (mut stores_now, mut janitor) = stores_before_the_upgrade(dir.path());
+    let (mut stores_now, mut background) = stores_before_the_upgrade(dir.path());
     let mut store = LsmStore::new(shard(), &stores_now);
     let mut model = MemoryStore::new();
     let mut random = Asker(Random::new(seed));
@@ -246,11 +246,11 @@ fn model_run(seed: u64) {
         } else if random.below(300) == 0 {
             // The process ends; the log replays what the newest snapshot doesn't hold.
             let hash = store.state_hash();
-            drop((store, stores_now, janitor));
-            (stores_now, janitor) = [stores, stores_before_the_upgrade][random.0.index(2)](dir.path());
+            drop((store, stores_now, background));
+            (stores_now, background) = [stores, stores_before_the_upgrade][random.0.index(2)](dir.path());
             store = LsmStore::new(shard(), &stores_now);
             let from = snapshot.as_ref().map_or(0, |(at, bytes)| restore_at(&mut store, *at, bytes));
-            janitor.remove_strays();
+            background.remove_strays();
             for (at, command) in log.iter().enumerate().skip(from as usize) {
                 apply(&mut store, at as u64 + 1, command);
             }
@@ -265,7 +265,7 @@ fn model_run(seed: u64) {
 #[test]
 fn a_command_waits_once_whatever_is_flushed_meanwhile() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = stores(dir.path());
+    let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
     put(&mut store, 1, "in tables", "1");
     saved(store.flush(&head(1)).unwrap());
@@ -289,7 +289,7 @@ fn a_command_waits_once_whatever_is_flushed_meanwhile() {
 #[test]
 fn keys_that_begin_with_the_highest_byte_keep_their_order_and_come_back() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = stores(dir.path());
+    let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
     let mut model = MemoryStore::new();
     let longest = [0xFF; floe_shard::KEY_BYTES_MAX];
@@ -321,7 +321,7 @@ fn keys_that_begin_with_the_highest_byte_keep_their_order_and_come_back() {
 #[test]
 fn a_view_stays_as_it_was_through_flushes_and_compaction() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = stores(dir.path());
+    let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
     let mut views = Vec::new();
     for index in 1..=60 {
@@ -341,7 +341,7 @@ fn a_view_stays_as_it_was_through_flushes_and_compaction() {
 #[test]
 fn a_tree_that_is_ahead_of_its_snapshot_says_so_and_one_that_is_gone_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, janitor) = stores(dir.path());
+    let (first, background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &first);
     put(&mut store, 1, "a", "1");
     let named = saved(store.flush(&head(1)).unwrap());
@@ -349,17 +349,17 @@ fn a_tree_that_is_ahead_of_its_snapshot_says_so_and_one_that_is_gone_is_refused(
     // Ingested, but the process ends before its snapshot is saved.
     drop(saved(store.flush(&head(2)).unwrap()));
     let hash = store.state_hash();
-    drop((store, first, janitor));
-    let (second, janitor) = stores(dir.path());
+    drop((store, first, background));
+    let (second, background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &second);
     store.restore(&named).unwrap();
     assert_eq!((store.newer().unwrap().mark, store.state_hash()), (Mark::new(1, 2), hash));
     assert_eq!(rows(read(&store, &scan("", "", 0, false)))[0].value.value, "2");
-    drop((store, second, janitor));
+    drop((store, second, background));
     for file in 0..2 {
         std::fs::remove_file(dir.path().join(format!("store/t1/list.{file}"))).unwrap();
     }
-    let (third, _janitor) = stores(dir.path());
+    let (third, _background) = stores(dir.path());
     let refused = format!("{:?}", LsmStore::new(shard(), &third).restore(&named).unwrap_err());
     assert!(refused.contains("store/t1/list.0 is missing"), "{refused}");
 }
@@ -388,11 +388,11 @@ fn a_list_that_has_rotted_is_restored_from_its_copy_or_else_refused() {
 #[test]
 fn a_released_list_that_has_rotted_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, janitor) = stores_before_the_upgrade(dir.path());
+    let (first, background) = stores_before_the_upgrade(dir.path());
     let mut store = LsmStore::new(shard(), &first);
     put(&mut store, 1, "a", "1");
     let named = saved(store.flush(&head(1)).unwrap());
-    drop((store, first, janitor));
+    drop((store, first, background));
     let tree = dir.path().join("store/t1");
     let is_manifest = |name: &str| name.strip_prefix('v').is_some_and(|n| n.parse::<u64>().is_ok());
     let names =
@@ -408,44 +408,44 @@ fn a_released_list_that_has_rotted_is_refused() {
             let mut rotted = sound.clone();
             rotted[at] ^= 4;
             std::fs::write(&path, &rotted).unwrap();
-            let (again, _janitor) = stores(dir.path());
+            let (again, _background) = stores(dir.path());
             let refused = LsmStore::new(shard(), &again).restore(&named);
             assert!(refused.is_err(), "byte {at} of {name}");
         }
         std::fs::write(&path, &sound).unwrap();
     }
-    let (last, _janitor) = stores(dir.path());
+    let (last, _background) = stores(dir.path());
     LsmStore::new(shard(), &last).restore(&named).unwrap();
 }
 
 #[test]
 fn apply_is_timed() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, janitor) = stores(dir.path());
+    let (stores, background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
     for index in 1..=610 {
         put(&mut store, index, "a", "1");
     }
     let mut timed = floe_os::latency::new_histogram();
-    janitor.apply_latency().add_to(&mut timed);
+    background.apply_latency().add_to(&mut timed);
     assert_eq!(timed.len(), 10);
 }
 
 #[test]
 fn what_no_snapshot_names_is_removed_and_what_one_names_stays() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, janitor) = stores(dir.path());
+    let (first, background) = stores(dir.path());
     let mut snapshots = Vec::new();
     for _ in 0..2 {
         let mut store = LsmStore::new(shard(), &first);
         put(&mut store, 1, "a", "1");
         snapshots.push(saved(store.flush(&head(1)).unwrap()));
     }
-    drop((first, janitor));
-    let (second, janitor) = stores(dir.path());
+    drop((first, background));
+    let (second, background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &second);
     store.restore(&snapshots[1]).unwrap();
-    janitor.remove_strays();
+    background.remove_strays();
     let exists = |number: u64| dir.path().join(format!("store/t{number}")).exists();
     let begun = Instant::now();
     while exists(1) {
@@ -459,7 +459,7 @@ fn what_no_snapshot_names_is_removed_and_what_one_names_stays() {
 fn memory_is_given_back_once_it_lies_in_tables() {
     let dir = tempfile::tempdir().unwrap();
     let settings = LsmSettings { write_buffer_bytes: 1 << 20, ..LsmSettings::default() };
-    let (stores, _janitor) = Stores::open(dir.path(), &settings).unwrap();
+    let (stores, _background) = Stores::open(dir.path(), &settings).unwrap();
     let mut store = LsmStore::new(shard(), &stores);
     let mut index = 0;
     while store.pressure() != floe_shard::Pressure::Full {
@@ -486,7 +486,7 @@ fn memory_is_given_back_once_it_lies_in_tables() {
 #[test]
 fn compaction_keeps_runs_few_and_every_row() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = stores(dir.path());
+    let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
     for index in 1..=40 {
         put(&mut store, index, &format!("k{index:02}"), "v");
@@ -501,9 +501,9 @@ fn compaction_keeps_runs_few_and_every_row() {
 #[test]
 fn a_flush_that_waits_for_compaction_seals_nothing_and_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, janitor) = stores(dir.path());
+    let (stores, background) = stores(dir.path());
     // Nobody compacts.
-    drop(janitor);
+    drop(background);
     let mut store = LsmStore::new(shard(), &stores);
     let most = super::tree::RUNS_MAX as u64;
     for index in 1..=most {
@@ -537,15 +537,15 @@ fn resident_bytes() -> usize {
 fn an_open_tree_takes_less_than_16_kib() {
     const TREES: u64 = 1000;
     let dir = tempfile::tempdir().unwrap();
-    let (first, janitor) = stores(dir.path());
+    let (first, background) = stores(dir.path());
     let flushed = |_| {
         let mut store = LsmStore::new(shard(), &first);
         put(&mut store, 1, "key", &"v".repeat(100));
         saved(store.flush(&head(1)).unwrap())
     };
     let snapshots: Vec<Bytes> = (0..TREES).map(flushed).collect();
-    drop((first, janitor));
-    let (second, _janitor) = stores(dir.path());
+    drop((first, background));
+    let (second, _background) = stores(dir.path());
     let mut open = Vec::with_capacity(TREES as usize);
     let mut before = 0;
     for snapshot in &snapshots {

@@ -11,7 +11,7 @@
 //! | `lookup`, `cursor` | gets and scans |
 //! | `cache`, `files`, `page_cache` | the block cache and file reads |
 //! | `list`, `folder`, `opening`, `copies` | the table list and the tree's directory |
-//! | `policy`, `garbage`, `choice`, `merge` | choosing and running compactions |
+//! | `policy`, `garbage`, `choice`, `compaction` | choosing and running compactions |
 //! | `verify`, `damage`, `scrub`, `io_faults` | detecting corruption and tracking I/O errors |
 //! | `salvage` | dropping corrupt data at an operator's request |
 //!
@@ -30,6 +30,7 @@
 
 mod cache;
 mod choice;
+mod compaction;
 mod copies;
 mod cursor;
 mod damage;
@@ -41,7 +42,6 @@ mod index;
 mod io_faults;
 mod list;
 mod lookup;
-mod merge;
 mod opening;
 mod page_cache;
 mod policy;
@@ -52,13 +52,13 @@ mod tables;
 mod verify;
 mod writer;
 
-pub(super) use choice::Step;
+pub(super) use choice::CompactionStep;
 pub(super) use cursor::Cursor;
 pub(super) use extent::common;
 pub(super) use files::{Reach, read_at};
 pub(super) use list::Head;
 pub use list::tables_of_tree;
-pub(super) use policy::{Lag, RUNS_MAX};
+pub(super) use policy::{CompactionDebt, RUNS_MAX};
 pub use salvage::Corruption;
 pub(super) use scrub::Scrub;
 pub(super) use tables::Tables;
@@ -72,7 +72,7 @@ use crate::error::StoreError;
 use crate::format::Keys;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use choice::Merges;
+use choice::CompactionState;
 use extent::{Extent, Run, overlapping_by, replaced};
 use files::Files;
 use floe_os::space::Needs;
@@ -121,9 +121,9 @@ pub(super) struct Tree {
     tables: Arc<ArcSwap<Tables>>,
     /// This lock serializes commits: it must be held to publish a new version.
     list: Mutex<List>,
-    merges: Mutex<Merges>,
-    /// The compaction debt ([`Lag`]) of the published version.
-    lag: AtomicU8,
+    compactions: Mutex<CompactionState>,
+    /// The [`CompactionDebt`] of the published version.
+    debt: AtomicU8,
     /// Whether anything was committed since the tree was opened.
     has_changed: AtomicBool,
     limiter: Arc<Limiter>,
@@ -133,15 +133,15 @@ impl Tree {
     fn new(list: List, tables: Tables, shared: &TreeResources) -> Self {
         let folder = tables.folder.clone();
         let limiter = shared.limiter.clone();
-        let lag = tables.shape(limiter.compact_after_tables()).lag().0.into();
+        let debt = tables.picker(limiter.compact_after_tables()).debt().0.into();
         let tables = Arc::new(ArcSwap::from_pointee(tables));
         shared.files.add_tree(&tables);
         Self {
             folder,
             tables,
             list: list.into(),
-            merges: Mutex::default(),
-            lag,
+            compactions: Mutex::default(),
+            debt,
             has_changed: false.into(),
             limiter,
         }
@@ -158,8 +158,8 @@ impl Tree {
     }
 
     /// Returns the compaction debt. A corrupt tree is never compacted, so it reports 0 and throttles nobody.
-    pub(super) fn lag(&self) -> Lag {
-        Lag(if self.folder.damage.get().is_none() { self.lag.load(Relaxed) } else { 0 })
+    pub(super) fn debt(&self) -> CompactionDebt {
+        CompactionDebt(if self.folder.damage.get().is_none() { self.debt.load(Relaxed) } else { 0 })
     }
 
     /// Returns the snapshot file that was stored with the last flush.
@@ -229,7 +229,7 @@ impl Tree {
             extent.table.size_of(keys).map_or(true, |it| it.bytes >= self.limiter.cut_bytes_min())
         };
         let is_cut = |keys: &Keys| {
-            *keys == extent.keys || takes_cuts && is_large(keys) && !self.merges.lock().has(extent)
+            *keys == extent.keys || takes_cuts && is_large(keys) && !self.compactions.lock().has(extent)
         };
 
         let within =
@@ -277,7 +277,7 @@ impl Tree {
         }
 
         self.has_changed.store(true, Relaxed);
-        self.lag.store(after.shape(self.limiter.compact_after_tables()).lag().0, Relaxed);
+        self.debt.store(after.picker(self.limiter.compact_after_tables()).debt().0, Relaxed);
         if let Some(mut unread) = Arc::into_inner(self.tables.swap(Arc::new(after))) {
             unread.take_files();
         }

@@ -4,10 +4,10 @@
 //! It never changes, so later flushes and compactions do not affect it.
 //!
 //! A get stops at the first layer that knows the key. A scan merges all layers. It seeks past deleted ranges and
-//! known gaps (`gaps.rs`), but has to step through other tombstones one at a time. To bound the work per request, a
-//! page ends after [`DELETED_MAX`] tombstones and tells the client where to resume.
+//! known gaps (`empty_ranges.rs`), but has to step through other tombstones one at a time. To bound the work per
+//! request, a page ends after [`DELETED_MAX`] tombstones and tells the client where to resume.
 
-use super::gaps::{Gaps, Search};
+use super::empty_ranges::{EmptyRanges, Search};
 use super::memtable::{Entry, HashedRows, Memtable, Range, Sealed, covering, successor};
 use super::ranges::Ranges;
 use super::stores::Home;
@@ -49,7 +49,7 @@ pub(super) struct LsmView {
     pub(super) home: Weak<Home>,
     /// The index of the last command that the view contains.
     pub(super) at: Index,
-    pub(super) gaps: Arc<Gaps>,
+    pub(super) empty_ranges: Arc<EmptyRanges>,
 }
 
 /// The result of a walk through a view.
@@ -114,7 +114,7 @@ impl LsmView {
         see: &mut dyn FnMut(Bytes, Versioned) -> bool,
     ) -> Result<Walk, String> {
         let bounds = (StoredKey::new(low), high.map(StoredKey::new));
-        let known = self.gaps.of(self.at, &bounds);
+        let known = self.empty_ranges.of(self.at, &bounds);
         let mut layers = self.layers(&known, &bounds, reverse, reach)?;
         let mut key = Vec::new();
         let mut buffer = Buffer::default();
@@ -159,8 +159,8 @@ impl LsmView {
         };
         let memtables = self.memtables().filter(|memtable| !memtable.is_empty()).flat_map(of_memtable);
         let tables = self.tables.as_deref().map(|tables| (Empty::Gaps(&[]), Source::Tables(tables, reach)));
-        let gaps = (!known.is_empty()).then_some((Empty::Gaps(known), Source::Nothing));
-        let all = gaps.into_iter().chain(memtables).chain(tables);
+        let empty_ranges = (!known.is_empty()).then_some((Empty::Gaps(known), Source::Nothing));
+        let all = empty_ranges.into_iter().chain(memtables).chain(tables);
         all.map(|(ranges, source)| Layer::new(ranges, source, bounds.clone(), reverse)).collect()
     }
 
@@ -309,7 +309,7 @@ impl<'a> Deleted<'a> {
         self.count += 1;
         self.all += 1;
         if self.count == GAP_MIN {
-            self.search = self.view.gaps.search(self.view.at);
+            self.search = self.view.empty_ranges.search(self.view.at);
         }
         self.all
     }
@@ -386,7 +386,9 @@ enum Empty<'a> {
 impl Empty<'_> {
     fn covering(&self, key: &[u8]) -> Option<Range> {
         match self {
-            Self::Gaps(gaps) if !gaps.is_empty() => covering(gaps, &StoredKey::new(key)).cloned(),
+            Self::Gaps(empty_ranges) if !empty_ranges.is_empty() => {
+                covering(empty_ranges, &StoredKey::new(key)).cloned()
+            }
             Self::Deleted(ranges) if !ranges.is_empty() => ranges.covering(&StoredKey::new(key)),
             _ => None,
         }

@@ -94,16 +94,17 @@
 //! A shard's *base* is its last `ShardReset` record, which holds its complete Raft state. Recovery replays each
 //! shard from its base, and needs no index. A segment can be freed once every shard has its base in a later
 //! segment. To get a new base, a shard with few entries copies them forward, and any other shard is flushed first
-//! (`writer/freeing.rs`). Freed segments are reused (`supply.rs`). Flushes aim to keep the log at `wal.bytes_max`,
+//! (`writer/freeing.rs`). Freed segments are reused (`allocator.rs`). Flushes aim to keep the log at `wal.bytes_max`,
 //! and writes are rejected at four times that size.
 
 #![forbid(unsafe_code)]
 
+mod allocator;
 mod bases;
 mod bounds;
+mod commit_delay;
 pub mod disk;
 pub mod frame;
-mod gap;
 mod gather;
 mod layout;
 mod ops;
@@ -116,13 +117,12 @@ mod scan;
 pub mod segment;
 mod settings;
 mod stats;
-mod supply;
 mod survey;
 #[cfg(test)]
 mod tests;
 mod writer;
 
-pub use gap::DiskQueue;
+pub use commit_delay::DiskQueue;
 pub use gather::{COPY_BYTES_MAX, Gather};
 pub use layout::salt;
 pub use recovered::{Recovered, RecoveredSegments, RecoveryError, WITHOUT_IT};

@@ -9,7 +9,7 @@ pub(super) enum Purpose {
     /// The frame with this sequence.
     Frame(u64),
     /// A step in preparing a segment.
-    Supply,
+    SegmentAllocator,
     /// The removal of an unneeded file of this size.
     Remove(u64),
 }

@@ -278,7 +278,7 @@ impl Surveyor {
                 && next.header.boot_epoch == frame.header.boot_epoch
                 && rest.iter().any(|later| later.header.proves(seq + 1))
             {
-                self.note_missing(frame, next);
+                self.record_missing(frame, next);
             }
         }
     }
@@ -290,7 +290,7 @@ impl Surveyor {
         later.any(|header| header.boot_start.is_some_and(|end| end.seq <= frame.seq))
     }
 
-    fn note_missing(&mut self, before: &Frame, after: &Frame) {
+    fn record_missing(&mut self, before: &Frame, after: &Frame) {
         let first = before.header.seq + 1;
         let last = after.header.seq - 1;
         let starts_next = before.at != after.at && after.offset > FRAMES_AT;

@@ -39,9 +39,10 @@
 //! | 256 KiB | 5,500 | 8,000 |
 //!
 //! However, each write costs CPU time regardless of its size. A small frame therefore waits while the previous one
-//! is in flight, up to a group commit delay that the code calls the *gap* (`gap.rs`). As a result, a fast disk has
-//! one small write in flight, and a slow disk or a heavy load has K.
+//! is in flight, up to a group commit delay, which the setting `wal.frame_gap` calls the *gap* (`commit_delay.rs`). As
+//! a result, a fast disk has one small write in flight, and a slow disk or a heavy load has K.
 
+use super::allocator::{Position, SegmentAllocator};
 use super::bases::Bases;
 use super::frame::{FrameHeader, FrameRecipe, frame_bytes};
 use super::ops::{Ops, Purpose};
@@ -50,10 +51,9 @@ use super::record::Item;
 use super::recovered::Recovered;
 use super::segment::{FRAMES_AT, SegmentFile};
 use super::stats::{WalFailure, WalStats};
-use super::supply::{Position, Supply};
 use super::{FrameSeq, StreamEnd, WalConfig, salt};
+use crate::commit_delay::{DiskQueue, GroupCommitDelay};
 use crate::disk::{DiskCall, DiskCalls, DiskErrorKind, DiskPath, DiskResult};
-use crate::gap::{DiskQueue, Gap};
 use crate::{Gather, WalSettings};
 use floe_raft::{Nanos, Planted, if_planted, is_planted};
 use floe_shard::ShardId;
@@ -118,11 +118,11 @@ pub struct Wal {
     /// The K in this boot's segment headers, and thus its upper limit. The next boot skips this many sequence
     /// numbers.
     frames_in_flight_max: u32,
-    gap: Gap,
+    commit_delay: GroupCommitDelay,
     /// When the group commit delay ends, if the open frame is waiting for it.
-    gap_ends_at: Option<Nanos>,
+    commit_delay_ends_at: Option<Nanos>,
     ops: Ops,
-    supply: Supply,
+    allocator: SegmentAllocator,
     /// The segments that hold frames, in ascending order. The current one is last.
     segments: VecDeque<SegmentFile>,
     current: Option<Current>,
@@ -184,10 +184,10 @@ impl Wal {
         let left = recovered.map(|found| found.segments.clone()).unwrap_or_default();
         let mut wal = Wal {
             frames_in_flight_max: config.frames_in_flight,
-            gap: Gap::default(),
-            gap_ends_at: None,
+            commit_delay: GroupCommitDelay::default(),
+            commit_delay_ends_at: None,
             ops: Ops::default(),
-            supply: Supply::new(config.clone(), next_id, end, &left),
+            allocator: SegmentAllocator::new(config.clone(), next_id, end, &left),
             oldest: left.used.first().map_or(next_id, |file| file.id),
             segments: left.used.into(),
             current: None,
@@ -218,7 +218,7 @@ impl Wal {
             config,
         };
 
-        wal.supply.pump(now, &mut wal.ops, calls);
+        wal.allocator.pump(now, &mut wal.ops, calls);
         wal
     }
 
@@ -235,19 +235,19 @@ impl Wal {
         self.config.frame_bytes_max = settings.frame_bytes_max;
         self.config.segment_bytes_min = settings.segment_bytes_min;
         self.config.seal_idle_ns = seal_after_ns;
-        self.gap.ns = frame_gap_ns;
-        self.supply.tune(settings);
+        self.commit_delay.ns = frame_gap_ns;
+        self.allocator.tune(settings);
     }
 
     /// Tells the writer that `logs` WALs share its disk, and coordinate through `queue`. Call it before the first
     /// frame.
     pub fn share_disk(&mut self, queue: Arc<DiskQueue>, logs: u16) {
-        self.gap.disk = (queue, logs);
+        self.commit_delay.disk = (queue, logs);
     }
 
     /// Keeps new segments from growing beyond `bytes`, unless their minimum size is larger.
     pub fn limit_segments(&mut self, bytes: u64) {
-        self.supply.grows_to = bytes;
+        self.allocator.grows_to = bytes;
     }
 
     /// Issues frames as far as K and the segments allow. Call it at the end of every turn.
@@ -260,9 +260,9 @@ impl Wal {
         if std::mem::take(&mut self.has_entries) {
             self.written_at = now;
         }
-        self.supply.set_at_rest(self.is_at_rest(now));
+        self.allocator.set_at_rest(self.is_at_rest(now));
 
-        self.gap_ends_at = None;
+        self.commit_delay_ends_at = None;
         // Closed frames go first, because they have lower sequence numbers than the open one.
         while let Some(frame) = self.waiting.front().or(self.open.as_ref()) {
             let bytes = frame_bytes(frame.body_bytes);
@@ -276,8 +276,9 @@ impl Wal {
 
             // Delay only a small open frame, which can still grow. Closed frames are full already.
             let is_small = self.waiting.is_empty() && frame.body_bytes < SMALL_FRAME_BYTES;
-            self.gap_ends_at = Some(self.gap.ends_at(now)).filter(|&at| is_small && now < at);
-            if self.gap_ends_at.is_some() {
+            self.commit_delay_ends_at =
+                Some(self.commit_delay.ends_at(now)).filter(|&at| is_small && now < at);
+            if self.commit_delay_ends_at.is_some() {
                 break;
             }
 
@@ -292,7 +293,7 @@ impl Wal {
             self.issue(frame, now, calls);
         }
 
-        self.supply.pump(now, &mut self.ops, calls);
+        self.allocator.pump(now, &mut self.ops, calls);
     }
 
     /// Whether the next frame has room. If it does not fit into the current segment, this moves on to the next one,
@@ -302,7 +303,7 @@ impl Wal {
             return true;
         }
 
-        let Some(file) = self.supply.take(bytes) else { return false };
+        let Some(file) = self.allocator.take(bytes) else { return false };
         let salt = salt(self.config.store_uuid, self.config.stream, file.id);
         assert!(
             self.segments.back().is_none_or(|last| last.id < file.id),
@@ -311,7 +312,7 @@ impl Wal {
 
         // A header of this boot now records where the old log ends, so files with discarded frames can safely be
         // overwritten.
-        self.supply.recycle(self.discarded.drain(..));
+        self.allocator.recycle(self.discarded.drain(..));
         self.segments.push_back(file.clone());
         self.current = Some(Current { file, salt, offset: FRAMES_AT });
         true
@@ -369,7 +370,7 @@ impl Wal {
         let offset = current.offset;
         let data = Box::new(FrameRecipe { header, salt: current.salt, offset, body: frame.body });
         current.offset += frame_bytes;
-        self.gap.on_issued(now);
+        self.commit_delay.on_issued(now);
         self.active_at = now;
         self.ops.issue(Purpose::Frame(frame.seq), DiskCall::Write { path, offset, data }, calls);
     }
@@ -413,16 +414,16 @@ impl Wal {
                 if_planted!(Planted::FailedWriteIgnored if written.is_err() => written = Ok(()));
                 written.map(|()| self.on_written(seq, now))
             }
-            Purpose::Supply => {
+            Purpose::SegmentAllocator => {
                 self.blocked = false;
                 let in_use = self.current.as_ref().map_or(0, |current| current.file.id);
                 let position = Position { seq: self.seq_unissued(), oldest: self.oldest, in_use };
-                self.supply.on_disk(now, result, position, &mut self.ops, calls)
+                self.allocator.on_disk(now, result, position, &mut self.ops, calls)
             }
             Purpose::Remove(bytes) => match result {
                 Err(error) if error.kind != DiskErrorKind::NotFound => Err(error),
                 _ => {
-                    self.supply.on_removed(bytes);
+                    self.allocator.on_removed(bytes);
                     Ok(())
                 }
             },
@@ -443,7 +444,7 @@ impl Wal {
 
     fn submit_closed(&mut self, now: Nanos, calls: &mut DiskCalls) {
         if self.waiting.is_empty() {
-            return self.supply.pump(now, &mut self.ops, calls);
+            return self.allocator.pump(now, &mut self.ops, calls);
         }
         // Hide the open frame from `submit`, so that only closed frames are issued.
         let open = self.open.take();
@@ -474,7 +475,7 @@ impl Wal {
             let frame = self.in_flight.pop_front().expect("it was looked at");
             self.on_durable(frame);
         }
-        self.gap.on_written(now, took_ns, self.in_flight.is_empty());
+        self.commit_delay.on_written(now, took_ns, self.in_flight.is_empty());
     }
 
     /// Adds the next frame to the durable prefix, and applies its effects on the pins and the segments.
@@ -499,7 +500,7 @@ impl Wal {
         // Use the `oldest` in this durable frame rather than the writer's current value. Recovery only knows what
         // is on disk, and would report a segment as missing if it were reused any earlier.
         let freed = self.segments.iter().take_while(|file| file.id < frame.oldest).count();
-        self.supply.recycle(self.segments.drain(..freed));
+        self.allocator.recycle(self.segments.drain(..freed));
     }
 
     fn on_reset_durable(&mut self, shard: ShardId) {
@@ -524,7 +525,7 @@ impl Wal {
 
     /// Returns when an idle log should be sealed. A stretched group commit delay does not count as idle time.
     fn seal_at(&self) -> Nanos {
-        (self.active_at + 2 * self.gap.stretch_ns).saturating_add(self.config.seal_idle_ns)
+        (self.active_at + 2 * self.commit_delay.stretch_ns).saturating_add(self.config.seal_idle_ns)
     }
 
     /// Whether the log is at rest, which means that no entry has been appended for 15 s.
@@ -539,7 +540,7 @@ impl Wal {
             return false;
         }
 
-        let is_small = self.supply.is_small();
+        let is_small = self.allocator.is_small();
         let least = self.config.segment_bytes_min;
         if let Some(current) = self.current.as_mut().filter(|current| is_small && current.file.bytes > least)
         {
@@ -559,7 +560,9 @@ impl Wal {
         }
         let unsealed = !self.sealed && self.in_flight.is_empty() && !self.blocked;
         let seal = self.seal_at();
-        self.supply.deadline().min(self.gap_ends_at.or(unsealed.then_some(seal)).unwrap_or(Nanos::MAX))
+        self.allocator
+            .deadline()
+            .min(self.commit_delay_ends_at.or(unsealed.then_some(seal)).unwrap_or(Nanos::MAX))
     }
 
     /// Starts a clean shutdown, which seals the stream as soon as everything appended is durable. Keep calling
@@ -582,24 +585,24 @@ impl Wal {
     /// Bytes of all files of the stream, spares included.
     pub fn bytes_used(&self) -> u64 {
         let files = self.segments.iter().chain(&self.discarded);
-        files.map(|file| file.bytes).sum::<u64>() + self.supply.bytes()
+        files.map(|file| file.bytes).sum::<u64>() + self.allocator.bytes()
     }
 
     /// Every file that the stream needs or is going to use.
     pub fn files(&self) -> impl Iterator<Item = &DiskPath> {
-        let files = self.segments.iter().chain(&self.discarded).chain(self.supply.files());
+        let files = self.segments.iter().chain(&self.discarded).chain(self.allocator.files());
         files.map(|file| &file.path)
     }
 
     /// Whether the disk has no space for the next segments. The caller should then reject proposals, but continue
     /// to write hard states, truncations and membership changes.
     pub fn is_tight(&self) -> bool {
-        self.supply.is_tight()
+        self.allocator.is_tight()
     }
 
     /// Tells the writer whether the disk is nearly full. While it is, new segments have the minimum size.
     pub fn save_room(&mut self, saves_room: bool) {
-        self.supply.save_room(saves_room);
+        self.allocator.save_room(saves_room);
     }
 
     /// Returns since when records have been waiting for the disk, to detect a stall. That is when the oldest call
@@ -608,7 +611,7 @@ impl Wal {
     pub fn waiting_since(&self) -> Option<Nanos> {
         match self.in_flight.front() {
             Some(frame) => Some(frame.issued_at + frame.allowance_ns),
-            None if self.blocked => self.supply.waiting_since(),
+            None if self.blocked => self.allocator.waiting_since(),
             None => None,
         }
     }

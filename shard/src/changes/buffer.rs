@@ -5,7 +5,7 @@
 
 use super::net_effect::net_effect;
 use super::records::{Record, Records, Written, append_record};
-use super::request::{Found, Patience, Piece, SHORT_REPLY_BYTES};
+use super::request::{Found, Piece, SHORT_REPLY_BYTES, WaitPolicy};
 use crate::KeyRange;
 use crate::transaction::Span;
 use bytes::Bytes;
@@ -124,7 +124,7 @@ impl Buffer {
 
     /// Serves a poll, given the shard's current version `newest`. Returns the version up to which it has searched,
     /// and what it found.
-    pub(super) fn read(&self, pieces: &[Piece], patience: Patience, newest: u64) -> (u64, Found) {
+    pub(super) fn read(&self, pieces: &[Piece], wait_policy: WaitPolicy, newest: u64) -> (u64, Found) {
         if let Some(gap) = pieces.iter().find_map(|piece| self.gap_of(piece, newest)) {
             return (newest, Found::Gap(gap));
         }
@@ -135,11 +135,11 @@ impl Buffer {
             let before = out.len();
             // A poll that cannot park always gets past its first entry, however large that is, so the consumer
             // makes progress.
-            let must_fit = looked == 0 && patience != Patience::Write;
+            let must_fit = looked == 0 && wait_policy != WaitPolicy::Write;
             let is_too_far = looked > 0 && looked + record.0.len() > LONG_REPLY_BYTES;
             looked += record.0.len();
-            let room = match patience {
-                Patience::Write => SHORT_REPLY_BYTES,
+            let room = match wait_policy {
+                WaitPolicy::Write => SHORT_REPLY_BYTES,
                 _ if must_fit => record.0.len() + LONG_REPLY_BYTES,
                 _ => LONG_REPLY_BYTES,
             };

@@ -10,9 +10,9 @@
 //! version immediately by a new leader, before a leadership transfer, and otherwise within a second.
 
 use super::Buffer;
-use super::request::{Found, Patience, Piece};
+use super::request::{Found, Piece, WaitPolicy};
 use crate::LeaderReply;
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use crate::request::RequestId;
 use crate::transaction::SpanIndex;
 use floe_raft::{Bug, Nanos, Term};
@@ -61,7 +61,7 @@ impl ParkedPolls {
         id: RequestId,
         pieces: Vec<Piece>,
         version: u64,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) {
         let mut known = pieces.iter().map(|(_, known)| *known).min().unwrap_or(version);
         if known < version && Bug::IdlePollNotTold.is_planted() {
@@ -96,7 +96,7 @@ impl ParkedPolls {
     }
 
     /// Answers the polls whose keys were written, and those that have timed out.
-    pub(super) fn advance(&mut self, now: Nanos, buffer: &Buffer, newest: u64, outbox: &mut Outbox) {
+    pub(super) fn advance(&mut self, now: Nanos, buffer: &Buffer, newest: u64, outbox: &mut TurnOutbox) {
         // If changes were evicted before they were examined, any poll may have missed one. End them all at their
         // old versions, so that their next polls report the gap.
         if buffer.floor > self.seen || self.polls.is_empty() {
@@ -114,7 +114,8 @@ impl ParkedPolls {
             while let Some(number) = woken.pop_first() {
                 let Poll { id, pieces, .. } = self.take(number);
                 let read = last.take().filter(|it| it.0 == pieces).map(|it| it.1);
-                let (version, found) = read.unwrap_or_else(|| buffer.read(&pieces, Patience::Write, newest));
+                let (version, found) =
+                    read.unwrap_or_else(|| buffer.read(&pieces, WaitPolicy::Write, newest));
                 outbox.reply_changes(id, version, found.clone());
                 last = Some((pieces, (version, found)));
             }
@@ -131,7 +132,7 @@ impl ParkedPolls {
     }
 
     /// Answers the polls whose consumers are behind, before leadership is transferred.
-    pub(super) fn before_hand_over(&mut self, outbox: &mut Outbox) {
+    pub(super) fn before_hand_over(&mut self, outbox: &mut TurnOutbox) {
         while self.is_oldest_behind() {
             self.end_oldest(outbox);
         }
@@ -139,13 +140,13 @@ impl ParkedPolls {
 
     /// Sends all polls back at the end of the tenure. The responses carry no version, because this replica may no
     /// longer speak for these keys.
-    pub(super) fn refuse_all(self, outbox: &mut Outbox) {
+    pub(super) fn refuse_all(self, outbox: &mut TurnOutbox) {
         for poll in self.polls.into_values() {
             outbox.reply(poll.id, LeaderReply::AskAgain);
         }
     }
 
-    fn end_oldest(&mut self, outbox: &mut Outbox) {
+    fn end_oldest(&mut self, outbox: &mut TurnOutbox) {
         let Poll { id, version, .. } = self.take(*self.polls.keys().next().expect("one is parked"));
         outbox.reply_changes(id, version, Found::Nothing);
     }

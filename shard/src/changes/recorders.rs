@@ -11,8 +11,8 @@
 //!   of the node's budget can be smaller than a single value, which would otherwise be evicted before anyone reads it.
 
 use super::buffer::{Buffer, CHUNK_BYTES};
-use crate::outbox::Outbox;
-use crate::table::Table;
+use crate::outbox::TurnOutbox;
+use crate::table::ReplicaTable;
 use floe_raft::{Nanos, if_planted};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,7 +80,7 @@ impl Recorders {
         timer.min(self.overdraft.as_ref().map_or(Nanos::MAX, |overdraft| overdraft.until))
     }
 
-    pub(crate) fn tick(&mut self, table: &mut Table) {
+    pub(crate) fn tick(&mut self, table: &mut ReplicaTable) {
         while let Some(&(_, slot)) = self.timers.in_order.first().filter(|(at, _)| *at <= table.now()) {
             self.timers.set(slot, None);
             table.enqueue(slot);
@@ -90,10 +90,10 @@ impl Recorders {
     }
 
     #[inline]
-    pub(crate) fn after_turn(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn after_turn(&mut self, slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         if table[slot].system.recording.is_some() || self.sizes.contains_key(&slot) {
             let now = table.now();
-            let due = table[slot].look_after_polls(now, self.limits.keep_for_ns, outbox);
+            let due = table[slot].tick_polls(now, self.limits.keep_for_ns, outbox);
             // Never postpone a timer that is already set. Firing too early costs one turn, whereas moving
             // it would cost every write.
             if due.is_some_and(|due| self.timers.by_slot.get(&slot).is_none_or(|set| due < *set)) {
@@ -125,7 +125,7 @@ impl Recorders {
     }
 
     /// Records the current size and age of a replica's buffer, or that it has none.
-    pub(crate) fn count(&mut self, slot: usize, table: &Table) {
+    pub(crate) fn count(&mut self, slot: usize, table: &ReplicaTable) {
         let buffer = table[slot].system.recording.as_deref();
         let bytes = buffer.map(|buffer| buffer.bytes() as u64);
         let before = match bytes {
@@ -141,7 +141,7 @@ impl Recorders {
         self.evictable.set(slot, rank);
     }
 
-    fn evict(&mut self, table: &mut Table) {
+    fn evict(&mut self, table: &mut ReplicaTable) {
         while self.bytes.saturating_sub(self.overdraft_bytes()) > self.limits.buffer_bytes as u64 {
             // The reserve shrinks when the budget does, and when more shards record.
             if let Some(&(bytes, slot)) = self.protected.in_order.last()

@@ -8,12 +8,12 @@
 //! ```
 
 use super::records::Written;
-use super::request::{ChangesRequest, Found, PIECES_MAX, Patience};
+use super::request::{ChangesRequest, Found, PIECES_MAX, WaitPolicy};
 use super::{Buffer, ParkedPolls};
 use crate::check::CHECK_VERSION;
 use crate::command::{as_plain, with_batch};
 use crate::group::{Replica, SystemState};
-use crate::outbox::{Outbox, Waiter};
+use crate::outbox::{TurnOutbox, Waiter};
 use crate::released::job::job;
 use crate::transaction::{Page, Span, Token};
 use crate::{KeyRange, LeaderReply, Query, Refusal, RequestId, StateMachine};
@@ -27,7 +27,7 @@ const PAGE_BYTES: u32 = (1 << 20) - 1;
 
 /// Records the changes of a plain command that the state machine has just applied, if the shard is recording.
 #[inline]
-pub(crate) fn note_write(
+pub(crate) fn record_write(
     system: &mut Lazy<SystemState>,
     machine: &dyn StateMachine,
     version: u64,
@@ -91,7 +91,7 @@ impl Replica {
         now: Nanos,
         id: RequestId,
         request: ChangesRequest,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) -> Result<(), Refusal> {
         if !request.spans().all(|span| span.lies_in(&self.descriptor.range)) {
             return Err(self.descriptor.out_of_range());
@@ -106,7 +106,7 @@ impl Replica {
 
         // Only watches need recording, and expiry does not. The client repeats its request until recording is on
         // and the node knows the cluster's identity, which goes into the cursor.
-        if request.patience().is_some() {
+        if request.wait_policy().is_some() {
             let is_recording = self.system.recording.is_some();
             if outbox.origin == 0 || !is_recording && self.has_unapplied(CHECK_VERSION) {
                 outbox.reply(id, LeaderReply::AskAgain);
@@ -136,10 +136,10 @@ impl Replica {
                     Found::Page(Page { lock: Token::default(), covered: span, rows: Vec::new() }),
                 );
             }
-            ChangesRequest::Poll { pieces, patience } => {
+            ChangesRequest::Poll { pieces, wait_policy } => {
                 let buffer = self.system.recording.as_ref().expect("the shard records");
-                match (buffer.read(&pieces, patience, version), &mut self.work.polls) {
-                    ((_, Found::Nothing), Some(polls)) if patience == Patience::Write => {
+                match (buffer.read(&pieces, wait_policy, version), &mut self.work.polls) {
+                    ((_, Found::Nothing), Some(polls)) if wait_policy == WaitPolicy::Write => {
                         polls.park(now, id, pieces, version, outbox)
                     }
                     ((version, found), _) => outbox.reply_changes(id, version, found),
@@ -151,7 +151,7 @@ impl Replica {
 
     /// Reads a page in a background job. The view and the version are taken together, so the page contains exactly
     /// the writes up to that version.
-    fn read_page(&self, id: RequestId, span: Span, expired: Option<u64>, outbox: &mut Outbox) {
+    fn read_page(&self, id: RequestId, span: Span, expired: Option<u64>, outbox: &mut TurnOutbox) {
         let state = self.view().expect("the built-in stores have views");
         let KeyRange { start, end } = span.to_range();
         let scan = Query::Scan { start, end, limit: 0, bytes_max: PAGE_BYTES, reverse: false, view: None };
@@ -172,7 +172,7 @@ impl Replica {
 
     /// Keeps the parked polls in step with the replica's role. They exist only on a leader that is serving and
     /// recording, and are sent back when its term or range epoch (its *tenure*) ends.
-    fn check_tenure(&mut self, now: Nanos, outbox: &mut Outbox) {
+    fn check_tenure(&mut self, now: Nanos, outbox: &mut TurnOutbox) {
         let serves =
             self.is_leading() && self.system.ownership.is_serving() && self.system.recording.is_some();
         let epoch = if Bug::PollOutlivesSplit.is_planted() { 0 } else { self.descriptor.epoch.range };
@@ -188,11 +188,11 @@ impl Replica {
 
     /// Runs at the end of the replica's turn: answers parked polls, and stops recording if nobody has watched for
     /// `keep_for_ns`. Returns when the replica next needs a turn.
-    pub(super) fn look_after_polls(
+    pub(super) fn tick_polls(
         &mut self,
         now: Nanos,
         keep_for_ns: Nanos,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) -> Option<Nanos> {
         self.check_tenure(now, outbox);
         let version = self.work.polls.is_some().then(|| self.version())?;

@@ -19,7 +19,7 @@ pub type Piece = (Span, u64);
 
 /// What a request may wait for.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Patience {
+pub enum WaitPolicy {
     None,
     /// It waits for the locks on its keys, as a scan does, because their transactions may already be acknowledged.
     Locks,
@@ -31,9 +31,9 @@ pub enum Patience {
 pub enum ChangesRequest {
     /// Reads the first page of a span, with its version. Without `with_rows`, the page is empty and covers the
     /// whole span.
-    Load { span: Span, with_rows: bool, patience: Patience },
+    Load { span: Span, with_rows: bool, wait_policy: WaitPolicy },
     /// Reads the changes above the version of each piece. The pieces must be sorted by key.
-    Poll { pieces: Vec<Piece>, patience: Patience },
+    Poll { pieces: Vec<Piece>, wait_policy: WaitPolicy },
     /// Returns a version that no row exceeds, and that does not rise while the shard is idle.
     LastWrite,
     /// Returns the keys and versions of the rows in a span's first page whose version is at most `through`.
@@ -56,9 +56,9 @@ impl ChangesRequest {
     }
 
     /// Returns `None` for the requests of expiry, which only nodes may send.
-    pub fn patience(&self) -> Option<Patience> {
-        let (Self::Load { patience, .. } | Self::Poll { patience, .. }) = self else { return None };
-        Some(*patience)
+    pub fn wait_policy(&self) -> Option<WaitPolicy> {
+        let (Self::Load { wait_policy, .. } | Self::Poll { wait_policy, .. }) = self else { return None };
+        Some(*wait_policy)
     }
 }
 

@@ -37,7 +37,7 @@ impl Core {
         }
         core.pass(SECOND);
         for shard in 0..core.shards.len() {
-            core.send_poll(shard, vec![(core.span(shard), 0)], Patience::None);
+            core.send_poll(shard, vec![(core.span(shard), 0)], WaitPolicy::None);
         }
         core
     }
@@ -86,9 +86,9 @@ impl Core {
         self.commit(shard, WriteBatch::new().put(key, vec![7; value_bytes]))
     }
 
-    fn send_poll(&mut self, shard: usize, pieces: Vec<Piece>, patience: Patience) -> RequestId {
+    fn send_poll(&mut self, shard: usize, pieces: Vec<Piece>, wait_policy: WaitPolicy) -> RequestId {
         let id = self.next_id();
-        let request = LeaderRequest::Changes(ChangesRequest::Poll { pieces, patience });
+        let request = LeaderRequest::Changes(ChangesRequest::Poll { pieces, wait_policy });
         self.multi.submit_to_leader(self.now, id, self.shards[shard].route(), request).unwrap();
         self.pass(1000);
         id
@@ -103,7 +103,7 @@ impl Core {
     }
 
     fn poll(&mut self, shard: usize, pieces: Vec<Piece>) -> (u64, Found) {
-        let id = self.send_poll(shard, pieces, Patience::None);
+        let id = self.send_poll(shard, pieces, WaitPolicy::None);
         self.reply(id).unwrap()
     }
 
@@ -174,12 +174,12 @@ fn an_idle_consumer_learns_a_version_that_rose_before_its_poll_arrived() {
     let known = core.put(0, 1);
     core.write(0, WriteBatch::new().if_absent("\0").put("\0", ""));
     let [current, behind] =
-        [known + 1, known].map(|version| core.send_poll(0, vec![(core.span(0), version)], Patience::Write));
+        [known + 1, known].map(|version| core.send_poll(0, vec![(core.span(0), version)], WaitPolicy::Write));
     assert_eq!([core.reply(current), core.reply(behind)], [None, None], "no consumer polls in a loop");
     core.pass(SECOND);
     assert_eq!(core.reply(behind), Some((known + 1, Found::Nothing)));
 
-    let again = core.send_poll(0, vec![(core.span(0), known + 1)], Patience::Write);
+    let again = core.send_poll(0, vec![(core.span(0), known + 1)], WaitPolicy::Write);
     core.pass(PARKED_NS_MAX - SECOND);
     assert_eq!(core.reply(again), None);
 }
@@ -192,7 +192,7 @@ fn a_new_tenure_tells_an_idle_consumer_its_version_at_once() {
     let id = core.next_id();
     core.multi.change_descriptor(core.now, id, core.shards[0].clone()).unwrap();
     core.pass(1000);
-    let poll = core.send_poll(0, vec![(core.span(0), known)], Patience::Write);
+    let poll = core.send_poll(0, vec![(core.span(0), known)], WaitPolicy::Write);
     assert_eq!(core.reply(poll), Some((known + 1, Found::Nothing)));
 }
 

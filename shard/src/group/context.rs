@@ -7,7 +7,7 @@ use super::work::Work;
 use super::{Replica, SystemState};
 use crate::descriptor::Descriptor;
 use crate::machine::{StateMachine, StateView};
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use floe_raft::{Lazy, Mark, Nanos, Raft};
 
 pub(crate) struct Context<'a> {
@@ -20,14 +20,14 @@ pub(crate) struct Context<'a> {
     pub(crate) descriptor: &'a Descriptor,
     pub(crate) machine: &'a mut dyn StateMachine,
     pub(crate) system: &'a mut Lazy<SystemState>,
-    pub(crate) outbox: &'a mut Outbox,
+    pub(crate) outbox: &'a mut TurnOutbox,
 }
 
 impl<'a> Context<'a> {
     pub(crate) fn of(
         replica: &'a mut Replica,
         now: Nanos,
-        outbox: &'a mut Outbox,
+        outbox: &'a mut TurnOutbox,
     ) -> (Self, &'a mut Lazy<Work>) {
         let is_leading = replica.is_leading();
         let applied = replica.applied;

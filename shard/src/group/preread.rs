@@ -10,7 +10,7 @@
 
 use super::replica::Replica;
 use crate::command::CommandHead;
-use crate::outbox::{Outbox, Waiter};
+use crate::outbox::{TurnOutbox, Waiter};
 use crate::request::{Answer, Refusal, RequestId};
 use crate::transaction::STEP_VERSION;
 use floe_raft::Nanos;
@@ -18,7 +18,7 @@ use floe_raft::Nanos;
 impl Replica {
     /// Starts reading the command's rows if that is needed. Returns whether the command has to wait for it.
     #[inline]
-    pub(super) fn start_preread(&mut self, id: RequestId, command: &[u8], outbox: &mut Outbox) -> bool {
+    pub(super) fn start_preread(&mut self, id: RequestId, command: &[u8], outbox: &mut TurnOutbox) -> bool {
         if self.raft.membership().voters.len() > 1 || CommandHead::version_of(command) >= STEP_VERSION {
             return false;
         }
@@ -35,7 +35,7 @@ impl Replica {
         now: Nanos,
         id: RequestId,
         error: Option<String>,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) {
         self.work.prereading.take_if(|waiting| *waiting == id);
         // The command was rejected meanwhile if the replica stopped leading.

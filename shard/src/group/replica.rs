@@ -17,14 +17,14 @@ use super::proposals::Proposals;
 use super::work::Work;
 use super::{Routes, SystemState};
 use crate::archive::Aligned;
-use crate::changes::note_write;
+use crate::changes::record_write;
 use crate::check::CHECK_VERSION;
 use crate::command::{COMMAND_VERSION, CommandHead};
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::ids::{NodeId, ShardId};
 use crate::leadership::Peers;
 use crate::machine::{CommandResult, Job, StateMachine};
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use crate::output::{LogWrite, Output, PersistToken, ShardState};
 use crate::ownership::OWNERSHIP_VERSION;
 use crate::request::{Answer, BusyReason, Refusal, Versioned};
@@ -427,7 +427,7 @@ impl Replica {
     }
 
     /// Records that the next entry, which has `size` bytes, was applied.
-    pub(crate) fn note_applied(&mut self, mark: Mark, size: usize) {
+    pub(crate) fn record_applied(&mut self, mark: Mark, size: usize) {
         self.applied = mark;
         self.save.unsaved_bytes += size;
         self.attached.add(mark, &mut self.raft);
@@ -453,7 +453,7 @@ impl Replica {
         self.change_descriptor(descriptor);
     }
 
-    /// Applies an entry that is not a command. Call it after [`Replica::note_applied`].
+    /// Applies an entry that is not a command. Call it after [`Replica::record_applied`].
     pub(crate) fn apply_other(&mut self, entry: &Entry) {
         match entry.kind {
             EntryKind::Admin if entry.version <= ADMIN_VERSION => {
@@ -477,7 +477,7 @@ impl Replica {
     /// The command takes effect only if it passes these checks in order: the session table, the range epoch, the
     /// locks, the machine's own range check, and its conditions. The leader's checks before the proposal are not
     /// enough, because a split or a lock may have entered the log ahead of the command.
-    pub(crate) fn apply_command(&mut self, now: Nanos, outbox: &mut Outbox) -> Applied {
+    pub(crate) fn apply_command(&mut self, now: Nanos, outbox: &mut TurnOutbox) -> Applied {
         let entry = entry_after(&self.raft, self.applied, self.shard);
         let Some((head, payload)) = CommandHead::split(&entry.data) else {
             return Applied::Command(CommandResult::Malformed);
@@ -511,7 +511,7 @@ impl Replica {
             let is_written = matches!(applied, Applied::Command(CommandResult::Written));
             if is_written && (self.leads || !Bug::OnlyLeaderRecords.is_planted()) {
                 self.last_write = version;
-                note_write(&mut self.system, &*self.machine, version, payload);
+                record_write(&mut self.system, &*self.machine, version, payload);
             }
             if is_written && self.work.participant.has_leader_locks() {
                 self.work.participant.on_written(version, payload);

@@ -14,7 +14,7 @@ use crate::command::CommandHead;
 use crate::config::ShardConfig;
 use crate::ids::{NodeId, ShardId};
 use crate::machine::{BadPayload, QueryResult, StateView};
-use crate::outbox::{DeferredRead, Outbox, Waiter};
+use crate::outbox::{DeferredRead, TurnOutbox, Waiter};
 use crate::output::Output;
 use crate::ownership::Service;
 use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, RequestId, UnknownReason, Versioned};
@@ -80,7 +80,7 @@ impl Replica {
         id: RequestId,
         command: Bytes,
         config: &ShardConfig,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) -> Result<(), Refusal> {
         let fits = self.fits_turn(&command, config.turn_bytes_max) && self.work.held.is_empty();
         // Writes to the meta shard are never held. The placement driver waits for no answer, so it would not notice
@@ -101,7 +101,7 @@ impl Replica {
     }
 
     /// Proposes as many held commands as fit into this turn. A replica that no longer leads rejects all of them.
-    pub(crate) fn propose_held(&mut self, now: Nanos, bytes_max: usize, outbox: &mut Outbox) {
+    pub(crate) fn propose_held(&mut self, now: Nanos, bytes_max: usize, outbox: &mut TurnOutbox) {
         while let Some((id, command)) = self.work.held.front()
             && (self.fits_turn(command, bytes_max) || !self.raft.is_leader())
         {
@@ -127,7 +127,7 @@ impl Replica {
         &mut self,
         now: Nanos,
         (id, command): Held,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) -> Result<(), Refusal> {
         let version = CommandHead::version_of(&command);
         if self.has_transactions() || version > STEP_VERSION {
@@ -145,7 +145,7 @@ impl Replica {
 
     /// Answers the proposals whose outcome is decided by the entry that was just applied.
     #[inline]
-    pub(crate) fn settle_proposals(&mut self, applied: &Applied, outbox: &mut Outbox, out: &mut Output) {
+    pub(crate) fn settle_proposals(&mut self, applied: &Applied, outbox: &mut TurnOutbox, out: &mut Output) {
         while self.proposals.is_there()
             && let Some((id, fate)) = self.proposals.settle(self.applied)
         {
@@ -173,7 +173,7 @@ impl Replica {
     ///
     /// The outcome of those that the snapshot covers is unknown. Proposals of earlier terms beyond the snapshot
     /// have been overwritten, just as after an applied entry.
-    pub(crate) fn skip_proposals(&mut self, outbox: &mut Outbox, out: &mut Output) {
+    pub(crate) fn skip_proposals(&mut self, outbox: &mut TurnOutbox, out: &mut Output) {
         while let Some(id) = self.proposals.skip(self.applied.index) {
             outbox.callers.answer(id, Answer::Unknown(UnknownReason::LeadershipLost), out);
         }
@@ -182,7 +182,7 @@ impl Replica {
     }
 
     /// Answers all waiting requests, because the replica is about to be destroyed.
-    pub(crate) fn fail_requests(&mut self, now: Nanos, outbox: &mut Outbox) {
+    pub(crate) fn fail_requests(&mut self, now: Nanos, outbox: &mut TurnOutbox) {
         self.with_participant(now, outbox, Participant::check_term);
         let work = &mut *self.work;
         let waiting = work.held.drain(..).map(|(id, _)| id).chain(work.reads.drain().map(|read| read.id));
@@ -249,7 +249,7 @@ impl Replica {
 
     /// Serves a read from the current state. Returns `None` if the answer follows later, because the read waits for
     /// budget, a lock or a job, or because its reply is an `Event`.
-    pub(crate) fn serve(&mut self, now: Nanos, read: PendingRead, outbox: &mut Outbox) -> Option<Answer> {
+    pub(crate) fn serve(&mut self, now: Nanos, read: PendingRead, outbox: &mut TurnOutbox) -> Option<Answer> {
         if !outbox.read_budget.has_room() && read.reading.brings_rows() {
             outbox.read_budget.defer(DeferredRead { shard: self.shard, applied: self.applied.index, read });
             return None;
@@ -286,7 +286,7 @@ impl Replica {
     }
 
     /// Runs a get or a scan. Returns `None` if it may block on the disk, in which case a job runs it.
-    fn read(&self, id: RequestId, query: Query, outbox: &mut Outbox) -> Option<Answer> {
+    fn read(&self, id: RequestId, query: Query, outbox: &mut TurnOutbox) -> Option<Answer> {
         let range = &self.descriptor.range;
         let Some(job) = self.machine.read_job(&query, range) else {
             return Some(self.machine.read(&query, range).into_answer(&query, || self.view()));
@@ -297,7 +297,7 @@ impl Replica {
     }
 
     /// Like `read`, for a custom query of the state machine.
-    fn query(&self, id: RequestId, key: &Bytes, payload: &Bytes, outbox: &mut Outbox) -> Option<Answer> {
+    fn query(&self, id: RequestId, key: &Bytes, payload: &Bytes, outbox: &mut TurnOutbox) -> Option<Answer> {
         if let Some(job) = self.machine.query_job(key, payload, &self.descriptor.range) {
             outbox.start_job(Waiter::Query(id), job);
             return None;
@@ -310,7 +310,13 @@ impl Replica {
     }
 
     /// Serves the reads whose index is confirmed and applied, and rejects those whose round was dropped.
-    pub(crate) fn answer_reads(&mut self, now: Nanos, ready: &Ready, outbox: &mut Outbox, out: &mut Output) {
+    pub(crate) fn answer_reads(
+        &mut self,
+        now: Nanos,
+        ready: &Ready,
+        outbox: &mut TurnOutbox,
+        out: &mut Output,
+    ) {
         for read in ready.reads.iter() {
             self.work.reads.set(read.context, Confirmed::At(read.index));
         }
@@ -336,7 +342,7 @@ impl Replica {
     }
 
     /// Redirects the reads that wait for entries to other replicas, because this one is not catching up.
-    pub(crate) fn turn_reads_away(&mut self, outbox: &mut Outbox) {
+    pub(crate) fn turn_reads_away(&mut self, outbox: &mut TurnOutbox) {
         while let Some((read, _)) = self.work.reads.pop(Index::MAX) {
             outbox.answer(read.id, Answer::Refused(Refusal::AskAnother { shard: self.shard }));
         }
@@ -368,7 +374,7 @@ impl Replica {
     }
 
     /// Rejects the request for a leadership transfer if Raft has given up on the transfer.
-    pub(crate) fn check_hand_over(&mut self, outbox: &mut Outbox) {
+    pub(crate) fn check_hand_over(&mut self, outbox: &mut TurnOutbox) {
         let is_given_up = self.raft.is_leader() && self.raft.status().transfer_to.is_none();
         if let Some((id, _)) = self.work.handing_over.take_if(|_| is_given_up) {
             outbox.answer(id, Answer::Refused(Refusal::Busy(BusyReason::Transfer)));
@@ -376,7 +382,7 @@ impl Replica {
     }
 
     /// Reports the new leader to the worker, and answers any request for a leadership transfer.
-    pub(crate) fn on_leader_changed(&mut self, new: Leadership, outbox: &mut Outbox, out: &mut Output) {
+    pub(crate) fn on_leader_changed(&mut self, new: Leadership, outbox: &mut TurnOutbox, out: &mut Output) {
         out.leaders.push((self.shard, new.leader.and_then(|leader| self.descriptor.node_of(leader))));
         let Some(leader) = new.leader else {
             // Without a leader, the unapplied entries may stay for a long time, so they must not pin shared

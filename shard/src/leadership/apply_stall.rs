@@ -9,7 +9,7 @@
 use super::set_wedged;
 use crate::group::{Fetching, Lifecycle, Replica};
 use crate::request::Refusal;
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{Index, Nanos};
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ impl Behind {
 
 impl ApplyStalls {
     /// Records the replica's applied index. Returns whether it was benched and no longer is.
-    pub(super) fn note_progress(&mut self, now: Nanos, slot: usize, replica: &Replica) -> bool {
+    pub(super) fn record_progress(&mut self, now: Nanos, slot: usize, replica: &Replica) -> bool {
         let applied = replica.applied.index;
         let is_behind = match replica.lifecycle {
             Lifecycle::Running => replica.raft.commit() > applied,
@@ -71,7 +71,7 @@ impl ApplyStalls {
     }
 
     /// Benches the stalled replicas, and makes them retry the reads that have failed.
-    pub(super) fn look_after(&mut self, is_log_stalled: bool, table: &mut Table) {
+    pub(super) fn tick(&mut self, is_log_stalled: bool, table: &mut ReplicaTable) {
         for (&slot, behind) in self.0.iter_mut().filter(|(_, behind)| !behind.is_booting) {
             // If the whole WAL has stalled, `stall.rs` decides whether leaders step down.
             let replica = &table[slot];
@@ -96,7 +96,7 @@ impl ApplyStalls {
     }
 
     /// Rejects a request that needs the newest state, if the replica is stalled.
-    pub(crate) fn check(&self, slot: usize, table: &Table) -> Result<(), Refusal> {
+    pub(crate) fn check(&self, slot: usize, table: &ReplicaTable) -> Result<(), Refusal> {
         if self.0.get(&slot).is_some_and(|behind| behind.is_stalled(table.now(), &table[slot])) {
             return Err(Refusal::Unavailable { reason: self.fault(slot, table).unwrap_or_default() });
         }
@@ -104,12 +104,12 @@ impl ApplyStalls {
     }
 
     /// How many replicas are stalled.
-    pub(crate) fn count(&self, table: &Table) -> usize {
+    pub(crate) fn count(&self, table: &ReplicaTable) -> usize {
         self.0.iter().filter(|(slot, behind)| behind.is_stalled(table.now(), &table[**slot])).count()
     }
 
     /// Describes why the replica is making no progress, or returns `None` if it is healthy.
-    pub(crate) fn fault(&self, slot: usize, table: &Table) -> Option<String> {
+    pub(crate) fn fault(&self, slot: usize, table: &ReplicaTable) -> Option<String> {
         let now = table.now();
         let replica = &table[slot];
         match replica.lifecycle {

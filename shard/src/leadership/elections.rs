@@ -26,7 +26,7 @@
 
 use super::Peers;
 use crate::group::Replica;
-use crate::table::{Lap, ReadyQueue, Table};
+use crate::table::{Lap, ReadyQueue, ReplicaTable};
 use floe_raft::{Config, LATE_MAX, Nanos, ReplicaId, RoleKind, mix};
 use std::collections::BTreeSet;
 
@@ -76,7 +76,7 @@ impl Elections {
 
     /// Prioritizes the replica's campaign, because a request for it has arrived. If the replica has forgotten its
     /// leader although its support is running, it rejoins that leader.
-    pub(crate) fn hurry(&mut self, slot: usize, table: &mut Table) {
+    pub(crate) fn hurry(&mut self, slot: usize, table: &mut ReplicaTable) {
         if self.waiting.contains(slot) {
             self.urgent.push(slot);
         }
@@ -90,7 +90,7 @@ impl Elections {
 
     /// Starts queued campaigns, urgent ones first, within the `limit` on campaigns in flight. Returns how many it
     /// started.
-    pub(super) fn hold(&mut self, limit: usize, peers: &Peers, table: &mut Table) -> u64 {
+    pub(super) fn hold(&mut self, limit: usize, peers: &Peers, table: &mut ReplicaTable) -> u64 {
         let now = table.now();
         let free = limit.saturating_sub(self.in_flight.len());
         let mut begun = 0;
@@ -119,7 +119,7 @@ impl Elections {
     /// so that the first leaders are where the descriptors intend them to be. These campaigns use PreVote, so they
     /// do not disturb an existing leader. They are retried with each heartbeat until a leader is known, another
     /// replica campaigns, or the head starts are used up.
-    pub(super) fn queue_head_starts(&mut self, table: &Table) {
+    pub(super) fn queue_head_starts(&mut self, table: &ReplicaTable) {
         for slot in self.starters_lap.next(|from| self.starters.range(from..).copied()) {
             let replica = &table[slot];
             if replica.may_start_ahead() {
@@ -133,7 +133,7 @@ impl Elections {
 
 /// Schedules the campaign of a tied replica whose support is not running, according to its rank. Unless the support
 /// has only just lapsed, this can move the campaign earlier but never later.
-pub(super) fn plan(slot: usize, has_just_lapsed: bool, peers: &Peers, table: &mut Table) {
+pub(super) fn plan(slot: usize, has_just_lapsed: bool, peers: &Peers, table: &mut ReplicaTable) {
     let replica = &table[slot];
     let raft = &replica.raft;
     let config = &table.config().raft;
@@ -154,11 +154,11 @@ pub(super) fn plan(slot: usize, has_just_lapsed: bool, peers: &Peers, table: &mu
     }
 }
 
-fn hears(replica: &Replica, id: ReplicaId, peers: &Peers, table: &Table) -> bool {
+fn hears(replica: &Replica, id: ReplicaId, peers: &Peers, table: &ReplicaTable) -> bool {
     id == replica.id || replica.routes.to(id).is_some_and(|core| peers.hears(core, table))
 }
 
-fn hears_quorum(replica: &Replica, peers: &Peers, table: &Table) -> bool {
+fn hears_quorum(replica: &Replica, peers: &Peers, table: &ReplicaTable) -> bool {
     let voters = &replica.raft.membership().voters;
     voters.iter().filter(|&&id| hears(replica, id, peers, table)).count() > voters.len() / 2
 }
@@ -179,8 +179,8 @@ impl Replica {
     pub(crate) fn yield_to_first_voter(&mut self, now: Nanos, ahead: usize, config: &Config) {
         if self.head_starts == 0 {
             let queued_ns = (ahead / ELECTED_PER_INTERVAL) as Nanos * config.heartbeat_interval_ns;
-            let patience = LATE_MAX * config.election_timeout_max_ns + queued_ns;
-            self.raft.set_election_timeout(self.raft.deadline().saturating_sub(now).saturating_add(patience));
+            let timeout = LATE_MAX * config.election_timeout_max_ns + queued_ns;
+            self.raft.set_election_timeout(self.raft.deadline().saturating_sub(now).saturating_add(timeout));
         }
     }
 

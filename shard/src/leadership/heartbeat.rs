@@ -5,15 +5,15 @@
 //! their responses.
 
 use super::support::SupportMessage;
-use super::{Fitness, Leadership};
+use super::{CoreHealth, Leadership};
 use crate::config::ShardConfig;
 use crate::ids::{CoreAddr, Epoch, ShardId};
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use crate::output::Output;
 use crate::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerMessage};
 use crate::sink::Sink;
 use crate::status::Stats;
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{Body, Message, Nanos, Planted, is_planted};
 
 /// A core that has no replicas and only slow links sleeps this much longer than a heartbeat interval.
@@ -52,7 +52,7 @@ pub(crate) fn post(
 
 impl Leadership {
     /// Returns when the next work is due, not counting the replicas' timers and elections.
-    pub(crate) fn deadline(&self, table: &Table) -> Nanos {
+    pub(crate) fn deadline(&self, table: &ReplicaTable) -> Nanos {
         let now = table.now();
         let config = &table.config().raft;
         let rest_ns = if table.len() == 0 && self.supports.are_all_slow() { EMPTY_REST_NS } else { 0 };
@@ -62,7 +62,7 @@ impl Leadership {
     }
 
     /// Detects peers that have fallen silent, and queues the campaigns of replicas whose timers have expired.
-    pub(crate) fn fire_timers(&mut self, table: &mut Table) {
+    pub(crate) fn fire_timers(&mut self, table: &mut ReplicaTable) {
         if table.now() >= self.older.silence_at(&self.peers, &table.config().raft) {
             self.older.wake_orphans(&self.peers, table);
         }
@@ -89,7 +89,7 @@ impl Leadership {
     }
 
     /// Starts as many queued campaigns as the limit allows.
-    pub(crate) fn hold_elections(&mut self, table: &mut Table, stats: &mut Stats) {
+    pub(crate) fn hold_elections(&mut self, table: &mut ReplicaTable, stats: &mut Stats) {
         stats.campaigns += self.elections.hold(self.campaigns_max(table.config()), &self.peers, table);
     }
 
@@ -110,7 +110,7 @@ impl Leadership {
 
     /// Runs once per heartbeat interval. It schedules the heartbeats to peers, checks on a disk stall, and serves
     /// the groups on the lists.
-    pub(crate) fn heartbeat(&mut self, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn heartbeat(&mut self, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         self.heartbeat_at = table.now() + table.config().raft.heartbeat_interval_ns;
         self.supports.on_interval(table);
         self.supports.announce_pause(self.pauses.longest_ahead(table));
@@ -125,23 +125,35 @@ impl Leadership {
     }
 
     /// Moves leaders to where they should be, by head starts, shedding and balancing. Called with each heartbeat.
-    pub(crate) fn place_leaders(&mut self, table: &mut Table) {
+    pub(crate) fn place_leaders(&mut self, table: &mut ReplicaTable) {
         self.elections.queue_head_starts(table);
         self.elections.shrink();
         // If the WAL has stalled, `stall.rs` decides whether leaders step down.
-        let shortage = self.gauge.lasting_shortage().filter(|_| self.stall.is_none() && self.leading > 0);
-        self.hand_overs.shed(shortage, &self.peers, table);
-        self.spreading.spread(self.stall.is_some(), &mut self.hand_overs, &self.peers, &self.supports, table);
+        let shortage =
+            self.health_sampler.lasting_shortage().filter(|_| self.stall.is_none() && self.leading > 0);
+        self.transfers.shed(shortage, &self.peers, table);
+        self.local_balancer.spread(
+            self.stall.is_some(),
+            &mut self.transfers,
+            &self.peers,
+            &self.supports,
+            table,
+        );
     }
 
     /// Passes the pending heartbeats and responses for cores that take part in support to `send`.
-    pub(crate) fn take_support(&mut self, table: &mut Table, send: impl FnMut(CoreAddr, SupportMessage)) {
+    pub(crate) fn take_support(
+        &mut self,
+        table: &mut ReplicaTable,
+        send: impl FnMut(CoreAddr, SupportMessage),
+    ) {
         let now = table.now();
         for &peer in table.take_new_partners().into_iter().flatten() {
             self.supports.on_partner(now, peer);
         }
-        let fitness = if self.takes_hand_overs() { self.gauge.announced() } else { Fitness::Unavailable };
-        self.supports.take_messages(table.now(), !self.is_wedged, fitness, &table.config().raft, send);
+        let health =
+            if self.takes_hand_overs() { self.health_sampler.announced() } else { CoreHealth::Unavailable };
+        self.supports.take_messages(table.now(), !self.is_wedged, health, &table.config().raft, send);
     }
 
     /// Adds the heartbeats for the cores of nodes without support to `out`.
@@ -150,7 +162,7 @@ impl Leadership {
     }
 
     /// Handles a peer's support message. The caller handles the releases in it.
-    pub(crate) fn on_support(&mut self, peer: CoreAddr, message: &SupportMessage, table: &mut Table) {
+    pub(crate) fn on_support(&mut self, peer: CoreAddr, message: &SupportMessage, table: &mut ReplicaTable) {
         self.hear(peer, message.boot.epoch, table);
         let now = table.now();
         let sender = (peer, message.boot);
@@ -159,8 +171,8 @@ impl Leadership {
             self.is_pass_due |= self.supports.on_answer(now, sender, answer, config);
         }
         if let Some(heartbeat) = &message.heartbeat {
-            if self.peers.note_fitness(peer, heartbeat.fitness) {
-                self.spreading.on_change();
+            if self.peers.record_health(peer, heartbeat.health) {
+                self.local_balancer.on_change();
             }
             let allowed_ns = table.promise_allowed_ns();
             self.is_pass_due |= self.supports.on_heartbeat(now, sender, heartbeat, allowed_ns, config);
@@ -168,7 +180,7 @@ impl Leadership {
     }
 
     /// Records a sign of life from a core of another node, with its boot epoch.
-    pub(crate) fn hear(&mut self, core: CoreAddr, boot_epoch: u64, table: &mut Table) {
+    pub(crate) fn hear(&mut self, core: CoreAddr, boot_epoch: u64, table: &mut ReplicaTable) {
         let before = self.peers.heard(core, boot_epoch, table.now());
         let is_new_boot = before.is_none_or(|before| before.boot_epoch != boot_epoch);
 
@@ -177,7 +189,7 @@ impl Leadership {
             self.older.wake_led_from(core, before.heard_at, table);
         }
         if is_new_boot {
-            self.spreading.on_unrest(table.now());
+            self.local_balancer.on_unrest(table.now());
         }
 
         // A core that has restarted, or is back after a silence, may have followers to catch up or votes to give.
@@ -203,7 +215,7 @@ impl Leadership {
     /// - The replica has just woken and called its leader, whose core may have thousands of groups awake.
     ///
     /// The election is not delayed if the leader's node has restarted, because it no longer leads.
-    pub(super) fn vouch(&self, slot: usize, table: &mut Table) {
+    pub(super) fn vouch(&self, slot: usize, table: &mut ReplicaTable) {
         let is_crowded = table.len() - self.older.quiet_len() > table.limits().turn_replicas_max;
         let peers = &self.peers;
         let now = table.now();

@@ -19,8 +19,8 @@
 
 use super::Leadership;
 use crate::group::Replica;
-use crate::outbox::Outbox;
-use crate::table::{ReadyQueue, Table};
+use crate::outbox::TurnOutbox;
+use crate::table::{ReadyQueue, ReplicaTable};
 use floe_raft::Nanos;
 
 /// The minimum number of groups that are settled per interval.
@@ -92,7 +92,7 @@ impl Leadership {
     /// Puts a leader on the list that it needs. Returns whether it is idle, and can therefore free its spare
     /// memory.
     #[must_use]
-    pub(crate) fn list(&mut self, slot: usize, table: &mut Table) -> bool {
+    pub(crate) fn list(&mut self, slot: usize, table: &mut ReplicaTable) -> bool {
         let now = table.now();
         let replica = &mut table[slot];
         if !replica.leads_awake() {
@@ -121,14 +121,14 @@ impl Leadership {
     }
 
     /// Like [`Leadership::list`], for use within a tick. An idle leader is remembered for `take_idle`.
-    pub(super) fn list_in(&mut self, slot: usize, table: &mut Table) {
+    pub(super) fn list_in(&mut self, slot: usize, table: &mut ReplicaTable) {
         if self.list(slot, table) {
             self.lists.idle.push(slot);
         }
     }
 
     /// Serves both lists. Called with each heartbeat.
-    pub(super) fn serve_lists(&mut self, table: &mut Table, outbox: &mut Outbox) {
+    pub(super) fn serve_lists(&mut self, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         // Most groups got their responses long ago and are already on the settle list. The rest are collected
         // first, so that their replicas can be prefetched.
         let Lists { retry, settle, marks, .. } = &mut self.lists;
@@ -158,7 +158,7 @@ impl Leadership {
     }
 
     /// Serves one leader on the retry list: it sends its heartbeats, and runs its timers if they have expired.
-    fn retry(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+    fn retry(&mut self, slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         let now = table.now();
         let replica = &table[slot];
         if !replica.leads_awake()
@@ -185,7 +185,7 @@ impl Leadership {
         self.list_or_touch(slot, table);
     }
 
-    fn settle(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+    fn settle(&mut self, slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         let now = table.now();
         let replica = &mut table[slot];
         if self.needs_settling(replica) {
@@ -195,7 +195,7 @@ impl Leadership {
         self.list_or_touch(slot, table);
     }
 
-    fn list_or_touch(&mut self, slot: usize, table: &mut Table) {
+    fn list_or_touch(&mut self, slot: usize, table: &mut ReplicaTable) {
         if table[slot].needs_turn() { table.touch(slot) } else { self.list_in(slot, table) }
     }
 

@@ -19,7 +19,7 @@ use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId};
 use crate::output::Output;
 use crate::peer::Beat;
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{Config, Nanos, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,9 +62,9 @@ impl Older {
     }
 
     /// Records a read or a write on a leader.
-    pub(super) fn note_use(&mut self, slot: usize, now: Nanos, is_write: bool, patience: Nanos) {
+    pub(super) fn record_use(&mut self, slot: usize, now: Nanos, is_write: bool, timeout: Nanos) {
         if !self.nodes.is_empty() {
-            let is_again = self.used.get(&slot).is_some_and(|(at, _)| now - at < patience);
+            let is_again = self.used.get(&slot).is_some_and(|(at, _)| now - at < timeout);
             self.used.insert(slot, (now, is_write || is_again));
         }
     }
@@ -95,7 +95,7 @@ impl Older {
     }
 
     /// Wakes the groups that are led from silent cores.
-    pub(super) fn wake_orphans(&mut self, peers: &Peers, table: &mut Table) {
+    pub(super) fn wake_orphans(&mut self, peers: &Peers, table: &mut ReplicaTable) {
         let is_silent = |core: &CoreAddr| *core != peers.me() && !peers.hears(*core, table);
         for core in Vec::from_iter(self.quiet.keys().copied().filter(is_silent)) {
             self.wake_led_from(core, peers.heard_at(core), table);
@@ -103,14 +103,14 @@ impl Older {
     }
 
     /// Wakes the groups that are led from `core`. Their election timers count from `heard_at`.
-    pub(super) fn wake_led_from(&mut self, core: CoreAddr, heard_at: Nanos, table: &mut Table) {
+    pub(super) fn wake_led_from(&mut self, core: CoreAddr, heard_at: Nanos, table: &mut ReplicaTable) {
         for slot in self.quiet.remove(&core).unwrap_or_default() {
             wake(slot, heard_at, table);
         }
     }
 
     /// Wakes the groups that are led here and have a replica on `core`.
-    pub(super) fn wake_for(&self, core: CoreAddr, peers: &Peers, table: &mut Table) {
+    pub(super) fn wake_for(&self, core: CoreAddr, peers: &Peers, table: &mut ReplicaTable) {
         for &slot in self.quiet.get(&peers.me()).into_iter().flatten() {
             if table[slot].routes.member_at(core).is_some() {
                 wake(slot, table.now(), table);
@@ -121,7 +121,7 @@ impl Older {
     /// Wakes the replica, if it is quiet, before it handles a message from `from`. For a read, `from` is the
     /// replica itself. Unless the message is from its leader, its election timer counts from when the leader's core
     /// was last heard.
-    pub(super) fn wake_by(&self, slot: usize, from: ReplicaId, peers: &Peers, table: &mut Table) {
+    pub(super) fn wake_by(&self, slot: usize, from: ReplicaId, peers: &Peers, table: &mut ReplicaTable) {
         let quiet = self.quiet.iter().find(|(_, slots)| slots.contains(&slot));
         if let Some((&core, _)) = quiet.filter(|_| table[slot].raft.leader() != Some(from)) {
             wake(slot, if core == peers.me() { table.now() } else { peers.heard_at(core) }, table);
@@ -136,7 +136,7 @@ impl Older {
         slot: usize,
         (core, boot_epoch): (CoreAddr, u64),
         peers: &Peers,
-        table: &mut Table,
+        table: &mut ReplicaTable,
     ) {
         let replica = &table[slot];
         if !replica.raft.is_quiet() {
@@ -144,7 +144,7 @@ impl Older {
         }
         let leader = replica.raft.leader().and_then(|leader| replica.routes.to(leader));
         if leader == Some(core) && peers.boot_epoch(core) == Some(boot_epoch) {
-            self.note_quiet(slot, core);
+            self.record_quiet(slot, core);
         } else {
             wake(slot, table.now(), table);
         }
@@ -152,12 +152,12 @@ impl Older {
 
     /// Quiesces a leader with a member on an older node, together with its live followers, if it has not been used
     /// recently. Returns whether it did.
-    pub(super) fn maybe_quiesce(&mut self, slot: usize, peers: &Peers, table: &mut Table) -> bool {
+    pub(super) fn maybe_quiesce(&mut self, slot: usize, peers: &Peers, table: &mut ReplicaTable) -> bool {
         let replica = &table[slot];
         let now = table.now();
-        let patience = table.config().quiet_after_ns;
-        let is_used = self.used.get(&slot).is_some_and(|&(at, keeps)| keeps && now - at < patience);
-        let stays_awake = patience == Nanos::MAX || is_used || !self.has_member_of(replica);
+        let timeout = table.config().quiet_after_ns;
+        let is_used = self.used.get(&slot).is_some_and(|&(at, keeps)| keeps && now - at < timeout);
+        let stays_awake = timeout == Nanos::MAX || is_used || !self.has_member_of(replica);
         if stays_awake || replica.has_business() || replica.owes_farewell(peers) {
             return false;
         }
@@ -166,19 +166,19 @@ impl Older {
         let live: Vec<ReplicaId> = live.map(|(id, _)| *id).collect();
         let is_quiet = table[slot].raft.maybe_quiesce(now, |id| live.contains(&id));
         if is_quiet {
-            self.note_quiet(slot, peers.me());
+            self.record_quiet(slot, peers.me());
             table.touch(slot);
         }
         is_quiet
     }
 
-    fn note_quiet(&mut self, slot: usize, on: CoreAddr) {
+    fn record_quiet(&mut self, slot: usize, on: CoreAddr) {
         self.on_awake(slot);
         self.quiet.entry(on).or_default().insert(slot);
     }
 }
 
-fn wake(slot: usize, heard_at: Nanos, table: &mut Table) {
+fn wake(slot: usize, heard_at: Nanos, table: &mut ReplicaTable) {
     let now = table.now();
     table[slot].raft.wake(now, heard_at);
     table.touch(slot);

@@ -14,7 +14,7 @@ use super::support::Release;
 use super::{Leadership, elections};
 use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId, ShardId};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{Bug, Config, GrantedSupport, Message, Nanos, ReplicaId};
 use std::sync::Arc;
 
@@ -25,9 +25,9 @@ impl Leadership {
     }
 
     /// Ends the supports that have expired, and then visits all replicas. O(shards of this core).
-    pub(super) fn pass(&mut self, table: &mut Table) {
+    pub(super) fn pass(&mut self, table: &mut ReplicaTable) {
         self.is_pass_due = false;
-        self.spreading.on_change();
+        self.local_balancer.on_change();
         let lapsed = self.supports.lapse(table.now(), self.peers.deaf_until(), &table.config().raft);
 
         for slot in 0..table.slot_count() {
@@ -55,13 +55,13 @@ impl Leadership {
     /// Records that the replica has become a leader or has stopped being one, and in the latter case releases its
     /// members. It is called in the replica's turn, both before and after its descriptor changes. Returns whether a
     /// leadership has just ended.
-    pub(crate) fn note_role(&mut self, slot: usize, replica: &mut Replica) -> bool {
+    pub(crate) fn record_role(&mut self, slot: usize, replica: &mut Replica) -> bool {
         let leads = replica.is_leading();
         let led = std::mem::replace(&mut replica.leads, leads);
         if led != leads {
             self.leading = if leads { self.leading + 1 } else { self.leading - 1 };
             if leads {
-                self.hand_overs.on_elected();
+                self.transfers.on_elected();
             }
             if let Some(stall) = self.stall.as_mut().filter(|_| leads) {
                 stall.on_elected(slot);
@@ -80,7 +80,7 @@ impl Leadership {
 
     /// Handles an applied membership change: a leader releases the removed replicas.
     pub(crate) fn on_members_changed(&mut self, replica: &Replica) {
-        self.spreading.on_change();
+        self.local_balancer.on_change();
         if replica.leads && !Bug::RemovedNotReleased.is_planted() {
             for removed in &replica.work.farewells {
                 self.release(replica, removed.replica, removed.node);
@@ -106,7 +106,13 @@ impl Leadership {
     /// Handles a follower's *call*, an unsolicited response to the replica that it is tied to. If that replica no
     /// longer leads, the follower has missed its release, for example because it did not exist yet, so the release
     /// is sent again.
-    pub(crate) fn on_call(&mut self, peer: CoreAddr, shard: ShardId, call: &Message, table: &mut Table) {
+    pub(crate) fn on_call(
+        &mut self,
+        peer: CoreAddr,
+        shard: ShardId,
+        call: &Message,
+        table: &mut ReplicaTable,
+    ) {
         match table.slot_of(shard, call.to) {
             // The release waits for the replica's turn, as the module's invariant requires.
             Some(slot) if table[slot].led_term > 0 && !table[slot].leads => {

@@ -4,7 +4,7 @@
 //! entry is appended until it is applied, the core therefore *announces a pause* in its heartbeats, and its peers
 //! wait that much longer before they suspect it.
 
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{Entries, Index, Nanos};
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ impl Pauses {
 
     /// Returns the longest pause that is still ahead. Pauses do not add up, because a turn applies at most one
     /// large entry.
-    pub(super) fn longest_ahead(&mut self, table: &Table) -> Nanos {
+    pub(super) fn longest_ahead(&mut self, table: &ReplicaTable) -> Nanos {
         // Forget the entries that have been applied or truncated.
         self.0.retain(|&slot, &mut (index, _)| {
             let replica = &table[slot];

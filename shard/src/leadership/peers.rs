@@ -1,9 +1,9 @@
 //! Tracks the cores of other nodes: which are connected, when each was last heard, how healthy it is, and which
 //! core of a node owns a given shard.
 
-use super::Fitness;
+use super::CoreHealth;
 use crate::ids::{CoreAddr, NodeId, ShardId};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{Config, LATE_MAX, Nanos};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,9 +14,9 @@ pub(crate) struct Peers {
     cores_of: BTreeMap<NodeId, u16>,
     connected: BTreeSet<CoreAddr>,
     /// The newest sign of life from each core. It is kept when the connection breaks.
-    lives: BTreeMap<CoreAddr, Life>,
+    liveness_by_core: BTreeMap<CoreAddr, PeerLiveness>,
     /// The health that each connected core last announced.
-    fitness: BTreeMap<CoreAddr, Fitness>,
+    health: BTreeMap<CoreAddr, CoreHealth>,
     /// After a long gap between turns, this core is *deaf* until this time: it is still reading what was sent in
     /// the meantime, so silence from a peer proves nothing.
     deaf_until: Nanos,
@@ -24,7 +24,7 @@ pub(crate) struct Peers {
 
 /// What is known about the liveness of a peer core.
 #[derive(Clone, Copy)]
-pub(super) struct Life {
+pub(super) struct PeerLiveness {
     pub(super) boot_epoch: u64,
     pub(super) heard_at: Nanos,
     /// When the core was first heard under this boot epoch.
@@ -41,8 +41,8 @@ impl Peers {
             cores,
             cores_of: BTreeMap::new(),
             connected: BTreeSet::new(),
-            lives: BTreeMap::new(),
-            fitness: BTreeMap::new(),
+            liveness_by_core: BTreeMap::new(),
+            health: BTreeMap::new(),
             deaf_until: 0,
         }
     }
@@ -69,47 +69,48 @@ impl Peers {
     }
 
     /// Whether a core was heard recently enough not to count as silent.
-    pub(super) fn hears(&self, core: CoreAddr, table: &Table) -> bool {
+    pub(super) fn hears(&self, core: CoreAddr, table: &ReplicaTable) -> bool {
         table.now() < self.silent_at(self.heard_at(core), &table.config().raft)
     }
 
     /// Records a sign of life, and returns the previous one. Connections preserve order, so a different boot epoch
     /// always belongs to a newer process. It can be lower than the old one if the node has lost its data directory.
-    pub(super) fn heard(&mut self, core: CoreAddr, boot_epoch: u64, now: Nanos) -> Option<Life> {
-        let before = self.lives.get(&core).copied();
+    pub(super) fn heard(&mut self, core: CoreAddr, boot_epoch: u64, now: Nanos) -> Option<PeerLiveness> {
+        let before = self.liveness_by_core.get(&core).copied();
         let same_boot = before.filter(|before| before.boot_epoch == boot_epoch);
         let booted_at = same_boot.map_or(now, |before| before.booted_at);
         let arriving_at = same_boot.map_or(0, |before| before.arriving_at);
-        self.lives.insert(core, Life { boot_epoch, heard_at: now, booted_at, arriving_at });
+        self.liveness_by_core
+            .insert(core, PeerLiveness { boot_epoch, heard_at: now, booted_at, arriving_at });
         before
     }
 
     /// Records that part of a large frame has arrived, which counts as a sign of life.
     pub(crate) fn arriving(&mut self, core: CoreAddr, now: Nanos) {
-        if let Some(life) = self.lives.get_mut(&core) {
-            life.heard_at = now;
-            life.arriving_at = now;
+        if let Some(liveness) = self.liveness_by_core.get_mut(&core) {
+            liveness.heard_at = now;
+            liveness.arriving_at = now;
         }
     }
 
     /// Returns when part of a large frame last arrived from a core, or 0 if none has.
     pub(super) fn arriving_at(&self, core: CoreAddr) -> Nanos {
-        self.lives.get(&core).map_or(0, |life| life.arriving_at)
+        self.liveness_by_core.get(&core).map_or(0, |liveness| liveness.arriving_at)
     }
 
     /// Returns when a core was last heard, or 0 if it never was.
     pub(super) fn heard_at(&self, core: CoreAddr) -> Nanos {
-        self.lives.get(&core).map_or(0, |life| life.heard_at)
+        self.liveness_by_core.get(&core).map_or(0, |liveness| liveness.heard_at)
     }
 
     /// Returns when a core was first heard with its current boot epoch, or `Nanos::MAX` if it never was.
     pub(super) fn booted_at(&self, core: CoreAddr) -> Nanos {
-        self.lives.get(&core).map_or(Nanos::MAX, |life| life.booted_at)
+        self.liveness_by_core.get(&core).map_or(Nanos::MAX, |liveness| liveness.booted_at)
     }
 
     /// The boot epoch under which a core was last heard.
     pub(super) fn boot_epoch(&self, core: CoreAddr) -> Option<u64> {
-        self.lives.get(&core).map(|life| life.boot_epoch)
+        self.liveness_by_core.get(&core).map(|liveness| liveness.boot_epoch)
     }
 
     /// Records that a node is connected. If both nodes have the same number of cores, this core talks only to the
@@ -124,17 +125,17 @@ impl Peers {
 
     pub(super) fn down(&mut self, peer: CoreAddr) {
         self.connected.remove(&peer);
-        self.fitness.remove(&peer);
+        self.health.remove(&peer);
     }
 
     /// Records the health that a core has announced. Returns whether it has changed.
-    pub(super) fn note_fitness(&mut self, core: CoreAddr, fitness: Fitness) -> bool {
-        self.fitness.insert(core, fitness).unwrap_or_default() != fitness
+    pub(super) fn record_health(&mut self, core: CoreAddr, health: CoreHealth) -> bool {
+        self.health.insert(core, health).unwrap_or_default() != health
     }
 
     /// Returns a core's health. A core that announces none counts as healthy.
-    pub(crate) fn fitness(&self, core: CoreAddr) -> Fitness {
-        self.fitness.get(&core).copied().unwrap_or_default()
+    pub(crate) fn health(&self, core: CoreAddr) -> CoreHealth {
+        self.health.get(&core).copied().unwrap_or_default()
     }
 
     /// The core of `node` that owns `shard`, if it can be reached.

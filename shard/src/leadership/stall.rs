@@ -14,7 +14,7 @@
 
 use super::lists::Lists;
 use crate::group::Replica;
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use bytes::Bytes;
 use floe_raft::{EntryKind, Mark, Nanos};
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ const PROBES_MAX: usize = 8;
 /// A stall of this core's WAL.
 pub(super) struct Stall {
     /// The pause between probes, and between a probe's commit and giving up.
-    patience_ns: Nanos,
+    timeout_ns: Nanos,
     probe_at: Nanos,
     /// The marks of the probe entries, by slot.
     probes: BTreeMap<usize, Mark>,
@@ -40,9 +40,9 @@ pub(super) struct Stall {
 }
 
 impl Stall {
-    pub(super) fn new(now: Nanos, patience_ns: Nanos) -> Self {
+    pub(super) fn new(now: Nanos, timeout_ns: Nanos) -> Self {
         let probes = BTreeMap::new();
-        Self { patience_ns, probe_at: now, probes, give_up_at: Nanos::MAX, first_led: 0, first_to_probe: 0 }
+        Self { timeout_ns, probe_at: now, probes, give_up_at: Nanos::MAX, first_led: 0, first_to_probe: 0 }
     }
 
     /// Moves the search positions back for a replica that has won an election that began before the stall.
@@ -52,8 +52,8 @@ impl Stall {
     }
 
     /// Sends probes when they are due, and returns whether the core should give up now. Called with each heartbeat.
-    pub(super) fn gives_up(&mut self, lists: &Lists, table: &mut Table) -> bool {
-        let after_patience = table.now().saturating_add(self.patience_ns);
+    pub(super) fn gives_up(&mut self, lists: &Lists, table: &mut ReplicaTable) -> bool {
+        let after_patience = table.now().saturating_add(self.timeout_ns);
         if table.now() >= self.probe_at && self.give_up_at == Nanos::MAX {
             self.probe_at = after_patience;
             self.probe(lists, table);
@@ -77,7 +77,7 @@ impl Stall {
 
     /// Proposes probe entries, preferably in groups with waiting callers. If there are none, it uses idle groups,
     /// because a blocked WAL rejects writes before anybody waits for them.
-    fn probe(&mut self, lists: &Lists, table: &mut Table) {
+    fn probe(&mut self, lists: &Lists, table: &mut ReplicaTable) {
         // A group with fewer than three voters cannot commit without its leader's disk.
         let is_new = |slot: &usize| !self.probes.contains_key(slot) && leads(&table[*slot], 3);
         let has_callers = |slot: &usize| table[*slot].proposals.len() > 0;
@@ -103,6 +103,6 @@ fn leads(replica: &Replica, voters_min: usize) -> bool {
 }
 
 /// The first slot from `from` on that [`leads`], or the end of the slots.
-fn next_leading(table: &Table, from: usize, voters_min: usize) -> usize {
+fn next_leading(table: &ReplicaTable, from: usize, voters_min: usize) -> usize {
     (from..table.slot_count()).find(|&slot| leads(&table[slot], voters_min)).unwrap_or(table.slot_count())
 }

@@ -46,9 +46,9 @@
 //!    which does not ask for support. Either core ends this with an immediate heartbeat, ahead of the new group's
 //!    first message.
 
-use super::Fitness;
+use super::CoreHealth;
 use crate::ids::{CoreAddr, NodeId, ShardId};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{
     Bug, Config, GrantedSupport, LATE_MAX, Nanos, Planted, ReplicaId, Support, Term, if_planted, is_planted,
 };
@@ -94,7 +94,7 @@ pub struct Heartbeat {
     /// Whether the sender shares no Raft group with the receiver. Nodes up to protocol 6 never set this.
     pub shares_nothing: bool,
     /// How well the sender can do a leader's work.
-    pub fitness: Fitness,
+    pub health: CoreHealth,
     /// How much later than usual the next heartbeat may be: see `pauses.rs`.
     pub pause_ns: u32,
     /// The followers that the sender's leaders release, at most [`RELEASES_MAX`].
@@ -235,7 +235,7 @@ impl Supports {
     }
 
     /// Schedules the heartbeats of one interval.
-    pub(super) fn on_interval(&mut self, table: &mut Table) {
+    pub(super) fn on_interval(&mut self, table: &mut ReplicaTable) {
         let now = table.now();
         let timeout_ns = table.config().raft.election_timeout_max_ns;
         // Once per slow interval, find out which peers still share a group with this core. Slow links get their
@@ -480,7 +480,7 @@ impl Supports {
         &mut self,
         now: Nanos,
         may_ask: bool,
-        fitness: Fitness,
+        health: CoreHealth,
         config: &Config,
         mut send: impl FnMut(CoreAddr, SupportMessage),
     ) {
@@ -496,7 +496,7 @@ impl Supports {
             let asks = may_ask && !link.is_slow() && (is_heard || Bug::AsksWhenDeaf.is_planted());
 
             let heartbeat = std::mem::take(&mut link.is_heartbeat_due)
-                .then(|| link.heartbeat(now, asks, fitness, self.pause_ns));
+                .then(|| link.heartbeat(now, asks, health, self.pause_ns));
             let answer = link.answer.take();
             if heartbeat.is_some() || answer.is_some() {
                 send(peer, SupportMessage { boot: self.boot, heartbeat, answer });
@@ -526,7 +526,7 @@ impl Link {
         self.giving.as_ref().is_some_and(|giving| now < giving.paused_until)
     }
 
-    fn heartbeat(&mut self, now: Nanos, asks: bool, fitness: Fitness, pause_ns: u32) -> Heartbeat {
+    fn heartbeat(&mut self, now: Nanos, asks: bool, health: CoreHealth, pause_ns: u32) -> Heartbeat {
         // Start on the next batch of releases only after the previous batch was acknowledged (rule 3).
         if self.repeated.0.is_empty() || Bug::ReleaseOnce.is_planted() {
             let next = std::iter::from_fn(|| self.releases.pop_first()).take(RELEASES_MAX);
@@ -536,7 +536,7 @@ impl Link {
             sent_at: now,
             asks,
             shares_nothing: self.shares_nothing[0],
-            fitness,
+            health,
             pause_ns,
             releases: self.repeated.0.clone(),
         }

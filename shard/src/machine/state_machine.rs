@@ -366,7 +366,7 @@ pub trait StateMachine: Send {
 
     /// How much to throttle the shard's writers, from 0 (not at all) to 255 (just short of rejecting writes).
     #[doc(hidden)]
-    fn strain(&self) -> u8 {
+    fn write_pressure(&self) -> u8 {
         0
     }
 

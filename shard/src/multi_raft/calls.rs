@@ -210,7 +210,7 @@ impl MultiRaft {
     /// quiescing, like any other read.
     pub fn note_read(&mut self, shard: ShardId) {
         if let Some(slot) = self.table.running(shard) {
-            self.leadership.note_use(slot, false, &self.table);
+            self.leadership.record_use(slot, false, &self.table);
         }
     }
 
@@ -218,29 +218,29 @@ impl MultiRaft {
     /// [`MultiRaft::has_retired`] reports when nothing more can be transferred.
     pub fn retire(&mut self, now: Nanos) {
         self.advance_clock(now);
-        self.leadership.hand_overs.retire(&self.table);
+        self.leadership.transfers.retire(&self.table);
     }
 
     /// Turns off local leader balancing, because a placement driver chooses the leaders from now on. Each of these
     /// shards is transferred to the given node, provided that writers will not have to wait for it.
     #[doc(hidden)]
     pub fn prefer_leaders(&mut self, preferred: impl Iterator<Item = (ShardId, NodeId)>) {
-        self.leadership.spreading.is_off = true;
-        self.leadership.hand_overs.preferred.extend(preferred);
+        self.leadership.local_balancer.is_off = true;
+        self.leadership.transfers.preferred.extend(preferred);
     }
 
     /// Whether every leadership transfer has finished or been given up.
     pub fn has_retired(&self) -> bool {
-        !self.leadership.hand_overs.is_handing_over()
+        !self.leadership.transfers.is_handing_over()
     }
 
-    /// Reports whether the WAL's disk is stalled. If it is, and other nodes do better for `patience_ns`, the core
+    /// Reports whether the WAL's disk is stalled. If it is, and other nodes do better for `timeout_ns`, the core
     /// gives up leading until the stall ends. Writes in flight continue to wait for their outcome.
     #[doc(hidden)]
-    pub fn set_stalled(&mut self, now: Nanos, is_stalled: bool, patience_ns: Nanos) {
+    pub fn set_stalled(&mut self, now: Nanos, is_stalled: bool, timeout_ns: Nanos) {
         if is_stalled != self.leadership.is_stalled() {
             self.advance_clock(now);
-            self.leadership.set_stalled(is_stalled, patience_ns, &mut self.table);
+            self.leadership.set_stalled(is_stalled, timeout_ns, &mut self.table);
         }
     }
 
@@ -354,11 +354,11 @@ impl MultiRaft {
         self.snapshots.schedule.want_largest_unflushed(&mut self.table);
     }
 
-    /// See [`crate::StateMachine::strain`].
+    /// See [`crate::StateMachine::write_pressure`].
     #[doc(hidden)]
     #[inline]
-    pub fn strain(&self, shard: ShardId) -> u8 {
-        self.table.slot(shard).map_or(0, |slot| self.table[slot].machine.strain())
+    pub fn write_pressure(&self, shard: ShardId) -> u8 {
+        self.table.slot(shard).map_or(0, |slot| self.table[slot].machine.write_pressure())
     }
 
     /// Starts or polls a manual compaction ([`crate::StateMachine::compact`]). Pass `None` in `up_to` at first. The

@@ -24,7 +24,7 @@ impl MultiRaft {
 
     /// Reports that the state of the local replica is wrong. The replica stops serving, and a snapshot from the
     /// leader replaces its state. A sole voter continues to serve, because nobody could replace it.
-    pub fn note_damage(&mut self, shard: ShardId, reason: String) {
+    pub fn record_damage(&mut self, shard: ShardId, reason: String) {
         if let Some(slot) = self.table.running(shard) {
             let is_only_voter = self.table[slot].other_voters().next().is_none();
             let severity = if is_only_voter { Severity::Corrupt } else { Severity::Lost };
@@ -40,7 +40,7 @@ impl MultiRaft {
     }
 
     /// Reports that the replica that was just restored has its log, but has lost the state that the log builds on.
-    pub fn note_lost_state(&mut self, shard: ShardId, reason: String) {
+    pub fn record_lost_state(&mut self, shard: ShardId, reason: String) {
         let slot = self.table.slot(shard).expect("the replica was just restored");
         self.repairs.note(
             slot,
@@ -53,7 +53,7 @@ impl MultiRaft {
     }
 
     /// Detects corrupt replicas and advances their repairs. Call it several times per election timeout.
-    pub fn look_after_repairs(&mut self, now: Nanos) -> Vec<RepairEvent> {
+    pub fn tick_repairs(&mut self, now: Nanos) -> Vec<RepairEvent> {
         self.advance_clock(now);
         self.repairs.examine_all(&self.leadership.peers, &mut self.table, &mut self.outbox);
         self.repairs.advance_all(&self.leadership.peers, &mut self.table, &mut self.outbox);

@@ -10,13 +10,13 @@ use crate::command::{CommandHead, Stamp, split_head};
 use crate::descriptor::Descriptor;
 use crate::group::{ADMIN_VERSION, AskedChange, Lifecycle, PendingRead, Reading};
 use crate::ids::{NodeId, Route, ShardId};
-use crate::leadership::Fitness;
+use crate::leadership::CoreHealth;
 use crate::machine::{JobDone, StateView};
 use crate::outbox::{DeferredRead, Waiter};
 use crate::ownership::MergeRequest;
 use crate::request::{Answer, BusyReason, Consistency, MemberChange, Query, Refusal, RequestId};
 use crate::split::Touched;
-use crate::transaction::{STEP_VERSION, Step};
+use crate::transaction::{STEP_VERSION, TransactionStep};
 use bytes::Bytes;
 use floe_raft::{EntryKind, Nanos, if_planted};
 use std::sync::Arc;
@@ -243,7 +243,7 @@ impl MultiRaft {
         }
 
         let only_deletes = |payload| match is_step {
-            true => Step::decode(payload).is_some_and(|step| step.only_deletes()),
+            true => TransactionStep::decode(payload).is_some_and(|step| step.only_deletes()),
             false => replica.machine.only_deletes(payload),
         };
         // The meta shard is exempt, because a cluster that is short of disk space must still be able to add nodes.
@@ -383,13 +383,13 @@ impl MultiRaft {
     ///
     /// Log memory counts only if committed entries fill it. Entries that are waiting for followers would fill the
     /// next leader's memory as well, so a leadership transfer would not help.
-    pub(super) fn fitness(&self) -> Fitness {
+    pub(super) fn health(&self) -> CoreHealth {
         match self.admission.refused_for {
-            Some(BusyReason::DiskFull) => Fitness::DiskFull,
-            _ if self.admission.only_deletes => Fitness::DiskShort,
-            _ if self.repairs.has_persistent_io_errors(&self.table) => Fitness::Congested,
-            None if !self.snapshots.log_budget.refuses_appends() => Fitness::Fit,
-            _ => Fitness::Congested,
+            Some(BusyReason::DiskFull) => CoreHealth::DiskFull,
+            _ if self.admission.only_deletes => CoreHealth::DiskShort,
+            _ if self.repairs.has_persistent_io_errors(&self.table) => CoreHealth::Congested,
+            None if !self.snapshots.log_budget.refuses_appends() => CoreHealth::Fit,
+            _ => CoreHealth::Congested,
         }
     }
 

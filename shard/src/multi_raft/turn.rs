@@ -150,7 +150,7 @@ impl MultiRaft {
         } else {
             self.leadership.elections.on_settled(slot);
         }
-        self.note_role(slot);
+        self.record_role(slot);
 
         // A replica that is booting, leaving or broken writes its own records, but its Raft group is not stepped.
         if !self.table[slot].takes_part() {
@@ -161,7 +161,7 @@ impl MultiRaft {
             }
             self.transactions.after_turn(slot, &mut self.table, &mut self.outbox);
             self.recorders.after_turn(slot, &mut self.table, &mut self.outbox);
-            return self.leadership.note_progress(slot, &mut self.table);
+            return self.leadership.record_progress(slot, &mut self.table);
         }
 
         if !self.table[slot].raft.is_quiet() {
@@ -183,7 +183,7 @@ impl MultiRaft {
         let replica = &mut self.table[slot];
         replica.turn_bytes = 0;
         if let Some(leadership) = ready.leadership {
-            self.leadership.spreading.on_change();
+            self.leadership.local_balancer.on_change();
             self.outbox.stats.elections += u64::from(leadership.is_self && replica.shard != ShardId::META);
             replica.on_leader_changed(leadership, &mut self.outbox, out);
         }
@@ -193,7 +193,7 @@ impl MultiRaft {
         self.apply(slot, ready, out);
 
         if !ready.reads.is_empty() && self.table[slot].leads {
-            self.leadership.note_use(slot, false, &self.table);
+            self.leadership.record_use(slot, false, &self.table);
         }
         self.table[slot].answer_reads(now, ready, &mut self.outbox, out);
 
@@ -235,7 +235,7 @@ impl MultiRaft {
 
     /// The bookkeeping after a replica's step: backpressure, snapshots, merges, budgets and the next wake-up.
     fn end_step(&mut self, slot: usize) {
-        self.note_role(slot);
+        self.record_role(slot);
         if self.admission.is_memory_short || self.table[slot].is_damaged() {
             self.update_throttle(slot);
         }
@@ -269,7 +269,7 @@ impl MultiRaft {
         self.sessions.count(slot, table);
         self.transactions.after_turn(slot, table, &mut self.outbox);
         self.recorders.after_turn(slot, table, &mut self.outbox);
-        self.leadership.note_progress(slot, table);
+        self.leadership.record_progress(slot, table);
 
         let replica = &mut table[slot];
         let has_more = replica.raft.has_ready()
@@ -290,8 +290,8 @@ impl MultiRaft {
     }
 
     /// Records a change of role. A replica that has lost its leadership stops sending snapshots.
-    fn note_role(&mut self, slot: usize) {
-        if self.leadership.note_role(slot, &mut self.table[slot]) {
+    fn record_role(&mut self, slot: usize) {
+        if self.leadership.record_role(slot, &mut self.table[slot]) {
             end_transfers(slot, &mut self.table, &mut self.outbox);
         }
     }
@@ -436,7 +436,7 @@ impl MultiRaft {
                 break;
             }
 
-            replica.note_applied(mark, size);
+            replica.record_applied(mark, size);
             if let Some(entry) = &other {
                 replica.apply_other(entry);
                 outbox.events.extend(CheckedState::at(entry, replica).map(|it| Event::Checked(it.into())));
@@ -452,7 +452,7 @@ impl MultiRaft {
         replica.applied_by = Nanos::MAX;
         self.turn.have_applied.extend(replica.leads.then_some(replica.shard));
         if has_written && replica.leads {
-            leadership.note_use(slot, true, table);
+            leadership.record_use(slot, true, table);
         }
 
         if table[slot].descriptor.epoch.membership != members_before {

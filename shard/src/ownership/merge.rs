@@ -48,10 +48,10 @@ use crate::transaction::{LockTable, TransactionId};
 /// The largest snapshot of a shard that can merge into its left neighbour.
 pub const MERGE_BYTES_MAX: usize = 8 << 20;
 /// The longest time for which a freeze blocks writers. It is also the interval between two `Absorb` requests.
-const PATIENCE_NS: Nanos = 1_000_000_000;
+const TIMEOUT_NS: Nanos = 1_000_000_000;
 /// How long an attempt waits for existing locks while writers continue. It is also the pause after an attempt that
 /// blocked writers in vain.
-const REST_NS: Nanos = 4 * PATIENCE_NS;
+const REST_NS: Nanos = 4 * TIMEOUT_NS;
 pub(super) const NOT_NOW: Refusal = Refusal::Merging;
 
 /// A request to a leader during a merge. All of them are safe to retry.
@@ -179,7 +179,7 @@ impl Merge {
                     |snapshot| Event::Frozen(Frozen { descriptor: cx.descriptor.clone(), snapshot }.into());
                 cx.outbox.events.extend(job.get()?.iter().cloned().map(frozen));
                 if_planted!(Bug::FrozenShardThaws => cx.system.ownership.service = Service::Serving);
-                *stage = Stage::Due(now + PATIENCE_NS);
+                *stage = Stage::Due(now + TIMEOUT_NS);
             }
         }
         freeze
@@ -203,7 +203,7 @@ impl Measurement {
             }
             // The state fits, but it has changed or is still changing. Block writers, so that the next measurement
             // is final.
-            self.holds_until.get_or_insert(cx.now + PATIENCE_NS);
+            self.holds_until.get_or_insert(cx.now + TIMEOUT_NS);
         }
 
         if self.job.is_none() && (is_still || self.holds_until.is_none()) {

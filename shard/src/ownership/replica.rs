@@ -12,7 +12,7 @@ use super::{MergeRequest, OWNERSHIP_VERSION, Ownership, OwnershipEntry, Release,
 use crate::LeaderReply;
 use crate::group::{Context, Replica};
 use crate::ids::ShardId;
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use crate::request::{Answer, Refusal, RequestId};
 use crate::snapshot::{open_dump, open_dump_with};
 use crate::split::Splits;
@@ -24,7 +24,7 @@ impl Replica {
         now: Nanos,
         id: RequestId,
         request: MergeRequest,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) -> Result<(), Refusal> {
         let range_epoch = self.descriptor.epoch.range;
         let never = |reason| Refusal::BadCommand { reason };
@@ -55,7 +55,7 @@ impl Replica {
     /// Takes the next step of a merge. Returns whether one is in progress, in which case the replica needs a turn
     /// at every heartbeat.
     #[inline]
-    pub(crate) fn advance_merge(&mut self, now: Nanos, outbox: &mut Outbox) -> bool {
+    pub(crate) fn advance_merge(&mut self, now: Nanos, outbox: &mut TurnOutbox) -> bool {
         if self.work.merge.is_under_way() || self.system.ownership.service == Service::Frozen {
             let is_splitting = self.is_splitting();
             let (mut cx, work) = Context::of(self, now, outbox);

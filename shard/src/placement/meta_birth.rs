@@ -17,7 +17,7 @@ use super::Placement;
 use crate::descriptor::{Descriptor, KeyRange, ReplicaRole};
 use crate::group::{ADMIN_VERSION, Replica};
 use crate::ids::{Epoch, ShardId};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{EntryKind, Planted, if_planted, is_planted};
 
 const FIRST: ShardId = ShardId(1);
@@ -29,7 +29,7 @@ fn names_founders(first: &Descriptor) -> bool {
 }
 
 /// The initial descriptor of the meta shard, if the local replica of shard 1 knows it.
-pub(crate) fn meta_founders(table: &Table) -> Option<Descriptor> {
+pub(crate) fn meta_founders(table: &ReplicaTable) -> Option<Descriptor> {
     let Replica { descriptor: first, id, .. } = table.get(FIRST)?;
     // A replica that joined later may receive a snapshot whose descriptor lists an earlier replica on the same
     // node, from a lost directory. It must not act for that one.
@@ -45,7 +45,7 @@ pub(crate) fn meta_founders(table: &Table) -> Option<Descriptor> {
 
 impl Placement {
     /// Performs step 1, if this core leads shard 1 and the shard has not decided yet.
-    pub(crate) fn maybe_propose_meta(&self, table: &mut Table) {
+    pub(crate) fn maybe_propose_meta(&self, table: &mut ReplicaTable) {
         let Some(slot) = table.running(FIRST) else { return };
         let now = table.now();
         let replica = &mut table[slot];
@@ -63,7 +63,7 @@ impl Placement {
     }
 
     /// Whether this node is one of the meta shard's initial voters, and has never had a replica of it.
-    pub(crate) fn may_found_meta(&self, founders: &Descriptor, table: &Table) -> bool {
+    pub(crate) fn may_found_meta(&self, founders: &Descriptor, table: &ReplicaTable) -> bool {
         let had_one = self.has_tombstone(ShardId::META) && !is_planted(Planted::MetaTombstoneIgnored);
         founders.replica_on(self.me.node).is_some() && table.slot(ShardId::META).is_none() && !had_one
     }

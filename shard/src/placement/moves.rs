@@ -26,7 +26,7 @@ use crate::group::AskedChange;
 use crate::ids::{NodeId, ShardId};
 use crate::leadership::{Peers, successors};
 use crate::request::{MemberChange, Seat};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{Bug, Planted, is_planted};
 
 /// An order to replace a shard's replica on one node with a replica on another.
@@ -47,7 +47,7 @@ pub struct Move {
     pub is_given_up: bool,
 }
 
-enum Step {
+enum MoveStep {
     /// The descriptor is older than the move, or is a joint configuration.
     Wait,
     Add(NodeId),
@@ -61,28 +61,30 @@ impl Move {
         self.next_step(descriptor).is_none()
     }
 
-    fn next_step(&self, descriptor: &Descriptor) -> Option<Step> {
+    fn next_step(&self, descriptor: &Descriptor) -> Option<MoveStep> {
         let steps = descriptor.epoch.membership.checked_sub(self.epoch);
-        let Some(steps) = steps.filter(|_| !descriptor.is_joint()) else { return Some(Step::Wait) };
+        let Some(steps) = steps.filter(|_| !descriptor.is_joint()) else { return Some(MoveStep::Wait) };
         let role = |node| descriptor.replica_on(node).map(|place| place.role);
-        let removal = self.from.filter(|&from| role(from).is_some()).map(Step::Remove);
+        let removal = self.from.filter(|&from| role(from).is_some()).map(MoveStep::Remove);
         let Some(to) = self.to else { return removal.filter(|_| steps == 0) };
         match (steps, role(to)) {
-            (0, None) => Some(Step::Add(to)),
-            (_, None) if is_planted(Planted::MoveWithoutEpoch) => Some(Step::Add(to)),
-            (1, Some(ReplicaRole::Learner)) if self.is_given_up => Some(Step::Remove(to)),
-            (1, Some(ReplicaRole::Learner)) => Some(Step::Promote(to)),
+            (0, None) => Some(MoveStep::Add(to)),
+            (_, None) if is_planted(Planted::MoveWithoutEpoch) => Some(MoveStep::Add(to)),
+            (1, Some(ReplicaRole::Learner)) if self.is_given_up => Some(MoveStep::Remove(to)),
+            (1, Some(ReplicaRole::Learner)) => Some(MoveStep::Promote(to)),
             // With more than two voters, somebody else has added `to`, perhaps before the move was ordered.
             (2, Some(ReplicaRole::Voter)) => removal.filter(|_| descriptor.membership().voters.len() == 2),
             // Another change came in between, but the new replica must not stay a learner forever.
-            (2, Some(ReplicaRole::Learner)) if !Bug::LearnerLeftBehind.is_planted() => Some(Step::Remove(to)),
+            (2, Some(ReplicaRole::Learner)) if !Bug::LearnerLeftBehind.is_planted() => {
+                Some(MoveStep::Remove(to))
+            }
             _ => None,
         }
     }
 }
 
 /// Gives the order to the shard's replica, if that is the leader and the move is not over.
-pub(crate) fn order_move(order: Move, table: &mut Table) {
+pub(crate) fn order_move(order: Move, table: &mut ReplicaTable) {
     let Some(slot) = table.running(order.shard) else { return };
     let now = table.now();
     let replica = &mut table[slot];
@@ -96,7 +98,7 @@ pub(crate) fn order_move(order: Move, table: &mut Table) {
 
 impl Placement {
     /// Takes the next step of the replica's move, if it is due.
-    pub(super) fn advance_move(&self, slot: usize, peers: &Peers, table: &mut Table) {
+    pub(super) fn advance_move(&self, slot: usize, peers: &Peers, table: &mut ReplicaTable) {
         let replica = &mut table[slot];
         let Some(order) = replica.work.moving else { return };
         let Some(step) = order.next_step(&replica.descriptor).filter(|_| replica.is_leading()) else {
@@ -111,18 +113,18 @@ impl Placement {
             replica.descriptor.replica_on(node).is_some_and(|place| replica.raft.is_ready(place.replica))
         };
         let changes = match step {
-            Step::Wait => return,
-            Step::Add(to) => vec![seat(Seat::Learner, to)],
-            Step::Promote(to) if !is_ready(to) && !force => return,
-            Step::Promote(to) => match order.from {
+            MoveStep::Wait => return,
+            MoveStep::Add(to) => vec![seat(Seat::Learner, to)],
+            MoveStep::Promote(to) if !is_ready(to) && !force => return,
+            MoveStep::Promote(to) => match order.from {
                 Some(from) if from != me => vec![seat(Seat::Voter, to), seat(Seat::Vacant, from)],
                 Some(_) if replica.raft.membership().voters.len() > 1 => {
                     return step_aside(slot, peers, table);
                 }
                 _ => vec![seat(Seat::Voter, to)],
             },
-            Step::Remove(node) if node == me => return step_aside(slot, peers, table),
-            Step::Remove(node) => vec![seat(Seat::Vacant, node)],
+            MoveStep::Remove(node) if node == me => return step_aside(slot, peers, table),
+            MoveStep::Remove(node) => vec![seat(Seat::Vacant, node)],
         };
 
         // If the change is rejected, the next heartbeat tries again.
@@ -133,7 +135,7 @@ impl Placement {
 }
 
 /// Transfers the leadership to the best voter that has caught up, if there is one.
-fn step_aside(slot: usize, peers: &Peers, table: &mut Table) {
+fn step_aside(slot: usize, peers: &Peers, table: &mut ReplicaTable) {
     let all = successors(slot, peers, table);
     let now = table.now();
     let raft = &mut table[slot].raft;

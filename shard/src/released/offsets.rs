@@ -1,13 +1,13 @@
-//! Encodes a [`Place`] in the `offset` field of the released pull and chunk messages. The high bits number the
+//! Encodes a [`ChunkPosition`] in the `offset` field of the released pull and chunk messages. The high bits number the
 //! manifest's files from 1, and 0 means the snapshot itself.
 
 use crate::machine::FilePlace;
-use crate::snapshot::Place;
+use crate::snapshot::ChunkPosition;
 
 /// The bits for the offset within a file. They limit a file or a snapshot to one terabyte.
 const OFFSET_BITS: u32 = 40;
 
-impl Place {
+impl ChunkPosition {
     pub(crate) fn encode(self) -> u64 {
         match self {
             Self::Snapshot(offset) => offset,

@@ -7,7 +7,7 @@
 //!
 //! `receiver.rs` owns the download, and sends the pulls that `next_pull` returns.
 
-use super::Place;
+use super::ChunkPosition;
 use super::file::{SnapshotFile, SnapshotReader};
 use super::file_pulls::FilePulls;
 use super::sender::READS_MAX;
@@ -104,17 +104,17 @@ impl Download {
     pub(super) fn on_chunk(
         &mut self,
         now: Nanos,
-        place: Place,
+        place: ChunkPosition,
         data: Bytes,
         chunk_bytes: u64,
     ) -> Option<End> {
         self.heard_at = now;
         let offset = match (place, &mut self.target) {
-            (Place::Snapshot(offset), _) => offset,
-            (Place::File(place), Target::Files(it)) => {
+            (ChunkPosition::Snapshot(offset), _) => offset,
+            (ChunkPosition::File(place), Target::Files(it)) => {
                 return (!it.files.on_chunk(place, data)).then_some(End::Failed);
             }
-            (Place::File(_), _) => return Some(End::Failed),
+            (ChunkPosition::File(_), _) => return Some(End::Failed),
         };
 
         // Accept only the exact chunks that were requested. Otherwise overlapping pieces could pile up in `ahead`
@@ -178,15 +178,15 @@ impl Download {
 
     /// The position and length of the next chunk to request, if the window has room. `more` widens the window for a
     /// distant leader.
-    pub(super) fn next_pull(&mut self, chunk_bytes: u64, more: usize) -> Option<(Place, u64)> {
+    pub(super) fn next_pull(&mut self, chunk_bytes: u64, more: usize) -> Option<(ChunkPosition, u64)> {
         let window = READS_MAX.min(PULLS_IN_FLIGHT + more) as u64;
         if self.pulled < self.len && self.pulled - self.done_to() < window * chunk_bytes {
             let len = chunk_bytes.min(self.len - self.pulled);
             self.pulled += len;
-            return Some((Place::Snapshot(self.pulled - len), len));
+            return Some((ChunkPosition::Snapshot(self.pulled - len), len));
         }
         let Target::Files(staging) = &mut self.target else { return None };
-        staging.files.next_pull(chunk_bytes, more).map(|(place, len)| (Place::File(place), len))
+        staging.files.next_pull(chunk_bytes, more).map(|(place, len)| (ChunkPosition::File(place), len))
     }
 
     /// Adds a chunk. One that is out of order is buffered, and a duplicate is dropped. Returns `None` if the data

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::ids::ShardId;
 use crate::machine::{Dump, Export, FilePlace};
-use crate::outbox::{Outbox, Waiter};
+use crate::outbox::{TurnOutbox, Waiter};
 
 /// The most pulls that may be queued. Further ones are dropped.
 pub(super) const WAITING_MAX: usize = 8;
@@ -45,7 +45,7 @@ impl FileReads {
         !self.has_pulled
     }
 
-    pub(super) fn on_pull(&mut self, shard: ShardId, place: FilePlace, len: u32, outbox: &mut Outbox) {
+    pub(super) fn on_pull(&mut self, shard: ShardId, place: FilePlace, len: u32, outbox: &mut TurnOutbox) {
         self.waiting.extend((self.waiting.len() < WAITING_MAX).then_some((place, len)));
         self.has_pulled = true;
         self.percent = self.export.percent_before(place);
@@ -58,7 +58,7 @@ impl FileReads {
         &mut self,
         shard: ShardId,
         job: u64,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) -> Option<(FilePlace, Bytes)> {
         let (_, place, data) = self.reading.take_if(|(own, ..)| *own == job)?;
         if data.get().is_some() {
@@ -67,7 +67,7 @@ impl FileReads {
         Some((place, data.get().cloned().unwrap_or_default()))
     }
 
-    fn maybe_read(&mut self, shard: ShardId, outbox: &mut Outbox) {
+    fn maybe_read(&mut self, shard: ShardId, outbox: &mut TurnOutbox) {
         let Some((place, len)) = self.waiting.pop_front_if(|_| self.reading.is_none()) else { return };
         let export = Arc::clone(&self.export);
         let (job, data) = job(move || export.read(place, len));

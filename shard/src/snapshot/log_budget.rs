@@ -23,8 +23,8 @@ use super::log_cut::maybe_compact;
 use super::schedule::Schedule;
 use super::sender;
 use crate::group::Replica;
-use crate::outbox::Outbox;
-use crate::table::Table;
+use crate::outbox::TurnOutbox;
+use crate::table::ReplicaTable;
 use std::cmp::Reverse;
 
 /// The memory use of the logs, and the backpressure that results from it.
@@ -71,7 +71,7 @@ impl LogBudget {
 
     /// Updates the pressed and full flags from the count. It takes O(shards of this core) when the pressed flag
     /// changes.
-    pub(crate) fn update_levels(&mut self, table: &mut Table) {
+    pub(crate) fn update_levels(&mut self, table: &mut ReplicaTable) {
         let max = table.config().core_log_bytes_max + self.borrowed;
         let is_above = |was, level: usize| self.bytes >= if was { level / 4 * 3 } else { level };
         self.is_full = is_above(self.is_full, max);
@@ -80,7 +80,12 @@ impl LogBudget {
     }
 
     /// If memory is short, frees it down to three eighths of the budget. That takes O(shards of this core).
-    pub(crate) fn relieve(&mut self, schedule: &mut Schedule, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn relieve(
+        &mut self,
+        schedule: &mut Schedule,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
+    ) {
         if !self.is_pressed && !self.refuses_appends {
             return;
         }
@@ -101,7 +106,7 @@ impl LogBudget {
 
     /// Drops log that a snapshot covers and that only lagging followers need, starting with the shards that have
     /// the most.
-    fn drop_for_laggards(&mut self, aim: usize, table: &mut Table) {
+    fn drop_for_laggards(&mut self, aim: usize, table: &mut ReplicaTable) {
         let saved = table.range(..).map(|(slot, replica)| (saved_bytes(replica), slot));
         let mut saved: Vec<_> = saved.filter(|(bytes, _)| *bytes > 0).collect();
         saved.sort_unstable_by_key(|&(bytes, slot)| (Reverse(bytes), slot));
@@ -115,7 +120,7 @@ impl LogBudget {
 
     /// Aborts the transfers of the shard that pins the most log for them. A follower whose disk is too slow for its
     /// snapshot must not stall the other shards. It gets a newer snapshot later.
-    fn give_up_a_transfer(&mut self, table: &mut Table, outbox: &mut Outbox) {
+    fn give_up_a_transfer(&mut self, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         let holding = table.range(..).filter(|(_, replica)| replica.work.outgoing.is_sending());
         let held = holding.map(|(slot, replica)| (saved_bytes(replica), slot));
         // Aborting a transfer that pins no log would gain nothing, and uncommitted entries may be waiting for

@@ -25,7 +25,7 @@ use super::schedule::{Reason, SaveState, Schedule};
 use crate::config::ShardConfig;
 use crate::group::Replica;
 use crate::ids::ShardId;
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{Entry, Mark, Raft};
 
 /// A shard with at most this much log since its last snapshot is copied forward once before it has to save a
@@ -48,7 +48,7 @@ const RESET_BYTES_PER_PASS: usize = 4 << 20;
 
 impl Schedule {
     /// Copies these shards forward, or queues them for a snapshot first, up to the limits of one pass.
-    pub(crate) fn free_bases(&mut self, pinning: &[ShardId], table: &mut Table) {
+    pub(crate) fn free_bases(&mut self, pinning: &[ShardId], table: &mut ReplicaTable) {
         let now = table.now();
         let mut resets = 0;
         let mut bytes = 0;
@@ -77,7 +77,7 @@ impl Schedule {
 
 impl LogBudget {
     /// Drops applied entries that no follower needs from memory, unless the shard may still be copied forward.
-    pub(crate) fn maybe_drop_applied(&self, slot: usize, table: &mut Table) {
+    pub(crate) fn maybe_drop_applied(&self, slot: usize, table: &mut ReplicaTable) {
         if self.is_busy(&table[slot], table.config()) && table[slot].machine.has_files() {
             let Replica { raft, applied, save, work, incoming, .. } = &mut table[slot];
             if work.splitting.is_none() && !incoming.is_installing() && !work.outgoing.has_transfers() {
@@ -91,7 +91,7 @@ impl LogBudget {
 
     /// Detaches the entries that were just applied, if the shard will keep them for copying forward. This is
     /// cheapest now, while they are in the CPU cache.
-    pub(crate) fn maybe_detach(&self, slot: usize, table: &mut Table) {
+    pub(crate) fn maybe_detach(&self, slot: usize, table: &mut ReplicaTable) {
         if !self.is_busy(&table[slot], table.config()) && table[slot].machine.has_files() {
             let Replica { attached, applied, raft, .. } = &mut table[slot];
             attached.detach(*applied, raft);

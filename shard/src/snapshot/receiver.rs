@@ -8,13 +8,13 @@
 
 use super::download::{Download, End, Received};
 use super::sender::Chunk;
-use super::{Place, with_outgoing};
+use super::{ChunkPosition, with_outgoing};
 use crate::group::Replica;
 use crate::machine::JobDone;
-use crate::outbox::{Outbox, Waiter};
+use crate::outbox::{TurnOutbox, Waiter};
 use crate::output::{DumpSave, LogWrite};
 use crate::peer::PeerMessage;
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use bytes::Bytes;
 use floe_raft::{
     Body, LeaderStamp, Mark, Message, Nanos, ReplicaId, SnapshotInstall, Term, WriteId, if_planted,
@@ -42,7 +42,7 @@ pub(super) struct Offer {
 
 impl Offer {
     /// Requests a chunk from the leader. With a `len` of 0, it reports the follower's progress instead.
-    fn pull(self, follower: &Replica, place: Place, len: u32, outbox: &mut Outbox) {
+    fn pull(self, follower: &Replica, place: ChunkPosition, len: u32, outbox: &mut TurnOutbox) {
         let offset = place.encode();
         let shard = follower.shard;
         let from = follower.id;
@@ -116,7 +116,13 @@ impl Receiver {
     }
 
     /// Starts a download if the replica needs the snapshot, and the core has a free download slot and disk space.
-    pub(super) fn on_offer(&mut self, slot: usize, offer: Offer, table: &mut Table, outbox: &mut Outbox) {
+    pub(super) fn on_offer(
+        &mut self,
+        slot: usize,
+        offer: Offer,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
+    ) {
         let now = table.now();
         let replica = &mut table[slot];
         if offer.term < replica.raft.term() || replica.incoming.is_installing() {
@@ -124,7 +130,7 @@ impl Receiver {
         }
         // The replica is already past this snapshot, so report the transfer as complete.
         if !replica.raft.takes_snapshot_at(offer.mark.index) {
-            return offer.pull(replica, Place::Snapshot(offer.len), 0, outbox);
+            return offer.pull(replica, ChunkPosition::Snapshot(offer.len), 0, outbox);
         }
         if !replica.incoming.yields_to(offer) {
             return;
@@ -133,7 +139,7 @@ impl Receiver {
         self.abort(replica, outbox);
         // Ask the leader to keep the offer open until a slot is free.
         if self.incoming >= INCOMING_MAX {
-            return offer.pull(replica, Place::Snapshot(0), 0, outbox);
+            return offer.pull(replica, ChunkPosition::Snapshot(0), 0, outbox);
         }
 
         let has_room = outbox.has_room_for(replica.shard, offer.len);
@@ -151,7 +157,7 @@ impl Receiver {
         replica: &mut Replica,
         Chunk { peer, generation, place }: Chunk,
         data: Bytes,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) {
         if let Some((offer, download)) = replica.incoming.download()
             && (offer.from, offer.generation) == (peer, generation)
@@ -166,14 +172,14 @@ impl Receiver {
         replica: &mut Replica,
         token: u64,
         done: Result<JobDone, String>,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) {
         let Some((_, download)) = replica.incoming.download() else { return };
         self.advance(download.on_staged(now, token, done.ok()), replica, outbox);
     }
 
     /// Continues the download, or handles its end.
-    fn advance(&mut self, end: Option<End>, replica: &mut Replica, outbox: &mut Outbox) {
+    fn advance(&mut self, end: Option<End>, replica: &mut Replica, outbox: &mut TurnOutbox) {
         let Some((offer, download)) = replica.incoming.download() else { return };
         let shard = replica.shard;
         let id = replica.id;
@@ -191,7 +197,7 @@ impl Receiver {
         }
     }
 
-    fn pull(&self, replica: &mut Replica, outbox: &mut Outbox) {
+    fn pull(&self, replica: &mut Replica, outbox: &mut TurnOutbox) {
         while let Some((offer, download)) = replica.incoming.download()
             && let Some((place, len)) =
                 download.next_pull(self.chunk_bytes, (offer.round_trip_ns / ROUND_TRIP_NS_PER_PULL) as usize)
@@ -208,7 +214,7 @@ impl Receiver {
         replica: &mut Replica,
         saved: u64,
         is_ok: bool,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) {
         match replica.incoming.0.as_deref_mut() {
             Some((offer, State::Received { generation, snapshot, is_saved }))
@@ -236,10 +242,10 @@ impl Receiver {
 
     /// Drops a saved snapshot that Raft did not install in its turn, because the log has caught up or the leader
     /// has changed. The sender is told that nothing more is needed.
-    pub(crate) fn drop_unwanted(&mut self, replica: &mut Replica, outbox: &mut Outbox) {
+    pub(crate) fn drop_unwanted(&mut self, replica: &mut Replica, outbox: &mut TurnOutbox) {
         if let Some(&(offer, State::Received { is_saved: true, .. })) = replica.incoming.0.as_deref() {
             self.abort(replica, outbox);
-            offer.pull(replica, Place::Snapshot(offer.len), 0, outbox);
+            offer.pull(replica, ChunkPosition::Snapshot(offer.len), 0, outbox);
         }
     }
 
@@ -279,7 +285,7 @@ impl Receiver {
 
     /// Aborts the transfer if the leader has been silent. If this side is the busy one, it sends the leader a
     /// keepalive.
-    pub(super) fn check(&mut self, replica: &mut Replica, silent_since: Nanos, outbox: &mut Outbox) {
+    pub(super) fn check(&mut self, replica: &mut Replica, silent_since: Nanos, outbox: &mut TurnOutbox) {
         let (offer, waits_since) = match replica.incoming.0.as_deref() {
             Some((offer, State::Pulling(download))) => (offer, download.waits_since()),
             Some((offer, State::Received { .. })) => (offer, None),
@@ -288,24 +294,24 @@ impl Receiver {
         match waits_since {
             Some(since) if since < silent_since => self.abort(replica, outbox),
             Some(_) => {}
-            None => offer.pull(replica, Place::Snapshot(0), 0, outbox),
+            None => offer.pull(replica, ChunkPosition::Snapshot(0), 0, outbox),
         }
     }
 
-    pub(super) fn on_unreachable(&mut self, replica: &mut Replica, peer: ReplicaId, outbox: &mut Outbox) {
+    pub(super) fn on_unreachable(&mut self, replica: &mut Replica, peer: ReplicaId, outbox: &mut TurnOutbox) {
         if replica.incoming.download().is_some_and(|(offer, _)| offer.from == peer) {
             self.abort(replica, outbox);
         }
     }
 
     /// Aborts a transfer whose data does not match the offer. The leader will offer it again.
-    fn reject(&mut self, replica: &mut Replica, outbox: &mut Outbox) {
+    fn reject(&mut self, replica: &mut Replica, outbox: &mut TurnOutbox) {
         outbox.stats.bad_dumps += 1;
         self.abort(replica, outbox);
     }
 
     /// Aborts the replica's transfer, unless it is already being installed.
-    pub(super) fn abort(&mut self, replica: &mut Replica, outbox: &mut Outbox) {
+    pub(super) fn abort(&mut self, replica: &mut Replica, outbox: &mut TurnOutbox) {
         let is_receiving = replica.incoming.is_receiving();
         let Some(incoming) = replica.incoming.0.take_if(|_| is_receiving) else { return };
         self.incoming -= 1;
@@ -318,7 +324,7 @@ impl Receiver {
 }
 
 /// Completes a transfer whose `SnapshotInstall` record is durable. The previous snapshot can now be removed.
-pub(crate) fn finish_install(slot: usize, table: &mut Table, outbox: &mut Outbox) {
+pub(crate) fn finish_install(slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
     let incoming = table[slot].incoming.0.take().map(|it| *it);
     let replica = &mut table[slot];
     let Some((offer, State::Installing { generation, len, descriptor, .. })) = incoming else {
@@ -334,5 +340,5 @@ pub(crate) fn finish_install(slot: usize, table: &mut Table, outbox: &mut Outbox
     }
 
     outbox.stats.installs += 1;
-    offer.pull(&table[slot], Place::Snapshot(offer.len), 0, outbox);
+    offer.pull(&table[slot], ChunkPosition::Snapshot(offer.len), 0, outbox);
 }

@@ -12,14 +12,20 @@
 use super::schedule::{RETRY_AFTER_NS, SavingSnapshot, Schedule, SnapshotKind};
 use super::sender::{self, Outgoing, Sendable, Transfer, with_outgoing};
 use crate::group::{OnDurable, Replica};
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use crate::output::LogWrite;
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use std::num::NonZeroU64;
 
 impl Schedule {
     /// Handles the result of saving the replica's own snapshot. `len` is its size, or `None` if saving failed.
-    pub(crate) fn on_saved(&mut self, slot: usize, len: Option<u64>, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn on_saved(
+        &mut self,
+        slot: usize,
+        len: Option<u64>,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
+    ) {
         let now = table.now();
         let (replica, config) = table.with_config(slot);
         let saved = self.forget(replica).expect("the replica was saving it");

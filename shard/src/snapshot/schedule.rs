@@ -32,9 +32,9 @@ use crate::config::ShardConfig;
 use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::machine::{Dump, DumpHead, Export};
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use crate::output::{DumpSave, Output};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos, Planted, ReplicaId, if_planted, is_planted};
 use std::cmp::Reverse;
@@ -187,7 +187,7 @@ pub(crate) struct Schedule {
 
 impl Schedule {
     /// Queues a shard whose applied log or unflushed state has exceeded its threshold.
-    pub(crate) fn maybe_want(&mut self, slot: usize, table: &mut Table) {
+    pub(crate) fn maybe_want(&mut self, slot: usize, table: &mut ReplicaTable) {
         let replica = &table[slot];
         let config = table.config();
         let Replica { save, machine, .. } = replica;
@@ -219,7 +219,7 @@ impl Schedule {
     }
 
     /// Queues the shard, unless it is queued already or a snapshot of it is being saved.
-    pub(crate) fn want(&mut self, slot: usize, table: &mut Table) {
+    pub(crate) fn want(&mut self, slot: usize, table: &mut ReplicaTable) {
         self.want_for(Reason::Other, slot, &mut table[slot]);
     }
 
@@ -232,7 +232,7 @@ impl Schedule {
     }
 
     /// Queues a shard for which a follower needs a new snapshot.
-    pub(super) fn want_for_follower(&mut self, slot: usize, table: &mut Table) {
+    pub(super) fn want_for_follower(&mut self, slot: usize, table: &mut ReplicaTable) {
         if !table[slot].needs_own_for_followers() {
             self.want(slot, table);
         } else if !std::mem::replace(&mut table[slot].save.is_queued_for_follower, true) {
@@ -244,7 +244,7 @@ impl Schedule {
     /// that are above the mean.
     ///
     /// It takes O(shards of this core), unless enough of the earlier picks are still queued.
-    pub(crate) fn want_largest(&mut self, bytes: impl Fn(&Replica) -> u64, table: &mut Table) {
+    pub(crate) fn want_largest(&mut self, bytes: impl Fn(&Replica) -> u64, table: &mut ReplicaTable) {
         let picks = table.len().div_ceil(SHARDS_PER_PICK);
         if self.for_log.picked >= picks {
             return;
@@ -274,7 +274,7 @@ impl Schedule {
     }
 
     /// Like `want_largest`, by unflushed bytes. Only machines that are among the largest on the whole node count.
-    pub(crate) fn want_largest_unflushed(&mut self, table: &mut Table) {
+    pub(crate) fn want_largest_unflushed(&mut self, table: &mut ReplicaTable) {
         self.want_largest(
             |it| if it.machine.is_among_largest() { it.machine.unflushed_bytes() } else { 0 },
             table,
@@ -282,7 +282,7 @@ impl Schedule {
     }
 
     /// Checks the next few shards, and queues those whose snapshot or files consist mostly of deleted rows.
-    pub(crate) fn want_mostly_deleted(&mut self, table: &mut Table) {
+    pub(crate) fn want_mostly_deleted(&mut self, table: &mut ReplicaTable) {
         let now = table.now();
         if self.look_for_deleted_from.is_none() && now >= self.look_for_deleted_at {
             self.look_for_deleted_at = now.saturating_add(LOOK_FOR_DELETED_NS);
@@ -299,18 +299,18 @@ impl Schedule {
     }
 
     /// Whether a queued snapshot can start now.
-    pub(crate) fn has_work(&self, table: &Table) -> bool {
+    pub(crate) fn has_work(&self, table: &ReplicaTable) -> bool {
         self.for_log.may_start(table.config().dumps_in_flight) || self.is_followers_turn(table)
     }
 
-    fn is_followers_turn(&self, table: &Table) -> bool {
+    fn is_followers_turn(&self, table: &ReplicaTable) -> bool {
         self.for_followers.may_start(FOR_FOLLOWERS_MAX)
             && self.sending.iter().filter(|&&slot| table[slot].work.outgoing.is_sending()).count()
                 < SENDING_MAX
     }
 
     /// Starts as many queued snapshots as the limits allow. It is called in every turn.
-    pub(crate) fn start_due(&mut self, table: &mut Table, outbox: &mut Outbox, out: &mut Output) {
+    pub(crate) fn start_due(&mut self, table: &mut ReplicaTable, outbox: &mut TurnOutbox, out: &mut Output) {
         while self.has_work(table) {
             let is_for_follower = self.is_followers_turn(table);
             let Some(slot) = self.queue(is_for_follower).pop() else { return };
@@ -343,7 +343,12 @@ impl Schedule {
     }
 
     /// Starts the first snapshot of a split child. It skips the queue, because requests are waiting for it.
-    pub(crate) fn maybe_start_first(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn maybe_start_first(
+        &mut self,
+        slot: usize,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
+    ) {
         let now = table.now();
         let replica = &mut table[slot];
         if replica.work.is_unborn
@@ -359,7 +364,7 @@ impl Schedule {
         now: Nanos,
         replica: &mut Replica,
         for_follower: bool,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) -> Option<DumpSave> {
         let kind = match replica.machine.has_files() {
             _ if for_follower && replica.needs_own_for_followers() => SnapshotKind::ForFollower,

@@ -6,16 +6,16 @@
 //! There are two invariants. Each follower has at most one transfer, and a released snapshot is removed as soon as
 //! it is no longer being sent to anybody.
 
-use super::Place;
+use super::ChunkPosition;
 use super::file_reads::FileReads;
 use crate::config::DUMP_PULL_BYTES_MAX;
 use crate::group::{Base, Replica, Routes};
 use crate::ids::ShardId;
 use crate::machine::Export;
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use crate::output::DumpRead;
 use crate::peer::PeerMessage;
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use bytes::Bytes;
 use floe_raft::{Index, Mark, Nanos, Raft, ReplicaId};
 use std::collections::BTreeMap;
@@ -97,7 +97,7 @@ pub(super) struct Chunk {
     /// The replica at the other end.
     pub(super) peer: ReplicaId,
     pub(super) generation: u64,
-    pub(super) place: Place,
+    pub(super) place: ChunkPosition,
 }
 
 /// The parts of the sending replica that its transfers borrow.
@@ -108,7 +108,7 @@ pub(crate) struct Leader<'a> {
     raft: &'a mut Raft,
     base: &'a mut Base,
     routes: &'a Routes,
-    outbox: &'a mut Outbox,
+    outbox: &'a mut TurnOutbox,
     needs_turn: bool,
 }
 
@@ -127,8 +127,8 @@ impl Leader<'_> {
 /// Runs `call` on a replica's [`Outgoing`], and schedules a turn for the replica if a transfer has ended.
 pub(crate) fn with_outgoing<T>(
     slot: usize,
-    table: &mut Table,
-    outbox: &mut Outbox,
+    table: &mut ReplicaTable,
+    outbox: &mut TurnOutbox,
     call: impl FnOnce(&mut Outgoing, &mut Leader<'_>) -> T,
 ) -> T {
     let now = table.now();
@@ -142,14 +142,19 @@ pub(crate) fn with_outgoing<T>(
 }
 
 /// Fails the selected transfers of a replica. Raft requests them again later.
-pub(super) fn fail(slot: usize, which: impl Fn(&Transfer) -> bool, table: &mut Table, outbox: &mut Outbox) {
+pub(super) fn fail(
+    slot: usize,
+    which: impl Fn(&Transfer) -> bool,
+    table: &mut ReplicaTable,
+    outbox: &mut TurnOutbox,
+) {
     if table[slot].work.outgoing.has_transfers() {
         with_outgoing(slot, table, outbox, |it, leader| it.end(which, Some(false), leader));
     }
 }
 
 /// Ends all transfers of a replica that has lost its leadership. The new leader starts its own if needed.
-pub(crate) fn end_transfers(slot: usize, table: &mut Table, outbox: &mut Outbox) {
+pub(crate) fn end_transfers(slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
     if !table[slot].work.outgoing.is_idle() {
         with_outgoing(slot, table, outbox, |it, leader| {
             it.drop_manifest(leader);
@@ -173,14 +178,14 @@ impl Sender {
         slot: usize,
         chunk: Chunk,
         len: u32,
-        table: &mut Table,
-        outbox: &mut Outbox,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
     ) {
         let Chunk { peer, generation, place } = chunk;
         let len = with_outgoing(slot, table, outbox, |it, leader| it.on_pull(chunk, len, leader));
         // Count all reads for this follower, because those for an earlier offer may still be in flight.
         let reads = self.reads.values().filter(|(other, read)| *other == slot && read.peer == peer);
-        if let Place::Snapshot(offset) = place
+        if let ChunkPosition::Snapshot(offset) = place
             && len > 0
             && reads.count() < READS_MAX
         {
@@ -194,7 +199,13 @@ impl Sender {
     }
 
     /// Handles a chunk that was read from the snapshot file. `data` is empty if the read failed.
-    pub(crate) fn on_read(&mut self, token: u64, data: Bytes, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn on_read(
+        &mut self,
+        token: u64,
+        data: Bytes,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
+    ) {
         if let Some((slot, chunk)) = self.reads.remove(&token) {
             with_outgoing(slot, table, outbox, |it, leader| it.on_read(chunk, data, leader));
         }
@@ -297,7 +308,7 @@ impl Outgoing {
     /// Records a pull, and returns the number of bytes to read from the snapshot file for it.
     fn on_pull(&mut self, chunk: Chunk, len: u32, leader: &mut Leader<'_>) -> u32 {
         // If the transfer is unknown, an empty chunk tells the follower that the snapshot is gone.
-        let Some(offered) = self.note_progress(chunk, leader.now) else {
+        let Some(offered) = self.record_progress(chunk, leader.now) else {
             if len > 0 {
                 leader.send_chunk(chunk, Bytes::new());
             }
@@ -305,9 +316,9 @@ impl Outgoing {
         };
 
         let offset = match (chunk.place, &mut offered.files) {
-            (Place::Snapshot(offset), _) => offset,
-            (Place::File(_), None) => offered.len,
-            (Place::File(place), Some(files)) => {
+            (ChunkPosition::Snapshot(offset), _) => offset,
+            (ChunkPosition::File(_), None) => offered.len,
+            (ChunkPosition::File(place), Some(files)) => {
                 files.on_pull(leader.shard, place, len.min(DUMP_PULL_BYTES_MAX), leader.outbox);
                 return 0;
             }
@@ -333,7 +344,7 @@ impl Outgoing {
         let read = self.transfers.iter_mut().find_map(|Transfer { to, offered, .. }| {
             let Offered { generation, files, .. } = offered.as_mut()?;
             let (place, data) = files.as_mut()?.on_job(leader.shard, job, leader.outbox)?;
-            Some((Chunk { peer: *to, generation: *generation, place: Place::File(place) }, data))
+            Some((Chunk { peer: *to, generation: *generation, place: ChunkPosition::File(place) }, data))
         });
         if let Some((chunk, data)) = read {
             self.on_read(chunk, data, leader);
@@ -341,7 +352,7 @@ impl Outgoing {
     }
 
     fn on_read(&mut self, chunk: Chunk, data: Bytes, leader: &mut Leader<'_>) {
-        if self.note_progress(chunk, leader.now).is_some() {
+        if self.record_progress(chunk, leader.now).is_some() {
             if data.is_empty() {
                 self.distrust(chunk.generation, leader);
                 self.end(|it| it.to == chunk.peer, Some(false), leader);
@@ -351,7 +362,7 @@ impl Outgoing {
     }
 
     /// Records activity on the chunk's transfer, so that it does not time out, and returns the transfer.
-    fn note_progress(&mut self, chunk: Chunk, now: Nanos) -> Option<&mut Offered> {
+    fn record_progress(&mut self, chunk: Chunk, now: Nanos) -> Option<&mut Offered> {
         let offered = self.transfers.iter_mut().find(|it| it.to == chunk.peer)?.sending(chunk.generation)?;
         offered.heard_at = now;
         Some(offered)

@@ -25,7 +25,7 @@ use crate::descriptor::Descriptor;
 use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::ownership::{Ownership, Service};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 
 /// How many early campaigns an heir may start: when it boots, when other members announce themselves, and at
 /// heartbeats.
@@ -61,7 +61,7 @@ impl Splits {
         &mut self,
         child: Half,
         had_one: bool,
-        table: &mut Table,
+        table: &mut ReplicaTable,
     ) -> Option<(SavedState, u8)> {
         let shard = child.shard();
         let mut state = child.state;

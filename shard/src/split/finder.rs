@@ -24,9 +24,9 @@ use crate::descriptor::KeyRange;
 use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::machine::Rows;
-use crate::outbox::{Outbox, Waiter};
-use crate::table::Table;
-use crate::transaction::{STEP_VERSION, Step};
+use crate::outbox::{TurnOutbox, Waiter};
+use crate::table::ReplicaTable;
+use crate::transaction::{STEP_VERSION, TransactionStep};
 
 /// The number of samples that are kept from the start of a window. As many are kept from its end.
 const KEPT: usize = 64;
@@ -126,8 +126,9 @@ impl Finder {
 
         let span = match touched {
             Touched::Command(command) if CommandHead::version_of(command) >= STEP_VERSION => {
-                split_head(command)
-                    .and_then(|(_, payload)| Some(Step::decode(payload)?.part()?.hull()?.to_range()))
+                split_head(command).and_then(|(_, payload)| {
+                    Some(TransactionStep::decode(payload)?.part()?.hull()?.to_range())
+                })
             }
             Touched::Command(command) => {
                 split_head(command).and_then(|(_, payload)| replica.machine.span(payload))
@@ -150,12 +151,12 @@ impl Finder {
     }
 
     /// Applies new limits, and evaluates the window if it has ended.
-    pub(crate) fn advance(&mut self, now: Nanos, limits: SplitLimits, table: &mut Table) {
+    pub(crate) fn advance(&mut self, now: Nanos, limits: SplitLimits, table: &mut ReplicaTable) {
         if self.limits != limits {
             let stride = (limits.requests.max(10 * limits.busy_requests()) / BUSY_SAMPLES).max(1);
             *self = Self { limits, stride, window_began: now, ..Self::default() };
             for shard in Vec::from_iter(table.shards()).iter() {
-                note_changed(*shard, table);
+                record_changed(*shard, table);
             }
         }
 
@@ -175,7 +176,7 @@ impl Finder {
             .keys()
             .chain(self.samples.keys())
             .chain(&std::mem::take(&mut self.busy))
-            .for_each(|shard| note_changed(*shard, table));
+            .for_each(|shard| record_changed(*shard, table));
         self.findings.retain(|_, finding| finding.job.is_some());
 
         for (shard, samples) in std::mem::take(&mut self.samples) {
@@ -195,7 +196,7 @@ impl Finder {
         &mut self,
         replica: &Replica,
         may_split: impl Fn(&KeyRange) -> bool,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) {
         let most = self.limits.bytes / if replica.machine.has_files() { 1 } else { IN_MEMORY_PART };
         let is_due = replica.raft.is_leader()
@@ -217,7 +218,7 @@ impl Finder {
         shard: ShardId,
         job: u64,
         done: Result<Option<Bytes>, String>,
-        table: &mut Table,
+        table: &mut ReplicaTable,
     ) {
         let Some(finding) = self.findings.get_mut(&shard).filter(|it| it.job == Some(job)) else { return };
         finding.job = None;
@@ -225,7 +226,7 @@ impl Finder {
             Ok(key) => finding.key = key,
             Err(why) => drop(self.failures.insert(shard, why)),
         }
-        note_changed(shard, table);
+        record_changed(shard, table);
     }
 
     pub(crate) fn take_failures(&mut self) -> BTreeMap<ShardId, String> {
@@ -233,9 +234,9 @@ impl Finder {
     }
 }
 
-fn note_changed(shard: ShardId, table: &mut Table) {
+fn record_changed(shard: ShardId, table: &mut ReplicaTable) {
     if let Some(slot) = table.slot(shard) {
-        table.note_changed(slot);
+        table.record_changed(slot);
     }
 }
 

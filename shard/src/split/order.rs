@@ -20,7 +20,7 @@ use crate::cursor::Cursor;
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::group::ADMIN_VERSION;
 use crate::ids::{Epoch, ShardId};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 
 pub(crate) const SPLIT_VERSION: u8 = 2;
 /// A shard with more unflushed data than this flushes before it splits.
@@ -29,7 +29,7 @@ const UNFLUSHED_BYTES_MAX: u64 = 256 << 10;
 /// disk.
 const PREPARES_MAX: u8 = 3;
 /// How long a split waits for flushes and for outgoing snapshot transfers.
-const PATIENCE_NS: Nanos = 5_000_000_000;
+const TIMEOUT_NS: Nanos = 5_000_000_000;
 
 /// An order to split a shard.
 ///
@@ -92,12 +92,12 @@ pub(super) fn is_of_split(entry: &Entry) -> bool {
 
 impl SplitOrder {
     pub(crate) fn new(now: Nanos, split: Split) -> Box<Self> {
-        Box::new(Self { split, prepares: 0, patient_until: now.saturating_add(PATIENCE_NS) })
+        Box::new(Self { split, prepares: 0, patient_until: now.saturating_add(TIMEOUT_NS) })
     }
 }
 
 /// Cancels a split: drops the leader's order, and proposes the next range epoch.
-pub(crate) fn cancel_order(slot: usize, table: &mut Table) {
+pub(crate) fn cancel_order(slot: usize, table: &mut ReplicaTable) {
     let now = table.now();
     let replica = &mut table[slot];
     replica.work.split_order = None;
@@ -112,7 +112,7 @@ pub(crate) fn cancel_order(slot: usize, table: &mut Table) {
 
 /// Proposes the next `Preflush` or the `Split` itself, if the replica is ready. `is_held` blocks the split, and is
 /// set while the shard waits for the meta shard to be created.
-pub(crate) fn advance_order(slot: usize, is_held: bool, table: &mut Table) {
+pub(crate) fn advance_order(slot: usize, is_held: bool, table: &mut ReplicaTable) {
     let now = table.now();
     let replica = &mut table[slot];
     let Some(order) = &replica.work.split_order else { return };

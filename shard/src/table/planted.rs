@@ -1,6 +1,6 @@
 //! A hook for the simulator that delays a replica's turns.
 
-impl super::Table {
+impl super::ReplicaTable {
     /// The replica counts as queued, but gets no turn until [`Self::resume_turns`]. It takes O(slots).
     pub(crate) fn put_off_turn(&mut self, slot: usize) {
         self.queue.push(slot);

@@ -8,7 +8,7 @@
 //! Each cache line still costs time. An incoming message therefore prefetches only Raft's memory, and a turn
 //! prefetches the state machine only if it has something to apply.
 
-use super::Table;
+use super::ReplicaTable;
 use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::sink::Sink;
@@ -40,7 +40,7 @@ fn for_each_due(is_first: bool, mut fetch: impl FnMut(Level, usize) -> Option<()
     }
 }
 
-impl Table {
+impl ReplicaTable {
     /// Prefetches for a loop over inputs. `shard_at(n)` returns the shard of the input `n` positions ahead. With
     /// `for_requests`, the key range is prefetched as well.
     #[inline]

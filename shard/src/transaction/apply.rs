@@ -1,5 +1,5 @@
-//! Applies a transaction's log entry (a `Step`) on a replica. The result depends only on replicated state, so all
-//! replicas reach the same decision.
+//! Applies a transaction's log entry (a `TransactionStep`) on a replica. The result depends only on replicated state,
+//! so all replicas reach the same decision.
 //!
 //! Locks and the lock table's size limit are checked here, and not only when the entry is proposed, because the
 //! leader's check does not see the entries that are still in flight.
@@ -9,14 +9,14 @@
 
 use super::evaluate::{Evaluation, evaluate, evaluate_now};
 use super::leader_locks::LeaderLocks;
+use super::lock_monitor::TIMEOUT_MIN_NS;
 use super::lock_table::{Prepared, Record};
 use super::part::{ArchivedPart, Change, Part, check_limits};
 use super::request::Recovery;
 use super::span::{Access, Span};
-use super::step::{ArchivedStep, Cleanup, TransactionId};
-use super::watch::PATIENCE_MIN_NS;
+use super::step::{ArchivedTransactionStep, Cleanup, TransactionId};
 use crate::archive::owned;
-use crate::changes::note_write;
+use crate::changes::record_write;
 use crate::command::COMMAND_HEAD_BYTES;
 use crate::group::{Applied, Context};
 use crate::machine::CommandResult;
@@ -45,7 +45,7 @@ fn refused(refusal: Refusal) -> Applied {
 impl Applier<'_, '_> {
     /// Applies a step that has passed the checks of the range epoch and the session table. Returns `None` if it
     /// exceeds a limit.
-    pub(super) fn apply(&mut self, step: &ArchivedStep) -> Option<Applied> {
+    pub(super) fn apply(&mut self, step: &ArchivedTransactionStep) -> Option<Applied> {
         let mut changes = Vec::new();
         if let Some(part) = step.part() {
             changes = owned(&part.changes);
@@ -67,7 +67,7 @@ impl Applier<'_, '_> {
         }
 
         let done = match step {
-            ArchivedStep::Prepare { id, primary, time_to_live_ms, part } => {
+            ArchivedTransactionStep::Prepare { id, primary, time_to_live_ms, part } => {
                 self.evaluate(part, changes).and_then(|changes| {
                     let reads = read_locks(part);
                     let time_to_live_ms = time_to_live_ms.into();
@@ -78,14 +78,16 @@ impl Applier<'_, '_> {
                 })
             }
             // A single-shard commit has no parts to resolve, so it needs no record and cannot be barred.
-            ArchivedStep::Commit { others, part, .. } if others.is_empty() => self.write_part(part, changes),
-            ArchivedStep::Commit { id, primary, others, part } => self.commit(
+            ArchivedTransactionStep::Commit { others, part, .. } if others.is_empty() => {
+                self.write_part(part, changes)
+            }
+            ArchivedTransactionStep::Commit { id, primary, others, part } => self.commit(
                 owned(id),
                 Record { primary: owned(primary), others: owned(others) },
                 part,
                 changes,
             ),
-            ArchivedStep::Cleanup(cleanup) => self.clean_up(owned(cleanup)),
+            ArchivedTransactionStep::Cleanup(cleanup) => self.clean_up(owned(cleanup)),
         };
         Some(done.err().unwrap_or(Applied::Command(CommandResult::Written)))
     }
@@ -118,7 +120,7 @@ impl Applier<'_, '_> {
         // Start resolving the other parts immediately. If this leader fails, the next one finds the record.
         if self.cx.raft.is_leader() {
             let Record { primary, others: spans } = record.clone();
-            let recovery = Recovery { id, primary, spans, has_record: true, patience_ns: PATIENCE_MIN_NS };
+            let recovery = Recovery { id, primary, spans, has_record: true, timeout_ns: TIMEOUT_MIN_NS };
             self.cx.outbox.events.push(Event::Recover(recovery));
         }
         self.cx.system.locks.add_record(id, record);
@@ -222,7 +224,7 @@ impl Applier<'_, '_> {
         if let (Some(payload), Some(CommandResult::Written)) = (payload, &result) {
             *self.cx.last_write = at.index;
             if_planted!(Bug::ResolveNotRecorded => return);
-            note_write(self.cx.system, self.cx.machine, at.index, payload);
+            record_write(self.cx.system, self.cx.machine, at.index, payload);
         } else {
             self.failure =
                 Some(format!("entry {at} commits a transaction, but the state machine says {result:?}"));

@@ -1,9 +1,9 @@
 //! Zero-copy access to a step in its rkyv archive. The leader finds a command's keys there, and each replica
 //! evaluates the conditions there. Only the writes are deserialized, when the step is applied.
 
-use super::part::{ArchivedChange, ArchivedCheck, ArchivedPart, ArchivedVoucher, Check};
+use super::part::{ArchivedChange, ArchivedCheck, ArchivedLeaderValidatedRange, ArchivedPart, Check};
 use super::span::{Access, Span, visit_batch};
-use super::step::{ArchivedCleanup, ArchivedStep, STEP_VERSION};
+use super::step::{ArchivedCleanup, ArchivedTransactionStep, STEP_VERSION};
 use crate::archive::Aligned;
 use crate::command::CommandHead;
 use crate::descriptor::KeyRange;
@@ -57,7 +57,9 @@ impl<'a> CheckRef<'a> {
         self.span().size()
             + match self {
                 Self::Equals(_, value) => value.len(),
-                Self::Vouched(_) => size_of::<ArchivedVoucher>() + align_of::<ArchivedVoucher>(),
+                Self::Vouched(_) => {
+                    size_of::<ArchivedLeaderValidatedRange>() + align_of::<ArchivedLeaderValidatedRange>()
+                }
                 _ => 0,
             }
     }
@@ -68,7 +70,7 @@ impl ArchivedPart {
         self.checks.iter().map(CheckRef::from)
     }
 
-    pub(super) fn vouchers(&self) -> impl Iterator<Item = &ArchivedVoucher> {
+    pub(super) fn validated_ranges(&self) -> impl Iterator<Item = &ArchivedLeaderValidatedRange> {
         self.checks
             .iter()
             .filter_map(|it| if let ArchivedCheck::Vouched(it) = it { Some(&**it) } else { None })
@@ -86,7 +88,7 @@ impl ArchivedPart {
     }
 }
 
-impl ArchivedStep {
+impl ArchivedTransactionStep {
     /// Validates the archive. Returns `None` if the payload is malformed.
     pub(super) fn within(payload: &Aligned) -> Option<&Self> {
         rkyv::access::<Self, Failure>(payload).ok()
@@ -120,7 +122,7 @@ impl ArchivedStep {
 /// The payload of a command, which is either a transaction step or a plain command.
 #[derive(Clone, Copy)]
 pub(super) enum Payload<'a> {
-    Step(&'a ArchivedStep),
+    Step(&'a ArchivedTransactionStep),
     Plain(&'a [u8]),
 }
 
@@ -132,10 +134,11 @@ impl<'a> Payload<'a> {
         if CommandHead::version_of(command) < STEP_VERSION {
             return Self::Plain(payload);
         }
-        ArchivedStep::within(room.insert(Aligned::copy_of(payload))).map_or(Self::Plain(&[]), Self::Step)
+        ArchivedTransactionStep::within(room.insert(Aligned::copy_of(payload)))
+            .map_or(Self::Plain(&[]), Self::Step)
     }
 
-    pub(super) fn step(self) -> Option<&'a ArchivedStep> {
+    pub(super) fn step(self) -> Option<&'a ArchivedTransactionStep> {
         if let Self::Step(step) = self { Some(step) } else { None }
     }
 

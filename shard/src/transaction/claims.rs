@@ -41,7 +41,7 @@ const LAST_TICKET: Ticket = Ticket { number: u64::MAX, call: u64::MAX };
 
 /// A request's position in the queue.
 #[derive(Clone, Copy)]
-pub(super) enum Place {
+pub(super) enum ClaimPosition {
     Ticket(Ticket),
     /// The request has no ticket, and waits only for the calls that were present at the time `at`. None of those
     /// has a ticket above `behind`.
@@ -51,7 +51,7 @@ pub(super) enum Place {
     },
 }
 
-impl Place {
+impl ClaimPosition {
     /// The place of a request without a ticket.
     pub(super) fn arriving(now: Nanos) -> Self {
         Self::Arrived { at: now, behind: LAST_TICKET }
@@ -86,7 +86,7 @@ pub(super) struct Claims {
     probed: BTreeSet<Ticket>,
     bytes: usize,
     /// The places of the commands that have not been answered yet.
-    pub(super) commands: BTreeMap<RequestId, Place>,
+    pub(super) commands: BTreeMap<RequestId, ClaimPosition>,
     /// The parts that calls with a ticket have prepared. Committing such a part releases the call's claims.
     pub(super) parts: BTreeMap<TransactionId, Ticket>,
     /// How many commands and parts were left by the last [`Claims::forget_unused_places`].
@@ -251,13 +251,13 @@ impl Claims {
 
     /// Returns the last call ahead of this place that has a conflicting claim. Each request waits only for that
     /// predecessor, so a call that finishes wakes only its direct successors.
-    pub(super) fn ahead_of(&self, place: Place, span: Span<&[u8]>, access: Access) -> Option<Ticket> {
+    pub(super) fn ahead_of(&self, place: ClaimPosition, span: Span<&[u8]>, access: Access) -> Option<Ticket> {
         match place {
-            Place::Ticket(own) => {
+            ClaimPosition::Ticket(own) => {
                 let limit = if Bug::WaitsForYounger.is_planted() { LAST_TICKET } else { own };
                 self.last_conflict(span, access, limit, |other| other != own)
             }
-            Place::Arrived { at, behind } => {
+            ClaimPosition::Arrived { at, behind } => {
                 // A call can arrive late with an old ticket. It must not hold the write back, or a stream of such
                 // calls would starve it. After too many of them, the search accepts one just to stop, and the
                 // filter below discards it.
@@ -317,8 +317,8 @@ impl Claims {
         }
         self.parts.retain(|_, ticket| self.calls.contains_key(ticket));
         self.commands.retain(|id, place| match place {
-            Place::Ticket(ticket) => self.calls.contains_key(ticket),
-            Place::Arrived { .. } => is_waiting(*id),
+            ClaimPosition::Ticket(ticket) => self.calls.contains_key(ticket),
+            ClaimPosition::Arrived { .. } => is_waiting(*id),
         });
         self.places_kept = self.commands.len() + self.parts.len();
     }

@@ -26,22 +26,22 @@
 //! If the client of call 7 dies after step 2, its claim expires after a second.
 
 use super::archived::Payload;
-use super::claims::{Claims, ENTRY_BYTES, Place};
+use super::claims::{ClaimPosition, Claims, ENTRY_BYTES};
 use super::evaluate::fails_now;
 use super::history::History;
+use super::inflight_writes::InflightWrites;
 use super::optimistic::OptimisticLocks;
-use super::part::{ArchivedPart, ArchivedVoucher};
+use super::part::{ArchivedLeaderValidatedRange, ArchivedPart};
 use super::pauses::Pauses;
 use super::request::{Claim, Ticket, Token};
 use super::span::{Access, Span};
-use super::step::{ArchivedStep, STEP_VERSION, TransactionId};
-use super::tail::Tail;
+use super::step::{ArchivedTransactionStep, STEP_VERSION, TransactionId};
 use super::waiting::{Blocked, Blocker, Waiting};
 use crate::LeaderReply;
 use crate::archive::owned;
 use crate::command::CommandHead;
 use crate::group::Context;
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use crate::request::{Answer, BusyReason, Refusal, RequestId};
 use bytes::Bytes;
 use floe_raft::{Bug, Nanos, Term};
@@ -64,7 +64,7 @@ pub(super) struct LeaderLocks {
     pub(super) waiting: Waiting,
     pub(super) pauses: Pauses,
     pub(super) history: History,
-    pub(super) tail: Tail,
+    pub(super) inflight_writes: InflightWrites,
     /// Until when the history is worth keeping.
     read_until: Nanos,
 }
@@ -136,7 +136,11 @@ impl LeaderLocks {
 
     /// Counts a read that is about to wait. If the core has no room for it, the last in line is rejected. That may be
     /// another request, because one that was only sent back to renew its claims mustn't lose its place to a newcomer.
-    pub(super) fn make_room(&mut self, ticket: Option<Ticket>, outbox: &mut Outbox) -> Result<(), Refusal> {
+    pub(super) fn make_room(
+        &mut self,
+        ticket: Option<Ticket>,
+        outbox: &mut TurnOutbox,
+    ) -> Result<(), Refusal> {
         let Err(busy) = outbox.callers.block(0) else { return Ok(()) };
         let last = self.waiting.in_line().next_back();
         let (_, id) = last.filter(|(last, _)| ticket.is_some_and(|own| own < *last)).ok_or(busy)?;
@@ -144,7 +148,7 @@ impl LeaderLocks {
         outbox.callers.block(0)
     }
 
-    fn reject_as_busy(&mut self, id: RequestId, outbox: &mut Outbox) {
+    fn reject_as_busy(&mut self, id: RequestId, outbox: &mut TurnOutbox) {
         self.waiting.take(id);
         outbox.callers.unblock(0);
         outbox.answer(id, Answer::Refused(Refusal::Busy(BusyReason::Requests)));
@@ -161,7 +165,7 @@ impl LeaderLocks {
     /// Returns the nearest claim ahead of `place` that conflicts with one of the spans, and counts the contention.
     pub(super) fn claim_ahead<'a>(
         &self,
-        place: Place,
+        place: ClaimPosition,
         spans: impl Iterator<Item = (&'a Span, Access)>,
         cx: &mut Context<'_>,
     ) -> Option<Blocker> {
@@ -196,9 +200,9 @@ impl LeaderLocks {
         }
         // Wait for an earlier call first, then for a lock. Finally, wait for writes that are in the log but not yet
         // applied, because they would invalidate the read immediately.
-        self.claim_ahead(Place::Ticket(ticket), spans.clone(), cx).or(holder).or_else(|| {
+        self.claim_ahead(ClaimPosition::Ticket(ticket), spans.clone(), cx).or(holder).or_else(|| {
             let mut read = spans.filter(|(_, access)| *access == Access::Read);
-            read.find_map(|(span, _)| self.tail.writer(span.borrowed(), cx)).map(Blocker::Entry)
+            read.find_map(|(span, _)| self.inflight_writes.writer(span.borrowed(), cx)).map(Blocker::Entry)
         })
     }
 
@@ -211,7 +215,7 @@ impl LeaderLocks {
         cx: &mut Context<'_>,
     ) -> Option<Blocker> {
         let spans = claim.spans.iter().map(|(span, access)| (span, *access));
-        let place = Place::Ticket(claim.ticket);
+        let place = ClaimPosition::Ticket(claim.ticket);
         // The retried commit would also be rejected by a pause, or by the reservation of a waiting request.
         let blocker = self.claim(claim.ticket, spans.clone(), cx).or_else(|| {
             spans.map(|(span, access)| (span.borrowed(), access)).find_map(|(span, access)| {
@@ -260,13 +264,13 @@ impl LeaderLocks {
         let mut room = None;
         let payload = Payload::of(command, &mut room);
         // A command already has a place if it came with a ticket, or if it has waited before.
-        let place = self.claims.commands.remove(&id).unwrap_or(Place::arriving(cx.now));
+        let place = self.claims.commands.remove(&id).unwrap_or(ClaimPosition::arriving(cx.now));
         // Replicas accept a leader-validated range without reading it, so this is its only check.
         if !payload
             .step()
-            .and_then(ArchivedStep::part)
+            .and_then(ArchivedTransactionStep::part)
             .into_iter()
-            .flat_map(ArchivedPart::vouchers)
+            .flat_map(ArchivedPart::validated_ranges)
             .all(|it| self.vouches(it, cx))
         {
             cx.outbox.reply_conflict(id);
@@ -274,16 +278,16 @@ impl LeaderLocks {
         }
 
         match (self.blocker_of(payload, place, cx), place, payload.step()) {
-            (None, Place::Arrived { .. }, _) => {}
+            (None, ClaimPosition::Arrived { .. }, _) => {}
             // Remember the ticket, so that the claims are released when the part commits.
-            (None, Place::Ticket(ticket), Some(ArchivedStep::Prepare { id, .. })) => {
+            (None, ClaimPosition::Ticket(ticket), Some(ArchivedTransactionStep::Prepare { id, .. })) => {
                 _ = self.claims.parts.insert(owned(id), ticket)
             }
             // Likewise, the claims are released when this command is written.
-            (None, Place::Ticket(_), _) => _ = self.claims.commands.insert(id, place),
+            (None, ClaimPosition::Ticket(_), _) => _ = self.claims.commands.insert(id, place),
             // Only a command whose transaction holds no locks may wait.
-            (Some(blocker), Place::Arrived { at, behind }, step)
-                if step.is_none_or(ArchivedStep::may_wait) =>
+            (Some(blocker), ClaimPosition::Arrived { at, behind }, step)
+                if step.is_none_or(ArchivedTransactionStep::may_wait) =>
             {
                 cx.outbox.callers.block(command.len())?;
                 // Reserve the keys, so that new prepared parts cannot starve the command. One that waits for a
@@ -296,7 +300,7 @@ impl LeaderLocks {
                 self.waiting.add(id, Blocked::Write(Bytes::copy_from_slice(command)), blocker, reserved);
                 // When the command is woken, it only has to look at this ticket and lower ones.
                 let behind = if let Blocker::Claim(last) = blocker { last } else { behind };
-                self.claims.commands.insert(id, Place::Arrived { at, behind });
+                self.claims.commands.insert(id, ClaimPosition::Arrived { at, behind });
                 return Ok(false);
             }
             (Some(_), ..) => return Err(Refusal::Locked { leader: None }),
@@ -307,22 +311,23 @@ impl LeaderLocks {
     /// Whether a range is unchanged since it was read: its optimistic lock is intact, and no entry in flight writes
     /// to it.
     ///
-    /// The lock covers the applied entries, and the tail covers the rest of the log. Raft's log matching guarantees
-    /// that if the entry proposed next commits, it commits after exactly this log, even under another leader.
+    /// The lock covers the applied entries, and `InflightWrites` covers the rest of the log. Raft's log matching
+    /// guarantees that if the entry proposed next commits, it commits after exactly this log, even under another
+    /// leader.
     fn vouches(
         &mut self,
-        ArchivedVoucher { range, shard, lock }: &ArchivedVoucher,
+        ArchivedLeaderValidatedRange { range, shard, lock }: &ArchivedLeaderValidatedRange,
         cx: &Context<'_>,
     ) -> bool {
         let span = Span::Range(&range.0[..], &range.1[..]);
         *shard == cx.descriptor.shard.0
             && self.optimistic.is_whole(owned(lock), span)
-            && (self.tail.writer(span, cx).is_none() || Bug::VouchIgnoresTail.is_planted())
+            && (self.inflight_writes.writer(span, cx).is_none() || Bug::VouchIgnoresTail.is_planted())
     }
 
     /// Returns what blocks a command: the nearest conflicting claim, or else the first lock, pause or reservation.
-    fn blocker_of(&self, command: Payload<'_>, place: Place, cx: &Context<'_>) -> Option<Blocker> {
-        let locks = matches!(command.step(), Some(ArchivedStep::Prepare { .. }));
+    fn blocker_of(&self, command: Payload<'_>, place: ClaimPosition, cx: &Context<'_>) -> Option<Blocker> {
+        let locks = matches!(command.step(), Some(ArchivedTransactionStep::Prepare { .. }));
         let mut ahead = None;
         let mut other = None;
         command.visit(|span, access| {
@@ -397,7 +402,7 @@ impl LeaderLocks {
     /// Reduces claims and optimistic locks to `bytes_max`, by dropping the last calls in the queue and the oldest
     /// locks. Those with many keys are compressed instead, because otherwise a large transaction could never
     /// commit.
-    pub(super) fn shrink_to(&mut self, bytes_max: usize, outbox: &mut Outbox) {
+    pub(super) fn shrink_to(&mut self, bytes_max: usize, outbox: &mut TurnOutbox) {
         // Claims may use half of the budget, and optimistic locks get whatever they leave.
         while let Some(last) = self.claims.last().filter(|_| self.charged_claim_bytes() > bytes_max / 2) {
             if !self.claims.hash_keys(last) {

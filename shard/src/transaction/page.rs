@@ -4,7 +4,7 @@
 //! reader's optimistic lock, and its rows are read: on the core if they are few and in memory, and otherwise in a
 //! background job. The response includes the age of the rows.
 
-use super::claims::Place;
+use super::claims::ClaimPosition;
 use super::evaluate::QUICK_ROWS_MAX;
 use super::leader_locks::LeaderLocks;
 use super::request::{Page, Pages, READ_KEYS_MAX, Reads, Token};
@@ -15,7 +15,7 @@ use crate::LeaderReply;
 use crate::descriptor::KeyRange;
 use crate::group::Context;
 use crate::machine::{QueryResult, StateView};
-use crate::outbox::{Outbox, Waiter};
+use crate::outbox::{TurnOutbox, Waiter};
 use crate::query::{Query, Row};
 use crate::released::job::{JobResult, job};
 use crate::request::{Answer, Refusal, RequestId};
@@ -192,7 +192,8 @@ fn pass(
 
     let all =
         as_read.chain(spans.iter().filter(|it| it.1 == Access::Write).map(|(span, access)| (span, *access)));
-    if may_be_too_wide && let Some(ahead) = locks.claim_ahead(Place::Ticket(ticket), all.clone(), cx) {
+    if may_be_too_wide && let Some(ahead) = locks.claim_ahead(ClaimPosition::Ticket(ticket), all.clone(), cx)
+    {
         // Claim just the first key, so that equal scans queue behind each other. Otherwise they would all wait for
         // the same call, and every commit would wake them all.
         for (span, access) in all {
@@ -223,7 +224,7 @@ fn date(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Context<'
     }
 }
 
-fn reply(Asker { id, is_older }: Asker, lock: Token, mut found: Pages, outbox: &mut Outbox) {
+fn reply(Asker { id, is_older }: Asker, lock: Token, mut found: Pages, outbox: &mut TurnOutbox) {
     for page in found.pages.iter_mut() {
         page.lock = lock;
     }
@@ -245,7 +246,7 @@ impl PageUnderWay {
 
     /// Sends the response. It does not matter if the replica is gone or no longer leads, because the rows were
     /// valid when the view was taken.
-    pub(crate) fn finish(self, dated: Option<Pages>, failure: Option<String>, outbox: &mut Outbox) {
+    pub(crate) fn finish(self, dated: Option<Pages>, failure: Option<String>, outbox: &mut TurnOutbox) {
         if let Some(reason) = failure {
             return outbox.answer(self.asker.id, Answer::Refused(Refusal::Unavailable { reason }));
         }

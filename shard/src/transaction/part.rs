@@ -37,14 +37,14 @@ pub enum Check {
     Rows((SmallBytes, SmallBytes), u32, u64),
     /// A range that the leader validates (*vouches* for): it proposes the entry only if nothing was written there
     /// since it was read. Replicas lock the range without reading it.
-    Vouched(Box<Voucher>),
+    Vouched(Box<LeaderValidatedRange>),
 }
 
 const _: () = assert!(size_of::<ArchivedCheck>() == 32, "the archived layout is the log's format");
 
 /// A range that was read under an optimistic lock, for the leader to validate at commit time.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct Voucher {
+pub struct LeaderValidatedRange {
     /// The start and the end of the range.
     pub range: (SmallBytes, SmallBytes),
     /// The shard whose leader issued the lock.
@@ -81,7 +81,7 @@ impl Check {
         match self {
             Self::Equals(key, _) | Self::Absent(key) | Self::Version(key, _) => Span::Key(key),
             Self::Rows((start, end), ..) => Span::Range(start, end),
-            Self::Vouched(voucher) => Span::Range(&voucher.range.0, &voucher.range.1),
+            Self::Vouched(validated_range) => Span::Range(&validated_range.range.0, &validated_range.range.1),
         }
     }
 
@@ -159,11 +159,11 @@ impl Part {
 
     /// Whether the part uses features that release 0.3 cannot apply.
     pub fn is_of_0_4(&self) -> bool {
-        self.vouchers().next().is_some() || self.size() > LOCKED_PART_BYTES_MAX
+        self.validated_ranges().next().is_some() || self.size() > LOCKED_PART_BYTES_MAX
     }
 
     /// The ranges that the leaders have to validate.
-    pub fn vouchers(&self) -> impl Iterator<Item = &Voucher> {
+    pub fn validated_ranges(&self) -> impl Iterator<Item = &LeaderValidatedRange> {
         self.checks.iter().filter_map(|check| if let Check::Vouched(it) = check { Some(&**it) } else { None })
     }
 

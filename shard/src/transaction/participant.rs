@@ -14,17 +14,17 @@
 //! commit.
 
 use super::apply::{Applier, Pending};
-use super::claims::Place;
+use super::claims::ClaimPosition;
 use super::leader_locks::LeaderLocks;
 use super::page::{self, Asker, PageUnderWay, Wait};
 use super::pauses::{Pause, Stage};
 use super::request::{Pages, Reads, Ticket, Token};
 use super::span::{Access, Span, batch_deletes, span_of, visit_batch};
-use super::step::{ArchivedStep, TransactionId};
+use super::step::{ArchivedTransactionStep, TransactionId};
 use super::waiting::{Blocked, Blocker};
-use crate::changes::Patience;
+use crate::changes::WaitPolicy;
 use crate::group::{Applied, Context, PendingRead, Reading};
-use crate::outbox::{Event, Outbox};
+use crate::outbox::{Event, TurnOutbox};
 use crate::request::{Answer, Consistency, Refusal, RequestId};
 use crate::{LeaderReply, LeaderRequest};
 use floe_raft::{Bug, Mark, Nanos};
@@ -89,13 +89,13 @@ impl Participant {
         cx.outbox.contention.on_ticket(ticket);
         let claims = &mut self.lead(cx).claims;
         claims.renew(cx.now, ticket);
-        claims.commands.extend(command.map(|id| (id, Place::Ticket(ticket))));
+        claims.commands.extend(command.map(|id| (id, ClaimPosition::Ticket(ticket))));
     }
 
     /// Called when a command is answered. If it has committed a call with a ticket, releases the call's claims.
     pub(crate) fn on_answered(&mut self, id: RequestId, answer: &Answer) {
         if let Some(leader) = &mut self.leader
-            && let Some(Place::Ticket(ticket)) = leader.claims.commands.remove(&id)
+            && let Some(ClaimPosition::Ticket(ticket)) = leader.claims.commands.remove(&id)
             && matches!(answer, Answer::Written { .. })
         {
             leader.leave(ticket);
@@ -113,7 +113,7 @@ impl Participant {
     pub(super) fn apply(
         &mut self,
         at: Mark,
-        step: &ArchivedStep,
+        step: &ArchivedTransactionStep,
         cx: &mut Context<'_>,
     ) -> (Option<Applied>, Option<String>) {
         let leader = self.leader.as_deref_mut();
@@ -154,7 +154,7 @@ impl Participant {
         &mut self,
         mut is_refused: impl FnMut(RequestId) -> bool,
         refusal: &Refusal,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) {
         let ids = self.leader.iter().flat_map(|leader| leader.waiting.ids());
         for id in Vec::from_iter(ids.filter(|id| is_refused(*id))) {
@@ -164,7 +164,7 @@ impl Participant {
     }
 
     /// Removes a waiting request without answering it. Returns whether it was waiting.
-    pub(crate) fn withdraw(&mut self, id: RequestId, outbox: &mut Outbox) -> bool {
+    pub(crate) fn withdraw(&mut self, id: RequestId, outbox: &mut TurnOutbox) -> bool {
         let request = self.leader.as_mut().and_then(|leader| leader.waiting.take(id));
         request.inspect(|request| outbox.callers.unblock(request.bytes())).is_some()
     }
@@ -269,7 +269,7 @@ impl Participant {
             Reading::Own { key, .. } => Span::Key(&key[..]),
             Reading::Leader(request)
                 if let LeaderRequest::Changes(request) = &**request
-                    && request.patience() == Some(Patience::Locks)
+                    && request.wait_policy() == Some(WaitPolicy::Locks)
                     && let Some(locked) = request
                         .spans()
                         .find(|it| cx.system.locks.holder(it.borrowed(), Access::Read).is_some()) =>
@@ -316,7 +316,7 @@ impl Participant {
         for broken in leader.pauses.advance(&leader.waiting, &mut self.flush_guard, cx) {
             leader.waiting.free(Blocker::Pause(broken));
         }
-        leader.tail.drop_applied(cx.applied.index);
+        leader.inflight_writes.drop_applied(cx.applied.index);
         leader.shrink_to(bytes_max, cx.outbox);
     }
 

@@ -13,7 +13,7 @@ use super::waiting::{Blocker, Waiting};
 use crate::LeaderReply;
 use crate::group::Context;
 use crate::machine::DumpHead;
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use crate::request::{Answer, Refusal, RequestId};
 use floe_raft::{Bug, Index, Nanos};
 use std::collections::BTreeMap;
@@ -108,7 +108,7 @@ impl Pauses {
     }
 
     /// Removes a pause. Returns its view if the pause still existed and had taken one.
-    pub(super) fn end(&mut self, token: Token, outbox: &mut Outbox) -> Option<Box<Resumed>> {
+    pub(super) fn end(&mut self, token: Token, outbox: &mut TurnOutbox) -> Option<Box<Resumed>> {
         let pause = self.all.remove(&token)?;
         for span in pause.spans.iter() {
             self.index.remove(span.borrowed(), token);

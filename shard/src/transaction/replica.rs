@@ -5,11 +5,11 @@
 //! has confirmed the term. Otherwise a deposed leader could validate keys that its successor has overwritten.
 
 use super::Participant;
-use super::step::ArchivedStep;
+use super::step::ArchivedTransactionStep;
 use super::waiting::Blocked;
 use crate::archive::Aligned;
 use crate::group::{Applied, Context, Replica};
-use crate::outbox::Outbox;
+use crate::outbox::TurnOutbox;
 use crate::request::Refusal;
 use floe_raft::{Mark, Nanos};
 
@@ -30,7 +30,7 @@ impl Replica {
     pub(crate) fn with_participant<T>(
         &mut self,
         now: Nanos,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
         call: impl FnOnce(&mut Participant, &mut Context<'_>) -> T,
     ) -> T {
         let (mut cx, work) = Context::of(self, now, outbox);
@@ -49,9 +49,9 @@ impl Replica {
         now: Nanos,
         at: Mark,
         payload: &Aligned,
-        outbox: &mut Outbox,
+        outbox: &mut TurnOutbox,
     ) -> Option<Applied> {
-        let step = ArchivedStep::within(payload)?;
+        let step = ArchivedTransactionStep::within(payload)?;
         let (applied, failure) = self.with_participant(now, outbox, |it, cx| it.apply(at, step, cx));
         if let Some(why) = failure {
             self.break_down(why);
@@ -69,7 +69,7 @@ impl Replica {
 
     /// Resumes the requests whose blockers are gone. Writes go first, so that a read with a ticket finds them in
     /// flight and waits, instead of being invalidated by them right away.
-    pub(super) fn wake(&mut self, now: Nanos, turn_bytes_max: usize, outbox: &mut Outbox) {
+    pub(super) fn wake(&mut self, now: Nanos, turn_bytes_max: usize, outbox: &mut TurnOutbox) {
         while let Some(leader) = self.work.participant.leader()
             && let woken = leader.waiting.take_woken(self.applied.index)
             && !woken.is_empty()

@@ -120,7 +120,7 @@ pub struct Checkpoint {
 }
 
 /// A leader's request to finish a transaction, which involves other shards. The node's `Resolver` carries it out.
-/// The leader repeats it after `patience_ns` until the part or record is gone.
+/// The leader repeats it after `timeout_ns` until the part or record is gone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
     pub id: TransactionId,
@@ -130,5 +130,5 @@ pub struct Recovery {
     /// If true, the leader has the commit record, which is removed at the end. If false, it has a prepared part,
     /// and the primary must be asked for the outcome first.
     pub has_record: bool,
-    pub patience_ns: Nanos,
+    pub timeout_ns: Nanos,
 }

@@ -1,8 +1,8 @@
-//! [`Step`] defines the log entries of the two-phase commit. They are commands that only nodes may send. A step has
-//! command version 3, or 4 if release 0.3 cannot apply it.
+//! [`TransactionStep`] defines the log entries of the two-phase commit. They are commands that only nodes may send. A
+//! step has command version 3, or 4 if release 0.3 cannot apply it.
 //!
 //! ```text
-//! head, with bit 61 set and an optional stamp (`command/head.rs`) | rkyv archive of `Step`
+//! head, with bit 61 set and an optional stamp (`command/head.rs`) | rkyv archive of `TransactionStep`
 //! ```
 
 // The rkyv derive generates types for the fields of variants, but does not copy their documentation.
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use rkyv::rancor::{Panic, ResultExt};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The lowest command version that denotes a [`Step`].
+/// The lowest command version that denotes a [`TransactionStep`].
 pub const STEP_VERSION: u8 = 3;
 
 /// Identifies one commit attempt. The ids of one coordinator increase, even across its restarts.
@@ -32,7 +32,7 @@ pub struct TransactionId {
 /// One step of a commit in one shard. `primary` is the transaction's *primary key*: the shard that owns it decides
 /// the outcome.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum TransactionStep {
     /// Checks a part's conditions and locks its keys. If the part still exists after `time_to_live_ms`, its leader
     /// asks the primary for the outcome.
     Prepare { id: TransactionId, primary: SmallBytes, time_to_live_ms: u32, part: Part },
@@ -56,9 +56,9 @@ pub enum Cleanup {
     CommitAll(Vec<TransactionId>),
 }
 
-const _: () = assert!(size_of::<ArchivedStep>() == 80, "the archived layout is the log's format");
+const _: () = assert!(size_of::<ArchivedTransactionStep>() == 80, "the archived layout is the log's format");
 
-impl Step {
+impl TransactionStep {
     /// Encodes the step as a command.
     pub fn encode(&self, range_epoch: u64, stamp: Option<Stamp>) -> Bytes {
         let buffer = Vec::with_capacity(SHORT_BYTES + self.part().map_or(0, Part::size));

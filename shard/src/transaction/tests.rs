@@ -103,7 +103,8 @@ fn put(key: &str, value: &str) -> Request {
 
 fn prepare(number: u64, part: Part) -> Request {
     write(
-        Step::Prepare { id: id(1, number), primary: "p".into(), time_to_live_ms: 1000, part }.encode(1, None),
+        TransactionStep::Prepare { id: id(1, number), primary: "p".into(), time_to_live_ms: 1000, part }
+            .encode(1, None),
     )
 }
 
@@ -240,7 +241,7 @@ fn each_coordinator_has_a_watermark_of_its_own_which_never_falls() {
     let check = |id| LeaderRequest::Cleanup(Cleanup::CheckStatus { id, primary: primary.clone() });
     let commit = |id| {
         write(
-            Step::Commit {
+            TransactionStep::Commit {
                 id,
                 primary: primary.clone(),
                 others: vec![Span::Key("z".into())],
@@ -297,7 +298,7 @@ fn only_steps_have_version_3_and_no_garbled_one_does_harm() {
     let mut part = putting("a", 3);
     part.changes.extend([Change::Add("b".into(), 1), Change::DeleteRange("c".into(), "d".into())]);
     part.checks.push(Check::Rows(("e".into(), "f".into()), 0, 0));
-    let step = Step::Commit { id: id(1, 1), primary: "a".into(), others: Vec::new(), part };
+    let step = TransactionStep::Commit { id: id(1, 1), primary: "a".into(), others: Vec::new(), part };
     let stamped = CommandHead { stamp, ..CommandHead::default() }.join(b"");
     let commands = [encode_put(1, b"a", b"").unwrap(), stamped, step.encode(1, None), step.encode(1, stamp)];
     assert_eq!(commands.each_ref().map(|command| CommandHead::version_of(command)), [1, 2, 3, 3]);

@@ -12,7 +12,7 @@ fn run(cluster: &mut Cluster, ms: u64) {
     for _ in 0..ms {
         cluster.turn();
         for node in 0..cluster.nodes.len() {
-            for event in cluster.nodes[node].multi.look_after_repairs(cluster.now) {
+            for event in cluster.nodes[node].multi.tick_repairs(cluster.now) {
                 if let RepairEvent::Send(to, message) = event {
                     cluster.nodes[to.node.0 as usize - 1].multi.receive_repair(
                         cluster.now,
@@ -37,7 +37,7 @@ fn a_leader_with_wrong_rows_serves_none_and_is_replaced() {
     for mut cluster in [one_shard(), Cluster::supporting(3, 1)] {
         let leader = cluster.await_leader(S1);
         fill(&mut cluster, leader, 5);
-        cluster.nodes[leader].multi.note_damage(S1, "its rows differ".into());
+        cluster.nodes[leader].multi.record_damage(S1, "its rows differ".into());
         assert!(cluster.nodes[leader].multi.status(S1).unwrap().fault.unwrap().contains("its rows differ"));
         let answer = cluster.ask(leader, get(S1, b"k0", Consistency::ANY_AGE));
         assert_eq!(answer, Answer::Refused(Refusal::NoSuchShard { shard: S1 }));
@@ -50,7 +50,7 @@ fn a_damaged_follower_counts_for_the_majority_and_keeps_term_vote_and_log() {
     let mut cluster = Cluster::supporting(3, 1);
     let leader = cluster.await_leader(S1);
     let [damaged, other] = others(leader);
-    cluster.nodes[damaged].multi.note_damage(S1, "its rows differ".into());
+    cluster.nodes[damaged].multi.record_damage(S1, "its rows differ".into());
     cluster.held.insert((leader, other));
     fill(&mut cluster, leader, 5);
     cluster.held.clear();
@@ -69,7 +69,7 @@ fn a_replica_that_waits_for_its_repair_holds_a_bounded_log() {
     let mut cluster = Cluster::new(ShardConfig { core_log_bytes_max: 8 << 20, ..ShardConfig::default() }, 1);
     let leader = cluster.await_leader(S1);
     let [damaged, _] = others(leader);
-    cluster.nodes[damaged].multi.note_damage(S1, "its rows differ".into());
+    cluster.nodes[damaged].multi.record_damage(S1, "its rows differ".into());
     fill(&mut cluster, leader, 1500);
     assert!(cluster.nodes[damaged].multi.log_bytes() < 1100 << 10);
     assert_repaired(&mut cluster, damaged);
@@ -120,7 +120,7 @@ fn the_last_sound_voters_leave_only_after_the_repair() {
         let leader = cluster.await_leader(S1);
         let [damaged, other] = others(leader);
         cluster.put(leader, S1, b"key", b"value");
-        cluster.nodes[damaged].multi.note_damage(S1, "its rows differ".into());
+        cluster.nodes[damaged].multi.record_damage(S1, "its rows differ".into());
         let changes = vec![seat(leader, Seat::Vacant), seat(other, Seat::Vacant)];
         cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
         // The leader hears nothing of the damage meanwhile.
@@ -138,7 +138,7 @@ fn a_change_that_leaves_only_a_damaged_voter_is_rejected() {
     let leader = cluster.await_leader(S1);
     let [damaged, other] = others(leader);
     cluster.put(leader, S1, b"key", b"value");
-    cluster.nodes[damaged].multi.note_damage(S1, "its rows differ".into());
+    cluster.nodes[damaged].multi.record_damage(S1, "its rows differ".into());
     // The leader gets the request for a repair, but the snapshot doesn't get through.
     cluster.held.insert((leader, damaged));
     run(&mut cluster, 10);

@@ -250,8 +250,8 @@ fn a_disk_that_is_slow_is_no_leader_that_is_silent() {
     let mut follower = Follower::new();
     follower.offer();
     follower.send_pulled();
-    let patience = 100 * ShardConfig::default().raft.election_timeout_max_ns;
-    follower.multi.tick(patience);
+    let timeout = 100 * ShardConfig::default().raft.election_timeout_max_ns;
+    follower.multi.tick(timeout);
     follower.turns();
     assert_eq!(follower.pulled, [(0, 0)], "the leader is told that it goes on");
     follower.pulled.clear();

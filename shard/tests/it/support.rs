@@ -399,7 +399,7 @@ fn support_is_that_of_the_core_that_answered() {
         sent_at: 0,
         asks: true,
         shares_nothing: false,
-        fitness: Fitness::Fit,
+        health: CoreHealth::Fit,
         pause_ns: 0,
         releases: Vec::new(),
     });

@@ -74,7 +74,7 @@ impl Cluster {
 
     /// Puts a client's request into the inbox of the core that owns the shard.
     pub(crate) fn ask_core(&mut self, client: ClientId, node: usize, call: Call) {
-        let Call { request, patience_ns } = call;
+        let Call { request, timeout_ns } = call;
         let now = self.queue.now();
         let Node { incarnation, clock, ref mut process, .. } = self.nodes[node];
         let Some(process) = process else {
@@ -85,8 +85,8 @@ impl Cluster {
         let state = &mut process.cores[usize::from(core)];
         let id = RequestId(state.request_next);
         state.request_next += 1;
-        state.clients.insert(id, (client, request.lane()));
-        let deadline = clock.local(now) + patience_ns;
+        state.clients.insert(id, (client, request.class()));
+        let deadline = clock.local(now) + timeout_ns;
         self.input(node, incarnation, core, Input::Request { id, deadline, park_until: deadline, request });
     }
 }

@@ -1,7 +1,7 @@
 //! The checkers, which state the properties that every run must have.
 //!
 //! They live outside the production code, and rely on what Floe promises rather than on how it works. Some inspect
-//! the replicas after every step (see `watch.rs`), some check each response, and some check the whole history at
+//! the replicas after every step (see `step_checks.rs`), some check each response, and some check the whole history at
 //! the end. Linearizability is checked by the separate crate `floe-checker`.
 
 pub mod ages;

@@ -69,7 +69,7 @@ enum Doing {
 #[derive(Clone, Debug)]
 struct Pending {
     called: Nanos,
-    patience_ns: Nanos,
+    timeout_ns: Nanos,
     shard: ShardId,
     doing: Doing,
 }
@@ -93,7 +93,7 @@ pub struct Call {
     /// The request.
     pub request: Op,
     /// The client's timeout.
-    pub patience_ns: Nanos,
+    pub timeout_ns: Nanos,
 }
 
 /// Counts of operations by outcome, over all clients.
@@ -324,10 +324,10 @@ impl Clients {
     fn call(&mut self, now: Nanos, client: ClientId, shard: ShardId, doing: Doing, request: Op) -> Call {
         let state = self.clients.entry(client).or_default();
         assert!(state.pending.is_none(), "client {client} waits for an answer already");
-        let patience_ns = *self.random.pick(&[100 * MS, SEC, 3 * SEC]);
-        state.pending = Some(Pending { called: now, patience_ns, shard, doing });
+        let timeout_ns = *self.random.pick(&[100 * MS, SEC, 3 * SEC]);
+        state.pending = Some(Pending { called: now, timeout_ns, shard, doing });
         self.counts.begun += 1;
-        Call { request, patience_ns }
+        Call { request, timeout_ns }
     }
 
     /// Completes a client's operation with its response, or with `None` if the node has died. Returns whether the

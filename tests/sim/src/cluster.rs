@@ -5,7 +5,7 @@
 //!
 //! 1. An event puts an input into a core's inbox, and schedules a step a few microseconds later (`input`, `wake`).
 //! 2. The step passes the inbox to `Worker::step`, along with the time on the node's own clock (`run_core`).
-//! 3. The checkers inspect the core's replicas (`check_core` in `watch.rs`).
+//! 3. The checkers inspect the core's replicas (`check_core` in `step_checks.rs`).
 //! 4. The step's effects, such as disk calls, frames and responses, become new events with random latencies
 //!    (`carry_out`).
 //!
@@ -37,7 +37,7 @@ use crate::transactions::Transactions;
 use crate::upgrade::Upgrade;
 use crate::wipe::Wipes;
 use floe_checker::random::Random;
-use floe_core::op::{Lane, Reply};
+use floe_core::op::{OpClass, Reply};
 use floe_core::seam::{DisconnectReason, Input};
 use floe_raft::{Index, Nanos};
 use floe_shard::{CoreAddr, Descriptor, NodeId, RequestId, ShardId, pre_split};
@@ -463,7 +463,7 @@ impl Cluster {
 
         let misrouted = effects.misrouted.drain(..).map(|(id, it)| (id, Reply::Refused(it.refusal)));
         let mut answers: Vec<_> = effects.answers.drain(..).chain(misrouted).collect();
-        answers.sort_by_key(|(id, _)| state.clients.get(id).map(|(_, lane)| *lane));
+        answers.sort_by_key(|(id, _)| state.clients.get(id).map(|(_, class)| *class));
         let events: Vec<_> = effects.events.drain(..).collect();
         let tasks = std::mem::take(&mut effects.tasks);
         state.effects = effects;
@@ -484,11 +484,11 @@ impl Cluster {
         self.trace.core(now, me, &[6, id.0], || format!("-> answer {} {answer:?}", id.0));
         let Some(process) = &mut self.nodes[node].process else { return };
         match process.cores[usize::from(core)].clients.remove(&id) {
-            Some((client, lane)) => {
-                let event = match lane {
-                    Lane::Shard => Event::Answer(client, Some(answer)),
-                    Lane::Coordination => Event::Result(client, answer),
-                    Lane::Meta => Event::Reply(client, answer.into_meta().into()),
+            Some((client, class)) => {
+                let event = match class {
+                    OpClass::Shard => Event::Answer(client, Some(answer)),
+                    OpClass::Coordination => Event::Result(client, answer),
+                    OpClass::Meta => Event::Reply(client, answer.into_meta().into()),
                 };
                 let after = self.random.skewed(10 * US);
                 self.queue.after(after, event);

@@ -26,7 +26,7 @@ mod versions;
 use std::collections::BTreeMap;
 
 use floe_core::placement::recovery::{
-    Recoverer, RecoveryOptions, RecoveryReply, RecoveryRequest, Step, Survey, SurveyPage,
+    Recoverer, RecoveryOptions, RecoveryReply, RecoveryRequest, RecoveryStep, Survey, SurveyPage,
 };
 use floe_raft::Nanos;
 use floe_shard::ownership::Service;
@@ -270,7 +270,7 @@ impl Cluster {
                 step if self.now() > end => {
                     return Err(Violation::new("liveness", format!("the recovery stays at {step:?}")));
                 }
-                Step::Store(plan) => {
+                RecoveryStep::Store(plan) => {
                     self.trace.note(self.queue.now(), &[30, plan.number], || {
                         format!("recovery: {:?}", plan.orders)
                     });
@@ -278,9 +278,9 @@ impl Cluster {
                     self.found.recovery_orders += plan.orders.len() as u64;
                     self.ask_survivors(&RecoveryRequest::Store(plan))?;
                 }
-                Step::CarryOut(number) => (carries_out, forced_term) = (Some(number), u64::MAX),
-                Step::Wait(_) => self.run_for(50 * MS)?,
-                Step::Done => {
+                RecoveryStep::CarryOut(number) => (carries_out, forced_term) = (Some(number), u64::MAX),
+                RecoveryStep::Wait(_) => self.run_for(50 * MS)?,
+                RecoveryStep::Done => {
                     let missing = recoverer.assess(&surveys).map_err(refused)?.missing;
                     if missing.is_empty() {
                         return Ok(());

@@ -190,7 +190,7 @@ impl Cluster {
         let now = self.now();
         let node = *self.random.pick(&nodes);
         self.trace.note(now, &[27, node as u64], || format!("ask node {} for {meta_request:?}", node + 1));
-        self.ask_core(client, node, Call { request: Op::Meta(meta_request.into()), patience_ns: SEC });
+        self.ask_core(client, node, Call { request: Op::Meta(meta_request.into()), timeout_ns: SEC });
     }
 
     /// Makes one more node join, unless a join is already in progress.

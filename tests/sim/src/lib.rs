@@ -30,7 +30,7 @@
 //! | | `wipe`, `older_copy` | data directories that are lost, or replaced by an older copy |
 //! | | `elastic`, `splits`, `merges` | nodes that join and leave; shards that move, split and merge |
 //! | | `disaster`, `upgrade` | the loss of a majority and its recovery; a rolling upgrade |
-//! | checks | `checker`, `watch` | the checkers, and the code that feeds them after each step |
+//! | checks | `checker`, `step_checks` | the checkers, and the code that feeds them after each step |
 //! | | `support`, `idle`, `trial` | leases, and the behavior of idle Raft groups |
 //! | | `leaks` | no orphaned file is left at the end |
 //!
@@ -79,6 +79,7 @@ pub mod plan;
 mod routed_requests;
 pub mod run;
 mod splits;
+mod step_checks;
 pub mod support;
 #[cfg(test)]
 mod tests;
@@ -88,7 +89,6 @@ mod transactions;
 pub mod trial;
 mod tuning;
 mod upgrade;
-mod watch;
 pub mod wipe;
 
 /// Pins the signature of the released function that plants a bug. The program that pins the rest of the API cannot

@@ -13,7 +13,7 @@ use crate::plan::{Meta, Plan};
 use floe_checker::random::Random;
 use floe_core::boot_record::Founding;
 use floe_core::metrics::CoreMetrics;
-use floe_core::op::Lane;
+use floe_core::op::OpClass;
 use floe_core::placement::{Balance, ClusterState, ClusterStateSetup, NodeInfo, Policy};
 use floe_core::seam::{Effects, Input};
 use floe_core::tuning::CoreTuning;
@@ -43,7 +43,7 @@ pub struct Core {
     /// When the last step ends. The next one starts no earlier.
     pub free_at: Nanos,
     /// The client that waits for each request's response.
-    pub clients: BTreeMap<RequestId, (ClientId, Lane)>,
+    pub clients: BTreeMap<RequestId, (ClientId, OpClass)>,
     /// The next request's number.
     pub request_next: u64,
 }
@@ -250,7 +250,7 @@ impl Process {
         let shard = draw_shard_config(node, plan);
         let cells = ReadCells::new(node.id, node.incarnation, shards);
         let founding = plan.founding();
-        let commons = Arc::default();
+        let node_budgets = Arc::default();
         let cluster_state = node.new_cluster_state(plan, &founding);
         let uuid = if cluster_state.is_some() { node.papers.store(node.id) } else { uuid };
         let machines = if plan.load.counts {
@@ -276,7 +276,7 @@ impl Process {
                 cells: cells.clone(),
                 metrics: metrics.clone(),
                 disk: node.disk_space.clone(),
-                commons: Arc::clone(&commons),
+                node_budgets: Arc::clone(&node_budgets),
                 descriptors_lacked: || 0,
                 cluster_state: cluster_state.clone(),
             };

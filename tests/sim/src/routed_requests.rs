@@ -70,7 +70,7 @@ impl Cluster {
             once = handle.0.open(self.queue.now() + handle.1);
         }
 
-        let mut routed_request = RoutedRequest::new(call.request, routing_key, self.now() + call.patience_ns);
+        let mut routed_request = RoutedRequest::new(call.request, routing_key, self.now() + call.timeout_ns);
         if let Some(write) = once {
             routed_request.count_once(write);
         }
@@ -99,7 +99,7 @@ impl Cluster {
         if let Op::Write { command: copy, .. } = &request {
             self.clients.durability.copied(*command, copy);
         }
-        self.send_copy(client, node, Call { request, patience_ns: deadline.saturating_sub(now) });
+        self.send_copy(client, node, Call { request, timeout_ns: deadline.saturating_sub(now) });
     }
 
     /// Handles the response to one copy of a request. `None` means that the node has died.

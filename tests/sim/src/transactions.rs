@@ -199,7 +199,7 @@ impl Cluster {
         let number = self.transactions.next_number();
         self.transactions.awaited.insert(number, Slot::new());
         let request = floe_core::op::Op::Write { shard: shard.shard, command };
-        self.ask_core(number, node, Call { request, patience_ns: 100 * MS });
+        self.ask_core(number, node, Call { request, timeout_ns: 100 * MS });
     }
 
     /// Keeps the transactions' range deletes away from these keys from now on.

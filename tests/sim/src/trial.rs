@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, index};
 use crate::fault::Fault;
 use crate::plan::Meta;
 use crate::run::{IDLE_NS_MAX, LIVENESS_TIMEOUTS};
-use floe_core::op::Lane;
+use floe_core::op::OpClass;
 use floe_raft::{Nanos, Raft};
 use floe_shard::{MemberChange, ReplicaRole, Seat, ShardId};
 
@@ -87,7 +87,7 @@ impl Cluster {
 
     fn owes_answers(&self) -> bool {
         let cores = self.nodes.iter().flat_map(|node| &node.process).flat_map(|process| &process.cores);
-        cores.flat_map(|core| core.clients.values()).any(|(_, lane)| *lane == Lane::Shard)
+        cores.flat_map(|core| core.clients.values()).any(|(_, class)| *class == OpClass::Shard)
     }
 
     /// Runs a trial on a random shard of a quiet cluster, ends its fault, and checks that the cluster becomes quiet
@@ -201,7 +201,7 @@ impl Cluster {
         self.run_for(FAREWELL_INTERVALS * self.plan.shard.raft.heartbeat_interval_ns)?;
         self.network.slow_lines.clear();
         self.cut_connections(follower);
-        self.demand(group, "removed", self.patience_ns(), |cluster| {
+        self.demand(group, "removed", self.timeout_ns(), |cluster| {
             cluster.raft_on(follower, shard).is_none()
                 || cluster.descriptor(shard).replica_on(line.1).is_some()
         })
@@ -246,7 +246,7 @@ impl Cluster {
     ) -> Result<(), Violation> {
         let Some(term) = self.raft_on(group.leader, group.shard).map(Raft::term) else { return Ok(()) };
         let end = self.now() + lasts;
-        self.demand(group, "needless election", lasts + self.patience_ns(), |cluster| {
+        self.demand(group, "needless election", lasts + self.timeout_ns(), |cluster| {
             let raft = cluster.raft_on(group.leader, group.shard);
             raft.filter(|raft| raft.is_leader() && raft.term() == term).is_some_and(|raft| {
                 let is_back = cluster.now() >= end && cluster.lease_holder(group.shard).is_some();
@@ -256,7 +256,7 @@ impl Cluster {
     }
 
     fn demand_successor(&mut self, group: &Group) -> Result<(), Violation> {
-        self.demand(group, "unled", self.patience_ns(), |cluster| {
+        self.demand(group, "unled", self.timeout_ns(), |cluster| {
             cluster.lease_holder(group.shard).is_some_and(|node| node != group.leader)
         })
     }
@@ -276,7 +276,7 @@ impl Cluster {
         Err(Violation::new(property, format!("node {} led it; {ms} ms later:\n{replicas}", group.leader + 1)))
     }
 
-    fn patience_ns(&self) -> Nanos {
+    fn timeout_ns(&self) -> Nanos {
         2 * LIVENESS_TIMEOUTS * self.plan.election_timeout_ns()
     }
 

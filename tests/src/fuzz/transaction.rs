@@ -8,16 +8,16 @@ use floe_core::protocol::transaction::{
     Failure, InLine, TransactionMessage, TransactionReply, TransactionRequest,
 };
 use floe_shard::transaction::{
-    Access, Change, Check, Claim, Cleanup, Page, Pages, Part, Reads, Span, Step, Ticket, Token,
-    TransactionId, Voucher,
+    Access, Change, Check, Claim, Cleanup, LeaderValidatedRange, Page, Pages, Part, Reads, Span, Ticket,
+    Token, TransactionId, TransactionStep,
 };
 use floe_shard::{LeaderReply, LeaderRequest, split_head};
 use rkyv::rancor;
 
 /// Parses the input both as the payload of a commit step and as the body of a control frame.
 pub fn run(bytes: &[u8]) {
-    if let Some(step) = Step::decode(bytes) {
-        assert_eq!(Step::decode(&payload_of(&step)), Some(step), "a step changed on its way");
+    if let Some(step) = TransactionStep::decode(bytes) {
+        assert_eq!(TransactionStep::decode(&payload_of(&step)), Some(step), "a step changed on its way");
     }
     let Ok(ControlMessage::Transactions(messages)) = ControlMessage::decode(&aligned(bytes)) else { return };
     for message in messages {
@@ -48,8 +48,8 @@ fn commit(Transact { batch, primary, .. }: &Transact) {
         }
         let id = TransactionId::default();
         let primary = primary.clone();
-        let step = Step::Commit { id, primary, others: Vec::new(), part: batch.clone() };
-        assert_eq!(Step::decode(&payload_of(&step)), Some(step), "no replica can apply it");
+        let step = TransactionStep::Commit { id, primary, others: Vec::new(), part: batch.clone() };
+        assert_eq!(TransactionStep::decode(&payload_of(&step)), Some(step), "no replica can apply it");
     }
 }
 
@@ -58,7 +58,7 @@ fn clip(span: &Span) {
     assert!(span.clip(&shard).is_none_or(|part| shard.covers(&part)), "{span:?} reaches beyond its shard");
 }
 
-fn payload_of(step: &Step) -> Vec<u8> {
+fn payload_of(step: &TransactionStep) -> Vec<u8> {
     split_head(&step.encode(1, None)).expect("a command has a head").1.to_vec()
 }
 
@@ -80,8 +80,10 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
     let leader = |request| TransactionRequest::Leader((1, 2), std::sync::Arc::new(request));
     let ticket = Ticket { number: 1, call: 2 };
     let spans = vec![(span(), Access::Write)];
-    let voucher = Check::Vouched(Voucher { range: (a(), long()), shard: 1, lock }.into());
-    let vouched = Transact { batch: Part { checks: vec![voucher], ..part() }, primary: a(), stamp: None };
+    let validated_range =
+        Check::Vouched(LeaderValidatedRange { range: (a(), long()), shard: 1, lock }.into());
+    let vouched =
+        Transact { batch: Part { checks: vec![validated_range], ..part() }, primary: a(), stamp: None };
     let requests = [
         TransactionRequest::TransactInLine(InLine(vouched.into(), Line { ticket, is_joined: true }).into()),
         leader(LeaderRequest::ReadMany(Reads { spans: spans.clone(), ..Reads::default() }.into())),
@@ -104,10 +106,10 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
         Err(Failure::Denied("the role lacks a right".into())),
     ];
     let steps = [
-        Step::Prepare { id, primary: a(), time_to_live_ms: 1000, part: part() },
-        Step::Commit { id, primary: a(), others: vec![span()], part: part() },
-        Step::Cleanup(Cleanup::Forget(vec![id; 2])),
-        Step::Cleanup(Cleanup::CommitAll(vec![id; 2])),
+        TransactionStep::Prepare { id, primary: a(), time_to_live_ms: 1000, part: part() },
+        TransactionStep::Commit { id, primary: a(), others: vec![span()], part: part() },
+        TransactionStep::Cleanup(Cleanup::Forget(vec![id; 2])),
+        TransactionStep::Cleanup(Cleanup::CommitAll(vec![id; 2])),
     ];
     let requests = requests.into_iter().map(|request| TransactionMessage::Request(1, 2, request));
     let messages = requests.chain(results.map(|result| TransactionMessage::Reply(1, result)));

@@ -93,7 +93,9 @@ async fn last_writes(port: &dyn Port, shards: &[(Route, Span)]) -> Vec<(Span, u6
         for (reply, (_, span)) in Vec::from_iter(shards.iter().map(ask)).into_iter().zip(shards) {
             match changes_of(reply.await) {
                 Ok(reply) => found.push((span.clone(), reply.version)),
-                Err(failure) => _ = port.mend_route(&Position::At(span.to_range().start), failure, deadline),
+                Err(failure) => {
+                    _ = port.refresh_route(&Position::At(span.to_range().start), failure, deadline)
+                }
             }
         }
     }

@@ -27,7 +27,7 @@ pub struct ClusterStateSetup {
     pub cluster: u128,
     /// The settings from which the initial shards were computed.
     pub founding: Founding,
-    /// This node. Its directory id and boot epoch are not known here; see `Pins::node_info`.
+    /// This node. Its directory id and boot epoch are not known here; see `LockedState::node_info`.
     pub node_info: NodeInfo,
     /// The nodes in the `members` setting, with their addresses.
     pub listed: BTreeMap<NodeId, String>,
@@ -54,13 +54,12 @@ pub struct ClusterStateSetup {
 #[derive(Debug)]
 pub struct ClusterState {
     pub setup: ClusterStateSetup,
-    pins: Mutex<Pins>,
+    locked: Mutex<LockedState>,
 }
 
-/// The mutable part of the cluster state, which is protected by its lock. Despite the name, it is unrelated to
-/// `RangePin`.
+/// The mutable part of the cluster state, which is protected by its lock.
 #[derive(Debug, Default)]
-pub struct Pins {
+pub struct LockedState {
     pub node_info: NodeInfo,
     pub registry: Option<Arc<Registry>>,
     /// The latest status from the placement driver, and when it arrived.
@@ -105,7 +104,7 @@ pub struct Pins {
     pub recovery: NodeRecovery,
 }
 
-impl Pins {
+impl LockedState {
     /// The nodes that run a release without splits and without a meta shard.
     pub fn older(&self) -> impl Iterator<Item = NodeId> {
         self.releases.keys().copied().filter(|node| self.is_older(*node))
@@ -135,28 +134,31 @@ pub struct Missed {
 impl ClusterState {
     /// Creates the state, with the copy of the registry that the node has saved, if any.
     pub fn new(setup: ClusterStateSetup, copy: Option<Registry>) -> Arc<Self> {
-        let pins =
-            Pins { node_info: setup.node_info.clone(), registry: copy.map(Arc::new), ..Pins::default() };
-        Arc::new(Self { setup, pins: Mutex::new(pins) })
+        let locked = LockedState {
+            node_info: setup.node_info.clone(),
+            registry: copy.map(Arc::new),
+            ..LockedState::default()
+        };
+        Arc::new(Self { setup, locked: Mutex::new(locked) })
     }
 
-    pub fn pins(&self) -> MutexGuard<'_, Pins> {
-        self.pins.lock()
+    pub fn locked(&self) -> MutexGuard<'_, LockedState> {
+        self.locked.lock()
     }
 
     /// Fills in what is known only once the boot record has been read.
     pub(crate) fn on_boot(&self, record: &BootRecord) {
-        self.pins().may_be_taken_over =
+        self.locked().may_be_taken_over =
             record.settled && !record.knew_splits || record.stage == Stage::Joined;
-        self.pins().knew_versions = record.knew_versions;
-        let node_info = &mut self.pins().node_info;
+        self.locked().knew_versions = record.knew_versions;
+        let node_info = &mut self.locked().node_info;
         node_info.store = record.store_uuid;
         node_info.boot_epoch = record.boot_epoch;
     }
 
     /// Records the release of a peer that has connected.
     pub fn on_hello(&self, node: NodeId, release: ClusterVersion) {
-        self.pins().releases.insert(node, release);
+        self.locked().releases.insert(node, release);
     }
 
     /// The cluster version. The result can be too low while the node's copy of the registry is stale or missing,
@@ -178,8 +180,9 @@ impl ClusterState {
 
     /// Fails if a connected node runs a release without transactions.
     pub fn check_none_is_outdated(&self) -> Result<(), String> {
-        let pins = self.pins();
-        let connected = Releases(pins.connected.iter().map(|&node| (node, pins.release_of(node))).collect());
+        let locked = self.locked();
+        let connected =
+            Releases(locked.connected.iter().map(|&node| (node, locked.release_of(node))).collect());
         let Some(node) = connected.surely_before(ClusterVersion::V0_3) else { return Ok(()) };
         Err(format!("node {node} runs an older release: upgrade it, then run `floe enable transactions`"))
     }
@@ -192,35 +195,36 @@ impl ClusterState {
     /// The releases of all other nodes that may get a replica, as far as this process has learned them from
     /// handshakes.
     pub(crate) fn releases(&self) -> Releases {
-        let pins = self.pins();
-        let mut nodes = BTreeSet::from_iter(self.setup.listed.keys().chain(&pins.connected).copied());
-        for NodeRecord { node_info, standing } in pins.registry.iter().flat_map(|registry| &registry.nodes) {
+        let locked = self.locked();
+        let mut nodes = BTreeSet::from_iter(self.setup.listed.keys().chain(&locked.connected).copied());
+        for NodeRecord { node_info, standing } in locked.registry.iter().flat_map(|registry| &registry.nodes)
+        {
             let node = NodeId(node_info.node);
             // An evicted node still counts while it is connected, because it can be admitted again without another
             // handshake.
             let is_out = *standing == MemberState::Gone
-                || *standing == MemberState::Evicted && !pins.connected.contains(&node);
+                || *standing == MemberState::Evicted && !locked.connected.contains(&node);
             _ = if is_out { nodes.remove(&node) } else { nodes.insert(node) };
         }
-        nodes.remove(&NodeId(pins.node_info.node));
-        Releases(nodes.into_iter().map(|node| (node, pins.release_of(node))).collect())
+        nodes.remove(&NodeId(locked.node_info.node));
+        Releases(nodes.into_iter().map(|node| (node, locked.release_of(node))).collect())
     }
 
     /// Records that a peer with this boot epoch has passed all handshake checks. Its node info from any other boot
     /// epoch is dropped, because that may have come from a copy of its directory.
     pub fn on_start_of(&self, node: NodeId, boot_epoch: u64) {
-        let mut pins = self.pins();
-        pins.starts.insert(node.0, boot_epoch);
-        pins.shown.retain(|_, node_info| node_info.node != node.0 || node_info.boot_epoch == boot_epoch);
+        let mut locked = self.locked();
+        locked.starts.insert(node.0, boot_epoch);
+        locked.shown.retain(|_, node_info| node_info.node != node.0 || node_info.boot_epoch == boot_epoch);
     }
 
     /// The cluster's random identity, which is the directory id of its first placement driver. A single founder
     /// knows it immediately. Multiple founders learn it from the first registry, and return 0 until then.
     pub fn origin(&self) -> u128 {
-        let pins = self.pins();
-        match &pins.registry {
+        let locked = self.locked();
+        match &locked.registry {
             Some(registry) => registry.origin,
-            None if self.setup.founding.members == [NodeId(pins.node_info.node)] => pins.node_info.store,
+            None if self.setup.founding.members == [NodeId(locked.node_info.node)] => locked.node_info.store,
             None => 0,
         }
     }
@@ -229,42 +233,43 @@ impl ClusterState {
     /// to.
     pub(crate) fn stragglers(&self) -> Vec<(NodeId, bool)> {
         let members = self.members();
-        let pins = self.pins();
-        let noted = |is_so: &dyn Fn(&Registry) -> bool| pins.registry.as_deref().is_some_and(is_so);
+        let locked = self.locked();
+        let noted = |is_so: &dyn Fn(&Registry) -> bool| locked.registry.as_deref().is_some_and(is_so);
         let is_out = |node: &NodeId| {
             noted(&|it| it.node(node.0).is_some_and(|record| record.standing == MemberState::Evicted))
         };
         let is_current = |node: &NodeId| {
-            pins.release_of(*node) >= ClusterVersion::V0_2 || noted(&|it| it.can_split.contains_key(&node.0))
+            locked.release_of(*node) >= ClusterVersion::V0_2
+                || noted(&|it| it.can_split.contains_key(&node.0))
         };
-        let others = members.into_keys().filter(|node| node.0 != pins.node_info.node && !is_out(node));
+        let others = members.into_keys().filter(|node| node.0 != locked.node_info.node && !is_out(node));
         others
-            .map(|node| (node, pins.is_older(node)))
+            .map(|node| (node, locked.is_older(node)))
             .filter(|(node, is_older)| *is_older || !is_current(node))
             .collect()
     }
 
     /// The node's copy of the registry.
     pub fn registry(&self) -> Option<Arc<Registry>> {
-        self.pins().registry.clone()
+        self.locked().registry.clone()
     }
 
     /// The latest status from the placement driver, or `None` if it is more than five intervals old.
     pub fn status(&self, now: Nanos) -> Option<ClusterStatus> {
-        let (at, status) = self.pins().status.clone()?;
+        let (at, status) = self.locked().status.clone()?;
         (now < at + 5 * self.setup.interval_ns).then_some(status)
     }
 
     /// Explains why this node is cut off from its cluster, if it is: it has been drained or declared lost, or it
     /// can reach neither a peer nor the meta shard.
     pub fn isolation(&self, now: Nanos) -> Option<String> {
-        let NodeInfo { node, address, .. } = self.pins().node_info.clone();
+        let NodeInfo { node, address, .. } = self.locked().node_info.clone();
         if let Some(why) = self.why_lost() {
             return Some(why);
         } else if self.is_gone(NodeId(node)) {
             return Some(format!("node {node} was drained and is no member any more: stop it for good"));
         }
-        let has_peer = self.pins().connected.iter().any(|other| other.0 != node);
+        let has_peer = self.locked().connected.iter().any(|other| other.0 != node);
         (!has_peer && self.members().len() > 1 && self.status(now).is_none()).then(|| {
             format!(
                 "node {node} is connected to no other node: do they run, and do they reach it at {address}? The setting \
@@ -279,17 +284,17 @@ impl ClusterState {
     /// a node is new or empty, it points out any earlier node that still has replicas and that it has never been
     /// connected to.
     pub fn unmet_predecessor(&self) -> Option<String> {
-        let pins = self.pins();
-        let me = pins.node_info.node;
-        let is_new = pins.node_info.boot_epoch == 1;
+        let locked = self.locked();
+        let me = locked.node_info.node;
+        let is_new = locked.node_info.boot_epoch == 1;
         if self.setup.founding.members.contains(&NodeId(me)) {
             return None;
         }
-        let Some((_, status)) = &pins.status else {
+        let Some((_, status)) = &locked.status else {
             return is_new.then(|| format!("node {me} has joined, and is yet to hear from the meta shard"));
         };
         let mut earlier = status.nodes.iter().filter(|it| it.node < me && it.replicas > 0);
-        let node = earlier.find(|it| !pins.starts.contains_key(&it.node))?.node;
+        let node = earlier.find(|it| !locked.starts.contains_key(&it.node))?.node;
         (is_new || status.node(me).is_none_or(|it| it.replicas == 0)).then(|| {
             format!(
                 "node {me} is new, and shards still count on node {node}, which it has never met. If that node has \
@@ -299,57 +304,58 @@ impl ClusterState {
     }
 
     /// Records the nodes that the meta shard's core is connected to.
-    pub(crate) fn note_connected(&self, now: Nanos, connected: BTreeSet<NodeId>) {
+    pub(crate) fn record_connected(&self, now: Nanos, connected: BTreeSet<NodeId>) {
         let members = self.members();
-        let mut pins = self.pins();
+        let mut locked = self.locked();
         let absent =
-            members.into_keys().filter(|node| node.0 != pins.node_info.node && !connected.contains(node));
-        pins.absent = absent.map(|node| (node, pins.absent.get(&node).copied().unwrap_or(now))).collect();
-        pins.connected = connected;
+            members.into_keys().filter(|node| node.0 != locked.node_info.node && !connected.contains(node));
+        locked.absent = absent.map(|node| (node, locked.absent.get(&node).copied().unwrap_or(now))).collect();
+        locked.connected = connected;
     }
 
     /// Time until the next report.
     pub(crate) fn pause_ns(&self) -> Nanos {
-        let pins = self.pins();
-        let is_settled = pins.status.as_ref().is_none_or(|(_, status)| status.is_settled);
-        let is_calm = is_settled && pins.registry.as_ref().is_some_and(|registry| !registry.is_busy());
+        let locked = self.locked();
+        let is_settled = locked.status.as_ref().is_none_or(|(_, status)| status.is_settled);
+        let is_calm = is_settled && locked.registry.as_ref().is_some_and(|registry| !registry.is_busy());
         self.setup.interval_ns / if is_calm { 1 } else { 10 }
     }
 
     /// Adopts a committed registry if it belongs to this node's cluster and is newer than the current copy.
     pub fn offer(&self, offered: Registry) {
-        let mut pins = self.pins();
-        let is_wanted = match &pins.registry {
+        let mut locked = self.locked();
+        let is_wanted = match &locked.registry {
             Some(known) => {
                 (offered.origin == known.origin || Bug::ForeignRegistryTaken.is_planted())
                     && offered.version > known.version
-                    && pins.recovery.admits(known, &offered)
+                    && locked.recovery.admits(known, &offered)
             }
             // Without a copy there is no origin to compare. Accept a registry that lists this directory, or that
             // lists this node's number as one of several founders without binding it to another directory.
             None => {
-                let has_room = |record: &NodeRecord| !record.has_other_store(pins.node_info.store);
-                let is_member = offered.owner_of(pins.node_info.store).is_some()
-                    || self.setup.listed.len() > 1 && offered.node(pins.node_info.node).is_some_and(has_room);
+                let has_room = |record: &NodeRecord| !record.has_other_store(locked.node_info.store);
+                let is_member = offered.owner_of(locked.node_info.store).is_some()
+                    || self.setup.listed.len() > 1
+                        && offered.node(locked.node_info.node).is_some_and(has_room);
                 is_member
                     && offered.cluster == self.setup.cluster
                     && offered.founding().as_ref() == Some(&self.setup.founding)
             }
         };
         if is_wanted {
-            if let Some(known) = pins.registry.take() {
-                pins.recovery.on_registry(self.setup.node_info.node, &known, &offered);
+            if let Some(known) = locked.registry.take() {
+                locked.recovery.on_registry(self.setup.node_info.node, &known, &offered);
             }
-            pins.registry = Some(Arc::new(offered));
+            locked.registry = Some(Arc::new(offered));
         }
     }
 
     /// The addresses and the registry that this node gossips, so that nodes can find each other without the meta
     /// shard. Its own node info comes last.
     pub fn show(&self) -> (Vec<NodeInfo>, Option<Registry>) {
-        let pins = self.pins();
-        let node_infos = pins.shown.values().chain([&pins.node_info]).filter(|_| !pins.is_older_copy);
-        (node_infos.cloned().collect(), pins.registry.as_deref().cloned())
+        let locked = self.locked();
+        let node_infos = locked.shown.values().chain([&locked.node_info]).filter(|_| !locked.is_older_copy);
+        (node_infos.cloned().collect(), locked.registry.as_deref().cloned())
     }
 
     /// Merges another node's gossip.
@@ -366,12 +372,14 @@ impl ClusterState {
             registry.node(node_info.node).is_some_and(|it| it.node_info.store == node_info.store)
         };
         let Some(node_info) = node_infos.pop().filter(is_member) else { return };
-        let mut pins = self.pins();
-        pins.hearsay.extend(node_infos.into_iter().filter(is_member).map(|it| (NodeId(it.node), it.address)));
-        let has_rival = pins.connected.contains(&NodeId(node_info.node))
-            && pins.starts.get(&node_info.node).is_some_and(|connected| *connected != node_info.boot_epoch);
+        let mut locked = self.locked();
+        locked
+            .hearsay
+            .extend(node_infos.into_iter().filter(is_member).map(|it| (NodeId(it.node), it.address)));
+        let has_rival = locked.connected.contains(&NodeId(node_info.node))
+            && locked.starts.get(&node_info.node).is_some_and(|connected| *connected != node_info.boot_epoch);
         if !has_rival {
-            pins.shown.insert(node_info.node, node_info);
+            locked.shown.insert(node_info.node, node_info);
         }
     }
 
@@ -379,11 +387,11 @@ impl ClusterState {
     /// has any.
     pub fn whom_to_ask(&self, round: usize, seeds: Option<impl FnOnce() -> Vec<String>>) -> BTreeSet<String> {
         let setup = &self.setup;
-        let connected = self.pins().connected.clone();
-        let hearsay = std::mem::take(&mut self.pins().hearsay);
+        let connected = self.locked().connected.clone();
+        let hearsay = std::mem::take(&mut self.locked().hearsay);
         // After this node's address has changed, a peer may be using the new one for only some of its connections.
         // So gossip with connected peers too, until the registry has the new address.
-        let NodeInfo { node: me, address, .. } = self.pins().node_info.clone();
+        let NodeInfo { node: me, address, .. } = self.locked().node_info.clone();
         let has_moved = self.record_of(NodeId(me)).is_some_and(|it| it.node_info.address != address);
         // Nodes in the `members` setting already know each other's addresses.
         let is_apart = |node| {
@@ -406,11 +414,12 @@ impl ClusterState {
     /// All nodes that are not gone, with their addresses. An address in the `members` setting takes precedence over
     /// any other.
     pub fn members(&self) -> BTreeMap<NodeId, String> {
-        let pins = self.pins();
+        let locked = self.locked();
         let mut members = self.setup.listed.clone();
-        members.entry(NodeId(pins.node_info.node)).or_insert_with(|| pins.node_info.address.clone());
-        for NodeRecord { node_info, standing } in pins.registry.iter().flat_map(|registry| &registry.nodes) {
-            let newest = pins
+        members.entry(NodeId(locked.node_info.node)).or_insert_with(|| locked.node_info.address.clone());
+        for NodeRecord { node_info, standing } in locked.registry.iter().flat_map(|registry| &registry.nodes)
+        {
+            let newest = locked
                 .shown
                 .get(&node_info.node)
                 .filter(|shown| shown.store == node_info.store && shown.boot_epoch > node_info.boot_epoch);
@@ -421,14 +430,14 @@ impl ClusterState {
                 members.remove(&NodeId(node_info.node));
             }
         }
-        members.retain(|node, _| !pins.recovery.bars(*node));
+        members.retain(|node, _| !locked.recovery.bars(*node));
         members
     }
 
     /// Looks a node up in the local copy of the registry. A node that a recovery has barred is reported as gone.
     pub fn record_of(&self, node: NodeId) -> Option<NodeRecord> {
         let record = self.registry()?.node(node.0)?.clone();
-        Some(if self.pins().recovery.bars(node) {
+        Some(if self.locked().recovery.bars(node) {
             NodeRecord { standing: MemberState::Gone, ..record }
         } else {
             record
@@ -438,7 +447,7 @@ impl ClusterState {
     /// Makes the local copy of the registry accept a different directory id for a node, without involving the meta
     /// shard. The change lasts until a newer registry arrives.
     pub fn forget_store(&self, node: NodeId) {
-        if let Some(registry) = &mut self.pins().registry
+        if let Some(registry) = &mut self.locked().registry
             && let Ok(record) = Arc::make_mut(registry).node_mut(node.0)
         {
             record.node_info.store = 0;
@@ -449,7 +458,7 @@ impl ClusterState {
     /// Builds the cluster's initial registry, for when this node is its first placement driver.
     pub fn first_registry(&self) -> Registry {
         let ClusterStateSetup { cluster, founding, listed, machine, policy, .. } = self.setup.clone();
-        let own = self.pins().node_info.clone();
+        let own = self.locked().node_info.clone();
         let record = |node: &NodeId| {
             let address = listed.get(node).cloned().unwrap_or_default();
             let node_info = if node.0 == own.node {
@@ -462,11 +471,11 @@ impl ClusterState {
 
         // A cluster that an earlier release may have created keeps its behavior: no automatic splits or merges, and
         // no transactions until an operator enables them.
-        let is_taken_over = self.pins().may_be_taken_over;
+        let is_taken_over = self.locked().may_be_taken_over;
         let policy = if is_taken_over { policy.taken_over() } else { policy };
         let is_new =
-            !is_taken_over && self.pins().knew_versions && self.setup.release == ClusterVersion::NEWEST;
-        let mut with_splits = self.pins().releases.clone();
+            !is_taken_over && self.locked().knew_versions && self.setup.release == ClusterVersion::NEWEST;
+        let mut with_splits = self.locked().releases.clone();
         with_splits.retain(|_, release| *release >= ClusterVersion::V0_2);
 
         let mut registry = Registry {

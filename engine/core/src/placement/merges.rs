@@ -26,7 +26,7 @@ use crate::key_text::escape;
 /// The maximum number of concurrent automatic merges.
 const RUNNING_MAX: usize = 16;
 /// An order expires after this long, and can then be issued again.
-const PATIENCE_NS: Nanos = 10_000_000_000;
+const TIMEOUT_NS: Nanos = 10_000_000_000;
 /// Two shards merge automatically only if together they have at most `1 / SMALL_PART` of the split size. If
 /// splitting by size is disabled, the default split size is used.
 const SMALL_PART: u64 = 4;
@@ -190,7 +190,7 @@ impl Merges {
     fn begin(&mut self, pair: [&Listing; 2], was_kept: bool, now: Nanos) {
         let [left, right] = pair.map(|it| it.descriptor.clone());
         let order =
-            Arc::new(MergeOrder { left, right, deadline: now + PATIENCE_NS, outcome: OnceLock::new() });
+            Arc::new(MergeOrder { left, right, deadline: now + TIMEOUT_NS, outcome: OnceLock::new() });
         self.running.insert(order.right.shard.0, (order.clone(), was_kept));
         self.new.push(order);
     }

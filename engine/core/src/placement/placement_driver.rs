@@ -294,7 +294,7 @@ impl PlacementDriver {
         status
     }
 
-    fn note_stalls(&mut self, now: Nanos, registry: &Registry) {
+    fn record_stalls(&mut self, now: Nanos, registry: &Registry) {
         let write = self.write_error.take().map(|why| Waiting {
             order: Order::MetaWrite,
             progress: [registry.version, 0],
@@ -337,14 +337,14 @@ impl PlacementDriver {
         let pause = self.interval_ns / if draft.is_busy() || !self.merges.is_idle() { 20 } else { 2 };
         let status = match &self.surveyed {
             Some((at, status)) if now < at + pause => status.clone(),
-            _ => self.look_after(now, draft),
+            _ => self.tick_placement(now, draft),
         };
         Ok(MetaReply::Heard { term: self.term, registry, status: status.into(), newer })
     }
 
     /// Does the periodic planning: removes finished orders, updates the states of nodes that are leaving, and
     /// starts new splits, merges and moves.
-    fn look_after(&mut self, now: Nanos, draft: &mut Registry) -> ClusterStatus {
+    fn tick_placement(&mut self, now: Nanos, draft: &mut Registry) -> ClusterStatus {
         let hosts: BTreeSet<u64> = self.directory.hosts().collect();
         let heard = draft.members().filter(|record| self.is_heard(now, record.node_info.node)).count();
         // If many nodes are silent at once, a network problem is more likely than that they all died. Restart the
@@ -374,7 +374,7 @@ impl PlacementDriver {
             };
         }
 
-        self.note_stalls(now, draft);
+        self.record_stalls(now, draft);
         let (status, moves) = self.survey(now, draft);
         if self.is_informed(now, draft) {
             draft.moves.extend(moves);

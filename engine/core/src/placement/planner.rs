@@ -263,7 +263,7 @@ impl<'a> Planner<'a> {
             Concern::Repair if self.balance(shard) > Balance::Off => self.repair(shard),
             Concern::Drain => self.drain(shard).or_else(|| self.bring_into_pin(shard)),
             Concern::Surplus if may_spread() => self.trim(shard).map(Ok),
-            Concern::Labels => self.mend_labels(shard),
+            Concern::Labels => self.fix_labels(shard),
             Concern::Load if may_spread() && self.knows_loads => self.spread(shard).map(Ok),
             _ => None,
         }?;

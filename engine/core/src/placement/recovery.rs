@@ -61,7 +61,7 @@ use super::registry::{Balance, MemberState, Registry, Transactions};
 pub use assessment::{LostShard, RecoveryPlan};
 pub use losses::{GIVEN_UP, Losses, given_up};
 pub(crate) use node::NodeRecovery;
-pub use recoverer::{Recoverer, RecoveryOptions, Step};
+pub use recoverer::{Recoverer, RecoveryOptions, RecoveryStep};
 
 /// After the meta shard was recovered, the next node that joins skips this many numbers, because the lost majority
 /// may have assigned some.

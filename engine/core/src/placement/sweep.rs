@@ -53,7 +53,7 @@ impl Sweep {
         slice.into_iter().chain(self.again.drain(..)).collect()
     }
 
-    pub fn note_short(&mut self, shard: u64, is_short: bool) {
+    pub fn record_short(&mut self, shard: u64, is_short: bool) {
         _ = if is_short { self.short.insert(shard) } else { self.short.remove(&shard) };
     }
 

@@ -1,4 +1,4 @@
-//! Converts an [`Op`] and its [`Reply`] to and from the messages on the wire. Each [`Lane`] has its own kind of
+//! Converts an [`Op`] and its [`Reply`] to and from the messages on the wire. Each [`OpClass`] has its own kind of
 //! message, and all three layouts are released formats.
 //!
 //! The layout of a scan has no field for "keys only", so that is encoded in the lowest byte of `bytes_max`. An
@@ -6,7 +6,7 @@
 
 use super::control::{CONTROL_VERSION, ControlMessage, ControlReply, ControlRequest};
 use super::transaction::{InLine, TransactionMessage, TransactionRequest, result_of};
-use crate::op::{Lane, Op, Reply};
+use crate::op::{Op, OpClass, Reply};
 use crate::placement::PROTOCOL_0_4;
 use floe_raft::Nanos;
 use floe_shard::{Answer, CommandHead, NodeId, PeerMessage, Query, Request, Route};
@@ -59,15 +59,17 @@ impl Message {
         }
     }
 
-    /// Converts the reply to the op with this id and lane.
-    pub fn of_reply(id: u64, lane: Lane, mut reply: Reply) -> Self {
+    /// Converts the reply to the op with this id and class.
+    pub fn of_reply(id: u64, class: OpClass, mut reply: Reply) -> Self {
         if let Reply::Refused(refusal) = &mut reply {
             refusal.make_released();
         }
-        match lane {
-            Lane::Shard => Self::Batch(PeerMessage::Answer { id, answer: answer_of(reply) }),
-            Lane::Coordination => Self::Transaction(TransactionMessage::Reply(id, result_of(reply))),
-            Lane::Meta => Self::Control(ControlMessage::Reply(id, reply.into_meta().map(ControlReply::Meta))),
+        match class {
+            OpClass::Shard => Self::Batch(PeerMessage::Answer { id, answer: answer_of(reply) }),
+            OpClass::Coordination => Self::Transaction(TransactionMessage::Reply(id, result_of(reply))),
+            OpClass::Meta => {
+                Self::Control(ControlMessage::Reply(id, reply.into_meta().map(ControlReply::Meta)))
+            }
         }
     }
 }
@@ -117,7 +119,9 @@ pub fn check_protocol(op: &Op, NodeId(node): NodeId, version: u16) -> Result<(),
         }
         Op::Meta(request) if !request.fits(version) => return Err(unfinished()),
         _ if version < PROTOCOL_0_4 && op.for_0_3().is_none() => return Err(unfinished()),
-        _ if version < CONTROL_VERSION && op.lane() == Lane::Coordination => "a release without transactions",
+        _ if version < CONTROL_VERSION && op.class() == OpClass::Coordination => {
+            "a release without transactions"
+        }
         _ => return Ok(()),
     };
     Err(format!("node {node} runs {release}: upgrade it"))
@@ -162,16 +166,16 @@ mod tests {
 
     #[test]
     fn a_replica_that_sends_readers_on_is_a_missing_one_on_the_wire() {
-        for lane in [Lane::Shard, Lane::Coordination, Lane::Meta] {
+        for class in [OpClass::Shard, OpClass::Coordination, OpClass::Meta] {
             let shard = ShardId::META;
             let arrived: Reply =
-                match Message::of_reply(1, lane, Reply::Refused(Refusal::AskAnother { shard })) {
+                match Message::of_reply(1, class, Reply::Refused(Refusal::AskAnother { shard })) {
                     Message::Batch(PeerMessage::Answer { answer, .. }) => answer.into(),
                     Message::Transaction(TransactionMessage::Reply(_, result)) => result.into(),
                     Message::Control(ControlMessage::Reply(_, Err(error))) => MetaResult::Err(error).into(),
-                    _ => panic!("{lane:?} has sent no refusal"),
+                    _ => panic!("{class:?} has sent no refusal"),
                 };
-            assert_eq!(arrived, Reply::Refused(Refusal::NoSuchShard { shard }), "{lane:?}");
+            assert_eq!(arrived, Reply::Refused(Refusal::NoSuchShard { shard }), "{class:?}");
         }
     }
 

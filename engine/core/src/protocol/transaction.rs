@@ -1,4 +1,4 @@
-//! The wire form of the ops in `Lane::Coordination` and of their replies. Many of these messages share one control
+//! The wire form of the ops in `OpClass::Coordination` and of their replies. Many of these messages share one control
 //! frame. The archived layouts are part of the protocol.
 //!
 //! `Prepare` and `Commit` have no message here. They are commands, and are sent as ordinary writes unless they have

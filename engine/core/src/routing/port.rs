@@ -56,7 +56,7 @@ impl dyn Port + '_ {
 
     /// Updates the routing table after a request has missed the leader of the shard at `position`. Any other
     /// failure is returned as an error.
-    pub(crate) fn mend_route(&self, position: &Position, failure: Reply, deadline: Nanos) -> Outcome<()> {
+    pub(crate) fn refresh_route(&self, position: &Position, failure: Reply, deadline: Nanos) -> Outcome<()> {
         match failure {
             Reply::Refused(Refusal::WrongEpoch { descriptor }) => self.routing_table().learn([&*descriptor]),
             Reply::Refused(Refusal::NoSuchShard { .. }) => drop(self.look_up(position.clone(), deadline)),
@@ -83,7 +83,7 @@ impl dyn Port + '_ {
             match sent {
                 None => drop(self.look_up(position.clone(), deadline).await.outcome()?),
                 Some((route, sent)) => match sent.await.outcome() {
-                    Err(failure) => self.mend_route(position, failure, deadline)?,
+                    Err(failure) => self.refresh_route(position, failure, deadline)?,
                     Ok(reply) => return Ok((route, reply)),
                 },
             }

@@ -28,7 +28,7 @@ use floe_shard::{CommandHead, Descriptor, KeyRange, Query, Refusal, ShardMap, Un
 const PAUSE_MIN_NS: Nanos = 2_000_000;
 const PAUSE_MAX_NS: Nanos = 32_000_000;
 /// The timeout of the first attempt of an exactly-once write. It doubles each time an attempt times out.
-const PATIENCE_NS: Nanos = 1_000_000_000;
+const TIMEOUT_NS: Nanos = 1_000_000_000;
 
 /// How to find the shard of a request.
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ pub struct RoutedRequest {
 #[derive(Debug)]
 struct Once {
     write: OpenWrite,
-    patience_ns: Nanos,
+    timeout_ns: Nanos,
     /// Why the outcome of an earlier copy is unknown, if it is.
     doubt: Option<UnknownReason>,
 }
@@ -82,13 +82,13 @@ impl RoutedRequest {
     /// Makes the write exactly-once.
     pub fn count_once(&mut self, write: OpenWrite) {
         change_head(&mut self.request, |head| head.stamp = Some(write.stamp));
-        self.once = Some(Box::new(Once { write, patience_ns: PATIENCE_NS, doubt: None }));
+        self.once = Some(Box::new(Once { write, timeout_ns: TIMEOUT_NS, doubt: None }));
     }
 
     /// Returns the copy to send now, and its deadline.
     pub fn copy(&self, now: impl FnOnce() -> Nanos) -> (Op, Nanos) {
         let patient_until =
-            self.once.as_ref().map_or(Nanos::MAX, |once| now().saturating_add(once.patience_ns));
+            self.once.as_ref().map_or(Nanos::MAX, |once| now().saturating_add(once.timeout_ns));
         (self.request.clone(), self.deadline.min(patient_until))
     }
 
@@ -120,8 +120,8 @@ impl RoutedRequest {
             }
             (Reply::Unknown(reason), Some(once)) => {
                 once.doubt = Some(reason).filter(|_| !is_planted(Planted::DoubtForgotten));
-                once.patience_ns =
-                    once.patience_ns.saturating_mul(1 + u64::from(reason == UnknownReason::DeadlinePassed));
+                once.timeout_ns =
+                    once.timeout_ns.saturating_mul(1 + u64::from(reason == UnknownReason::DeadlinePassed));
             }
             // The shard no longer remembers numbers this low. Renumbering is safe only if no earlier copy can have
             // been executed.

@@ -24,10 +24,10 @@ use std::sync::Arc;
 
 /// How long to wait for the response to an exactly-once batch, or to a probe. For batches it doubles with each
 /// retry.
-const PATIENCE_NS: Nanos = 2_000_000_000;
+const ATTEMPT_TIMEOUT_NS: Nanos = 2_000_000_000;
 
 /// The maximum number of scanned rows that the replicas read again at commit time. If a transaction has scanned
-/// more, the leaders validate its ranges with their optimistic locks instead (`Voucher`).
+/// more, the leaders validate its ranges with their optimistic locks instead (`LeaderValidatedRange`).
 pub const RECHECKED_ROWS_MAX: usize = 10_000;
 
 /// The parts of a client that transactions need. The simulator builds its own.
@@ -117,14 +117,14 @@ impl Caller {
         deadline: Nanos,
     ) -> Outcome {
         let mut backoff = Backoff::default();
-        let mut patience_ns = PATIENCE_NS;
+        let mut attempt_timeout_ns = ATTEMPT_TIMEOUT_NS;
         let mut horizon = 0;
         loop {
             let write =
                 session.open(self.port.wall().max(horizon)).ok_or(Reply::busy(BusyReason::Requests))?;
             Arc::make_mut(transact).stamp =
                 Some((write.stamp.handle, write.stamp.number, write.stamp.lowest_open));
-            let until = deadline.min(self.port.now().saturating_add(patience_ns));
+            let until = deadline.min(self.port.now().saturating_add(attempt_timeout_ns));
             match self.ask(&Op::Transact(transact.clone(), line), until).await {
                 // A batch without writes can safely run twice.
                 Err(Reply::Unknown(_)) if transact.batch.changes.is_empty() => {}
@@ -142,7 +142,7 @@ impl Caller {
             if let Some(line) = line.as_mut() {
                 line.is_joined = true;
             }
-            patience_ns = patience_ns.saturating_mul(2);
+            attempt_timeout_ns = attempt_timeout_ns.saturating_mul(2);
             backoff.wait(&*self.port, deadline).await?;
         }
     }
@@ -155,7 +155,7 @@ impl Caller {
         let mut backoff = Backoff::default();
         let position = Position::At(primary.to_bytes());
         loop {
-            let until = deadline.min(self.port.now() + PATIENCE_NS);
+            let until = deadline.min(self.port.now() + ATTEMPT_TIMEOUT_NS);
             let sent = self.port.route(&position, until, |shard| {
                 let command = stamped(
                     &probe.encode_plain(shard.epoch.range).expect("its key was checked"),

@@ -32,7 +32,7 @@ use crate::routing::port::{Backoff, MS, Port};
 use crate::routing::slot::Wait;
 use bytes::Bytes;
 use floe_raft::{Bug, Nanos};
-use floe_shard::transaction::{Change, Check, SmallBytes, Span, Step, Ticket, TransactionId};
+use floe_shard::transaction::{Change, Check, SmallBytes, Span, Ticket, TransactionId, TransactionStep};
 use floe_shard::{BusyReason, CommandHead, KEY_BYTES_MAX, LeaderRequest, Refusal, Route, Stamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -154,7 +154,7 @@ impl Coordinator {
 
         // The first attempt uses a ticket only if the call has already queued.
         let mut ticket = line.filter(|line| line.is_joined).map(|line| line.ticket);
-        if ticket.is_none() && batch.vouchers().next().is_some() {
+        if ticket.is_none() && batch.validated_ranges().next().is_some() {
             return Err(Reply::bad("leaders vouch only for a transaction that has a ticket".into()));
         }
 
@@ -224,8 +224,10 @@ impl Coordinator {
             let command = match prepared.is_empty().then(|| part.encode_plain(route.range_epoch)).flatten() {
                 Some(plain) if stamp.is_some() => stamped(&plain, stamp),
                 Some(plain) => plain,
-                None => Step::Commit { id, primary: primary.clone(), others: prepared.clone(), part }
-                    .encode(route.range_epoch, stamp),
+                None => {
+                    TransactionStep::Commit { id, primary: primary.clone(), others: prepared.clone(), part }
+                        .encode(route.range_epoch, stamp)
+                }
             };
             let tries = if prepared.is_empty() { 1 } else { COMMIT_TRIES };
             result = numbers.translate(self.write_while_busy(route, command, tries, attempt).await);
@@ -257,7 +259,7 @@ impl Coordinator {
 
         let sent = Vec::from_iter(shares.into_iter().map(|(route, Share { part, numbers })| {
             let hull = part.hull();
-            let step = Step::Prepare { id, primary: primary.clone(), time_to_live_ms, part };
+            let step = TransactionStep::Prepare { id, primary: primary.clone(), time_to_live_ms, part };
             (self.write(route, step.encode(route.range_epoch, None), attempt), hull, numbers)
         }));
 
@@ -339,7 +341,7 @@ mod tests {
     use parking_lot::Mutex;
 
     /// A port that responds to writes at once with these replies, and records their steps.
-    struct Script(RoutingTable, Vec<Reply>, Mutex<Vec<Step>>);
+    struct Script(RoutingTable, Vec<Reply>, Mutex<Vec<TransactionStep>>);
 
     fn ready(answer: Reply) -> Wait {
         let slot = Slot::new();
@@ -370,7 +372,7 @@ mod tests {
             let (Op::Write { command, .. }, mut steps) = (request, self.2.lock()) else {
                 return ready(Reply::Done);
             };
-            steps.push(Step::decode(split_head(&command).unwrap().1).unwrap());
+            steps.push(TransactionStep::decode(split_head(&command).unwrap().1).unwrap());
             ready(self.1[steps.len() - 1].clone())
         }
     }
@@ -386,9 +388,9 @@ mod tests {
             0,
         );
         let sent = Vec::from_iter(port.2.lock().iter().map(|step| match step {
-            Step::Prepare { id, time_to_live_ms, .. } => (id.serial.1, Some(*time_to_live_ms)),
-            Step::Commit { id, .. } => (id.serial.1, None),
-            Step::Cleanup(_) => panic!("{step:?}"),
+            TransactionStep::Prepare { id, time_to_live_ms, .. } => (id.serial.1, Some(*time_to_live_ms)),
+            TransactionStep::Commit { id, .. } => (id.serial.1, None),
+            TransactionStep::Cleanup(_) => panic!("{step:?}"),
         }));
         (result.unwrap(), sent)
     }

@@ -2,13 +2,13 @@
 //!
 //! A transaction reads one consistent state through its `Reader`, and buffers its writes in a `WriteSet`. It
 //! commits by sending the writes as one batch whose conditions are its reads. After a conflict, the retry loop
-//! starts a new attempt that inherits only the call's ticket and claims (`Place`).
+//! starts a new attempt that inherits only the call's ticket and claims (`QueuePosition`).
 //!
 //! Writes return no result. A write that is rejected, for example because it exceeds a limit, is remembered and
 //! reported by the next read or by the commit.
 
 use super::caller::{checked, commit_outcome};
-use super::place::Place;
+use super::queue_position::QueuePosition;
 use super::reader::{Mode, Reader};
 use super::views::Views;
 use crate::error::{ReadError, TransactError, WriteError};
@@ -102,7 +102,7 @@ impl Caller {
     {
         let deadline = self.deadline();
         let mut backoff = Backoff::for_conflicts();
-        let mut transaction = self.begin_as(true, Place::default(), None);
+        let mut transaction = self.begin_as(true, QueuePosition::default(), None);
         loop {
             let result = body(transaction.clone()).await;
             // A conflict is retried even if `body` returned an error, because the conflict may have caused that
@@ -123,7 +123,7 @@ impl Caller {
     ) -> Result<T, E> {
         let deadline = self.deadline();
         let mut backoff = Backoff::for_conflicts();
-        let mut transaction = self.begin_as(true, Place::default(), None);
+        let mut transaction = self.begin_as(true, QueuePosition::default(), None);
         loop {
             let result = body(transaction.clone());
             match transaction.end_blocking(result.is_ok()) {
@@ -137,17 +137,26 @@ impl Caller {
 
     /// Begins a transaction.
     pub fn begin(self) -> Transaction {
-        self.begin_as(false, Place::default(), None)
+        self.begin_as(false, QueuePosition::default(), None)
     }
 
     /// Begins a read-only transaction on a snapshot.
     pub fn begin_in(self, snapshot: Arc<Views>) -> Transaction {
-        self.begin_as(false, Place::default(), Some(snapshot))
+        self.begin_as(false, QueuePosition::default(), Some(snapshot))
     }
 
-    fn begin_as(self, is_managed: bool, place: Place, snapshot: Option<Arc<Views>>) -> Transaction {
-        let shared =
-            Shared { reader: Reader::new(self, place), snapshot, is_managed, state: Mutex::default() };
+    fn begin_as(
+        self,
+        is_managed: bool,
+        queue_position: QueuePosition,
+        snapshot: Option<Arc<Views>>,
+    ) -> Transaction {
+        let shared = Shared {
+            reader: Reader::new(self, queue_position),
+            snapshot,
+            is_managed,
+            state: Mutex::default(),
+        };
         Transaction { shared: Arc::new(shared), mode: Mode::Checked }
     }
 }
@@ -423,7 +432,7 @@ impl Transaction {
     /// Returns the handle with which a scan reads its pages. If an earlier attempt wrote anywhere in the range, all
     /// pages are read for update.
     pub(super) fn for_scan_of(&self, range: &Span) -> Self {
-        let access = self.shared.reader.state.lock().place.access_to(range);
+        let access = self.shared.reader.state.lock().queue_position.access_to(range);
         let is_for_update = self.mode == Mode::Checked && access == Access::Write;
         Self { mode: if is_for_update { Mode::ForUpdate } else { self.mode }, ..self.clone() }
     }
@@ -462,10 +471,10 @@ impl Transaction {
 
     /// Prepares the next attempt after a conflict. Returns `None` if the call's deadline has passed.
     async fn next_attempt(self, backoff: &mut Backoff, deadline: Nanos) -> Option<Self> {
-        let mut place = self.shared.reader.take_place();
+        let mut queue_position = self.shared.reader.take_queue_position();
         let changes = self.shared.state.lock().writes.changes();
-        let has_line = place.on_lost(&changes, self.port());
-        let next = self.shared.reader.caller.clone().begin_as(true, place, None);
+        let has_line = queue_position.on_lost(&changes, self.port());
+        let next = self.shared.reader.caller.clone().begin_as(true, queue_position, None);
         // Leaders that support claims queue the next attempt themselves. Only older ones require a backoff.
         if !has_line {
             backoff.wait(self.port(), deadline).await.ok()?;
@@ -483,7 +492,7 @@ impl Transaction {
             }
         };
         if !self.shared.is_managed || outcome != Err(TransactError::Conflict) {
-            self.shared.reader.take_place().leave(self.port());
+            self.shared.reader.take_queue_position().leave(self.port());
         }
         outcome
     }
@@ -522,11 +531,11 @@ impl Transaction {
             let mut reading = reading.lock();
             // This commit would most likely fail. Retrying with a ticket right away saves the shards from preparing
             // and aborting its parts.
-            if reading.is_overtaken && self.shared.is_managed && !reading.place.is_in_line() {
+            if reading.is_overtaken && self.shared.is_managed && !reading.queue_position.is_in_line() {
                 return Err(TransactError::Conflict);
             }
             let batch = Part { checks: reading.reads.take_checks(caller.rechecked_rows_max), changes };
-            let line = reading.place.line(&batch, self.port());
+            let line = reading.queue_position.line(&batch, self.port());
             (checked(batch, Some(primary)).map_err(TransactError::of_limit)?, line)
         };
 
@@ -534,7 +543,7 @@ impl Transaction {
         let writes = &self.shared.state.lock().writes;
         let mut reading = reading.lock();
         let batch = &transact.batch;
-        reading.place.on_commit(batch, reply == Reply::Done, &self.port().routing_table().map());
+        reading.queue_position.on_commit(batch, reply == Reply::Done, &self.port().routing_table().map());
 
         match reply {
             Reply::Leader(lost) if *lost == LeaderReply::Broken => Err(TransactError::Conflict),
@@ -555,7 +564,8 @@ impl Transaction {
             Reply::Refused(Refusal::BadCommand { reason }) if batch.size() > LOCKED_PART_BYTES_MAX => {
                 Err(TransactError::TooLarge(reason))
             }
-            reply => Ok(commit_outcome(reply).map(|_| reading.moment.forget_locks(|key| writes.hides(key)))?),
+            reply => Ok(commit_outcome(reply)
+                .map(|_| reading.read_validator.forget_locks(|key| writes.hides(key)))?),
         }
     }
 

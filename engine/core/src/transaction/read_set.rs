@@ -4,8 +4,8 @@
 //! version, which detects phantoms without listing the rows: a later put has a higher version, and a delete lowers
 //! the count.
 
-use super::moment::LockId;
-use floe_shard::transaction::{Check, Page, Span, Voucher};
+use super::read_validator::LockId;
+use floe_shard::transaction::{Check, LeaderValidatedRange, Page, Span};
 use std::collections::BTreeMap;
 
 /// A summary of the rows that were found in one span.
@@ -44,9 +44,9 @@ impl ReadSet {
         let check = |(span, Found { rows, newest, lock: (route, lock) })| match (span, newest) {
             (Span::Key(key), Some(version)) => Check::Version(key, version),
             (Span::Key(key), None) => Check::Absent(key),
-            (Span::Range(start, end), _) if are_vouched => {
-                Check::Vouched(Voucher { range: (start, end), shard: route.shard.0, lock }.into())
-            }
+            (Span::Range(start, end), _) if are_vouched => Check::Vouched(
+                LeaderValidatedRange { range: (start, end), shard: route.shard.0, lock }.into(),
+            ),
             (Span::Range(start, end), _) => Check::Rows((start, end), rows, newest.unwrap_or(0)),
         };
         std::mem::take(&mut self.found).into_iter().map(check).collect()

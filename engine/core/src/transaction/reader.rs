@@ -2,8 +2,8 @@
 //! the read set, and renews and finally releases the attempt's optimistic locks. `Transaction` calls it for
 //! everything that its own write buffer cannot answer.
 //!
-//! A read is returned only when it is known to be consistent with all earlier ones (`moment.rs`). The application
-//! therefore sees a single state of the cluster even in an attempt that aborts later, a property known as
+//! A read is returned only when it is known to be consistent with all earlier ones (`read_validator.rs`). The
+//! application therefore sees a single state of the cluster even in an attempt that aborts later, a property known as
 //! *opacity*.
 //!
 //! For example, `join!(tx.get("a"), tx.get("b"), tx.get("x"))` proceeds as follows if `a` and `b` are in one shard
@@ -11,7 +11,7 @@
 //!
 //! 1. Each `get` yields once, so the three keys are collected into one batch.
 //! 2. `send` issues one `ReadMany` request per shard, and both run in parallel.
-//! 3. `accept` checks each response, and adds it to the read set and to the `Moment`.
+//! 3. `accept` checks each response, and adds it to the read set and to the `ReadValidator`.
 //! 4. `settle` returns at once if the validity intervals overlap. If `x` was written a moment ago, it first sends
 //!    `Validate` to the shard of `a` and `b`, and reports a conflict if that lock is gone.
 //!
@@ -19,9 +19,9 @@
 //! application may drop any of those.
 
 use super::Caller;
-use super::moment::{LockId, Moment};
-use super::place::Place;
+use super::queue_position::QueuePosition;
 use super::read_set::ReadSet;
+use super::read_validator::{LockId, ReadValidator};
 use crate::error::{TransactError, read_failure};
 use crate::op::Reply;
 use crate::routing::port::{Backoff, UNAWAITED_NS};
@@ -62,8 +62,8 @@ pub(super) struct Reader {
 #[derive(Default)]
 pub(super) struct State {
     pub(super) reads: ReadSet,
-    pub(super) moment: Moment,
-    pub(super) place: Place,
+    pub(super) read_validator: ReadValidator,
+    pub(super) queue_position: QueuePosition,
     /// A row that was read has changed, or a queued call is about to write it, so a commit would most likely fail.
     pub(super) is_overtaken: bool,
     /// The validation round in flight. There is at most one.
@@ -95,11 +95,11 @@ struct Sent {
 }
 
 impl Reader {
-    pub(super) fn new(caller: Caller, place: Place) -> Arc<Self> {
+    pub(super) fn new(caller: Caller, queue_position: QueuePosition) -> Arc<Self> {
         Arc::new(Self {
             id: caller.port.random_id(),
             caller,
-            state: Mutex::new(State { place, ..State::default() }),
+            state: Mutex::new(State { queue_position, ..State::default() }),
         })
     }
 
@@ -211,7 +211,7 @@ impl Reader {
                             // A node rejects reads while large responses pile up, and those may be this read's own.
                             Reply::Refused(Refusal::Busy(_)) if count > 1 => requests_max = count / 2,
                             _ => port
-                                .mend_route(&position(&asked[0].0, how.reverse), failure, deadline)
+                                .refresh_route(&position(&asked[0].0, how.reverse), failure, deadline)
                                 .map_err(read_failure)?,
                         }
                         pauses = true;
@@ -257,21 +257,22 @@ impl Reader {
         let mut reads = how.clone();
         let mut state = self.state.lock();
         if mode == Mode::ForUpdate {
-            state.place.join(port);
+            state.queue_position.join(port);
         }
         if mode != Mode::Unchecked {
             reads.reader = Some(self.id);
-            reads.ticket = state.place.ticket_for(route);
+            reads.ticket = state.queue_position.ticket_for(route);
         }
-        reads.begins_retry = std::mem::take(&mut state.place.is_uncounted_retry);
+        reads.begins_retry = std::mem::take(&mut state.queue_position.is_uncounted_retry);
         reads.spans = Vec::from_iter(wanted.iter().map(|(span, _)| {
-            let access = if mode == Mode::ForUpdate { Access::Write } else { state.place.access_to(span) };
+            let access =
+                if mode == Mode::ForUpdate { Access::Write } else { state.queue_position.access_to(span) };
             let own = || span.clip(&shard.range).expect("the shard has the range's first key").into();
             (if count > 0 { span.clone() } else { own() }, access)
         }));
 
         // The time must be taken before the request leaves, because the result counts as valid until then.
-        let at = state.moment.tick(port.now());
+        let at = state.read_validator.tick(port.now());
         drop(state);
         self.maybe_renew();
         Some(Sent {
@@ -295,7 +296,7 @@ impl Reader {
         let port = &*self.caller.port;
         let mut state = self.state.lock();
         // Only a leader that supports claims responds with `Pages`.
-        state.place.has_line = matches!(reply, LeaderReply::Pages(_));
+        state.queue_position.has_line = matches!(reply, LeaderReply::Pages(_));
         let Pages { pages, age_ns, highest_ticket, are_claimed } = match reply {
             LeaderReply::Pages(found) => found,
             LeaderReply::Page(page) => Pages::undated(vec![page]),
@@ -309,7 +310,7 @@ impl Reader {
         if mode != Mode::Unchecked {
             // All pages of one response were read from one state and under one lock.
             let has_broken =
-                state.moment.add((route, first.lock), &first.covered, sent_at, age_ns, port.now());
+                state.read_validator.add((route, first.lock), &first.covered, sent_at, age_ns, port.now());
             state.is_overtaken |= has_broken || are_claimed;
             for page in pages.iter() {
                 state.reads.add((route, first.lock), page);
@@ -324,14 +325,14 @@ impl Reader {
         let mut tick = None;
         loop {
             let (round, begun) = {
-                let State { moment, round, .. } = &mut *self.state.lock();
+                let State { read_validator, round, .. } = &mut *self.state.lock();
                 // Keep the tick of the first iteration, so that responses which arrive later cannot delay this read
                 // forever.
-                let tick = *tick.get_or_insert_with(|| moment.tick(0));
-                if moment.is_settled(tick) {
+                let tick = *tick.get_or_insert_with(|| read_validator.tick(0));
+                if read_validator.is_settled(tick) {
                     return Ok(());
                 }
-                let begun = round.is_none().then(|| moment.begin_round(self.caller.port.now()));
+                let begun = round.is_none().then(|| read_validator.begin_round(self.caller.port.now()));
                 (round.get_or_insert_default().clone(), begun)
             };
             if let Some((began, locks)) = begun {
@@ -360,7 +361,7 @@ impl Reader {
 
         let mut state = self.state.lock();
         if result.is_ok() {
-            state.moment.end_round(began);
+            state.read_validator.end_round(began);
         }
         let round = state.round.take().expect("only its task ends a round");
         drop(state);
@@ -372,8 +373,8 @@ impl Reader {
     pub(super) fn maybe_renew(&self) {
         let port = &*self.caller.port;
         let mut state = self.state.lock();
-        let mut renewals = state.place.renewals(port);
-        for (route, lock) in state.moment.take_due_renewals(port.now()) {
+        let mut renewals = state.queue_position.renewals(port);
+        for (route, lock) in state.read_validator.take_due_renewals(port.now()) {
             renewals.push((route, LeaderRequest::Validate { reader: self.id, lock }));
         }
         drop(state);
@@ -383,8 +384,8 @@ impl Reader {
     }
 
     /// Takes the call's ticket and claims from this attempt, to pass them to the next one or to release them.
-    pub(super) fn take_place(&self) -> Place {
-        std::mem::take(&mut self.state.lock().place)
+    pub(super) fn take_queue_position(&self) -> QueuePosition {
+        std::mem::take(&mut self.state.lock().queue_position)
     }
 }
 
@@ -393,8 +394,8 @@ impl Drop for Reader {
         // Nobody waits for these requests. If one is lost, the leader expires the claim or lock.
         let port = &*self.caller.port;
         let reader = self.id;
-        self.take_place().leave(port);
-        for route in self.state.get_mut().moment.locked_shards() {
+        self.take_queue_position().leave(port);
+        for route in self.state.get_mut().read_validator.locked_shards() {
             port.ask_leader(route, LeaderRequest::Release { reader }, port.now() + UNAWAITED_NS);
         }
     }

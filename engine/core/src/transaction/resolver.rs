@@ -61,18 +61,18 @@ impl Resolver {
         let mut records = Vec::new();
         let mut parts = Vec::new();
         let mut deadline = 0;
-        for Recovery { id, primary, spans, has_record, patience_ns } in recoveries {
+        for Recovery { id, primary, spans, has_record, timeout_ns } in recoveries {
             if has_record {
                 records.push((primary, id));
                 parts.extend(parts_of(id, spans));
-                deadline = deadline.max(now + patience_ns);
+                deadline = deadline.max(now + timeout_ns);
                 continue;
             }
             // This leader has an overdue part, and only the primary knows the outcome.
             let this = Arc::clone(self);
             spawn(async move {
-                if let Some(commits) = this.check_status(id, primary, now + patience_ns).await {
-                    this.resolve(parts_of(id, spans).collect(), commits, now + 2 * patience_ns).await;
+                if let Some(commits) = this.check_status(id, primary, now + timeout_ns).await {
+                    this.resolve(parts_of(id, spans).collect(), commits, now + 2 * timeout_ns).await;
                 }
             });
         }

@@ -183,7 +183,7 @@ impl WriteSet {
     }
 
     /// Adds the last page to `emptied` if all its rows are now hidden, extending an adjacent range if there is one.
-    fn maybe_note_emptied(&mut self) {
+    fn maybe_record_emptied(&mut self) {
         let page = self.last_page.take().filter(|(_, keys)| keys.iter().all(|key| self.hides(key)));
         let Some((range, _)) = page else { return };
         let meet = |lower: &KeyRange, upper: &KeyRange| lower.end == upper.start && !lower.end.is_empty();
@@ -227,7 +227,7 @@ impl WriteSet {
         reverse: bool,
         is_checked: bool,
     ) -> (KeyRange, bool) {
-        self.maybe_note_emptied();
+        self.maybe_record_emptied();
         let emptied = self.emptied.iter().filter(|_| is_checked);
         let deleted = self.deleted.iter().chain(emptied).filter_map(|it| Span::from(it.clone()).clip(range));
         let nearest = if reverse {

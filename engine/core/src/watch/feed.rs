@@ -8,7 +8,7 @@ use super::Cursor;
 use bytes::Bytes;
 use floe_raft::{Bug, Nanos};
 use floe_shard::KeyRange;
-use floe_shard::changes::{ChangesRequest, PIECES_MAX, Patience};
+use floe_shard::changes::{ChangesRequest, PIECES_MAX, WaitPolicy};
 use floe_shard::transaction::Span;
 
 pub(super) struct Feed {
@@ -57,7 +57,7 @@ impl Feed {
         &self,
         cursor: &Cursor,
         with_rows: bool,
-        patience: Patience,
+        wait_policy: WaitPolicy,
     ) -> (KeyRange, ChangesRequest) {
         let all = cursor.within(&self.range);
         let mut lacking = all.iter().filter(|(_, version)| version.is_none()).map(|(range, _)| range.clone());
@@ -67,12 +67,17 @@ impl Feed {
         let loaded = all.iter().filter_map(|(range, version)| Some((Span::from(range.clone()), (*version)?)));
         let pieces = Vec::from_iter(loaded.take(PIECES_MAX));
         match self.lost.clone().or(next.filter(|_| pieces.is_empty() || !self.polls_next || !with_rows)) {
-            Some(range) => (range.clone(), ChangesRequest::Load { span: range.into(), with_rows, patience }),
+            Some(range) => {
+                (range.clone(), ChangesRequest::Load { span: range.into(), with_rows, wait_policy })
+            }
             None => {
                 let end = pieces
                     .get(PIECES_MAX - 1)
                     .map_or(self.range.end.clone(), |(last, _)| last.to_range().end);
-                (KeyRange { start: self.range.start.clone(), end }, ChangesRequest::Poll { pieces, patience })
+                (
+                    KeyRange { start: self.range.start.clone(), end },
+                    ChangesRequest::Poll { pieces, wait_policy },
+                )
             }
         }
     }
@@ -87,7 +92,7 @@ mod tests {
         let feed = Feed { load_from: "m".into(), polls_next: false, ..Feed::new(KeyRange::all(), 1, true) };
         let mut cursor = Cursor::new(KeyRange::all());
         for (start, end) in [("m", ""), ("", "m")] {
-            let range = feed.request(&cursor, true, Patience::None).0;
+            let range = feed.request(&cursor, true, WaitPolicy::None).0;
             assert_eq!(range, KeyRange { start: start.into(), end: end.into() });
             cursor.set(&range, Some(7));
         }

@@ -23,7 +23,7 @@ use crate::transaction::Caller;
 use bytes::{Buf, Bytes};
 use floe_raft::Nanos;
 use floe_shard::changes::{
-    ChangesReply, Found, PARKED_NS_MAX, Patience, Records, SHORT_REPLY_BYTES, Written,
+    ChangesReply, Found, PARKED_NS_MAX, Records, SHORT_REPLY_BYTES, WaitPolicy, Written,
 };
 use floe_shard::transaction::{Page, Span};
 use floe_shard::{BusyReason, KeyRange, LeaderReply, LeaderRequest, Refusal, Row, Versioned};
@@ -266,12 +266,12 @@ impl WatchStream {
 
         // Before `CaughtUp`, wait for locks, because a transaction may be acknowledged while its part is still only
         // prepared.
-        let patience = match self.behind {
-            _ if parks => Patience::Write,
-            Some(_) => Patience::Locks,
-            None => Patience::None,
+        let wait_policy = match self.behind {
+            _ if parks => WaitPolicy::Write,
+            Some(_) => WaitPolicy::Locks,
+            None => WaitPolicy::None,
         };
-        let (range, request) = feed.request(&self.cursor, self.with_rows, patience);
+        let (range, request) = feed.request(&self.cursor, self.with_rows, wait_policy);
         let deadline = self.caller.deadline().saturating_add(if parks { PARKED_NS_MAX } else { 0 });
         let wait = match shard.epoch.range {
             0 => port.look_up(Position::At(id.0.clone()), self.caller.deadline()),
@@ -395,7 +395,7 @@ impl WatchStream {
         let has_no_place = has_parked && failure == Reply::busy(BusyReason::Requests);
         feed.failing = Some((since, tries + 1));
         feed.may_park = feed.may_park && !has_no_place;
-        let error = match port.mend_route(&Position::At(id.0.clone()), failure, self.caller.deadline()) {
+        let error = match port.refresh_route(&Position::At(id.0.clone()), failure, self.caller.deadline()) {
             Err(Reply::Refused(Refusal::Disabled { .. })) if now < since + NEWS_NS.min(timeout_ns) => None,
             Err(Reply::Refused(Refusal::Disabled { reason })) => {
                 Some(ReadError::Refused(format!("watches need `floe upgrade finish`: {reason}")))

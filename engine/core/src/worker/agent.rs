@@ -68,7 +68,7 @@ pub(crate) struct Agent {
 impl Agent {
     /// Does the core's periodic cluster work. Called during housekeeping. `takes_part` is false until the node has
     /// decided whether to bootstrap, while the core is stopping, and while its disk is stuck.
-    pub(super) fn look_after_cluster(&mut self, takes_part: bool, router: &mut Router, cx: &mut Context) {
+    pub(super) fn tick_cluster(&mut self, takes_part: bool, router: &mut Router, cx: &mut Context) {
         let cluster_state = cx.config.cluster_state.as_deref();
         if cluster_state.is_none() {
             // Without a cluster state there will never be a meta shard, so nothing should wait for one.
@@ -93,12 +93,12 @@ impl Agent {
         self.maybe_look_at_shards(cluster_state, cx);
 
         if cx.config.owns(ShardId::META) {
-            let founders = cluster_state.pins().founders.take();
+            let founders = cluster_state.locked().founders.take();
             if let Some(founders) = founders {
                 cx.multi.maybe_found_meta(cx.now, founders);
             }
             router.seat.maybe_vacate(cx.multi);
-            router.seat.look_after_expiry(cx);
+            router.seat.tick_expiry(cx);
             self.maybe_report(cluster_state, router, cx);
             self.ranges.maybe_ask(cluster_state, self.has_merges, cx);
         }
@@ -106,15 +106,15 @@ impl Agent {
 
     /// Passes the registry's orders, and whatever else the placement driver has sent, to this core's replicas.
     fn follow_cluster_state(&mut self, cluster_state: &ClusterState, cx: &mut Context) {
-        let mut pins = cluster_state.pins();
-        pins.founders = pins.founders.take().or_else(|| cx.multi.meta_founders());
-        let newer: Vec<_> = pins.newer.extract_if(.., |shard, _| cx.config.owns(*shard)).collect();
-        if pins.registry.as_ref().is_some_and(|it| it.cluster_version() >= ClusterVersion::V0_4) {
-            cx.multi.prefer_leaders(pins.preferred.extract_if(.., |shard, _| cx.config.owns(*shard)));
+        let mut locked = cluster_state.locked();
+        locked.founders = locked.founders.take().or_else(|| cx.multi.meta_founders());
+        let newer: Vec<_> = locked.newer.extract_if(.., |shard, _| cx.config.owns(*shard)).collect();
+        if locked.registry.as_ref().is_some_and(|it| it.cluster_version() >= ClusterVersion::V0_4) {
+            cx.multi.prefer_leaders(locked.preferred.extract_if(.., |shard, _| cx.config.owns(*shard)));
         }
-        let registry = pins.registry.clone();
-        let has_older = pins.older().any(|node| cx.connections.reaches(node));
-        drop(pins);
+        let registry = locked.registry.clone();
+        let has_older = locked.older().any(|node| cx.connections.reaches(node));
+        drop(locked);
 
         for (_, descriptor) in &newer {
             cx.multi.maybe_leave(descriptor);
@@ -149,7 +149,7 @@ impl Agent {
     /// Scans the shards that have changed, one slice per call, and posts their news. A core with many changed
     /// shards scans less often.
     fn maybe_look_at_shards(&mut self, cluster_state: &ClusterState, cx: &mut Context) {
-        let placement_term = cluster_state.pins().placement_term;
+        let placement_term = cluster_state.locked().placement_term;
         // A new placement driver knows no leaders or sizes, so report every shard again.
         if std::mem::replace(&mut self.placement_term, placement_term) != placement_term {
             (self.told, self.looked, self.unled) = Default::default();
@@ -186,9 +186,9 @@ impl Agent {
             look_at_missed(cluster_state, cx);
         }
 
-        let mut pins = cluster_state.pins();
-        pins.untold.extend(news);
-        pins.cores.insert(cx.config.me.core, (cx.now, replicas));
+        let mut locked = cluster_state.locked();
+        locked.untold.extend(news);
+        locked.cores.insert(cx.config.me.core, (cx.now, replicas));
     }
 
     /// Returns reports for those of the shards that have changed since they were last posted.
@@ -240,35 +240,35 @@ impl Agent {
             self.report_at = self.report_at.min(cx.now + cluster_state.pause_ns());
         }
         if self.reporting.is_some()
-            || !std::mem::take(&mut cluster_state.pins().wants_news) && cx.now < self.report_at
+            || !std::mem::take(&mut cluster_state.locked().wants_news) && cx.now < self.report_at
         {
             return;
         }
-        cluster_state.note_connected(cx.now, cx.connections.nodes().collect());
+        cluster_state.record_connected(cx.now, cx.connections.nodes().collect());
         let interval = cluster_state.setup.interval_ns;
-        let mut pins = cluster_state.pins();
+        let mut locked = cluster_state.locked();
 
         // If any core has stopped or hangs, send nothing, so that the whole node is considered silent.
-        if pins.cores.values().filter(|(at, _)| cx.now < at + 3 * interval).count()
+        if locked.cores.values().filter(|(at, _)| cx.now < at + 3 * interval).count()
             < usize::from(cx.config.cores)
         {
             return;
         }
         // Hold the news back until the placement driver's term is known, because learning it triggers a full
         // rescan.
-        let shards = if pins.placement_term > 0 { take_news(&mut pins.untold) } else { Vec::new() };
-        self.is_report_full = !shards.is_empty() && !pins.untold.is_empty();
+        let shards = if locked.placement_term > 0 { take_news(&mut locked.untold) } else { Vec::new() };
+        self.is_report_full = !shards.is_empty() && !locked.untold.is_empty();
         let report = Report {
-            node_info: pins.node_info.clone(),
-            known: pins.registry.as_ref().map_or(0, |registry| registry.version),
+            node_info: locked.node_info.clone(),
+            known: locked.registry.as_ref().map_or(0, |registry| registry.version),
             room: cx.config.disk.room_for_moves(),
-            replicas: pins.cores.values().map(|(_, replicas)| replicas).sum(),
+            replicas: locked.cores.values().map(|(_, replicas)| replicas).sum(),
             can_split: cluster_state.setup.can_split,
             can_merge: cluster_state.setup.can_merge,
             has_meta_replica: cx.multi.raft(ShardId::META).is_some(),
             shards: shards.iter().map(|(_, shard)| shard.clone()).collect(),
         };
-        drop(pins);
+        drop(locked);
         self.reporting = Some(shards);
         let op = Op::Meta(MetaRequest::Report(report).into());
         router.admit(Origin::Agent, cx.now + interval, cx.now + interval / 20, op, cx);
@@ -278,7 +278,7 @@ impl Agent {
     fn maybe_tell_load(&mut self, cluster_state: &ClusterState, router: &mut Router, cx: &mut Context) {
         if cx.now >= self.load_at && cluster_state.cluster_version() >= ClusterVersion::V0_4 {
             let interval = cluster_state.setup.interval_ns;
-            let boot_epoch = cluster_state.pins().node_info.boot_epoch;
+            let boot_epoch = cluster_state.locked().node_info.boot_epoch;
             self.load_at = cx.now + interval;
             self.reporting = Some(Vec::new());
             let op = Op::Meta(MetaRequest::Load(load::of_node(boot_epoch, cx)).into());
@@ -289,9 +289,9 @@ impl Agent {
     /// Handles the reply to a regular report or a load report.
     fn take_reply(&mut self, reply: MetaResult, cluster_state: &ClusterState, cx: &mut Context) {
         let shards = self.reporting.take().unwrap_or_default();
-        let mut pins = cluster_state.pins();
+        let mut locked = cluster_state.locked();
         if let Ok(MetaReply::Leaders(named)) = reply {
-            return pins.preferred =
+            return locked.preferred =
                 named.into_iter().map(|(shard, node)| (ShardId(shard), NodeId(node))).collect();
         }
 
@@ -304,19 +304,19 @@ impl Agent {
         let Ok(MetaReply::Heard { term, registry, status, newer }) = reply else {
             // The report failed. Queue its news again, unless something newer has been posted meanwhile.
             for (shard, report) in shards {
-                pins.untold.entry(shard).or_insert(report);
+                locked.untold.entry(shard).or_insert(report);
             }
             self.report_at = cx.now + cluster_state.setup.interval_ns / 5;
             return;
         };
 
-        let has_more = std::mem::replace(&mut pins.placement_term, term) != term || self.is_report_full;
+        let has_more = std::mem::replace(&mut locked.placement_term, term) != term || self.is_report_full;
         self.refusal = None;
-        pins.status = Some((cx.now, *status));
+        locked.status = Some((cx.now, *status));
         let newer = newer.iter().filter_map(|bytes| Descriptor::decode(bytes).ok());
         let newer = BTreeMap::from_iter(newer.map(|descriptor| (descriptor.shard, descriptor)));
         for (shard, report) in &shards {
-            if let Some(missed) = pins.missed.get_mut(shard) {
+            if let Some(missed) = locked.missed.get_mut(shard) {
                 let listed =
                     newer.get(shard).cloned().or_else(|| Descriptor::decode(&report.descriptor).ok());
                 missed.listed = listed.and_then(|it| Some(it.replica_on(cx.config.me.node)?.replica));
@@ -324,8 +324,8 @@ impl Agent {
         }
 
         cx.config.cells.routing_table.learn(newer.values());
-        pins.newer.extend(newer);
-        drop(pins);
+        locked.newer.extend(newer);
+        drop(locked);
         if let Some(registry) = registry {
             cluster_state.offer(registry);
         }

@@ -1,13 +1,13 @@
 //! Keeps a core within its limits on disk space, memory and WAL size. Near a limit, the core rejects proposals that
 //! would use more, and flushes the replicas that hold the most.
 //!
-//! This is the hard limit. `brake.rs` is the soft one, which only slows writers down.
+//! This is the hard limit. `write_throttle.rs` is the soft one, which only slows writers down.
 
 use crate::worker::WorkerConfig;
 use floe_os::space::Fill;
 use floe_raft::Nanos;
 use floe_shard::state_machine::Pressure;
-use floe_shard::{BusyReason, Fitness, MultiRaft, ShardId};
+use floe_shard::{BusyReason, CoreHealth, MultiRaft, ShardId};
 use floe_wal::{Wal, WalSettings};
 use std::sync::atomic::Ordering;
 
@@ -55,17 +55,17 @@ pub(crate) fn refuse_proposals(
 }
 
 /// Logs when the core becomes too unhealthy to lead, and when it recovers.
-pub(crate) fn report_fitness(config: &WorkerConfig, multi: &MultiRaft) {
+pub(crate) fn report_health(config: &WorkerConfig, multi: &MultiRaft) {
     let core = config.me;
-    let fitness = multi.liveness().fitness;
-    let unfit = u64::from(fitness != Fitness::Fit);
-    match fitness {
+    let health = multi.liveness().health;
+    let unfit = u64::from(health != CoreHealth::Fit);
+    match health {
         _ if config.metrics.cores_unfit.swap(unfit, Ordering::Relaxed) == unfit => {}
-        Fitness::Fit => {
+        CoreHealth::Fit => {
             tracing::info!(%core, "this core takes writes again, and gets its share of leaderships")
         }
         _ => {
-            tracing::warn!(%core, ?fitness, "this core keeps refusing writes or has I/O errors: it stops leading if other nodes do better")
+            tracing::warn!(%core, ?health, "this core keeps refusing writes or has I/O errors: it stops leading if other nodes do better")
         }
     }
 }

@@ -37,7 +37,7 @@ pub struct Identity {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum BootStep {
     ListRoot,
     ListTrees,
     ReadRecord,
@@ -51,15 +51,15 @@ enum Step {
 /// Reads, validates and rewrites the boot record. It runs on core 0.
 pub struct Boot {
     identity: Identity,
-    step: Step,
+    step: BootStep,
     record: Option<BootRecord>,
 }
 
 impl Boot {
     /// Starts by listing the data directory.
     pub fn new(identity: Identity, calls: &mut DiskCalls) -> Self {
-        let mut boot = Self { identity, step: Step::ListRoot, record: None };
-        boot.issue(Step::ListRoot, DiskCall::List { dir: "".into() }, calls);
+        let mut boot = Self { identity, step: BootStep::ListRoot, record: None };
+        boot.issue(BootStep::ListRoot, DiskCall::List { dir: "".into() }, calls);
         boot
     }
 
@@ -77,7 +77,7 @@ impl Boot {
             cores: record.current().cores,
             new_store_uuid: record.store_uuid,
         };
-        let mut boot = Self { identity, step: Step::Save, record: Some(record) };
+        let mut boot = Self { identity, step: BootStep::Save, record: Some(record) };
         boot.save(calls);
         boot
     }
@@ -93,32 +93,32 @@ impl Boot {
     ) -> Result<Option<BootRecord>, String> {
         let done = result.map_err(|error| self.explain(&error))?;
         match (self.step, done) {
-            (Step::ListRoot, DiskDone::Listed(entries)) => self.on_root(&entries, calls)?,
+            (BootStep::ListRoot, DiskDone::Listed(entries)) => self.on_root(&entries, calls)?,
             // Opening the store creates its directory, so an empty one is not a sign of earlier data.
-            (Step::ListTrees, DiskDone::Listed(trees)) if trees.is_empty() => self.begin(calls),
-            (Step::ListTrees, DiskDone::Listed(_)) => return Err(lost("store")),
-            (Step::ReadRecord, DiskDone::Read(bytes)) => {
+            (BootStep::ListTrees, DiskDone::Listed(trees)) if trees.is_empty() => self.begin(calls),
+            (BootStep::ListTrees, DiskDone::Listed(_)) => return Err(lost("store")),
+            (BootStep::ReadRecord, DiskDone::Read(bytes)) => {
                 let record =
                     BootRecord::decode(&bytes).map_err(|why| format!("{FILE} can't be used: {why}"))?;
                 self.check(&record)?;
                 self.record = Some(record);
-                self.issue(Step::ListWal, DiskCall::List { dir: "wal".into() }, calls);
+                self.issue(BootStep::ListWal, DiskCall::List { dir: "wal".into() }, calls);
             }
-            (Step::ListWal, DiskDone::Listed(entries)) => {
+            (BootStep::ListWal, DiskDone::Listed(entries)) => {
                 let record = self.record.take().expect("read in the step before");
                 Self::check_streams(&record, |name| entries.iter().any(|entry| entry.name == name))?;
                 self.record = Some(self.raise(record));
                 self.save(calls);
             }
-            (Step::Save, DiskDone::Saved(_)) => {
+            (BootStep::Save, DiskDone::Saved(_)) => {
                 let call = DiskCall::Rename { from: FILE_NEW.into(), to: FILE.into() };
-                self.issue(Step::Rename, call, calls);
+                self.issue(BootStep::Rename, call, calls);
             }
-            (Step::Rename, DiskDone::Done) => {
-                self.issue(Step::Sync, DiskCall::SyncDir { dir: "".into() }, calls)
+            (BootStep::Rename, DiskDone::Done) => {
+                self.issue(BootStep::Sync, DiskCall::SyncDir { dir: "".into() }, calls)
             }
-            (Step::Sync, DiskDone::Done) => {
-                self.step = Step::Done;
+            (BootStep::Sync, DiskDone::Done) => {
+                self.step = BootStep::Done;
                 return Ok(self.record.take());
             }
             (step, done) => panic!("boot step {step:?} got {done:?}"),
@@ -132,18 +132,18 @@ impl Boot {
         let has_dir = |name: &str| entries.iter().any(|entry| entry.is_dir && entry.name == name);
         if entries.iter().any(|entry| entry.name == FILE) {
             let call = DiskCall::Read { path: FILE.into(), offset: 0, len: FILE_LEN_MAX };
-            self.issue(Step::ReadRecord, call, calls);
+            self.issue(BootStep::ReadRecord, call, calls);
         } else if let Some(dir) = ["wal", "dump"].into_iter().find(|dir| has_dir(dir)) {
             return Err(lost(dir));
         } else if has_dir("store") {
-            self.issue(Step::ListTrees, DiskCall::List { dir: "store".into() }, calls);
+            self.issue(BootStep::ListTrees, DiskCall::List { dir: "store".into() }, calls);
         } else {
             self.begin(calls);
         }
         Ok(())
     }
 
-    fn issue(&mut self, step: Step, call: DiskCall, calls: &mut DiskCalls) {
+    fn issue(&mut self, step: BootStep, call: DiskCall, calls: &mut DiskCalls) {
         self.step = step;
         calls.push((OpId { owner: OpOwner::Boot, number: step as u64 }, call));
     }
@@ -151,7 +151,7 @@ impl Boot {
     fn save(&mut self, calls: &mut DiskCalls) {
         let bytes = self.record.as_ref().expect("set before it is saved").encode();
         self.issue(
-            Step::Save,
+            BootStep::Save,
             DiskCall::Save { path: FILE_NEW.into(), data: Box::new(bytes), is_long: false },
             calls,
         );

@@ -7,7 +7,7 @@ use crate::placement::ClusterVersion;
 use crate::views::checks::CoreOrder;
 
 /// Executes the pending orders, and frees the states of abandoned checks. Called during housekeeping.
-pub(super) fn look_after_checks(cx: &mut Context) {
+pub(super) fn tick_checks(cx: &mut Context) {
     let checks = &cx.config.cells.checks;
     let metrics = &cx.config.metrics;
     // Releases before 0.4 cannot apply a check's log entry.
@@ -19,7 +19,7 @@ pub(super) fn look_after_checks(cx: &mut Context) {
                 cx.multi.maybe_propose_check(cx.now, shard, check)
             }
             CoreOrder::Propose(_) => {}
-            CoreOrder::Replace(why) => cx.multi.note_damage(shard, why),
+            CoreOrder::Replace(why) => cx.multi.record_damage(shard, why),
         }
     }
 

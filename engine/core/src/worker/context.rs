@@ -3,7 +3,7 @@
 
 use super::WorkerConfig;
 use super::connections::Connections;
-use super::outbox::Outbox;
+use super::outbox::PeerOutbox;
 use crate::seam::Effects;
 use floe_raft::Nanos;
 use floe_shard::MultiRaft;
@@ -15,7 +15,7 @@ pub(super) struct Shared {
     pub multi: MultiRaft,
     pub wal: Wal,
     pub connections: Connections,
-    pub outbox: Outbox,
+    pub outbox: PeerOutbox,
 }
 
 /// [`Shared`], borrowed for one step together with that step's time and effects.
@@ -25,7 +25,7 @@ pub(super) struct Context<'a> {
     pub multi: &'a mut MultiRaft,
     pub wal: &'a mut Wal,
     pub connections: &'a mut Connections,
-    pub outbox: &'a mut Outbox,
+    pub outbox: &'a mut PeerOutbox,
     pub effects: &'a mut Effects,
 }
 

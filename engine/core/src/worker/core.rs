@@ -12,14 +12,14 @@
 
 use super::agent::Agent;
 use super::backpressure::{self, Backpressure, lacks_segments};
-use super::commons::Claims;
 use super::connections::{self, Connections};
 use super::context::{Context, Shared};
 use super::disk_watch::{Change, DiskWatch};
 use super::founding::Founders;
 use super::inbox::{Inbox, receive};
 use super::load::LoadWatch;
-use super::outbox::Outbox;
+use super::node_budgets::BudgetShare;
+use super::outbox::PeerOutbox;
 use super::promise::{DurablePromise, wanted_promise_ns};
 use super::requests::Origin;
 use super::routing::Router;
@@ -82,7 +82,7 @@ pub struct Core {
     settling: Settling,
     disk_watch: DiskWatch,
     load: LoadWatch,
-    claims: Claims,
+    budget_share: BudgetShare,
     promise: DurablePromise,
     housekeeping_at: Nanos,
     /// When the memory held by snapshots across shards is next accounted for.
@@ -109,7 +109,7 @@ impl Core {
         let (wal, multi, promise) = restore::open(now, config, seed, record, found, effects)?;
         let connections = Connections::new(config.shard.raft.election_timeout_max_ns, HOUSEKEEPING_NS);
         Ok(Self {
-            shared: Shared { config: config.clone(), multi, wal, connections, outbox: Outbox::default() },
+            shared: Shared { config: config.clone(), multi, wal, connections, outbox: PeerOutbox::default() },
             router: Router::default(),
             snapshots: Snapshots::default(),
             held: VecDeque::new(),
@@ -117,9 +117,9 @@ impl Core {
             agent: Agent::default(),
             settled_at: None,
             settling: Settling::new(record.clone()),
-            disk_watch: DiskWatch::new(patience(config)),
+            disk_watch: DiskWatch::new(timeout(config)),
             load: LoadWatch::new(now),
-            claims: Claims::default(),
+            budget_share: BudgetShare::default(),
             promise,
             housekeeping_at: now,
             views_at: now,
@@ -240,7 +240,7 @@ impl Core {
         let cx = &mut self.shared.at(now, effects);
         cx.connections.down(peer);
         self.founders.peer_down(peer);
-        self.agent.ranges.note_heard(peer.node, 0);
+        self.agent.ranges.record_heard(peer.node, 0);
         // Queued messages must not reach the peer's next process, which reuses the same request ids.
         cx.outbox.forget(peer);
         for held in &mut self.held {
@@ -260,9 +260,9 @@ impl Core {
         self.promise.want(now, wanted_promise_ns(&shard.raft), &mut self.shared.wal, &mut self.shared.multi);
         self.shared.wal.tune(&tuning.wal, tuning.seal_after_ns, tuning.frame_gap_ns);
         self.shared.connections.set_timeout(shard.raft.election_timeout_max_ns, HOUSEKEEPING_NS);
-        self.disk_watch.set_patience(patience(&self.shared.config));
+        self.disk_watch.set_timeout(timeout(&self.shared.config));
         self.backpressure.on_tune(now);
-        self.claims.watch = tuning.watch;
+        self.budget_share.watch = tuning.watch;
     }
 
     /// Does all the work that results from the inputs since the last turn.
@@ -356,7 +356,7 @@ impl Core {
                 tracing::warn!(%core, ms, "the log's disk answers again: this core may lead again");
             }
         }
-        self.shared.multi.set_stalled(now, self.disk_watch.is_stalled(), self.disk_watch.half_patience());
+        self.shared.multi.set_stalled(now, self.disk_watch.is_stalled(), self.disk_watch.half_timeout());
     }
 
     /// Releases, in order, everything that was waiting for WAL frames that are now durable.
@@ -393,7 +393,7 @@ impl Core {
         self.router.pass_answers_on(&mut output.answers, cx);
         pass_events_on(&mut self.router, cx);
 
-        gauges::note_leaders(&output.leaders, cx);
+        gauges::record_leaders(&output.leaders, cx);
         self.router.unpark_split(&output.leaders, cx);
         output.leaders.clear();
         for shard in cx.multi.take_destroyed() {
@@ -450,21 +450,21 @@ impl Core {
         self.housekeeping_at = now + HOUSEKEEPING_NS;
         // Connections measure silence in rounds, so make up for the rounds that were skipped on purpose.
         for _ in 0..=slept {
-            look_after_connections(cx);
+            tick_connections(cx);
         }
 
-        self.backpressure.log_bytes_max = self.claims.renew(cx);
-        self.founders.look_after_founding(cx);
+        self.backpressure.log_bytes_max = self.budget_share.renew(cx);
+        self.founders.tick_founding(cx);
         self.router.unpark_all(cx);
 
         let takes_part = self.founders.is_decided() && self.stopping.is_none() && !self.disk_watch.is_stuck();
-        self.agent.look_after_cluster(takes_part, &mut self.router, cx);
-        transactions::look_after_transactions(&self.router, cx);
+        self.agent.tick_cluster(takes_part, &mut self.router, cx);
+        transactions::tick_transactions(&self.router, cx);
         if now >= self.views_at {
-            self.views_at = transactions::look_after_snapshots(cx);
+            self.views_at = transactions::tick_snapshots(cx);
         }
-        repairs::look_after_repairs(cx);
-        checks::look_after_checks(cx);
+        repairs::tick_repairs(cx);
+        checks::tick_checks(cx);
         cx.config.cells.compactions.carry_out(now, cx.config.me.core, cx.multi);
 
         self.backpressure.free_space(now, cx.config, cx.wal, cx.multi);
@@ -473,7 +473,7 @@ impl Core {
             cx.multi.free(gone);
         }
 
-        backpressure::report_fitness(cx.config, cx.multi);
+        backpressure::report_health(cx.config, cx.multi);
         gauges::count_stalled(cx);
         self.load.maybe_publish(cx);
     }
@@ -555,7 +555,7 @@ fn send(cx: &mut Context) {
 }
 
 /// Closes stuck connections, and sends keepalives on quiet ones.
-fn look_after_connections(cx: &mut Context) {
+fn tick_connections(cx: &mut Context) {
     let connections::Overdue { stuck, owed } = cx.connections.look();
     cx.effects.disconnects.extend(stuck.into_iter().map(|peer| (peer, DisconnectReason::Silent)));
     for peer in owed {
@@ -572,7 +572,7 @@ fn counted(config: &WorkerConfig, frame: OutFrame) -> OutFrame {
 
 /// How long a WAL operation may take before the disk is considered stuck. The default is the maximum election
 /// timeout.
-pub(crate) fn patience(config: &WorkerConfig) -> Nanos {
+pub(crate) fn timeout(config: &WorkerConfig) -> Nanos {
     match config.wal.stuck_after {
         Some(after) => u64::try_from(after.as_nanos()).unwrap_or(Nanos::MAX),
         None => config.shard.raft.election_timeout_max_ns,

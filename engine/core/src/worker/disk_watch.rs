@@ -1,8 +1,8 @@
 //! Detects a WAL disk that has stopped responding.
 //!
-//! The timeout is called `patience`. If an operation has been outstanding for half of it, the disk is *stalled*,
-//! and the core checks whether other nodes could take over its leaderships (`shard/src/leadership/stall.rs`). After
-//! the full timeout the disk is *stuck*, and an error is logged.
+//! The watch has a timeout. If an operation has been outstanding for half of it, the disk is *stalled*, and the core
+//! checks whether other nodes could take over its leaderships (`shard/src/leadership/stall.rs`). After the full
+//! timeout the disk is *stuck*, and an error is logged.
 //!
 //! Three rules prevent false alarms:
 //!
@@ -30,7 +30,7 @@ pub(crate) enum Change {
 
 /// Monitors the disk operations that WAL records are waiting for.
 pub(crate) struct DiskWatch {
-    patience: Nanos,
+    timeout: Nanos,
     oldest: Option<Oldest>,
     /// The number of completed operations.
     answers: u64,
@@ -49,18 +49,18 @@ struct Oldest {
 }
 
 impl Oldest {
-    fn is_overdue_at(&self, patience: Nanos) -> Nanos {
-        self.seen_at.saturating_add(patience.saturating_mul(if self.is_overtaken { SLOW_TIMES } else { 1 }))
+    fn is_overdue_at(&self, timeout: Nanos) -> Nanos {
+        self.seen_at.saturating_add(timeout.saturating_mul(if self.is_overtaken { SLOW_TIMES } else { 1 }))
     }
 }
 
 impl DiskWatch {
-    pub(crate) fn new(patience: Nanos) -> Self {
-        Self { patience, oldest: None, answers: 0, turned_at: Nanos::MAX, stuck_since: None }
+    pub(crate) fn new(timeout: Nanos) -> Self {
+        Self { timeout, oldest: None, answers: 0, turned_at: Nanos::MAX, stuck_since: None }
     }
 
-    pub(crate) fn set_patience(&mut self, patience: Nanos) {
-        self.patience = patience;
+    pub(crate) fn set_timeout(&mut self, timeout: Nanos) {
+        self.timeout = timeout;
     }
 
     /// Updates the state from the issue time of the oldest operation and the number completed so far. Called at the
@@ -68,7 +68,7 @@ impl DiskWatch {
     pub(crate) fn turn(&mut self, now: Nanos, issued_at: Option<Nanos>, answers: u64) -> Option<Change> {
         let without_turn = now.saturating_sub(std::mem::replace(&mut self.turned_at, now));
         // A gap between turns counts for at most half of the timeout. The rest postpones the operation's timer.
-        let not_looked = without_turn.saturating_sub(self.patience / 2);
+        let not_looked = without_turn.saturating_sub(self.timeout / 2);
         let has_answered = std::mem::replace(&mut self.answers, answers) != answers;
         let issued_at = issued_at.filter(|&issued_at| issued_at <= now);
         self.oldest = issued_at.map(|issued_at| match self.oldest {
@@ -80,7 +80,7 @@ impl DiskWatch {
             _ => Oldest { issued_at, seen_at: now, is_overtaken: false },
         });
 
-        let is_stuck = self.oldest.is_some_and(|oldest| oldest.is_overdue_at(self.patience) <= now);
+        let is_stuck = self.oldest.is_some_and(|oldest| oldest.is_overdue_at(self.timeout) <= now);
         match self.stuck_since {
             None if is_stuck => {
                 self.stuck_since = Some(now);
@@ -101,11 +101,11 @@ impl DiskWatch {
 
     /// Whether the disk was stalled at the last turn.
     pub(crate) fn is_stalled(&self) -> bool {
-        self.oldest.is_some_and(|oldest| oldest.is_overdue_at(self.half_patience()) <= self.turned_at)
+        self.oldest.is_some_and(|oldest| oldest.is_overdue_at(self.half_timeout()) <= self.turned_at)
     }
 
-    pub(crate) fn half_patience(&self) -> Nanos {
-        self.patience / 2
+    pub(crate) fn half_timeout(&self) -> Nanos {
+        self.timeout / 2
     }
 
     /// When to check again, given the issue time of the oldest operation. `Nanos::MAX` means that the next input is
@@ -114,9 +114,9 @@ impl DiskWatch {
         match (issued_at, self.oldest) {
             _ if self.stuck_since.is_some() => Nanos::MAX,
             (None, _) => Nanos::MAX,
-            (Some(at), Some(oldest)) if oldest.issued_at == at => oldest.is_overdue_at(self.patience),
+            (Some(at), Some(oldest)) if oldest.issued_at == at => oldest.is_overdue_at(self.timeout),
             // This turn is needed only to start the operation's timer, in case no other turn comes first.
-            (Some(at), _) => at + self.patience / 4,
+            (Some(at), _) => at + self.timeout / 4,
         }
     }
 }
@@ -125,18 +125,18 @@ impl DiskWatch {
 mod tests {
     use super::*;
 
-    const PATIENCE: Nanos = 100;
+    const TIMEOUT: Nanos = 100;
 
     #[test]
     fn with_endless_patience_no_disk_is_stuck() {
-        let mut watch = DiskWatch::new(PATIENCE);
-        watch.set_patience(Nanos::MAX);
+        let mut watch = DiskWatch::new(TIMEOUT);
+        watch.set_timeout(Nanos::MAX);
         assert!((20..2000).all(|now| watch.turn(now, Some(10), now / 500).is_none()));
     }
 
     #[test]
     fn a_call_that_stays_out_is_found_and_its_return_too() {
-        let mut watch = DiskWatch::new(PATIENCE);
+        let mut watch = DiskWatch::new(TIMEOUT);
         assert_eq!(watch.deadline(Some(10)), 35, "soon enough to see it");
         assert_eq!(watch.turn(35, Some(10), 0), None);
         assert_eq!(watch.deadline(Some(10)), 135);
@@ -153,16 +153,16 @@ mod tests {
     #[test]
     fn a_call_that_others_overtake_has_ten_times_as_long() {
         let stuck_at = |answered_at: Nanos| {
-            let mut watch = DiskWatch::new(PATIENCE);
+            let mut watch = DiskWatch::new(TIMEOUT);
             (20..).step_by(20).find(|&now| watch.turn(now, Some(10), u64::from(now >= answered_at)).is_some())
         };
-        assert_eq!(stuck_at(Nanos::MAX), Some(20 + PATIENCE));
-        assert_eq!(stuck_at(60), Some(20 + SLOW_TIMES * PATIENCE));
+        assert_eq!(stuck_at(Nanos::MAX), Some(20 + TIMEOUT));
+        assert_eq!(stuck_at(60), Some(20 + SLOW_TIMES * TIMEOUT));
     }
 
     #[test]
     fn a_call_that_may_take_its_time_is_looked_at_when_it_is_due() {
-        let mut watch = DiskWatch::new(PATIENCE);
+        let mut watch = DiskWatch::new(TIMEOUT);
         assert_eq!(watch.turn(10, Some(500), 0), None);
         assert_eq!(watch.deadline(Some(500)), 525);
         assert_eq!(watch.turn(525, Some(500), 0), None);
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn a_thread_that_was_stopped_gives_the_disk_time_to_be_heard() {
-        let mut watch = DiskWatch::new(PATIENCE);
+        let mut watch = DiskWatch::new(TIMEOUT);
         assert_eq!(watch.turn(35, Some(10), 0), None);
         assert_eq!(watch.turn(1000, Some(10), 0), None, "the answer may wait to be taken");
         assert_eq!(watch.turn(1040, Some(10), 0), None);
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn a_turn_that_takes_long_makes_no_call_look_old() {
-        let mut watch = DiskWatch::new(PATIENCE);
+        let mut watch = DiskWatch::new(TIMEOUT);
         // The turn at 10 issued the operation and ended at 1000, so the driver has only just submitted it.
         assert_eq!(watch.turn(1000, Some(10), 0), None);
         // Each turn sees a different operation, so the disk is working.

@@ -49,7 +49,7 @@ impl ExpirySeat {
     }
 
     /// Does the periodic work. Called during housekeeping.
-    pub fn look_after(&mut self, driver: &PlacementDriver, interval_ns: Nanos, cx: &mut Context) {
+    pub fn tick(&mut self, driver: &PlacementDriver, interval_ns: Nanos, cx: &mut Context) {
         let Some(may_write) = self.read(driver, cx) else { return };
         let version = cx.config.cluster_state.as_ref().map(|state| state.cluster_version());
         let sweeper =

@@ -177,7 +177,7 @@ fn digest(founding: &Founding) -> u64 {
 
 impl Founders {
     /// Polls the other founders until this node has decided. Called during housekeeping.
-    pub(super) fn look_after_founding(&mut self, cx: &mut Context) {
+    pub(super) fn tick_founding(&mut self, cx: &mut Context) {
         let me = cx.config.me;
         if me.core != 0 {
             return;

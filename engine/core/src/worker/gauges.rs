@@ -57,7 +57,7 @@ pub(super) fn count_stalled(cx: &mut Context) {
 }
 
 /// Publishes changes of leader. The lock is taken once for all of them, because there are many after a node fails.
-pub(super) fn note_leaders(changed: &[(ShardId, Option<NodeId>)], cx: &mut Context) {
+pub(super) fn record_leaders(changed: &[(ShardId, Option<NodeId>)], cx: &mut Context) {
     if changed.is_empty() {
         return;
     }

@@ -7,7 +7,7 @@ use super::requests::Origin;
 use super::routing::Router;
 use super::stopping::{Stopping, on_farewell};
 use crate::metrics::add;
-use crate::op::{Lane, MetaResult, Op};
+use crate::op::{MetaResult, Op, OpClass};
 use crate::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
 use crate::protocol::transaction::{TransactionMessage, refuse_step};
 use crate::protocol::{codec, v5};
@@ -30,8 +30,9 @@ impl Inbox<'_> {
         let is_for_worker =
             |message: &mut _| matches!(message, PeerMessage::Request { .. } | PeerMessage::Answer { .. });
         for message in batch.messages.extract_if(.., is_for_worker) {
-            let is_meta =
-                |id| self.router.requests().get(RequestId(id)).is_some_and(|it| it.op.lane() == Lane::Meta);
+            let is_meta = |id| {
+                self.router.requests().get(RequestId(id)).is_some_and(|it| it.op.class() == OpClass::Meta)
+            };
             if is_older && let Some(control) = v5::decode(&message, is_meta) {
                 self.on_control(from, control, cx);
                 continue;
@@ -62,7 +63,7 @@ impl Inbox<'_> {
         match message {
             TransactionMessage::Request(id, left_ns, op) => self.admit(from, id, left_ns, op.into(), cx),
             TransactionMessage::Reply(id, result) => {
-                self.router.on_reply(RequestId(id), from, Lane::Coordination, result.into(), cx)
+                self.router.on_reply(RequestId(id), from, OpClass::Coordination, result.into(), cx)
             }
         }
     }
@@ -104,14 +105,18 @@ impl Inbox<'_> {
             }
             ControlMessage::Reply(id, reply) => match reply {
                 Ok(ControlReply::Meta(reply)) => {
-                    self.router.on_reply(RequestId(id), from, Lane::Meta, MetaResult::Ok(reply).into(), cx)
+                    self.router.on_reply(RequestId(id), from, OpClass::Meta, MetaResult::Ok(reply).into(), cx)
                 }
-                Err(error) => {
-                    self.router.on_reply(RequestId(id), from, Lane::Meta, MetaResult::Err(error).into(), cx)
-                }
+                Err(error) => self.router.on_reply(
+                    RequestId(id),
+                    from,
+                    OpClass::Meta,
+                    MetaResult::Err(error).into(),
+                    cx,
+                ),
                 Ok(ControlReply::Founding(stage, digest)) => self.founders.hear(from.node, stage, digest),
                 Ok(ControlReply::Ranges(told, descriptors)) => {
-                    self.agent.ranges.note_heard(from.node, told);
+                    self.agent.ranges.record_heard(from.node, told);
                     cx.config.cells.routing_table.learn_encoded(&descriptors);
                 }
                 // No core sends the requests for the remaining replies.

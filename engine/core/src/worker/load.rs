@@ -6,7 +6,7 @@ use crate::placement::Load;
 use crate::placement::slowness::Times;
 use crate::protocol::control::figures::CoreLoad;
 use floe_raft::Nanos;
-use floe_shard::Fitness;
+use floe_shard::CoreHealth;
 
 const SECOND: Nanos = 1_000_000_000;
 /// The length of a window, in report intervals.
@@ -53,8 +53,8 @@ impl LoadWatch {
             hot_shards: cx.multi.hottest().iter().map(|(shard, rate)| (shard.0, *rate)).collect(),
         };
         let liveness = cx.multi.liveness();
-        let is_fit = liveness.takes_hand_overs && liveness.fitness == Fitness::Fit;
-        cx.config.commons.loads.lock().insert(cx.config.me.core, (load.clone(), is_fit));
+        let is_fit = liveness.takes_hand_overs && liveness.health == CoreHealth::Fit;
+        cx.config.node_budgets.loads.lock().insert(cx.config.me.core, (load.clone(), is_fit));
         *metrics.load.lock() = load;
         *self = Self { busy_ns, requests, ..Self::new(cx.now) };
     }
@@ -62,7 +62,7 @@ impl LoadWatch {
 
 /// Combines the latest windows of all cores into the node's load report.
 pub(super) fn of_node(boot_epoch: u64, cx: &Context) -> Load {
-    let all = cx.config.commons.loads.lock();
+    let all = cx.config.node_budgets.loads.lock();
     let rate = |rate: u64| u32::try_from(rate).unwrap_or(u32::MAX);
     let cores = || all.values().map(|(load, _)| load);
     // Keep only the shortest round trip to each peer node.

@@ -1,4 +1,4 @@
-//! `Outbox` collects a core's messages for its peers during a turn, and turns them into frames at the end of it.
+//! `PeerOutbox` collects a core's messages for its peers during a turn, and turns them into frames at the end of it.
 //!
 //! Most messages are encoded immediately, because the entries of an append are only borrowed from the log.
 //! Heartbeats and election messages are kept unencoded. They go into a separate urgent frame, which overtakes the
@@ -20,7 +20,7 @@ const SPARE_MAX: usize = 8;
 
 /// The queued messages, by peer.
 #[derive(Default)]
-pub(crate) struct Outbox {
+pub(crate) struct PeerOutbox {
     waiting: BTreeMap<CoreAddr, Waiting>,
     spare: Vec<Encoder>,
     /// The protocol versions of the connected peers.
@@ -78,7 +78,7 @@ impl Waiting {
     }
 }
 
-impl Outbox {
+impl PeerOutbox {
     pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }

@@ -43,7 +43,7 @@ pub(super) fn successor_of(
 /// Closes the connection if the peer is a lost node, and returns whether it did. Such a node may have passed the
 /// handshake just before it was barred.
 pub(super) fn maybe_bar(peer: CoreAddr, cx: &mut Context) -> bool {
-    let is_barred = cx.config.cluster_state.as_ref().is_some_and(|it| it.pins().recovery.bars(peer.node));
+    let is_barred = cx.config.cluster_state.as_ref().is_some_and(|it| it.locked().recovery.bars(peer.node));
     cx.effects.disconnects.extend(is_barred.then_some((peer, DisconnectReason::Barred)));
     is_barred
 }
@@ -59,7 +59,7 @@ pub(super) fn leave_as_lost(router: &mut Router, cx: &mut Context) {
 /// If a survey is waiting for this core, executes the core's recovery orders and reports its replicas.
 pub(super) fn maybe_survey(cluster_state: &ClusterState, cx: &mut Context) {
     let CoreAddr { node: me, core } = cx.config.me;
-    let Some((round, plan)) = cluster_state.pins().recovery.work_for(core) else { return };
+    let Some((round, plan)) = cluster_state.locked().recovery.work_for(core) else { return };
     Vec::from_iter(cx.connections.peers()).into_iter().for_each(|peer| _ = maybe_bar(peer, cx));
 
     for (_, shard, order) in plan.iter().flat_map(|plan| &plan.orders).filter(|(node, ..)| *node == me.0) {
@@ -71,7 +71,7 @@ pub(super) fn maybe_survey(cluster_state: &ClusterState, cx: &mut Context) {
 
     let (replicas, tombstones) = cx.multi.survey();
     let connected = cx.connections.nodes().map(|it| it.0).collect();
-    cluster_state.pins().recovery.add(
+    cluster_state.locked().recovery.add(
         round,
         core,
         Survey { connected, replicas, tombstones, ..Survey::default() },

@@ -54,11 +54,9 @@ impl DriverSeat {
         self.0.take_if(|_| !leads(multi));
     }
 
-    pub(super) fn look_after_expiry(&mut self, cx: &mut Context) {
+    pub(super) fn tick_expiry(&mut self, cx: &mut Context) {
         match (&mut self.0, &cx.config.cluster_state) {
-            (Some((driver, expiry)), Some(cluster)) => {
-                expiry.look_after(driver, cluster.setup.interval_ns, cx)
-            }
+            (Some((driver, expiry)), Some(cluster)) => expiry.tick(driver, cluster.setup.interval_ns, cx),
             _ => set(&cx.config.metrics.ttl_overdue_seconds, 0),
         }
     }
@@ -204,7 +202,7 @@ fn committed_registry(
         .view
         .get(REGISTRY_KEY)
         .map_err(|why| format!("the meta shard's registry can't be read: {why}"))?;
-    let plan = cluster_state.pins().recovery.stored.clone();
+    let plan = cluster_state.locked().recovery.stored.clone();
     let mut condition = WriteBatch::new();
     let version_floor = plan.as_ref().and_then(|plan| plan.version_floor());
     let due = match stored {

@@ -11,9 +11,9 @@ use floe_shard::{Refusal, RepairEvent};
 /// The number of corruption reports that a core keeps for its metrics.
 const FINDINGS_MAX: usize = 16;
 
-pub(super) fn look_after_repairs(cx: &mut Context) {
+pub(super) fn tick_repairs(cx: &mut Context) {
     let metrics = &cx.config.metrics;
-    for event in cx.multi.look_after_repairs(cx.now) {
+    for event in cx.multi.tick_repairs(cx.now) {
         match event {
             RepairEvent::Found(shard, reason) => {
                 tracing::error!(%shard, "a replica is damaged: {reason}");

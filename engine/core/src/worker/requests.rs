@@ -35,9 +35,13 @@ impl Origin {
     }
 }
 
+/// The name that release 0.1.0 exposed.
+#[doc(hidden)]
+pub type Place = RequestState;
+
 /// The state of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum RequestState {
     /// Handed to this core's replicas.
     Submitted,
     /// Sent to the core that is believed to lead the shard.
@@ -58,7 +62,7 @@ pub struct Pending {
     /// When the request arrived.
     pub since: Nanos,
     /// The request's state.
-    pub place: Place,
+    pub place: RequestState,
     /// How many nodes have been tried because this node has no replica of the shard.
     pub asked: usize,
     /// The request itself, kept for retries.
@@ -205,7 +209,15 @@ mod tests {
     fn pending(deadline: Nanos) -> Pending {
         let op = Op::TransferLeadership { shard: ShardId(1), to: NodeId(1) };
         let origin = Origin::Local(RequestId(0));
-        Pending { origin, deadline, park_until: deadline, since: 0, place: Place::Parked, asked: 0, op }
+        Pending {
+            origin,
+            deadline,
+            park_until: deadline,
+            since: 0,
+            place: RequestState::Parked,
+            asked: 0,
+            op,
+        }
     }
 
     #[test]

@@ -33,7 +33,7 @@ pub(super) fn open(
     let stream = record.current().first + u32::from(config.me.core);
     let wal_config = wal_config(&config.wal, record, stream);
     let mut wal = Wal::new(wal_config, found.own.as_ref(), now, &mut effects.disk);
-    wal.share_disk(config.commons.disk_queue.clone(), config.cores);
+    wal.share_disk(config.node_budgets.disk_queue.clone(), config.cores);
     // The settings that `config` lacks arrive with the first `Input::Tune`.
     wal.tune(&config.wal, CoreTuning::default().seal_after_ns, 0);
 
@@ -203,7 +203,7 @@ fn restore(
     multi.restore(now, state, machine, moved);
     match restored {
         Ok(results) => multi.restore_results(shard, results.unwrap_or_default()),
-        Err(Unrestored::Lost(reason)) => multi.note_lost_state(shard, reason),
+        Err(Unrestored::Lost(reason)) => multi.record_lost_state(shard, reason),
         Err(Unrestored::Fatal(failure)) => return Err(failure),
     }
     Ok(())

@@ -15,16 +15,16 @@
 //! A node without a replica of the shard tries its peers one after another, and remembers where it found one. A
 //! meta request is routed like a read of the meta shard, and is as safe to repeat as a read.
 
-use super::brake::Brake;
 use super::context::Context;
 use super::members_found::MembersFound;
 use super::placement::{self, DriverSeat};
-use super::requests::{Origin, Pending, Place, Requests};
+use super::requests::{Origin, Pending, RequestState, Requests};
 use super::splits::CommandGate;
+use super::write_throttle::WriteThrottle;
 use super::{WorkerConfig, ownership, repairs};
 use crate::expiry::LeaderSweeps;
 use crate::metrics::{CoreMetrics, add, set};
-use crate::op::{Lane, Op, Reply};
+use crate::op::{Op, OpClass, Reply};
 use crate::protocol::control::{ControlError, MetaResult};
 use crate::protocol::ops::{Message, check_protocol};
 use crate::seam::{BackgroundTask, Misrouted, SHARED_COMMAND_BYTES_MAX};
@@ -59,7 +59,7 @@ pub(super) struct Router {
     has_merges: bool,
     sweeps: LeaderSweeps,
     gate: CommandGate,
-    brake: Brake<(Origin, Lane, Reply)>,
+    write_throttle: WriteThrottle<(Origin, OpClass, Reply)>,
     latencies: Vec<u64>,
 }
 
@@ -69,7 +69,7 @@ impl Router {
     }
 
     fn under_way(&self) -> usize {
-        self.requests.len() - self.requests.polls + self.brake.len()
+        self.requests.len() - self.requests.polls + self.write_throttle.len()
     }
 
     /// Stops accepting requests. Throttled responses are released, and long polls are sent to another node.
@@ -82,12 +82,12 @@ impl Router {
     }
 
     pub(super) fn deadline(&self) -> Nanos {
-        self.requests.earliest().min(self.brake.deadline())
+        self.requests.earliest().min(self.write_throttle.deadline())
     }
 
     fn release_delayed(&mut self, until: Nanos, cx: &mut Context) {
-        while let Some((origin, lane, answer)) = self.brake.next_due(until) {
-            self.deliver(origin, lane, answer, cx);
+        while let Some((origin, class, answer)) = self.write_throttle.next_due(until) {
+            self.deliver(origin, class, answer, cx);
         }
     }
 
@@ -122,7 +122,7 @@ impl Router {
         }
 
         // Drop the requests that the peer forwarded here, because their responses can no longer be delivered.
-        self.brake.forget(|(origin, ..)| matches!(origin, Origin::Peer(from, _) if *from == peer));
+        self.write_throttle.forget(|(origin, ..)| matches!(origin, Origin::Peer(from, _) if *from == peer));
         let from_there = |pending: &Pending| matches!(pending.origin, Origin::Peer(from, _) if from == peer);
         let orphans: Vec<_> =
             self.requests.iter().filter(|(_, pending)| from_there(pending)).map(|(id, _)| id).collect();
@@ -133,7 +133,8 @@ impl Router {
     }
 
     fn forwarded_to(&self, peer: CoreAddr) -> Vec<RequestId> {
-        let there = self.requests.iter().filter(|(_, pending)| pending.place == Place::Forwarded(peer));
+        let there =
+            self.requests.iter().filter(|(_, pending)| pending.place == RequestState::Forwarded(peer));
         there.map(|(id, _)| id).collect()
     }
 
@@ -161,7 +162,7 @@ impl Router {
                 }
                 Origin::Peer(..) => Refusal::NotLeader { leader: None },
             })
-        } else if op.shard() == ShardId::META && op.lane() == Lane::Shard {
+        } else if op.shard() == ShardId::META && op.class() == OpClass::Shard {
             Some(Refusal::BadCommand {
                 reason: "shard 0 is the meta shard, which serves only meta requests".into(),
             })
@@ -177,10 +178,10 @@ impl Router {
             None
         };
         if let Some(refusal) = refusal {
-            return self.deliver(origin, op.lane(), Reply::Refused(refusal), cx);
+            return self.deliver(origin, op.class(), Reply::Refused(refusal), cx);
         }
 
-        let place = Place::Parked;
+        let place = RequestState::Parked;
         let pending = Pending { origin, deadline, park_until, since: cx.now, place, asked: 0, op };
         let id = self.requests.insert(pending);
         self.try_once(id, cx);
@@ -193,7 +194,7 @@ impl Router {
         if let Some(view) = pending.op.view() {
             return self.go_on_in(id, view, cx);
         }
-        pending.place = Place::Submitted;
+        pending.place = RequestState::Submitted;
         let op = pending.op.clone();
         let is_local = pending.origin.is_local();
         if let Err(reply) = self.gate.check(&op, cx) {
@@ -250,7 +251,7 @@ impl Router {
         if let Some(state) = cx.config.cells.views.get(cx.now, view)
             && let Op::Read { query, .. } = &pending.op
         {
-            pending.place = Place::Submitted;
+            pending.place = RequestState::Submitted;
             return cx.multi.read_in(id, query.clone(), state);
         }
         let is_local = pending.origin.is_local();
@@ -283,7 +284,7 @@ impl Router {
         let answer =
             from.is_none().then(|| repairs::detour(&pending.op, &answer, cx)).flatten().unwrap_or(answer);
         // Ignore a response from anywhere but the core to which the request was last sent.
-        if from.is_some_and(|from| pending.place != Place::Forwarded(from)) {
+        if from.is_some_and(|from| pending.place != RequestState::Forwarded(from)) {
             return; // the answer to an earlier try
         }
         if let Some(peer) = from
@@ -305,7 +306,7 @@ impl Router {
         {
             self.members_found.note(pending.op.shard(), from.node, &answer, &cx.config.metrics);
         }
-        let is_meta = pending.op.lane() == Lane::Meta;
+        let is_meta = pending.op.class() == OpClass::Meta;
         let is_read = pending.op.is_read();
         let shard = pending.op.shard();
         if let Reply::Refused(refusal) = &answer
@@ -359,20 +360,20 @@ impl Router {
         }
     }
 
-    /// Handles a reply that arrived in a control frame. Its id may belong to an op of another lane, so the lane
+    /// Handles a reply that arrived in a control frame. Its id may belong to an op of another class, so the class
     /// must match too.
     pub(super) fn on_reply(
         &mut self,
         id: RequestId,
         from: CoreAddr,
-        lane: Lane,
+        class: OpClass,
         reply: Reply,
         cx: &mut Context,
     ) {
         if self
             .requests
             .get_mut(id)
-            .is_some_and(|it| it.op.lane() == lane && it.place == Place::Forwarded(from))
+            .is_some_and(|it| it.op.class() == class && it.place == RequestState::Forwarded(from))
         {
             match reply {
                 Reply::Unknown(_) => self.retry_or(id, reply, cx),
@@ -391,16 +392,18 @@ impl Router {
             cx.connections.takes_requests(peer).then_some(peer)
         });
         // Also park it if the node that has just rejected it is still named as the leader.
-        let Some(peer) = target.filter(|&peer| pending.place != Place::Forwarded(peer)) else {
+        let Some(peer) = target.filter(|&peer| pending.place != RequestState::Forwarded(peer)) else {
             return self.park(id);
         };
 
         let op = &pending.op;
         let bytes_max = cx.config.send_queue_bytes_max;
-        let refused = match (op.lane(), check_protocol(op, peer.node, cx.connections.version(peer))) {
-            (Lane::Meta, Err(why)) => Some(MetaResult::Err(ControlError::Refused(why)).into()),
-            (Lane::Shard, Err(reason)) => Some(Reply::Refused(Refusal::Unavailable { reason })),
-            (lane, _) if (lane == Lane::Shard || op.command().is_some()) && op.size() > SHORT_BYTES_MAX => {
+        let refused = match (op.class(), check_protocol(op, peer.node, cx.connections.version(peer))) {
+            (OpClass::Meta, Err(why)) => Some(MetaResult::Err(ControlError::Refused(why)).into()),
+            (OpClass::Shard, Err(reason)) => Some(Reply::Refused(Refusal::Unavailable { reason })),
+            (class, _)
+                if (class == OpClass::Shard || op.command().is_some()) && op.size() > SHORT_BYTES_MAX =>
+            {
                 cx.connections.reserve(peer, op.size(), bytes_max).err().map(Reply::Refused)
             }
             _ => None,
@@ -409,8 +412,8 @@ impl Router {
             return self.finish(id, reply, cx);
         }
 
-        pending.place = Place::Forwarded(peer);
-        add(&cx.config.metrics.forwarded, u64::from(op.lane() == Lane::Shard));
+        pending.place = RequestState::Forwarded(peer);
+        add(&cx.config.metrics.forwarded, u64::from(op.class() == OpClass::Shard));
         cx.outbox.send_any(peer, Message::of_op(id.0, me.node, pending.deadline.saturating_sub(cx.now), op));
     }
 
@@ -427,7 +430,7 @@ impl Router {
     fn seek(&mut self, id: RequestId, shard: ShardId, from: Option<CoreAddr>, cx: &mut Context) {
         let cluster_state = cx.config.cluster_state.as_ref().filter(|_| shard == ShardId::META);
         let is_too_old =
-            |node: &NodeId| cluster_state.is_some_and(|cluster_state| cluster_state.pins().is_older(*node));
+            |node: &NodeId| cluster_state.is_some_and(|cluster_state| cluster_state.locked().is_older(*node));
         // Use only nodes that have sent something. A node that rejects this one also appears connected for a
         // moment, and a request sent there would have an unknown outcome.
         let in_reach = |node: &NodeId| cx.connections.hears_of(*node, shard) && !is_too_old(node);
@@ -451,7 +454,7 @@ impl Router {
 
     fn park(&mut self, id: RequestId) {
         if let Some(pending) = self.requests.get_mut(id) {
-            pending.place = Place::Parked;
+            pending.place = RequestState::Parked;
             self.parked.push(id);
             // A parked write may wait for seconds. Copy its command, so that it does not keep a large shared buffer
             // alive.
@@ -471,7 +474,7 @@ impl Router {
             self.finish(id, reply, cx);
         }
         for id in std::mem::take(&mut self.parked) {
-            match self.requests.get(id).filter(|pending| pending.place == Place::Parked) {
+            match self.requests.get(id).filter(|pending| pending.place == RequestState::Parked) {
                 Some(pending) if pending.park_until <= cx.now && cx.now < pending.deadline => {
                     self.finish(id, Reply::Refused(Refusal::NotLeader { leader: None }), cx)
                 }
@@ -491,8 +494,9 @@ impl Router {
         if led.is_empty() {
             return;
         }
-        let is_due =
-            |pending: &mut Pending| pending.place == Place::Parked && led.contains(&pending.op.shard());
+        let is_due = |pending: &mut Pending| {
+            pending.place == RequestState::Parked && led.contains(&pending.op.shard())
+        };
         let due = BTreeSet::from_iter(
             self.parked.extract_if(.., |id| self.requests.get_mut(*id).is_some_and(is_due)),
         );
@@ -522,15 +526,15 @@ impl Router {
             return;
         };
         // If the store is under write pressure, delay the response to a write that was applied here.
-        if let (Some(command), Place::Submitted, false) = (op.command(), place, self.is_closed)
+        if let (Some(command), RequestState::Submitted, false) = (op.command(), place, self.is_closed)
             && matches!(answer, Reply::Written { .. } | Reply::Value(_))
-            && let strain @ 1.. = cx.multi.strain(op.shard())
-            && let Some(due) = self.brake.charge(cx.now, command.len(), strain, deadline)
+            && let write_pressure @ 1.. = cx.multi.write_pressure(op.shard())
+            && let Some(due) = self.write_throttle.charge(cx.now, command.len(), write_pressure, deadline)
         {
             add(&cx.config.metrics.writes_slowed, 1);
             self.latencies.push(due.saturating_sub(since));
-            return self.brake.hold(due, (origin, op.lane(), answer));
-        } else if op.lane() == Lane::Shard {
+            return self.write_throttle.hold(due, (origin, op.class(), answer));
+        } else if op.class() == OpClass::Shard {
             self.latencies.push(cx.now.saturating_sub(since));
         }
 
@@ -540,20 +544,20 @@ impl Router {
                 Origin::Local(id),
                 request,
                 Reply::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })),
-            ) if request.lane() == Lane::Shard => {
+            ) if request.class() == OpClass::Shard => {
                 cx.effects.misrouted.push((id, Misrouted { request, deadline, refusal }))
             }
-            (origin, op, answer) => self.deliver(origin, op.lane(), answer, cx),
+            (origin, op, answer) => self.deliver(origin, op.class(), answer, cx),
         }
     }
 
-    fn deliver(&mut self, origin: Origin, lane: Lane, answer: Reply, cx: &mut Context) {
+    fn deliver(&mut self, origin: Origin, class: OpClass, answer: Reply, cx: &mut Context) {
         if matches!(answer, Reply::Refused(Refusal::Busy(_))) {
             add(&cx.config.metrics.busy, 1);
         }
         match origin {
             Origin::Local(id) => cx.effects.answers.push((id, answer)),
-            Origin::Peer(peer, id) => cx.outbox.send_any(peer, Message::of_reply(id, lane, answer)),
+            Origin::Peer(peer, id) => cx.outbox.send_any(peer, Message::of_reply(id, class, answer)),
             Origin::Agent => self.report_reply = Some(answer.into_meta()),
         }
     }
@@ -568,7 +572,8 @@ impl Router {
             // The outcome is unknown only for a write that may have been proposed. One that was parked, or was
             // still waiting for a lock, is guaranteed not to have been applied.
             let was_blocked = cx.multi.withdraw(pending.op.shard(), id);
-            let executing = !was_blocked && pending.place != Place::Parked && pending.op.changes_something();
+            let executing =
+                !was_blocked && pending.place != RequestState::Parked && pending.op.changes_something();
             let answer = if executing {
                 Reply::Unknown(UnknownReason::DeadlinePassed)
             } else {
@@ -587,12 +592,12 @@ impl Router {
         let ids: Vec<_> = self.requests.iter().map(|(id, _)| id).collect();
         for id in ids {
             let Some(pending) = self.requests.remove(id) else { continue };
-            let answer = if pending.op.changes_something() && pending.place != Place::Parked {
+            let answer = if pending.op.changes_something() && pending.place != RequestState::Parked {
                 Reply::Unknown(UnknownReason::ShuttingDown)
             } else {
                 Reply::Refused(Refusal::Unavailable { reason: "the node is shutting down".into() })
             };
-            self.deliver(pending.origin, pending.op.lane(), answer, cx);
+            self.deliver(pending.origin, pending.op.class(), answer, cx);
         }
     }
 }
@@ -602,7 +607,7 @@ impl Router {
 #[inline]
 fn settle(pending: &Pending, mut answer: Reply, cx: &mut Context) -> Reply {
     let op = &pending.op;
-    if !op.is_read() && (op.lane() != Lane::Coordination || answer.row_bytes() == 0) {
+    if !op.is_read() && (op.class() != OpClass::Coordination || answer.row_bytes() == 0) {
         return answer;
     }
     if let Origin::Peer(peer, _) = pending.origin {

@@ -1,6 +1,6 @@
 //! Connects the output of the replicas to the WAL and the outbox.
 
-use super::outbox::Outbox;
+use super::outbox::PeerOutbox;
 use floe_raft::{Entries, LentAppend, ReplicaId};
 use floe_shard::{CoreAddr, Epoch, LogWrite, PeerMessage, ShardId, Sink};
 use floe_wal::{Record, Wal};
@@ -8,7 +8,7 @@ use floe_wal::{Record, Wal};
 /// Encodes a turn's records and messages as the replicas produce them, so that log entries need not be cloned.
 pub(super) struct Encoding<'a> {
     pub wal: &'a mut Wal,
-    pub outbox: &'a mut Outbox,
+    pub outbox: &'a mut PeerOutbox,
 }
 
 impl Sink for Encoding<'_> {

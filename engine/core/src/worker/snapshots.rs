@@ -34,14 +34,14 @@ pub fn snapshot_shard(name: &str) -> Option<ShardId> {
 }
 
 #[derive(Clone, Copy)]
-enum Step {
+enum SnapshotStep {
     Save,
     /// The snapshot has been saved with this size, and its directory is being synced.
     Sync(u64),
 }
 
 enum Op {
-    Save { shard: ShardId, replica: ReplicaId, generation: u64, step: Step },
+    Save { shard: ShardId, replica: ReplicaId, generation: u64, step: SnapshotStep },
     Read { token: u64, len: usize },
     Remove,
     Job { token: u64 },
@@ -62,7 +62,7 @@ impl Snapshots {
     pub fn save(&mut self, save: DumpSave, calls: &mut DiskCalls) {
         let DumpSave { shard, replica, generation, data, is_long } = save;
         let path = snapshot_path(shard, replica, generation);
-        let op = Op::Save { shard, replica, generation, step: Step::Save };
+        let op = Op::Save { shard, replica, generation, step: SnapshotStep::Save };
         self.issue(op, DiskCall::Save { path, data, is_long }, calls);
     }
 
@@ -107,12 +107,12 @@ impl Snapshots {
                         }
                         return report(Err(error.to_string()));
                     }
-                    (Step::Save, Ok(DiskDone::Saved(len))) => {
+                    (SnapshotStep::Save, Ok(DiskDone::Saved(len))) => {
                         if_planted!(Planted::DumpNameNotSynced => return report(Ok(len)));
-                        (Step::Sync(len), DiskCall::SyncDir { dir: SNAPSHOT_DIR.into() })
+                        (SnapshotStep::Sync(len), DiskCall::SyncDir { dir: SNAPSHOT_DIR.into() })
                     }
-                    (Step::Save, Ok(other)) => panic!("saving a snapshot was answered by {other:?}"),
-                    (Step::Sync(len), _) => return report(Ok(len)),
+                    (SnapshotStep::Save, Ok(other)) => panic!("saving a snapshot was answered by {other:?}"),
+                    (SnapshotStep::Sync(len), _) => return report(Ok(len)),
                 };
                 self.issue(Op::Save { shard, replica, generation, step }, call, calls);
             }

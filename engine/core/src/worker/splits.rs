@@ -60,21 +60,21 @@ fn on_missed(descriptor: Descriptor, is_ordered: bool, founders: &Founders, cx: 
     let Some(cluster_state) = cx.config.cluster_state.as_ref().filter(|_| founders.is_decided()) else {
         return;
     };
-    let mut pins = cluster_state.pins();
+    let mut locked = cluster_state.locked();
     let first_seen = Missed { start: descriptor.range.start.clone(), since: cx.now, listed: None };
-    let Missed { since, listed, .. } = *pins.missed.entry(descriptor.shard).or_insert(first_seen);
+    let Missed { since, listed, .. } = *locked.missed.entry(descriptor.shard).or_insert(first_seen);
 
     // If this node has lost a directory, the voter may have existed there, and recreating it would forget its
     // votes. The placement driver accepts reports from the new directory only once the old one is in no shard. From
     // then on no leader relies on a voter of the old one, and the placement driver's directory lists none.
     let is_listed = listed.is_some_and(|replica| descriptor.node_of(replica) == Some(cx.config.me.node));
-    let is_safe = !founders.has_lost_a_store() || is_ordered && pins.status.is_some() || is_listed;
+    let is_safe = !founders.has_lost_a_store() || is_ordered && locked.status.is_some() || is_listed;
     if !is_safe && !Bug::LostVoterCreated.is_planted() {
         // Report the shard, because the reply contains the placement driver's descriptor if that is newer.
         let report = ShardReport { descriptor: descriptor.encode().to_vec(), ..ShardReport::default() };
-        pins.untold.entry(descriptor.shard).or_insert(report);
+        locked.untold.entry(descriptor.shard).or_insert(report);
     } else if cx.now >= since + 2 * cluster_state.setup.interval_ns {
-        drop(pins);
+        drop(locked);
         let machine = cx.config.machine(descriptor.shard);
         cx.multi.create_missed(cx.now, descriptor, machine);
     }
@@ -83,12 +83,12 @@ fn on_missed(descriptor: Descriptor, is_ordered: bool, founders: &Founders, cx: 
 /// Restarts the timer of each missed voter that one of this core's replicas may still produce by splitting. While
 /// any voter is missed, this takes O(shards of this core × log missed) time.
 pub(super) fn look_at_missed(cluster_state: &ClusterState, cx: &mut Context) {
-    let mut pins = cluster_state.pins();
-    pins.missed.retain(|&shard, _| {
+    let mut locked = cluster_state.locked();
+    locked.missed.retain(|&shard, _| {
         cx.multi.raft(shard).is_none() && cx.config.cells.routing_table.map().successor(shard).is_none()
     });
-    let starts = Vec::from_iter(pins.missed.iter().map(|(&shard, missed)| (missed.start.clone(), shard)));
-    drop(pins);
+    let starts = Vec::from_iter(locked.missed.iter().map(|(&shard, missed)| (missed.start.clone(), shard)));
+    drop(locked);
     if starts.is_empty() {
         return;
     }
@@ -98,9 +98,9 @@ pub(super) fn look_at_missed(cluster_state: &ClusterState, cx: &mut Context) {
         .filter(|&shard| shard != ShardId::META && cx.multi.service(shard) != Some(Service::Held));
     let ranges = shards.filter_map(|shard| Some(&cx.multi.descriptor(shard)?.range));
     let covered = within(starts, ranges);
-    let mut pins = cluster_state.pins();
+    let mut locked = cluster_state.locked();
     for shard in covered {
-        pins.missed.entry(shard).and_modify(|missed| missed.since = cx.now);
+        locked.missed.entry(shard).and_modify(|missed| missed.since = cx.now);
     }
 }
 
@@ -115,14 +115,14 @@ pub(super) struct RangePoller {
 
 impl RangePoller {
     /// Records how many descriptors a peer has sent since it connected.
-    pub(super) fn note_heard(&mut self, node: NodeId, descriptors: u64) {
+    pub(super) fn record_heard(&mut self, node: NodeId, descriptors: u64) {
         self.heard.insert(node, descriptors);
     }
 
     /// Asks all peers for new ranges if the routing table may be missing some.
     pub(super) fn maybe_ask(&mut self, cluster_state: &ClusterState, has_merges: bool, cx: &mut Context) {
         let routing_table = &cx.config.cells.routing_table;
-        let shards = cluster_state.pins().status.as_ref().map_or(0, |(_, status)| status.shards);
+        let shards = cluster_state.locked().status.as_ref().map_or(0, |(_, status)| status.shards);
         let known = routing_table.map().len() as u64;
         let may_miss_a_merge = has_merges && (known > shards || cx.now >= self.ask_at);
         if !routing_table.take_doubt() && !routing_table.has_gaps() && known >= shards && !may_miss_a_merge {
@@ -130,7 +130,7 @@ impl RangePoller {
         }
         self.ask_at = cx.now + ASK_AFTER * cluster_state.setup.interval_ns;
         for node in
-            Vec::from_iter(cx.connections.nodes().filter(|node| !cluster_state.pins().is_older(*node)))
+            Vec::from_iter(cx.connections.nodes().filter(|node| !cluster_state.locked().is_older(*node)))
         {
             let Some(core) = cx.connections.cores_of(node).map(|cores| ShardId::META.core(cores)) else {
                 continue;

@@ -52,7 +52,7 @@ pub(super) fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> O
 
 /// Ends the lock waits that are about to time out, drops unused checkpoints, and publishes the lock metrics. Called
 /// during housekeeping.
-pub(super) fn look_after_transactions(router: &Router, cx: &mut Context) {
+pub(super) fn tick_transactions(router: &Router, cx: &mut Context) {
     let config = cx.config;
     let multi = &mut *cx.multi;
     let is_late = |it: &Pending| {
@@ -91,7 +91,7 @@ pub(super) fn look_after_transactions(router: &Router, cx: &mut Context) {
 
 /// Accounts for the memory that snapshots hold in this core's shards, and releases expired snapshots. Returns when
 /// to do this next.
-pub(super) fn look_after_snapshots(cx: &Context) -> Nanos {
+pub(super) fn tick_snapshots(cx: &Context) -> Nanos {
     let config = cx.config;
     let mut snapshots = cx.config.cells.views.snapshots.lock();
     // A replica that no longer exists shares no memory with its views, so its footprint is empty.

@@ -1,4 +1,4 @@
-//! Thin wrappers around `poll` and `epoll`, and an eventfd (`Bell`) for waking the thread that waits on them.
+//! Thin wrappers around `poll` and `epoll`, and an `EventFd` for waking the thread that waits on them.
 
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
@@ -37,10 +37,10 @@ impl Interest {
     }
 }
 
-/// An eventfd that wakes a waiting thread: it is readable from [`Bell::ring`] until [`Bell::silence`].
-pub struct Bell(File);
+/// An eventfd that wakes a waiting thread: it is readable from [`EventFd::ring`] until [`EventFd::silence`].
+pub struct EventFd(File);
 
-impl Bell {
+impl EventFd {
     pub fn new() -> io::Result<Self> {
         Ok(Self(eventfd(0, EventfdFlags::CLOEXEC)?.into()))
     }
@@ -57,7 +57,7 @@ impl Bell {
     }
 }
 
-impl Wake for Bell {
+impl Wake for EventFd {
     fn wake(self: Arc<Self>) {
         self.ring();
     }
@@ -67,7 +67,7 @@ impl Wake for Bell {
     }
 }
 
-impl AsFd for Bell {
+impl AsFd for EventFd {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }

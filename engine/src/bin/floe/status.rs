@@ -1,7 +1,7 @@
 //! `floe status` shows the state of a cluster's nodes and shards.
 //!
 //! It queries every node directly, so it works without a quorum or a meta shard. The responses are combined into a
-//! `Picture`, a summary of the cluster from which the text, the JSON and the exit status are derived.
+//! `ClusterSummary`, from which the text, the JSON and the exit status are derived.
 
 mod checkpoints;
 mod contention;
@@ -60,12 +60,12 @@ pub fn run(args: &StatusArgs) -> Result<(), Failure> {
     // On a terminal, each report replaces the previous one. In a file, reports are appended.
     let before = if std::io::stdout().is_terminal() { CLEAR } else { "\n" };
     loop {
-        let picture = Picture::take(args)?;
-        let text = if args.json { format!("{:#}\n", picture.json()) } else { picture.text(args.shards) };
+        let summary = ClusterSummary::take(args)?;
+        let text = if args.json { format!("{:#}\n", summary.json()) } else { summary.text(args.shards) };
         let text = if args.watch && !args.json { format!("{before}{text}") } else { text };
         crate::show(text.as_bytes())?;
         if !args.watch {
-            return picture.verdict().map_err(Failure::No);
+            return summary.verdict().map_err(Failure::No);
         }
         thread::sleep(WATCH_EVERY);
     }
@@ -162,7 +162,7 @@ struct Shard {
 }
 
 /// A summary of the whole cluster.
-struct Picture {
+struct ClusterSummary {
     nodes: Vec<Node>,
     shards: Vec<Shard>,
     ranges: BTreeMap<u64, KeyRange>,
@@ -175,7 +175,7 @@ struct Picture {
     absent: Vec<(u64, Duration)>,
 }
 
-impl Picture {
+impl ClusterSummary {
     fn locked_keys(&self) -> impl Iterator<Item = &LockedKey> {
         self.nodes.iter().flat_map(|node| &node.locked)
     }
@@ -556,7 +556,7 @@ mod tests {
             replicas: Vec::new(),
         };
         let nodes = vec![node(1, Ok(NodeStatus::default())), node(2, down()), node(4, down())];
-        let mut picture = Picture {
+        let mut summary = ClusterSummary {
             ranges: BTreeMap::new(),
             absent: Vec::new(),
             nodes,
@@ -565,21 +565,21 @@ mod tests {
             cluster: Err(String::new()),
             stuck: Vec::new(),
         };
-        let said = picture.verdict().unwrap_err();
+        let said = summary.verdict().unwrap_err();
         assert!(said.contains("no answer from node 2, 4: is") && said.contains("that answers: 1."), "{said}");
         for (node, is_majority) in [(2, false), (4, true)] {
-            picture.absent.push((node, Duration::ZERO));
-            assert_eq!(picture.verdict().unwrap_err().contains("take no writes: 1"), is_majority);
+            summary.absent.push((node, Duration::ZERO));
+            assert_eq!(summary.verdict().unwrap_err().contains("take no writes: 1"), is_majority);
         }
-        picture.absent.clear();
-        picture.nodes.truncate(1);
-        assert!(!picture.verdict().unwrap_err().contains("no answer"));
-        picture.shards.remove(0);
-        assert_eq!(picture.verdict(), Ok(()));
-        picture.shards[0].unled.push(1);
-        assert!(picture.verdict().unwrap_err().starts_with("node 1 hears of no leader of 1 shards"));
-        picture.shards[0].unled.clear();
-        picture.shards[0].replicas = vec![(1, 0, "table 9 is damaged".into()), (2, 3, String::new())];
-        assert_eq!(picture.verdict().unwrap_err(), "node 1, replicas of shards 1: table 9 is damaged");
+        summary.absent.clear();
+        summary.nodes.truncate(1);
+        assert!(!summary.verdict().unwrap_err().contains("no answer"));
+        summary.shards.remove(0);
+        assert_eq!(summary.verdict(), Ok(()));
+        summary.shards[0].unled.push(1);
+        assert!(summary.verdict().unwrap_err().starts_with("node 1 hears of no leader of 1 shards"));
+        summary.shards[0].unled.clear();
+        summary.shards[0].replicas = vec![(1, 0, "table 9 is damaged".into()), (2, 3, String::new())];
+        assert_eq!(summary.verdict().unwrap_err(), "node 1, replicas of shards 1: table 9 is damaged");
     }
 }

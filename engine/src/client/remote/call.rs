@@ -6,7 +6,7 @@
 use crate::mailbox::Recipient;
 use crate::mailbox::completions::Completions;
 use bytes::Bytes;
-use floe_core::op::{Lane, Op, Reply};
+use floe_core::op::{Op, OpClass, Reply};
 use floe_core::protocol::codec::{PlainAnswer, PlainRequest};
 use floe_core::routing::slot::Slot;
 use floe_core::seam::Misrouted;
@@ -52,8 +52,8 @@ impl Call {
         }
     }
 
-    pub(super) fn lane(&self) -> Lane {
-        if let Self::Op(op, _) = self { op.lane() } else { Lane::Shard }
+    pub(super) fn class(&self) -> OpClass {
+        if let Self::Op(op, _) = self { op.class() } else { OpClass::Shard }
     }
 
     /// The size that counts against byte budgets.

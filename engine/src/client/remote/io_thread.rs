@@ -12,7 +12,7 @@ use super::call::deliver;
 use super::identity::{Choice, choose};
 use super::link::MISFIT;
 use super::pool::State;
-use super::routes::Table;
+use super::routes::RequestTable;
 use crate::session::frames::{BUFFER_BYTES, Frame, FrameReader, FrameWriter};
 use crate::tls::Cipher;
 use crate::transport::{Channel, Hello};
@@ -118,7 +118,7 @@ impl IoThread {
             let now = clock::now();
             io_thread.watch_clock(now);
             for at in 0..io_thread.lines.len() {
-                io_thread.look_after(at, now);
+                io_thread.tick_link(at, now);
             }
             while let Ok((at, dialed)) = io_thread.dialed.1.try_recv() {
                 io_thread.on_dialed(at, dialed, now);
@@ -170,7 +170,7 @@ impl IoThread {
     }
 
     /// Closes a link's connection if it was abandoned, or starts to connect it if that is due.
-    fn look_after(&mut self, at: usize, now: Nanos) {
+    fn tick_link(&mut self, at: usize, now: Nanos) {
         let mut table = self.inner.table.lock();
         if let Some(reason) = table.links[at].given_up.take() {
             drop(table);
@@ -185,7 +185,7 @@ impl IoThread {
             let attempt = thread::Builder::new().name("floe-dial".into()).spawn(move || {
                 // The client may be gone by then.
                 let _ = dialed.send((at, inner.connector.dial(&address, cluster, inner.for_rows)));
-                inner.bell.ring();
+                inner.event_fd.ring();
             });
             if let Err(error) = attempt {
                 self.on_down(at, format!("no thread to connect with: {error}"));
@@ -361,7 +361,7 @@ impl IoThread {
 
     /// Returns when the thread next has work to do. If it has nothing to send, also marks it as asleep, so that the
     /// next caller wakes it.
-    fn wake_at(&self, table: &mut Table, now: Nanos) -> Nanos {
+    fn wake_at(&self, table: &mut RequestTable, now: Nanos) -> Nanos {
         let has_frame = self.wires().any(|(at, wire)| wire.writer.is_empty() && table.links[at].has_frame());
         if has_frame || now < self.send_at {
             return self.send_at;
@@ -381,7 +381,7 @@ impl IoThread {
         let limit = self.wake_at(&mut self.inner.table.lock(), now).saturating_sub(now);
         let interest = |wire: &Wire| Interest { read: true, write: !wire.writer.is_empty() };
         let sockets = self.wires().map(|(_, wire)| (wire.socket.as_fd(), interest(wire)));
-        let all = sockets.chain([(self.inner.bell.as_fd(), Interest::READ)]);
+        let all = sockets.chain([(self.inner.event_fd.as_fd(), Interest::READ)]);
         let mut readable = poll::wait(all, Duration::from_nanos(limit)).unwrap_or_else(|error| {
             tracing::warn!(%error, "a client can't wait for its connections");
             thread::sleep(Duration::from_nanos(BACKOFF_MIN_NS));
@@ -389,7 +389,7 @@ impl IoThread {
         });
         self.inner.table.lock().is_asleep = false;
         if readable.pop() == Some(true) {
-            self.inner.bell.silence();
+            self.inner.event_fd.silence();
         }
         self.wires().zip(readable).filter_map(|((at, _), is_readable)| is_readable.then_some(at)).collect()
     }

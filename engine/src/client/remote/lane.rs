@@ -1,15 +1,15 @@
-//! [`Lane`] is one independent pipeline of a remote client: a request table, an I/O thread and a connection to each
-//! node. Several lanes spread a client's load over several CPUs.
+//! [`ClientLane`] is one independent pipeline of a remote client: a request table, an I/O thread and a connection to
+//! each node. Several lanes spread a client's load over several CPUs.
 
 use super::call::deliver;
 use super::io_thread::IoThread;
 use super::pool::SILENT_AFTER_NS;
-use super::routes::Table;
+use super::routes::RequestTable;
 use super::usage::Tally;
 use super::{ConnectError, Connector, Inner};
 use floe_core::routing::routing_table::RoutingTable;
 use floe_os::clock;
-use floe_os::sys::poll::Bell;
+use floe_os::sys::poll::EventFd;
 use floe_raft::Nanos;
 use floe_shard::request::Refusal;
 use parking_lot::{Condvar, Mutex};
@@ -18,13 +18,13 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
-/// How long [`Lane::connect`] waits for the first node to respond.
+/// How long [`ClientLane::connect`] waits for the first node to respond.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 
 /// Dropping a lane stops its thread, closes its connections and fails its pending calls.
-pub(super) struct Lane(pub(super) Arc<Inner>);
+pub(super) struct ClientLane(pub(super) Arc<Inner>);
 
-impl Lane {
+impl ClientLane {
     /// Connects, and returns when a node has reported the first ranges.
     pub(super) fn connect(
         connector: Connector,
@@ -35,13 +35,13 @@ impl Lane {
         if endpoints.is_empty() {
             return Err(ConnectError::NoEndpoints);
         }
-        let mut table = Table::default();
+        let mut table = RequestTable::default();
         for endpoint in endpoints.iter() {
             table.links.add_endpoint(endpoint.as_ref().into());
         }
         let inner = Arc::new(Inner {
             table: Mutex::new(table),
-            bell: Bell::new().map_err(ConnectError::Thread)?,
+            event_fd: EventFd::new().map_err(ConnectError::Thread)?,
             changed: Condvar::new(),
             routing_table,
             for_rows,
@@ -71,7 +71,7 @@ impl Lane {
         let resolved = silent.iter().filter_map(|name| name.to_socket_addrs().ok());
         for address in resolved.filter(|all| all.len() > 1).flatten() {
             self.0.table.lock().links.add_endpoint(address.to_string());
-            self.0.bell.ring();
+            self.0.event_fd.ring();
         }
     }
 
@@ -96,7 +96,7 @@ impl Lane {
         &self,
         size: usize,
         parks: bool,
-        add: impl FnOnce(&mut Table) -> T,
+        add: impl FnOnce(&mut RequestTable) -> T,
     ) -> Result<T, Refusal> {
         let mut table = self.0.table.lock();
         let lookups = Tally { calls: table.lookups.len(), bytes: table.lookups.bytes() };
@@ -105,19 +105,19 @@ impl Lane {
         let was_asleep = std::mem::take(&mut table.is_asleep);
         drop(table);
         if was_asleep {
-            self.0.bell.ring();
+            self.0.event_fd.ring();
         }
         Ok(added)
     }
 }
 
-impl Drop for Lane {
+impl Drop for ClientLane {
     fn drop(&mut self) {
         let mut table = self.0.table.lock();
         table.closed = true;
         let left = table.take_all();
         drop(table);
-        self.0.bell.ring();
+        self.0.event_fd.ring();
         deliver(left);
     }
 }

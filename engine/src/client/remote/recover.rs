@@ -11,7 +11,8 @@ use crate::client::cluster::misfit;
 use crate::error::ClusterError;
 use floe_core::key_text::escape;
 use floe_core::placement::recovery::{
-    Recoverer, RecoveryOptions, RecoveryPlan, RecoveryReply, RecoveryRequest, Step, Survey, SurveyPage,
+    Recoverer, RecoveryOptions, RecoveryPlan, RecoveryReply, RecoveryRequest, RecoveryStep, Survey,
+    SurveyPage,
 };
 use floe_core::protocol::control::{ControlError, ControlReply, ControlRequest};
 use floe_os::clock;
@@ -22,7 +23,7 @@ const PROBE_LIMIT: Duration = Duration::from_secs(2);
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(25);
 const SURVEY_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// A recovery gives up if no shard makes progress for this long.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Connector {
     /// Returns what [`Connector::recover`] would do, without changing anything. It is enough if one of the
@@ -77,24 +78,24 @@ impl Connector {
             on_progress(&left);
             if before.shards != left.shards {
                 got_on_at = clock::now();
-            } else if Duration::from_nanos(clock::now() - got_on_at) > PATIENCE {
+            } else if Duration::from_nanos(clock::now() - got_on_at) > TIMEOUT {
                 return Err(ClusterError::Refused(format!(
                     "the recovery doesn't get on: {why}. Mend that, and run it again"
                 )));
             }
             match run.recoverer.next(&surveys).map_err(ClusterError::Refused)? {
-                Step::Store(plan) => {
+                RecoveryStep::Store(plan) => {
                     let request = RecoveryRequest::Store(plan);
                     run.survivors
                         .iter()
                         .try_for_each(|(node, it)| run.ask(it, &request).map(drop).map_err(silent(*node)))?;
                 }
-                Step::CarryOut(number) => carries_out = Some(number),
-                Step::Wait(reason) => {
+                RecoveryStep::CarryOut(number) => carries_out = Some(number),
+                RecoveryStep::Wait(reason) => {
                     why = reason;
                     sleep(SURVEY_AGAIN_AFTER);
                 }
-                Step::Done => break,
+                RecoveryStep::Done => break,
             }
         }
         Ok(left)

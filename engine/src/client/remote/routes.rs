@@ -1,5 +1,5 @@
-//! `Table` holds the pending requests of one lane of a remote client, and decides which connection each one uses.
-//! It is a pure state machine: time is passed in, and nothing here touches a socket. Callers and the I/O thread
+//! `RequestTable` holds the pending requests of one lane of a remote client, and decides which connection each one
+//! uses. It is a pure state machine: time is passed in, and nothing here touches a socket. Callers and the I/O thread
 //! share it under one mutex.
 //!
 //! A request is *parked* (on no connection), *queued* on a connection, or *sent*. That state decides what happens
@@ -22,7 +22,7 @@ use super::usage::Usage;
 use crate::mailbox::completions::Places;
 use crate::session::frames::Outgoing;
 use bytes::Bytes;
-use floe_core::op::{Lane, NODE_STOPPED, Reply};
+use floe_core::op::{NODE_STOPPED, OpClass, Reply};
 use floe_core::placement::PROTOCOL_0_4;
 use floe_core::protocol::codec::{ClientMessage, Info, MapInfo, PlainAnswer, encode_info};
 use floe_core::protocol::control::listing::{LEADERS_MAX, Lookup, Members};
@@ -55,7 +55,7 @@ const GRACE_NS: Nanos = 50 * MS;
 
 /// The state of a pending request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum SendState {
     /// On no connection, because none is usable or the request is waiting to be retried.
     Parked,
     /// Queued on this connection, and not sent yet.
@@ -68,7 +68,7 @@ pub(super) enum Place {
 pub(super) struct Pending {
     call: Call,
     deadline: Nanos,
-    place: Place,
+    state: SendState,
     /// The connection on which it was last rejected or lost.
     avoid: Option<usize>,
     /// The last rejection, which guarantees that the request had no effect there.
@@ -77,7 +77,7 @@ pub(super) struct Pending {
 
 /// A lane's pending requests, connections and cached leaders.
 #[derive(Default)]
-pub(super) struct Table {
+pub(super) struct RequestTable {
     pub(super) requests: Slab<Pending>,
     pub(super) usage: Usage,
     /// The completion blocks that receive the results of plain calls.
@@ -107,7 +107,7 @@ pub(super) struct Table {
     has_parked: bool,
 }
 
-impl Table {
+impl RequestTable {
     /// Adds a new call, and routes it.
     pub(super) fn start(&mut self, call: Call, deadline: Nanos) {
         self.usage.add(&call);
@@ -115,7 +115,7 @@ impl Table {
         let id = self.requests.insert(Pending {
             call,
             deadline,
-            place: Place::Parked,
+            state: SendState::Parked,
             avoid: None,
             refusal: None,
         });
@@ -166,10 +166,10 @@ impl Table {
             self.links.want_all();
         }
 
-        pending.place = Place::Parked;
+        pending.state = SendState::Parked;
         self.has_parked |= target.is_none();
         if let Some(at) = target {
-            pending.place = Place::Queued(at);
+            pending.state = SendState::Queued(at);
             self.links[at].queue.push_back(id);
         }
     }
@@ -181,10 +181,11 @@ impl Table {
         let count = link.queue.len().min(FRAME_REQUESTS_MAX);
         for id in link.queue.drain(..count) {
             // Skip a request that has expired or has been moved since it was queued.
-            let Some(pending) = self.requests.get_mut(id).filter(|it| it.place == Place::Queued(at)) else {
+            let Some(pending) = self.requests.get_mut(id).filter(|it| it.state == SendState::Queued(at))
+            else {
                 continue;
             };
-            pending.place = Place::Sent(at);
+            pending.state = SendState::Sent(at);
             if let Some(shard) = pending.call.shard()
                 && link.used.len() < LEADERS_MAX
                 && link.used.last() != Some(&shard)
@@ -206,7 +207,7 @@ impl Table {
                 Call::Plain(call) => {
                     out.messages.push(message(call.request.with(Bytes::copy_from_slice(&call.payload))));
                 }
-                Call::Op(op, _) if link.protocol < PROTOCOL_0_4 && op.lane() == Lane::Coordination => {
+                Call::Op(op, _) if link.protocol < PROTOCOL_0_4 && op.class() == OpClass::Coordination => {
                     if let Some(op) = &op.for_0_3() {
                         out.push(Message::of_op(id, origin, remaining_ns, op));
                     }
@@ -289,7 +290,7 @@ impl Table {
         self.links[at].queue.clear();
         for id in self.on_link(at) {
             let pending = self.requests.get_mut(id).expect("listed right above");
-            pending.place = Place::Parked;
+            pending.state = SendState::Parked;
             pending.avoid = Some(at);
             self.has_parked = true;
         }
@@ -297,7 +298,7 @@ impl Table {
 
     fn lose(&mut self, id: u64, at: usize) -> Option<Done> {
         let pending = self.requests.get_mut(id)?;
-        if pending.place == Place::Sent(at) && pending.call.changes_something() {
+        if pending.state == SendState::Sent(at) && pending.call.changes_something() {
             return self.end(id, Reply::Unknown(UnknownReason::Disconnected));
         }
         pending.avoid = Some(at);
@@ -307,14 +308,15 @@ impl Table {
 
     /// The requests that are queued on a link or were sent on it.
     fn on_link(&self, at: usize) -> Vec<u64> {
-        self.requests.ids_of(|pending| pending.place == Place::Queued(at) || pending.place == Place::Sent(at))
+        self.requests
+            .ids_of(|pending| pending.state == SendState::Queued(at) || pending.state == SendState::Sent(at))
     }
 
     fn route_parked(&mut self) {
         if !std::mem::take(&mut self.has_parked) {
             return;
         }
-        for id in self.requests.ids_of(|pending| pending.place == Place::Parked) {
+        for id in self.requests.ids_of(|pending| pending.state == SendState::Parked) {
             self.route(id);
         }
     }
@@ -342,11 +344,11 @@ impl Table {
 
     /// Whether this is a successful response to a plain call that was last sent on this connection.
     fn is_success(&self, at: usize, id: u64, answer: &PlainAnswer) -> bool {
-        self.requests.get(id).is_some_and(|it| it.place == Place::Sent(at) && it.call.succeeds_by(answer))
+        self.requests.get(id).is_some_and(|it| it.state == SendState::Sent(at) && it.call.succeeds_by(answer))
     }
 
     fn on_message(&mut self, at: usize, message: PeerMessage) -> Option<Done> {
-        let is_meta = |id| self.requests.get(id).is_some_and(|pending| pending.call.lane() == Lane::Meta);
+        let is_meta = |id| self.requests.get(id).is_some_and(|pending| pending.call.class() == OpClass::Meta);
         if !self.links[at].has_pages
             && let Some(control) = v5::decode(&message, is_meta)
         {
@@ -366,21 +368,21 @@ impl Table {
             ControlReply::Meta(reply) => Ok(reply),
             _ => Err(ControlError::Unanswered(MISFIT.into())),
         });
-        self.requests.get(id).filter(|pending| pending.call.lane() == Lane::Meta)?;
+        self.requests.get(id).filter(|pending| pending.call.class() == OpClass::Meta)?;
         self.on_answer(at, id, reply.into())
     }
 
     /// Processes the response to a transaction request, and returns the result for the caller.
     pub(super) fn on_transaction(&mut self, at: usize, message: TransactionMessage) -> Option<Done> {
         let TransactionMessage::Reply(id, result) = message else { return None };
-        self.requests.get(id).filter(|pending| pending.call.lane() == Lane::Coordination)?;
+        self.requests.get(id).filter(|pending| pending.call.class() == OpClass::Coordination)?;
         self.on_answer(at, id, result.into())
     }
 
     /// Processes a response. Returns the result for the caller, or `None` if the response is stale or the request
     /// will be retried elsewhere.
     fn on_answer(&mut self, at: usize, id: u64, answer: Reply) -> Option<Done> {
-        let pending = self.requests.get_mut(id).filter(|pending| pending.place == Place::Sent(at))?;
+        let pending = self.requests.get_mut(id).filter(|pending| pending.state == SendState::Sent(at))?;
         let answer = match answer {
             answer if !pending.call.accepts(&answer) => bad_answer(pending),
             Reply::Refused(refusal @ (Refusal::Unavailable { .. } | Refusal::NotLeader { .. })) => {
@@ -396,7 +398,7 @@ impl Table {
                 };
                 // Park the request until the next tick. If this is the only node, it would otherwise be asked again
                 // in a tight loop.
-                pending.place = Place::Parked;
+                pending.state = SendState::Parked;
                 self.has_parked = true;
                 return None;
             }
@@ -410,13 +412,13 @@ impl Table {
                         .is_some_and(|it| Some(it) != self.links[at].node) =>
             {
                 pending.avoid = Some(at);
-                pending.place = Place::Parked;
+                pending.state = SendState::Parked;
                 self.has_parked = true;
                 return None;
             }
             Reply::Unknown(_) if !pending.call.changes_something() => {
                 pending.avoid = Some(at);
-                pending.place = Place::Parked;
+                pending.state = SendState::Parked;
                 self.has_parked = true;
                 return None;
             }
@@ -433,7 +435,7 @@ impl Table {
         self.requests.is_empty() && self.lookups.is_empty()
     }
 
-    /// When [`Table::tick`] is due.
+    /// When [`RequestTable::tick`] is due.
     pub(super) fn tick_at(&self) -> Nanos {
         match () {
             () if self.is_idle() => Nanos::MAX,
@@ -475,8 +477,8 @@ impl Table {
             self.links[at].queue.clear();
             for id in self.on_link(at) {
                 let pending = self.requests.get_mut(id).expect("listed right above");
-                if pending.place == Place::Queued(at) || !pending.call.changes_something() {
-                    pending.place = Place::Parked;
+                if pending.state == SendState::Queued(at) || !pending.call.changes_something() {
+                    pending.state = SendState::Parked;
                     pending.avoid = Some(at);
                     self.has_parked = true;
                 }
@@ -489,7 +491,7 @@ impl Table {
             return Vec::new();
         }
         let is_late = |pending: &Pending| {
-            let grace = if matches!(pending.place, Place::Sent(_)) { GRACE_NS } else { 0 };
+            let grace = if matches!(pending.state, SendState::Sent(_)) { GRACE_NS } else { 0 };
             pending.deadline.saturating_add(grace) <= now
         };
         let late = self.requests.ids_of(is_late);
@@ -556,7 +558,7 @@ impl Table {
 
     /// Records the leaders of the shards in a page. If the sender knows no leader, a node with a replica is used
     /// instead.
-    pub(super) fn note_leaders<'a>(&mut self, shards: impl Iterator<Item = (&'a Descriptor, u64)>) {
+    pub(super) fn record_leaders<'a>(&mut self, shards: impl Iterator<Item = (&'a Descriptor, u64)>) {
         for (descriptor, leader) in shards.filter(|(descriptor, _)| descriptor.epoch.range > 0) {
             self.replicas.insert(descriptor.shard, descriptor.replicas.clone());
             if leader > 0 {
@@ -616,7 +618,7 @@ impl Table {
 
 /// Builds the result of a request that has timed out. Only a write that was sent has an unknown outcome.
 fn unanswered(pending: Pending) -> Done {
-    let may_be_done = matches!(pending.place, Place::Sent(_)) && pending.call.changes_something();
+    let may_be_done = matches!(pending.state, SendState::Sent(_)) && pending.call.changes_something();
     let answer = match pending.refusal {
         _ if may_be_done => Reply::Unknown(UnknownReason::DeadlinePassed),
         Some(refusal) => Reply::Refused(*refusal),

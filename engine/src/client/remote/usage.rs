@@ -80,13 +80,13 @@ mod tests {
     use super::*;
     use floe_core::op::Op;
     use floe_core::routing::slot::Slot;
-    use floe_shard::changes::{ChangesRequest, Patience};
+    use floe_shard::changes::{ChangesRequest, WaitPolicy};
     use floe_shard::transaction::Span;
     use floe_shard::{LeaderRequest, Route, ShardId};
 
-    fn poll(patience: Patience, key_bytes: usize) -> Op {
+    fn poll(wait_policy: WaitPolicy, key_bytes: usize) -> Op {
         let pieces = vec![(Span::Key(vec![0; key_bytes][..].into()), 1)];
-        let request = LeaderRequest::Changes(ChangesRequest::Poll { pieces, patience });
+        let request = LeaderRequest::Changes(ChangesRequest::Poll { pieces, wait_policy });
         Op::Leader(Route { shard: ShardId(1), range_epoch: 1 }, request.into())
     }
 
@@ -105,11 +105,11 @@ mod tests {
     fn parked_polls_take_no_room_from_other_calls_and_have_their_own_bound() {
         for key_bytes in [1, 16_000] {
             let mut usage = Usage::default();
-            let parked = poll(Patience::Write, key_bytes);
+            let parked = poll(WaitPolicy::Write, key_bytes);
             let polls = fill(&mut usage, &parked);
             assert_eq!(polls, POLLS.calls.min(POLLS.bytes / parked.size()));
 
-            let requests = fill(&mut usage, &poll(Patience::None, 1));
+            let requests = fill(&mut usage, &poll(WaitPolicy::None, 1));
             assert_eq!(requests, REQUESTS.calls);
             assert!(polls + requests <= slab::LEN_MAX);
 

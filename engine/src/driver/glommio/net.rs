@@ -203,13 +203,13 @@ async fn read(link: Rc<Link>, mut assembler: Assembler) {
 
 /// Receives once, and passes the completed frames to the core's loop.
 async fn read_some(link: &Link, assembler: &mut Assembler) -> Result<(), ReadError> {
-    let mut landing = assembler.lend();
-    let got = link.receive(&mut landing.buffer[landing.from..]).await?;
+    let mut receive_buffer = assembler.lend();
+    let got = link.receive(&mut receive_buffer.buffer[receive_buffer.from..]).await?;
     if got == 0 {
         return Err(ReadError::Closed);
     }
     let mut is_midway = true;
-    assembler.take_back(landing, got, &mut |kind, body| {
+    assembler.take_back(receive_buffer, got, &mut |kind, body| {
         is_midway = false;
         link.inbound_bytes.set(link.inbound_bytes.get() + body.len());
         link.inbox.push(Input::of_frame(link.id.peer, kind, body));

@@ -6,7 +6,7 @@
 //! Received data that the worker has not seen is bounded by construction, because only one receive per connection
 //! completes between two turns, and each turn consumes all input.
 
-use super::super::assembler::{Assembler, Landing};
+use super::super::assembler::{Assembler, ReceiveBuffer};
 use super::super::links::{ConnectionId, Link, Opened};
 use super::super::send_queue::SendQueue;
 use super::{Proactor, Work};
@@ -89,14 +89,14 @@ impl Connection {
     /// Starts a receive into the assembler's buffer. `wait` is a hint that the socket is probably empty.
     pub(super) fn receive(&mut self, proactor: &mut impl Proactor, wait: bool) {
         let socket = Rc::clone(&self.socket);
-        let landing = self.assembler.lend();
-        proactor.start(Work::Receive { of: self.id, socket, landing, wait });
+        let receive_buffer = self.assembler.lend();
+        proactor.start(Work::Receive { of: self.id, socket, receive_buffer, wait });
     }
 
     /// Handles a completed receive, and passes each completed frame to `each`.
     pub(super) fn on_received(
         &mut self,
-        landing: Landing,
+        receive_buffer: ReceiveBuffer,
         result: io::Result<usize>,
         each: &mut impl FnMut(floe_core::protocol::codec::FrameKind, Bytes),
     ) -> Result<(), ConnectionError> {
@@ -106,7 +106,7 @@ impl Connection {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
             Err(error) => return Err(ConnectionError::Receive(error)),
         };
-        Ok(self.assembler.take_back(landing, got, each)?)
+        Ok(self.assembler.take_back(receive_buffer, got, each)?)
     }
 }
 

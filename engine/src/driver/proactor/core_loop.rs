@@ -1,7 +1,7 @@
 //! A core's event loop on a proactor. Each iteration collects inputs, steps the worker once, starts the I/O that it
 //! requests, and enters the proactor to submit that I/O and wait.
 
-use super::super::assembler::Landing;
+use super::super::assembler::ReceiveBuffer;
 use super::super::background::Background;
 use super::super::core_host::CoreHost;
 use super::super::links::{ConnectionId, Links};
@@ -11,7 +11,7 @@ use super::{Completion, CoreSetup, Proactor, Work};
 use crate::session::client_poller::{ClientPoller, PollerLoan};
 use floe_core::seam::Input;
 use floe_os::clock;
-use floe_os::sys::poll::Bell;
+use floe_os::sys::poll::EventFd;
 use floe_raft::Nanos;
 use floe_wal::disk::{DiskError, DiskErrorKind};
 use std::io;
@@ -42,17 +42,17 @@ impl<P: Proactor> CoreLoop<P> {
     /// Probes the data directory and then creates the worker.
     pub(super) fn new(mut proactor: P, setup: CoreSetup, background: Background) -> Result<Self, DiskError> {
         let files = Files::new(setup.data_dir.clone(), setup.me.core)?;
-        let bell = Bell::new().map(Arc::new).map_err(|error| DiskError {
+        let event_fd = EventFd::new().map(Arc::new).map_err(|error| DiskError {
             kind: DiskErrorKind::Io,
             message: format!("making an eventfd: {error}"),
         })?;
-        proactor.start(Work::wake(&bell));
+        proactor.start(Work::wake(&event_fd));
         Ok(Self {
             clients: None,
             links: Links::new(setup.send_queue_bytes_max),
             spin: setup.spin_before_park.unwrap_or_default(),
             files,
-            waker: bell.into(),
+            waker: event_fd.into(),
             proactor,
             completed: Vec::new(),
             host: CoreHost::new(setup, background),
@@ -157,15 +157,17 @@ impl<P: Proactor> CoreLoop<P> {
         self.proactor.take_completed(&mut completed);
         for Completion { work, result, more } in completed.drain(..) {
             match work {
-                Work::Wake { bell, count } if !self.host.stopped => {
-                    self.proactor.start(Work::Wake { bell, count });
+                Work::Wake { event_fd, count } if !self.host.stopped => {
+                    self.proactor.start(Work::Wake { event_fd, count });
                 }
                 Work::Clients(poller_handle) if !self.host.stopped => {
                     self.at_poller(|client_poller| client_poller.receive(false));
                     self.proactor.start(Work::Clients(poller_handle));
                 }
                 Work::Wake { .. } | Work::Clients(_) => {}
-                Work::Receive { of, landing, .. } => self.on_received(of, landing, result, more),
+                Work::Receive { of, receive_buffer, .. } => {
+                    self.on_received(of, receive_buffer, result, more)
+                }
                 Work::Send { of, parts, .. } => self.on_connection(of, |connection, proactor, _| {
                     connection.on_sent(parts, result)?;
                     connection.send(proactor);
@@ -181,12 +183,18 @@ impl<P: Proactor> CoreLoop<P> {
         self.completed = completed;
     }
 
-    fn on_received(&mut self, of: ConnectionId, landing: Landing, result: io::Result<usize>, more: bool) {
+    fn on_received(
+        &mut self,
+        of: ConnectionId,
+        receive_buffer: ReceiveBuffer,
+        result: io::Result<usize>,
+        more: bool,
+    ) {
         let from = of.peer;
         self.on_connection(of, |connection, proactor, inputs| {
             let before = inputs.len();
             let each = &mut |kind, body| inputs.push(Input::of_frame(from, kind, body));
-            connection.on_received(landing, result, each)?;
+            connection.on_received(receive_buffer, result, each)?;
             // No frame was completed, so tell the worker that data is still arriving from this peer.
             if inputs.len() == before {
                 inputs.push(Input::Arriving { from });

@@ -5,7 +5,7 @@ use super::super::ring::Uring;
 use super::files::Files;
 use super::{Completion, Proactor, Work};
 use crate::mailbox::Mailbox;
-use floe_os::sys::poll::Bell;
+use floe_os::sys::poll::EventFd;
 use floe_wal::disk::{DiskCalls, DiskResult, OpId};
 use std::io;
 use std::path::Path;
@@ -33,15 +33,15 @@ impl LogDisk {
     pub fn open(dir: &Path) -> io::Result<Self> {
         let files = Files::new(dir.into(), 0).map_err(|error| io::Error::other(error.message))?;
         let mailbox = Arc::new(Mailbox::new(1));
-        let bell = Arc::new(Bell::new()?);
+        let event_fd = Arc::new(EventFd::new()?);
         let mut ring = Uring::new()?;
-        ring.start(Work::wake(&bell));
+        ring.start(Work::wake(&event_fd));
         Ok(Self {
             background: Background::new("log", dir, &mailbox),
             files,
             ring,
             mailbox,
-            waker: bell.into(),
+            waker: event_fd.into(),
         })
     }
 
@@ -52,7 +52,7 @@ impl LogDisk {
     pub fn turn(&mut self, calls: &mut DiskCalls) -> io::Result<Vec<(OpId, DiskResult)>> {
         let mut completed = Vec::new();
         let mut results = Vec::new();
-        self.background.note_writes(calls);
+        self.background.record_writes(calls);
         for (op, call) in calls.drain(..) {
             let started = self.files.start_call(&mut self.ring, &self.background, op, call);
             results.extend(started.err().map(|error| (op, Err(error))));

@@ -65,9 +65,9 @@ impl Gateway {
                 Some(Err(ControlError::Refused("only nodes report".into())))
             }
             _ => {
-                let pins = cluster_state.pins();
+                let locked = cluster_state.locked();
                 let is_unborn =
-                    pins.registry.is_none() && pins.older().any(|node| pins.connected.contains(&node));
+                    locked.registry.is_none() && locked.older().any(|node| locked.connected.contains(&node));
                 is_unborn.then_some(Err(ControlError::NoMetaShard))
             }
         }
@@ -126,7 +126,7 @@ impl Gateway {
     /// Returns the members that this node is not connected to, each with how long it has been absent.
     pub(super) fn absent(&self) -> Vec<(u64, Duration)> {
         let away = |since| Duration::from_nanos(clock::now().saturating_sub(since));
-        self.shared.cluster_state.pins().absent.iter().map(|(node, &since)| (node.0, away(since))).collect()
+        self.shared.cluster_state.locked().absent.iter().map(|(node, &since)| (node.0, away(since))).collect()
     }
 
     /// Explains why the registry assigns no replicas to this node, if that is the case.

@@ -5,7 +5,7 @@ use super::requests::REMAINING_MAX_NS;
 use super::{Gateway, Permit, Visit};
 use crate::dispatch::RequestSink;
 use crate::tls::TlsStatus;
-use floe_core::op::{Lane, Op};
+use floe_core::op::{Op, OpClass};
 use floe_core::placement::{Change, MetaRequest};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
 use floe_core::protocol::transaction::{ContendedKey, TransactionMessage};
@@ -36,7 +36,7 @@ impl Visit {
                 let deadline = clock::now() + remaining_ns.min(REMAINING_MAX_NS);
                 self.serve(request, deadline, move |reply| session.finish_control(ticket, reply));
             }
-            Err(refusal) => session.refuse(id, Lane::Meta, refusal),
+            Err(refusal) => session.refuse(id, OpClass::Meta, refusal),
         }
         Ok(())
     }

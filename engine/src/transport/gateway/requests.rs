@@ -11,7 +11,7 @@ use crate::node_handle::PARK_NS;
 use crate::session::frames::Frame;
 use crate::session::{Session, Ticket};
 use crate::transport::Hello;
-use floe_core::op::{HolderRequest, Lane, Op, Reply};
+use floe_core::op::{HolderRequest, Op, OpClass, Reply};
 use floe_core::protocol::codec::{ClientBatch, ClientMessage, Info, PlainRequest, encode_info};
 use floe_core::protocol::transaction::{FOR_NODES, refuse_step};
 use floe_core::protocol::v5;
@@ -132,7 +132,7 @@ impl Visit {
                     let bytes = &body[payload.clone()];
                     let is_get = matches!(request, PlainRequest::Get { .. });
                     if let Err(refusal) = self.check_plain(request, bytes) {
-                        self.session.refuse(id, Lane::Shard, refusal);
+                        self.session.refuse(id, OpClass::Shard, refusal);
                         continue;
                     }
                     let ticket = Ticket::of_plain(id, bytes, is_get);
@@ -166,10 +166,10 @@ impl Visit {
 
     /// Admits and posts a single op.
     pub(super) fn on_op(&mut self, id: u64, op: Op, deadline: Nanos) {
-        let lane = op.lane();
+        let class = op.class();
         match self.take(id, op, deadline) {
             Ok(taken) => self.gateway.post(&self.session, taken),
-            Err(refusal) => self.session.refuse(id, lane, refusal),
+            Err(refusal) => self.session.refuse(id, class, refusal),
         }
     }
 
@@ -180,7 +180,7 @@ impl Visit {
         };
         let session = Arc::clone(&self.session);
         match (session.begin_control(id, request.size()), control) {
-            (Err(refusal), _) => session.refuse(id, Lane::Shard, refusal),
+            (Err(refusal), _) => session.refuse(id, OpClass::Shard, refusal),
             (Ok(ticket), Err(error)) => session.finish(ticket, v5::encode_reply(Err(error)).into()),
             (Ok(ticket), Ok(control)) => self.serve(control, deadline, move |reply| {
                 session.finish(ticket, v5::encode_reply(reply).into())
@@ -213,7 +213,8 @@ impl Visit {
         // Reject the requests that only nodes may send.
         match &request {
             Op::Write { command, .. } => refuse_step(command)?,
-            Op::Leader(_, it) if matches!(&**it, LeaderRequest::Changes(it) if it.patience().is_some()) => {}
+            Op::Leader(_, it) if matches!(&**it, LeaderRequest::Changes(it) if it.wait_policy().is_some()) => {
+            }
             Op::Holder(_, HolderRequest::Share(..)) => {
                 return Err(Refusal::BadCommand { reason: FOR_NODES.into() });
             }

@@ -7,13 +7,13 @@ use crate::{Compaction, LsmSettings, Stores};
 #[test]
 fn a_tree_is_compacted_after_as_many_tables_as_the_node_is_tuned_to() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
+    let (stores, _background) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
     let home = stores.new_home();
     let tree = home.tree_or_new(&stores).unwrap();
     for _ in 0..5 {
         tree.ingest(|rows| rows.put(b"a", 1, b"").and(rows.put(b"x", 1, b"")), None).unwrap();
     }
-    for (after_tables, step) in [(6, Step::Idle), (5, Step::Done)] {
+    for (after_tables, step) in [(6, CompactionStep::Idle), (5, CompactionStep::Done)] {
         stores.tune(&LsmSettings::default(), Compaction { after_tables, ..Compaction::default() });
         assert_eq!(tree.compact(), Ok(step));
     }
@@ -22,12 +22,12 @@ fn a_tree_is_compacted_after_as_many_tables_as_the_node_is_tuned_to() {
 #[test]
 fn a_tiny_run_makes_no_large_ones_due() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
+    let (stores, _background) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
     let home = stores.new_home();
     let tree = home.tree_or_new(&stores).unwrap();
     let is_compacted_after = |bytes: usize| {
         tree.ingest(|rows| rows.put(b"a", 1, &vec![7; bytes]).and(rows.put(b"x", 1, b"")), None).unwrap();
-        tree.compact() == Ok(Step::Done)
+        tree.compact() == Ok(CompactionStep::Done)
     };
     assert_eq!([4 << 20, 200_000, 200_000, 200_000, 10].map(is_compacted_after), [false; 5]);
     assert!(is_compacted_after(200_000));
@@ -37,7 +37,7 @@ fn a_tiny_run_makes_no_large_ones_due() {
 #[test]
 fn a_tree_whose_runs_pile_up_is_merged_though_no_compactor_gets_to_run() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
+    let (stores, _background) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
     *stores.compactors.threads_left.lock() = 0;
     let home = stores.new_home();
     for runs in 0..8 {
@@ -52,9 +52,9 @@ fn a_tree_whose_runs_pile_up_is_merged_though_no_compactor_gets_to_run() {
 #[test]
 fn the_tree_in_which_most_waits_is_compacted_first_and_one_that_is_gone_is_not() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
+    let (stores, background) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
     // Nobody compacts any more.
-    drop(janitor);
+    drop(background);
     let home_with = |runs: usize| {
         let home = stores.new_home();
         let tree = home.tree_or_new(&stores).unwrap();
@@ -109,7 +109,7 @@ fn the_tree_in_which_most_waits_is_compacted_first_and_one_that_is_gone_is_not()
 #[test]
 fn a_merge_that_fails_is_counted_and_put_off_once() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
+    let (stores, background) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
     let home = stores.new_home();
     let tree = home.tree_or_new(&stores).unwrap();
     for _ in 0..5 {
@@ -119,5 +119,5 @@ fn a_merge_that_fails_is_counted_and_put_off_once() {
     let mut charge = crate::memtable::Charge::new(stores.budget());
     charge.set(1 << 60);
     assert_eq!([(); 2].map(|()| stores.compactors.step(&home)), [false; 2]);
-    assert_eq!((janitor.figures().merges_failed, stores.compactors.due.trees.lock().later.len()), (2, 1));
+    assert_eq!((background.figures().merges_failed, stores.compactors.due.trees.lock().later.len()), (2, 1));
 }

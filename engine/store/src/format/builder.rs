@@ -7,7 +7,7 @@ use super::block::{self, Compressed, Compressor, Entries, HEAD_BYTES, Kind};
 use super::filter::{self, Layout};
 use super::metadata::{Metadata, Size, Summary};
 use super::rows::RowsBuilder;
-use super::{Place, listing, sections};
+use super::{FileSpan, listing, sections};
 
 /// A data block ends with the row that brings it to this size.
 const BLOCK_BYTES: usize = 4096;
@@ -20,14 +20,14 @@ const INDEX_ENTRIES_MIN: u32 = 16;
 #[derive(Default)]
 struct Partitions {
     bytes: Vec<u8>,
-    listed: Vec<(Vec<u8>, Place)>,
+    listed: Vec<(Vec<u8>, FileSpan)>,
 }
 
 impl Partitions {
     fn add(&mut self, kind: Kind, content: &[u8], last: &[u8]) {
         let offset = self.bytes.len() as u64;
         block::write(&mut self.bytes, kind, content, content.len());
-        self.listed.push((last.into(), Place { offset, len: self.bytes.len() as u64 - offset }));
+        self.listed.push((last.into(), FileSpan { offset, len: self.bytes.len() as u64 - offset }));
     }
 
     /// Encodes the top-level index, given that the partitions start at file offset `start`.
@@ -35,7 +35,7 @@ impl Partitions {
         let mut entries = Entries::default();
         let mut out = Vec::new();
         for (last, place) in &self.listed {
-            listing::add(&mut entries, last, Place { offset: start + place.offset, ..*place });
+            listing::add(&mut entries, last, FileSpan { offset: start + place.offset, ..*place });
         }
         entries.finish(|content| block::write(&mut out, Kind::Index, content, content.len()));
         out
@@ -106,7 +106,7 @@ impl Builder {
             block::write(&mut self.out, Kind::Rows, content, plain.len());
             [content, plain].map(|it| (HEAD_BYTES + it.len()) as u64)
         });
-        listing::add(&mut self.places, last, Place { offset: self.size.disk_bytes, len });
+        listing::add(&mut self.places, last, FileSpan { offset: self.size.disk_bytes, len });
         self.size.disk_bytes += len;
         self.size.bytes += plain_len;
         self.blocks += 1;

@@ -10,12 +10,12 @@ use std::ops::Range;
 use floe_raft::prefetch;
 
 use super::block::{END_MARK, Entries};
-use super::{Keys, Place, put_var, take_bytes, take_var};
+use super::{FileSpan, Keys, put_var, take_bytes, take_var};
 
 /// The number of key prefixes that a search prefetches. An index partition has fewer entries than this.
 const PREFETCHED_MAX: usize = 128;
 
-pub(super) fn add(entries: &mut Entries<1>, last: &[u8], place: Place) {
+pub(super) fn add(entries: &mut Entries<1>, last: &[u8], place: FileSpan) {
     entries.begin();
     [0, place.offset, place.len, 0, last.len() as u64]
         .into_iter()
@@ -45,12 +45,12 @@ impl Listing {
         Self::new(std::iter::from_fn(|| {
             (bytes[at] != END_MARK).then(|| {
                 let [_, offset, len, _] = [(); 4].map(|()| take_var(bytes, &mut at));
-                (&bytes[take_bytes(bytes, &mut at)], Place { offset, len })
+                (&bytes[take_bytes(bytes, &mut at)], FileSpan { offset, len })
             })
         }))
     }
 
-    pub(crate) fn new<'a>(listed: impl Iterator<Item = (&'a [u8], Place)>) -> Self {
+    pub(crate) fn new<'a>(listed: impl Iterator<Item = (&'a [u8], FileSpan)>) -> Self {
         let mut keys = Vec::new();
         let mut blocks = Vec::new();
         let mut end = 0;
@@ -82,9 +82,9 @@ impl Listing {
         &self.keys[at.start as usize..at.end as usize]
     }
 
-    pub(crate) fn place(&self, block: usize) -> Place {
+    pub(crate) fn place(&self, block: usize) -> FileSpan {
         let offset = self.blocks[block].1;
-        Place {
+        FileSpan {
             offset,
             len: self.blocks.get(block + 1).map_or(self.end, |next| next.1).saturating_sub(offset),
         }
@@ -137,7 +137,7 @@ mod tests {
         let keys = ["", "a", "b", "b\0", "b\0\0", "b12345678", "b12345678a", "b12345678b", "b2", "c"]
             .map(str::as_bytes);
         for listed in (1..keys.len()).flat_map(|len| keys.windows(len)) {
-            let listing = Listing::new(listed.iter().map(|key| (*key, Place::default())));
+            let listing = Listing::new(listed.iter().map(|key| (*key, FileSpan::default())));
             assert_eq!(
                 keys.map(|key| listing.find(key)),
                 keys.map(|key| listed.iter().position(|it| *it >= key))

@@ -9,7 +9,7 @@
 use bytes::{Buf, BufMut};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::Place;
+use super::FileSpan;
 
 const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
 pub(crate) const TRAILER_BYTES: u64 = 38;
@@ -33,21 +33,24 @@ pub(crate) fn ending<'a>(sections: impl ExactSizeIterator<Item = (&'a str, u64)>
 }
 
 /// Decodes a trailer that starts at offset `end`. Returns the position and the checksum of the table of contents.
-pub(crate) fn contents_by(trailer: &[u8], end: u64) -> Option<(Place, u128)> {
+pub(crate) fn contents_by(trailer: &[u8], end: u64) -> Option<(FileSpan, u128)> {
     let mut trailer = trailer.strip_prefix(TRAILER_MAGIC)?;
     let checksum = trailer.get_u128_le();
     let offset = trailer.get_u64_le();
-    Some((Place { offset, len: end.checked_sub(offset).filter(|len| *len <= CONTENTS_BYTES_MAX)? }, checksum))
+    Some((
+        FileSpan { offset, len: end.checked_sub(offset).filter(|len| *len <= CONTENTS_BYTES_MAX)? },
+        checksum,
+    ))
 }
 
-pub(crate) fn find(contents: &[u8], name: &str) -> Option<Place> {
+pub(crate) fn find(contents: &[u8], name: &str) -> Option<FileSpan> {
     let mut entries = contents.get(8..)?;
     loop {
         let offset = entries.try_get_u64_le().ok()?;
         let len = entries.try_get_u64_le().ok()?;
         let name_len = usize::from(entries.try_get_u16_le().ok()?);
         if entries.split_off(..name_len)? == name.as_bytes() {
-            return offset.checked_add(len).map(|_| Place { offset, len });
+            return offset.checked_add(len).map(|_| FileSpan { offset, len });
         }
     }
 }

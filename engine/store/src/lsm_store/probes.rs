@@ -1,15 +1,15 @@
 //! Test-only access to the store's internals.
 
 use super::{LsmStore, StagedTree, Staging};
-use crate::tree::Step;
+use crate::tree::CompactionStep;
 
 impl LsmStore {
     /// Runs one compaction step on this thread. Returns false if none was run.
     pub(crate) fn compact_now(&self) -> bool {
-        self.try_compact().expect("the disk works") == Step::Done
+        self.try_compact().expect("the disk works") == CompactionStep::Done
     }
 
-    pub(crate) fn try_compact(&self) -> Result<Step, String> {
+    pub(crate) fn try_compact(&self) -> Result<CompactionStep, String> {
         Ok(self.home.tree_or_new(&self.stores)?.compact()?)
     }
 
@@ -24,7 +24,7 @@ impl LsmStore {
 
     /// Searches for gaps on this thread.
     pub(crate) fn look_now(&self) {
-        self.deletions.lookout().look().expect("the disk works");
+        self.deletions.tombstone_scanner().look().expect("the disk works");
     }
 
     pub(crate) fn stage_in_batches_of(&mut self, bytes: usize) -> Staging {

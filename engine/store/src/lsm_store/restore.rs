@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::LsmStore;
 use crate::checkpoint::Saved;
-use crate::gaps::Deletions;
+use crate::empty_ranges::Deletions;
 use crate::memtable::Active;
 use crate::snapshot_format;
 use crate::stores::Home;

@@ -13,8 +13,8 @@ fn name(row: u64) -> String {
 
 /// Rows that lie in tables, compacted; nobody does anything in the background.
 fn queue(dir: &Path) -> (Arc<Stores>, LsmStore) {
-    let (stores, janitor) = stores(dir);
-    drop(janitor);
+    let (stores, background) = stores(dir);
+    drop(background);
     let mut store = LsmStore::new(shard(), &stores);
     for row in 0..ROWS {
         put(&mut store, row + 1, &name(row), "value");
@@ -135,7 +135,7 @@ fn a_page_ends_after_so_many_deleted_rows_and_says_where() {
     let value = || crate::memtable::value(1, b"value");
     view.active.set_all([0, MANY].map(|row| (key(row), value())).into());
     // A view of a state in which somebody has put something since: nothing can be remembered of it.
-    view.gaps.on_put(1, [&b"z"[..]].into_iter());
+    view.empty_ranges.on_put(1, [&b"z"[..]].into_iter());
     let even = 1 << 20;
     for reverse in [false, true] {
         let all = pages(&view, even - 1, reverse);
@@ -211,8 +211,8 @@ fn two_threads_that_compact_one_tree_do_not_wait_for_each_other() {
     let dir = tempfile::tempdir().unwrap();
     // What is left takes a while.
     let settings = LsmSettings { background_bytes_per_second: 8 << 20, ..LsmSettings::default() };
-    let (stores, janitor) = Stores::open(dir.path(), &settings).unwrap();
-    drop(janitor);
+    let (stores, background) = Stores::open(dir.path(), &settings).unwrap();
+    drop(background);
     let mut store = with_large_rows(&stores);
     let index = delete_rows(&mut store, 1..=120, 200);
     saved(store.flush(&head(index)).unwrap());
@@ -242,8 +242,8 @@ fn two_threads_that_compact_one_tree_do_not_wait_for_each_other() {
 #[test]
 fn a_store_says_when_a_flush_would_free_most_of_its_files() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, janitor) = stores(dir.path());
-    drop(janitor);
+    let (stores, background) = stores(dir.path());
+    drop(background);
     let mut store = with_large_rows(&stores);
     assert!(!store.is_mostly_deleted());
     delete_rows(&mut store, 1..50, 200);

@@ -4,7 +4,7 @@ use super::file_calls::{Call, watch};
 use super::power::Durable;
 use super::*;
 use crate::memtable::Charge;
-use crate::tree::Step;
+use crate::tree::CompactionStep;
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};
 
@@ -286,7 +286,7 @@ fn a_flush_that_drops_tables_may_fail_or_be_killed_anywhere() {
 fn a_rewrite_that_failed_anywhere_leaves_nothing_behind_and_a_kill_in_the_next_one_loses_nothing() {
     fail_and_kill(delete_most, |flushed| {
         // After a failed step something smaller is next, if any is due.
-        while flushed.store.try_compact()? != Step::Idle {}
+        while flushed.store.try_compact()? != CompactionStep::Idle {}
         Ok(())
     });
 }
@@ -342,7 +342,7 @@ fn a_merge_begins_only_where_there_is_room() {
     assert!(error.contains("too little of the disk is free"), "{error}");
     assert_eq!(files(dir.path()), before);
     drop(charge);
-    assert_eq!(flushed.store.try_compact(), Ok(Step::Done));
+    assert_eq!(flushed.store.try_compact(), Ok(CompactionStep::Done));
 }
 
 #[test]
@@ -353,9 +353,9 @@ fn a_rewrite_without_room_for_all_of_it_is_not_begun() {
     delete_most(&mut flushed);
     let mut charge = Charge::new(flushed.stores.budget());
     charge.set(1 << 60);
-    assert_eq!(flushed.store.try_compact(), Ok(Step::Blocked), "nothing smaller is due");
+    assert_eq!(flushed.store.try_compact(), Ok(CompactionStep::Blocked), "nothing smaller is due");
     drop(charge);
-    assert_eq!(flushed.store.try_compact(), Ok(Step::Done));
+    assert_eq!(flushed.store.try_compact(), Ok(CompactionStep::Done));
 }
 
 #[test]
@@ -367,7 +367,7 @@ fn after_a_rewrite_that_failed_something_smaller_is_next() {
     let fail = |call: &Call| call.creates.then_some(libc::EIO);
     let Some(outcome) = watch(|| flushed.store.try_compact(), fail) else { return };
     assert!(outcome.is_err(), "{outcome:?}");
-    assert_eq!(flushed.store.try_compact(), Ok(Step::Blocked), "nothing smaller is due");
-    assert_eq!(flushed.store.try_compact(), Ok(Step::Done));
+    assert_eq!(flushed.store.try_compact(), Ok(CompactionStep::Blocked), "nothing smaller is due");
+    assert_eq!(flushed.store.try_compact(), Ok(CompactionStep::Done));
     assert!(!flushed.store.is_rewrite_due());
 }

@@ -97,9 +97,9 @@ impl Pair {
 /// Looks at the memtable now and then. Returns how often all its rows were hashed ones, and how often only some.
 fn run(seed: u64) -> (u64, u64) {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, janitor) = stores(dir.path());
+    let (stores, background) = stores(dir.path());
     // Nobody compacts, so that a tree may be opened anew.
-    drop(janitor);
+    drop(background);
     let store = LsmStore::new(shard(), &stores);
     let model = MemoryStore::new();
     let random = Random::new(seed);

@@ -6,13 +6,13 @@ use std::fs;
 
 /// Returns the snapshot of a store that has one row in a table.
 fn flush_one_row(dir: &Path) -> Bytes {
-    let (stores, _janitor) = stores(dir);
+    let (stores, _background) = stores(dir);
     let mut store = LsmStore::new(shard(), &stores);
     put(&mut store, 1, "key", "value");
     saved(store.flush(&head(1)).unwrap())
 }
 
-/// A store that has cached nothing. Without its janitor, only the test probes.
+/// A store that has cached nothing. Without its background threads, only the test probes.
 fn reopen(dir: &Path, snapshot: &Bytes) -> (LsmStore, Arc<Stores>) {
     let stores = stores(dir).0;
     let mut store = LsmStore::new(shard(), &stores);

@@ -83,7 +83,7 @@ fn store_with(stores: &Arc<Stores>, rows: &[u8]) -> LsmStore {
 #[test]
 fn an_item_of_a_large_batch_costs_what_one_of_a_small_batch_does() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = stores(dir.path());
+    let (stores, _background) = stores(dir.path());
     for (name, _, kind) in KINDS {
         let [small, large] = [2_000, 16_000].map(|items| {
             let mut store = store_with(&stores, &rows_for(items));
@@ -97,7 +97,7 @@ fn an_item_of_a_large_batch_costs_what_one_of_a_small_batch_does() {
 #[test]
 fn a_range_delete_after_a_read_copies_few_of_the_ranges_before_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = stores(dir.path());
+    let (stores, _background) = stores(dir.path());
     let [small, large] = [2_000, 64_000].map(|items| {
         let mut store = LsmStore::new(shard(), &stores);
         apply(&mut store, 1, &batch_of(KINDS[3].2, items));
@@ -123,7 +123,7 @@ fn processor_ms(work: impl FnOnce()) -> u64 {
 #[ignore = "prints times, and judges none"]
 fn times_of_the_largest_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = stores(dir.path());
+    let (stores, _background) = stores(dir.path());
     let at = Mark::new(1, 2);
     let range = KeyRange::all();
     for (name, bytes, kind) in KINDS {

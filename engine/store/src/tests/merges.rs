@@ -6,7 +6,7 @@ use super::*;
 fn a_merge_brings_no_old_row_back_and_its_rows_outlast_compactions_and_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     // Only a released list forgets that a split has cut its tables.
-    let (stores, _janitor) = stores_before_the_upgrade(dir.path());
+    let (stores, _background) = stores_before_the_upgrade(dir.path());
     let [mut left, mut right] = [(); 2].map(|()| LsmStore::new(shard(), &stores));
     let flush = |store: &mut LsmStore, index, end: &'static str| {
         let mut head = head(index);
@@ -29,8 +29,8 @@ fn a_merge_brings_no_old_row_back_and_its_rows_outlast_compactions_and_a_restart
     assert_eq!(versions(&left), [1, 70]);
     let name = (4..10).fold(Bytes::new(), |_, index| flush(&mut left, index, ""));
     while left.compact_now() {}
-    drop((left, right, stores, _janitor));
-    let (stores, _janitor) = super::stores(dir.path());
+    drop((left, right, stores, _background));
+    let (stores, _background) = super::stores(dir.path());
     let mut restarted = LsmStore::new(shard(), &stores);
     restarted.restore(&name).unwrap();
     assert_eq!(versions(&restarted), [1, 70]);

@@ -1,7 +1,7 @@
 //! Filters and indexes in partitions: what a get reads, and that every reader finds its way through them.
 
 use super::super::memtable::Budget;
-use super::super::tree::{Cursor, Reach, Step, Tables, Tree, TreeResources};
+use super::super::tree::{CompactionStep, Cursor, Reach, Tables, Tree, TreeResources};
 use super::*;
 use lsm_tree::AnyTree;
 use std::ops::Range;
@@ -79,7 +79,7 @@ fn a_get_reads_a_few_blocks_of_a_table_whose_filter_and_index_outgrow_the_cache(
     for _ in 1..4 {
         ingest(&tree, 0..END, 100);
     }
-    while tree.compact().unwrap() == Step::Done {}
+    while tree.compact().unwrap() == CompactionStep::Done {}
     assert_eq!(tree.tables().runs(), 1);
     let merged = bytes_read_per_get(&tree.tables(), END);
     drop(tree);
@@ -95,7 +95,7 @@ fn a_released_table_is_read_beside_new_ones_and_partitioned_by_its_next_merge() 
     let shared = resources(32 << 10);
     create_as_released(dir.path(), 0..END, 100);
     let tree = Tree::open(dir.path(), &shared).unwrap();
-    while tree.compact().unwrap() == Step::Done {}
+    while tree.compact().unwrap() == CompactionStep::Done {}
     drop(tree);
     let tree = Tree::open(dir.path(), &shared).unwrap();
     ingest(&tree, 0..100, 100);
@@ -103,7 +103,7 @@ fn a_released_table_is_read_beside_new_ones_and_partitioned_by_its_next_merge() 
     for _ in 0..2 {
         ingest(&tree, 0..END / 3, 100);
     }
-    while tree.compact().unwrap() == Step::Done {}
+    while tree.compact().unwrap() == CompactionStep::Done {}
     let after = bytes_read_per_get(&tree.tables(), END);
     assert!(before > 60_000 && after < 12_000, "{before} bytes per get, then {after}");
 }
@@ -231,7 +231,7 @@ fn the_last_reader_of_a_replaced_table_leaves_its_removal_to_another_thread() {
         ingest(&tree, 0..100, 100);
     }
     let held = tree.tables();
-    while tree.compact().unwrap() == Step::Done {}
+    while tree.compact().unwrap() == CompactionStep::Done {}
     let (go_on, gate) = std::sync::mpsc::channel::<()>();
     shared.files.remover.run(move || _ = gate.recv()).unwrap();
     let files = || std::fs::read_dir(dir.path().join("tree/tables")).unwrap().count();

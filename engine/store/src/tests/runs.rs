@@ -4,7 +4,7 @@ use super::file_calls::{Call, watch};
 use super::*;
 use crate::flush::Overlay;
 use crate::memtable::Budget;
-use crate::tree::{Head, Reach, Step, Tables, Tree, TreeResources};
+use crate::tree::{CompactionStep, Head, Reach, Tables, Tree, TreeResources};
 use floe_shard::StoredKey;
 use lsm_tree::{AbstractTree, Guard, SequenceNumberCounter};
 use std::collections::BTreeMap;
@@ -120,8 +120,8 @@ fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
         for round in 0..24 {
             shared.limiter.is_upgraded.store(round > 8 * (seed % 3), Relaxed);
             std::thread::scope(|scope| {
-                let mergers =
-                    [(); 2].map(|()| scope.spawn(|| while tree.compact().unwrap() == Step::Done {}));
+                let mergers = [(); 2]
+                    .map(|()| scope.spawn(|| while tree.compact().unwrap() == CompactionStep::Done {}));
                 for version in 4 * round..4 * round + 4 {
                     flush_any(&tree, &mut model, &mut random, version);
                     compare(&tree.tables(), &model, &mut Random::new(version));
@@ -152,7 +152,7 @@ fn ascending_keys_are_written_once_and_a_deleted_range_drops_whole_tables() {
     let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
     for flush in 0..20 {
         fill(&tree, flush * 400..(flush + 1) * 400, || vec![7; 100]);
-        while tree.compact().unwrap() == Step::Done {}
+        while tree.compact().unwrap() == CompactionStep::Done {}
     }
     let [ingested, merged] = shared.limiter.written();
     assert!(merged < ingested / 20 && tree.tables().runs() < 5, "{merged} of {ingested} bytes");
@@ -189,11 +189,11 @@ fn many_scans_make_a_merge_due() {
     for _ in 0..3 {
         fill(&tree, 0..2, Vec::new);
     }
-    for step in [Step::Idle, Step::Done] {
+    for step in [CompactionStep::Idle, CompactionStep::Done] {
         for _ in 0..5000 {
             drop(scan(&tree.tables(), 0..2, false));
         }
-        assert_eq!((tree.is_due_for_reads(), tree.compact()), (step == Step::Done, Ok(step)));
+        assert_eq!((tree.is_due_for_reads(), tree.compact()), (step == CompactionStep::Done, Ok(step)));
     }
 }
 
@@ -214,7 +214,7 @@ fn a_merge_under_way_brings_back_no_dropped_table_and_drops_no_row_of_a_wider_ra
         });
         let at_its_first_table = |call: &Call| overtake.take_if(|_| call.creates).map(|it| it()).and(None);
         let Some(step) = watch(|| tree.compact(), at_its_first_table) else { return };
-        assert_eq!((step, scan(&tree.tables(), 0..KEYS, false).len()), (Ok(Step::Done), rows));
+        assert_eq!((step, scan(&tree.tables(), 0..KEYS, false).len()), (Ok(CompactionStep::Done), rows));
     }
 }
 
@@ -231,7 +231,7 @@ fn a_deleted_range_within_a_table_writes_no_row_and_its_space_comes_back() {
     drop(tree);
     let tree = Tree::open(&dir.path().join("tree"), &shared).unwrap();
     assert!(tree.may_need_compaction());
-    while tree.compact().unwrap() == Step::Done {}
+    while tree.compact().unwrap() == CompactionStep::Done {}
     assert_eq!((scan(&tree.tables(), 0..KEYS, false).len(), tree.tables().size_of_files.keys), (200, 200));
 }
 
@@ -246,5 +246,8 @@ fn an_idle_node_merges_what_it_has_written_and_not_what_it_has_only_opened() {
     assert!(!tree.is_due_for_reads());
     shared.limiter.is_idle.store(true, Relaxed);
     assert!(!Tree::open(&dir.path().join("tree"), &shared).unwrap().is_due_for_reads());
-    assert_eq!((tree.is_due_for_reads(), tree.compact(), tree.tables().runs()), (true, Ok(Step::Done), 1));
+    assert_eq!(
+        (tree.is_due_for_reads(), tree.compact(), tree.tables().runs()),
+        (true, Ok(CompactionStep::Done), 1)
+    );
 }

@@ -78,7 +78,7 @@ fn a_half_takes_a_checkpoint_only_once_its_tree_has_its_range_and_restores_only_
 #[test]
 fn each_half_counts_sends_and_keeps_only_its_own_rows() {
     let dir = tempfile::tempdir().unwrap();
-    // Without their janitor nobody compacts.
+    // Without their background threads nobody compacts.
     let (first, _) = stores(dir.path());
     let mut parent = LsmStore::new(shard(), &first);
     fill(&mut parent, 1, (0..4000).filter(|number| number % 10 > 0));
@@ -120,7 +120,7 @@ fn each_half_counts_sends_and_keeps_only_its_own_rows() {
 /// How many of its five rows a parent has whose flush failed before the split, when its child has flushed.
 fn left_to_the_parent() -> usize {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = stores(dir.path());
+    let (stores, _background) = stores(dir.path());
     let mut parent = LsmStore::new(shard(), &stores);
     fill(&mut parent, 1, 0..10);
     drop(parent.flush(&head(1)));
@@ -145,7 +145,7 @@ fn a_planted_shared_note_of_flushes_loses_rows() {
 #[test]
 fn a_split_between_the_marks_of_one_flush_brings_no_old_row_back() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = stores(dir.path());
+    let (stores, _background) = stores(dir.path());
     let mut parent = LsmStore::new(shard(), &stores);
     for index in 1..=3 {
         put(&mut parent, index, "k", &format!("value {index}"));

@@ -22,7 +22,7 @@ fn await_gone(path: &Path) {
 #[test]
 fn a_staged_snapshot_is_swapped_in_from_its_tree_without_a_memtable_and_a_restart_finds_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, janitor) = stores(dir.path());
+    let (first, background) = stores(dir.path());
     let mut leader = LsmStore::new(shard(), &first);
     let rows = leaders_snapshot(&mut leader);
     let mut follower = LsmStore::new(shard(), &first);
@@ -44,12 +44,12 @@ fn a_staged_snapshot_is_swapped_in_from_its_tree_without_a_memtable_and_a_restar
     assert_eq!((follower.state_hash(), follower.newer()), (leader.state_hash(), None));
     assert_eq!(follower.unflushed_bytes(), 0);
     let hash = follower.state_hash();
-    drop((leader, follower, first, janitor));
+    drop((leader, follower, first, background));
 
-    let (second, janitor) = stores(dir.path());
+    let (second, background) = stores(dir.path());
     let mut follower = LsmStore::new(shard(), &second);
     follower.restore(&body).unwrap();
-    janitor.remove_strays();
+    background.remove_strays();
     assert_eq!((follower.newer().unwrap(), follower.state_hash()), (head(3), hash));
     assert_eq!(all_rows(&*follower.view().unwrap()).len(), 3);
     await_gone(&dir.path().join("store/t1"));
@@ -59,7 +59,7 @@ fn a_staged_snapshot_is_swapped_in_from_its_tree_without_a_memtable_and_a_restar
 #[test]
 fn a_staged_tree_that_is_not_installed_goes_at_once_or_when_it_is_made_or_at_the_next_start() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, janitor) = stores(dir.path());
+    let (first, background) = stores(dir.path());
     let rows = leaders_snapshot(&mut LsmStore::new(shard(), &first));
     let mut follower = LsmStore::new(shard(), &first);
     let tree = |number: u64| dir.path().join(format!("store/t{number}"));
@@ -86,17 +86,17 @@ fn a_staged_tree_that_is_not_installed_goes_at_once_or_when_it_is_made_or_at_the
     let number = dir.path().join("store").join("t7");
     assert!(number.exists());
     std::mem::forget(follower);
-    drop((first, janitor));
-    let (_second, janitor) = stores(dir.path());
+    drop((first, background));
+    let (_second, background) = stores(dir.path());
     assert!(number.exists());
-    janitor.remove_strays();
+    background.remove_strays();
     await_gone(&number);
 }
 
 #[test]
 fn what_is_no_whole_snapshot_is_not_staged() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = stores(dir.path());
+    let (stores, _background) = stores(dir.path());
     let rows = leaders_snapshot(&mut LsmStore::new(shard(), &stores));
     let mut follower = LsmStore::new(shard(), &stores);
     let cut = rows.slice(..rows.len() - 1);
@@ -111,7 +111,7 @@ fn what_is_no_whole_snapshot_is_not_staged() {
 #[test]
 fn batches_of_a_snapshot_form_one_run() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = stores(dir.path());
+    let (stores, _background) = stores(dir.path());
     let mut leader = LsmStore::new(shard(), &stores);
     for index in 1..200 {
         put(&mut leader, index, &format!("k{index:05}"), &"v".repeat(100));

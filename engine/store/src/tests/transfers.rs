@@ -9,13 +9,13 @@ use tempfile::TempDir;
 use super::file_calls::{Call, watch};
 use super::*;
 use crate::manifest::Manifest;
-use crate::tree::Step;
+use crate::tree::CompactionStep;
 
 const CHUNK: u64 = 4096;
 
 struct Node {
     store: LsmStore,
-    janitor: Option<Janitor>,
+    background: Option<BackgroundGuard>,
     dir: TempDir,
 }
 
@@ -27,8 +27,8 @@ struct Offer {
 
 impl Node {
     fn open(dir: TempDir) -> Self {
-        let (stores, janitor) = stores(dir.path());
-        Self { store: LsmStore::new(shard(), &stores), janitor: Some(janitor), dir }
+        let (stores, background) = stores(dir.path());
+        Self { store: LsmStore::new(shard(), &stores), background: Some(background), dir }
     }
 
     fn empty() -> Self {
@@ -54,8 +54,8 @@ impl Node {
     }
 
     fn restart(self) -> Self {
-        let Self { store, janitor, dir } = self;
-        drop((store, janitor));
+        let Self { store, background, dir } = self;
+        drop((store, background));
         Self::open(dir)
     }
 
@@ -123,7 +123,7 @@ fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
         assert_eq!(follower.pull(&first, &mut budget), Ok(None));
         follower.store.unstage();
         follower = follower.restart();
-        follower.janitor.as_ref().unwrap().keep_staged(|_| true);
+        follower.background.as_ref().unwrap().keep_staged(|_| true);
     }
     put(&mut leader.store, 201, "k001", "newer");
     let second = leader.offer(head(201));
@@ -228,17 +228,17 @@ fn compaction_waits_for_an_export_until_tables_pile_up() {
     let offer = leader.offer(head(200));
     let home = leader.store.current_view().home.upgrade().unwrap();
     // This thread is the only one that compacts.
-    drop(leader.janitor);
+    drop(leader.background);
     let flushes = (201..300).position(|index| {
         put(&mut leader.store, index, "k001", "newer");
         saved(leader.store.flush(&head(index)).unwrap());
-        home.compact().unwrap() != Step::Blocked
+        home.compact().unwrap() != CompactionStep::Blocked
     });
     assert!((6..10).contains(&flushes.unwrap()));
-    assert_eq!(home.compact(), Ok(Step::Blocked));
+    assert_eq!(home.compact(), Ok(CompactionStep::Blocked));
     Node::empty().install(&offer).unwrap();
     drop(offer);
-    assert_ne!(home.compact(), Ok(Step::Blocked));
+    assert_ne!(home.compact(), Ok(CompactionStep::Blocked));
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn a_transfer_goes_on_after_any_failed_file_call_and_keeps_no_file_whose_sync_ha
         let mut follower = Node::empty();
         let mut was_sync = None;
         // No other thread makes file calls.
-        follower.janitor = None;
+        follower.background = None;
         let fail = |call: &Call| {
             (call.number == fails_at).then(|| {
                 was_sync = Some(call.is_sync);
@@ -329,7 +329,7 @@ fn a_start_removes_the_staged_tables_of_a_replica_that_is_gone() {
     assert_eq!(follower.pull(&leader.offer(head(200)), &mut 1000), Ok(None));
     let follower = follower.restart();
     assert!(follower.folder().exists());
-    follower.janitor.as_ref().unwrap().keep_staged(|_| false);
+    follower.background.as_ref().unwrap().keep_staged(|_| false);
     assert!(!follower.restart().folder().exists());
 }
 

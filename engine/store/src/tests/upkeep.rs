@@ -1,4 +1,4 @@
-//! Estimates, ordered compactions, and the strain that slows writers.
+//! Estimates, ordered compactions, and the write pressure that slows writers.
 
 use floe_shard::Compacting;
 
@@ -57,18 +57,18 @@ fn an_ordered_compaction_leaves_one_run_and_compresses_old_tables() {
 }
 
 #[test]
-fn the_strain_grows_with_the_runs_that_wait_and_ends_with_their_merge() {
+fn write_pressure_grows_with_waiting_runs_and_ends_with_their_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = LsmStore::new(shard(), &stores(dir.path()).0);
     let strains = Vec::from_iter((1..=RUNS_MAX as u64).map(|index| {
         put(&mut store, index, "k", "v");
         saved(store.flush(&head(index)).unwrap());
         store.flush_ended();
-        store.strain()
+        store.write_pressure()
     }));
     assert!(strains[6] == 0 && strains[RUNS_MAX - 1] > 240, "{strains:?}");
     assert!(strains.windows(2).all(|pair| pair[1] - pair[0] < 32), "{strains:?}");
-    assert!(store.compact_now() && store.strain() == 0);
+    assert!(store.compact_now() && store.write_pressure() == 0);
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn memtables_are_freed_at_the_priority_of_the_writers_that_wait_for_them() {
         }
     }
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _janitor) = stores(dir.path());
+    let (stores, _background) = stores(dir.path());
     let (sender, priorities) = std::sync::mpsc::channel();
     drop(ReportsPriority(sender.clone()));
     stores.free(ReportsPriority(sender));

@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 use floe_raft::Index;
 use parking_lot::MutexGuard;
 
+use super::compaction::CompactionJob;
 use super::extent::{Extent, Run};
-use super::merge::Merge;
-use super::policy::Shape;
+use super::policy::SizeTieredPicker;
 use super::{Tables, Tree};
 use crate::error::StoreError;
 use crate::format::metadata::Size;
@@ -34,7 +34,7 @@ const STAGGERED_BYTES_MIN: u64 = 16 << 20;
 
 /// The outcome of one compaction step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum CompactionStep {
     Done,
     /// No compaction was due.
     Idle,
@@ -45,7 +45,7 @@ pub(crate) enum Step {
 
 /// The state that a tree's compactions share. Its lock is never held during disk I/O.
 #[derive(Default)]
-pub(super) struct Merges {
+pub(super) struct CompactionState {
     /// The ids of the extents that running compactions use as input.
     busy: BTreeSet<u64>,
     /// Whether the last compaction included the oldest run and failed. If so, a smaller one is tried next.
@@ -61,7 +61,7 @@ pub(super) struct Merges {
     refusal: Option<String>,
 }
 
-impl Merges {
+impl CompactionState {
     pub(super) fn has(&self, extent: &Extent) -> bool {
         self.busy.contains(&extent.id)
     }
@@ -80,19 +80,19 @@ impl Merges {
 
 impl Tables {
     /// Describes this version for the compaction policy, with all runs available.
-    pub(super) fn shape(&self, width: u8) -> Shape {
+    pub(super) fn picker(&self, width: u8) -> SizeTieredPicker {
         let sizes =
             Vec::from_iter(self.runs.iter().map(|run| run.iter().map(|it| it.size.bytes).sum::<u64>()));
         let oldest = self.runs.last().filter(|_| sizes.last() >= Some(&STAGGERED_BYTES_MIN));
         // The checksum serves as a random number that stays the same until the oldest run is rewritten.
         let newer_percent = oldest.map_or(50, |run| 35 + (run[0].table.checksum % 31) as u64);
-        Shape { sizes, free: self.runs(), width: width.into(), newer_percent }
+        SizeTieredPicker { sizes, free: self.runs(), width: width.into(), newer_percent }
     }
 
     /// Returns the size of the runs whose compaction is due or running.
     pub(crate) fn backlog_bytes(&self, width: u8) -> u64 {
-        let shape = self.shape(width);
-        shape.due().map_or(0, |runs| shape.bytes(runs))
+        let picker = self.picker(width);
+        picker.due().map_or(0, |runs| picker.bytes(runs))
     }
 }
 
@@ -105,13 +105,13 @@ impl Tree {
     /// Whether a tree that was just opened may need a compaction.
     pub(crate) fn may_need_compaction(&self) -> bool {
         let tables = self.tables();
-        self.lag().0 > 0 || tables.may_have_much_hidden() || tables.most_cut().is_some()
+        self.debt().0 > 0 || tables.may_have_much_hidden() || tables.most_cut().is_some()
     }
 
     /// Whether scans or idleness have made a compaction due.
     pub(crate) fn is_due_for_reads(&self) -> bool {
         (self.folder.scans.load(Relaxed) > 0 || self.is_idle())
-            && self.due_for_reads(&self.tables().shape(self.limiter.compact_after_tables())).is_some()
+            && self.due_for_reads(&self.tables().picker(self.limiter.compact_after_tables())).is_some()
     }
 
     /// Whether idle compaction applies. The tree must have changed since it was opened, so a restart alone rewrites
@@ -120,54 +120,54 @@ impl Tree {
         self.limiter.is_idle.load(Relaxed) && self.has_changed.load(Relaxed)
     }
 
-    fn due_for_reads(&self, shape: &Shape) -> Option<Range<usize>> {
-        shape
+    fn due_for_reads(&self, picker: &SizeTieredPicker) -> Option<Range<usize>> {
+        picker
             .due_after(self.folder.scans.load(Relaxed))
-            .or_else(|| self.is_idle().then(|| shape.due_when_idle())?)
+            .or_else(|| self.is_idle().then(|| picker.due_when_idle())?)
     }
 
     /// Requests a rewrite of everything that was flushed up to `index`, and returns whether it has finished. The
     /// caller polls. Fails if the tree is corrupt or the request was abandoned.
     pub(crate) fn rewrite_up_to(&self, index: Index) -> Result<bool, String> {
-        let mut merges = self.merges.lock();
-        self.folder.damage.get().cloned().or(merges.refusal.take()).map_or(Ok(()), Err)?;
-        merges.ordered = merges.ordered.max(index);
-        Ok(merges.rewritten >= index)
+        let mut compactions = self.compactions.lock();
+        self.folder.damage.get().cloned().or(compactions.refusal.take()).map_or(Ok(()), Err)?;
+        compactions.ordered = compactions.ordered.max(index);
+        Ok(compactions.rewritten >= index)
     }
 
     /// Runs one compaction, if one is due. A corrupt tree is never compacted.
-    pub(crate) fn compact(&self) -> Result<Step, StoreError> {
-        let step = if self.folder.damage.get().is_some() { Ok(Step::Idle) } else { self.step() };
+    pub(crate) fn compact(&self) -> Result<CompactionStep, StoreError> {
+        let step = if self.folder.damage.get().is_some() { Ok(CompactionStep::Idle) } else { self.step() };
         step.inspect_err(|error| {
-            self.folder.files.note_io_error(&self.folder.path, None, error);
-            self.merges.lock().give_order_up(&error.to_string());
+            self.folder.files.record_io_error(&self.folder.path, None, error);
+            self.compactions.lock().give_order_up(&error.to_string());
         })
     }
 
-    fn step(&self) -> Result<Step, StoreError> {
+    fn step(&self) -> Result<CompactionStep, StoreError> {
         self.maybe_end_doubt()?;
         // Read the flushed index before choosing the inputs, so that a rewrite covers at least this index.
         let is_sampled = self.maybe_sample()?;
         let index = self.tables().flushed.as_ref().map_or(0, |it| it.index);
-        let (mut merge, is_rewrite) = match self.choose() {
+        let (mut compaction, is_rewrite) = match self.choose() {
             Ok(chosen) => chosen,
-            Err(step) => return Ok(if is_sampled { step } else { Step::Blocked }),
+            Err(step) => return Ok(if is_sampled { step } else { CompactionStep::Blocked }),
         };
 
-        let inputs = BTreeSet::from_iter(merge.inputs.iter().flatten().map(|extent| extent.id));
+        let inputs = BTreeSet::from_iter(compaction.inputs.iter().flatten().map(|extent| extent.id));
         // `is_whole` is false if a flush cut or dropped an input, which ends the compaction early.
-        let is_whole = if inputs.is_empty() { Ok(true) } else { merge.run(self) };
+        let is_whole = if inputs.is_empty() { Ok(true) } else { compaction.run(self) };
 
         // Release the inputs before propagating any error.
-        let mut merges = self.merges.lock();
-        merges.busy.retain(|extent| !inputs.contains(extent));
-        merges.has_failed = merge.is_deepest && is_whole.is_err();
+        let mut compactions = self.compactions.lock();
+        compactions.busy.retain(|extent| !inputs.contains(extent));
+        compactions.has_failed = compaction.is_deepest && is_whole.is_err();
         if is_whole? && is_rewrite {
-            merges.has_much_hidden = false;
-            merges.sampled = None;
-            merges.rewritten = if merge.rewrites_all { index } else { merges.rewritten };
+            compactions.has_much_hidden = false;
+            compactions.sampled = None;
+            compactions.rewritten = if compaction.rewrites_all { index } else { compactions.rewritten };
         }
-        Ok(Step::Done)
+        Ok(CompactionStep::Done)
     }
 
     /// Updates the estimate of whether tombstones hide much of the data. Returns false if a new sample is needed
@@ -175,15 +175,18 @@ impl Tree {
     fn maybe_sample(&self) -> Result<bool, StoreError> {
         let tables = self.tables();
         let begun = Instant::now();
-        let mut merges = self.merges.lock();
-        match merges.sampled {
-            _ if !tables.may_have_much_hidden() => (merges.has_much_hidden, merges.sampled) = (false, None),
+        let mut compactions = self.compactions.lock();
+        match compactions.sampled {
+            _ if !tables.may_have_much_hidden() => {
+                (compactions.has_much_hidden, compactions.sampled) = (false, None)
+            }
             // The previous result still applies.
-            Some((tombstones, _)) if merges.has_much_hidden || tombstones == tables.size.deleted => {}
+            Some((tombstones, _)) if compactions.has_much_hidden || tombstones == tables.size.deleted => {}
             Some((_, not_before)) if begun < not_before => return Ok(false),
             _ => {
-                merges.has_much_hidden = MutexGuard::unlocked(&mut merges, || tables.have_much_hidden())?;
-                merges.sampled = Some((
+                compactions.has_much_hidden =
+                    MutexGuard::unlocked(&mut compactions, || tables.have_much_hidden())?;
+                compactions.sampled = Some((
                     tables.size.deleted,
                     begun + SAMPLE_PAUSE_MAX.min(SAMPLE_PAUSE_PART * begun.elapsed()),
                 ));
@@ -194,38 +197,46 @@ impl Tree {
 
     /// Selects the next compaction and marks its inputs as busy. Also returns whether it is a rewrite. If there is
     /// nothing to run, the error says whether the tree is idle or blocked.
-    fn choose(&self) -> Result<(Merge, bool), Step> {
+    fn choose(&self) -> Result<(CompactionJob, bool), CompactionStep> {
         // This makes a system call, so it comes before the lock is taken.
         let has_room = self.has_room_to_rewrite(self.tables().size);
-        let mut merges = self.merges.lock();
+        let mut compactions = self.compactions.lock();
         let tables = self.tables();
         if !has_room {
-            merges.give_order_up("too little of the disk is free for a merge of tables");
+            compactions.give_order_up("too little of the disk is free for a merge of tables");
         }
 
-        let mut shape = tables.shape(self.limiter.compact_after_tables());
+        let mut picker = tables.picker(self.limiter.compact_after_tables());
         let all = tables.runs();
-        shape.free = tables.runs.iter().take_while(|run: &&Run| !run.iter().any(|it| merges.has(it))).count();
-        let is_rewrite_due = merges.has_much_hidden || merges.is_ordered();
-        let has_failed = std::mem::take(&mut merges.has_failed);
-        let is_rewrite = is_rewrite_due && !has_failed && shape.free == all && has_room;
+        picker.free =
+            tables.runs.iter().take_while(|run: &&Run| !run.iter().any(|it| compactions.has(it))).count();
+        let is_rewrite_due = compactions.has_much_hidden || compactions.is_ordered();
+        let has_failed = std::mem::take(&mut compactions.has_failed);
+        let is_rewrite = is_rewrite_due && !has_failed && picker.free == all && has_room;
 
-        let for_reads = || self.due_for_reads(&shape).inspect(|_| self.folder.scans.store(0, Relaxed));
-        let mut due = is_rewrite.then_some(0..all).or_else(|| shape.due()).or_else(for_reads);
+        let for_reads = || self.due_for_reads(&picker).inspect(|_| self.folder.scans.store(0, Relaxed));
+        let mut due = is_rewrite.then_some(0..all).or_else(|| picker.due()).or_else(for_reads);
 
         // A compaction into the oldest run may keep failing, for example for lack of space. Prefer one without that
         // run, so that the number of runs still goes down.
         if has_failed {
-            shape.free = shape.free.min(all.saturating_sub(1));
-            due = shape.due().or(due);
+            picker.free = picker.free.min(all.saturating_sub(1));
+            due = picker.due().or(due);
         }
 
         let of_runs = due.map(|runs| (runs.end == all, tables.runs[runs].to_vec()));
-        let of_extent = || Some((false, vec![vec![tables.most_cut().filter(|it| !merges.has(it))?.clone()]]));
-        let (is_deepest, inputs) =
-            of_runs.or_else(of_extent).ok_or(if is_rewrite_due { Step::Blocked } else { Step::Idle })?;
-        merges.busy.extend(inputs.iter().flatten().map(|extent| extent.id));
-        Ok((Merge { inputs, is_deepest, rewrites_all: is_rewrite && merges.is_ordered() }, is_rewrite))
+        let of_extent =
+            || Some((false, vec![vec![tables.most_cut().filter(|it| !compactions.has(it))?.clone()]]));
+        let (is_deepest, inputs) = of_runs.or_else(of_extent).ok_or(if is_rewrite_due {
+            CompactionStep::Blocked
+        } else {
+            CompactionStep::Idle
+        })?;
+        compactions.busy.extend(inputs.iter().flatten().map(|extent| extent.id));
+        Ok((
+            CompactionJob { inputs, is_deepest, rewrites_all: is_rewrite && compactions.is_ordered() },
+            is_rewrite,
+        ))
     }
 
     /// Whether the disk has room for a rewrite. The estimate is optimistic: it assumes that each tombstone hides a

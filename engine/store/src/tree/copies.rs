@@ -45,7 +45,7 @@ impl Tree {
         // If the copy cannot be opened, verify the source, so that corruption in it is recorded.
         let copy = Self::load_checked(dir, shared).inspect_err(|_| _ = self.tables().check_contents())?;
         if let Some(damage) = self.tables().damage() {
-            copy.folder.note_damage(damage.clone());
+            copy.folder.record_damage(damage.clone());
         }
         Ok(copy)
     }

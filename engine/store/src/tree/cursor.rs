@@ -12,7 +12,7 @@ use super::{Tables, keys_from, users};
 use crate::error::StoreError;
 use crate::format::block::Kind;
 use crate::format::rows::RowPlace;
-use crate::format::{Keys, Place};
+use crate::format::{FileSpan, Keys};
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -37,7 +37,7 @@ impl Tables {
         reach: Reach,
     ) -> Result<Cursor<'_>, StoreError> {
         let keys = keys_from(low, high);
-        let cursor = Cursor::new(&self.runs, Course { keys, reverse, reach, used: Use::Sometimes })?;
+        let cursor = Cursor::new(&self.runs, ScanSpec { keys, reverse, reach, used: Use::Sometimes })?;
         // Count the scans that have to merge several runs, because enough of them trigger a compaction.
         if cursor.order.len() > 1 {
             self.folder.scans.fetch_add(1, Relaxed);
@@ -48,14 +48,14 @@ impl Tables {
 
 /// The specification of a scan: which stored keys it reads, in which direction, and how it uses the disk and the
 /// cache.
-pub(super) struct Course {
+pub(super) struct ScanSpec {
     pub(super) keys: Keys,
     pub(super) reverse: bool,
     pub(super) reach: Reach,
     pub(super) used: Use,
 }
 
-impl Course {
+impl ScanSpec {
     fn next<I: DoubleEndedIterator>(&self, left: &mut I) -> Option<I::Item> {
         if self.reverse { left.next_back() } else { left.next() }
     }
@@ -63,7 +63,7 @@ impl Course {
 
 /// An iterator that is positioned at the newest row of a key. It must not be used after an error.
 pub(crate) struct Cursor<'a> {
-    course: Course,
+    spec: ScanSpec,
     /// One cursor per run, newest first.
     runs: Vec<RunCursor<'a>>,
     /// The indexes of the runs that still have rows, sorted by their current key and then from newest to oldest.
@@ -71,13 +71,13 @@ pub(crate) struct Cursor<'a> {
 }
 
 impl<'a> Cursor<'a> {
-    pub(super) fn new(runs: &'a [Run], course: Course) -> Result<Self, StoreError> {
+    pub(super) fn new(runs: &'a [Run], spec: ScanSpec) -> Result<Self, StoreError> {
         let runs =
             Vec::from_iter(runs.iter().map(|run| RunCursor {
-                extents: overlapping(run, &course.keys).iter(),
+                extents: overlapping(run, &spec.keys).iter(),
                 ..RunCursor::default()
             }));
-        let mut cursor = Self { course, order: (0..runs.len()).collect(), runs };
+        let mut cursor = Self { spec, order: (0..runs.len()).collect(), runs };
         // This is an insertion sort: going backwards, each run is positioned and moved into the sorted tail.
         (0..cursor.order.len()).rev().try_for_each(|at| cursor.step_at(at))?;
         Ok(cursor)
@@ -112,13 +112,13 @@ impl<'a> Cursor<'a> {
     /// Advances the run at position `at` of `order`, and moves it back to its sorted position.
     fn step_at(&mut self, mut at: usize) -> Result<(), StoreError> {
         let Some(&run) = self.order.get(at) else { return Ok(()) };
-        if !self.runs[run].step(&self.course)? {
+        if !self.runs[run].step(&self.spec)? {
             self.order.remove(at);
             return Ok(());
         }
         while let Some(&next) = self.order.get(at + 1) {
             let by_key = self.runs[next].compare(&self.runs[run]);
-            if if self.course.reverse { by_key.reverse() } else { by_key }.then(next.cmp(&run))
+            if if self.spec.reverse { by_key.reverse() } else { by_key }.then(next.cmp(&run))
                 != Ordering::Less
             {
                 break;
@@ -158,9 +158,9 @@ impl RunCursor<'_> {
     }
 
     /// Advances to the next row. Returns false at the end of the run.
-    fn step(&mut self, course: &Course) -> Result<bool, StoreError> {
+    fn step(&mut self, spec: &ScanSpec) -> Result<bool, StoreError> {
         loop {
-            if let Some((block, row)) = self.block.as_ref().zip(course.next(&mut self.rows)) {
+            if let Some((block, row)) = self.block.as_ref().zip(spec.next(&mut self.rows)) {
                 let bytes: &[u8] = &block.rows().0;
                 let RowPlace { key, value } = &self.row_places[row];
                 self.key.clear();
@@ -172,35 +172,34 @@ impl RunCursor<'_> {
                 self.value.clone_from(value);
                 return Ok(true);
             }
-            let Some(block) = self.next_block(course)? else { return Ok(false) };
-            self.enter(block, course);
+            let Some(block) = self.next_block(spec)? else { return Ok(false) };
+            self.enter(block, spec);
         }
     }
 
     /// Returns the next block, moving on to the next index partition or extent when the current one is exhausted.
-    fn next_block(&mut self, course: &Course) -> Result<Option<Arc<Decoded>>, StoreError> {
+    fn next_block(&mut self, spec: &ScanSpec) -> Result<Option<Arc<Decoded>>, StoreError> {
         loop {
             if let (Some(table), Some(partition), Some(at)) =
-                (self.table, &self.partition, course.next(&mut self.blocks))
+                (self.table, &self.partition, spec.next(&mut self.blocks))
             {
                 let place = partition.listing().place(at);
                 self.reader.bytes_passed += place.len;
-                let mut load = || self.reader.load(table, place, course);
-                return match course.used {
+                let mut load = || self.reader.load(table, place, spec);
+                return match spec.used {
                     Use::Once => load().map(Some),
                     _ => table.cache().get_or_load((table.id, place.offset), load).map(Some),
                 };
-            } else if let Some((table, at)) = self.table.zip(course.next(&mut self.partitions)) {
-                let partition =
-                    table.layout(course.reach)?.index.get(table, at, course.reach, course.used)?;
-                self.blocks = partition.listing().span(self.keys(course));
+            } else if let Some((table, at)) = self.table.zip(spec.next(&mut self.partitions)) {
+                let partition = table.layout(spec.reach)?.index.get(table, at, spec.reach, spec.used)?;
+                self.blocks = partition.listing().span(self.keys(spec));
                 self.partition = Some(partition);
             } else {
-                let Some(extent) = course.next(&mut self.extents) else { return Ok(None) };
+                let Some(extent) = spec.next(&mut self.extents) else { return Ok(None) };
                 let table = &*extent.table;
-                self.narrowed = (!extent.is_whole()).then(|| common(&extent.keys, &course.keys));
+                self.narrowed = (!extent.is_whole()).then(|| common(&extent.keys, &spec.keys));
                 self.partitions =
-                    table.layout(course.reach)?.index.listing(table, course.reach)?.span(self.keys(course));
+                    table.layout(spec.reach)?.index.listing(table, spec.reach)?.span(self.keys(spec));
                 self.table = Some(table);
                 self.block = None;
                 self.reader = Reader { bytes_passed: self.reader.bytes_passed, ..Reader::default() };
@@ -208,11 +207,11 @@ impl RunCursor<'_> {
         }
     }
 
-    fn keys<'a>(&'a self, course: &'a Course) -> &'a Keys {
-        self.narrowed.as_ref().unwrap_or(&course.keys)
+    fn keys<'a>(&'a self, spec: &'a ScanSpec) -> &'a Keys {
+        self.narrowed.as_ref().unwrap_or(&spec.keys)
     }
 
-    fn enter(&mut self, block: Arc<Decoded>, Course { keys, reverse, .. }: &Course) {
+    fn enter(&mut self, block: Arc<Decoded>, ScanSpec { keys, reverse, .. }: &ScanSpec) {
         // Only the first and last blocks can contain keys outside the bounds.
         let ends = [self.block.is_none(), self.blocks.is_empty()];
         let is_lowest = ends[usize::from(*reverse)];
@@ -246,34 +245,34 @@ struct Reader {
     bytes: Vec<u8>,
     offset: u64,
     /// The range of the last readahead request.
-    ahead: Place,
+    ahead: FileSpan,
 }
 
 impl Reader {
-    fn load(&mut self, table: &Table, place: Place, course: &Course) -> Result<Arc<Decoded>, StoreError> {
+    fn load(&mut self, table: &Table, place: FileSpan, spec: &ScanSpec) -> Result<Arc<Decoded>, StoreError> {
         let passed = self.bytes_passed - place.len;
         if passed < READ_AHEAD_FROM {
-            return table.load(place, Kind::Rows, course.reach);
-        } else if !(Place { offset: self.offset, len: self.bytes.len() as u64 }).covers(place) {
-            let widened = |more: u64| match course.reverse {
-                true => Place {
+            return table.load(place, Kind::Rows, spec.reach);
+        } else if !(FileSpan { offset: self.offset, len: self.bytes.len() as u64 }).covers(place) {
+            let widened = |more: u64| match spec.reverse {
+                true => FileSpan {
                     offset: place.offset.saturating_sub(more),
                     len: place.len + more.min(place.offset),
                 },
-                false => Place {
+                false => FileSpan {
                     len: place.len + more.min(table.summary.size.disk_bytes.saturating_sub(place.end())),
                     ..place
                 },
             };
             let wanted = widened(if place.len < READ_BYTES_MAX { passed.min(READ_BYTES_MAX) } else { 0 });
-            self.bytes = table.read(wanted, course.reach, |file| {
-                if course.reach == Reach::Disk && !self.ahead.covers(wanted) {
+            self.bytes = table.read(wanted, spec.reach, |file| {
+                if spec.reach == Reach::Disk && !self.ahead.covers(wanted) {
                     self.ahead = widened(READ_AHEAD_MAX.min(2 * passed));
                     read_ahead(file, self.ahead);
                 }
             })?;
             self.offset = wanted.offset;
         }
-        table.decode(&self.bytes[(place.offset - self.offset) as usize..], place, Kind::Rows, course.reach)
+        table.decode(&self.bytes[(place.offset - self.offset) as usize..], place, Kind::Rows, spec.reach)
     }
 }

@@ -18,7 +18,7 @@ use super::table::Table;
 use super::verify;
 use super::{Reach, Tables, list};
 use crate::error::{StoreError, is_corruption};
-use crate::format::Place;
+use crate::format::FileSpan;
 use crate::format::metadata::Metadata;
 
 pub(super) fn stamp_of(file: &Stat) -> u64 {
@@ -31,12 +31,12 @@ impl Folder {
     /// Records corruption or an I/O error.
     pub(super) fn note(&self, error: &StoreError) {
         if error.is_corruption() {
-            self.note_damage(error.to_string());
+            self.record_damage(error.to_string());
         }
-        self.files.note_io_error(&self.path, None, error);
+        self.files.record_io_error(&self.path, None, error);
     }
 
-    pub(super) fn note_damage(&self, text: String) {
+    pub(super) fn record_damage(&self, text: String) {
         if self.damage.set(text).is_ok() {
             self.files.damage_count.fetch_add(1, Release);
         }
@@ -53,7 +53,7 @@ impl Table {
     /// Records a failed read. Corruption is also recorded in every tree that shares the file through a hard link,
     /// as after a split or a backup.
     pub(super) fn note(&self, error: &StoreError) {
-        self.folder.files.note_io_error(&self.folder.path, Some(self.path()), error);
+        self.folder.files.record_io_error(&self.folder.path, Some(self.path()), error);
         let inode = |table: &Self| fs::metadata(table.path()).ok().map(|it| it.ino());
         if error.is_corruption() && self.folder.damage.get().is_none() {
             let trees = self.folder.files.trees();
@@ -66,7 +66,7 @@ impl Table {
     }
 
     /// Whether `file` still contains this SSTable.
-    pub(super) fn is_same(&self, file: &File, metadata: Place, reach: Reach) -> std::io::Result<bool> {
+    pub(super) fn is_same(&self, file: &File, metadata: FileSpan, reach: Reach) -> std::io::Result<bool> {
         let stamp = stamp_of(&rustix::fs::fstat(file)?);
         if stamp != self.stamp.load(Relaxed) {
             match self.folder.files.read(file, metadata, reach).and_then(|bytes| Metadata::decode(&bytes)) {

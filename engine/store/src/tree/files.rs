@@ -11,7 +11,7 @@ use super::io_faults::IoFaults;
 use super::page_cache::PageCache;
 use super::table::Table;
 use crate::LsmSettings;
-use crate::format::Place;
+use crate::format::FileSpan;
 use arc_swap::ArcSwap;
 use floe_os::clock;
 use floe_os::pool::Pool;
@@ -32,7 +32,7 @@ use std::sync::{Arc, Weak};
 /// to a reader thread.
 pub(super) const QUICK_BYTES_MAX: u64 = 256 << 10;
 
-pub(crate) fn read_at(file: &File, place: Place) -> io::Result<Vec<u8>> {
+pub(crate) fn read_at(file: &File, place: FileSpan) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(place.len as usize);
     while let done = bytes.len() as u64
         && done < place.len
@@ -164,7 +164,7 @@ impl Files {
         Ok(file)
     }
 
-    pub(super) fn read(&self, file: &File, place: Place, reach: Reach) -> io::Result<Vec<u8>> {
+    pub(super) fn read(&self, file: &File, place: FileSpan, reach: Reach) -> io::Result<Vec<u8>> {
         let cache = &self.page_cache;
         let offset = place.offset;
         let len = place.len as usize;
@@ -183,7 +183,7 @@ impl Files {
 }
 
 /// Asks the kernel to start reading this range of the file.
-pub(super) fn read_ahead(file: &File, place: Place) {
+pub(super) fn read_ahead(file: &File, place: FileSpan) {
     if let Some(len) = NonZeroU64::new(place.len) {
         // A failure only makes the scan slower.
         let _ = fadvise(file, place.offset, Some(len), Advice::WillNeed);

@@ -16,13 +16,13 @@ use crate::error::StoreError;
 use crate::format::block::Kind;
 use crate::format::listing::Listing;
 use crate::format::metadata::Size;
-use crate::format::{Keys, Place};
+use crate::format::{FileSpan, Keys};
 
 /// An SSTable's index or its filter.
 pub(super) struct Partitions {
     kind: Kind,
     /// The position of the top-level index, or of the only partition if `is_listed` is false.
-    place: Place,
+    place: FileSpan,
     is_listed: bool,
     /// The top-level index and the pinned partitions. Loaded on first use.
     top: OnceLock<Top>,
@@ -34,11 +34,11 @@ struct Top {
 }
 
 impl Partitions {
-    pub(super) fn listed_at(place: Place, kind: Kind) -> Self {
+    pub(super) fn listed_at(place: FileSpan, kind: Kind) -> Self {
         Self { kind, place, is_listed: true, top: OnceLock::new() }
     }
 
-    pub(super) fn only(place: Place, kind: Kind) -> Self {
+    pub(super) fn only(place: FileSpan, kind: Kind) -> Self {
         Self { kind, place, is_listed: false, top: OnceLock::new() }
     }
 
@@ -126,7 +126,7 @@ impl Table {
     }
 
     /// Returns the position of the only block that can contain the key.
-    pub(super) fn place_of(&self, key: &[u8], reach: Reach) -> Result<Option<Place>, StoreError> {
+    pub(super) fn place_of(&self, key: &[u8], reach: Reach) -> Result<Option<FileSpan>, StoreError> {
         let partition = self.layout(reach)?.index.find(self, key, reach, Use::Sometimes)?;
         Ok(partition.and_then(|it| it.listing().find(key).map(|block| it.listing().place(block))))
     }

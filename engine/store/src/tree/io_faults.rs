@@ -53,7 +53,7 @@ enum Probed {
 
 impl Files {
     /// Records an error of the tree in `dir` if it is an I/O error. `table` is the file that could not be read.
-    pub(crate) fn note_io_error(&self, dir: &Path, table: Option<PathBuf>, error: &StoreError) {
+    pub(crate) fn record_io_error(&self, dir: &Path, table: Option<PathBuf>, error: &StoreError) {
         if !matches!(error.kind(), ErrorKind::Io | ErrorKind::ReadFailed) {
             return;
         }
@@ -103,7 +103,7 @@ impl Files {
                     faults.remove(&dir);
                     drop(faults);
                     for tree in self.trees().iter().filter(|tree| tree.folder.path == dir) {
-                        tree.folder.note_damage(error.to_string());
+                        tree.folder.record_damage(error.to_string());
                     }
                 }
                 Probed::Healthy => {

@@ -1,14 +1,14 @@
 //! The size-tiered compaction policy: decides from the sizes of a tree's sorted runs which of them to compact.
 //!
-//! This module only does arithmetic. `choice.rs` describes the tree as a `Shape`, asks which runs are due, and
-//! starts the compaction. The policy resembles RocksDB's universal compaction. All shards of a node share one write
+//! This module only does arithmetic. `choice.rs` describes the tree to a `SizeTieredPicker`, asks which runs are due,
+//! and starts the compaction. The policy resembles RocksDB's universal compaction. All shards of a node share one write
 //! buffer, so a flush can be tiny compared with its shard. Compacting only runs of similar size rewrites a row once
 //! each time its run grows by a constant factor, so write amplification grows with the logarithm of the shard's
 //! size divided by the flush size.
 //!
 //! # Rules
 //!
-//! Runs are listed from newest to oldest. `Shape::due` applies the first of these rules that matches:
+//! Runs are listed from newest to oldest. `SizeTieredPicker::due` applies the first of these rules that matches:
 //!
 //! 1. **Space amplification** (`all`). If there are at least `width` runs, and the newer runs together are about
 //!    half as large as the oldest, all runs are compacted. This bounds the space that overwritten rows occupy.
@@ -40,7 +40,7 @@
 //!
 //! # Write stalls
 //!
-//! `Lag` is the compaction debt, measured in surplus runs. With a `width` of 4, it becomes urgent when 8 similar
+//! `CompactionDebt` is measured in surplus runs. With a `width` of 4, it becomes urgent when 8 similar
 //! runs have piled up or the tree has 20 runs. From then on writers are throttled, and at 30 runs the tree stops
 //! accepting flushes.
 
@@ -62,9 +62,9 @@ const SCANNED_BYTES_MIN: u64 = 16 << 20;
 
 /// A tree's compaction debt: the number of runs that it has in excess of what the policy wants.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Lag(pub(crate) u8);
+pub(crate) struct CompactionDebt(pub(crate) u8);
 
-impl Lag {
+impl CompactionDebt {
     /// From this debt on writers are throttled, so compaction gets extra threads and is exempt from the rate limit.
     const URGENT: u8 = 4;
     /// The debt of a tree with `RUNS_MAX` runs, which accepts no more flushes.
@@ -75,14 +75,14 @@ impl Lag {
     }
 
     /// Converts the debt into write pressure, which is 0 below `URGENT` and rises linearly to almost 255 at `MAX`.
-    /// See [`floe_shard::StateMachine::strain`].
-    pub(crate) fn strain(self) -> u8 {
+    /// See [`floe_shard::StateMachine::write_pressure`].
+    pub(crate) fn write_pressure(self) -> u8 {
         self.0.saturating_sub(Self::URGENT - 1) * (u8::MAX / (Self::MAX - Self::URGENT + 1))
     }
 }
 
 /// The input of the compaction picker: a tree's run sizes and the policy's parameters.
-pub(super) struct Shape {
+pub(super) struct SizeTieredPicker {
     /// The uncompressed size of each run in bytes, newest first.
     pub(super) sizes: Vec<u64>,
     /// Only the newest `free` runs may be chosen, for example because the next one is already being compacted.
@@ -93,20 +93,20 @@ pub(super) struct Shape {
     pub(super) newer_percent: u64,
 }
 
-impl Shape {
+impl SizeTieredPicker {
     /// Returns the runs that the three size rules want compacted, as indexes into `sizes`.
     pub(super) fn due(&self) -> Option<Range<usize>> {
         self.all().or_else(|| self.alike()).or_else(|| self.cheapest())
     }
 
     /// Returns the compaction debt, which is the larger of two measures.
-    pub(super) fn lag(&self) -> Lag {
+    pub(super) fn debt(&self) -> CompactionDebt {
         // A group of exactly `width` similar runs is normal. Each further run arrived before compaction could
         // finish.
         let piled_up = self.alike().map_or(0, |runs| runs.len() - self.width);
         // This measure is offset so that it reaches `URGENT` at exactly `RUNS_CROWDED` runs.
-        let crowded = (self.sizes.len() + usize::from(Lag::URGENT)).saturating_sub(RUNS_CROWDED);
-        Lag(piled_up.max(crowded).min(Lag::MAX.into()) as u8)
+        let crowded = (self.sizes.len() + usize::from(CompactionDebt::URGENT)).saturating_sub(RUNS_CROWDED);
+        CompactionDebt(piled_up.max(crowded).min(CompactionDebt::MAX.into()) as u8)
     }
 
     /// Returns the longest sequence of newest runs whose compaction costs no more than the seeks that it would have
@@ -183,19 +183,19 @@ mod tests {
     /// Overwrites a shard of the given size, in flushes, twice. Returns the write amplification and the highest
     /// number of runs that remained after compaction.
     fn overwrite(flushes: u64, width: usize) -> (u64, usize) {
-        let mut shape = Shape { sizes: vec![flushes * FLUSH], free: 1, width, newer_percent: 50 };
+        let mut picker = SizeTieredPicker { sizes: vec![flushes * FLUSH], free: 1, width, newer_percent: 50 };
         let mut merged = 0;
         let mut most = 0;
         for flush in 0..2 * flushes {
-            shape.sizes.insert(0, FLUSH * (80 + flush * 17 % 41) / 100);
-            shape.free += 1;
-            while let Some(runs) = shape.due() {
-                let bytes = shape.bytes(runs.clone()).min(flushes * FLUSH);
-                shape.sizes.splice(runs, [bytes]);
+            picker.sizes.insert(0, FLUSH * (80 + flush * 17 % 41) / 100);
+            picker.free += 1;
+            while let Some(runs) = picker.due() {
+                let bytes = picker.bytes(runs.clone()).min(flushes * FLUSH);
+                picker.sizes.splice(runs, [bytes]);
                 merged += bytes;
-                shape.free = shape.sizes.len();
+                picker.free = picker.sizes.len();
             }
-            most = most.max(shape.free);
+            most = most.max(picker.free);
         }
         (1 + merged.div_ceil(2 * flushes * FLUSH), most)
     }
@@ -215,14 +215,16 @@ mod tests {
 
     #[test]
     fn runs_above_a_merge_under_way_are_merged_among_themselves() {
-        let due = |free| Shape { sizes: vec![FLUSH; RUNS_CROWDED], free, width: 4, newer_percent: 50 }.due();
+        let due = |free| {
+            SizeTieredPicker { sizes: vec![FLUSH; RUNS_CROWDED], free, width: 4, newer_percent: 50 }.due()
+        };
         assert_eq!([0, 1, 2, 5].map(due), [None, None, Some(0..2), Some(0..5)]);
     }
 
     #[test]
     fn an_idle_node_rewrites_no_run_for_much_less_than_its_size() {
         let due = |mib: [u64; 3]| {
-            Shape { sizes: mib.map(|it| it << 20).into(), free: 3, width: 4, newer_percent: 50 }
+            SizeTieredPicker { sizes: mib.map(|it| it << 20).into(), free: 3, width: 4, newer_percent: 50 }
                 .due_when_idle()
         };
         assert_eq!(
@@ -233,10 +235,14 @@ mod tests {
 
     #[test]
     fn scans_pay_for_the_small_runs_first() {
-        let shape =
-            Shape { sizes: vec![10 << 20, 30 << 20, 400 << 20], free: 3, width: 4, newer_percent: 50 };
+        let picker = SizeTieredPicker {
+            sizes: vec![10 << 20, 30 << 20, 400 << 20],
+            free: 3,
+            width: 4,
+            newer_percent: 50,
+        };
         assert_eq!(
-            [10_000, 100_000, 300_000].map(|scans| shape.due_after(scans)),
+            [10_000, 100_000, 300_000].map(|scans| picker.due_after(scans)),
             [None, Some(0..2), Some(0..3)]
         );
     }

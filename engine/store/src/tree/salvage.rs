@@ -20,8 +20,8 @@ use bytes::Bytes;
 use floe_shard::KeyRange;
 
 use super::cache::Use;
+use super::compaction::CompactionJob;
 use super::extent::{Extent, Run, common, tables_of};
-use super::merge::Merge;
 use super::opening::unused_stray_name;
 use super::table::Table;
 use super::{END, Reach, Rows, Tree, users, verify};
@@ -98,8 +98,8 @@ impl Tree {
     }
 
     fn replace_runs(&self, runs: Vec<Run>, corrupt: &[Arc<Table>]) -> Result<(), StoreError> {
-        let merge = Merge { inputs: runs, is_deepest: true, rewrites_all: true };
-        let merged = merge.write(self, Vec::new()..END.to_vec())?;
+        let compaction = CompactionJob { inputs: runs, is_deepest: true, rewrites_all: true };
+        let merged = compaction.write(self, Vec::new()..END.to_vec())?;
         // The corrupt files are kept under other names, in case an expert can get more out of them.
         for table in corrupt.iter().filter(|table| table.path().is_file()) {
             let aside = unused_stray_name(&self.folder.path, table.number.to_string().as_ref());

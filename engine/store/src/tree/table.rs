@@ -19,7 +19,7 @@ use super::folder::Folder;
 use super::index::Partitions;
 use super::verify::{self, Sections};
 use crate::error::StoreError;
-use crate::format::Place;
+use crate::format::FileSpan;
 use crate::format::block::{self, Compressed, Kind};
 use crate::format::filter::Filter;
 use crate::format::listing::Listing;
@@ -57,7 +57,7 @@ pub(super) struct ListedTable {
 pub(super) struct Layout {
     pub(super) index: Partitions,
     pub(super) filter: Option<Partitions>,
-    metadata: Place,
+    metadata: FileSpan,
     /// How the data blocks and the index blocks are compressed.
     compressed: [Compressed; 2],
 }
@@ -143,12 +143,17 @@ impl Table {
     }
 
     /// Returns a block from the cache, or else from the file.
-    pub(super) fn block(&self, place: Place, kind: Kind, reach: Reach) -> Result<Arc<Decoded>, StoreError> {
+    pub(super) fn block(
+        &self,
+        place: FileSpan,
+        kind: Kind,
+        reach: Reach,
+    ) -> Result<Arc<Decoded>, StoreError> {
         self.cache().get_or_load((self.id, place.offset), || self.load(place, kind, reach))
     }
 
     /// Reads a block from the file, bypassing the block cache.
-    pub(super) fn load(&self, place: Place, kind: Kind, reach: Reach) -> Result<Arc<Decoded>, StoreError> {
+    pub(super) fn load(&self, place: FileSpan, kind: Kind, reach: Reach) -> Result<Arc<Decoded>, StoreError> {
         self.decode(&self.read(place, reach, |_| {})?, place, kind, reach)
     }
 
@@ -156,7 +161,7 @@ impl Table {
     /// readahead.
     pub(super) fn read(
         &self,
-        place: Place,
+        place: FileSpan,
         reach: Reach,
         before_read: impl FnOnce(&File),
     ) -> Result<Vec<u8>, StoreError> {
@@ -174,7 +179,7 @@ impl Table {
     pub(super) fn decode(
         &self,
         bytes: &[u8],
-        place: Place,
+        place: FileSpan,
         kind: Kind,
         reach: Reach,
     ) -> Result<Arc<Decoded>, StoreError> {
@@ -190,7 +195,7 @@ impl Table {
 
     /// Converts the result of a read and records any error. `Ok(None)` means that the file is not the expected
     /// SSTable. A non-blocking read records nothing, because it will be repeated as a blocking read.
-    fn judge<T>(&self, read: io::Result<Option<T>>, place: Place, reach: Reach) -> Result<T, StoreError> {
+    fn judge<T>(&self, read: io::Result<Option<T>>, place: FileSpan, reach: Reach) -> Result<T, StoreError> {
         let error = match read {
             Ok(Some(found)) => return Ok(found),
             _ if reach != Reach::Disk => return Err(StoreError::WOULD_BLOCK),

@@ -10,7 +10,7 @@ use super::files::read_at;
 use crate::error::StoreError;
 use crate::format::block::{HEAD_BYTES, Head};
 use crate::format::metadata::Metadata;
-use crate::format::{Place, sections};
+use crate::format::{FileSpan, sections};
 use crate::manifest::SummedFile;
 
 /// Opens a file for reading. `EIO` at this point does not count against the file, because the whole disk may be
@@ -32,14 +32,14 @@ pub(super) struct Sections<'a> {
 
 impl<'a> Sections<'a> {
     pub(super) fn read(file: &File, path: &'a Path) -> Result<Self, StoreError> {
-        let read = |place: Place| read_at(file, place).map_err(StoreError::reading(path, place.offset));
+        let read = |place: FileSpan| read_at(file, place).map_err(StoreError::reading(path, place.offset));
         let end = file
             .metadata()
             .map_err(StoreError::reading(path, 0))?
             .len()
             .saturating_sub(sections::TRAILER_BYTES);
         let (place, checksum) =
-            sections::contents_by(&read(Place { offset: end, len: sections::TRAILER_BYTES })?, end)
+            sections::contents_by(&read(FileSpan { offset: end, len: sections::TRAILER_BYTES })?, end)
                 .ok_or_else(|| {
                     StoreError::corrupt_at(path, end, "its trailer isn't there, so it may be cut short")
                 })?;
@@ -51,11 +51,11 @@ impl<'a> Sections<'a> {
         StoreError::corrupt_at(self.path, self.offset, "its list of sections isn't what was written")
     }
 
-    pub(super) fn find(&self, name: &str) -> Option<Place> {
+    pub(super) fn find(&self, name: &str) -> Option<FileSpan> {
         sections::find(&self.contents, name).filter(|place| place.end() <= self.offset)
     }
 
-    pub(super) fn need(&self, name: &str) -> Result<Place, StoreError> {
+    pub(super) fn need(&self, name: &str) -> Result<FileSpan, StoreError> {
         self.find(name).ok_or_else(|| self.corruption())
     }
 
@@ -99,7 +99,7 @@ pub(super) fn check_blocks(path: &Path) -> Result<(), StoreError> {
 
 /// Verifies the block at `offset`, and returns the offset of its end.
 fn check_block(file: &File, offset: u64) -> io::Result<u64> {
-    let head = Head::read(&read_at(file, Place { offset, len: HEAD_BYTES as u64 })?)?;
-    let content = Place { offset: offset + HEAD_BYTES as u64, len: head.len as u64 };
+    let head = Head::read(&read_at(file, FileSpan { offset, len: HEAD_BYTES as u64 })?)?;
+    let content = FileSpan { offset: offset + HEAD_BYTES as u64, len: head.len as u64 };
     head.content(&read_at(file, content)?).map(|_| content.end())
 }

@@ -111,10 +111,10 @@ impl Node {
         self.failed |= self.wal.on_disk(self.now, id.number, result, &mut calls).is_err();
         assert!(!self.failed || calls.is_empty(), "nothing is issued after a failure");
         take(&mut calls, &mut self.pending);
-        self.note_acked();
+        self.record_acked();
     }
 
-    fn note_acked(&mut self) {
+    fn record_acked(&mut self) {
         let durable = self.wal.durable();
         let done = self.unacked.iter().take_while(|(barrier, _)| *barrier <= durable).count();
         for (_, record) in self.unacked.drain(..done) {

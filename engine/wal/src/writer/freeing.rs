@@ -10,9 +10,9 @@
 
 use super::Wal;
 use crate::Record;
+use crate::allocator::LIGHT_BYTES;
 use crate::pins::PinMove;
 use crate::record::{Item, TOMBSTONE_BYTES};
-use crate::supply::LIGHT_BYTES;
 use floe_raft::{Planted, is_planted};
 use floe_shard::ShardId;
 
@@ -132,7 +132,7 @@ impl Wal {
 
     fn lap_bytes(&self, bytes_max: u64) -> u64 {
         // Each boot starts a new segment, so without this limit a light log would grow with every restart.
-        let bytes_max = if self.supply.is_light() { bytes_max.min(LIGHT_BYTES) } else { bytes_max };
+        let bytes_max = if self.allocator.is_light() { bytes_max.min(LIGHT_BYTES) } else { bytes_max };
         let restated = self.bases.bytes() + self.tombstones.len() as u64 * TOMBSTONE_BYTES;
         if bytes_max == 0 { 0 } else { bytes_max.max(GAIN_MIN * restated) }
     }

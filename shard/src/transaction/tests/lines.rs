@@ -1,4 +1,4 @@
-//! Claims, ages and vouchers.
+//! Claims, ages and leader-validated ranges.
 
 use super::*;
 
@@ -86,10 +86,10 @@ fn a_voucher_has_version_4_and_fails_behind_a_put_in_flight() {
     for meets_put in [false, true] {
         let mut leader = Leader::new();
         let lock = leader.read(None, all()).unwrap().pages[0].lock;
-        let voucher = Voucher { range: ("".into(), "".into()), shard: SHARD.0, lock };
-        let part = Part { checks: vec![Check::Vouched(voucher.into())], ..putting("a", 1) };
-        let command =
-            Step::Commit { id: id(1, 1), primary: "a".into(), others: Vec::new(), part }.encode(1, None);
+        let validated_range = LeaderValidatedRange { range: ("".into(), "".into()), shard: SHARD.0, lock };
+        let part = Part { checks: vec![Check::Vouched(validated_range.into())], ..putting("a", 1) };
+        let command = TransactionStep::Commit { id: id(1, 1), primary: "a".into(), others: Vec::new(), part }
+            .encode(1, None);
         assert_eq!(CommandHead::version_of(&command), 4);
         meets_put.then(|| leader.submit(put("b", "")));
         assert_eq!(

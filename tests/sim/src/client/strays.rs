@@ -65,7 +65,7 @@ impl Clients {
                 Outcome::Refused
             }
             _ => {
-                self.open_until = self.open_until.max(pending.called + pending.patience_ns + SLACK_NS);
+                self.open_until = self.open_until.max(pending.called + pending.timeout_ns + SLACK_NS);
                 Outcome::Unknown
             }
         };
@@ -103,7 +103,7 @@ impl Clients {
                 );
                 self.counts.unknown += u64::from(!reads);
                 // An election, or a flush that frees memory or WAL space, may outlast a timeout of 100 ms.
-                let is_hasty = pending.patience_ns < SEC;
+                let is_hasty = pending.timeout_ns < SEC;
                 let transfers = matches!(pending.doing, Doing::Transfer);
                 self.counts.unknown_in_time += u64::from(!reads && !transfers && !is_hasty);
             }

@@ -245,7 +245,7 @@ impl Clients {
             Outcome::Unknown => {
                 state.seen.retain(|key, _| !intent.changes.contains_key(key));
                 state.again = self.random.percent(30).then(|| write.clone());
-                self.open_until = self.open_until.max(pending.called + pending.patience_ns + SLACK_NS);
+                self.open_until = self.open_until.max(pending.called + pending.timeout_ns + SLACK_NS);
             }
         }
         let answered = (outcome != Outcome::Unknown).then_some(now);

@@ -1,5 +1,5 @@
 //! Faults that are triggered by an event: a replica has just won an election, or has just installed a snapshot.
-//! `watch.rs` detects these events after each step.
+//! `step_checks.rs` detects these events after each step.
 
 use super::FAULTS_MAX;
 use crate::clock::MS;

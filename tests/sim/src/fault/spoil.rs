@@ -30,7 +30,7 @@ impl Cluster {
             self.trace.note(now, &[25, node as u64, shard.0], || {
                 format!("{shard} of node {} is spoiled", node + 1)
             });
-            self.meddle(node, |multi| multi.note_damage(shard, REASON.into()));
+            self.meddle(node, |multi| multi.record_damage(shard, REASON.into()));
         }
     }
 

@@ -144,7 +144,7 @@ pub(super) struct Opened {
 }
 
 impl Opened {
-    pub(super) fn note_applied(&self, applied: Applied) {
+    pub(super) fn record_applied(&self, applied: Applied) {
         if let Some(mut trees) = self.lock() {
             trees.applied.push(applied);
         }

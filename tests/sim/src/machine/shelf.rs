@@ -133,7 +133,7 @@ impl Shelf {
         judged.unwrap_or(CommandResult::Malformed)
     }
 
-    fn note_applied(&mut self, at: Mark, payload: &[u8], result: CommandResult) {
+    fn record_applied(&mut self, at: Mark, payload: &[u8], result: CommandResult) {
         let outcome = match result {
             CommandResult::ConditionFailed(number) => u64::from(number) + 2,
             CommandResult::Written => 1,
@@ -259,8 +259,8 @@ impl StateMachine for Shelf {
         let puts = if result == CommandResult::Written { marked_puts(payload) } else { Vec::new() };
         let range = range.clone();
         let rows = rows_of(&self.rows);
-        self.files.note_applied(Applied { shard: self.shard, version: at.index, puts, range, rows });
-        self.note_applied(at, payload, result);
+        self.files.record_applied(Applied { shard: self.shard, version: at.index, puts, range, rows });
+        self.record_applied(at, payload, result);
         result
     }
 

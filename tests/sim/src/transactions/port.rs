@@ -15,14 +15,14 @@ use crate::clock::{MS, SEC, US};
 use crate::cluster::{Cluster, Traffic};
 use bytes::Bytes;
 use floe_checker::random::Random;
-use floe_core::op::{Lane, Op, Reply};
+use floe_core::op::{Op, OpClass, Reply};
 use floe_core::routing::port::Port;
 use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
 use floe_core::views::read_cell::ReadCells;
 use floe_raft::Nanos;
-use floe_shard::transaction::{Recovery, STEP_VERSION, Step, Ticket};
+use floe_shard::transaction::{Recovery, STEP_VERSION, Ticket, TransactionStep};
 use floe_shard::{CommandHead, Refusal, UnknownReason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
@@ -149,13 +149,14 @@ fn maybe_overtake_commit(cluster: &mut Cluster, world: &World, node: usize, requ
         && let Some(command) = request.command()
         && CommandHead::version_of(command) >= STEP_VERSION
         && let Some((_, payload)) = CommandHead::split(command)
-        && let Some(Step::Commit { mut id, primary, others, .. }) = Step::decode(payload)
+        && let Some(TransactionStep::Commit { mut id, primary, others, .. }) =
+            TransactionStep::decode(payload)
         && let Some(sender) = cluster.coordinator(node)
         && !others.is_empty()
         && cluster.random.percent(3)
     {
         id.serial.1 -= 1;
-        let late = Recovery { id, primary, spans: Vec::new(), has_record: false, patience_ns: SEC };
+        let late = Recovery { id, primary, spans: Vec::new(), has_record: false, timeout_ns: SEC };
         world.after(HELD_NS - 50 * MS, move |_| sender.resolver.recover(vec![late]));
         return true;
     }
@@ -256,11 +257,11 @@ impl Port for SimPort {
             _ => None,
         };
         self.tickets.lock().expect("nobody panics with it").extend(ticket);
-        if request.lane() == Lane::Coordination && request.command().is_none() {
+        if request.class() == OpClass::Coordination && request.command().is_none() {
             return self.coordinate(request, deadline);
         }
         // A write carries the time that it had left when it was sent, so it still takes effect if it arrives late.
-        let patience_ns = deadline.saturating_sub(self.now());
+        let timeout_ns = deadline.saturating_sub(self.now());
         let stalls = request.command().is_some() && self.world.lock().random.percent(1);
         let world = self.world.clone();
         self.travel(deadline, stalls, move |cluster, node, _, slot| {
@@ -269,7 +270,7 @@ impl Port for SimPort {
             cluster.transactions.awaited.insert(number, slot);
             let is_held = !stalls && maybe_overtake_commit(cluster, &world, node, &request);
             let send =
-                move |cluster: &mut Cluster| cluster.send_copy(number, node, Call { request, patience_ns });
+                move |cluster: &mut Cluster| cluster.send_copy(number, node, Call { request, timeout_ns });
             if is_held { world.after(HELD_NS, send) } else { send(cluster) }
         })
     }
@@ -281,12 +282,12 @@ impl SimPort {
         let world = self.world.clone();
         let is_client = self.incarnation.is_none();
         let lag_ns = self.lag();
-        self.travel(deadline, false, move |cluster, node, patience_ns, slot: Arc<Slot>| {
+        self.travel(deadline, false, move |cluster, node, timeout_ns, slot: Arc<Slot>| {
             let Some(node) = node else { return slot.answer(Reply::Refused(nobody())) };
             let Some(coordinator) = cluster.coordinator(node).filter(|_| is_client) else {
                 let number = cluster.transactions.next_number();
                 cluster.transactions.awaited.insert(number, slot);
-                return cluster.ask_core(number, node, Call { request, patience_ns });
+                return cluster.ask_core(number, node, Call { request, timeout_ns });
             };
             // Sometimes break the client's connection, while the coordinator continues with the commit.
             if matches!(request, Op::Transact(..)) && cluster.faults_on && cluster.random.percent(8) {

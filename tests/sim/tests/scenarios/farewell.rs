@@ -47,7 +47,7 @@ impl Core {
     fn start(members: &[NodeId], holder: NodeId, version: u16) -> Self {
         let shards = Arc::new(pre_split(&[holder], 1, 1));
         let config = WorkerConfig {
-            commons: Default::default(),
+            node_budgets: Default::default(),
             descriptors_lacked: || 0,
             cluster_state: None,
             me: CoreAddr { node: ME, core: 0 },

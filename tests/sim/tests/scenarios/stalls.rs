@@ -35,7 +35,7 @@ fn put_patiently(cluster: &mut Cluster, first: u32) {
         let client = PROBES + first + node;
         let now = cluster.now();
         let mut call = cluster.clients.put(now, client, 30 * node);
-        call.patience_ns = 10 * SEC;
+        call.timeout_ns = 10 * SEC;
         cluster.ask(client, node as usize, call);
     }
 }

@@ -15,7 +15,7 @@ use floe_core::protocol::codec::HEADER_LEN;
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
 use floe_core::protocol::transaction::{Failure, TransactionMessage, TransactionRequest};
 use floe_core::protocol::{codec, v5};
-use floe_shard::transaction::{Cleanup, Step};
+use floe_shard::transaction::{Cleanup, TransactionStep};
 use floe_shard::{LeaderRequest, MemoryStore, PeerBatch, PeerMessage};
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -200,7 +200,7 @@ fn transactions_keep_to_a_role_and_no_client_sends_their_steps() {
     for cleanup in [1, 1000].map(|ids| Cleanup::Forget(vec![Default::default(); ids])) {
         let request = floe_shard::Request::Write {
             shard: ShardId(1),
-            command: Step::Cleanup(cleanup.clone()).encode(1, None),
+            command: TransactionStep::Cleanup(cleanup.clone()).encode(1, None),
         };
         let frame = frame_of(PeerMessage::Request { id: 1, origin: NodeId(0), remaining_ns, request });
         let answer = codec::decode(exchange(&engine, &admin, &frame)).unwrap().messages;

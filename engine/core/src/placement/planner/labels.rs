@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 impl Planner<'_> {
     /// Returns a move that separates two voters that share a label. If there is none, reports a problem when one
     /// zone holds a majority of the voters although it would not have to.
-    pub(super) fn mend_labels(&self, shard: &Listing) -> Need {
+    pub(super) fn fix_labels(&self, shard: &Listing) -> Need {
         let is_off = self.balance(shard) == Balance::Off && !self.registry.policy.balance_after_split;
         let silent = shard.voters().find(|&node| !self.is_up(node));
         if !is_off

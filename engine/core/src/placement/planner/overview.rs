@@ -16,7 +16,7 @@ impl Planner<'_> {
         let shards = sweep.begin(directory, self.circumstances());
         for shard in shards.range(1..).filter_map(|&shard| directory.get(shard)) {
             let up = shard.voters().filter(|&node| self.is_up(node)).count();
-            sweep.note_short(shard.shard(), up < self.voters_wanted(shard));
+            sweep.record_short(shard.shard(), up < self.voters_wanted(shard));
         }
 
         let nodes = self.hosts.values().map(|host| self.row(host)).collect();

@@ -78,19 +78,19 @@ impl NodeRecovery {
 impl ClusterState {
     /// The latest list of lost nodes that this node has seen.
     pub fn losses(&self) -> Losses {
-        self.pins().recovery.losses.clone()
+        self.locked().recovery.losses.clone()
     }
 
     /// Merges a list that comes from this node's cluster.
     pub fn hear_losses(&self, losses: Losses) {
-        let recovery = &mut self.pins().recovery;
+        let recovery = &mut self.locked().recovery;
         recovery.losses.keep_later(losses);
         recovery.is_lost |= recovery.losses.nodes.contains(&self.setup.node_info.node);
     }
 
     /// If this node knows that it is lost, the message that says why it no longer serves.
     pub fn why_lost(&self) -> Option<String> {
-        (self.pins().recovery.is_lost && !Bug::LostNodeServesOn.is_planted())
+        (self.locked().recovery.is_lost && !Bug::LostNodeServesOn.is_planted())
             .then(|| given_up(NodeId(self.setup.node_info.node)))
     }
 
@@ -104,15 +104,15 @@ impl ClusterState {
     /// the lost nodes are also included until they are known to `agree`.
     pub fn whom_to_compare_with(&self, agree: &BTreeSet<NodeId>) -> BTreeMap<NodeId, String> {
         let mut members = self.members();
-        let pins = self.pins();
-        let Some(registry) = pins.registry.as_deref() else { return BTreeMap::new() };
-        let NodeRecovery { losses, is_lost, .. } = &pins.recovery;
+        let locked = self.locked();
+        let Some(registry) = locked.registry.as_deref() else { return BTreeMap::new() };
+        let NodeRecovery { losses, is_lost, .. } = &locked.recovery;
         let may_have_recovered = *is_lost || registry.members().count() < registry.nodes.len();
         members.retain(|node, _| {
-            !is_lost && !pins.connected.contains(node) || may_have_recovered && !agree.contains(node)
+            !is_lost && !locked.connected.contains(node) || may_have_recovered && !agree.contains(node)
         });
         for node in losses.nodes.iter().map(|&node| NodeId(node)).filter(|node| !agree.contains(node)) {
-            let info = pins.shown.get(&node.0).or(registry.node(node.0).map(|record| &record.node_info));
+            let info = locked.shown.get(&node.0).or(registry.node(node.0).map(|record| &record.node_info));
             let address = self.setup.listed.get(&node).or(info.map(|info| &info.address));
             members.extend(address.map(|address| (node, address.clone())));
         }

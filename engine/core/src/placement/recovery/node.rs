@@ -63,7 +63,7 @@ impl ClusterState {
         match request {
             RecoveryRequest::Survey(page) => self.survey(page, cores),
             RecoveryRequest::Store(plan) => {
-                let NodeRecovery { stored, unsaved, .. } = &mut self.pins().recovery;
+                let NodeRecovery { stored, unsaved, .. } = &mut self.locked().recovery;
                 if stored.as_deref() == Some(&plan) {
                     return Ok(RecoveryReply::Stored);
                 } else if stored.as_ref().is_some_and(|stored| stored.number >= plan.number) {
@@ -78,19 +78,19 @@ impl ClusterState {
     /// Starts a survey, or returns one of its pages once all cores have contributed.
     fn survey(&self, page: SurveyPage, cores: u16) -> Result<RecoveryReply, String> {
         let members = self.members();
-        let mut pins = self.pins();
+        let mut locked = self.locked();
         let Some((_, survey, done)) =
-            pins.recovery.survey.as_ref().filter(|(asked, ..)| asked.round == page.round)
+            locked.recovery.survey.as_ref().filter(|(asked, ..)| asked.round == page.round)
         else {
             // A later page of a survey that this node does not have: another process has replaced it.
             if page.skipped > 0 {
                 return Err(RIVAL.into());
             }
-            pins.recovery.survey = Some((page, Survey::default(), BTreeSet::new()));
+            locked.recovery.survey = Some((page, Survey::default(), BTreeSet::new()));
             return Ok(RecoveryReply::NotYet);
         };
 
-        if done.len() < cores.into() || pins.recovery.unsaved.is_some() {
+        if done.len() < cores.into() || locked.recovery.unsaved.is_some() {
             return Ok(RecoveryReply::NotYet);
         }
 
@@ -110,25 +110,25 @@ impl ClusterState {
         }
 
         let survey = Survey {
-            node: pins.node_info.node,
-            registry: pins.registry.as_deref().cloned(),
+            node: locked.node_info.node,
+            registry: locked.registry.as_deref().cloned(),
             members: members.into_iter().map(|(node, address)| (node.0, address)).collect(),
-            plan: pins.recovery.stored.as_deref().cloned().unwrap_or_default(),
+            plan: locked.recovery.stored.as_deref().cloned().unwrap_or_default(),
             replicas: rest.to_vec(),
-            ..pins.recovery.survey.take().expect("it was just read").1
+            ..locked.recovery.survey.take().expect("it was just read").1
         };
         Ok(RecoveryReply::Survey(survey.into(), true))
     }
 
     /// The plan that is waiting to be made durable.
     pub fn unsaved_plan(&self) -> Option<Arc<Plan>> {
-        self.pins().recovery.unsaved.clone()
+        self.locked().recovery.unsaved.clone()
     }
 
     /// Records that a plan is durable. `wall` is the current wall-clock time if the plan was just saved, and 0 if
     /// it was found at startup.
     pub fn on_plan_saved(&self, plan: Arc<Plan>, wall: Nanos) {
-        let recovery = &mut self.pins().recovery;
+        let recovery = &mut self.locked().recovery;
         recovery.losses.add(&plan, wall);
         recovery.stored = Some(plan);
         recovery.unsaved = None;

@@ -39,7 +39,7 @@ impl RecoveryOptions {
 
 /// What to do before the next survey.
 #[derive(Debug)]
-pub enum Step {
+pub enum RecoveryStep {
     /// Store this plan on every survivor.
     Store(Box<Plan>),
     /// With the next survey, have the survivors execute the plan with this number.
@@ -123,7 +123,7 @@ impl Recoverer {
     ///
     /// # Errors
     /// No survivor has a registry, or a survey contains an invalid descriptor.
-    pub fn next(&mut self, surveys: &[Survey]) -> Result<Step, String> {
+    pub fn next(&mut self, surveys: &[Survey]) -> Result<RecoveryStep, String> {
         let registry = newest_registry(surveys)?;
         let lost = self.lost(surveys);
         let wanted = self.wanted.take();
@@ -132,7 +132,7 @@ impl Recoverer {
 
         let mut links = surveys.iter().flat_map(|it| it.connected.iter().map(|other| (it.node, other)));
         if let Some((node, other)) = links.find(|(_, other)| lost.contains(other)) {
-            return Ok(Step::Wait(format!(
+            return Ok(RecoveryStep::Wait(format!(
                 "node {other} is still connected to node {node}: a lost node must be off"
             )));
         }
@@ -149,10 +149,10 @@ impl Recoverer {
             || surveys.iter().any(|it| it.plan != *stored)
             || self.carried_out == stored.number
         {
-            return Ok(Step::Store(plan.into()));
+            return Ok(RecoveryStep::Store(plan.into()));
         } else if !stored.orders.is_empty() {
             self.carried_out = stored.number;
-            return Ok(Step::CarryOut(stored.number));
+            return Ok(RecoveryStep::CarryOut(stored.number));
         }
 
         // All survivors now have the same plan without orders, so it is safe to make new ones.
@@ -167,14 +167,14 @@ impl Recoverer {
             match hindrance
                 .or(uninformed.map(|it| format!("node {} hasn't heard from the meta shard", it.node)))
             {
-                Some(why) if plan.orders.is_empty() => Step::Wait(why),
+                Some(why) if plan.orders.is_empty() => RecoveryStep::Wait(why),
                 // Surveys are not atomic, so act only when two in a row lead to the same orders.
                 _ if wanted.as_ref().is_none_or(|wanted| wanted.orders != plan.orders) => {
                     self.wanted = Some(plan);
-                    Step::Wait("the shards still change".into())
+                    RecoveryStep::Wait("the shards still change".into())
                 }
-                _ if plan.orders.is_empty() => Step::Done,
-                _ => Step::Store(plan.into()),
+                _ if plan.orders.is_empty() => RecoveryStep::Done,
+                _ => RecoveryStep::Store(plan.into()),
             },
         )
     }

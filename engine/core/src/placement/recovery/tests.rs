@@ -52,8 +52,8 @@ fn orders(replicas: Vec<ReplicaReport>) -> Vec<RecoveryOrder> {
 
 fn orders_for(surveys: &[Survey]) -> Vec<RecoveryOrder> {
     let mut recoverer = Recoverer::new(RecoveryOptions::lost([2, 3]), 0);
-    assert!(matches!(recoverer.next(surveys), Ok(Step::Wait(_))), "one survey orders nothing");
-    let Ok(Step::Store(plan)) = recoverer.next(surveys) else { return Vec::new() };
+    assert!(matches!(recoverer.next(surveys), Ok(RecoveryStep::Wait(_))), "one survey orders nothing");
+    let Ok(RecoveryStep::Store(plan)) = recoverer.next(surveys) else { return Vec::new() };
     plan.orders.into_iter().map(|(.., order)| order).collect()
 }
 
@@ -223,7 +223,7 @@ fn plan_for(survey: &Survey, wall: u64) -> Plan {
     let surveys = std::slice::from_ref(survey);
     let mut recoverer = Recoverer::new(RecoveryOptions::lost([2, 3]), wall);
     recoverer.next(surveys).unwrap();
-    let Ok(Step::Store(plan)) = recoverer.next(surveys) else { panic!("nothing is ordered") };
+    let Ok(RecoveryStep::Store(plan)) = recoverer.next(surveys) else { panic!("nothing is ordered") };
     *plan
 }
 

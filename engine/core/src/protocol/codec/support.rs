@@ -5,7 +5,7 @@
 use super::{CodecError, FrameKind, OutFrame, decode_archive, encode_archive};
 use floe_raft::ReplicaId;
 use floe_shard::support::{Boot, Heartbeat, HeartbeatAnswer, RELEASES_MAX, Release, SupportMessage};
-use floe_shard::{Fitness, ShardId};
+use floe_shard::{CoreHealth, ShardId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The first protocol version with support between cores.
@@ -23,7 +23,7 @@ struct WireHeartbeat {
     sent_at: u64,
     asks: bool,
     /// This and the next field occupy what was padding in protocol 6, whose nodes ignore them and write 0.
-    fitness: u8,
+    health: u8,
     shares_nothing: bool,
     pause_ns: u32,
     releases: Vec<WireRelease>,
@@ -52,7 +52,7 @@ pub fn encode_support(message: &SupportMessage) -> OutFrame {
         sent_at: it.sent_at,
         asks: it.asks,
         shares_nothing: it.shares_nothing,
-        fitness: it.fitness as u8,
+        health: it.health as u8,
         pause_ns: it.pause_ns,
         releases: it.releases.iter().copied().map(release).collect(),
     };
@@ -75,7 +75,7 @@ pub fn decode_support(body: &[u8]) -> Result<SupportMessage, CodecError> {
     let release = |WireRelease { shard, from, to, term }| {
         Ok::<_, CodecError>(Release { shard: ShardId(shard), from: replica(from)?, to: replica(to)?, term })
     };
-    let heartbeat = |WireHeartbeat { sent_at, asks, fitness, shares_nothing, pause_ns, releases }| {
+    let heartbeat = |WireHeartbeat { sent_at, asks, health, shares_nothing, pause_ns, releases }| {
         if releases.len() > RELEASES_MAX {
             return Err(CodecError::Inconsistent("a heartbeat has too many releases"));
         }
@@ -83,12 +83,12 @@ pub fn decode_support(body: &[u8]) -> Result<SupportMessage, CodecError> {
             sent_at,
             asks,
             shares_nothing,
-            fitness: match fitness {
-                0 => Fitness::Fit,
-                1 => Fitness::Congested,
-                2 => Fitness::DiskShort,
-                3 => Fitness::DiskFull,
-                _ => Fitness::Unavailable,
+            health: match health {
+                0 => CoreHealth::Fit,
+                1 => CoreHealth::Congested,
+                2 => CoreHealth::DiskShort,
+                3 => CoreHealth::DiskFull,
+                _ => CoreHealth::Unavailable,
             },
             pause_ns,
             releases: releases.into_iter().map(release).collect::<Result<_, _>>()?,
@@ -115,7 +115,7 @@ mod tests {
             heartbeat: Some(Heartbeat {
                 sent_at: 7,
                 asks: true,
-                fitness: Fitness::DiskShort,
+                health: CoreHealth::DiskShort,
                 shares_nothing: false,
                 pause_ns: 13,
                 releases,

@@ -32,7 +32,7 @@ pub struct Lanes {
     client: Client,
     patience: Duration,
     /// Sorted by start key. The first lane starts at the empty key.
-    lanes: Vec<Lane>,
+    lanes: Vec<ImportLane>,
     /// The total size of the unacknowledged rows.
     bytes: usize,
     /// The numbers of the acknowledged rows that `take_done` has not returned yet.
@@ -42,7 +42,7 @@ pub struct Lanes {
 }
 
 #[derive(Default)]
-struct Lane {
+struct ImportLane {
     start: Bytes,
     open: Open,
     state: State,
@@ -108,7 +108,7 @@ impl Batch {
     }
 }
 
-impl Lane {
+impl ImportLane {
     /// Creates a lane that resends the rejected rows in `refused` before those in `open`.
     fn after_split(start: Bytes, refused: Open, open: Open) -> Self {
         let now = Instant::now();
@@ -156,8 +156,11 @@ impl Lanes {
     pub fn new(client: Client, patience: Duration) -> Self {
         let starts =
             client.shards().into_iter().map(|(_, range)| range.start).filter(|start| !start.is_empty());
-        let lanes =
-            [Bytes::new()].into_iter().chain(starts).map(|start| Lane { start, ..Lane::default() }).collect();
+        let lanes = [Bytes::new()]
+            .into_iter()
+            .chain(starts)
+            .map(|start| ImportLane { start, ..ImportLane::default() })
+            .collect();
         Self { client, patience, lanes, bytes: 0, done: Vec::new(), trouble: None }
     }
 
@@ -178,7 +181,7 @@ impl Lanes {
 
     /// Adds a row, which must be within the size limits for keys and values. Blocks while its lane is full.
     pub fn add(&mut self, row: u64, key: &[u8], value: &[u8]) -> Result<(), GivenUp> {
-        let lane_of = |lanes: &[Lane]| lanes.partition_point(|lane| *lane.start <= *key) - 1;
+        let lane_of = |lanes: &[ImportLane]| lanes.partition_point(|lane| *lane.start <= *key) - 1;
         let mut at = lane_of(&self.lanes);
         while self.lanes[at].open.bytes >= BATCH_BYTES_MAX {
             self.await_lane(|lanes| {
@@ -199,7 +202,7 @@ impl Lanes {
     }
 
     /// Sends every lane's pending rows, and then waits for the batch of the lane that `choose` selects.
-    fn await_lane(&mut self, choose: impl Fn(&[Lane]) -> Option<usize>) -> Result<(), GivenUp> {
+    fn await_lane(&mut self, choose: impl Fn(&[ImportLane]) -> Option<usize>) -> Result<(), GivenUp> {
         // Iterate backward, because a lane may split in two and shift the later indices.
         (0..self.lanes.len()).rev().try_for_each(|at| self.advance(at, 1))?;
         let Some(at) = choose(&self.lanes) else { return Ok(()) };
@@ -260,12 +263,15 @@ impl Lanes {
                 return Ok(());
             }
             Err(WriteError::SpansShards { boundary }) => {
-                let Lane { start, open, .. } = std::mem::take(&mut self.lanes[at]);
+                let ImportLane { start, open, .. } = std::mem::take(&mut self.lanes[at]);
                 let [lower, upper] = batch.part(&boundary);
                 let [below, above] = open.close().part(&boundary);
                 self.lanes.splice(
                     at..=at,
-                    [Lane::after_split(start, lower, below), Lane::after_split(boundary, upper, above)],
+                    [
+                        ImportLane::after_split(start, lower, below),
+                        ImportLane::after_split(boundary, upper, above),
+                    ],
                 );
                 return Ok(());
             }

@@ -10,7 +10,7 @@ use super::grid::Doubt;
 use super::lanes::{GivenUp, Lanes};
 use super::note::{Mark, Note};
 use super::repeats::Repeats;
-use floe::cli::records::{Place, Record, Records};
+use floe::cli::records::{Record, RecordPosition, Records};
 
 use indicatif::ProgressBar;
 use std::collections::VecDeque;
@@ -30,7 +30,7 @@ const LISTED_MAX: usize = 20;
 struct Pending {
     /// The line on which the record starts.
     line: u64,
-    end: Place,
+    end: RecordPosition,
     fate: Fate,
 }
 

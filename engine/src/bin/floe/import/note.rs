@@ -4,7 +4,7 @@
 //! directory.
 
 use floe::MapInfo;
-use floe::cli::records::Place;
+use floe::cli::records::RecordPosition;
 use serde_json::{Value, json};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
     /// All rows before this position have been acknowledged or rejected as bad.
-    pub end: Place,
+    pub end: RecordPosition,
     /// The number of acknowledged rows.
     pub rows: u64,
     /// The number of rows that could not be imported.
@@ -73,7 +73,8 @@ impl Note {
         let found: Value = serde_json::from_slice(&text).unwrap_or_default();
         let number = |field: &str| found["done"][field].as_u64();
         let mark = (|| {
-            let end = Place { offset: number("offset")?, lines: number("lines")?, hash: number("hash")? };
+            let end =
+                RecordPosition { offset: number("offset")?, lines: number("lines")?, hash: number("hash")? };
             Some(Mark { end, rows: number("rows")?, bad: number("bad")? })
         })();
         Ok(match mark {
@@ -94,7 +95,7 @@ impl Note {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn save(&self, mark: &Mark) -> Result<(), String> {
-        let Mark { end: Place { offset, lines, hash }, rows, bad } = mark;
+        let Mark { end: RecordPosition { offset, lines, hash }, rows, bad } = mark;
         let text = json!({
             "request": self.request, "cluster": self.cluster,
             "done": { "offset": offset, "lines": lines, "hash": hash, "rows": rows, "bad": bad },

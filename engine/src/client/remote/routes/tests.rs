@@ -25,8 +25,8 @@ fn general(request: PlainRequest) -> Call {
 }
 
 /// A request that has left at second 100, on the first of two connections. The second one is always alive.
-fn sent(call: Call) -> Table {
-    let mut table = Table::default();
+fn sent(call: Call) -> RequestTable {
+    let mut table = RequestTable::default();
     for (at, node) in [(0, 1), (1, 2)] {
         table.links.add_endpoint(format!("{node}"));
         table.up(at, NodeId(node), true);
@@ -39,8 +39,8 @@ fn sent(call: Call) -> Table {
     table
 }
 
-fn places(table: &Table) -> Vec<Place> {
-    table.requests.values().map(|pending| pending.place).collect()
+fn states(table: &RequestTable) -> Vec<SendState> {
+    table.requests.values().map(|pending| pending.state).collect()
 }
 
 #[test]
@@ -49,10 +49,10 @@ fn a_node_whose_answer_is_still_arriving_is_not_given_up() {
     for second in 101..160 {
         table.links[0].moved_at = second * SEC - SEC / 2;
         table.tick(second * SEC);
-        assert_eq!(places(&table), [Place::Sent(0)], "second {second}");
+        assert_eq!(states(&table), [SendState::Sent(0)], "second {second}");
     }
     table.tick(162 * SEC);
-    assert_eq!(places(&table), [Place::Queued(1)], "it has fallen silent");
+    assert_eq!(states(&table), [SendState::Queued(1)], "it has fallen silent");
     assert_eq!(table.links[0].given_up, None);
     table.tick(171 * SEC);
     assert!(table.links[0].given_up.is_some());
@@ -65,13 +65,13 @@ fn a_write_that_a_stopping_node_leaves_unanswered_goes_to_another_one() {
         table.on_control(0, ControlMessage::Farewell);
         table.down(0, "closed".into());
         table.tick(100 * SEC);
-        assert_eq!(places(&table), [Place::Queued(1)], "its outcome isn't unknown");
+        assert_eq!(states(&table), [SendState::Queued(1)], "its outcome isn't unknown");
     }
 }
 
 #[test]
 fn a_request_that_no_node_has_room_for_is_told_so() {
-    let mut table = Table::default();
+    let mut table = RequestTable::default();
     table.links.add_endpoint("1".into());
     let full = format!("{:?}: too many clients", RefusalCode::ManyClients);
     assert!(table.down(0, full.clone()).is_empty());
@@ -81,7 +81,7 @@ fn a_request_that_no_node_has_room_for_is_told_so() {
 }
 
 /// What comes of a plain answer to the table's one request, on the connection `at`.
-fn answered(table: &mut Table, at: usize, answer: PlainAnswer) -> Vec<Done> {
+fn answered(table: &mut RequestTable, at: usize, answer: PlainAnswer) -> Vec<Done> {
     let id = table.requests.ids_of(|_| true)[0];
     table.on_answers(at, vec![ClientMessage::Answer { id, answer }])
 }
@@ -144,7 +144,7 @@ fn only_the_supposed_leader_can_erase_what_is_known_of_a_shard() {
 #[test]
 fn a_stale_read_goes_to_a_much_nearer_replica_and_to_the_leader_if_that_lags() {
     let mut table = sent(plain(GET));
-    table.note_leaders(floe_shard::pre_split(&[NodeId(1), NodeId(2)], 1, 2).iter().zip([1]));
+    table.record_leaders(floe_shard::pre_split(&[NodeId(1), NodeId(2)], 1, 2).iter().zip([1]));
     for asked in [100 * SEC, 101 * SEC] {
         table.tick(asked);
         table.on_leaders(0, &[], asked + 150 * MS);
@@ -153,11 +153,11 @@ fn a_stale_read_goes_to_a_much_nearer_replica_and_to_the_leader_if_that_lags() {
     let consistency = Consistency::Stale { max: std::time::Duration::from_secs(1) };
     table.start(plain(GET), Nanos::MAX);
     table.start(plain(PlainRequest::Get { shard: ShardId(1), range_epoch: 1, consistency }), Nanos::MAX);
-    assert_eq!(places(&table)[1..], [Place::Queued(0), Place::Queued(1)]);
+    assert_eq!(states(&table)[1..], [SendState::Queued(0), SendState::Queued(1)]);
     table.take_requests(1, 0);
     assert!(
         table.on_answer(1, table.on_link(1)[0], Reply::Refused(Refusal::TooStale { age: None })).is_none()
     );
     table.tick(102 * SEC);
-    assert_eq!(places(&table)[2], Place::Queued(0));
+    assert_eq!(states(&table)[2], SendState::Queued(0));
 }

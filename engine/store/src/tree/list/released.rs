@@ -61,7 +61,7 @@ pub(super) fn write(dir: &Path, number: u64, runs: &[Run]) -> io::Result<()> {
     // The list's directory entry must be durable before `current` points to it.
     sync(dir)?;
     fs::rename(dir.join(DRAFT), dir.join(CURRENT))?;
-    sync(dir).map(|()| note_identities(dir, runs))
+    sync(dir).map(|()| record_identities(dir, runs))
 }
 
 pub(super) fn lay_out(dir: &Path, number: u64, list: &[u8]) -> io::Result<()> {
@@ -93,7 +93,7 @@ pub(super) fn open(
         listed.into_iter().map(|run| run.into_iter().map(open).collect()).collect::<Result<Vec<Run>, _>>()?;
     super::check_order(&folder.path.join(CURRENT), &runs)?;
     if tables_of(&runs).iter().any(|table| noted(table) != Some(table.summary.identity)) {
-        note_identities(&folder.path, &runs);
+        record_identities(&folder.path, &runs);
     }
     Ok(runs)
 }
@@ -123,7 +123,7 @@ fn check(table: &Table, noted: Option<u64>, unknown_bytes_left: &AtomicU64) -> R
     Ok(())
 }
 
-fn note_identities(dir: &Path, runs: &[Run]) {
+fn record_identities(dir: &Path, runs: &[Run]) {
     let pairs = runs.iter().flatten().flat_map(|it| [it.table.checksum as u64, it.table.summary.identity]);
     let bytes = Vec::from_iter(pairs.flat_map(u64::to_le_bytes));
     // Overwrite without truncating first, because ext4 writes out a truncated file when it is closed.

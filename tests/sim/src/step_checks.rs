@@ -1,4 +1,4 @@
-//! Feeds the checkers after each step of a core. This module is unrelated to Floe's watch feature.
+//! Feeds the checkers after each step of a core.
 //!
 //! `check_core` passes the core's replicas to the checkers one by one. It also checks across nodes that nobody can
 //! read under a lease while another replica leads a later term, and it triggers the faults that wait for an

@@ -1,4 +1,4 @@
-//! [`Commons`] holds the budgets that the cores of a node share, and `Claims` is one core's share of them.
+//! [`NodeBudgets`] holds the budgets that the cores of a node share, and `BudgetShare` is one core's share of them.
 //!
 //! Three budgets work this way: memory for Raft logs, disk space for the WAL, and the buffers of watches. Each core
 //! owns an equal part of each, so no core ever waits for another. A fixed division would waste most of a budget
@@ -40,7 +40,7 @@ pub const SEGMENTS_PER_LOG: u64 = 8;
 
 /// The state that the cores of one node share.
 #[derive(Default)]
-pub struct Commons {
+pub struct NodeBudgets {
     /// This and the next two fields are the sums of all cores' claims, in bytes.
     log_memory: AtomicU64,
     log_space: AtomicU64,
@@ -50,9 +50,9 @@ pub struct Commons {
     pub(super) loads: Mutex<BTreeMap<u16, (CoreLoad, bool)>>,
 }
 
-/// One core's current contribution to each sum in `Commons`.
+/// One core's current contribution to each sum in `NodeBudgets`.
 #[derive(Default)]
-pub(super) struct Claims {
+pub(super) struct BudgetShare {
     log_memory: u64,
     log_space: u64,
     watch_buffers: u64,
@@ -60,11 +60,11 @@ pub(super) struct Claims {
     pub(super) watch: WatchLimits,
 }
 
-impl Claims {
+impl BudgetShare {
     /// Publishes this core's usage, and raises its limits by whatever the other cores are not using. Returns the
     /// size to which its WAL may grow. Called during housekeeping.
     pub(super) fn renew(&mut self, cx: &mut Context) -> u64 {
-        let commons = &cx.config.commons;
+        let node_budgets = &cx.config.node_budgets;
         let cores = u64::from(cx.config.cores);
         // Replaces this core's claim on one budget, and returns its limit.
         let limit = |sum: &AtomicU64, own: &mut u64, used: u64, part: u64| {
@@ -86,15 +86,16 @@ impl Claims {
 
         let used = cx.multi.watch_stats().0;
         let part = self.watch.buffer_bytes as u64 / cores;
-        let buffer_bytes = limit(&commons.watch_buffers, &mut self.watch_buffers, used, part) as usize;
+        let buffer_bytes = limit(&node_budgets.watch_buffers, &mut self.watch_buffers, used, part) as usize;
         cx.multi.limit_watches(WatchLimits { buffer_bytes, ..self.watch });
 
         // A core starts to free log memory at half of its limit (`shard/src/snapshot/log_budget.rs`). Doubling the
         // usage makes the claim reach the full part at that point.
         let used = 2 * cx.multi.log_bytes() as u64;
         let part = cx.config.shard.core_log_bytes_max as u64;
-        cx.multi
-            .lend_log_memory((limit(&commons.log_memory, &mut self.log_memory, used, part) - part) as usize);
+        cx.multi.lend_log_memory(
+            (limit(&node_budgets.log_memory, &mut self.log_memory, used, part) - part) as usize,
+        );
 
         let used = cx.wal.bytes_in_use();
         let part = cx.config.wal.bytes_max;
@@ -102,6 +103,6 @@ impl Claims {
         if cores > 1 {
             cx.wal.limit_segments(1 << (used.max(part) / SEGMENTS_PER_LOG).max(1).ilog2());
         }
-        limit(&commons.log_space, &mut self.log_space, used, part)
+        limit(&node_budgets.log_space, &mut self.log_space, used, part)
     }
 }

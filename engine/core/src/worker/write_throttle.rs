@@ -1,43 +1,49 @@
-//! [`Brake`] is the write throttle. It slows down the writers of shards whose flushes or compactions are falling
+//! [`WriteThrottle`] slows down the writers of shards whose flushes or compactions are falling
 //! behind, long before the store would have to reject writes.
 //!
 //! A throttled write is executed immediately, and only its response is delayed. Nothing is reordered, and reads and
-//! followers are not held up. Responses are released at a byte rate that depends on the store's *strain*, its write
-//! pressure on a scale from 0 to 255. The rate starts at 250 MB/s per core and halves with every 32 points, down to
-//! about 1 MB/s. A caller with a bounded number of writes in flight therefore settles at a rate that the store can
-//! sustain.
+//! followers are not held up. Responses are released at a byte rate that depends on the store's write pressure on a
+//! scale from 0 to 255. The rate starts at 250 MB/s per core and halves with every 32 points, down to about 1 MB/s. A
+//! caller with a bounded number of writes in flight therefore settles at a rate that the store can sustain.
 
 use std::collections::VecDeque;
 
 use floe_raft::Nanos;
 
-/// The cost of one byte, in nanoseconds, at the lowest strain. This is 250 MB/s per core.
+/// The cost of one byte, in nanoseconds, at the lowest write pressure. This is 250 MB/s per core.
 const PRICE_NS: Nanos = 4;
-/// The cost doubles each time the strain rises by this much.
+/// The cost doubles each time the write pressure rises by this much.
 const DOUBLING: u8 = 32;
 /// Due times are rounded down to a multiple of this, so that responses are released in batches.
 const STEP_NS: Nanos = 1_000_000;
 const DELAY_MAX_NS: Nanos = 1_000_000_000;
 
 /// The delayed responses, ordered by due time.
-pub(super) struct Brake<T> {
+pub(super) struct WriteThrottle<T> {
     waiting: VecDeque<(Nanos, T)>,
     /// Earlier writes have used up the allowed rate until this time.
     paid_until: Nanos,
 }
 
-impl<T> Default for Brake<T> {
+impl<T> Default for WriteThrottle<T> {
     fn default() -> Self {
         Self { waiting: VecDeque::new(), paid_until: 0 }
     }
 }
 
-impl<T> Brake<T> {
+impl<T> WriteThrottle<T> {
     /// Charges a write against the rate. Returns when its response is due, or `None` if it can be sent now. The
     /// delay is at most one second, and at most half of the time left until the caller's deadline.
-    pub(super) fn charge(&mut self, now: Nanos, bytes: usize, strain: u8, deadline: Nanos) -> Option<Nanos> {
+    pub(super) fn charge(
+        &mut self,
+        now: Nanos,
+        bytes: usize,
+        write_pressure: u8,
+        deadline: Nanos,
+    ) -> Option<Nanos> {
         // Interpolate linearly between two doublings, so that the rate has no steps.
-        let price = (PRICE_NS << (strain / DOUBLING)) * Nanos::from(DOUBLING + strain % DOUBLING);
+        let price =
+            (PRICE_NS << (write_pressure / DOUBLING)) * Nanos::from(DOUBLING + write_pressure % DOUBLING);
         let cost = bytes as Nanos * price / Nanos::from(DOUBLING);
         self.paid_until = (self.paid_until.max(now) + cost).min(now + DELAY_MAX_NS);
         let due = self.paid_until.min(now.midpoint(deadline));
@@ -70,30 +76,31 @@ mod tests {
     use super::*;
 
     /// The megabytes per second that a caller achieves if it waits for each 10 KB write.
-    fn rate_at(strain: u8) -> u64 {
-        let mut brake = Brake::<()>::default();
+    fn rate_at(write_pressure: u8) -> u64 {
+        let mut write_throttle = WriteThrottle::<()>::default();
         let mut now = 0;
         let mut writes = 0;
         while now < 1_000_000_000 {
-            now = brake.charge(now, 10_000, strain, Nanos::MAX).unwrap_or(now);
+            now = write_throttle.charge(now, 10_000, write_pressure, Nanos::MAX).unwrap_or(now);
             writes += 1;
         }
         writes / 100
     }
 
     #[test]
-    fn the_rate_falls_smoothly_with_the_strain() {
+    fn the_rate_falls_smoothly_with_the_write_pressure() {
         assert_eq!([1, 32, 48, 64, 128, 255].map(rate_at), [242, 125, 83, 62, 15, 1]);
     }
 
     #[test]
     fn an_answer_waits_a_second_at_most_and_half_of_its_callers_time() {
-        let mut brake = Brake::default();
+        let mut write_throttle = WriteThrottle::default();
         for deadline in [Nanos::MAX, 20 * STEP_NS] {
-            let due = brake.charge(0, 8 << 20, 255, deadline).unwrap();
-            brake.hold(due, deadline);
+            let due = write_throttle.charge(0, 8 << 20, 255, deadline).unwrap();
+            write_throttle.hold(due, deadline);
         }
-        let due = [9 * STEP_NS, 10 * STEP_NS, DELAY_MAX_NS - 1, DELAY_MAX_NS].map(|now| brake.next_due(now));
+        let due = [9 * STEP_NS, 10 * STEP_NS, DELAY_MAX_NS - 1, DELAY_MAX_NS]
+            .map(|now| write_throttle.next_due(now));
         assert_eq!(due, [None, Some(20 * STEP_NS), None, Some(Nanos::MAX)]);
     }
 }

@@ -1,19 +1,19 @@
-//! Leadership transfers away from this core. [`HandOvers`] runs up to [`MOVING_MAX`] of them at a time.
+//! Leadership transfers away from this core. [`LeaderTransfers`] runs up to [`MOVING_MAX`] of them at a time.
 //!
 //! | reason | target |
 //! |---|---|
 //! | The node is stopping. | The best of the [`successors`], and if that fails the next best. The remaining shards hold ordinary elections. |
-//! | The core has a lasting shortage (`fitness.rs`). | The best successor that is healthier and caught up. |
+//! | The core has a lasting shortage (`health.rs`). | The best successor that is healthier and caught up. |
 //! | The placement driver prefers another node. | That node, if it is healthy and caught up. |
 //!
 //! A replica that is corrupt or is being moved away chooses from the same successors. Only the last row depends on
 //! the meta shard, which matters because the same full disk or shutdown may have made the meta shard unavailable.
 //! Elections never wait for a transfer.
 
-use super::{Fitness, Peers};
+use super::{CoreHealth, Peers};
 use crate::group::Replica;
 use crate::ids::{NodeId, ShardId};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{Nanos, ReplicaId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -27,11 +27,11 @@ const SHED_EVERY_NS: Nanos = 2_000_000_000;
 
 /// A core's outgoing leadership transfers, both queued and in progress.
 #[derive(Default)]
-pub(crate) struct HandOvers {
+pub(crate) struct LeaderTransfers {
     /// The slots with a transfer in progress, each with its number of attempts.
     moving: BTreeMap<usize, u8>,
-    /// The slots whose last transfer failed. `Spreading` skips them for a while, because each attempt makes writers
-    /// wait.
+    /// The slots whose last transfer failed. `LocalLeaderBalancer` skips them for a while, because each attempt makes
+    /// writers wait.
     pub(super) refused: BTreeSet<usize>,
     /// The leaders that the placement driver prefers. Each is tried once.
     pub(crate) preferred: BTreeMap<ShardId, NodeId>,
@@ -39,14 +39,14 @@ pub(crate) struct HandOvers {
     waiting: VecDeque<(usize, u8)>,
     is_leaving: bool,
     /// The shortage because of which this core is giving up its leaderships.
-    shortage: Option<Fitness>,
+    shortage: Option<CoreHealth>,
     /// When the core next looks for leaderships to transfer away.
     shed_at: Nanos,
     /// A replica on this core has won an election, so that search is brought forward.
     was_elected: bool,
 }
 
-impl HandOvers {
+impl LeaderTransfers {
     pub(super) fn gives_all_away(&self) -> bool {
         self.is_leaving || self.shortage.is_some()
     }
@@ -66,7 +66,7 @@ impl HandOvers {
     }
 
     /// Starts to transfer all leaderships away, because the node is about to stop.
-    pub(crate) fn retire(&mut self, table: &Table) {
+    pub(crate) fn retire(&mut self, table: &ReplicaTable) {
         if !std::mem::replace(&mut self.is_leaving, true) {
             self.shortage = None;
             self.queue_all(table);
@@ -74,7 +74,7 @@ impl HandOvers {
     }
 
     /// Queues transfers to healthier cores while there is a shortage. Called with each heartbeat.
-    pub(super) fn shed(&mut self, shortage: Option<Fitness>, peers: &Peers, table: &Table) {
+    pub(super) fn shed(&mut self, shortage: Option<CoreHealth>, peers: &Peers, table: &ReplicaTable) {
         if self.is_leaving {
             return;
         }
@@ -89,13 +89,13 @@ impl HandOvers {
         }
 
         let is_due = self.waiting.is_empty() && table.now() >= self.shed_at;
-        if is_due && peers.connected().any(|core| peers.fitness(core) < shortage) {
+        if is_due && peers.connected().any(|core| peers.health(core) < shortage) {
             self.shed_at = table.now().saturating_add(SHED_EVERY_NS);
             self.queue_all(table);
         }
     }
 
-    fn queue_all(&mut self, table: &Table) {
+    fn queue_all(&mut self, table: &ReplicaTable) {
         let led = table.range(..).filter(|(_, replica)| replica.raft.is_leader());
         self.waiting = led.map(|(slot, _)| (slot, 0)).collect();
     }
@@ -111,7 +111,7 @@ impl HandOvers {
     }
 
     /// Checks the outcome of the transfers in progress, and starts the next queued ones.
-    pub(super) fn hand_over_next(&mut self, peers: &Peers, table: &mut Table) {
+    pub(super) fn hand_over_next(&mut self, peers: &Peers, table: &mut ReplicaTable) {
         self.moving.retain(|&slot, tries| {
             let replica = &table[slot];
             // Raft abandons a transfer after an election timeout, and the replica then simply remains the leader.
@@ -133,7 +133,7 @@ impl HandOvers {
             && let Some((slot, tries)) = self.waiting.pop_front()
         {
             let mut able = successors(slot, peers, table);
-            able.retain(|it| self.shortage.is_none_or(|own| it.fitness < own && it.is_ready));
+            able.retain(|it| self.shortage.is_none_or(|own| it.health < own && it.is_ready));
             if let Some(to) = able.get(usize::from(tries) % able.len().max(1)) {
                 self.begin(slot, to.id, tries + 1, table);
             }
@@ -145,14 +145,14 @@ impl HandOvers {
         {
             let is_free = |it: &Replica| it.work.moving.is_none() && it.raft.transfer_target().is_none();
             let Some(slot) = table.slot(shard).filter(|&slot| is_free(&table[slot])) else { continue };
-            let will_do = |it: &Successor| it.node == node && it.is_ready && it.fitness == Fitness::Fit;
+            let will_do = |it: &Successor| it.node == node && it.is_ready && it.health == CoreHealth::Fit;
             if let Some(to) = successors(slot, peers, table).into_iter().find(will_do) {
                 self.begin(slot, to.id, 0, table);
             }
         }
     }
 
-    pub(super) fn begin(&mut self, slot: usize, to: ReplicaId, tries: u8, table: &mut Table) {
+    pub(super) fn begin(&mut self, slot: usize, to: ReplicaId, tries: u8, table: &mut ReplicaTable) {
         let now = table.now();
         let replica = &mut table[slot];
         if replica.takes_part() && replica.raft.transfer_leadership(now, to).is_ok() {
@@ -167,14 +167,14 @@ impl HandOvers {
 pub(crate) struct Successor {
     pub(crate) id: ReplicaId,
     node: NodeId,
-    fitness: Fitness,
+    health: CoreHealth,
     /// Whether it is caught up and is not about to be moved away.
     is_ready: bool,
 }
 
 /// Returns the possible targets of a transfer, best first. They are ranked by readiness, then by health, and then
 /// by how much of the log they have. Equally good voters each get a share of the leaderships.
-pub(crate) fn successors(slot: usize, peers: &Peers, table: &Table) -> Vec<Successor> {
+pub(crate) fn successors(slot: usize, peers: &Peers, table: &ReplicaTable) -> Vec<Successor> {
     let replica = &table[slot];
     let mut all = Vec::from_iter(replica.other_voters().filter_map(|id| {
         let core = replica.routes.to(id).filter(|&core| peers.hears(core, table))?;
@@ -182,7 +182,7 @@ pub(crate) fn successors(slot: usize, peers: &Peers, table: &Table) -> Vec<Succe
         Some(Successor {
             id,
             node: core.node,
-            fitness: peers.fitness(core),
+            health: peers.health(core),
             is_ready: stays && replica.is_level(id),
         })
     }));
@@ -190,7 +190,7 @@ pub(crate) fn successors(slot: usize, peers: &Peers, table: &Table) -> Vec<Succe
     // The sort is stable, so rotating by the slot breaks ties differently for each shard.
     let turn = slot % all.len().max(1);
     all.rotate_right(turn);
-    all.sort_by_key(|it| (!it.is_ready, it.fitness, Reverse(replica.raft.matched(it.id))));
+    all.sort_by_key(|it| (!it.is_ready, it.health, Reverse(replica.raft.matched(it.id))));
     all
 }
 

@@ -15,12 +15,12 @@
 //! move back and forth. Nothing moves for [`CALM_NS`] after a peer has connected or started, and no counting
 //! happens while no leader changes.
 
-use super::hand_overs::HandOvers;
 use super::support::Supports;
-use super::{Fitness, Peers};
+use super::transfers::LeaderTransfers;
+use super::{CoreHealth, Peers};
 use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId, ShardId};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use floe_raft::{Nanos, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,7 @@ const DOUBLINGS_MAX: u8 = 4;
 
 /// The state of a core's local leader balancer.
 #[derive(Default)]
-pub(crate) struct Spreading {
+pub(crate) struct LocalLeaderBalancer {
     /// Whether the balancer is off because a placement driver chooses the leaders.
     pub(crate) is_off: bool,
     /// How many transfers were started since the last count.
@@ -62,7 +62,7 @@ pub(crate) struct Spreading {
     owed: BTreeMap<NodeId, usize>,
 }
 
-impl Spreading {
+impl LocalLeaderBalancer {
     /// Postpones balancing, because a peer has connected or started.
     pub(super) fn on_unrest(&mut self, now: Nanos) {
         self.unrest_at = now;
@@ -79,21 +79,21 @@ impl Spreading {
     pub(super) fn spread(
         &mut self,
         is_log_stalled: bool,
-        hand_overs: &mut HandOvers,
+        transfers: &mut LeaderTransfers,
         peers: &Peers,
         supports: &Supports,
-        table: &mut Table,
+        table: &mut ReplicaTable,
     ) {
         let is_calm = table.now() >= self.unrest_at.saturating_add(CALM_NS);
-        if self.is_off || !is_calm || is_log_stalled || hand_overs.gives_all_away() {
-            hand_overs.refused.clear();
+        if self.is_off || !is_calm || is_log_stalled || transfers.gives_all_away() {
+            transfers.refused.clear();
             self.counts.clear();
             self.owed.clear();
             self.next = 0;
             self.is_stirred = true;
         } else if table.now() >= self.count_at && (self.is_stirred || self.next > 0 || !self.owed.is_empty())
         {
-            self.look_at_leaders(hand_overs, peers, supports, table);
+            self.look_at_leaders(transfers, peers, supports, table);
         }
     }
 
@@ -101,10 +101,10 @@ impl Spreading {
     /// otherwise.
     fn look_at_leaders(
         &mut self,
-        hand_overs: &mut HandOvers,
+        transfers: &mut LeaderTransfers,
         peers: &Peers,
         supports: &Supports,
-        table: &mut Table,
+        table: &mut ReplicaTable,
     ) {
         let hands_over = !self.owed.is_empty();
         let slots = table.slot_count();
@@ -115,13 +115,13 @@ impl Spreading {
 
         for _ in 0..LOOKS_PER_HEARTBEAT.max(slots / HEARTBEATS_PER_COUNT).min(slots) {
             match hands_over {
-                true if !hand_overs.has_room() => return,
-                true => self.maybe_hand_over(self.next, hand_overs, peers, table),
+                true if !transfers.has_room() => return,
+                true => self.maybe_hand_over(self.next, transfers, peers, table),
                 false => self.count(&table[self.next], |core| gets_share(core, peers, supports, table)),
             }
             self.next = (self.next + 1) % slots;
             if self.next == 0 {
-                return self.end_round(hands_over, &mut hand_overs.refused, table.now());
+                return self.end_round(hands_over, &mut transfers.refused, table.now());
             }
         }
     }
@@ -142,15 +142,21 @@ impl Spreading {
         }
     }
 
-    fn maybe_hand_over(&mut self, slot: usize, hand_overs: &mut HandOvers, peers: &Peers, table: &mut Table) {
+    fn maybe_hand_over(
+        &mut self,
+        slot: usize,
+        transfers: &mut LeaderTransfers,
+        peers: &Peers,
+        table: &mut ReplicaTable,
+    ) {
         let replica = &table[slot];
         let stays = replica.shard == ShardId::META || replica.work.moving.is_some();
-        if !replica.is_leading() || stays || hand_overs.refused.contains(&slot) {
+        if !replica.is_leading() || stays || transfers.refused.contains(&slot) {
             return;
         }
 
         let owed = |core: &CoreAddr| self.owed.get(&core.node).copied().unwrap_or(0);
-        let fit = replica.voters_elsewhere().filter(|&core| peers.fitness(core) == Fitness::Fit);
+        let fit = replica.voters_elsewhere().filter(|&core| peers.health(core) == CoreHealth::Fit);
         // A transfer changes the difference between two cores by 2, so a smaller difference would only be reversed.
         let behind = fit.filter(|core| self.ahead_of.get(core) >= Some(&2));
         let Some(core) = behind.max_by_key(owed) else { return };
@@ -160,7 +166,7 @@ impl Spreading {
             self.owed.entry(core.node).and_modify(|owed| *owed -= 1);
             self.ahead_of.entry(core).and_modify(|ahead| *ahead -= 2);
             self.tried += 1;
-            hand_overs.begin(slot, to, 0, table);
+            transfers.begin(slot, to, 0, table);
         }
     }
 
@@ -214,11 +220,11 @@ impl Spreading {
 }
 
 /// Whether a core should be given leaderships: it has been up for a while, is being heard, and is healthy.
-fn gets_share(core: CoreAddr, peers: &Peers, supports: &Supports, table: &Table) -> bool {
+fn gets_share(core: CoreAddr, peers: &Peers, supports: &Supports, table: &ReplicaTable) -> bool {
     // A core that has given up leading stops asking for support, so its support is not running.
     table.now() >= peers.booted_at(core).saturating_add(CALM_NS)
         && peers.hears(core, table)
-        && peers.fitness(core) == Fitness::Fit
+        && peers.health(core) == CoreHealth::Fit
         && supports.given(core).is_none_or(|given| given.is_running())
 }
 

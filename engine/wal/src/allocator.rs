@@ -1,4 +1,4 @@
-//! The segment allocator, `Supply`. It prepares segments in advance, one at a time, so that a frame rarely has to
+//! `SegmentAllocator` prepares segments in advance, one at a time, so that a frame rarely has to
 //! wait for one.
 //!
 //! A segment is ready once its contents, its header and its name are durable. That takes three steps: a `Create` or
@@ -34,7 +34,7 @@ const TRIM_NS: Nanos = 1_000_000_000;
 pub(super) const LIGHT_BYTES: u64 = 768 << 10;
 
 /// The segments that are ready, being prepared, or waiting to be reused.
-pub(super) struct Supply {
+pub(super) struct SegmentAllocator {
     config: WalConfig,
     next_id: u64,
     /// The id of this boot's first segment, the only one that records where the previous boot's log ends.
@@ -47,7 +47,7 @@ pub(super) struct Supply {
     /// Ascending ids, all above that of the segment in use.
     ready: VecDeque<SegmentFile>,
     pool: Vec<SegmentFile>,
-    step: Step,
+    step: AllocationStep,
     /// When the disk call of `step` was issued.
     step_at: Nanos,
     /// The size of the frame that is waiting for the next segment, or 0.
@@ -69,7 +69,7 @@ const ZERO_BYTE_NS: Nanos = 16;
 
 /// The progress of the segment that is being prepared. `Heading` writes its header, and `Naming` syncs the
 /// directory.
-enum Step {
+enum AllocationStep {
     Idle,
     Creating(SegmentFile),
     /// A file from the pool (the second field) is being renamed to the new segment (the first).
@@ -90,7 +90,7 @@ pub(super) struct Position {
     pub in_use: u64,
 }
 
-impl Supply {
+impl SegmentAllocator {
     /// Creates the allocator. `left` has the files of earlier boots, of which the unused ones go into the pool.
     pub fn new(config: WalConfig, next_id: u64, boot_start: StreamEnd, left: &RecoveredSegments) -> Self {
         assert!(config.segment_bytes_min <= config.segment_bytes_max, "{config:?}");
@@ -106,7 +106,7 @@ impl Supply {
             shrunk_at: 0,
             ready: VecDeque::new(),
             pool: left.unused.clone(),
-            step: Step::Idle,
+            step: AllocationStep::Idle,
             step_at: 0,
             frame_waiting: 0,
             full: false,
@@ -152,7 +152,7 @@ impl Supply {
 
     /// Whether segments are ready and each has the smallest size.
     pub fn is_small(&self) -> bool {
-        matches!(self.step, Step::Idle) && !self.ready.is_empty() && self.too_large().is_none()
+        matches!(self.step, AllocationStep::Idle) && !self.ready.is_empty() && self.too_large().is_none()
     }
 
     fn too_large(&self) -> Option<usize> {
@@ -167,19 +167,19 @@ impl Supply {
     /// Starts to prepare the next segment and to remove surplus files, if either is due.
     pub fn pump(&mut self, now: Nanos, ops: &mut Ops, calls: &mut DiskCalls) {
         self.remove_outsized(ops, calls);
-        if self.frame_waiting == 0 && matches!(self.step, Step::Creating(_)) {
+        if self.frame_waiting == 0 && matches!(self.step, AllocationStep::Creating(_)) {
             // A driver may create a file slowly while no frame is waiting for it, so that time does not count as a
             // stall.
             self.step_at = now;
         }
 
-        if let Step::Waiting(file, at) = &self.step
+        if let AllocationStep::Waiting(file, at) = &self.step
             && (now >= *at || self.spare_for(file).is_some())
         {
             let file = file.clone();
             self.start(now, file, ops, calls);
         }
-        if matches!(self.step, Step::Idle)
+        if matches!(self.step, AllocationStep::Idle)
             && let Some(file) = self.next_job()
         {
             self.start(now, file, ops, calls);
@@ -240,12 +240,12 @@ impl Supply {
             let spare = self.pool.swap_remove(at);
             file.bytes = spare.bytes;
             let call = DiskCall::Rename { from: spare.path.clone(), to: file.path.clone() };
-            ops.issue(Purpose::Supply, call, calls);
-            self.step = Step::Renaming(file, spare);
+            ops.issue(Purpose::SegmentAllocator, call, calls);
+            self.step = AllocationStep::Renaming(file, spare);
         } else {
             let call = DiskCall::Create { path: file.path.clone(), len: file.bytes };
-            ops.issue(Purpose::Supply, call, calls);
-            self.step = Step::Creating(file);
+            ops.issue(Purpose::SegmentAllocator, call, calls);
+            self.step = AllocationStep::Creating(file);
         }
     }
 
@@ -261,44 +261,50 @@ impl Supply {
         ops: &mut Ops,
         calls: &mut DiskCalls,
     ) -> Result<(), DiskError> {
-        let step = std::mem::replace(&mut self.step, Step::Idle);
+        let step = std::mem::replace(&mut self.step, AllocationStep::Idle);
         self.step_at = now;
         let full = matches!(&result, Err(error) if error.kind == DiskErrorKind::Full);
         self.step = match step {
-            Step::Creating(file) if full => {
+            AllocationStep::Creating(file) if full => {
                 self.full = true;
-                ops.issue(Purpose::Supply, DiskCall::Remove { path: file.path.clone() }, calls);
-                Step::Clearing(file)
+                ops.issue(Purpose::SegmentAllocator, DiskCall::Remove { path: file.path.clone() }, calls);
+                AllocationStep::Clearing(file)
             }
-            Step::Renaming(file, spare) if full => {
+            AllocationStep::Renaming(file, spare) if full => {
                 self.full = true;
                 self.pool.push(spare);
-                Step::Waiting(file, now + RETRY_NS)
+                AllocationStep::Waiting(file, now + RETRY_NS)
             }
-            Step::Creating(file) | Step::Renaming(file, _) => {
+            AllocationStep::Creating(file) | AllocationStep::Renaming(file, _) => {
                 result?;
                 self.full = false;
                 self.write_header(&file, position, ops, calls);
-                Step::Heading(file)
+                AllocationStep::Heading(file)
             }
-            Step::Heading(file) if is_planted(Planted::SegmentNameNotSynced) => {
+            AllocationStep::Heading(file) if is_planted(Planted::SegmentNameNotSynced) => {
                 self.skip_sync(file, result)?
             }
-            Step::Heading(file) => {
+            AllocationStep::Heading(file) => {
                 result?;
-                ops.issue(Purpose::Supply, DiskCall::SyncDir { dir: self.config.dir.clone() }, calls);
-                Step::Naming(file)
+                ops.issue(
+                    Purpose::SegmentAllocator,
+                    DiskCall::SyncDir { dir: self.config.dir.clone() },
+                    calls,
+                );
+                AllocationStep::Naming(file)
             }
-            Step::Naming(file) => {
+            AllocationStep::Naming(file) => {
                 result?;
                 self.on_ready(file);
-                Step::Idle
+                AllocationStep::Idle
             }
-            Step::Clearing(file) => {
+            AllocationStep::Clearing(file) => {
                 result?;
-                Step::Waiting(file, now + RETRY_NS)
+                AllocationStep::Waiting(file, now + RETRY_NS)
             }
-            Step::Idle | Step::Waiting(..) => unreachable!("no step of the supply was in flight"),
+            AllocationStep::Idle | AllocationStep::Waiting(..) => {
+                unreachable!("no step of the supply was in flight")
+            }
         };
         Ok(())
     }
@@ -317,7 +323,11 @@ impl Supply {
             boot_start: (file.id == self.first_id).then_some(self.boot_start),
         };
         let data = Box::new(HeaderRecipe(header));
-        ops.issue(Purpose::Supply, DiskCall::Write { path: file.path.clone(), offset: 0, data }, calls);
+        ops.issue(
+            Purpose::SegmentAllocator,
+            DiskCall::Write { path: file.path.clone(), offset: 0, data },
+            calls,
+        );
     }
 
     fn on_ready(&mut self, file: SegmentFile) {
@@ -368,20 +378,20 @@ impl Supply {
 
     fn in_the_making(&self) -> Option<&SegmentFile> {
         match &self.step {
-            Step::Idle => None,
-            Step::Creating(file)
-            | Step::Renaming(file, _)
-            | Step::Heading(file)
-            | Step::Naming(file)
-            | Step::Clearing(file)
-            | Step::Waiting(file, _) => Some(file),
+            AllocationStep::Idle => None,
+            AllocationStep::Creating(file)
+            | AllocationStep::Renaming(file, _)
+            | AllocationStep::Heading(file)
+            | AllocationStep::Naming(file)
+            | AllocationStep::Clearing(file)
+            | AllocationStep::Waiting(file, _) => Some(file),
         }
     }
 
     /// Every file that isn't in use.
     pub fn files(&self) -> impl Iterator<Item = &SegmentFile> {
         let renamed = match &self.step {
-            Step::Renaming(_, spare) => Some(spare),
+            AllocationStep::Renaming(_, spare) => Some(spare),
             _ => None,
         };
         self.ready.iter().chain(&self.pool).chain(self.in_the_making()).chain(renamed)
@@ -408,8 +418,8 @@ impl Supply {
     /// for filling it with zeros is added.
     pub fn waiting_since(&self) -> Option<Nanos> {
         match &self.step {
-            Step::Idle | Step::Waiting(..) => None,
-            Step::Creating(file) => Some(self.step_at + file.bytes * ZERO_BYTE_NS),
+            AllocationStep::Idle | AllocationStep::Waiting(..) => None,
+            AllocationStep::Creating(file) => Some(self.step_at + file.bytes * ZERO_BYTE_NS),
             _ => Some(self.step_at),
         }
     }
@@ -417,7 +427,7 @@ impl Supply {
     /// When to try again after the disk was full.
     pub fn deadline(&self) -> Nanos {
         match self.step {
-            Step::Waiting(_, at) => at,
+            AllocationStep::Waiting(_, at) => at,
             _ => Nanos::MAX,
         }
     }

@@ -1,4 +1,4 @@
-//! [`Place`] is a call's position in the queues for contended keys. It is the only state that passes from one
+//! [`QueuePosition`] is a call's position in the queues for contended keys. It is the only state that passes from one
 //! attempt of `Client::transact` to the next.
 //!
 //! A call draws a ticket after its first conflict, or earlier if it reads for update, and keeps it for all further
@@ -18,7 +18,7 @@ const RENEW_NS: Nanos = 250 * MS;
 
 /// A call's ticket, the shards with its claims, and the keys that its earlier attempts tried to write.
 #[derive(Default)]
-pub(super) struct Place {
+pub(super) struct QueuePosition {
     ticket: Option<Ticket>,
     /// This attempt has had a response from a leader that supports claims.
     pub(super) has_line: bool,
@@ -31,7 +31,7 @@ pub(super) struct Place {
     pub(super) is_uncounted_retry: bool,
 }
 
-impl Place {
+impl QueuePosition {
     pub(super) fn is_in_line(&self) -> bool {
         self.ticket.is_some()
     }
@@ -69,7 +69,10 @@ impl Place {
     /// Returns the ticket information that accompanies the commit. A batch with leader-validated ranges always uses
     /// its ticket, because the coordinator requires that.
     pub(super) fn line(&mut self, batch: &Part, port: &dyn Port) -> Line {
-        Line { is_joined: self.is_in_line() || batch.vouchers().next().is_some(), ticket: self.join(port) }
+        Line {
+            is_joined: self.is_in_line() || batch.validated_ranges().next().is_some(),
+            ticket: self.join(port),
+        }
     }
 
     /// Updates the set of claimed shards. A successful commit releases the claims in its shards, and a failed one

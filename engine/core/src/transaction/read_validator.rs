@@ -1,4 +1,4 @@
-//! Read validation. [`Moment`] decides whether all reads of a transaction were valid at one point in time. `Reader`
+//! [`ReadValidator`] decides whether all reads of a transaction were valid at one point in time. `Reader`
 //! reports every response to it, and returns a read to the application only once that is certain.
 //!
 //! With each read, the leader reports the *age* of the rows: how long they have been unchanged. The leader executed
@@ -62,7 +62,7 @@ struct Lock {
 
 /// The validity intervals of one transaction attempt's reads.
 #[derive(Default)]
-pub(super) struct Moment {
+pub(super) struct ReadValidator {
     /// Sorted by id, so the locks of one shard are adjacent and the newest comes last.
     locks: Vec<(LockId, Lock)>,
     /// The latest start of any read's interval.
@@ -73,7 +73,7 @@ pub(super) struct Moment {
     next_renewal_check: Nanos,
 }
 
-impl Moment {
+impl ReadValidator {
     /// Returns the current time, adjusted to increase strictly with each call, so that it also orders events.
     pub(super) fn tick(&mut self, now: Nanos) -> Nanos {
         self.last_tick = now.max(self.last_tick + 1);
@@ -221,11 +221,11 @@ mod tests {
     fn new_rows_under_one_lock_need_a_round_only_if_their_reads_have_overlapped() {
         let lock = (Route { shard: floe_shard::ShardId(1), range_epoch: 1 }, Token::default());
         for (sent_at, is_settled) in [(15, false), (25, true)] {
-            let mut moment = Moment::default();
-            moment.add(lock, &Span::Key("a".into()), 10, 0, 20);
-            moment.add(lock, &Span::Key("b".into()), sent_at, 0, 30);
-            let tick = moment.tick(0);
-            assert_eq!(moment.is_settled(tick), is_settled);
+            let mut validator = ReadValidator::default();
+            validator.add(lock, &Span::Key("a".into()), 10, 0, 20);
+            validator.add(lock, &Span::Key("b".into()), sent_at, 0, 30);
+            let tick = validator.tick(0);
+            assert_eq!(validator.is_settled(tick), is_settled);
         }
     }
 }

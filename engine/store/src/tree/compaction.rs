@@ -25,7 +25,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::cache::Use;
-use super::cursor::{Course, Cursor};
+use super::cursor::{Cursor, ScanSpec};
 use super::extent::{Extent, Run, overlapping, without};
 use super::{END, Reach, Rows, Tree};
 use crate::error::StoreError;
@@ -36,7 +36,7 @@ use crate::limiter::Reason;
 const SLICE_EXTENTS: usize = 4;
 
 /// A running compaction.
-pub(super) struct Merge {
+pub(super) struct CompactionJob {
     /// The input extents that have not been replaced yet, by run, newest first.
     pub(super) inputs: Vec<Run>,
     /// Whether the inputs include the tree's oldest run, which allows tombstones to be dropped.
@@ -45,7 +45,7 @@ pub(super) struct Merge {
     pub(super) rewrites_all: bool,
 }
 
-impl Merge {
+impl CompactionJob {
     /// Runs the compaction to its end. Returns false if it stopped early because a flush cut or dropped one of its
     /// inputs.
     pub(super) fn run(&mut self, tree: &Tree) -> Result<bool, StoreError> {
@@ -88,9 +88,9 @@ impl Merge {
 
         let read = without(&self.inputs, is_moved);
         let mut cursor =
-            Cursor::new(&read, Course { keys, reverse: false, reach: Reach::Disk, used: Use::Once })?;
+            Cursor::new(&read, ScanSpec { keys, reverse: false, reach: Reach::Disk, used: Use::Once })?;
         let mut moved = moved.into_iter().peekable();
-        let mut rows = Rows::new(tree, Reason::Merge(&tree.lag));
+        let mut rows = Rows::new(tree, Reason::Compaction(&tree.debt));
 
         while let Some(key) = cursor.stored_key() {
             // Interleave the moved extents with the merged rows, so that the output stays sorted.

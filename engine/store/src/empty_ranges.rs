@@ -5,8 +5,9 @@
 //! forgetting one only makes scans slower.
 //!
 //! A walk that passes many consecutive tombstones records their range as a gap ([`Search`]). Scans make such walks,
-//! and so does a background thread that examines the surroundings of a sample of the deleted keys ([`Lookout`]). A
-//! range delete becomes a gap immediately, unless its command deletes more ranges than can be remembered.
+//! and so does a background thread that examines the surroundings of a sample of the deleted keys
+//! ([`TombstoneScanner`]). A range delete becomes a gap immediately, unless its command deletes more ranges than can be
+//! remembered.
 //!
 //! For example, rows 1 to 9 of 10 have been deleted by command 9, and a scan walks over them. It records the gap
 //! "from the first key up to 10, since command 9". A view of an earlier state ignores this gap. When command 12
@@ -37,9 +38,9 @@ const ROWS_MAX: usize = 16;
 
 /// The gaps of one store, shared with all of its views.
 #[derive(Default)]
-pub(super) struct Gaps {
+pub(super) struct EmptyRanges {
     /// Disjoint and ascending. Only modified while `notes` is locked.
-    known: ArcSwap<Vec<Gap>>,
+    known: ArcSwap<Vec<EmptyRange>>,
     /// Set before `known` receives its first gap. Until then, a put does not need to load `known`.
     had_any: AtomicBool,
     /// The index of a recent command that put a row. Among existing views, only those at this index or later
@@ -51,7 +52,7 @@ pub(super) struct Gaps {
 }
 
 #[derive(Clone)]
-struct Gap {
+struct EmptyRange {
     low: StoredKey,
     /// The exclusive end, or `None` for the end of the key space.
     high: Option<StoredKey>,
@@ -68,10 +69,10 @@ struct Notes {
     after: Index,
 }
 
-impl Gaps {
+impl EmptyRanges {
     /// Returns the gaps that are valid in the state after command `at` and overlap `low..high`.
     pub(super) fn of(&self, at: Index, (low, high): &Range) -> Vec<Range> {
-        let is_there = |gap: &&Gap| {
+        let is_there = |gap: &&EmptyRange| {
             gap.since <= at
                 && gap.high.as_ref().is_none_or(|end| end > low)
                 && high.as_ref().is_none_or(|high| gap.low < *high)
@@ -88,8 +89,8 @@ impl Gaps {
         self.on_further_put(at, keys);
     }
 
-    /// Like [`Gaps::on_put`], for when no view was taken since the previous put. `last_put` is then already newer
-    /// than every view, and storing it again would wait for all earlier memory writes.
+    /// Like [`EmptyRanges::on_put`], for when no view was taken since the previous put. `last_put` is then already
+    /// newer than every view, and storing it again would wait for all earlier memory writes.
     fn on_further_put<'a>(&self, at: Index, keys: impl Iterator<Item = &'a [u8]> + Clone) {
         let keys = keys.map(StoredKey::new);
         let is_searched = self.searches.load(Ordering::SeqCst) > 0;
@@ -125,7 +126,7 @@ impl Gaps {
     pub(super) fn on_delete_range(&self, at: Index, (low, high): Range) {
         let _notes = self.notes.lock();
         let mut known = Vec::clone(&self.known.load());
-        add(&mut known, Gap { low, high, since: at, cut: (false, false) });
+        add(&mut known, EmptyRange { low, high, since: at, cut: (false, false) });
         self.had_any.store(true, Ordering::SeqCst);
         self.known.store(Arc::new(known));
     }
@@ -153,7 +154,7 @@ impl Gaps {
 
 /// A walk through the state after command `at`. Puts are recorded until this is dropped.
 pub(super) struct Search {
-    gaps: Arc<Gaps>,
+    gaps: Arc<EmptyRanges>,
     at: Index,
 }
 
@@ -169,7 +170,7 @@ impl Search {
             return;
         }
 
-        let mut found = vec![Gap { low, high, since: self.at, cut: (false, false) }];
+        let mut found = vec![EmptyRange { low, high, since: self.at, cut: (false, false) }];
         for (_, key) in notes.puts.iter().filter(|(at, _)| *at > self.at) {
             cut(&mut found, key);
         }
@@ -192,27 +193,27 @@ impl Drop for Search {
 }
 
 /// Returns the index of the gap that contains `key`.
-fn holding(gaps: &[Gap], key: &StoredKey) -> Option<usize> {
+fn holding(gaps: &[EmptyRange], key: &StoredKey) -> Option<usize> {
     let at = gaps.partition_point(|gap| gap.low <= *key).checked_sub(1)?;
     gaps[at].high.as_ref().is_none_or(|high| key < high).then_some(at)
 }
 
 /// Splits the gap that contains a new row into the parts below and above it. A part that lies between two puts is
 /// dropped, because many inserts would otherwise leave as many tiny gaps.
-fn cut(gaps: &mut Vec<Gap>, key: &StoredKey) {
+fn cut(gaps: &mut Vec<EmptyRange>, key: &StoredKey) {
     let Some(at) = holding(gaps, key) else { return };
-    let Gap { low, high, since, cut } = gaps.remove(at);
+    let EmptyRange { low, high, since, cut } = gaps.remove(at);
     let above = successor(key);
     if !cut.1 && high.as_ref().is_none_or(|high| above < *high) {
-        gaps.insert(at, Gap { low: above, high, since, cut: (true, false) });
+        gaps.insert(at, EmptyRange { low: above, high, since, cut: (true, false) });
     }
     if !cut.0 && low < *key {
-        gaps.insert(at, Gap { low, high: Some(key.clone()), since, cut: (false, true) });
+        gaps.insert(at, EmptyRange { low, high: Some(key.clone()), since, cut: (false, true) });
     }
 }
 
 /// Adds a gap. Gaps that touch are joined, and the result is valid from the latest of their commands.
-fn add(gaps: &mut Vec<Gap>, mut new: Gap) {
+fn add(gaps: &mut Vec<EmptyRange>, mut new: EmptyRange) {
     let from = gaps.partition_point(|gap| gap.high.as_ref().is_some_and(|high| *high < new.low));
     let to = gaps.partition_point(|gap| new.high.as_ref().is_none_or(|high| gap.low <= *high));
     for gap in gaps.drain(from..to.max(from)) {
@@ -237,8 +238,8 @@ fn add(gaps: &mut Vec<Gap>, mut new: Gap) {
 /// Observes a store's commands in order to maintain its gaps.
 #[derive(Default)]
 pub(super) struct Deletions {
-    gaps: Arc<Gaps>,
-    lookout: Arc<Lookout>,
+    gaps: Arc<EmptyRanges>,
+    tombstone_scanner: Arc<TombstoneScanner>,
     /// The index of the last command that changed anything.
     at: Index,
     /// The number of ranges that this command has deleted so far.
@@ -293,7 +294,7 @@ impl Deletions {
     }
 
     /// Returns what a new view needs: the index of the last command in the state, and the gaps.
-    pub(super) fn known(&self) -> (Index, Arc<Gaps>) {
+    pub(super) fn known(&self) -> (Index, Arc<EmptyRanges>) {
         self.has_put.store(false, Ordering::Relaxed);
         (self.at, self.gaps.clone())
     }
@@ -303,14 +304,14 @@ impl Deletions {
         self.to_look_around.take()
     }
 
-    pub(super) fn lookout(&self) -> &Arc<Lookout> {
-        &self.lookout
+    pub(super) fn tombstone_scanner(&self) -> &Arc<TombstoneScanner> {
+        &self.tombstone_scanner
     }
 }
 
 /// The pending work of the background tombstone scanner: the most recent view, and the last few sampled keys.
 #[derive(Default)]
-pub(super) struct Lookout(Mutex<Option<Box<Task>>>);
+pub(super) struct TombstoneScanner(Mutex<Option<Box<Task>>>);
 
 struct Task {
     view: LsmView,
@@ -319,9 +320,9 @@ struct Task {
     _search: Option<Search>,
 }
 
-impl Lookout {
+impl TombstoneScanner {
     /// Queues a key that the last command in `view` deleted. Returns true if the caller must schedule a call to
-    /// [`Lookout::look`], and false if one is already pending.
+    /// [`TombstoneScanner::look`], and false if one is already pending.
     pub(super) fn add(&self, view: LsmView, row: StoredKey) -> bool {
         let mut task = self.0.lock();
         if let Some(task) = &mut *task {
@@ -332,7 +333,7 @@ impl Lookout {
             task.rows.push(row);
             return false;
         }
-        let _search = view.gaps.search(view.at);
+        let _search = view.empty_ranges.search(view.at);
         *task = Some(Box::new(Task { view, rows: vec![row], _search }));
         true
     }
@@ -358,7 +359,7 @@ mod tests {
         (StoredKey::new(b""), None)
     }
 
-    fn gaps_of(gaps: &Gaps, at: Index) -> Vec<(String, Option<String>)> {
+    fn gaps_of(gaps: &EmptyRanges, at: Index) -> Vec<(String, Option<String>)> {
         let text = |key: &StoredKey| String::from_utf8(key.to_bytes().to_vec()).unwrap();
         gaps.of(at, &all()).iter().map(|(low, high)| (text(low), high.as_ref().map(text))).collect()
     }
@@ -373,7 +374,7 @@ mod tests {
     #[test]
     fn no_row_is_ever_in_a_gap_whatever_is_put_while_others_search() {
         let mut random = Random::new(3);
-        let gaps = Arc::new(Gaps::default());
+        let gaps = Arc::new(EmptyRanges::default());
         let mut rows = BTreeSet::new();
         let mut searches = Vec::new();
         let mut found = 0;
@@ -423,7 +424,7 @@ mod tests {
 
     #[test]
     fn what_is_put_leaves_the_parts_of_a_gap_around_all_puts() {
-        let gaps = Gaps::default();
+        let gaps = EmptyRanges::default();
         gaps.on_delete_range(1, (key(100), Some(key(900))));
         for row in [300, 301, 302, 500, 400] {
             gaps.on_put(row, [&key(row).to_bytes()[..]].into_iter());
@@ -437,7 +438,7 @@ mod tests {
 
     #[test]
     fn gaps_and_notes_are_bounded() {
-        let gaps = Arc::new(Gaps::default());
+        let gaps = Arc::new(EmptyRanges::default());
         for row in 0..400 {
             gaps.on_delete_range(row + 1, (key(2 * row), Some(key(2 * row + 1))));
         }

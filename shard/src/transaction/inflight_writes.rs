@@ -1,4 +1,4 @@
-//! [`Tail`] indexes the writes that are in flight: those in the leader's log that have not been applied yet.
+//! [`InflightWrites`] indexes the writes that are in flight: those in the leader's log that have not been applied yet.
 //!
 //! Such entries have neither taken a lock nor broken an optimistic one, so the leader checks them separately when
 //! it validates a range or serves a read with a ticket. The index is built lazily, and each entry is parsed at most
@@ -13,14 +13,14 @@ use std::collections::VecDeque;
 
 /// The writes in flight of one shard, within one term.
 #[derive(Default)]
-pub(super) struct Tail {
+pub(super) struct InflightWrites {
     /// In log order.
     writes: VecDeque<(Index, Span)>,
     index: SpanIndex<Index>,
     indexed_to: Index,
 }
 
-impl Tail {
+impl InflightWrites {
     /// Returns the index of an entry in flight that writes to the span.
     pub(super) fn writer(&mut self, span: Span<&[u8]>, cx: &Context<'_>) -> Option<Index> {
         self.drop_applied(cx.applied.index);

@@ -1,4 +1,4 @@
-//! The group commit delay, [`Gap`]: how long a small frame waits after the previous one was issued.
+//! [`GroupCommitDelay`] decides how long a small frame waits after the previous one was issued.
 //!
 //! Normally a small frame waits until the previous write has completed, but no longer than `wal.frame_gap` after
 //! that write was issued. Many cores can still flood one disk with small writes, even though each has only one in
@@ -30,7 +30,7 @@ pub struct DiskQueue {
 }
 
 #[derive(Default)]
-pub(crate) struct Gap {
+pub(crate) struct GroupCommitDelay {
     /// The setting `wal.frame_gap`.
     pub ns: Nanos,
     /// The disk's shared state, and how many logs use that disk.
@@ -41,7 +41,7 @@ pub(crate) struct Gap {
     pub stretch_ns: Nanos,
 }
 
-impl Gap {
+impl GroupCommitDelay {
     /// Returns when the next small frame may be issued.
     pub fn ends_at(&mut self, now: Nanos) -> Nanos {
         if self.stretch_ns > 0 && now >= self.disk.0.queued_at.load(Relaxed) + CALM_NS {

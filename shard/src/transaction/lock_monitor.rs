@@ -1,6 +1,5 @@
-//! [`Watch`] is a core's lock monitor, and is unrelated to the watches that clients use to follow changes. It
-//! accounts for the memory of the replicas' transaction state, and starts recovery for prepared parts and commit
-//! records that stay too long.
+//! [`LockMonitor`] accounts for the memory of the replicas' transaction state, and starts recovery for prepared parts
+//! and commit records that stay too long.
 //!
 //! Only replicas with transaction state are monitored. Each gets a turn ten times per second, even if its Raft
 //! group is idle. A part's age counts from the first check that sees it. Followers track ages too, so a new leader
@@ -15,9 +14,9 @@ use super::span::Span;
 use super::step::TransactionId;
 use crate::group::Context;
 use crate::ids::ShardId;
-use crate::outbox::{Event, Outbox};
+use crate::outbox::{Event, TurnOutbox};
 use crate::request::{Refusal, RequestId};
-use crate::table::Table;
+use crate::table::ReplicaTable;
 use bytes::Bytes;
 use floe_raft::Nanos;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,8 +25,8 @@ const MS: Nanos = 1_000_000;
 const LOOK_EVERY_NS: Nanos = 100 * MS;
 /// How long a [`Recovery`] may take before it is repeated. The time grows with the age of the part or record,
 /// between these bounds.
-pub(super) const PATIENCE_MIN_NS: Nanos = 1_000 * MS;
-const PATIENCE_MAX_NS: Nanos = 4_000 * MS;
+pub(super) const TIMEOUT_MIN_NS: Nanos = 1_000 * MS;
+const TIMEOUT_MAX_NS: Nanos = 4_000 * MS;
 /// Leaders reject new `Prepare` and `Commit` steps while their core's lock tables exceed its share of this budget.
 const NODE_TABLE_BYTES_MAX: usize = 256 << 20;
 /// A node's budget for optimistic locks and claims. When a core exceeds its share, each of its monitored shards is
@@ -76,7 +75,7 @@ struct Age {
 struct Watched {
     /// When the next periodic check is due.
     look_at: Nanos,
-    /// The replica's key in `Watch::queue`.
+    /// The replica's key in `LockMonitor::queue`.
     turn_at: Nanos,
     ages: BTreeMap<TransactionId, Age>,
     table_bytes: usize,
@@ -85,14 +84,14 @@ struct Watched {
 
 /// The replicas of a core that have locks, commit records, pauses or blocked requests.
 #[derive(Default)]
-pub(crate) struct Watch {
+pub(crate) struct LockMonitor {
     by_slot: BTreeMap<usize, Watched>,
     queue: BTreeSet<(Nanos, usize)>,
     table_bytes: usize,
     optimistic_bytes: usize,
 }
 
-impl Watch {
+impl LockMonitor {
     pub(crate) fn deadline(&self) -> Nanos {
         self.queue.first().map_or(Nanos::MAX, |(at, _)| *at)
     }
@@ -101,8 +100,8 @@ impl Watch {
     pub(crate) fn refuse_late(
         &self,
         mut is_late: impl FnMut(RequestId) -> bool,
-        table: &mut Table,
-        outbox: &mut Outbox,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
     ) {
         for &slot in self.by_slot.keys() {
             if table[slot].work.participant.has_leader_locks() {
@@ -111,12 +110,12 @@ impl Watch {
         }
     }
 
-    pub(crate) fn is_full(&self, table: &Table) -> bool {
+    pub(crate) fn is_full(&self, table: &ReplicaTable) -> bool {
         self.table_bytes >= NODE_TABLE_BYTES_MAX / usize::from(table.config().cores)
     }
 
     /// Schedules a turn for the replicas that are due.
-    pub(crate) fn tick(&mut self, table: &mut Table) {
+    pub(crate) fn tick(&mut self, table: &mut ReplicaTable) {
         while self.deadline() <= table.now()
             && let Some((_, slot)) = self.queue.pop_first()
         {
@@ -126,7 +125,7 @@ impl Watch {
     }
 
     #[inline]
-    pub(crate) fn after_turn(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn after_turn(&mut self, slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         if table[slot].has_transactions() || self.by_slot.contains_key(&slot) {
             self.update(slot, table, outbox);
         }
@@ -134,7 +133,7 @@ impl Watch {
 
     /// Runs after a replica's turn: checks its ages if due, wakes its waiters, and updates its memory use and
     /// timer.
-    fn update(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+    fn update(&mut self, slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         let now = table.now();
         let budget = NODE_OPTIMISTIC_BYTES_MAX / usize::from(table.config().cores);
         let share = if self.optimistic_bytes > budget { budget / self.by_slot.len() } else { budget };
@@ -180,7 +179,7 @@ impl Watch {
     }
 
     /// Takes time linear in the number of parts on this core.
-    pub(crate) fn stats(&self, table: &Table) -> LockStats {
+    pub(crate) fn stats(&self, table: &ReplicaTable) -> LockStats {
         let Self { table_bytes, optimistic_bytes, .. } = *self;
         let mut stats = LockStats { table_bytes, optimistic_bytes, ..LockStats::default() };
         if self.table_bytes == 0 {
@@ -225,16 +224,16 @@ impl Watched {
         for (&id, primary, spans, time_to_live_ms) in parts.chain(records) {
             // A leader already requested a record's recovery when it applied the commit. A follower has not, so it
             // does so as soon as it becomes the leader.
-            let of_record = if leads { PATIENCE_MIN_NS } else { 0 };
+            let of_record = if leads { TIMEOUT_MIN_NS } else { 0 };
             let wait_ns = time_to_live_ms.map_or(of_record, |ms| Nanos::from(ms) * MS);
             let mut age = self.ages.get(&id).copied().unwrap_or(Age { since: now, due_at: now + wait_ns });
             if leads && now >= age.due_at {
-                let patience_ns = (now - age.since).clamp(PATIENCE_MIN_NS, PATIENCE_MAX_NS);
+                let timeout_ns = (now - age.since).clamp(TIMEOUT_MIN_NS, TIMEOUT_MAX_NS);
                 let primary = primary.clone();
                 let has_record = time_to_live_ms.is_none();
-                let recovery = Recovery { id, primary, spans: spans.to_vec(), has_record, patience_ns };
+                let recovery = Recovery { id, primary, spans: spans.to_vec(), has_record, timeout_ns };
                 cx.outbox.events.push(Event::Recover(recovery));
-                age.due_at = now + patience_ns;
+                age.due_at = now + timeout_ns;
             }
             overdue.extend((leads && time_to_live_ms.is_some() && now >= age.since + wait_ns).then_some(id));
             ages.push((id, age));

@@ -1,7 +1,7 @@
-//! Core health, called [`Fitness`]: how well a core can do a leader's work. Each core announces its own in its
+//! [`CoreHealth`] says how well a core can do a leader's work. Each core announces its own in its
 //! heartbeats.
 //!
-//! A core that keeps rejecting writes transfers its leaderships to healthier cores (`hand_overs.rs`). Three rules
+//! A core that keeps rejecting writes transfers its leaderships to healthier cores (`transfers.rs`). Three rules
 //! keep leaderships from moving back and forth:
 //!
 //! - A leadership moves only to a core that is strictly healthier, so it stays in place if all cores are equally
@@ -10,7 +10,7 @@
 //!   other.
 //! - It keeps announcing the shortage for [`HOLD_NS`] after it has ended.
 //!
-//! Fitness is only a preference. An unhealthy core still campaigns, because it may have the only log that can win.
+//! Health is only a preference. An unhealthy core still campaigns, because it may have the only log that can win.
 //! It also accepts a leadership transfer, because the sender has found no better target, and writers would have to
 //! wait for a rejected transfer to time out.
 
@@ -29,7 +29,7 @@ const HOLD_NS: Nanos = 10 * SECOND;
 
 /// How well a core can do a leader's work, from best to worst. The numbers are part of the protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fitness {
+pub enum CoreHealth {
     /// The core accepts all writes, or runs a release that does not report its health.
     #[default]
     Fit = 0,
@@ -45,24 +45,24 @@ pub enum Fitness {
 
 /// Smooths the samples of a core's health, to distinguish a lasting shortage from a brief one.
 #[derive(Default)]
-pub(super) struct Gauge {
+pub(super) struct HealthSampler {
     /// The most recent sample.
-    latest: Fitness,
+    latest: CoreHealth,
     strain_ns: Nanos,
-    announced: Fitness,
+    announced: CoreHealth,
     announced_until: Nanos,
 }
 
-impl Gauge {
-    /// Records the current fitness, which is assumed to have lasted for one heartbeat interval.
-    pub(super) fn sample(&mut self, now: Nanos, interval_ns: Nanos, latest: Fitness) {
+impl HealthSampler {
+    /// Records the current health, which is assumed to have lasted for one heartbeat interval.
+    pub(super) fn sample(&mut self, now: Nanos, interval_ns: Nanos, latest: CoreHealth) {
         self.latest = latest;
         self.strain_ns = match latest {
-            Fitness::Fit => self.strain_ns.saturating_sub(RELIEF * interval_ns),
+            CoreHealth::Fit => self.strain_ns.saturating_sub(RELIEF * interval_ns),
             _ => (self.strain_ns + interval_ns.min(ANNOUNCE_NS)).min(STRAIN_NS_MAX),
         };
 
-        let lasting = if self.strain_ns >= ANNOUNCE_NS { latest } else { Fitness::Fit };
+        let lasting = if self.strain_ns >= ANNOUNCE_NS { latest } else { CoreHealth::Fit };
         // Worse health is announced immediately. Better health is announced only after the hold time.
         if lasting >= self.announced || now >= self.announced_until {
             self.announced = lasting;
@@ -70,12 +70,12 @@ impl Gauge {
         }
     }
 
-    pub(super) fn announced(&self) -> Fitness {
+    pub(super) fn announced(&self) -> CoreHealth {
         self.announced
     }
 
     /// Returns the current shortage if it has lasted so long that healthier cores should take over.
-    pub(super) fn lasting_shortage(&self) -> Option<Fitness> {
-        Some(self.latest).filter(|&latest| latest > Fitness::Fit && self.strain_ns >= SHED_NS)
+    pub(super) fn lasting_shortage(&self) -> Option<CoreHealth> {
+        Some(self.latest).filter(|&latest| latest > CoreHealth::Fit && self.strain_ns >= SHED_NS)
     }
 }

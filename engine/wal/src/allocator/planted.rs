@@ -1,0 +1,17 @@
+//! The deliberately faulty logic of a planted bug.
+
+use super::{AllocationStep, SegmentAllocator, SegmentFile};
+use crate::disk::{DiskError, DiskResult};
+
+impl SegmentAllocator {
+    /// Uses a segment whose name isn't durable.
+    pub(super) fn skip_sync(
+        &mut self,
+        file: SegmentFile,
+        result: DiskResult,
+    ) -> Result<AllocationStep, DiskError> {
+        result?;
+        self.on_ready(file);
+        Ok(AllocationStep::Idle)
+    }
+}
