@@ -13,8 +13,8 @@
 //! Every call has a deadline, which the core or the readers enforce. Dropping a future stops the wait, but does not
 //! cancel the command.
 
-// Rustdoc lists the methods of `Client` in the order of these modules, so keep `basics` first and `superseded`
-// last.
+// Rustdoc lists the methods of `Client` in the order of these modules, so keep `basics` first. The
+// methods in `compat::superseded` come last, because `compat` is declared after this module.
 mod basics;
 
 mod admin;
@@ -34,8 +34,6 @@ pub(crate) mod size;
 mod transaction;
 mod ttl;
 pub mod watch;
-
-mod superseded;
 
 pub use self::admin::Admin;
 pub(crate) use self::admin::LocalNode;

@@ -77,6 +77,7 @@ pub mod backup;
 pub mod cli;
 #[doc(hidden)]
 pub mod client;
+mod compat;
 #[doc(hidden)]
 pub mod config;
 mod dir_lock;
@@ -95,7 +96,6 @@ mod machine_kind;
 pub mod mailbox;
 mod node_handle;
 pub mod offline;
-mod old_paths;
 pub mod open_files;
 mod session;
 #[cfg(feature = "testing")]
@@ -147,7 +147,7 @@ pub use floe_core::worker::MachineFactory;
 pub use tls::{RevocationList, Tls, TlsError, TlsStatus, TrustStatus};
 
 #[doc(hidden)]
-pub use old_paths::*;
+pub use compat::old_paths::*;
 
 pub use bytes::Bytes;
 pub use floe_raft::{ConfigError, Mark, Membership, ReplicaId};

@@ -16,10 +16,10 @@
 //! | `peers` | Which cores are reachable, and when each was last heard. |
 //! | `health` | The core's health, which it announces to its peers. |
 //! | `transfers` | Transfers leaderships away from a core that is stopping or unhealthy, or when the placement driver asks. |
-//! | `local_balancer` | Balances leaders where no placement driver does. |
+//! | `compat::local_balancer` | Balances leaders where no placement driver does. |
 //! | `stall` | Gives up leadership when the WAL's disk stalls, provided that other nodes can still commit. |
 //! | `apply_stall` | Keeps a replica that cannot apply committed entries from leading. |
-//! | `older` | Groups with a member on a node that does not take part in support. |
+//! | `compat::older` | Groups with a member on a node that does not take part in support. |
 //!
 //! The safety of leases depends on the rules of `support` and `passes`. The other modules affect only liveness.
 //!
@@ -31,8 +31,6 @@ mod elections;
 mod health;
 mod heartbeat;
 mod lists;
-mod local_balancer;
-mod older;
 mod passes;
 mod pauses;
 mod peers;
@@ -44,8 +42,10 @@ mod transfers;
 pub use health::CoreHealth;
 pub(crate) use heartbeat::post;
 pub(crate) use peers::Peers;
-pub(crate) use transfers::{Successor, successors};
+pub(crate) use transfers::{LeaderTransfers, Successor, successors};
 
+use crate::compat::local_balancer::LocalLeaderBalancer;
+use crate::compat::older::Older;
 use crate::ids::{CoreAddr, NodeId};
 use crate::table::ReplicaTable;
 use apply_stall::ApplyStalls;
@@ -53,12 +53,9 @@ use elections::Elections;
 use floe_raft::{Entries, Nanos, ReplicaId};
 use health::HealthSampler;
 use lists::Lists;
-use local_balancer::LocalLeaderBalancer;
-use older::Older;
 use pauses::Pauses;
 use stall::Stall;
 use support::{Boot, Supports};
-use transfers::LeaderTransfers;
 
 /// Counters of a core's support, and the lengths of its leaders' lists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -43,7 +43,7 @@
 //! while it lasts. It has an owner with private fields there, too: `Participant` for locks, `Outgoing` and
 //! `Incoming` for snapshot transfers, and `Merge`. Merges and recoveries are in `ownership`.
 //!
-//! `released` converts requests, refusals, jobs and saved states to the forms that the released API and the wire
+//! `compat` converts requests, refusals and saved states to the forms that the released API and the wire
 //! protocol use. `status` defines what a core reports about its replicas. The remaining modules define the types
 //! that the crate shares with its callers: requests, commands, state machines, descriptors, messages, output and
 //! settings.
@@ -96,11 +96,13 @@ pub mod archive;
 pub mod changes;
 mod check;
 pub mod command;
+mod compat;
 mod config;
 mod cursor;
 pub mod descriptor;
 mod group;
 pub mod ids;
+mod job;
 #[doc(hidden)]
 pub mod kinds;
 mod leader_request;
@@ -116,7 +118,6 @@ pub mod peer;
 mod placement;
 mod planted;
 mod query;
-mod released;
 mod repair;
 pub mod request;
 mod session_table;
@@ -137,6 +138,9 @@ pub use command::{
     VALUE_BYTES_MAX, WriteBatch, check_limits, encode, encode_delete, encode_put, split_head, with_batch,
     with_command,
 };
+#[doc(hidden)]
+pub use compat::NODE_STOPPED;
+pub use compat::results::Results;
 pub use config::{BatchLimits, DUMP_PULL_BYTES_MAX, SessionLimits, ShardConfig};
 pub use descriptor::{BadDescriptor, Descriptor, KeyRange, ReplicaPlace, ReplicaRole, ShardMap, pre_split};
 pub use group::FOUNDED_AT;
@@ -164,9 +168,6 @@ pub use output::{
 };
 pub use peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
 pub use placement::Move;
-#[doc(hidden)]
-pub use released::NODE_STOPPED;
-pub use released::results::Results;
 #[doc(hidden)]
 pub use repair::{RepairEvent, RepairMessage};
 pub use request::{

@@ -14,8 +14,8 @@ use floe_raft::Nanos;
 use std::fmt;
 use std::time::Duration;
 
+pub use crate::compat::Request;
 pub use crate::query::{Query, Row, Versioned, ViewId};
-pub use crate::released::Request;
 
 /// Identifies one request in flight on one core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

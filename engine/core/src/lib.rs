@@ -14,6 +14,7 @@
 //! | [`merge`] | executes the shard merges that the placement driver orders |
 //! | [`views`] | the read-only states that a core publishes or holds for readers |
 //! | [`routing`] | finds a key's shard, retries requests, and delivers responses to callers |
+//! | [`compat`] | translates messages for the nodes and clients of earlier releases |
 //! | [`protocol`] | the messages between processes, and their encodings |
 //! | [`op`] | requests and their replies |
 //! | [`placement`] | cluster management: the registry, the placement driver, the planner and recovery |
@@ -26,6 +27,7 @@
 
 pub mod boot_record;
 pub mod bounds;
+pub mod compat;
 pub mod error;
 pub mod expiry;
 pub mod key_text;

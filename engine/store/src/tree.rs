@@ -11,6 +11,7 @@
 //! | `lookup`, `cursor` | gets and scans |
 //! | `cache`, `files`, `page_cache` | the block cache and file reads |
 //! | `list`, `folder`, `opening`, `copies` | the table list and the tree's directory |
+//! | `compat` | the table list format of releases up to 0.3.0 |
 //! | `policy`, `garbage`, `choice`, `compaction` | choosing and running compactions |
 //! | `verify`, `damage`, `scrub`, `io_faults` | detecting corruption and tracking I/O errors |
 //! | `salvage` | dropping corrupt data at an operator's request |
@@ -31,6 +32,7 @@
 mod cache;
 mod choice;
 mod compaction;
+mod compat;
 mod copies;
 mod cursor;
 mod damage;
@@ -95,7 +97,7 @@ pub(super) struct TreeResources {
     pub(super) files: Arc<Files>,
     pub(super) limiter: Arc<Limiter>,
     /// How many more bytes startup may read to verify SSTables whose identities are not recorded
-    /// (`list/released.rs`).
+    /// (`compat.rs`).
     unknown_bytes_left: AtomicU64,
 }
 

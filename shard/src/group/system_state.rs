@@ -1,7 +1,7 @@
 //! [`SystemState`] is the replicated state that the state machine does not see: client sessions, transaction locks,
 //! ownership, and whether changes are recorded for watches.
 //!
-//! It is saved together with the rows, at the same log entry. `released/results.rs` has the encoding.
+//! It is saved together with the rows, at the same log entry. `compat/results.rs` has the encoding.
 
 use crate::changes::Buffer;
 use crate::descriptor::KeyRange;

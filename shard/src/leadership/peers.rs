@@ -63,13 +63,13 @@ impl Peers {
     /// Returns when a core that was last heard at `heard_at` starts to count as silent. That is later if this core
     /// was deaf. The extension is limited, because a core that rarely gets a turn would otherwise never notice that
     /// a peer has died.
-    pub(super) fn silent_at(&self, heard_at: Nanos, config: &Config) -> Nanos {
+    pub(crate) fn silent_at(&self, heard_at: Nanos, config: &Config) -> Nanos {
         let latest = heard_at.saturating_add(LATE_MAX * config.election_timeout_max_ns);
         heard_at.saturating_add(config.election_timeout_min_ns).max(self.deaf_until.min(latest))
     }
 
     /// Whether a core was heard recently enough not to count as silent.
-    pub(super) fn hears(&self, core: CoreAddr, table: &ReplicaTable) -> bool {
+    pub(crate) fn hears(&self, core: CoreAddr, table: &ReplicaTable) -> bool {
         table.now() < self.silent_at(self.heard_at(core), &table.config().raft)
     }
 
@@ -99,17 +99,17 @@ impl Peers {
     }
 
     /// Returns when a core was last heard, or 0 if it never was.
-    pub(super) fn heard_at(&self, core: CoreAddr) -> Nanos {
+    pub(crate) fn heard_at(&self, core: CoreAddr) -> Nanos {
         self.liveness_by_core.get(&core).map_or(0, |liveness| liveness.heard_at)
     }
 
     /// Returns when a core was first heard with its current boot epoch, or `Nanos::MAX` if it never was.
-    pub(super) fn booted_at(&self, core: CoreAddr) -> Nanos {
+    pub(crate) fn booted_at(&self, core: CoreAddr) -> Nanos {
         self.liveness_by_core.get(&core).map_or(Nanos::MAX, |liveness| liveness.booted_at)
     }
 
     /// The boot epoch under which a core was last heard.
-    pub(super) fn boot_epoch(&self, core: CoreAddr) -> Option<u64> {
+    pub(crate) fn boot_epoch(&self, core: CoreAddr) -> Option<u64> {
         self.liveness_by_core.get(&core).map(|liveness| liveness.boot_epoch)
     }
 
@@ -148,7 +148,7 @@ impl Peers {
         Some(CoreAddr { node, core: shard.core(*self.cores_of.get(&node)?) })
     }
 
-    pub(super) fn connected(&self) -> impl Iterator<Item = CoreAddr> {
+    pub(crate) fn connected(&self) -> impl Iterator<Item = CoreAddr> {
         self.connected.iter().copied()
     }
 }

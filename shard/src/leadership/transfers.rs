@@ -32,7 +32,7 @@ pub(crate) struct LeaderTransfers {
     moving: BTreeMap<usize, u8>,
     /// The slots whose last transfer failed. `LocalLeaderBalancer` skips them for a while, because each attempt makes
     /// writers wait.
-    pub(super) refused: BTreeSet<usize>,
+    pub(crate) refused: BTreeSet<usize>,
     /// The leaders that the placement driver prefers. Each is tried once.
     pub(crate) preferred: BTreeMap<ShardId, NodeId>,
     /// The slots that are queued because of a shutdown or a shortage, each with its number of attempts.
@@ -47,11 +47,11 @@ pub(crate) struct LeaderTransfers {
 }
 
 impl LeaderTransfers {
-    pub(super) fn gives_all_away(&self) -> bool {
+    pub(crate) fn gives_all_away(&self) -> bool {
         self.is_leaving || self.shortage.is_some()
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.moving.len() < MOVING_MAX
     }
 
@@ -152,7 +152,7 @@ impl LeaderTransfers {
         }
     }
 
-    pub(super) fn begin(&mut self, slot: usize, to: ReplicaId, tries: u8, table: &mut ReplicaTable) {
+    pub(crate) fn begin(&mut self, slot: usize, to: ReplicaId, tries: u8, table: &mut ReplicaTable) {
         let now = table.now();
         let replica = &mut table[slot];
         if replica.takes_part() && replica.raft.transfer_leadership(now, to).is_ok() {
@@ -197,7 +197,7 @@ pub(crate) fn successors(slot: usize, peers: &Peers, table: &ReplicaTable) -> Ve
 impl Replica {
     /// Whether a follower is close enough to take over. Under load it rarely has every committed entry at any given
     /// moment, but it catches up during the transfer.
-    pub(super) fn is_level(&self, follower: ReplicaId) -> bool {
+    pub(crate) fn is_level(&self, follower: ReplicaId) -> bool {
         self.raft.matched(follower) >= self.raft.commit() || self.raft.is_ready(follower)
     }
 }

@@ -5,13 +5,13 @@
 //! when either is allowed.
 
 use super::MultiRaft;
+use crate::compat::results::Results;
 use crate::descriptor::{Descriptor, ReplicaPlace, ReplicaRole};
 use crate::group::{FOUNDED_AT, OnDurable};
 use crate::ids::{CoreAddr, ShardId};
 use crate::machine::{MemoryStore, StateMachine};
 use crate::output::ShardState;
 use crate::ownership::OwnershipEntry;
-use crate::released::results::Results;
 use crate::split::{Half, SavedState};
 use floe_raft::{Index, Mark, Nanos, ReplicaId};
 

@@ -26,8 +26,8 @@
 //! Invariant: a frozen shard serves no reads of any kind, and never resumes on its own, because it cannot know
 //! whether an `Absorb` has been committed. Its keys are therefore unavailable while the left shard has no leader.
 
+use crate::job::{JobResult, job};
 use crate::outbox::Event;
-use crate::released::job::{JobResult, job};
 use std::io::{self, Write};
 use std::sync::Arc;
 

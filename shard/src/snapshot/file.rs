@@ -21,12 +21,12 @@
 //! has no sessions. Version 3 has a session table that has not applied an [`Expiry`](crate::Expiry), and no other
 //! system state. Version 4 covers everything else.
 
+use crate::compat::results::{ENCODED_BYTES_MAX, Results, is_extended};
 use crate::cursor::Cursor;
 use crate::descriptor::Descriptor;
 use crate::group::SystemState;
 use crate::ids::ShardId;
 use crate::machine::{Dump, DumpHead};
-use crate::released::results::{ENCODED_BYTES_MAX, Results, is_extended};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 use floe_raft::{Mark, Membership, Planted, is_planted};

@@ -3,7 +3,7 @@
 //! It reads one chunk at a time, in the order of the pulls, so that the machine can verify a file while it streams
 //! past.
 
-use crate::released::job::{JobResult, job};
+use crate::job::{JobResult, job};
 use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::sync::Arc;

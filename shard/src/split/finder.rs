@@ -13,7 +13,7 @@
 //! every boundary.
 
 use super::Touched;
-use crate::released::job::job;
+use crate::job::job;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;

@@ -19,9 +19,9 @@ use crate::archive::owned;
 use crate::changes::record_write;
 use crate::command::COMMAND_HEAD_BYTES;
 use crate::group::{Applied, Context};
+use crate::job::{JobResult, job};
 use crate::machine::CommandResult;
 use crate::outbox::Event;
-use crate::released::job::{JobResult, job};
 use crate::request::{Answer, BusyReason, Refusal};
 use floe_raft::{Bug, Index, Mark, if_planted};
 

@@ -14,10 +14,10 @@ use super::waiting::Blocker;
 use crate::LeaderReply;
 use crate::descriptor::KeyRange;
 use crate::group::Context;
+use crate::job::{JobResult, job};
 use crate::machine::{QueryResult, StateView};
 use crate::outbox::{TurnOutbox, Waiter};
 use crate::query::{Query, Row};
-use crate::released::job::{JobResult, job};
 use crate::request::{Answer, Refusal, RequestId};
 
 /// An odd size requests resume markers, which let a page end early in a long run of deleted rows.

@@ -1,7 +1,7 @@
 //! The control plane: all requests to a node other than reads and writes of shards, and their replies.
 //!
 //! A [`ControlMessage`] is sent in a frame of kind 3, as one rkyv archive. The archived layouts are part of
-//! protocol 6. Older peers and clients do not know such frames, so `v5.rs` translates for them.
+//! protocol 6. Older peers and clients do not know such frames, so `compat/v5.rs` translates for them.
 //!
 //! A new request needs changes in four files:
 //!

@@ -4,11 +4,12 @@
 //! Heartbeats and election messages are kept unencoded. They go into a separate urgent frame, which overtakes the
 //! others.
 
+use crate::compat::v5;
+use crate::protocol::codec;
 use crate::protocol::codec::{Encoder, OutFrame};
 use crate::protocol::control::{ControlMessage, ControlRequest};
 use crate::protocol::ops::Message;
 use crate::protocol::transaction::{Failure, TransactionMessage};
-use crate::protocol::{codec, v5};
 use crate::worker::connections::Connections;
 use floe_raft::LentAppend;
 use floe_shard::peer::{PeerBatch, PeerMessage};

@@ -9,11 +9,10 @@
 //! The whole list is rewritten on every change, into two alternating files (`pair`). It holds enough metadata about
 //! each SSTable that startup does not have to read any of them.
 //!
-//! A tree from an earlier release keeps its list in the old format (`released`) until its first change after the
+//! A tree from an earlier release keeps its list in the old format (`compat`) until its first change after the
 //! upgrade is finished. The old list is deleted once the new one is durable.
 
 mod pair;
-mod released;
 
 use std::fs::{self, File};
 use std::io;
@@ -28,6 +27,7 @@ use floe_shard::{DumpHead, KeyRange};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use self::pair::{Found, Pair};
+use super::compat;
 use super::extent::{Extent, Run, common, replaced, tables_of};
 use super::folder::Folder;
 use super::table::{ListedTable, Table};
@@ -118,16 +118,16 @@ impl List {
             found.settle(dir).map_err(|error| StoreError::io(dir, &error))?;
             (Format::Pair(found.pair), head, runs)
         } else {
-            let (number, listed) = released::read(dir)?;
-            let runs = released::open(folder, listed, unknown_bytes_left)?;
-            (Format::Released(number), released::head_in(dir, &runs)?, runs)
+            let (number, listed) = compat::read(dir)?;
+            let runs = compat::open(folder, listed, unknown_bytes_left)?;
+            (Format::Released(number), compat::head_in(dir, &runs)?, runs)
         };
         Ok(Self {
             format,
             runs,
             head,
             in_doubt: None,
-            has_released_files: dir.join(released::CURRENT).exists(),
+            has_released_files: dir.join(compat::CURRENT).exists(),
         })
     }
 
@@ -142,7 +142,7 @@ impl List {
             Format::Pair(_) => {
                 encode(&self.runs, self.head.clone().map(|it| Head { snapshot: Bytes::new(), ..it })).into()
             }
-            Format::Released(_) => released::encode(&self.runs),
+            Format::Released(_) => compat::encode(&self.runs),
         }
     }
 
@@ -193,7 +193,7 @@ impl List {
             Format::Pair(pair) => pair.write(&folder.path, &encode(&runs, head.clone())),
             Format::Released(number) => {
                 *number += 1;
-                released::write(&folder.path, *number, &runs)
+                compat::write(&folder.path, *number, &runs)
             }
         };
         written.map_err(|error| StoreError::io(&folder.path, &error))?;
@@ -223,8 +223,7 @@ impl List {
     pub(super) fn outdated_files(&self, dir: &Path) -> impl Iterator<Item = std::path::PathBuf> {
         let kept = if let Format::Released(number) = self.format { Some(number) } else { None };
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        let outdated =
-            entries.filter(move |it| released::is_outdated(&it.file_name().to_string_lossy(), kept));
+        let outdated = entries.filter(move |it| compat::is_outdated(&it.file_name().to_string_lossy(), kept));
         outdated.map(|entry| entry.path()).filter(|path| !path.is_dir())
     }
 }
@@ -234,7 +233,7 @@ impl List {
 fn find_pair(dir: &Path) -> Result<Option<Found>, StoreError> {
     // If it is unknown whether a file exists, reading it reports the actual error.
     let may_exist = |name| dir.join(name).try_exists().unwrap_or(true);
-    let has_released = || may_exist(released::CURRENT) || may_exist(released::IDENTITIES);
+    let has_released = || may_exist(compat::CURRENT) || may_exist(compat::IDENTITIES);
     Found::read(dir)
         .map(Some)
         .or_else(|error| if error.is_corruption() && has_released() { Ok(None) } else { Err(error) })
@@ -267,7 +266,7 @@ fn decode(folder: &Arc<Folder>, bytes: &[u8]) -> Result<(Option<Head>, Vec<Run>)
 }
 
 /// Checks that the extents of each run are disjoint and ascending.
-fn check_order(list: &Path, runs: &[Run]) -> Result<(), StoreError> {
+pub(super) fn check_order(list: &Path, runs: &[Run]) -> Result<(), StoreError> {
     let overlaps = |run: &&Run| !run.is_sorted_by(|one, next| one.keys.end <= next.keys.start);
     let Some(run) = runs.iter().find(overlaps) else { return Ok(()) };
     // Verify the SSTables first, so that the error names a replaced file if that is the cause.
@@ -277,17 +276,17 @@ fn check_order(list: &Path, runs: &[Run]) -> Result<(), StoreError> {
 
 /// Returns the serialized form of an empty list.
 pub(super) fn empty(is_upgraded: bool) -> Vec<u8> {
-    if is_upgraded { encode(&[], None).into() } else { released::encode(&[]) }
+    if is_upgraded { encode(&[], None).into() } else { compat::encode(&[]) }
 }
 
 /// Writes the list of a new tree, without syncing it.
 pub(super) fn lay_out(dir: &Path, (number, list): &(u64, Vec<u8>)) -> io::Result<()> {
-    if list.starts_with(MAGIC) { Pair::lay_out(dir, list) } else { released::lay_out(dir, *number, list) }
+    if list.starts_with(MAGIC) { Pair::lay_out(dir, list) } else { compat::lay_out(dir, *number, list) }
 }
 
 /// Verifies the list of an open tree. If one of its two files is corrupt, restores it from the other.
 pub(super) fn examine(dir: &Path) -> Result<(), StoreError> {
-    let Some(found) = find_pair(dir)? else { return released::read(dir).map(drop) };
+    let Some(found) = find_pair(dir)? else { return compat::read(dir).map(drop) };
     let Some(error) = found.invalid_copy() else { return Ok(()) };
     tracing::warn!("a list of tables is restored from its copy: {error}");
     found.settle(dir).map_err(|error| StoreError::io(dir, &error))
@@ -315,6 +314,6 @@ pub fn tables_of_tree(dir: &Path) -> Option<Vec<u64>> {
         Some(found) => {
             unpack_behind::<Content>(MAGIC, &found.content)?.tables.iter().map(|it| it.number).collect()
         }
-        None => released::read(dir).ok()?.1.into_iter().flatten().map(|(number, _)| number).collect(),
+        None => compat::read(dir).ok()?.1.into_iter().flatten().map(|(number, _)| number).collect(),
     })
 }

@@ -10,11 +10,12 @@ use floe::{
     Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError, ScanOptions,
     Seat, ShardId, Tls, TransferError, WriteBatch, WriteError,
 };
+use floe_core::compat::v5;
 use floe_core::placement::{Change, MetaReply, MetaRequest, NodeInfo};
+use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
 use floe_core::protocol::transaction::{Failure, TransactionMessage, TransactionRequest};
-use floe_core::protocol::{codec, v5};
 use floe_shard::transaction::{Cleanup, TransactionStep};
 use floe_shard::{LeaderRequest, MemoryStore, PeerBatch, PeerMessage};
 use std::io::{Read, Write};

@@ -1,7 +1,7 @@
 use super::*;
+use crate::compat::v5;
 use crate::placement::{Change, NodeInfo};
 use crate::protocol::codec::{HEADER_LEN, check_body, parse_client_header};
-use crate::protocol::v5;
 use floe_shard::{Answer, Consistency, NodeId, PeerMessage, Query, Refusal, Request, ShardId, Versioned};
 use rkyv::util::AlignedVec;
 

@@ -31,11 +31,11 @@ use bytes::{Buf, BufMut, Bytes};
 use floe_shard::open_dump_with;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Head, sync};
 use crate::error::StoreError;
 use crate::format::sections;
 use crate::tree::extent::{Extent, Run, tables_of};
 use crate::tree::folder::Folder;
+use crate::tree::list::{Head, check_order, sync};
 use crate::tree::lookup::{around, find};
 use crate::tree::table::Table;
 use crate::tree::verify::{self, Sections};
@@ -91,7 +91,7 @@ pub(super) fn open(
     };
     let runs =
         listed.into_iter().map(|run| run.into_iter().map(open).collect()).collect::<Result<Vec<Run>, _>>()?;
-    super::check_order(&folder.path.join(CURRENT), &runs)?;
+    check_order(&folder.path.join(CURRENT), &runs)?;
     if tables_of(&runs).iter().any(|table| noted(table) != Some(table.summary.identity)) {
         record_identities(&folder.path, &runs);
     }

@@ -1,8 +1,8 @@
 //! Methods of [`Client`] that have moved to [`Admin`], and remain here for compatibility.
 
 #[cfg(doc)]
-use super::Admin;
-use super::{Call, Client};
+use crate::client::Admin;
+use crate::client::{Call, Client};
 use crate::error::{ClusterError, TransferError, WriteError};
 use floe_core::placement::{ClusterStatus, Explanation, MoveStatus, Policy, RangePin, StuckOrder};
 use floe_shard::request::MemberChange;

@@ -14,9 +14,9 @@
 //! Invariant: every running, quiet replica is in [`Older::quiet`], and every replica in there is quiet by the end
 //! of its next turn.
 
-use super::Peers;
 use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId};
+use crate::leadership::Peers;
 use crate::output::Output;
 use crate::peer::Beat;
 use crate::table::ReplicaTable;
@@ -37,32 +37,32 @@ pub(crate) struct Older {
 }
 
 impl Older {
-    pub(super) fn note(&mut self, node: NodeId) {
+    pub(crate) fn note(&mut self, node: NodeId) {
         self.nodes.insert(node);
     }
 
-    pub(super) fn forget(&mut self, node: NodeId) {
+    pub(crate) fn forget(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 
-    pub(super) fn has_member_of(&self, replica: &Replica) -> bool {
+    pub(crate) fn has_member_of(&self, replica: &Replica) -> bool {
         self.nodes.iter().any(|&node| replica.has_member_on(node))
     }
 
     /// Schedules heartbeats to older nodes. Called once per interval, unless this core has given up leading.
-    pub(super) fn on_interval(&mut self) {
+    pub(crate) fn on_interval(&mut self) {
         self.is_heartbeat_due = !self.nodes.is_empty();
         if self.nodes.is_empty() {
             self.used.clear();
         }
     }
 
-    pub(super) fn is_heartbeat_due(&self) -> bool {
+    pub(crate) fn is_heartbeat_due(&self) -> bool {
         self.is_heartbeat_due
     }
 
     /// Records a read or a write on a leader.
-    pub(super) fn record_use(&mut self, slot: usize, now: Nanos, is_write: bool, timeout: Nanos) {
+    pub(crate) fn record_use(&mut self, slot: usize, now: Nanos, is_write: bool, timeout: Nanos) {
         if !self.nodes.is_empty() {
             let is_again = self.used.get(&slot).is_some_and(|(at, _)| now - at < timeout);
             self.used.insert(slot, (now, is_write || is_again));
@@ -75,12 +75,12 @@ impl Older {
     }
 
     /// How many replicas are quiet.
-    pub(super) fn quiet_len(&self) -> usize {
+    pub(crate) fn quiet_len(&self) -> usize {
         self.quiet.values().map(BTreeSet::len).sum()
     }
 
     /// Sends a heartbeat to every connected core of an older node, as this core's sign of life.
-    pub(super) fn post_heartbeats(&mut self, boot_epoch: u64, peers: &Peers, out: &mut Output) {
+    pub(crate) fn post_heartbeats(&mut self, boot_epoch: u64, peers: &Peers, out: &mut Output) {
         if std::mem::take(&mut self.is_heartbeat_due) {
             for addr in peers.connected().filter(|addr| self.nodes.contains(&addr.node)) {
                 out.sends.entry(addr).or_default().beat.get_or_insert_with(|| Beat::of(boot_epoch));
@@ -89,13 +89,13 @@ impl Older {
     }
 
     /// Returns the earliest time at which a core that quiet replicas depend on counts as silent. O(peers).
-    pub(super) fn silence_at(&self, peers: &Peers, config: &Config) -> Nanos {
+    pub(crate) fn silence_at(&self, peers: &Peers, config: &Config) -> Nanos {
         let cores = self.quiet.keys().filter(|core| **core != peers.me());
         cores.map(|core| peers.silent_at(peers.heard_at(*core), config)).min().unwrap_or(Nanos::MAX)
     }
 
     /// Wakes the groups that are led from silent cores.
-    pub(super) fn wake_orphans(&mut self, peers: &Peers, table: &mut ReplicaTable) {
+    pub(crate) fn wake_orphans(&mut self, peers: &Peers, table: &mut ReplicaTable) {
         let is_silent = |core: &CoreAddr| *core != peers.me() && !peers.hears(*core, table);
         for core in Vec::from_iter(self.quiet.keys().copied().filter(is_silent)) {
             self.wake_led_from(core, peers.heard_at(core), table);
@@ -103,14 +103,14 @@ impl Older {
     }
 
     /// Wakes the groups that are led from `core`. Their election timers count from `heard_at`.
-    pub(super) fn wake_led_from(&mut self, core: CoreAddr, heard_at: Nanos, table: &mut ReplicaTable) {
+    pub(crate) fn wake_led_from(&mut self, core: CoreAddr, heard_at: Nanos, table: &mut ReplicaTable) {
         for slot in self.quiet.remove(&core).unwrap_or_default() {
             wake(slot, heard_at, table);
         }
     }
 
     /// Wakes the groups that are led here and have a replica on `core`.
-    pub(super) fn wake_for(&self, core: CoreAddr, peers: &Peers, table: &mut ReplicaTable) {
+    pub(crate) fn wake_for(&self, core: CoreAddr, peers: &Peers, table: &mut ReplicaTable) {
         for &slot in self.quiet.get(&peers.me()).into_iter().flatten() {
             if table[slot].routes.member_at(core).is_some() {
                 wake(slot, table.now(), table);
@@ -121,7 +121,7 @@ impl Older {
     /// Wakes the replica, if it is quiet, before it handles a message from `from`. For a read, `from` is the
     /// replica itself. Unless the message is from its leader, its election timer counts from when the leader's core
     /// was last heard.
-    pub(super) fn wake_by(&self, slot: usize, from: ReplicaId, peers: &Peers, table: &mut ReplicaTable) {
+    pub(crate) fn wake_by(&self, slot: usize, from: ReplicaId, peers: &Peers, table: &mut ReplicaTable) {
         let quiet = self.quiet.iter().find(|(_, slots)| slots.contains(&slot));
         if let Some((&core, _)) = quiet.filter(|_| table[slot].raft.leader() != Some(from)) {
             wake(slot, if core == peers.me() { table.now() } else { peers.heard_at(core) }, table);
@@ -131,7 +131,7 @@ impl Older {
     /// Starts to watch the leader's core on behalf of a replica that has quiesced, after that core asked for it in
     /// a heartbeat with `boot_epoch`. The replica wakes again if the core is not its leader's, or has restarted
     /// since.
-    pub(super) fn depend_on(
+    pub(crate) fn depend_on(
         &mut self,
         slot: usize,
         (core, boot_epoch): (CoreAddr, u64),
@@ -152,7 +152,7 @@ impl Older {
 
     /// Quiesces a leader with a member on an older node, together with its live followers, if it has not been used
     /// recently. Returns whether it did.
-    pub(super) fn maybe_quiesce(&mut self, slot: usize, peers: &Peers, table: &mut ReplicaTable) -> bool {
+    pub(crate) fn maybe_quiesce(&mut self, slot: usize, peers: &Peers, table: &mut ReplicaTable) -> bool {
         let replica = &table[slot];
         let now = table.now();
         let timeout = table.config().quiet_after_ns;

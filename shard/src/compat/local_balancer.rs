@@ -15,11 +15,11 @@
 //! move back and forth. Nothing moves for [`CALM_NS`] after a peer has connected or started, and no counting
 //! happens while no leader changes.
 
-use super::support::Supports;
-use super::transfers::LeaderTransfers;
-use super::{CoreHealth, Peers};
 use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId, ShardId};
+use crate::leadership::LeaderTransfers;
+use crate::leadership::support::Supports;
+use crate::leadership::{CoreHealth, Peers};
 use crate::table::ReplicaTable;
 use floe_raft::{Nanos, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,7 +64,7 @@ pub(crate) struct LocalLeaderBalancer {
 
 impl LocalLeaderBalancer {
     /// Postpones balancing, because a peer has connected or started.
-    pub(super) fn on_unrest(&mut self, now: Nanos) {
+    pub(crate) fn on_unrest(&mut self, now: Nanos) {
         self.unrest_at = now;
         self.is_stirred = true;
         self.count_at = self.count_at.min(now);
@@ -76,7 +76,7 @@ impl LocalLeaderBalancer {
     }
 
     /// Continues the current round of counting or transferring. Called with each heartbeat.
-    pub(super) fn spread(
+    pub(crate) fn spread(
         &mut self,
         is_log_stalled: bool,
         transfers: &mut LeaderTransfers,

@@ -1,0 +1,11 @@
+//! Code that exists only because of earlier releases.
+//!
+//! | module | what needs it |
+//! |---|---|
+//! | [`v5`] | nodes and clients of releases 0.1 and 0.2 (up to protocol 5), which have no control frames |
+//! | `v0_3` | clusters below version 0.4, and nodes of release 0.3, which know fewer kinds of transaction request |
+//!
+//! The registry's first format is in `placement/registry/first.rs`, because the registry itself decodes it.
+
+mod v0_3;
+pub mod v5;
