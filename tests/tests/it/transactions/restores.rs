@@ -178,7 +178,7 @@ fn a_command_empties_the_range_that_a_restore_asks_for() {
 
 #[test]
 fn until_an_upgrade_is_finished_backups_and_restores_write_what_the_former_release_does() {
-    let temp = crate::released::unpacked("b15f867.tar.gz");
+    let temp = crate::releases::released::unpacked("b15f867.tar.gz");
     let options = Options::default();
     let theirs = temp.path().join("backup");
     let ours = temp.path().join("ours");

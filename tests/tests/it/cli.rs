@@ -1,0 +1,10 @@
+//! The `floe` command, as people and scripts use it.
+
+pub mod cluster_commands;
+mod elastic_commands;
+mod file_faults;
+pub mod files;
+mod full_output;
+mod import_keys;
+mod processes;
+mod scripting;

@@ -1,0 +1,141 @@
+//! The commands that talk to a cluster, as their users type them.
+
+use crate::docs::documents::named_in_table;
+use crate::fixture::{Process, address, all_metrics, fails, floe, http, says, temp_dir};
+use floe_tests::ports::free_ports;
+use serde_json::Value;
+use std::path::Path;
+
+/// A node of its own, which serves on the address that comes with it.
+pub fn node(dir: &Path) -> (Process, String) {
+    let address = address();
+    let file = dir.join("node.toml");
+    let text =
+        format!("dir = {:?}\nshards = 4\n[[members]]\nnode = 1\naddress = \"{address}\"\n", dir.join("data"));
+    std::fs::write(&file, text).unwrap();
+    let node = Process::serving(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
+    (node, address)
+}
+
+#[test]
+fn single_rows_are_written_read_scanned_and_removed() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    for (key, value) in [("ice/berg", "towers\tup"), ("ice/floe", "drifts"), ("snow", "falls")] {
+        says(&address, &["put", key, value]);
+    }
+    assert_eq!(says(&address, &["get", "ice/floe"]), "drifts\n");
+    assert_eq!(says(&address, &["get", "--raw", "snow"]), "falls");
+    assert_eq!(says(&address, &["scan", "--prefix", "ice/"]), "ice/berg\ttowers\\tup\nice/floe\tdrifts\n");
+    assert_eq!(says(&address, &["scan", "--reverse", "--limit", "1"]), "snow\tfalls\n");
+    says(&address, &["delete", "snow"]);
+    assert!(fails(&address, &["get", "snow"]).contains("there is no key \"snow\""));
+    assert!(fails(&address, &["put", "", "value"]).contains("at least one byte"));
+    let last = fails(&address, &["evict", "1"]);
+    assert!(
+        last.contains("node 1 has the only voting replica of shard s")
+            && last.contains("`floe admit` for another node"),
+        "{last}"
+    );
+    assert_eq!(says(&address, &["get", "ice/floe"]), "drifts\n");
+}
+
+#[test]
+fn status_shows_nodes_and_leaders() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    says(&address, &["put", "key", "value"]);
+    let text = says(&address, &["status", "--shards"]);
+    assert!(text.contains(&address) && text.contains("4 of 4 shards have a leader"), "{text}");
+    let json: Value = serde_json::from_str(&says(&address, &["status", "--json"])).unwrap();
+    assert_eq!(json["nodes"][0]["up"], true, "{json}");
+    assert_eq!(json["shards"].as_array().unwrap().len(), 4);
+    assert!(json["shards"].as_array().unwrap().iter().all(|shard| shard["leader"] == 1), "{json}");
+}
+
+#[test]
+fn who_makes_a_mistake_is_told_what_to_do() {
+    let nobody = address();
+    let at_nobody = ["--endpoints", &nobody];
+    for (command, names) in [
+        (&["get", "key"][..], &["give the address of one of its nodes as --endpoints HOST:PORT"][..]),
+        (&["status"], &["set FLOE_ENDPOINTS"]),
+        (&["get", "key", "--endpoints", "127.0.0.1"], &["an address is HOST:PORT"]),
+        (&["get", "key", "--endpoints", "127.0.0.1:7401,127.0.0.1:99999"], &["a port of 1 to 65535"]),
+        (&[&["get", "key"], &at_nobody[..]].concat(), &[&nobody, "check that `floe node` runs there"]),
+        (&[&["status"], &at_nobody[..]].concat(), &[&nobody, "check that `floe node` runs there"]),
+        (&[&["export"], &at_nobody[..]].concat(), &[&nobody, "check that `floe node` runs there"]),
+        (&[&["import", "--key", "1", "none.tsv"], &at_nobody[..]].concat(), &["can't open", "none.tsv"]),
+        (&[&["import", "--key", "1", "Cargo.toml"], &at_nobody[..]].concat(), &["--format tsv"]),
+        (&[&["import", "--key", "1", "/"], &at_nobody[..]].concat(), &["/ is a directory"]),
+        (&["evict", "one"], &["a node's number is 1 or more; `floe status` shows them"]),
+        (&["wal", "verify", "nowhere"], &["no data directory of a node"]),
+        (&["wal", "verify", "/dev/null"], &["no data directory of a node"]),
+    ] {
+        let output = floe().env_remove("FLOE_ENDPOINTS").args(command).output().unwrap();
+        assert!(!output.status.success(), "{command:?}: {output:?}");
+        let said = String::from_utf8(output.stderr).unwrap();
+        assert!(names.iter().all(|name| said.contains(name)), "{command:?}: {said}");
+    }
+}
+
+#[test]
+fn help_teaches_and_shells_can_complete() {
+    for command in ["node", "local", "status", "put", "get", "scan", "import", "export"] {
+        let help = floe().args([command, "--help"]).output().unwrap();
+        let help = String::from_utf8(help.stdout).unwrap();
+        assert!(help.contains("Example") && help.contains(&format!("floe {command}")), "{help}");
+    }
+    let script = floe().args(["completions", "bash"]).output().unwrap();
+    assert!(String::from_utf8(script.stdout).unwrap().contains("import"));
+}
+
+#[test]
+fn metrics_and_health_are_served_where_asked_for() {
+    let dir = temp_dir();
+    let ports = free_ports(2);
+    let address = format!("127.0.0.1:{}", ports[0]);
+    let metrics = format!("127.0.0.1:{}", ports[1]);
+    let file = dir.path().join("node.toml");
+    let text =
+        format!("dir = {:?}\n[[members]]\nnode = 1\naddress = \"{address}\"\n", dir.path().join("data"));
+    std::fs::write(&file, text).unwrap();
+    let node = Process::serving(floe().arg("node").arg("--config").arg(&file).args(["--metrics", &metrics]));
+    for row in 0..5 {
+        drop(says(&address, &["put", &format!("key {row}"), "value"]));
+    }
+    let said = all_metrics(&metrics);
+    for line in [
+        "# TYPE floe_requests_total counter",
+        "# TYPE floe_requests_pending gauge",
+        "floe_shards_led 1",
+        "floe_shards_without_leader 0",
+        "floe_request_seconds{quantile=\"0.99\"}",
+        "# TYPE floe_core_turn_seconds histogram",
+        "floe_core_turn_seconds_bucket{core=\"0\",le=\"0.0001\"} ",
+        "floe_core_turn_seconds_sum{core=\"0\"} ",
+    ] {
+        assert!(said.contains(line), "{line}: {said}");
+    }
+    for name in named_in_table("operating.md").filter(|name| name.starts_with("floe_")) {
+        assert!(said.contains(&format!("# TYPE {name} ")), "the guide names {name}: {said}");
+    }
+    let requests = said.lines().find_map(|line| line.strip_prefix("floe_requests ")).unwrap();
+    assert!(requests.parse::<u64>().unwrap() >= 5, "{said}");
+    let turns = |of: &str| -> u64 {
+        let line =
+            said.lines().find_map(|line| line.strip_prefix("floe_core_turn_seconds_")?.strip_prefix(of));
+        line.unwrap().parse().unwrap()
+    };
+    let below_100_us = turns("bucket{core=\"0\",le=\"0.0001\"} ");
+    let below_1_s = turns("bucket{core=\"0\",le=\"1\"} ");
+    let all = turns("bucket{core=\"0\",le=\"+Inf\"} ");
+    let counted = turns("count{core=\"0\"} ");
+    assert!(below_100_us <= below_1_s && below_1_s <= all && all == counted && all >= 5, "{said}");
+    let (head, body) = said.split_once("\r\n\r\n").unwrap();
+    assert!(head.starts_with("HTTP/1.1 200") && head.contains(&format!("Content-Length: {}", body.len())));
+    assert!(http(&metrics, "/health").ends_with("ok: 1 cores, 1 replicas\n"));
+    assert!(http(&metrics, "/elsewhere").starts_with("HTTP/1.1 404"));
+    node.signal("TERM");
+    assert!(node.rest().1.success());
+}

@@ -1,0 +1,412 @@
+//! Files that are imported and exported, as people have them.
+
+use crate::cli::cluster_commands::node;
+use crate::fixture::{Process, await_that, fails, floe, run, says, temp_dir};
+use floe_tests::ports::free_ports;
+use floe_tests::proxy::Proxy;
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+#[test]
+fn an_export_of_an_import_is_the_file_again() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    let lines: String = (0..5000).map(|row| format!("x\t{row:06}\tvälue {row}\n")).collect();
+    let file = dir.path().join("rows.tsv");
+    std::fs::write(&file, &lines).unwrap();
+    let file = file.to_str().unwrap();
+    says(&address, &["import", "--key", "2", file]);
+    assert_eq!(says(&address, &["export", "--values"]), lines);
+    let backup = dir.path().join("backup.ndjson");
+    let backup = backup.to_str().unwrap();
+    says(&address, &["export", "--output", backup]);
+
+    let table = dir.path().join("backup.tsv");
+    says(&address, &["export", "--output", table.to_str().unwrap()]);
+    let table = std::fs::read_to_string(table).unwrap();
+    assert!(table.starts_with("000000\tx\\t000000\\tvälue 0\n"), "by the file's ending: {table:.60}");
+
+    let other_dir = temp_dir();
+    let (_other, other) = node(other_dir.path());
+    says(&other, &["import", "--key", "key", "--value", "value", backup]);
+    assert_eq!(says(&other, &["export", "--values"]), lines);
+}
+
+#[test]
+fn bad_rows_are_listed_with_their_lines_and_the_others_imported() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    let file = dir.path().join("rows.ndjson");
+    std::fs::write(&file, "{\"id\": \"a\"}\nnonsense\n\n{\"no\": 1}\n{\"id\": \"\"}\n{\"id\": \"b\"}")
+        .unwrap();
+    let complaint = fails(&address, &["import", "--key", "id", file.to_str().unwrap()]);
+    for part in
+        ["line 2: it is no JSON", "line 4: it has no field \"id\"", "line 5: a key needs", "floe: 3 rows"]
+    {
+        assert!(complaint.contains(part), "{part}: {complaint}");
+    }
+    assert_eq!(says(&address, &["scan"]).lines().count(), 2);
+}
+
+#[test]
+fn marks_and_line_ends_of_other_systems_are_no_part_of_keys() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    let import = |name: &str, text: &str, options: &[&str]| {
+        let file = dir.path().join(name);
+        std::fs::write(&file, text).unwrap();
+        says(&address, &[&["import", file.to_str().unwrap(), "--key"], options].concat());
+    };
+    import("a.tsv", "\u{feff}a1\tx\r\na2\ty\r\n\r\na3\tz", &["1", "--value", "2"]);
+    import("b.tsv", "one\tb1\r\ntwo\tb2\r\n", &["2"]);
+    import("c.ndjson", "\u{feff}{\"k\": \"c1\"}\r\n{\"k\": \"c\\u0032\", \"v\": \"\\\"\"}\r\n", &["k"]);
+    let rows = says(&address, &["scan"]);
+    let whole = "b1\tone\\tb1\nb2\ttwo\\tb2\nc1\t{\"k\": \"c1\"}\n";
+    assert!(rows.starts_with(&format!("a1\tx\na2\ty\na3\tz\n{whole}c2\t{{")), "{rows}");
+}
+
+#[test]
+fn an_import_that_was_cut_goes_on_where_it_was() {
+    let dir = temp_dir();
+    let (running, address) = node(dir.path());
+    let rows = dir.path().join("rows.tsv");
+    let rows_of = |from: u32, to: u32| (from..to).map(|row| format!("{row:08}\tvalue\n")).collect::<String>();
+    // Long enough that the node is killed before the end, however fast it is.
+    let all = rows_of(0, 3_000_000);
+    std::fs::write(&rows, &all).unwrap();
+    let rows = rows.to_str().unwrap();
+    let import = ["import", "--key", "1", "--patience", "1", "--timeout", "1", rows];
+    let mut importing = floe();
+    importing.args(import).args(["--endpoints", &address]).stderr(std::process::Stdio::piped());
+    let importing = importing.spawn().unwrap();
+    let sidecar = dir.path().join("rows.tsv.floe-import");
+    await_that("progress is noted", || sidecar.exists());
+    drop(running);
+    let output = importing.wait_with_output().unwrap();
+    let complaint = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success() && complaint.contains("goes on after line"), "{complaint}");
+    let done: Value = serde_json::from_slice(&std::fs::read(&sidecar).unwrap()).unwrap();
+    let lines = done["done"]["lines"].as_u64().unwrap() as u32;
+    assert!((1..3_000_000).contains(&lines), "{done}");
+
+    // What counts as done isn't sent again, and all else is.
+    std::fs::write(rows, rows_of(0, lines + 1000)).unwrap();
+    let _node = Process::serving(floe().arg("node").arg("--config").arg(dir.path().join("node.toml")));
+    let with_other_settings = ["import", "--key", "2", rows];
+    assert!(fails(&address, &with_other_settings).contains("--restart"));
+    says(&address, &["delete", "00000000"]);
+    says(&address, &import);
+    assert!(!sidecar.exists());
+    let rest = says(&address, &["export", "--values"]);
+    assert!(rest.starts_with(&rows_of(1, lines + 1000)), "every row that counted as done is there");
+}
+
+/// Writes a file whose import ends after `rows`, at a line that can't be read; then `mended` is in its place.
+fn cut(address: &str, file: &Path, import: &[&str], rows: &str, mended: &str) {
+    std::fs::write(file, [rows, &"x".repeat(60 << 20)].concat()).unwrap();
+    let complaint = fails(address, import);
+    let lines = rows.lines().count();
+    assert!(complaint.contains(&format!("goes on after line {lines}")), "{complaint}");
+    std::fs::write(file, mended).unwrap();
+}
+
+#[test]
+fn an_import_goes_on_only_in_the_same_file_and_the_same_cluster() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    let file = dir.path().join("rows.tsv");
+    let import = ["import", "--key", "1", "--value", "2", file.to_str().unwrap()];
+    let held = || says(&address, &["scan"]);
+    let again = || String::from_utf8(run(&address, &import).stderr).unwrap();
+    let rows = "one\t1\r\nno row\r\n\r\ntwo\t2\n";
+
+    cut(&address, &file, &import, rows, &[rows, "three\t3\n"].concat());
+    says(&address, &["delete", "one"]);
+    let said = again();
+    assert!(said.contains("going on after line 4") && said.contains("line 2: it has no column 2"), "{said}");
+    assert_eq!(held(), "three\t3\ntwo\t2\n", "what was done isn't sent again");
+
+    let other = rows.replace("\t1", "\tI");
+    cut(&address, &file, &import, rows, &other);
+    let said = again();
+    assert!(said.contains("beginning anew") && said.contains("the file isn't what it was"), "{said}");
+    assert_eq!(held(), "one\tI\nthree\t3\ntwo\t2\n", "the new file has another value, and the same length");
+
+    cut(&address, &file, &import, rows, rows);
+    says(&address, &["delete", "two"]);
+    let said = again();
+    assert!(said.contains("beginning anew") && said.contains("isn't in this cluster"), "{said}");
+    assert_eq!(held(), "one\t1\nthree\t3\ntwo\t2\n");
+
+    cut(&address, &file, &import, rows, rows);
+    let other_dir = temp_dir();
+    let (_other, other) = node(other_dir.path());
+    says(&other, &["put", "two", "2"]);
+    let said = String::from_utf8(run(&other, &import).stderr).unwrap();
+    assert!(said.contains("beginning anew") && said.contains("another cluster"), "{said}");
+    assert_eq!(says(&other, &["scan"]), "one\t1\ntwo\t2\n");
+}
+
+#[test]
+fn progress_is_noted_elsewhere_if_the_folder_cannot_be_written() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    let file = dir.path().join("rows.tsv");
+    std::fs::write(&file, ["one\t1\n", &"x".repeat(60 << 20)].concat()).unwrap();
+    // Nobody, not even root, can make a file of that name.
+    let taken = |name: &str| std::fs::create_dir_all(dir.path().join(name).join("folder")).unwrap();
+    taken("rows.tsv.floe-import-new");
+    let state = dir.path().join("state");
+    let mut import = floe();
+    import.args(["import", "--key", "1", "--endpoints", &address]).arg(&file).env("XDG_STATE_HOME", &state);
+    let said = String::from_utf8(import.output().unwrap().stderr).unwrap();
+    let noted: Vec<PathBuf> =
+        std::fs::read_dir(state.join("floe")).unwrap().map(|entry| entry.unwrap().path()).collect();
+    assert!(noted.len() == 1 && said.contains(noted[0].to_str().unwrap()), "{noted:?}: {said}");
+    let said = String::from_utf8(import.output().unwrap().stderr).unwrap();
+    assert!(said.contains("going on after line 1"), "{said}");
+    import.env("XDG_STATE_HOME", dir.path().join("rows.tsv")).env("HOME", "/dev/null");
+    let said = String::from_utf8(import.output().unwrap().stderr).unwrap();
+    assert!(
+        said.contains("progress can be noted nowhere") && said.contains("the same command begins anew"),
+        "{said}"
+    );
+}
+
+#[test]
+fn json_is_imported_as_it_stands_in_the_file() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    let import = |text: &str, options: &[&str]| {
+        let file = dir.path().join("rows.ndjson");
+        std::fs::write(&file, text).unwrap();
+        says(&address, &[&["import", file.to_str().unwrap(), "--key"], options].concat());
+        let rows = says(&address, &["scan"]);
+        for row in rows.lines() {
+            drop(says(&address, &["delete", row.split('\t').next().unwrap()]));
+        }
+        rows
+    };
+    let ids =
+        "{\"id\": 10000000000000000000001, \"v\": \"a\"}\n{\"id\": 10000000000000000000002, \"v\": \"b\"}\n";
+    let rows = "10000000000000000000001\ta\n10000000000000000000002\tb\n";
+    assert_eq!(import(ids, &["id", "--value", "v"]), rows);
+    let nested = r#"{"z":"x","amount":12.50,"big":123456789012345678901}"#;
+    let row = format!("{{\"id\":\"a\",\"doc\":{nested}}}");
+    assert_eq!(import(&row, &["id", "--value", "doc"]), format!("a\t{nested}\n"));
+    assert_eq!(import("[\"k\", 1]\n[\"l\", 2.0]\n", &["1", "--value", "2"]), "k\t1\nl\t2.0\n");
+}
+
+/// The rows of a file in an empty cluster, which is left empty, and what the import says; it must succeed.
+pub fn imported(address: &str, file: &Path, bytes: &[u8], options: &[&str]) -> (String, String) {
+    std::fs::write(file, bytes).unwrap();
+    let output = run(address, &[&["import", file.to_str().unwrap()], options].concat());
+    let said = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{file:?}: {said}");
+    let rows = says(address, &["scan"]);
+    for row in rows.lines() {
+        drop(says(address, &["delete", row.split('\t').next().unwrap()]));
+    }
+    (rows, said)
+}
+
+#[test]
+fn tables_are_read_as_people_save_them() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    let table = "id,name,city\n1,\"Müller, A.\",Köln\n2,José,Madrid\n";
+    let plain = table.replace("\"Müller, A.\"", "Müller; A.").replace(',', "\t");
+    let utf_16 =
+        |text: &str| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+    let semicolons = "id;name;city\r\n1;Müller, A.;Köln\r\n;;\r\n2;José;Madrid\r\n";
+    // 0xFC, 0xF6 and 0xE9 are ü, ö and é on most machines with Windows.
+    let windows: Vec<u8> = semicolons.chars().map(|c| c as u8).collect();
+    for (name, bytes, options, told) in [
+        ("a.csv", table.as_bytes().to_vec(), &[][..], "CSV with \",\", header in line 1;"),
+        ("A.CSV", semicolons.into(), &[], "CSV with \";\""),
+        ("title.csv", format!("Customers 2024,,\n\n{table}").into(), &[], "header in line 3"),
+        ("case.csv", table.replace("id,name", "ID, Name").into(), &[], "CSV"),
+        ("excel.csv", format!("sep=;\n{semicolons}").into(), &[], "CSV"),
+        ("windows.csv", windows, &["--encoding", "windows-1252"], "windows-1252"),
+        (
+            "unicode.txt",
+            utf_16(&plain),
+            &[],
+            "TSV with quotes, header in line 1, UTF-16LE; the first key is \"1\"",
+        ),
+        ("mac.tsv", plain.replace('\n', "\r").into(), &[], "carriage returns"),
+        (
+            "quoted.tsv",
+            "\"id\"\t\"name\"\n\"1\"\t\"Müller, A.\"\n\"2\"\t\"José\"\n".into(),
+            &[],
+            "TSV with quotes",
+        ),
+        (
+            "rows.json",
+            r#"[{"id": 1, "name": "Müller, A."},
+            {"name": "Jos\u00e9", "id": "2"}]"#
+                .into(),
+            &[],
+            "JSON;",
+        ),
+    ] {
+        let options = [&["--key", "id", "--value", "name"], options].concat();
+        let (rows, said) = imported(&address, &dir.path().join(name), &bytes, &options);
+        assert_eq!(rows.replace(';', ","), "1\tMüller, A.\n2\tJosé\n", "{name}: {said}");
+        assert!(said.lines().next().unwrap().contains(told), "{name}: {said}");
+    }
+    // By number, without a word about the header; a whole row is as it stands.
+    let (rows, _) = imported(&address, &dir.path().join("b.csv"), table.as_bytes(), &["--key", "1"]);
+    assert_eq!(rows, "1\t1,\"Müller, A.\",Köln\n2\t2,José,Madrid\n");
+    // What a spreadsheet has put below its rows looks like one of them.
+    let sum = [table, "Total,,2\n"].concat();
+    let (_, said) = imported(&address, &dir.path().join("c.csv"), sum.as_bytes(), &["--key", "id"]);
+    assert!(said.contains("3 rows of 4 lines") && said.contains("the last key is \"Total\""), "{said}");
+}
+
+#[test]
+fn what_floe_exported_it_imports_without_options() {
+    let dir = temp_dir();
+    let other_dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    let (_other, other) = node(other_dir.path());
+    let row = |key: &str, value: &str| drop(says(&address, &["put", key, value]));
+    row("C:\\\\temp\\\\new", "a\tb\r\n");
+    row("text, with \"quotes\"", "");
+    let rows = says(&address, &["scan"]);
+    let carried = |ending: &str| {
+        let file = other_dir.path().join(format!("backup.{ending}"));
+        let file = file.to_str().unwrap();
+        says(&address, &["export", "--output", file]);
+        says(&other, &["import", file]);
+        let carried = says(&other, &["scan"]);
+        for row in carried.lines() {
+            drop(says(&other, &["delete", row.split('\t').next().unwrap()]));
+        }
+        carried
+    };
+    assert_eq!(carried("csv"), rows);
+    assert_eq!(carried("csv.gz"), rows);
+    row("\\x00\\x01\\xff", "binary");
+    let rows = says(&address, &["scan"]);
+    assert!(rows.starts_with("\\x00\\x01\\xff\tbinary\n"), "{rows}");
+    for ending in ["ndjson", "tsv", "ndjson.gz", "tsv.zst", "backup"] {
+        assert_eq!(carried(ending), rows, "{ending}");
+    }
+    // With columns named, too; and other people's backslashes stay as they are.
+    let file = other_dir.path().join("backup.tsv");
+    for (text, key) in [
+        ("C:\\\\new\ta\n", "C:\\\\new"),
+        ("C:\\new\ta\n", "C:\\\\new"),
+        ("\\\\host\\s\ta\n", "\\\\\\\\host\\\\s"),
+    ] {
+        let (rows, said) = imported(&other, &file, text.as_bytes(), &["--key", "1", "--value", "2"]);
+        assert_eq!(rows, format!("{key}\ta\n"), "{said}");
+    }
+    let json = "{\"key\": \"k\", \"value\": \"v\"}\n";
+    let (rows, _) = imported(&other, &other_dir.path().join("a.ndjson"), json.as_bytes(), &["--key", "key"]);
+    assert_eq!(rows, "k\tv\n", "the value alone, not the line");
+}
+
+#[test]
+fn standard_input_is_read_and_what_cannot_be_is_refused_by_name() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    let program = floe().get_program().to_owned();
+    let path = dir.path().join("rows");
+    let command = format!("{program:?} import --endpoints {address} --key 1 --value 2 -");
+    let (is_done, said) = shell(&format!("printf 'a\\t1\\nb\\t2\\n' | gzip | {command}"));
+    assert!(is_done && said.starts_with("-: TSV, no header, gzip; the first key is \"a\""), "{said}");
+    assert_eq!(says(&address, &["scan"]), "a\t1\nb\t2\n");
+    let refused = |text: &[u8], options: &[&str]| {
+        std::fs::write(&path, text).unwrap();
+        fails(&address, &[&["import", path.to_str().unwrap()], options].concat())
+    };
+    for (text, options, cause) in [
+        (&b"PK\x03\x04"[..], &["--key", "1"][..], "XLSX"),
+        (b"id,name\na,b\n", &["--key", "1"], "does line 1, \"id,name\", name the columns? Say --header"),
+        (b"id,name\n1,b\n", &["--key", "city"], "no header names a column \"city\": line 1 is \"id,name\""),
+        (b"id,name\n1,b\n", &[], "which column or field is the key? Say --key"),
+        (b"id,name\n1,\"b\n2,c\n", &["--key", "id"], "line 2 is never closed"),
+        (b"[{\"id\": 1}, {\"id\"", &["--key", "id"], "is the file whole?"),
+        (b"just a text\n", &["--key", "1"], "is it TSV, CSV or NDJSON?"),
+    ] {
+        let said = refused(text, options);
+        assert!(said.contains(cause), "{cause}: {said}");
+    }
+}
+
+/// Runs a line in a shell, as a user who has copied it.
+pub fn shell(line: &str) -> (bool, String) {
+    let output = Command::new("sh").args(["-c", line]).output().unwrap();
+    (output.status.success(), String::from_utf8(output.stderr).unwrap())
+}
+
+#[test]
+fn an_export_that_was_cut_leaves_the_last_one_and_goes_on_as_it_says() {
+    let dir = temp_dir();
+    let [listen, poller_handle] = free_ports(2)[..] else { unreachable!("two were asked for") };
+    let listen = format!("127.0.0.1:{listen}");
+    let address = format!("127.0.0.1:{poller_handle}");
+    let proxy = Proxy::start(&address, &listen).unwrap();
+    let file = dir.path().join("node.toml");
+    let data = dir.path().join("data");
+    let text =
+        format!("dir = {data:?}\nlisten = \"{listen}\"\n[[members]]\nnode = 1\naddress = \"{address}\"\n");
+    std::fs::write(&file, text).unwrap();
+    let _node = Process::serving(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
+    let row =
+        |row: u32| format!("{{\"key\":\"it's\\t\\\\\\u0000{row:05}\",\"value\":\"{}\"}}\n", "v".repeat(2000));
+    let rows: String = (0..8000).map(row).collect();
+    let backup = dir.path().join("back up.ndjson");
+    std::fs::write(&backup, &rows).unwrap();
+    says(&address, &["import", "--key", "key", "--value", "value", backup.to_str().unwrap()]);
+    std::fs::write(&backup, "the last one").unwrap();
+    let export = ["export", "--output", backup.to_str().unwrap(), "--timeout", "1", "--patience", "1"];
+
+    // Slow enough that it is cut in the middle, however fast the machine is.
+    proxy.throttle(4 << 20);
+    let part = dir.path().join("back up.ndjson.floe-part");
+    let complaint = std::thread::scope(|scope| {
+        let exporting = scope.spawn(|| fails(&address, &export));
+        await_that("rows are exported", || part.metadata().is_ok_and(|part| part.len() > 0));
+        proxy.cut(true, true);
+        exporting.join().unwrap()
+    });
+    proxy.heal();
+    assert_eq!(std::fs::read_to_string(&backup).unwrap(), "the last one");
+    let go_on = complaint.lines().last().unwrap();
+    assert!(go_on.contains("--start='it'\\''s\\t\\\\\\x00"), "{complaint}");
+    let (is_done, said) = shell(go_on);
+    assert!(is_done, "{said}");
+    assert!(
+        std::fs::read_to_string(&backup).unwrap() == rows,
+        "all rows are there, each once: {complaint}{said}"
+    );
+    let (is_done, said) = shell(go_on);
+    assert!(!is_done && said.contains("can't go on in"), "there is nothing to go on with: {said}");
+}
+
+#[test]
+fn an_export_that_fails_leaves_nothing_behind() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    says(&address, &["put", "a", "1"]);
+    let file = dir.path().join("rows.csv");
+    says(&address, &["export", "--output", file.to_str().unwrap()]);
+    says(&address, &["put", "b", "a\nb, \"c\""]);
+    let rows = "key,value\na,1\n";
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), rows);
+    std::fs::write(dir.path().join("value"), [0xFF]).unwrap();
+    let value = std::fs::File::open(dir.path().join("value")).unwrap();
+    assert!(floe().args(["put", "c", "-", "--endpoints", &address]).stdin(value).status().unwrap().success());
+    let complaint = fails(&address, &["export", "--output", file.to_str().unwrap()]);
+    assert!(complaint.contains("key 'c' or its value isn't text"), "{complaint}");
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), rows, "the last good one is there");
+    says(&address, &["export", "--end", "c", "--output", file.to_str().unwrap()]);
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), [rows, "b,\"a\nb, \"\"c\"\"\"\n"].concat());
+    let left =
+        std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect::<Vec<_>>();
+    assert!(!left.iter().any(|name| name.to_string_lossy().contains("part")), "{left:?}");
+}

@@ -1,0 +1,55 @@
+//! Imports whose keys repeat, and keys of several columns.
+
+use crate::cli::cluster_commands::node;
+use crate::cli::files::imported;
+use crate::fixture::{fails, says, temp_dir};
+
+const RAIN: &str = "station,year,rain\nnorth,1971,7\nsouth,1971,8\nnorth,1972,9\n";
+
+#[test]
+fn an_import_says_how_many_rows_have_replaced_others() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    let file = dir.path().join("rain.csv");
+    let options = ["--key", "station", "--value", "rain"];
+    let (rows, said) = imported(&address, &file, RAIN.as_bytes(), &options);
+    assert_eq!(rows, "north\t9\nsouth\t8\n");
+    assert!(
+        said.contains("1 of 3 rows replaced") && said.contains("line 4, with the key \"north\""),
+        "{said}"
+    );
+
+    std::fs::write(&file, format!("{RAIN}\"never closed")).unwrap();
+    fails(&address, &[&["import", file.to_str().unwrap()], &options[..]].concat());
+    let (_, said) = imported(&address, &file, format!("{RAIN}south,1972,1\n").as_bytes(), &options);
+    assert!(said.contains("going on after line 4") && said.contains("2 of 4 rows replaced"), "{said}");
+}
+
+#[test]
+fn a_key_may_have_several_columns() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    let import = |name: &str, text: &str, options: &str| {
+        let options = Vec::from_iter(options.split(' '));
+        let (rows, said) = imported(&address, &dir.path().join(name), text.as_bytes(), &options);
+        assert!(!said.contains("replaced"), "{said}");
+        rows
+    };
+    for key in ["station,year", "station --key 2", "1,2"] {
+        let rows = import("a.csv", RAIN, &format!("--value 3 --key {key}"));
+        assert_eq!(rows, "north/1971\t7\nnorth/1972\t9\nsouth/1971\t8\n");
+    }
+    assert_eq!(import("a.tsv", "a\tb\tc\n", r"--key 3,1 --value 2 --key-separator \x00"), "c\\x00a\tb\n");
+    assert_eq!(import("a.ndjson", r#"{"a": "x", "b": 2}"#, "--key a,b --value b"), "x/2\t2\n");
+    // A name may have a comma.
+    assert_eq!(import("b.csv", "a;b;a,b\n1;2;3\n", "--key a,b --value b"), "3\t2\n");
+    assert_eq!(import("b.ndjson", r#"{"a,b": "x", "b": 2}"#, "--key a,b --value b"), "x\t2\n");
+
+    let file = dir.path().join("gaps.csv");
+    std::fs::write(&file, "a,b,c\n,,1\nx,,2\ny\n").unwrap();
+    let complaint = |key| fails(&address, &["import", file.to_str().unwrap(), "--key", key]);
+    assert!(complaint("a,typo").contains("no header names a column \"typo\""));
+    let said = complaint("a,b");
+    assert!(said.contains("line 2: a key needs") && said.contains("line 4: it has no column 2"), "{said}");
+    assert_eq!(says(&address, &["scan"]), "x/\tx,,2\n");
+}

@@ -1,0 +1,7 @@
+//! Remote clients, and the responses that callers get.
+
+mod answers;
+mod large_answers;
+pub mod many_clients;
+mod names;
+pub mod remote;

@@ -1,0 +1,54 @@
+//! Answers that say what is wrong, where "try again" would send callers in circles.
+
+use crate::clients::remote::cluster;
+use crate::fixture::{GUARD, address, await_that, temp_dir};
+use floe::remote::ask_notice;
+use floe::{Engine, MemberChange, NodeId, Seat, ShardId, TransferError, WriteBatch, WriteError};
+use std::time::{Duration, Instant};
+
+/// Less than the deadline that calls have by themselves.
+const AT_ONCE: Duration = Duration::from_secs(4);
+
+#[test]
+fn what_can_never_be_done_is_refused_for_good_by_every_client() {
+    let cluster = cluster(4);
+    for client in [cluster.client(1), cluster.connect().unwrap()] {
+        let across = client.write_blocking(WriteBatch::new().delete_range("\x01", "\u{7f}")).unwrap_err();
+        let WriteError::SpansShards { boundary } = across else { panic!("{across}") };
+        client.write_blocking(WriteBatch::new().delete_range("\x01", boundary)).unwrap();
+        client.write_blocking(WriteBatch::new().delete_range("\x01", "")).unwrap();
+
+        let change = |shard, node, to| {
+            let changes = [MemberChange { node: NodeId(node), to }];
+            client.change_members_blocking(ShardId(shard), &changes, false)
+        };
+        for (shard, node, to, why) in [
+            (1, 9, Seat::Learner, "there is no n9; the cluster's nodes are n1, n2, n3, n4"),
+            (99, 1, Seat::Learner, "there is no shard"),
+            (1, 1, Seat::Voter, "voter already"),
+            (1, 4, Seat::Vacant, "no replica"),
+        ] {
+            let begun = Instant::now();
+            match change(shard, node, to).unwrap_err() {
+                WriteError::Refused(said) => assert!(said.contains(why), "{said}"),
+                other => panic!("{why}: {other:?}"),
+            }
+            assert!(begun.elapsed() < AT_ONCE, "it was known at once: {why}");
+        }
+        let refused = client.transfer_leadership_blocking(ShardId(1), NodeId(4)).unwrap_err();
+        assert!(matches!(refused, TransferError::Refused(_)), "{refused}");
+    }
+}
+
+#[test]
+fn a_node_that_the_others_dont_know_is_told_so() {
+    let cluster = cluster(3);
+    let dir = temp_dir();
+    let own = address();
+    let founders = (1..).zip(cluster.addresses().into_iter().chain([&*own]));
+    let _fourth = Engine::builder(dir.path()).founders(4, founders).set("shards", 8).open().unwrap();
+    await_that("it says so", || {
+        let notice = ask_notice(&own, GUARD).unwrap();
+        notice.is_some_and(|notice| notice.text.contains("n4 is none of this cluster's members, n1 n2 n3"))
+    });
+}

@@ -1,0 +1,218 @@
+//! Many large answers at once: they take bounded memory, and none is lost on its way.
+
+use crate::cli::cluster_commands::node;
+use crate::clients::many_clients::next_answers;
+use crate::fixture::{GUARD, client_at, start_cluster, temp_dir};
+use floe::machine::{Files, Machine, Machines, Result, Snapshot, Task};
+use floe::testing::Cluster;
+use floe::{BusyReason, Bytes, Client, ReadError, ScanOptions, TransactError};
+use floe_core::views::held_views::VIEWS_MAX;
+use floe_shard::{Answer, PeerBatch, PeerMessage, Request};
+use std::io::Write;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+const NO_ROOM: ReadError = ReadError::Busy(BusyReason::Transport);
+
+/// Runs all calls at once, until their deadlines at the latest.
+fn all_at_once<F: Future>(calls: impl Iterator<Item = F>) -> Vec<F::Output> {
+    let mut calls = Vec::from_iter(calls.map(Box::pin));
+    let mut outcomes = Vec::new();
+    while !calls.is_empty() {
+        calls.retain_mut(|call| {
+            let polled = call.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            polled.map(|outcome| outcomes.push(outcome)) == Poll::Pending
+        });
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    outcomes
+}
+
+/// Some reads have succeeded, and the others were told at once that there is no room.
+#[track_caller]
+fn assert_served_or_busy<E: PartialEq + std::fmt::Debug>(outcomes: &[std::result::Result<(), E>], busy: &E) {
+    assert_eq!(outcomes.iter().find_map(|it| it.as_ref().err().filter(|error| *error != busy)), None);
+    assert!(outcomes.contains(&Ok(())));
+}
+
+fn scan_in_transactions(client: &Client, count: usize) {
+    let scan = |_| async { client.begin().scan(ScanOptions::prefix("row/").limit(60)).await.map(drop) };
+    assert_served_or_busy(&all_at_once((0..count).map(scan)), &TransactError::from(NO_ROOM));
+}
+
+fn put_rows(client: &Client) {
+    let puts = Vec::from_iter((0..100).map(|at| client.put(format!("row/{at:02}"), [7; 16_000])));
+    puts.into_iter().for_each(|put| _ = put.wait().unwrap());
+}
+
+#[test]
+fn reads_in_transactions_take_bounded_memory() {
+    let dir = temp_dir();
+    let (node, address) = node(dir.path());
+    let client = client_at(&address);
+    put_rows(&client);
+    // The rows go into a table, so that each page has its own copy of them.
+    client.split_blocking("m").unwrap();
+    scan_in_transactions(&client, 1);
+    scan_in_transactions(&client, 1500);
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.id())).unwrap();
+    let peak = status.split("VmHWM:").nth(1).unwrap().split_whitespace().next().unwrap();
+    assert!(peak.parse::<u64>().unwrap() < 400 << 10, "the node took {peak} KiB");
+}
+
+/// Answers each query with 1 MiB, and notes how many answers were alive at once. A command stalls its core.
+#[derive(Clone, Default)]
+struct Wordy {
+    alive: Arc<AtomicUsize>,
+    peak: Arc<AtomicUsize>,
+}
+
+struct CountedAnswer(Arc<AtomicUsize>);
+
+impl AsRef<[u8]> for CountedAnswer {
+    fn as_ref(&self) -> &[u8] {
+        static ZEROS: [u8; 1 << 20] = [0; _];
+        &ZEROS
+    }
+}
+
+impl Drop for CountedAnswer {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, SeqCst);
+    }
+}
+
+impl Machine for Wordy {
+    const NAME: &'static str = "wordy";
+
+    fn apply(&mut self, _: u64, _: &[u8]) -> Result<Bytes> {
+        std::thread::sleep(Duration::from_millis(300));
+        Ok(Bytes::new())
+    }
+
+    fn read(&self, _: &[u8], _: &[u8]) -> Result<Bytes> {
+        self.peak.fetch_max(self.alive.fetch_add(1, SeqCst) + 1, SeqCst);
+        Ok(Bytes::from_owner(CountedAnswer(self.alive.clone())))
+    }
+
+    fn snapshot(&self) -> Box<dyn Snapshot> {
+        Box::new(Bytes::new())
+    }
+
+    fn restore(&mut self, _: &[u8]) -> Result<()> {
+        Ok(())
+    }
+}
+
+impl Files for Wordy {
+    fn flush(&mut self, _: &Path) -> Task<()> {
+        Box::new(|| Ok(()))
+    }
+
+    fn open(&mut self, _: &Path) -> Result<()> {
+        Ok(())
+    }
+
+    fn read_from_disk(&self, _: &[u8], query: &[u8]) -> Option<Task<Bytes>> {
+        let machine = self.clone();
+        let task = move || {
+            std::thread::sleep(Duration::from_millis(5));
+            machine.read(b"", b"")
+        };
+        (query == b"disk").then(|| Box::new(task) as Task<Bytes>)
+    }
+}
+
+#[test]
+fn own_queries_take_bounded_memory() {
+    let peaks = [("memory", true), ("memory", false), ("disk", true)].map(|(query, has_leases)| {
+        let machine = Wordy::default();
+        let dir = temp_dir();
+        let peak = machine.peak.clone();
+        let machines = Machines::new(move |_| machine.clone()).with_files(dir.path()).build();
+        let cluster = start_cluster(1, |node| node.set("leases", has_leases).state_machine(machines.clone()));
+        let client = &cluster.connect().unwrap().with_timeout(GUARD);
+        client.query_blocking("key", query).unwrap();
+        let stall = client.execute("key", "stall");
+        let queries = (0..1000).map(|_| async move { client.query("key", query).await.map(drop) });
+        assert_served_or_busy(&all_at_once(queries), &NO_ROOM);
+        stall.wait().unwrap();
+        peak.load(SeqCst)
+    });
+    assert!(peaks.iter().all(|peak| *peak < 128), "{peaks:?} MiB of answers at once");
+}
+
+/// Two nodes with one shard, so one of them forwards.
+fn pair() -> Cluster {
+    start_cluster(2, |node| {
+        let node = node.set("election_timeout_min", "2s").set("election_timeout_max", "3s");
+        node.set("shards", 1).set("send_queue_bytes_max", "32 MiB")
+    })
+}
+
+fn frames_dropped(cluster: &Cluster) -> u64 {
+    cluster.engines().map(|engine| engine.metrics().frames_dropped).sum()
+}
+
+#[test]
+fn no_answer_is_dropped_on_its_way_to_a_follower() {
+    let cluster = pair();
+    cluster.client(1).put_blocking("large", vec![7; 500_000]).unwrap();
+    put_rows(&cluster.client(1));
+    for client in [1, 2].map(|node| cluster.client(node)) {
+        let values = client.get_many_blocking(["large"; 600]).unwrap();
+        assert_eq!(values.into_iter().flatten().filter(|value| value.len() == 500_000).count(), 600);
+        scan_in_transactions(&client, 300);
+    }
+    assert_eq!(frames_dropped(&cluster), 0);
+}
+
+#[test]
+fn no_request_is_dropped_on_its_way_to_a_leader() {
+    let cluster = pair();
+    cluster.client(1).put_blocking("key", "").unwrap();
+    // The built-in store refuses these queries, but only the leader says so.
+    let query = vec![7; 4 << 20];
+    for client in [1, 2].map(|node| cluster.client(node)) {
+        for outcome in all_at_once((0..100).map(|_| client.query("key", &query))) {
+            assert!(matches!(outcome, Err(ReadError::Refused(_) | ReadError::Busy(_))), "{outcome:?}");
+        }
+    }
+    assert_eq!(frames_dropped(&cluster), 0);
+}
+
+#[test]
+fn a_first_page_that_finds_no_room_holds_no_view() {
+    let cluster = start_cluster(1, |node| node.set("shards", 1));
+    let client = cluster.client(1);
+    put_rows(&client);
+    let mut lazy = crate::clients::remote::greeted(cluster.address(1));
+    let start = Bytes::new();
+    let end = Bytes::new();
+    let query = floe::Query::Scan { start, end, limit: 0, bytes_max: 1 << 20, reverse: false, view: None };
+    let consistency = floe::Consistency::Linearizable;
+    let request = Request::Read { shard: floe::ShardId(1), range_epoch: 1, query, consistency };
+    let remaining_ns = GUARD.as_nanos() as u64;
+    let scan =
+        |id| PeerMessage::Request { id, origin: floe::NodeId(0), remaining_ns, request: request.clone() };
+    let batch = PeerBatch { messages: (1..=400).map(scan).collect(), ..PeerBatch::default() };
+    lazy.write_all(&floe_core::protocol::codec::encode(&batch).parts.concat()).unwrap();
+    // The client takes no answers for a while, so most pages are refused.
+    std::thread::sleep(Duration::from_secs(1));
+    let mut answers = 0;
+    let mut pages = 0;
+    while answers < 400 {
+        for message in next_answers(&mut lazy) {
+            answers += 1;
+            pages += usize::from(matches!(message, PeerMessage::Answer { answer: Answer::Rows { .. }, .. }));
+        }
+    }
+    // Only the scans that got their page hold a view.
+    let others = Vec::from_iter((pages..VIEWS_MAX).map(|_| client.pages(ScanOptions::default())));
+    let first_page = |mut scan: floe::Pages| scan.next_blocking().unwrap().map(|_| scan);
+    others.into_iter().map(first_page).collect::<std::result::Result<Vec<_>, _>>().unwrap();
+}

@@ -1,0 +1,106 @@
+//! What remote clients cost a node, and that none of them holds up another one.
+
+use crate::clients::remote::{cluster_with, greeted};
+use crate::fixture::{GUARD, Process, address, await_that, client_at, drivers, floe, temp_dir};
+use floe::{BusyReason, Consistency, NodeId, Query, ShardId};
+use floe_core::protocol::codec;
+use floe_core::protocol::codec::HEADER_LEN;
+use floe_shard::peer::{PeerBatch, PeerMessage};
+use floe_shard::{Answer, Refusal, Request};
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+#[test]
+fn hundreds_of_clients_take_no_threads_of_a_node() {
+    const CLIENTS: usize = 200;
+    let dir = temp_dir();
+    let file = dir.path().join("node.toml");
+    let data = dir.path().join("data");
+    let address = &address();
+    let settings =
+        format!("dir = {data:?}\nclients_max = {CLIENTS}\n[[members]]\nnode = 1\naddress = {address:?}\n");
+    fs::write(&file, settings).unwrap();
+    let node = Process::serving(floe().arg("node").arg("--config").arg(&file));
+    let threads = || fs::read_dir(format!("/proc/{}/task", node.id())).unwrap().count();
+    let before = threads();
+    let clients: Vec<_> = (0..CLIENTS).map(|_| client_at(address)).collect();
+    let all = || clients.iter().zip((0..).map(|at| format!("{at}")));
+    let puts: Vec<_> = all().map(|(client, key)| client.put(&key, &key)).collect();
+    assert!(puts.into_iter().all(|put| put.wait().is_ok()));
+    let gets: Vec<_> = all().map(|(client, key)| (client.get(&key), key)).collect();
+    for (get, key) in gets {
+        assert_eq!(get.wait().unwrap().unwrap(), key);
+    }
+    assert!(threads() < before + CLIENTS / 10, "{before} threads became {}", threads());
+}
+
+pub fn next_answers(socket: &mut TcpStream) -> Vec<PeerMessage> {
+    let mut header = [0; HEADER_LEN];
+    socket.read_exact(&mut header).unwrap();
+    let mut body = vec![0; codec::parse_header(&header).unwrap().body_len()];
+    socket.read_exact(&mut body).unwrap();
+    codec::decode(body.into()).unwrap().messages
+}
+
+#[test]
+fn a_client_that_takes_no_answers_holds_up_nobody_and_has_a_bounded_queue() {
+    const GETS: u64 = 100;
+    let cluster = cluster_with(1, |node| node.set("cores", 1).set("shards", 1));
+    // Both clients are served at the front client poller.
+    let other =
+        floe::remote::connect_to_administer(&[cluster.address(1).to_owned()]).unwrap().with_timeout(GUARD);
+    other.put_blocking("big", vec![7; 1 << 20]).unwrap();
+    let get = |id| {
+        let query = Query::Get { key: "big".into() };
+        let consistency = Consistency::Linearizable;
+        let request = Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency };
+        PeerMessage::Request { id, origin: NodeId(0), remaining_ns: GUARD.as_nanos() as u64, request }
+    };
+    let mut lazy = greeted(cluster.address(1));
+    let batch = PeerBatch { messages: (1..=GETS).map(get).collect(), ..PeerBatch::default() };
+    lazy.write_all(&codec::encode(&batch).parts.concat()).unwrap();
+    lazy.peek(&mut [0]).unwrap();
+    for round in 0..5 {
+        other.put_blocking("small", [round]).unwrap();
+        assert_eq!(other.get_blocking("small").unwrap().unwrap()[..], [round]);
+    }
+    let mut values = 0;
+    let mut refused = 0;
+    while values + refused < GETS {
+        for message in next_answers(&mut lazy) {
+            match message {
+                PeerMessage::Answer { answer: Answer::Value(Some(_)), .. } => values += 1,
+                PeerMessage::Answer {
+                    answer: Answer::Refused(Refusal::Busy(BusyReason::Transport)), ..
+                } => refused += 1,
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+    assert!(values >= 32 && refused > 0, "{values} values, {refused} refusals");
+}
+
+#[test]
+fn clients_are_served_with_each_driver_and_on_every_core() {
+    for driver in drivers() {
+        let cluster = cluster_with(1, |node| node.set("driver", driver));
+        for turn in 0..4_u8 {
+            let client = cluster.connect().unwrap();
+            for key in (0..8).map(|shard| [shard * 32, 1]) {
+                client.put_blocking(key, [turn]).unwrap();
+                assert_eq!(client.get_blocking(key).unwrap().unwrap()[..], [turn], "{driver}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_number_of_clients_is_counted_and_its_bound_changes_while_the_node_runs() {
+    let cluster = cluster_with(1, |node| node.set("clients_max", 1));
+    let _first = cluster.connect().unwrap();
+    await_that("one is counted", || cluster.engine(1).metrics().clients == 1);
+    assert!(cluster.connect().is_err());
+    cluster.engine(1).tune(&[("clients_max", "2")]).unwrap();
+    cluster.connect().unwrap().put_blocking("second", "client").unwrap();
+}

@@ -1,0 +1,14 @@
+//! Bootstrapping, membership, placement, splits, merges and recovery.
+
+mod elastic;
+mod founding;
+mod identity;
+mod late_changes;
+mod load;
+mod lost_nodes;
+mod lost_store;
+mod merges;
+mod planned_stops;
+mod recovery;
+mod scale;
+mod splits;

@@ -1,0 +1,289 @@
+//! Processes lose their majority under load, and are recovered by the commands of recovery.md.
+
+use crate::data::watches::Mirror;
+use crate::fixture::{
+    Processes, await_cluster, await_rest, client_at, eventually, holds, run_line, said, temp_dir,
+};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Output;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use floe::{Client, Descriptor, NodeState, ShardId};
+
+const PAGE: &str = include_str!("../../../../docs/src/recovery.md");
+
+const CORES: &str = "--set cores=2";
+
+/// A cluster of eight shards that has grown from node 1, and a client of that node.
+fn grown(dir: &Path, count: usize, replication: usize) -> (Processes, Client) {
+    let mut nodes = Processes::new(dir);
+    nodes.add(&format!("--new --set shards=8 --set replication={replication} {CORES}")).start();
+    nodes[1].options = format!("--join {} {CORES}", nodes[1].address);
+    for _ in 1..count {
+        nodes.add_joining(CORES).start();
+    }
+    let client = client_at(&nodes[1].address);
+    await_rest(&client, count);
+    (nodes, client)
+}
+
+/// The status of a command that asks node 1, and all that it prints.
+fn outcome(nodes: &Processes, line: &str) -> (Option<i32>, String) {
+    let Output { status, stdout, stderr } = run_line(&nodes[1].address, line);
+    (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
+}
+
+/// Waits until the running nodes have applied all that was acknowledged.
+fn await_applied(nodes: &Processes) {
+    let replicas = || nodes.running().flat_map(|node| node.status().shards);
+    let mut committed = BTreeMap::new();
+    for it in replicas() {
+        committed.insert(it.shard, it.commit.max(*committed.get(&it.shard).unwrap_or(&0)));
+    }
+    await_cluster(&client_at(&nodes[1].address), |_| replicas().all(|it| it.commit >= committed[&it.shard]));
+}
+
+/// Keys in all eight shards.
+fn rows() -> impl Iterator<Item = [u8; 2]> {
+    (0..=255).step_by(8).map(|first| [first, 1])
+}
+
+fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&Processes)) {
+    let dir = temp_dir();
+    let goes_on = AtomicBool::new(true);
+    let (mut nodes, client) = grown(dir.path(), count, 3);
+    let is_kept = |it: &Descriptor| {
+        client.explain(it.shard).wait().unwrap().voters.iter().any(|&it| !lost.contains(&(it as usize)))
+    };
+    let (kept, missing): (Vec<_>, Vec<_>) =
+        floe_shard::pre_split(&[floe::NodeId(1)], 8, 1).into_iter().partition(is_kept);
+    said(&nodes[1].address, "ttl logs/ 1d");
+    rows().for_each(|key| _ = client.put_blocking(key, "before").unwrap());
+    await_applied(&nodes);
+    let versions = std::thread::scope(|scope| {
+        let hasty = client.with_timeout(Duration::from_secs(1));
+        let goes_on = &goes_on;
+        let keys =
+            (0..=255).step_by(32).map(|first| [first, 2]).cycle().take_while(|_| goes_on.load(Relaxed));
+        let load = scope.spawn(move || {
+            BTreeMap::from_iter(keys.filter_map(|key| Some((key, hasty.put_blocking(key, "load").ok()?))))
+        });
+        await_cluster(&client, |_| client.get_blocking([224, 2]).unwrap().is_some());
+        nodes.kill(lost);
+        goes_on.store(false, Relaxed);
+        load.join().unwrap()
+    });
+    before_recovery(&nodes);
+
+    let names = Vec::from_iter(lost.iter().map(usize::to_string)).join(",");
+    let empty = String::from_iter(
+        missing.iter().filter(|it| missing.iter().all(|left| left.shard.0 + 1 != it.shard.0)).map(|it| {
+            format!(
+                " --found-empty={}",
+                String::from_iter(it.range.start.iter().map(|byte| format!("\\x{byte:02x}")))
+            )
+        }),
+    );
+    let lines =
+        Vec::from_iter(PAGE.lines().filter_map(|line| line.strip_prefix("$ floe recover --lost 2,3")));
+    let [plan, done] = <[_; 2]>::try_from(lines).unwrap().map(|rest| {
+        assert!(!nodes[1].data.join("recovery.floe").exists());
+        said(&nodes[1].address, &format!("recover --lost {names}{rest}{empty}"))
+    });
+    assert!(
+        plan.contains("the meta shard goes on from node") && plan.contains("Nothing was changed"),
+        "{plan}"
+    );
+    assert!(done.contains("The shards are recovered"), "{done}");
+    assert!(
+        versions
+            .into_iter()
+            .all(|(key, version)| client.exactly_once().put_blocking(key, "after").unwrap() > version)
+    );
+
+    holds(outcome(&nodes, "ttl").1, |it| it.starts_with("no rows expire") && it.contains("logs/")).unwrap();
+    // The bar outlasts a crash, and a lost node that comes back harms nothing.
+    nodes.kill(&[1]);
+    for node in [1, lost[0]] {
+        nodes[node].start();
+    }
+    for _ in count - lost.len()..3 {
+        nodes.add_joining(CORES).start();
+    }
+    let client = client_at(&nodes[1].address);
+    await_cluster(&client, |it| {
+        it.is_settled
+            && it.under_replicated == 0
+            && it.nodes.iter().all(|it| it.state == NodeState::Up || it.replicas == 0)
+    });
+    let cluster = client.cluster().wait().unwrap();
+    assert!(cluster.nodes.last().unwrap().node > 1000 && cluster.next_shard >= 50_000, "{cluster:?}");
+    assert_eq!(cluster.node(lost[0] as u64).unwrap().state, NodeState::Gone);
+    for key in rows() {
+        let has_survived = kept.iter().any(|it| it.range.contains(&key));
+        assert_eq!(client.get_blocking(key).unwrap().is_some(), has_survived, "{key:?}");
+    }
+}
+
+#[test]
+fn two_of_three_nodes_are_lost_and_status_points_the_way() {
+    lose_and_recover(3, &[2, 3], |nodes| {
+        assert!(
+            outcome(nodes, "recover --lost 2")
+                .1
+                .contains("node 3 doesn't answer: start it, or name it as lost")
+        );
+        assert!(outcome(nodes, "recover --lost 1,2,3").1.contains("node 1 answers"));
+        assert!(outcome(nodes, "recover --lost 2,3,9").1.contains("there is no node 9"));
+        let points = |_| {
+            std::thread::sleep(Duration::from_secs(1));
+            outcome(nodes, "status").1.contains("`floe recover --lost 2,3`")
+        };
+        assert!((0..90).any(points));
+    });
+}
+
+#[test]
+fn three_of_five_nodes_are_lost() {
+    lose_and_recover(5, &[2, 4, 5], |_| {});
+}
+
+#[test]
+fn one_of_two_nodes_is_lost() {
+    lose_and_recover(2, &[2], |_| {});
+}
+
+#[test]
+fn a_mirror_gives_up_what_a_recovery_has_lost() {
+    let dir = temp_dir();
+    let mut mirror = Mirror::default();
+    let (mut nodes, client) = grown(dir.path(), 3, 3);
+    client.put_blocking("kept", "1").unwrap();
+    mirror.catch_up(&client);
+    await_applied(&nodes);
+    nodes.kill(&[1]);
+    let client = client_at(&nodes[2].address);
+    client.exactly_once().put_blocking("lost", "2").unwrap();
+    mirror.catch_up(&client);
+    assert_eq!(mirror.gaps, []);
+
+    nodes.kill(&[2, 3]);
+    nodes[1].start();
+    said(&nodes[1].address, "recover --lost 2,3 --accept-loss");
+    let client = client_at(&nodes[1].address);
+    assert_eq!(client.get_blocking("lost").unwrap(), None);
+    mirror.catch_up(&client);
+    assert!(mirror.gaps.iter().any(|it| it.contains(b"lost")), "{:?}", mirror.gaps);
+}
+
+#[test]
+fn a_range_that_nobody_has_is_founded_only_when_it_is_named() {
+    let dir = temp_dir();
+    let (mut nodes, client) = grown(dir.path(), 1, 1);
+    said(&nodes[1].address, "balance --mode off");
+    for _ in 0..2 {
+        nodes.add_joining(CORES).start();
+    }
+    await_rest(&client, 3);
+    said(&nodes[1].address, "move 1 --from 1 --to 2");
+    let version = client.put_blocking("\x01", "lost").unwrap();
+    nodes.kill(&[3]);
+    assert!(outcome(&nodes, "recover --lost 3 --accept-loss").1.contains("no majority is lost"));
+    nodes[3].start();
+    nodes.kill(&[2]);
+    let (status, text) = outcome(&nodes, "recover --lost 2 --accept-loss");
+    assert!(status == Some(1) && text.contains("unless you add --found-empty \"\""), "{text}");
+    said(&nodes[1].address, "recover --lost 2 --accept-loss --found-empty=");
+    assert_eq!(client.get_blocking("\x01").unwrap(), None);
+    assert!(client.put_blocking("\x01", "anew").unwrap() > version);
+    await_cluster(&client, |it| {
+        it.is_settled && it.shards == 8 && client.explain(ShardId(1)).wait().is_err()
+    });
+}
+
+#[test]
+fn a_restored_range_that_is_lost_twice_never_lowers_its_versions() {
+    let dir = temp_dir();
+    let (mut nodes, client) = grown(dir.path(), 1, 1);
+    let endpoint = nodes[1].address.clone();
+    said(&endpoint, "balance --mode off");
+    for _ in 0..3 {
+        nodes.add_joining(CORES).start();
+    }
+    await_rest(&client, 4);
+    said(&endpoint, "move 1 --from 1 --to 2");
+    let client = client.exactly_once();
+    client.put_blocking("\x01", "saved").unwrap();
+    // The second restore takes the range's versions far beyond the wall clock, and no other range follows it there.
+    for round in 0..2 {
+        let backup = dir.path().join(format!("backup{round}"));
+        said(&endpoint, &format!("backup --prefix \\x01 {}", backup.display()));
+        client.delete_blocking("\x01").unwrap();
+        said(&endpoint, &format!("restore {}", backup.display()));
+    }
+    let mut version = client.put_blocking("\x01", "restored").unwrap();
+    for _ in 0..2 {
+        // The node's routing table may still name the shard that the previous recovery replaced.
+        let explanation = eventually(|| client.explain(client_at(&endpoint).shard_of("\x01")).wait());
+        let [holder] = explanation.voters[..] else { panic!("one voter") };
+        nodes.kill(&[holder as usize]);
+        said(&endpoint, &format!("recover --lost {holder} --accept-loss --found-empty="));
+        let next = client.put_blocking("\x01", "recreated").unwrap();
+        assert!(next > version, "{next} follows {version}");
+        version = next;
+        await_cluster(&client, |it| it.is_settled && it.under_replicated == 0);
+    }
+}
+
+#[test]
+fn a_meta_shard_that_nobody_has_begins_anew_from_a_copy_of_the_registry() {
+    let dir = temp_dir();
+    let (mut nodes, client) = grown(dir.path(), 4, 4);
+    rows().for_each(|key| _ = client.put_blocking(key, "before").unwrap());
+    await_applied(&nodes);
+    let voters = client.explain(ShardId(0)).wait().unwrap().voters;
+    nodes.kill(&Vec::from_iter(voters.iter().map(|&node| node as usize)));
+    let survivor = nodes.running().next().expect("the meta shard has three voters").address.clone();
+    let names = Vec::from_iter(voters.iter().map(u64::to_string)).join(",");
+    said(&survivor, &format!("recover --lost {names} --accept-loss"));
+    nodes.add(&format!("--join {survivor} {CORES}")).start();
+    let client = client_at(&survivor);
+    client.split_blocking("m").unwrap();
+    await_cluster(&client, |it| {
+        it.shards == 9 && it.nodes.last().is_some_and(|it| it.node > 1000 && it.replicas == 9)
+    });
+    assert!(rows().all(|key| client.get_blocking(key).unwrap().is_some()));
+}
+
+#[test]
+fn the_rows_of_a_lost_child_come_from_a_survivor_that_has_missed_its_split() {
+    let dir = temp_dir();
+    let (mut nodes, client) = grown(dir.path(), 6, 5);
+    let shard = ShardId(1);
+    let endpoint = nodes[1].address.clone();
+    let voters = || client.explain(shard).wait().unwrap().voters;
+    let shift = |from: u64, to: u64| said(&endpoint, &format!("move 1 --from {from} --to {to}"));
+    said(&endpoint, "balance --mode off");
+    if voters().contains(&1) {
+        shift(1, (2..).find(|node| !voters().contains(node)).unwrap());
+    }
+
+    let version = client.put_blocking([16], "before").unwrap();
+    await_applied(&nodes);
+    nodes.kill(&[2]);
+    client.split_blocking([8]).unwrap();
+    client.exactly_once().put_blocking([4], "after").unwrap();
+    shift(3, 1);
+    // As a leader, node 1 would send the laggard a snapshot.
+    nodes.kill(&[1, 3, 4, 5, 6]);
+    nodes[1].start();
+    nodes[2].start();
+    let (_, text) = outcome(&nodes, "recover --lost 3,4,5,6 --accept-loss");
+    assert!(text.contains(r#"shard 1 ("\x08".." \x00") goes on from node 2"#), "{text}");
+    nodes.kill(&[2]);
+    nodes[2].start();
+    assert_eq!([4, 16].map(|key| client.get_blocking([key]).unwrap().unwrap()), ["after", "before"]);
+    assert!(client.exactly_once().put_blocking([16], "later").unwrap() > version);
+}

@@ -1,0 +1,11 @@
+//! Reads, writes, watches and expiry, and custom state machines.
+
+mod cold_reads;
+mod conditions;
+mod counting;
+mod deleted_rows;
+mod expiry;
+mod machines;
+mod scans;
+mod sessions;
+pub mod watches;

@@ -1,0 +1,102 @@
+//! Writes whose conditions are on rows that lie in tables.
+
+use crate::fixture::{GUARD, Processes, eventually, holds, temp_dir};
+use floe::{Call, Client, Config, Engine, Member, NodeId, WriteBatch, WriteError, WriteOutcome};
+use std::collections::VecDeque;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+/// Flushes every few hundred rows.
+fn flushing(mut config: Config) -> Config {
+    config.flush_log_bytes = 64 << 10;
+    config.log_bytes_max = 256 << 10;
+    config
+}
+
+fn row(at: u64) -> String {
+    format!("row/{at}")
+}
+
+fn ends(call: Call<WriteOutcome, WriteError>) {
+    let outcome = call.wait().unwrap();
+    assert!(matches!(outcome, WriteOutcome::Written { .. }), "{outcome:?}");
+}
+
+/// Each write has a condition on a key that no row has, and one on a row that may get into the tables just then.
+#[test]
+fn writes_with_several_conditions_end_while_their_rows_are_flushed() {
+    let dir = temp_dir();
+    let engine = Engine::open(flushing(Config::embedded(dir.path().join("node")))).unwrap();
+    let client = engine.client().with_timeout(GUARD);
+    let value = vec![7; 1024];
+    let mut calls = VecDeque::new();
+    for at in 0..6_000 {
+        let mut batch = WriteBatch::new();
+        let marker = format!("marker/{at}");
+        batch.if_absent(marker.clone()).put(marker, "").put(row(at), value.clone());
+        if let Some(earlier) = at.checked_sub(300) {
+            batch.if_equals(row(earlier), value.clone()).put(row(earlier), "changed");
+        }
+        calls.push_back(client.write(&batch));
+        while calls.len() > 200 {
+            ends(calls.pop_front().unwrap());
+        }
+    }
+    calls.into_iter().for_each(ends);
+    engine.shutdown();
+}
+
+/// Spoils the first block of the largest table. A new cluster's first flushes may have the former format, where a
+/// small table has the tree's head. A start reads that one.
+fn damage_first_rows(data: &Path) {
+    let table = crate::storage::damage::tables(data)
+        .into_iter()
+        .max_by_key(|it| it.metadata().unwrap().len())
+        .unwrap();
+    let mut bytes = fs::read(&table).unwrap();
+    bytes[0] ^= 1;
+    fs::write(table, bytes).unwrap();
+}
+
+#[test]
+fn a_replica_that_can_apply_nothing_any_more_shows_in_status_health_and_metrics() {
+    let dir = temp_dir();
+    let mut cluster = Processes::prepare(dir.path(), 1, "");
+    let address = cluster[1].address.clone();
+    let data = cluster[1].data.clone();
+    let members = vec![Member { node: NodeId(1), address: address.clone() }];
+    let engine = Engine::open(flushing(Config::member(&data, NodeId(1), members))).unwrap();
+    let client = engine.client();
+    for at in 0..2_000 {
+        client.put_blocking(row(at), vec![7; 1024]).unwrap();
+    }
+    // All rows are then in one table, and no merge is due at the next start.
+    client.admin().compact_blocking(.., |_| ()).unwrap();
+    engine.shutdown();
+    damage_first_rows(&data);
+    cluster[1].with_metrics().start();
+    let status = || cluster.run(&["status"]);
+    eventually(|| holds(status(), |it| it.status.success()));
+    eventually(|| holds(cluster[1].page("/health"), |it| it.starts_with("HTTP/1.1 200")));
+    let client = Client::connect(&[&address]).unwrap().with_timeout(Duration::from_secs(2));
+    let mut batch = WriteBatch::new();
+    batch.if_equals(row(0), "other").put("a", "b");
+    let outcome = client.write(&batch).wait();
+    assert!(outcome.is_err(), "{outcome:?}");
+    let said = status();
+    let why = String::from_utf8_lossy(&said.stderr);
+    assert_eq!(said.status.code(), Some(1), "{said:?}");
+    assert!(why.contains("node 1, replicas of shards 1: "), "{why}");
+    let health = cluster[1].page("/health");
+    assert!(health.starts_with("HTTP/1.1 503") && health.contains("shard 1 stands still here: "), "{health}");
+    assert!(cluster[1].page("/metrics").contains("\nfloe_replicas_standing 1\n"));
+    let metrics = cluster[1].page("/metrics");
+    assert!(
+        metrics.contains("\nfloe_replicas_damaged 1\n")
+            && metrics.contains("\nfloe_damage_found{shard=\"1\"")
+    );
+    for text in [&*why, &health, &metrics] {
+        assert!(text.contains("/tables/") && text.contains(" is damaged at offset 0"), "{text}");
+    }
+}

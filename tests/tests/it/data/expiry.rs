@@ -1,0 +1,98 @@
+//! Rows of real nodes expire.
+
+use crate::data::watches::next;
+use crate::fixture::*;
+use crate::storage::full_disk::Mount;
+use floe::watch::{Change, Event};
+use floe::{BusyReason, Client, Config, Engine, WriteError};
+use floe_checker::random::Random;
+use std::time::{Duration, Instant};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn await_keys(client: &Client, keys: &[&str]) {
+    let left = || client.scan_range(..).limit(9).into_iter().map(|row| row.map(|it| it.key)).collect();
+    eventually(|| {
+        holds(left(), |left: &Result<Vec<_>, _>| left.as_ref().is_ok_and(|it| it == keys)).map(drop)
+    });
+}
+
+#[test]
+fn rows_go_after_their_last_write_and_then_nothing_is_logged() {
+    let mut cluster = start_cluster(3, |it| it);
+    let client = cluster.connect().unwrap().exactly_once();
+    ["a", "s/old", "s0"].into_iter().for_each(|key| _ = client.put_blocking(key, "").unwrap());
+    let mut events = client.watch_prefix("s/renewed").changes_only().into_iter();
+    assert_eq!(next(&mut events), Event::CaughtUp);
+    client.admin().set_ttl_blocking("s/".."s0", Some(2 * SECOND)).unwrap();
+    cluster.restart(client.admin().status().wait().unwrap().meta_leader).unwrap();
+    cluster.split("s/p").unwrap();
+    let (sent, last) = eventually(|| {
+        let put = (Instant::now(), client.put_blocking("s/renewed", "").unwrap());
+        holds(client.get_blocking("s/old"), |it| *it == Ok(None)).map(|_| put)
+    });
+    let gone = events.find_map(|event| match event.unwrap() {
+        Event::Changes { version, changes } if version > last => Some(changes),
+        _ => None,
+    });
+    assert!(sent.elapsed() >= 2 * SECOND && gone.unwrap() == [Change::Delete { key: "s/renewed".into() }]);
+    await_keys(&client, &["a", "s0"]);
+    eventually(|| {
+        let before = cluster.engine(1).metrics().wal_entries;
+        std::thread::sleep(2 * SECOND);
+        holds(cluster.engine(1).metrics().wal_entries, |after| *after == before)
+    });
+    assert!(cluster.engines().any(|it| it.metrics().ttl_deleted_rows > 0));
+}
+
+#[test]
+fn the_command_guards_rows_and_a_backup_has_the_rules() {
+    let [cluster, other] = [(); 2].map(|()| start_cluster(1, |it| it));
+    let dir = temp_dir();
+    let address = cluster.address(1);
+    let saved = dir.path().join("saved").display().to_string();
+    let refuses = |line, status, why| {
+        let output = run_line(address, line);
+        assert!(
+            output.status.code() == Some(status) && String::from_utf8_lossy(&output.stderr).contains(why),
+            "{output:?}"
+        );
+    };
+    cluster.client(1).put_blocking("s/1", "").unwrap();
+    refuses("ttl s/ 1h", 1, "--accept-loss");
+    said(address, "ttl s/ 1h --accept-loss");
+    let listed = said(address, "ttl s/ 2d");
+    assert_eq!(listed, "expires: \"s/\"..\"s0\" after 2d\n");
+    refuses("ttl s/ 1d", 1, "--accept-loss");
+    refuses("ttl s/x 1h", 2, "overlaps");
+    refuses("ttl t 0.5s", 2, "at least 1 s");
+    refuses("ttl t --end a 1h", 2, "empty");
+    refuses("ttl t --remove", 1, "no rule");
+    assert!(cluster.client(1).admin().set_ttl_blocking("t".."", Some(SECOND)).is_err());
+    says(address, &["backup", &saved]);
+    says(other.address(1), &["restore", &saved]);
+    assert_eq!(said(other.address(1), "ttl"), listed);
+    assert_eq!(said(address, "ttl s/ --remove --json"), "{\"rules\":[]}\n");
+}
+
+#[test]
+fn rows_expire_from_a_disk_that_they_have_filled_and_their_space_comes_back() {
+    let Some(mount) = Mount::new(96 << 20) else { return };
+    let engine = Engine::open(small(Config::embedded(mount.path()))).unwrap();
+    let client = engine.client();
+    let mut random = Random::new(7);
+    let mut rows = 0_u32;
+    client.admin().set_ttl_blocking(.., Some(3600 * SECOND)).unwrap();
+    ask_until(GUARD, Duration::from_millis(1), || {
+        let put = client.put_blocking(
+            rows.to_be_bytes(),
+            Vec::from_iter((0..8192).flat_map(|_| random.next_u64().to_le_bytes())),
+        );
+        rows += u32::from(put.is_ok());
+        holds(put, |it| rows > 200 && *it == Err(WriteError::Busy(BusyReason::DiskFull))).map(drop)
+    });
+    client.admin().set_ttl_blocking(.., Some(SECOND)).unwrap();
+    await_keys(&client, &[]);
+    eventually(|| holds(client.admin().size_of_blocking(..).unwrap(), |size| size.bytes < 4 << 20));
+    eventually(|| client.put_blocking("again", ""));
+}

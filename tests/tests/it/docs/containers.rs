@@ -1,0 +1,174 @@
+//! What the StatefulSet in `docs/` rests on. Its command runs as process 1 of a namespace, with an address of the
+//! loopback interface and a file of hosts that the test keeps as the cluster's DNS would.
+
+use crate::fixture::{
+    GUARD, Process, await_cluster, await_rest, await_that, floe, http, next_round, signal, temp_dir,
+};
+use floe::Client;
+use floe_tests::ports::free_ports;
+use std::fs;
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::Command;
+use tempfile::TempDir;
+
+/// A shell script in namespaces of its own, where it may mount and finds `floe`. `None` if that is forbidden here.
+pub fn contained(dir: &Path, script: &str) -> Option<Command> {
+    let shell = |script: &str| {
+        let built = Path::new(floe().get_program()).parent().unwrap().to_owned();
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--mount", "--pid", "--kill-child", "sh", "-ec", script]);
+        command.env("PATH", format!("{}:{}", built.display(), std::env::var("PATH").unwrap()));
+        command.current_dir(dir);
+        command
+    };
+    if shell("mount --bind . .").output().is_ok_and(|output| output.status.success()) {
+        return Some(shell(script));
+    }
+    assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "CI must be able to make namespaces");
+    eprintln!("skipped: `unshare` can't make namespaces here");
+    None
+}
+
+/// Sets `$pid` to the script's process id as the test sees it.
+pub const OWN_PID: &str = "read pid rest < /proc/self/stat";
+
+const MANIFEST: &str = include_str!("../../../../docs/kubernetes.yml");
+
+fn in_manifest(after: &str, before: char) -> &'static str {
+    MANIFEST.split_once(after).unwrap().1.split_once(before).unwrap().0
+}
+
+struct Pod {
+    process: Process,
+    pid: u32,
+    ip: String,
+}
+
+impl Pod {
+    fn terminate(self) {
+        signal(self.pid, "TERM");
+        let mut process = self.process;
+        process.await_line("stopped");
+        assert!(process.rest().1.success());
+    }
+}
+
+struct StatefulSet {
+    dir: TempDir,
+    port: u16,
+    metrics_port: u16,
+    /// What the name `floe` stands for, by pod.
+    ips: [String; 3],
+    starts: u8,
+    founder: &'static str,
+}
+
+impl StatefulSet {
+    fn new() -> Self {
+        let dir = temp_dir();
+        let ports = free_ports(2);
+        fs::write(dir.path().join("nsswitch.conf"), "hosts: files\n").unwrap();
+        let ips = Default::default();
+        Self { dir, port: ports[0], metrics_port: ports[1], ips, starts: 0, founder: "floe-0" }
+    }
+
+    fn in_pod(&self, script: &str) -> Option<Command> {
+        let names = "mount --bind hosts /etc/hosts; mount --bind nsswitch.conf /etc/nsswitch.conf";
+        let mut command = contained(self.dir.path(), &format!("{names}\n{script}"))?;
+        command.env("RESOLV_MULTI", "on").env("RUST_LOG", "error");
+        Some(command)
+    }
+
+    /// The script of the container, with this test's ports and directories.
+    fn script(&self, pod: usize) -> String {
+        let (_, rest) = MANIFEST.split_once("- |\n").unwrap();
+        let script = rest.split_once(" env:").unwrap().0.trim_end();
+        // A number keeps the test small on a large machine.
+        let script = script.replace("/data/", &format!("volume{pod}/")) + " --set cores=2 --set timeout=600s";
+        let script = script.replace(":7401", ":{port}").replace(":9101", &format!(":{}", self.metrics_port));
+        script.replace("{port}", &self.port.to_string())
+    }
+
+    /// Starts a pod at an address that none has had.
+    fn start(&mut self, pod: usize) -> Option<Pod> {
+        self.starts += 1;
+        let ip = format!("127.0.74.{}", self.starts);
+        self.ips[pod] = ip.clone();
+        let hosts = self.ips.iter().filter(|ip| !ip.is_empty()).map(|ip| format!("{ip} floe\n"));
+        fs::write(self.dir.path().join("hosts"), hosts.collect::<String>()).unwrap();
+        let mut command = self.in_pod(&format!("{OWN_PID}; echo $pid\n{}", self.script(pod)))?;
+        command.env("POD", format!("floe-{pod}")).env("POD_IP", &ip).env("FOUNDER", self.founder);
+        let mut process = Process::start(&mut command);
+        let pid = process.await_line("").parse().unwrap();
+        Some(Pod { process, pid, ip })
+    }
+
+    fn run_pre_stop_hook(&self, pod: &Pod) {
+        let hook = in_manifest("[sh, -c, '", '\'').replace(":7401", &format!(":{}", self.port));
+        let output = self.in_pod(&hook).unwrap().env("POD_IP", &pod.ip).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    fn await_health(&self, pod: &Pod, status: &str) {
+        let address = format!("{}:{}", pod.ip, self.metrics_port);
+        await_that("the probe is answered", || TcpStream::connect(&address).is_ok());
+        await_that(&format!("the probe gets {status}"), || {
+            http(&address, in_manifest("{path: ", ','))[9..].starts_with(status)
+        });
+    }
+
+    /// A client of the cluster, once it has three nodes and each shard is on all of them.
+    fn await_whole(&self, pods: &[Pod]) -> Client {
+        for pod in pods.iter() {
+            self.await_health(pod, "200");
+        }
+        let client = Client::connect(&[format!("{}:{}", pods[0].ip, self.port)]).unwrap().with_timeout(GUARD);
+        await_rest(&client, 3);
+        await_cluster(&client, |it| it.nodes.len() == 3 && it.under_replicated == 0);
+        client
+    }
+}
+
+#[test]
+fn pods_that_know_one_name_found_a_cluster_and_find_it_again_at_new_addresses() {
+    let mut set = StatefulSet::new();
+    // The founder comes last.
+    let Some(mut pods) = [2, 1, 0].map(|pod| set.start(pod)).into_iter().rev().collect::<Option<Vec<_>>>()
+    else {
+        return;
+    };
+    assert!(pods[0].process.await_line("serves on").ends_with("process 1"));
+    next_round(&set.await_whole(&pods), 0);
+
+    // A rolling update, while the founder is still named.
+    for (round, pod) in (1..).zip([2, 1, 0]) {
+        set.run_pre_stop_hook(&pods[pod]);
+        pods.remove(pod).terminate();
+        pods.insert(pod, set.start(pod).unwrap());
+        next_round(&set.await_whole(&pods), round);
+    }
+
+    // All are killed, so none knows an address that is still good.
+    set.founder = "";
+    for pod in pods.drain(..) {
+        signal(pod.pid, "KILL");
+        pod.process.rest();
+    }
+    pods.push(set.start(0).unwrap());
+    set.await_health(&pods[0], "503");
+    pods.extend([1, 2].map(|pod| set.start(pod).unwrap()));
+    next_round(&set.await_whole(&pods), 4);
+
+    let by_name = set.in_pod(&format!("floe get @ --endpoints floe:{}", set.port)).unwrap().output().unwrap();
+    assert!(by_name.status.success(), "{by_name:?}");
+}
+
+#[test]
+fn the_first_pod_founds_nothing_on_an_empty_volume_once_no_founder_is_named() {
+    let mut set = StatefulSet { founder: "", ..StatefulSet::new() };
+    let Some(pod) = set.start(0) else { return };
+    await_that("it asks to join", || set.dir.path().join("volume0/floe/join.floe").exists());
+    pod.terminate();
+    assert!(!set.dir.path().join("volume0/floe/node.floe").exists());
+}

@@ -1,0 +1,537 @@
+//! The real engine on real disks and sockets, given bad input on purpose. Nothing here depends on how
+//! fast the machine is; waiting is bounded by deadlines of the engine's own.
+
+use crate::fixture::{address, start_cluster, temp_dir};
+use crate::storage::disk_space::has_tables;
+use floe::testing::Cluster;
+use floe::transport::{HelloIdentity, HelloReply, REPLY_LEN};
+use floe::{
+    BusyReason, Client, CommandError, Config, Consistency, Engine, LsmSettings, MemberChange, NodeId,
+    OpenError, ReadError, ScanOptions, Seat, ShardId, Store, UnknownReason, WriteBatch, WriteError,
+    WriteOutcome,
+};
+use floe_core::boot_record::BootRecord;
+use floe_core::protocol::codec::encode;
+use floe_shard::{Answer, PeerBatch, PeerMessage};
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Shutdown, TcpStream};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+pub fn small(mut config: Config) -> Config {
+    config.wal.segment_bytes_min = 256 << 10;
+    config.wal.segment_bytes_max = 1 << 20;
+    config.wal.bytes_max = 4 << 20;
+    config.flush_log_bytes = 64 << 10;
+    config
+}
+
+/// Eight shards with small logs, and the default deadline.
+fn cluster_on(nodes: u64, cores: u16, store: &str) -> Cluster {
+    start_cluster(nodes, |node| {
+        let node = node.configure(|config| *config = small(config.clone()));
+        node.set("shards", 8).set("cores", cores).set("store.kind", store).set("timeout", "10s")
+    })
+}
+
+fn cluster(cores: u16) -> Cluster {
+    cluster_on(3, cores, "lsm")
+}
+
+/// Stops all nodes, and opens them again with so many cores.
+fn restart_all(cluster: &mut Cluster, cores: u16) {
+    let nodes = 1..=cluster.addresses().len() as u64;
+    for node in nodes.clone() {
+        cluster.stop(node);
+    }
+    for node in nodes {
+        cluster.restart_with(node, |builder| builder.set("cores", cores)).unwrap();
+    }
+}
+
+fn keys(count: u8) -> impl Iterator<Item = Vec<u8>> {
+    // The first byte spreads them over the shards.
+    (0..count).map(|at| vec![at.wrapping_mul(37), b'k', at])
+}
+
+fn write_all(client: &Client, value: &[u8]) {
+    for key in keys(64) {
+        client.put_blocking(&key, value).unwrap();
+    }
+}
+
+/// Writes while leaders are replaced: what is unknown because of that is written again, which does no harm.
+fn write_all_among_changes(client: &Client, value: &[u8]) {
+    for key in keys(64) {
+        let mut tries = 0;
+        while let Err(error) = client.put_blocking(&key, value) {
+            let unknown = WriteError::OutcomeUnknown(UnknownReason::LeadershipLost);
+            assert_eq!(error, unknown, "{key:?}: a write waits for the next leader");
+            tries += 1;
+            assert!(tries < 100, "{key:?}: {error}, still");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+fn read_all(client: &Client, value: &[u8]) {
+    for key in keys(64) {
+        assert_eq!(client.get_blocking(&key).unwrap().as_deref(), Some(value), "{key:?}");
+    }
+}
+
+#[test]
+fn every_operation_works_on_every_node() {
+    let cluster = cluster(1);
+    write_all(&cluster.client(1), b"one");
+    for engine in cluster.engines() {
+        read_all(&engine.client(), b"one");
+    }
+    let client = cluster.client(2);
+    let rows = client.scan_blocking(ScanOptions::default()).unwrap();
+    assert_eq!(rows.len(), 64);
+    assert!(rows.is_sorted_by_key(|row| row.key.clone()));
+    let backwards = client.scan_blocking(ScanOptions::default().reverse().limit(5)).unwrap();
+    let last: Vec<_> = rows.iter().rev().take(5).cloned().collect();
+    assert_eq!(backwards, last);
+    let key = keys(1).next().unwrap();
+    let mut batch = WriteBatch::new();
+    batch.if_equals(key.clone(), "other").put(key.clone(), "two");
+    assert_eq!(client.write_blocking(&batch).unwrap(), WriteOutcome::ConditionFailed { condition: 0 });
+    client.delete_blocking(&key).unwrap();
+    assert_eq!(client.get_blocking(&key).unwrap(), None);
+}
+
+#[test]
+fn local_reads_see_every_write_and_are_not_forwarded() {
+    let cluster = cluster(2);
+    let locals: Vec<_> = cluster
+        .engines()
+        .map(|engine| engine.client().with_consistency(Consistency::LinearizableLocal))
+        .collect();
+    write_all(&cluster.client(1), b"zero");
+    let forwarded = || cluster.engines().map(|engine| engine.metrics().forwarded).collect::<Vec<_>>();
+    for round in 0..5 {
+        let value = format!("{round}").into_bytes();
+        write_all(&cluster.client(round as u64 % 3 + 1), &value);
+        let before = forwarded();
+        for client in &locals {
+            read_all(client, &value);
+        }
+        let rows = locals[round % 3].scan_blocking(ScanOptions::default()).unwrap();
+        assert!(rows.len() == 64 && rows.iter().all(|row| row.value.value == value), "{rows:?}");
+        assert_eq!(forwarded(), before, "each node reads its own replicas");
+    }
+}
+
+/// Within a bound that any healthy replica keeps nobody is asked; no bound at all leaves nothing out.
+#[test]
+fn stale_reads_within_their_bound_ask_nobody_and_beyond_it_see_every_write() {
+    let cluster = cluster(2);
+    let client = |engine: &Engine, max| engine.client().with_consistency(Consistency::Stale { max });
+    write_all(&cluster.client(1), b"first");
+    let exact: Vec<_> = cluster.engines().map(|engine| client(engine, Duration::ZERO)).collect();
+    for client in &exact {
+        read_all(client, b"first");
+    }
+    let minutes: Vec<_> = cluster.engines().map(|engine| client(engine, Duration::from_secs(120))).collect();
+    let asked = || {
+        let sums = cluster.engines().map(|engine| engine.metrics());
+        sums.map(|sum| sum.read_rounds + sum.forwarded).sum::<u64>()
+    };
+    let before = asked();
+    for _ in 0..20 {
+        for client in &minutes {
+            read_all(client, b"first");
+        }
+    }
+    assert_eq!(asked(), before);
+    write_all(&cluster.client(2), b"second");
+    for client in &exact {
+        read_all(client, b"second");
+    }
+}
+
+#[test]
+fn reads_under_a_lease_take_no_round_and_see_every_write_and_end_with_the_engine() {
+    let mut cluster = cluster(2);
+    let client = cluster.client(1);
+    write_all(&client, b"first");
+    read_all(&client, b"first");
+    let led: Vec<_> = {
+        let leaders = cluster.engine(1).leaders();
+        keys(64).filter(|key| leaders[&client.shard_of(key)] == Some(NodeId(1))).collect()
+    };
+    let read = |value: &[u8]| {
+        for key in &led {
+            assert_eq!(client.get_blocking(key).unwrap().as_deref(), Some(value), "{key:?}");
+        }
+    };
+    let began = cluster.engine(1).metrics();
+    for _ in 0..50 {
+        read(b"first");
+    }
+    let rounds = cluster.engine(1).metrics().read_rounds - began.read_rounds;
+    // A follower that has missed a term's first append is confirmed by one round.
+    let most = led.len() as u64;
+    assert!(!led.is_empty() && rounds <= most, "{rounds} rounds for {} reads", 50 * led.len());
+    for round in 0..20 {
+        let value = format!("{round}").into_bytes();
+        write_all(&client, &value);
+        read(&value);
+    }
+    cluster.stop(1);
+    assert!(led.iter().all(|key| client.get_blocking(key).is_err()), "nobody is there to read from");
+}
+
+#[test]
+fn a_restart_with_another_core_count_loses_nothing() {
+    let mut cluster = cluster(1);
+    for (round, cores) in (1..).zip([3, 2, 2, 1]) {
+        write_all(&cluster.client(1), &[round; 200]);
+        restart_all(&mut cluster, cores);
+        read_all(&cluster.client(u64::from(round) % 3 + 1), &[round; 200]);
+    }
+}
+
+/// Asks until no earlier change is in the way, and what is to be promoted was heard of and has caught up.
+fn change_members(client: &Client, shard: ShardId, changes: &[MemberChange]) {
+    for _ in 0..600 {
+        match client.change_members_blocking(shard, changes, false) {
+            Ok(()) => return,
+            Err(WriteError::Busy(BusyReason::MemberChange)) => {}
+            Err(WriteError::Unavailable(why))
+                if why.contains("caught up") || why.contains("promote it later") => {}
+            Err(error) => panic!("{shard}, {changes:?}: {error}"),
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    panic!("{shard}: {changes:?} is never taken");
+}
+
+#[test]
+fn shards_move_to_another_node_and_stay_there_after_a_restart() {
+    shards_move("memory");
+}
+
+#[test]
+fn shards_in_tables_move_to_another_node_as_whole_snapshots() {
+    shards_move("lsm");
+}
+
+fn shards_move(store: &str) {
+    let mut cluster = cluster_on(4, 1, store);
+    let client = cluster.client(1);
+    write_all(&client, b"before");
+    // Of each shard one replica moves to the node that has none of it: with 4 nodes and 3 replicas, that is one.
+    for shard in (1..=8).map(ShardId) {
+        let of_founder = |at: u64| NodeId((shard.0 - 1 + at) % 4 + 1);
+        let seat = |node, to| MemberChange { node, to };
+        change_members(&client, shard, &[seat(of_founder(3), Seat::Learner)]);
+        let swap = [seat(of_founder(3), Seat::Voter), seat(of_founder(1), Seat::Vacant)];
+        change_members(&client, shard, &swap);
+    }
+    write_all_among_changes(&client, b"after");
+    for engine in cluster.engines() {
+        read_all(&engine.client(), b"after");
+    }
+    restart_all(&mut cluster, 2);
+    read_all(&cluster.client(4), b"after");
+    write_all(&cluster.client(2), b"again");
+    read_all(&cluster.client(3), b"again");
+}
+
+#[test]
+fn a_leader_sends_its_tables_without_a_flush() {
+    let cluster = start_cluster(4, |node| node.configure(|config| config.flush_log_bytes = 2 << 20));
+    let client = cluster.client(1);
+    let begun = Instant::now();
+    let buffered = || [1, 2, 3].map(|node| cluster.engine(node).metrics().write_buffer_bytes);
+    let wait_for = |what: &str, is_done: &dyn Fn() -> bool| {
+        while !is_done() {
+            assert!(begun.elapsed() < Duration::from_secs(60), "{what}: {:?}", buffered());
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    };
+    let rows = [("flushed", vec![7; 3 << 20]), ("in memory", vec![8; 100 << 10])];
+    client.put_blocking(rows[0].0, &rows[0].1).unwrap();
+    wait_for("flushes", &|| {
+        (1..=3).all(|node| has_tables(&cluster.dir(node).join("store"))) && buffered() == [0; 3]
+    });
+    client.put_blocking(rows[1].0, &rows[1].1).unwrap();
+    wait_for("memtables", &|| !buffered().contains(&0));
+
+    change_members(&client, ShardId(1), &[MemberChange { node: NodeId(4), to: Seat::Learner }]);
+    wait_for("the transfer", &|| cluster.engine(4).metrics().dumps_installed > 0);
+    let local = cluster.client(4).with_consistency(Consistency::LinearizableLocal);
+    for (key, value) in rows.iter() {
+        assert!(local.get_blocking(key).unwrap().unwrap() == value, "{key}");
+    }
+    assert!(!buffered().contains(&0), "the leader has flushed");
+}
+
+#[test]
+fn a_snapshot_larger_than_the_write_buffer_reaches_a_new_replica_without_filling_it() {
+    let settings = LsmSettings { write_buffer_bytes: 4 << 20, ..LsmSettings::default() };
+    let cluster = start_cluster(4, |node| node.configure(|config| config.store = Store::Lsm(settings)));
+    let client = cluster.client(1);
+    let key = |at: u32| format!("{at:03}").into_bytes();
+    let value = vec![7; 64 << 10];
+    for at in 0..320 {
+        while let Err(error) = client.put_blocking(key(at), &value) {
+            assert_eq!(error, WriteError::Busy(BusyReason::WriteBuffer), "{at}");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+    // Nodes 1 to 3 have the only shard.
+    change_members(&client, ShardId(1), &[MemberChange { node: NodeId(4), to: Seat::Learner }]);
+    let begun = Instant::now();
+    let mut buffered_max = 0;
+    while cluster.engine(4).metrics().dumps_installed == 0 {
+        buffered_max = buffered_max.max(cluster.engine(4).metrics().write_buffer_bytes);
+        assert!(begun.elapsed() < Duration::from_secs(60), "no snapshot came");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    buffered_max = buffered_max.max(cluster.engine(4).metrics().write_buffer_bytes);
+    assert!(buffered_max <= settings.write_buffer_bytes, "{buffered_max} bytes were buffered");
+    let local = cluster.client(4).with_consistency(Consistency::LinearizableLocal);
+    for at in 0..320 {
+        assert_eq!(local.get_blocking(key(at)).unwrap().unwrap(), value, "{at}");
+    }
+    // It was made for the learner alone: on no node a snapshot stays that holds rows.
+    let holds_rows = |node| {
+        let snapshots = std::fs::read_dir(cluster.dir(node).join("dump")).unwrap();
+        snapshots
+            .flatten()
+            .any(|snapshot| snapshot.metadata().is_ok_and(|metadata| metadata.len() > 64 << 10))
+    };
+    while (1..=4).any(holds_rows) {
+        assert!(begun.elapsed() < Duration::from_secs(60), "a whole snapshot stays");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+#[test]
+fn a_shard_in_tables_answers_cold_conditions_and_reads_and_restarts_from_its_tables() {
+    let dir = temp_dir();
+    let mut config = small(Config::embedded(dir.path()));
+    config.store = Store::Lsm(LsmSettings { write_buffer_bytes: 1 << 20, ..LsmSettings::default() });
+    let mut engine = Engine::open(config.clone()).unwrap();
+    let key = |at: u32| format!("key-{at:05}").into_bytes();
+    let versions: Vec<u64> =
+        (0..3000).map(|at| engine.client().put_blocking(key(at), [at as u8; 700]).unwrap()).collect();
+    for round in 0..2 {
+        let client = engine.client();
+        let stale = client.with_consistency(Consistency::ANY_AGE);
+        for at in (0..3000).step_by(173) {
+            let found = client.get_versioned_blocking(key(at)).unwrap().unwrap();
+            assert_eq!((found.version, &found.value[..]), (versions[at as usize], &[at as u8; 700][..]));
+            assert_eq!(stale.get_blocking(key(at)).unwrap().unwrap(), found.value);
+            let moved =
+                WriteBatch::new().if_version(key(at), found.version + 1).put(key(at), "wrong").clone();
+            assert_eq!(
+                client.write_blocking(&moved).unwrap(),
+                WriteOutcome::ConditionFailed { condition: 0 }
+            );
+        }
+        let rows = client.scan_blocking(ScanOptions::default()).unwrap();
+        assert_eq!(rows.len(), 3000, "round {round}");
+        engine.shutdown();
+        assert!(
+            dir.path().join("store").read_dir().unwrap().count() >= 1,
+            "2 MiB don't fit in half of 1 MiB"
+        );
+        engine = Engine::open(config.clone()).unwrap();
+    }
+    let client = engine.client();
+    client.write_blocking(WriteBatch::new().delete_range(key(100), key(2900))).unwrap();
+    assert_eq!(client.scan_blocking(ScanOptions::default()).unwrap().len(), 200);
+}
+
+#[test]
+fn random_bytes_on_the_port_stop_nothing() {
+    let cluster = cluster(1);
+    let mut random = floe_checker::random::Random::new(0xBAD);
+    for at in 0..40 {
+        let mut socket = TcpStream::connect(cluster.address(at % 3 + 1)).unwrap();
+        let bytes: Vec<u8> = (0..random.below(300)).map(|_| random.below(256) as u8).collect();
+        socket.write_all(&bytes).unwrap();
+        if at % 4 == 0 {
+            // A client that says nothing more but stays: it must not keep others out.
+            std::mem::forget(socket);
+        } else if at % 4 == 1 {
+            socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            let _ = socket.read(&mut [0; 64]);
+        }
+    }
+    write_all(&cluster.client(3), b"still here");
+    read_all(&cluster.client(1), b"still here");
+}
+
+/// Connects as core 0 of the node whose directory this is, says hello, and is accepted.
+fn connect_as(dir: &Path, to: &str) -> TcpStream {
+    let record = BootRecord::decode(&std::fs::read(dir.join("node.floe")).unwrap()).unwrap();
+    let BootRecord { cluster, node, store_uuid, boot_epoch, .. } = record;
+    let hello = HelloIdentity { cluster, node, store_uuid, boot_epoch, cores: 1 }.hello(0, 0);
+    let mut socket = TcpStream::connect(to).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    socket.write_all(&hello.encode()).unwrap();
+    let mut reply = [0; REPLY_LEN];
+    socket.read_exact(&mut reply).unwrap();
+    let reply = HelloReply::parse(&reply).unwrap();
+    assert!(matches!(reply, HelloReply::Accepted(_)), "{reply:?}");
+    socket
+}
+
+#[test]
+fn a_frame_that_is_cut_anywhere_after_a_valid_hello_ends_its_connection_alone() {
+    let mut cluster = cluster(1);
+    write_all(&cluster.client(3), b"before");
+    let first = cluster.dir(1);
+    // In whose place others speak now; were it there, it would take its connection back.
+    cluster.stop(1);
+    let messages = vec![PeerMessage::Answer { id: u64::MAX, answer: Answer::Done }];
+    let frame = encode(&PeerBatch { messages, ..PeerBatch::default() }).parts.concat();
+    let mut fastest = Duration::MAX;
+    for cut in (1..frame.len()).step_by(3) {
+        let mut socket = connect_as(&first, cluster.address(3));
+        let begun = Instant::now();
+        socket.write_all(&frame).unwrap();
+        socket.write_all(&frame[..cut]).unwrap();
+        socket.shutdown(Shutdown::Write).unwrap();
+        let mut rest = Vec::new();
+        let end = socket.read_to_end(&mut rest).map_err(|error| error.kind());
+        assert!(matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset)), "cut at {cut}: still open, {end:?}");
+        fastest = fastest.min(begun.elapsed());
+    }
+    let silent = 5 * Config::embedded("").election_timeout_max;
+    assert!(
+        fastest < silent,
+        "closed because they ended, not because they were silent for {silent:?}: {fastest:?}"
+    );
+    assert!(cluster.engines().all(|engine| engine.status().cores.iter().all(|core| core.runs)));
+    write_all_among_changes(&cluster.client(3), b"after");
+    read_all(&cluster.client(2), b"after");
+}
+
+#[test]
+fn a_node_of_another_cluster_is_kept_out() {
+    let mut cluster = start_cluster(3, |node| node.set("timeout", "10s"));
+    let dir = temp_dir();
+    cluster.client(1).put_blocking("founded", "v").unwrap();
+    for node in 1..=3 {
+        cluster.stop(node);
+    }
+    let stranger = Engine::builder(dir.path()).founders(3, (1..).zip(cluster.addresses())).set("cluster", 2);
+    let stranger = stranger.open().unwrap();
+    cluster.restart(1).unwrap();
+    // Ten election timeouts: with the stranger it would be a quorum, and each would lead some shard.
+    let until = Instant::now() + 10 * Config::embedded("").election_timeout_max;
+    while Instant::now() < until {
+        for node in [cluster.engine(1), &stranger] {
+            let leaders = node.leaders();
+            assert!(leaders.values().all(Option::is_none), "no quorum: {leaders:?}");
+            assert_eq!(node.metrics().frames_received, 0, "nothing that a stranger says is heard");
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    let alone = cluster.client(1).with_timeout(Duration::from_millis(300)).put_blocking("k", "v");
+    assert!(matches!(alone, Err(WriteError::TimedOut)), "no quorum with a stranger: {alone:?}");
+    cluster.restart(2).unwrap();
+    cluster.client(1).put_blocking("k", "v").unwrap();
+    assert_eq!(cluster.client(2).get_blocking("k").unwrap().as_deref(), Some(&b"v"[..]));
+    drop(stranger);
+}
+
+#[test]
+fn a_directory_of_another_cluster_or_node_is_refused_by_name() {
+    let dir = temp_dir();
+    Engine::open(small(Config::embedded(dir.path()))).unwrap().shutdown();
+    let other = Engine::open(Config { cluster: 7, ..small(Config::embedded(dir.path())) }).err().unwrap();
+    assert!(other.to_string().contains("belongs to cluster 1, not 7"), "{other}");
+    let other =
+        Engine::open(Config { node: NodeId(9), ..small(Config::embedded(dir.path())) }).err().unwrap();
+    assert!(other.to_string().contains("belongs to node 1, not 9"), "{other}");
+    let more = Config { shards: 2, ..small(Config::embedded(dir.path())) };
+    let other = Engine::open(more).err().unwrap();
+    assert!(other.to_string().contains("founded with members n1, 1 shards, 1 replicas"), "{other}");
+    Engine::open(small(Config::embedded(dir.path()))).unwrap().shutdown();
+}
+
+#[test]
+fn another_list_of_members_is_refused_and_other_addresses_are_not() {
+    let mut cluster = cluster(1);
+    write_all(&cluster.client(1), b"founded");
+    for node in 1..=3 {
+        cluster.stop(node);
+    }
+    let mut open_among =
+        |nodes| cluster.restart_with(2, |node| node.founders(2, (1..=nodes).map(|node| (node, address()))));
+    for nodes in [2, 4] {
+        let error = open_among(nodes).unwrap_err().to_string();
+        assert!(
+            error.contains("founded with members n1 n2 n3") && error.contains("Put the old values back"),
+            "{error}"
+        );
+    }
+    open_among(3).unwrap();
+}
+
+#[test]
+fn tables_without_a_log_are_no_new_node() {
+    let dir = temp_dir();
+    let mut config = small(Config::embedded(dir.path()));
+    config.store = Store::Lsm(LsmSettings { write_buffer_bytes: 1 << 20, ..LsmSettings::default() });
+    let engine = Engine::open(config.clone()).unwrap();
+    for at in 0..2000_u32 {
+        engine.client().put_blocking(at.to_be_bytes(), [1; 700]).unwrap();
+    }
+    engine.shutdown();
+    let trees = || dir.path().join("store").read_dir().unwrap().count();
+    let before = trees();
+    assert!(before > 0, "1.4 MB don't fit in half of 1 MiB");
+    std::fs::remove_file(dir.path().join("node.floe")).unwrap();
+    for lost in ["wal", "dump"] {
+        std::fs::remove_dir_all(dir.path().join(lost)).unwrap();
+    }
+    for _ in 0..2 {
+        let error = Engine::open(config.clone()).expect_err("its log is lost").to_string();
+        assert!(error.contains("node.floe is missing but `store` is there"), "{error}");
+        assert_eq!(trees(), before, "nothing is removed");
+    }
+}
+
+#[test]
+fn a_second_open_of_a_directory_is_refused_and_names_the_holder() {
+    let dir = temp_dir();
+    let engine = Engine::open(small(Config::embedded(dir.path()))).unwrap();
+    let second = Engine::open(small(Config::embedded(dir.path()))).err().unwrap();
+    assert!(matches!(&second, OpenError::Locked { .. }), "{second}");
+    assert!(second.to_string().contains(&format!("process {}", std::process::id())), "{second}");
+    engine.client().put_blocking("k", "v").unwrap();
+}
+
+#[test]
+fn limits_are_named_and_what_breaks_one_does_nothing() {
+    let dir = temp_dir();
+    let engine = Engine::open(small(Config::embedded(dir.path()))).unwrap();
+    let client = engine.client();
+    let invalid = |outcome: Result<u64, WriteError>| match outcome {
+        Err(WriteError::Invalid(error)) => error,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(invalid(client.put_blocking("", "v")), CommandError::EmptyKey);
+    assert_eq!(invalid(client.put_blocking([1; 16_385], "v")), CommandError::KeyTooLong(16_385));
+    let big = vec![1; (8 << 20) + 1];
+    assert_eq!(invalid(client.put_blocking("k", &big)), CommandError::ValueTooLong(big.len()));
+    assert_eq!(client.get_blocking(""), Err(ReadError::Invalid(CommandError::EmptyKey)));
+    let empty = client.write_blocking(&WriteBatch::new());
+    assert_eq!(empty, Err(WriteError::Invalid(CommandError::EmptyBatch)));
+    // The largest that is allowed goes through, and survives a restart.
+    let key = vec![7; 16_384];
+    let value = vec![9; 8 << 20];
+    client.put_blocking(&key, &value).unwrap();
+    engine.shutdown();
+    let engine = Engine::open(small(Config::embedded(dir.path()))).unwrap();
+    assert_eq!(engine.client().get_blocking(&key).unwrap().as_deref(), Some(&value[..]));
+}

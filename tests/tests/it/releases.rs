@@ -1,0 +1,5 @@
+//! Compatibility with earlier releases, upgrades and packaging.
+
+mod packages;
+pub mod released;
+mod upgrade;

@@ -1,0 +1,218 @@
+//! Until an upgrade is finished, nodes can go back to the release that they came from: 0.3.0 or 0.4.0.
+
+use super::grown;
+use crate::data::watches::Mirror;
+use crate::fixture::{
+    GUARD, Processes, await_cluster, await_rest, await_that, client_at, earlier_floe, eventually, floe,
+    holds, said, temp_dir,
+};
+use floe::{Client, ClusterVersion, NodeState, WriteBatch};
+use floe_core::placement::Registry;
+use std::path::Path;
+use std::process::Command;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::Duration;
+
+mod last_release {
+    use super::*;
+
+    fn former() -> Command {
+        earlier_floe("FLOE_0_4")
+    }
+
+    #[test]
+    #[ignore = "needs release 0.4.0: FLOE_0_4=$(.ci/release 891da4f) cargo test --workspace last_release -- --ignored"]
+    fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
+        upgrade_roll_back_and_finish(former, ClusterVersion::V0_4);
+    }
+
+    #[test]
+    #[ignore = "needs release 0.4.0, as above"]
+    fn tables_move_from_the_former_release_to_this_one_and_back() {
+        move_tables_both_ways(former);
+    }
+}
+
+mod release_0_3 {
+    use super::*;
+
+    fn former() -> Command {
+        earlier_floe("FLOE_0_3")
+    }
+
+    #[test]
+    #[ignore = "needs release 0.3.0: FLOE_0_3=$(.ci/release b15f867) cargo test --workspace release_0_3 -- --ignored"]
+    fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
+        upgrade_roll_back_and_finish(former, ClusterVersion::V0_3);
+    }
+
+    #[test]
+    #[ignore = "needs release 0.3.0, as above"]
+    fn tables_move_from_the_former_release_to_this_one_and_back() {
+        move_tables_both_ways(former);
+    }
+}
+
+fn value(row: i64) -> String {
+    format!("{row} ").repeat(100)
+}
+
+/// Watches and expiry are rejected below cluster version 0.4. From then on they work with any mix of releases.
+fn check_watches_and_expiry(cluster: &Processes, version: ClusterVersion, mirror: &mut Mirror) {
+    if version < ClusterVersion::V0_4 {
+        for command in [&["watch", "--once"][..], &["ttl", "logs/", "1d"]] {
+            let said = cluster.fails(command);
+            assert!(said.contains("`floe upgrade finish`"), "{said}");
+        }
+        return;
+    }
+    let client = cluster.client().exactly_once();
+    client.admin().set_ttl_blocking("logs/".."logs0", Some(Duration::from_secs(1))).unwrap();
+    client.put_blocking("logs/1", "expires").unwrap();
+    await_that("the row expires", || client.get_blocking("logs/1") == Ok(None));
+    // The load keeps writing, so the mirror is compared with the rows only at the end.
+    mirror.follow(&client, |event| *event == floe::watch::Event::CaughtUp);
+}
+
+/// Puts rows into two shards and counts them in a third, until `stop` is closed. Returns their number.
+fn load(client: &Client, stop: &Receiver<()>) -> i64 {
+    let mut rows = 0;
+    while stop.recv_timeout(Duration::from_millis(5)) == Err(RecvTimeoutError::Timeout) {
+        client.put_blocking(format!("a{rows:06}"), value(rows)).unwrap();
+        let mut batch = WriteBatch::new();
+        batch.put(format!("z{rows:06}"), value(rows)).add("count", 1);
+        client.write_across_blocking(&batch).unwrap().committed().unwrap();
+        rows += 1;
+        let copy = |tx: floe::Transaction| {
+            let found = tx.get_many_blocking(["count", "copy", "a000000"])?;
+            assert_eq!(found[1], (rows > 1).then(|| (rows - 1).to_string().into()));
+            tx.put("copy", found[0].clone().unwrap());
+            Ok::<_, floe::TransactError>(())
+        };
+        client.transact_blocking(copy).unwrap();
+    }
+    rows
+}
+
+/// `version` is the cluster version of the `former` release.
+fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion) {
+    let mut mirror = Mirror::default();
+    let dir = temp_dir();
+    let options = "--set flush_log_bytes=32KiB";
+    let mut cluster = grown(dir.path(), former, "--set boundaries=b,m", options);
+    let addresses = cluster.addresses();
+    let client = cluster.client().exactly_once();
+    await_rest(&client, 3);
+    check_watches_and_expiry(&cluster, version, &mut mirror);
+    let (running, stop) = channel();
+    let writer = client.clone();
+    let writer = std::thread::spawn(move || load(&writer, &stop));
+    for (round, release) in [floe as fn() -> Command, former, floe].into_iter().enumerate() {
+        for node in 1..=3 {
+            cluster[node].signal(if node == round + 1 { "KILL" } else { "TERM" });
+            cluster[node].await_end();
+            cluster[node].start_with(release());
+            assert!(await_rest(&client, 3).version <= version);
+            if node == 2 {
+                check_upgrade_cannot_finish(&client, version);
+                check_watches_and_expiry(&cluster, version, &mut mirror);
+            }
+        }
+        // The release of the next round has to read what all of this leaves.
+        client.admin().split_all_blocking(&["a000050", "z000050"]).unwrap();
+        client.admin().merge_blocking("z000050").unwrap();
+        let backup = dir.path().join(format!("backup{round}"));
+        said(&addresses[0], &format!("backup {}", backup.display()));
+        assert!(former().args(["restore", "--verify"]).arg(backup).status().unwrap().success());
+    }
+    let status = || floe().args(["status", "--endpoints", &addresses[0]]).output().unwrap();
+    let says =
+        |part: &str| eventually(|| holds(status(), |it| String::from_utf8_lossy(&it.stdout).contains(part)));
+    says(&format!("cluster version: {version}\n"));
+    says("nodes on release 0.5: 1, 2, 3\nall nodes run release 0.5: `floe upgrade finish`");
+    check_watches_and_expiry(&cluster, version, &mut mirror);
+    assert_eq!(said(&addresses[1], "upgrade finish"), "the cluster's version is 0.5\n");
+    for node in 1..=3 {
+        await_stored_version(&cluster[node].data);
+    }
+    check_watches_and_expiry(&cluster, ClusterVersion::NEWEST, &mut mirror);
+    let joined = cluster.add_joining(options).command(former()).output().unwrap();
+    let rejection = format!("runs release {version}: upgrade it");
+    assert!(String::from_utf8_lossy(&joined.stderr).contains(&rejection), "{joined:?}");
+    drop(running);
+    let rows = writer.join().unwrap();
+    assert!(rows > 50 && client.add_blocking("count", 0).unwrap() == rows, "{rows} rows");
+    mirror.catch_up(&client);
+    for prefix in ["a", "z"] {
+        assert!(
+            client
+                .scan_prefix(prefix)
+                .into_iter()
+                .map(|row| row.unwrap().value.value)
+                .eq((0..rows).map(value))
+        );
+    }
+    let older_client = || former().args(["status", "--endpoints", &addresses[2]]).output().unwrap();
+    eventually(|| holds(older_client(), |it| it.status.success()));
+}
+
+/// While releases are mixed, the request is rejected. The exception is a meta shard leader of release 0.4, which
+/// reports success because the cluster already has the newest version that it knows.
+fn check_upgrade_cannot_finish(client: &Client, version: ClusterVersion) {
+    match client.with_timeout(GUARD / 6).admin().finish_upgrade().wait() {
+        Ok(()) => assert_eq!(version, ClusterVersion::V0_4),
+        Err(rejection) => assert!(rejection.to_string().contains(" release"), "{rejection}"),
+    }
+    assert!(await_rest(client, 3).version <= version);
+}
+
+/// Waits until a node has saved a copy of the registry that has the newest cluster version.
+fn await_stored_version(data: &Path) {
+    let stored_version = || {
+        let file = std::fs::read(data.join("cluster.floe")).unwrap();
+        let (registry, _checksum) = file.split_last_chunk::<4>().unwrap();
+        Registry::decode(registry).unwrap().cluster_version()
+    };
+    eventually(|| holds(stored_version(), |version| *version == ClusterVersion::NEWEST));
+}
+
+fn move_tables_both_ways(former: fn() -> Command) {
+    let dir = temp_dir();
+    let options = "--set flush_log_bytes=2MiB --set store.compact_after_tables=16 --set cores=1";
+    let mut cluster = Processes::new(dir.path());
+    cluster.add(&format!("--new --set replication=1 {options}")).start_with(former());
+    let mut rows = 0;
+    for (from, release) in [(1, floe as fn() -> Command), (2, former), (3, floe)] {
+        let address = cluster[from].address.clone();
+        let client = client_at(&cluster[from].address);
+        for _ in 0..100 {
+            let mut batch = WriteBatch::new();
+            (rows..rows + 100).for_each(|row| _ = batch.put(format!("{row:06}"), value(row)));
+            eventually(|| client.write(&batch).wait());
+            rows += 100;
+        }
+        // A larger cut would have both halves write their tables anew.
+        client.admin().split_all_blocking(&[format!("{:06}", rows - 100)]).unwrap();
+        let sent = tables_in(&cluster[from].data);
+        cluster.add(&format!("--join {address} {options}")).start_with(release());
+        let client = client_at(&cluster[from + 1].address);
+        said(&address, &format!("drain {from}"));
+        await_cluster(&client, |status| status.nodes[from - 1].state == NodeState::Gone);
+        cluster[from].kill();
+        assert!(
+            tables_in(&cluster[from + 1].data).iter().any(|it| sent.contains(it)),
+            "only rows left node {from}"
+        );
+        assert!(
+            client.scan_range(..).into_iter().map(|row| row.unwrap().value.value).eq((0..rows).map(value))
+        );
+    }
+}
+
+fn tables_in(data: &Path) -> Vec<Vec<u8>> {
+    let entries = |dir| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries(data.join("store"))
+        .flat_map(|tree| entries(tree.join("tables")))
+        .flat_map(std::fs::read)
+        .collect()
+}

@@ -1,0 +1,13 @@
+//! A node's files: corruption, disk space and maintenance.
+
+mod checks;
+pub mod damage;
+mod damaged_notes;
+pub mod disk_space;
+mod forgotten_files;
+pub mod full_disk;
+mod full_leader;
+mod log_space;
+mod other_store;
+mod stalled_journal;
+mod upkeep;

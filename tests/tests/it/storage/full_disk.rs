@@ -1,0 +1,262 @@
+//! Disks that are full, or can't be written: small file systems that are filled on purpose.
+
+use crate::fixture::{GUARD, Process, await_rest, client_at, drivers, floe, http, on_driver, temp_dir};
+use crate::node::engine::small;
+use floe::{BusyReason, Config, Engine, Member, NodeId, WriteBatch, WriteError};
+use floe_checker::random::Random;
+use floe_tests::ports::free_ports;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+use tempfile::TempDir;
+
+/// A file system of its own that can be filled or made read-only. Needs root.
+pub struct Mount(TempDir);
+
+impl Mount {
+    pub fn new(bytes: u64) -> Option<Self> {
+        let mount = Self(temp_dir());
+        let size = format!("size={bytes}");
+        if run("mount", &["-t", "tmpfs", "-o", &size, "floe-test", mount.path()]) {
+            return Some(mount);
+        }
+        let required = std::env::var("CI").is_ok_and(|ci| ci == "true");
+        assert!(!required, "can't mount a file system, which CI must be able to");
+        eprintln!("skipped: mounting a small file system needs root");
+        None
+    }
+
+    pub fn path(&self) -> &str {
+        self.0.path().to_str().unwrap()
+    }
+
+    /// Takes all that is left, in one file; the write is cut short there.
+    pub fn fill(&self) -> PathBuf {
+        let filler = self.0.path().join("filler");
+        let _ = fs::write(&filler, vec![0; 64 << 20]);
+        filler
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        run("umount", &["-l", self.path()]);
+    }
+}
+
+fn run(program: &str, arguments: &[&str]) -> bool {
+    Command::new(program).args(arguments).status().is_ok_and(|status| status.success())
+}
+
+/// Frees a filler's space at once. To remove it isn't enough: a child process that another test is starting may still
+/// have a copy of its descriptor.
+fn free(filler: &Path) {
+    fs::write(filler, "").unwrap();
+    fs::remove_file(filler).unwrap();
+}
+
+#[test]
+fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_space_again() {
+    let Some(mount) = Mount::new(6 << 20) else { return };
+    let engine = Engine::open(small(Config::embedded(mount.path()))).unwrap();
+    let client = engine.client().with_timeout(Duration::from_secs(5));
+    client.put_blocking("first", "value").unwrap();
+    let filler = mount.fill();
+    let mut is_refused = false;
+    for at in 0..4_000_u32 {
+        match client.put_blocking(at.to_be_bytes(), vec![1; 4096]) {
+            // Caught in the log when the space ran out, before anybody knew that it would.
+            Ok(_) | Err(WriteError::OutcomeUnknown(_)) => {}
+            Err(WriteError::Busy(BusyReason::DiskFull)) => {
+                is_refused = true;
+                break;
+            }
+            Err(other) => panic!("{other:?}"),
+        }
+    }
+    assert!(is_refused, "16 MiB don't fit");
+    assert_eq!(client.get_blocking("first").unwrap().as_deref(), Some(&b"value"[..]));
+    free(&filler);
+    let again = (0..100).find_map(|_| match client.put_blocking("again", "value") {
+        Err(WriteError::Busy(_) | WriteError::OutcomeUnknown(_)) => {
+            thread::sleep(Duration::from_millis(100));
+            None
+        }
+        other => Some(other),
+    });
+    assert!(matches!(again, Some(Ok(_))), "{again:?}");
+    engine.shutdown();
+}
+
+#[test]
+fn rows_can_be_deleted_from_a_disk_that_they_have_filled_and_others_take_their_place() {
+    let Some(mount) = Mount::new(96 << 20) else { return };
+    let engine = Engine::open(small(Config::embedded(mount.path()))).unwrap();
+    let client = engine.client().with_timeout(GUARD);
+    // Nothing that compression makes small.
+    let mut random = Random::new(7);
+    let mut value = || (0..8192).flat_map(|_| random.next_u64().to_le_bytes()).collect::<Vec<u8>>();
+    for round in 0..3 {
+        let mut written = 0_u32;
+        let until = Instant::now() + GUARD;
+        let refused = loop {
+            match client.put_blocking(written.to_be_bytes(), value()) {
+                Ok(_) => written += 1,
+                Err(WriteError::Busy(BusyReason::DiskFull)) if written > 200 => break engine.status(),
+                // Tables and memory may be behind, and what the round before deleted be on its way out.
+                Err(WriteError::Busy(_)) => thread::sleep(Duration::from_millis(10)),
+                Err(other) => panic!("round {round}, after {written}: {other}"),
+            }
+            assert!(Instant::now() < until, "round {round}: only {written} values of 64 KiB fit on 96 MiB");
+        };
+        assert!(refused.shards.iter().all(|shard| shard.fault.contains("disk")), "{refused:?}");
+        assert_eq!(client.get_blocking(0_u32.to_be_bytes()).unwrap().unwrap().len(), 65_536);
+        let until = Instant::now() + GUARD;
+        // The puts may have outrun the flushes up to the log's own bound, which holds for deletes, too.
+        while let Err(error) = client.write_blocking(WriteBatch::new().delete_range("", "")) {
+            assert_eq!(error, WriteError::Busy(BusyReason::LogSpace), "round {round}");
+            assert!(Instant::now() < until, "round {round}: the log stays long on a full disk");
+            thread::sleep(Duration::from_millis(10));
+        }
+        while matches!(client.put_blocking("again", "value"), Err(WriteError::Busy(_))) {
+            assert!(Instant::now() < until, "round {round}: {:?}", engine.metrics().counters());
+            thread::sleep(Duration::from_millis(50));
+        }
+    }
+    engine.shutdown();
+}
+
+#[test]
+fn a_full_disk_refuses_a_new_node_by_name_and_keeps_no_other_from_starting() {
+    let Some(mount) = Mount::new(16 << 20) else { return };
+    let config = || small(Config::embedded(Path::new(mount.path()).join("data")));
+    // One that was never opened.
+    let filler = mount.fill();
+    let error = Engine::open(config()).expect_err("not even a boot record has room").to_string();
+    assert!(error.contains("space"), "{error}");
+    free(&filler);
+    let engine = Engine::open(config()).unwrap();
+    engine.client().put_blocking("k", "v").unwrap();
+    engine.shutdown();
+    for _ in 0..2 {
+        mount.fill();
+        // However often it is tried; and it leads.
+        for _ in 0..4 {
+            let engine = Engine::open(config()).unwrap();
+            let client = engine.client().with_timeout(GUARD);
+            assert_eq!(client.get_blocking("k").unwrap().as_deref(), Some(&b"v"[..]));
+            engine.shutdown();
+        }
+        free(&filler);
+        let engine = Engine::open(config()).unwrap();
+        assert_eq!(engine.client().get_blocking("k").unwrap().as_deref(), Some(&b"v"[..]));
+        engine.client().put_blocking("k", "v").unwrap();
+        engine.shutdown();
+    }
+}
+
+#[test]
+fn a_read_only_directory_is_refused_by_name() {
+    let Some(mount) = Mount::new(16 << 20) else { return };
+    let config = || small(Config::embedded(Path::new(mount.path()).join("data")));
+    Engine::open(config()).unwrap().shutdown();
+    assert!(run("mount", &["-o", "remount,ro", mount.path()]));
+    let error = Engine::open(config()).err().unwrap();
+    assert!(error.to_string().contains(mount.path()), "{error}");
+    assert!(error.to_string().contains("ead-only"), "{error}");
+    assert!(run("mount", &["-o", "remount,rw", mount.path()]));
+    Engine::open(config()).unwrap().shutdown();
+}
+
+#[test]
+fn a_full_disk_is_named_by_status_health_and_metrics_until_there_is_room() {
+    let Some(mount) = Mount::new(48 << 20) else { return };
+    let ports = free_ports(2);
+    let address = format!("127.0.0.1:{}", ports[0]);
+    let watched = format!("127.0.0.1:{}", ports[1]);
+    let members = vec![Member { node: NodeId(1), address: address.clone() }];
+    let data = Path::new(mount.path()).join("data");
+    Engine::open(Config::member(&data, NodeId(1), members)).unwrap().shutdown();
+    let file = Path::new(mount.path()).join("node.toml");
+    fs::write(&file, format!("dir = {data:?}\n[[members]]\nnode = 1\naddress = \"{address}\"\n")).unwrap();
+    let mut command = floe();
+    command.env("RUST_LOG", "off").arg("node").arg("--config").arg(&file).args(["--metrics", &watched]);
+    let _node = Process::serving(&mut command);
+    let client = client_at(&address);
+    let until = Instant::now() + GUARD;
+    // On so small a disk the log may have to look twice for room for its first segments.
+    while let Err(error) = client.put_blocking("k", "v") {
+        assert!(error == WriteError::Busy(BusyReason::DiskFull) && Instant::now() < until, "{error}");
+    }
+    let status = || floe().args(["status", "--endpoints", &address]).output().unwrap();
+    while !status().status.success() {
+        assert!(Instant::now() < until, "{:?}", status());
+    }
+    let why = loop {
+        // What the log can spare it gives back.
+        mount.fill();
+        let said = status();
+        let why = String::from_utf8_lossy(&said.stderr).into_owned();
+        if said.status.code() == Some(1) && why.contains("no writes") {
+            break why;
+        }
+        assert!(Instant::now() < until, "{said:?}");
+    };
+    assert!(why.contains("node 1, replicas of shards 1: the node's disk is full"), "{why}");
+    let health = http(&watched, "/health");
+    assert!(health.starts_with("HTTP/1.1 503") && health.contains("the disk has 0 MiB left"), "{health}");
+    assert!(http(&watched, "/metrics").contains("\nfloe_disk_full 2\n"));
+    assert_eq!(client.put_blocking("k", "w"), Err(WriteError::Busy(BusyReason::DiskFull)));
+    fs::remove_file(mount.fill()).unwrap();
+    while !status().status.success() {
+        assert!(Instant::now() < until, "{:?}", status());
+    }
+    assert!(http(&watched, "/health").starts_with("HTTP/1.1 200"));
+    client.put_blocking("k", "w").unwrap();
+}
+
+/// As btrfs does it, and XFS where files share blocks.
+#[test]
+fn a_log_whose_overwrites_find_no_room_waits_and_goes_on() {
+    for driver in drivers().iter() {
+        overwrite_without_room(driver);
+    }
+}
+
+fn overwrite_without_room(driver: &str) {
+    let Some(mount) = Mount::new(4 << 30) else { return };
+    let settings = || on_driver(small(Config::embedded(Path::new(mount.path()).join("data"))), driver);
+    let engine = Engine::open_tuned(settings()).unwrap();
+    let client = engine.client().with_timeout(GUARD);
+    client.put_blocking("first", "value").unwrap();
+    // Until nothing is written by itself: the meta shard is founded, and the log's end is sealed.
+    await_rest(&client, 1);
+    thread::sleep(Duration::from_millis(200));
+    for segment in fs::read_dir(Path::new(mount.path()).join("data/wal/00000001")).unwrap() {
+        let segment = segment.unwrap().path();
+        assert!(run("fallocate", &["--dig-holes", segment.to_str().unwrap()]), "{segment:?}");
+    }
+    let used = || {
+        let said = Command::new("df").args(["-B1", "--output=used", mount.path()]).output().unwrap();
+        String::from_utf8(said.stdout).unwrap().lines().last().unwrap().trim().to_owned()
+    };
+    let resize = |bytes: &str| run("mount", &["-o", &format!("remount,size={bytes}"), mount.path()]);
+    // The node looks at a disk with so much room only once a second.
+    assert!((0..20).any(|_| resize(&used())), "the node doesn't stop writing");
+    let second = client.put("second", "value");
+    // Longer than the first attempts that find no room.
+    thread::sleep(Duration::from_millis(500));
+    assert!(resize("4g"));
+    let second = second.wait();
+    assert!(matches!(second, Ok(_) | Err(WriteError::OutcomeUnknown(_) | WriteError::Busy(_))), "{second:?}");
+    let until = Instant::now() + GUARD;
+    while let Err(error) = client.put_blocking("third", "value") {
+        assert!(matches!(error, WriteError::Busy(_)) && Instant::now() < until, "{error}");
+        thread::sleep(Duration::from_millis(50));
+    }
+    engine.shutdown();
+    let engine = Engine::open_tuned(settings()).unwrap();
+    assert_eq!(engine.client().get_blocking("first").unwrap().as_deref(), Some(&b"value"[..]));
+    engine.shutdown();
+}

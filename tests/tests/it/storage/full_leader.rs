@@ -1,0 +1,25 @@
+//! One full disk of three stops neither writes nor backups.
+
+use crate::fixture::{address, await_cluster, join, next_round, says, small, temp_dir};
+use crate::storage::full_disk::Mount;
+use floe::{Config, Engine};
+use std::fs::File;
+use std::io::Write;
+
+#[test]
+fn a_node_whose_disk_fills_up_hands_over_its_shards_and_the_meta_shard() {
+    let (dir, Some(mount)) = (temp_dir(), Mount::new(48 << 20)) else { return };
+    let config = Config { listen: Some(address()), shards: 6, ..Config::embedded(mount.path()) };
+    let full = Engine::open(small(config)).unwrap();
+    let others = ["2", "3"].map(|name| join(dir.path(), name, &full));
+    let client = others[0].client().exactly_once();
+    await_cluster(&client, |it| it.is_settled && it.under_replicated == 0 && it.meta_voters.len() == 3);
+    // The node frees what its log can spare, so the filler goes on growing.
+    let filler = File::options().append(true).open(mount.fill()).unwrap();
+    await_cluster(&client, |it| {
+        while (&filler).write_all(&[0; 4096]).is_ok() {}
+        it.is_settled && it.nodes[0].leads == 0 && it.meta_leader != 1 && full.metrics().cores_unfit == 1
+    });
+    next_round(&client, 0);
+    says(others[0].address().unwrap(), &["backup", dir.path().join("saved").to_str().unwrap()]);
+}

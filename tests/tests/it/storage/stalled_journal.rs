@@ -1,0 +1,41 @@
+//! A core goes on turning while the journal of its file system waits for a disk that stalls.
+
+use crate::faults::loop_disk::{LoopDisk, with_mounts};
+use crate::fixture::{GUARD, ask_until};
+use floe::{Config, Engine};
+use std::process::Command;
+use std::time::Duration;
+
+fn await_that(what: &str, mut is_so: impl FnMut() -> bool) {
+    ask_until(GUARD, Duration::from_millis(5), || is_so().then_some(()).ok_or(what));
+}
+
+#[test]
+fn a_small_write_to_the_log_does_not_hold_its_core_in_the_file_system() {
+    with_mounts(|dir| {
+        let disk = LoopDisk::create(&dir.join("disk"), 256).unwrap();
+        let engine = Engine::open(Config::embedded(disk.path().join("node"))).unwrap();
+        let client = engine.client().with_timeout(GUARD);
+        for _ in 0..200 {
+            client.put("a", "1").wait().unwrap();
+        }
+        // The journal's open transaction has the segment's new time and this file. Syncing the file commits both.
+        let marker = disk.path().join("marker");
+        std::fs::write(&marker, "").unwrap();
+        let stall = disk.stall();
+        // Another commit may have come before the stall, so the file gets a new time first.
+        let mut sync =
+            Command::new("sh").args(["-c", r#": > "$0"; exec sync "$0""#]).arg(&marker).spawn().unwrap();
+        let stat = format!("/proc/{}/stat", sync.id());
+        await_that("the sync waits", || std::fs::read_to_string(&stat).unwrap().contains(") D "));
+        let mut puts = Vec::new();
+        let before = engine.metrics().turns;
+        await_that("the core turns", || {
+            puts.push(client.put("a", "3"));
+            engine.metrics().turns > before + 100
+        });
+        drop(stall);
+        assert!(sync.wait().unwrap().success());
+        await_that("writes go on", || client.put("a", "4").wait().is_ok());
+    });
+}
