@@ -21,7 +21,7 @@ use crate::plan::{Meta, Plan};
 use floe_checker::linearizability::{BUDGET, Verdict, check_keys};
 use floe_raft::{Index, Mark, Nanos};
 use floe_shard::{MultiRaft, NodeId, ReplicaPlace, ShardId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The first client id of the probes that write. `READS` is that of the probes that read.
 const WRITES: ClientId = PROBES;
@@ -74,7 +74,20 @@ pub fn run(plan: Plan) -> Report {
     let mut cluster = Cluster::new(plan);
     let mut recovery_ns = 0;
     let outcome = drive(&mut cluster, &mut recovery_ns);
-    report(&cluster, recovery_ns, outcome.err())
+    report(&cluster, recovery_ns, outcome.err().map(|violation| with_unhealthy_shards(&cluster, violation)))
+}
+
+/// Adds the shards that have no leader or a corrupt replica to a liveness violation, because they are its usual cause.
+fn with_unhealthy_shards(cluster: &Cluster, mut violation: Violation) -> Violation {
+    if violation.property == "liveness" {
+        let shards = BTreeSet::from_iter(cluster.multis().flat_map(|(_, multi)| multi.shards()));
+        for shard in shards {
+            if cluster.leader(shard).is_none() || cluster.multis().any(|(_, multi)| multi.is_damaged(shard)) {
+                violation.detail += &format!("\n{shard} is unhealthy:\n{}", cluster.describe(shard));
+            }
+        }
+    }
+    violation
 }
 
 fn report(cluster: &Cluster, recovery_ns: Nanos, violation: Option<Violation>) -> Report {
