@@ -153,35 +153,34 @@ numbers! {
     released {
         /// Requests accepted from this node's clients.
         counter requests,
-        /// Requests under way now.
+        /// Requests currently in flight.
         gauge requests_pending,
-        /// Requests refused because a bound was reached.
+        /// Requests rejected because a limit was reached.
         counter busy,
         /// Requests forwarded to another node.
         counter forwarded,
-        /// Commands proposed to the replicas that lead here.
+        /// Commands proposed to the leaders on this node.
         counter proposals,
         /// Entries that became committed on this node's replicas.
         counter commits,
         /// Entries applied to this node's state machines.
         counter applied,
-        /// Replicas that are stalled: they apply nothing although entries are committed, or can't go on before a
-        /// restart.
+        /// Replicas that are stalled: they are not applying committed entries, or cannot continue until a restart.
         gauge replicas_standing,
-        /// Elections that replicas of this node began.
+        /// Elections started by this node's replicas.
         counter elections,
-        /// Elections that replicas of this node began because their leader asked them to, to stop its node or to spread
-        /// leaders.
+        /// Elections started by this node's replicas for a leadership transfer, either to stop the leader's node or to
+        /// balance leaders.
         counter hand_overs,
         /// Snapshots that replicas of this node installed from their leaders, because they had fallen behind the log.
         counter dumps_installed,
-        /// Flushes put off by a second because tables waited for compaction.
+        /// Flushes postponed by a second because SSTables were waiting for compaction.
         counter flushes_postponed,
         /// Linearizable reads served.
         counter reads,
         /// ReadIndex rounds that confirmed linearizable reads.
         counter read_rounds,
-        /// How often a core stopped leading because its log's disk didn't answer.
+        /// Times that a core gave up leadership because its WAL's disk was unresponsive.
         counter wal_stuck,
         /// WAL frames written: each is one synced write.
         counter wal_writes,
@@ -189,18 +188,18 @@ numbers! {
         counter wal_bytes,
         /// Log entries in WAL frames written.
         counter wal_entries,
-        /// Bytes that wait for their WAL write.
+        /// Bytes queued for writing to the WAL.
         gauge wal_queued_bytes,
-        /// Bytes that the disk of the data directory has left.
+        /// Free bytes on the disk of the data directory.
         gauge disk_free_bytes,
         /// How full the disk of the data directory is: 0 = not full, 1 = only deletes are accepted, 2 = no writes are
         /// accepted.
         gauge disk_full,
-        /// Bytes of the log's segment files.
+        /// Bytes of WAL segment files.
         gauge wal_disk_bytes,
-        /// Bytes of shards' logs in memory.
+        /// Bytes of Raft logs held in memory.
         gauge log_memory_bytes,
-        /// Bytes in memory that aren't in tables yet, or that readers of an older state still hold.
+        /// Bytes in memory that are not yet in SSTables, or that readers of an older state still hold.
         gauge write_buffer_bytes,
         /// Frames sent to peers.
         counter frames_sent,
@@ -208,43 +207,43 @@ numbers! {
         counter bytes_sent,
         /// Frames received from peers.
         counter frames_received,
-        /// Raft messages that were refused because no working replica sends them: one of the peers is faulty.
+        /// Raft messages rejected because no correct replica would send them, which indicates a faulty peer.
         counter messages_refused,
-        /// Answers to forwarded requests that were refused because they don't fit the request: one of the peers is
-        /// faulty.
+        /// Responses to forwarded requests that were rejected because they do not match the request, which indicates a
+        /// faulty peer.
         counter answers_refused,
         /// Frames dropped because a peer's send queue was full.
         counter frames_dropped,
-        /// How often a file or connection had to wait because this process had no file descriptor left.
+        /// Times that a file or connection had to wait because the process had run out of file descriptors.
         counter descriptors_lacked,
-        /// Turns that the cores have made.
+        /// Event loop iterations (turns) of all cores.
         counter turns,
     }
     added {
         /// Times that a core of another node sent no heartbeat for a minimum election timeout, or stopped asking for
         /// support.
         counter support_lapses,
-        /// Epochs of other cores' support. One begins when a core starts, or has voted against a leader of this node.
+        /// Support epochs of other cores. A new epoch begins when a core starts or votes against a leader on this node.
         counter support_epochs,
-        /// Shards that are led here and have heartbeats of their own: somebody waits for their followers, or a member
-        /// runs an older release.
+        /// Shards led by this node that send their own heartbeats, because something is waiting for their followers or
+        /// a member runs an older release.
         gauge groups_retrying,
-        /// Shards that are led here and have a follower that is still to be brought up to date.
+        /// Shards led by this node that have a follower that is not yet up to date.
         gauge groups_settling,
-        /// Cores that leave leading to other nodes, since their disk, write buffer or log stays full, or their
+        /// Cores that yield leadership to other nodes, because their disk, write buffer or log stays full, or their
         /// files keep failing with I/O errors.
         gauge cores_unfit,
-        /// Writes whose answers were delayed, because flushes or merges were behind.
+        /// Writes whose responses were delayed because flushes or compactions had fallen behind.
         counter writes_slowed,
-        /// Replicas with a damaged or missing file, or with wrong rows. They count as stalled, too.
+        /// Replicas with a corrupt or missing file, or with incorrect rows. They also count as stalled.
         gauge replicas_damaged,
         /// Replicas whose files currently fail with I/O errors. They are not replaced, and count as stalled, too.
         gauge replicas_with_io_errors,
-        /// Times that a follower had lost entries that it had acknowledged. The log names the follower.
+        /// Times that a follower had lost entries that it had acknowledged. The log output names the follower.
         counter follower_log_losses,
-        /// Damaged replicas that a leader's snapshot has replaced.
+        /// Corrupt replicas that were replaced with a leader's snapshot.
         counter replicas_repaired,
-        /// Bytes in memory of the results that shards keep of exactly-once writes.
+        /// Bytes of memory holding the results of exactly-once writes.
         gauge session_bytes,
         /// Times that a replica here took part in a comparison of its shard's rows, by the scrub or by `floe check`.
         counter replicas_checked,
@@ -252,27 +251,27 @@ numbers! {
         gauge replicas_differing,
         /// Transactions and batches across shards that this node has committed as their coordinator.
         counter transaction_commits,
-        /// Commits whose conditions failed, and reads of transactions that found an earlier read changed.
+        /// Commits whose conditions failed, and transactional reads that found that an earlier read had changed.
         counter transaction_conflicts,
-        /// Attempts that `transact` has repeated after a conflict. The leader of the first read counts each.
+        /// Attempts that `transact` retried after a conflict. Each is counted by the leader that serves its first read.
         counter transaction_retries,
-        /// Commits that this node has tried again as their coordinator, after a lock, a claim, a pause or a split.
+        /// Commits that this node retried as their coordinator, after a lock, a claim, a pause or a split.
         counter commit_retries,
-        /// Snapshots across shards of which this node holds views.
+        /// Cross-shard snapshots for which this node holds views.
         gauge snapshots_held,
-        /// Bytes of replaced or flushed rows that those views keep in memory, by estimate.
+        /// Estimated bytes of overwritten or flushed rows that snapshot views keep in memory.
         gauge snapshot_view_bytes,
         /// Bytes of recent changes that replicas keep for watches.
         gauge watch_buffer_bytes,
-        /// Times that a watch was told of lost changes, by the shards that are led here.
+        /// Gaps (missed changes) reported to watches by the shards that this node leads.
         counter watch_gaps,
-        /// Expired rows that this node has deleted. Add it up over all nodes.
+        /// Expired rows deleted by this node. Sum it over all nodes.
         counter ttl_deleted_rows,
-        /// For how long the oldest rows have been waiting for their sweep. Only the meta shard's leader knows it.
+        /// How long the oldest expired rows have been waiting for deletion. Only the meta shard's leader reports it.
         highest ttl_overdue_seconds,
-        /// Parts of transactions that hold locks in the shards that are led here.
+        /// Prepared transaction parts that hold locks in the shards that this node leads.
         gauge prepared_parts,
-        /// The age of the oldest lock in the shards that are led here, in steps of about 100 ms.
+        /// Age of the oldest lock in the shards that this node leads, in steps of about 100 ms.
         highest oldest_lock_age_milliseconds,
         /// Bytes of prepared parts and commit records, in all replicas.
         gauge lock_table_bytes,
@@ -280,23 +279,23 @@ numbers! {
         gauge requests_blocked,
         /// Remote clients that count against `clients_max`.
         gauge clients,
-        /// Bytes of the tables that flushes have written.
+        /// Bytes of SSTables written by flushes.
         counter store_flushed_bytes,
-        /// Bytes of the tables that compaction has written.
+        /// Bytes of SSTables written by compactions.
         counter store_merged_bytes,
-        /// Compactions that have failed, and are tried again.
+        /// Compactions that failed and will be retried.
         counter store_merges_failed,
-        /// Bytes of rows whose compaction is due or under way.
+        /// Bytes of rows whose compaction is due or in progress.
         gauge store_backlog_bytes,
         /// Bytes of the rows in all tables, after compression.
         gauge store_disk_bytes,
-        /// Runs of tables in the shard that has the most. At 30 its flushes wait.
+        /// Highest number of sorted runs in any shard. At 30, that shard's flushes stall.
         highest store_runs_max,
         /// Bytes of rows, filters and indexes in the block cache.
         gauge store_cache_bytes,
-        /// Blocks that were found in the block cache. Filters and indexes that stay with their tables don't count.
+        /// Block cache hits. Filters and indexes that are kept with their tables are not counted.
         counter store_cache_hits,
-        /// Blocks that weren't found in the block cache.
+        /// Block cache misses.
         counter store_cache_misses,
     }
 }

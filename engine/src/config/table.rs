@@ -36,224 +36,234 @@ macro_rules! table {
 }
 
 table! {
-    /// Names the cluster: nodes of different clusters refuse each other. A number, or up to 32 digits as "0x...".
+    /// The cluster's id. Nodes of different clusters reject each other. A number, or up to 32 hex digits as "0x...".
     "cluster": [config.cluster], Count, 0..=ANY, Never;
-    /// This node's number: unique in the cluster, never used again for another data directory. A node that joins gets
-    /// its `node`, `cluster` and `shards` from the cluster.
+    /// This node's id. It must be unique in the cluster, and never reused for another data directory. A joining node
+    /// gets its `node`, `cluster` and `shards` from the cluster.
     "node": [config.node], Count, 1..=ANY, Never;
-    /// The data directory; created if it is missing. A relative path counts from where the node is started.
+    /// The data directory; created if it is missing. A relative path is resolved against the working directory.
     "dir": [config.dir], Text, 0..=ANY, AtStart;
-    /// Where to listen, as "host:port"; "auto" = this node's address in `members`.
+    /// The address to listen on, as "host:port"; "auto" = this node's address in `members`.
     "listen": [config.listen], Text, 0..=ANY, AtStart;
-    /// Where others reach a node that isn't in `members`, as "host:port"; "auto" = where it listens.
+    /// The address at which others reach a node that isn't in `members`, as "host:port"; "auto" = the listen address.
     "advertise": [advertise], Text, 0..=ANY, AtStart;
     /// The node's failure domains, the widest first: "zone=a,rack=3"; "auto" = none. A shard's replicas go to nodes
     /// that share as few labels as possible.
     "labels": [labels], Text, 0..=ANY, AtStart;
-    /// The driver of input and output: "ring" (a bare io_uring per core), "epoll" or "glommio". "auto" = the ring, or
-    /// epoll where io_uring can't be used.
+    /// The I/O driver: "ring" (a bare io_uring per core), "epoll" or "glommio". "auto" = the ring, or epoll where
+    /// io_uring is unavailable.
     "driver": [driver().0], Text, 0..=ANY, AtStart;
-    /// Threads that own shards. More use more processors, but each makes smaller batches. "auto" = one for each
-    /// processor that the process may use at its start, within its cgroup's quota and as far as `log_memory_bytes`
-    /// allows.
+    /// Number of threads that own shards. More cores use more CPUs, but each forms smaller batches. "auto" = one per
+    /// CPU available to the process at startup, limited by its cgroup's quota and by `log_memory_bytes`.
     "cores": [config.cores], Count, 1..=CORES_MAX, AtStart;
-    /// Shards into which the key space is split evenly when the cluster first starts. The same on all nodes.
+    /// Number of shards into which the key space is split evenly at bootstrap. Must be the same on all nodes.
     "shards": [config.shards], Count, 1..=SHARDS_MAX, Never;
-    /// The keys at which the first shards begin, in place of `shards`: "orders/,users/" makes three shards. Write a
-    /// comma, a backslash or any other byte as \xNN. "auto" = none. The same on all nodes.
+    /// The start keys of the initial shards, as an alternative to `shards`: "orders/,users/" creates three shards.
+    /// Escape a comma, a backslash or any other byte as \xNN. "auto" = none. Must be the same on all nodes.
     "boundaries": [boundaries], Text, 0..=ANY, Never;
-    /// Replicas of each shard, or the number of nodes if that is smaller. The same on all nodes. In a running cluster,
-    /// `floe balance --replication` changes the number.
+    /// Replicas per shard, capped at the number of nodes. Must be the same on all nodes. In a running cluster, change
+    /// it with `floe balance --replication`.
     "replication": [config.replication], Count, 1..=7, Never;
-    /// Whether a lone node without an address finishes an upgrade when it starts. If not, its former release can open
-    /// the directory until the program calls `Admin::finish_upgrade`.
+    /// Whether a single node without an address finalizes an upgrade at startup. If not, the previous release can still
+    /// open the directory until the application calls `Admin::finish_upgrade`.
     "finish_upgrade_alone": [finish_upgrade_alone], Switch, 0..=ANY, AtStart;
-    /// Within this time the scrub reads all of the node's tables, and compares the replicas of each shard that the node
-    /// leads. A shorter one finds damage sooner, but reads more. "never" is possible.
+    /// The period in which the scrub reads all of the node's SSTables and compares the replicas of each shard that the
+    /// node leads. A shorter period finds corruption sooner, but reads more. "never" disables it.
     "scrub_period": [scrub_period], Time, 1000 * MS..=ANY, Live;
-    /// Pins each core's thread to one of the processors that the process may use, in their order.
+    /// Pins each core's thread to one of the CPUs available to the process, in order.
     "pin_cores": [config.pin_cores], Switch, 0..=ANY, AtStart;
-    /// How long a core spins before it sleeps. Spinning wakes it within 5 us instead of 25 to 55, but keeps a
-    /// processor busy.
+    /// How long a core spins before it sleeps. A spinning core wakes within 5 us instead of 25 to 55, but keeps a CPU
+    /// busy.
     "spin_before_park": [config.spin_before_park], Time, 0..=ANY, AtStart;
-    /// Shortest election timeout, and the length of a lease. Timeouts are drawn at random between this and
-    /// `election_timeout_max`. A shorter one replaces a dead leader sooner, but mistakes a slow one for dead more
-    /// often.
+    /// Minimum election timeout, and the length of a lease. Timeouts are chosen at random between this and
+    /// `election_timeout_max`. A shorter timeout replaces a dead leader sooner, but more often mistakes a slow leader
+    /// for a dead one.
     "election_timeout_min": [config.election_timeout_min], Time, 0..=ANY, LiveUpTo(MINUTE);
-    /// Longest election timeout: above `election_timeout_min`. A wider span splits fewer votes, but elects later.
+    /// Maximum election timeout; must be above `election_timeout_min`. A wider range causes fewer split votes, but
+    /// delays elections.
     "election_timeout_max": [config.election_timeout_max], Time, 0..=ANY, LiveUpTo(2 * MINUTE);
-    /// Time between two heartbeats of a core: below half of every node's `election_timeout_min`. A shorter one
-    /// tolerates more lost messages, but costs more processor time.
+    /// Interval between a core's heartbeats; must be below half of every node's `election_timeout_min`. A shorter
+    /// interval tolerates more lost messages, but uses more CPU.
     "heartbeat_interval": [config.heartbeat_interval], Time, 1..=ANY, Live;
-    /// Within this time, and 1 s at most, followers learn of the last commit of a shard that has become idle. A shard
-    /// with a member on an older release stops its heartbeats after this long without use. "never" is possible.
+    /// Followers learn the last commit of an idle shard within this time, or within 1 s if that is shorter. A shard
+    /// with a member on an older release stops its heartbeats after being idle for this long. May be "never".
     "quiet_after": [config.quiet_after], Time, 0..=ANY, Live;
-    /// Whether leaders read under leases, without a round over the network. Turn it off where machines may be
-    /// suspended, or where their hardware's clocks run more than 1 % apart.
+    /// Whether leaders serve reads under leases, without a network round trip. Turn it off if machines may be
+    /// suspended, or if their hardware clock rates differ by more than 1 %.
     "leases": [config.leases], Switch, 0..=ANY, Live;
-    /// A leader ends its lease this much early: below `election_timeout_min`. More allows for coarser clocks, but more
-    /// reads take a round over the network.
+    /// A leader ends its lease this much early; must be below `election_timeout_min`. More slack tolerates coarser
+    /// clocks, but more reads need a network round trip.
     "lease_slack": [core.shard.raft.lease_slack_ns], Time, 0..=ANY, Live;
-    /// Timeout of calls in the node's own process that don't set their own. A longer one outlasts longer outages, but
-    /// reports them later. A client keeps the value that it was made with.
+    /// Default timeout of calls made in the node's own process. A longer timeout rides out longer outages, but reports
+    /// them later. A client keeps the value that it was created with.
     "timeout": [config.timeout], Time, 1..=ANY, Live;
-    /// Requests under way per core. Further ones are refused as busy. More absorb longer bursts, but wait longer and
-    /// take more memory.
+    /// Maximum requests in flight per core; further requests are rejected as busy. A higher limit absorbs longer
+    /// bursts, but increases queueing delay and memory use.
     "requests_max": [config.requests_max], Count, 1..=1 << 24, AtStart;
-    /// Remote clients at once. Further ones are refused. Each takes a file descriptor. "auto" follows the limit of open
-    /// files.
+    /// Maximum concurrent remote clients; further clients are rejected. Each uses a file descriptor. "auto" is derived
+    /// from the open file limit.
     "clients_max": [config.clients_max], Count, 0..=65_536, Live;
-    /// Bytes that may wait to be sent to one core of another node. Frames beyond that are dropped and sent again.
+    /// Maximum bytes queued for one core of another node. Frames beyond this are dropped and sent again later.
     "send_queue_bytes_max": [config.send_queue_bytes_max], Bytes, 32 * MIB..=ANY, AtStart;
-    /// Bytes of log after which a shard flushes its state. Less means shorter restarts, but more flushes. 0 = by need:
-    /// when its memtable is large, when memory is short, or when it keeps an old part of the log. Other bounds then
-    /// take this one for 4 MiB.
+    /// A shard flushes its state after this many bytes of Raft log. A lower value shortens restarts, but causes more
+    /// flushes. 0 = on demand: when its memtable is large, when memory is short, or when it retains an old part of the
+    /// WAL. When it is 0, the limits derived from it assume 4 MiB.
     "flush_log_bytes": [config.flush_log_bytes], Bytes, 0..=ANY, Live;
-    /// Size of a shard's in-memory log above which slow followers must catch up by a snapshot: at least
-    /// `flush_log_bytes`. A log that is smaller than half of the shard's state is still kept for them. A large shard
-    /// flushes at half of its state, or at this size: less takes less memory, but more compaction.
+    /// Size of a shard's in-memory Raft log above which slow followers must catch up from a snapshot; at least
+    /// `flush_log_bytes`. A log smaller than half of the shard's state is still kept for them. A large shard flushes
+    /// when its log reaches half of its state or this size, so a lower value saves memory but causes more compaction.
     "log_bytes_max": [config.log_bytes_max], Bytes, 0..=ANY, Live;
-    /// Memory for the node in all. Of the write buffer, the cache and the logs in memory, those that aren't set share
-    /// it. Queues can take more under overload. "auto" = only the budgets that say "auto" are fitted, to half of the
-    /// machine's memory or of the cgroup's limit.
+    /// Total memory for the node. It is divided among whichever of the write buffer, the cache and the in-memory Raft
+    /// logs are not set explicitly. Queues can use more under overload. "auto" = only the budgets set to "auto" are
+    /// sized, to fit half of the machine's memory or of the cgroup's limit.
     "memory_bytes": [budgets.memory_bytes], Bytes, 128 * MIB..=ANY, AtStart;
-    /// Memory for the logs of all shards, divided among the cores: at least twice `flush_log_bytes` per core. At half
-    /// of it, slow followers must catch up by snapshots. When it is used up, writes are refused as busy.
+    /// Memory for the Raft logs of all shards; at least twice `flush_log_bytes` per core. Each core has an equal share,
+    /// and borrows what the others aren't using. When half of it is used, slow followers must catch up from snapshots.
+    /// When it is exhausted, writes are rejected as busy.
     /// "auto" = an eighth of `memory_bytes`.
     "log_memory_bytes": [config.log_memory_bytes], Bytes, 0..=ANY, Live;
 
-    /// The file with the CAs that peers and clients must have their certificates from, and with the lists of revoked
-    /// ones. "off" = no TLS. `floe cert` makes all three files; they may be replaced while the node runs.
+    /// The file with the CAs trusted to issue peer and client certificates, and their revocation lists. "off" = no TLS.
+    /// `floe cert` creates all three files, and they may be replaced while the node runs.
     "tls.ca": [tls.ca], Text, 0..=ANY, AtStart;
-    /// The file with this node's certificate, which names its number. "off" = no TLS.
+    /// The file with this node's certificate, which contains its id. "off" = no TLS.
     "tls.cert": [tls.cert], Text, 0..=ANY, AtStart;
     /// The file with this node's private key. "off" = no TLS.
     "tls.key": [tls.key], Text, 0..=ANY, AtStart;
-    /// Whether a node with TLS refuses plain text. Turn it off only while a running cluster changes to TLS: anybody who
-    /// reaches the node may then read and write.
+    /// Whether a node with TLS rejects plaintext connections. Turn it off only while migrating a running cluster to
+    /// TLS, because anyone who can reach the node may then read and write.
     "tls.required": [tls.is_required], Switch, 0..=ANY, AtStart;
-    /// The role of clients whose certificates name none: "admin", "write", "read", one for a prefix as "read:orders/",
-    /// or "none".
+    /// The role of clients whose certificates specify none: "admin", "write", "read", a role for a prefix such as
+    /// "read:orders/", or "none".
     "tls.default_role": [tls.default_role], Text, 0..=ANY, AtStart;
 
-    /// Entries in one message to a follower. More cost less per entry, but the first one arrives later.
+    /// Maximum entries per message to a follower. Larger messages cost less per entry, but delay the first entry.
     "raft.append_entries_max": [core.limits.append_entries_max], Count, 1..=1 << 20, Live;
-    /// Bytes in one message to a follower; one entry always fits. More cost less per entry, but the first one arrives
-    /// later.
+    /// Maximum bytes per message to a follower; one entry always fits. Larger messages cost less per entry, but delay
+    /// the first entry.
     "raft.append_bytes_max": [core.shard.raft.append_bytes_max], Bytes, KIB..=8 * MIB, Live;
-    /// The window in messages: how many a shard's follower may leave unanswered. More keep a long network path busy.
-    /// Fewer make larger batches, which wait for a round trip.
+    /// Maximum unacknowledged messages per follower of a shard. A larger window keeps a high-latency link busy. A
+    /// smaller one forms larger batches, which wait for a round trip.
     "raft.inflight_messages_max": [core.shard.raft.inflight_messages_max], Count, 1..=4096, Live;
-    /// The window in bytes; one message always fits. More keep a long network path busy, but all shards' windows share
-    /// `send_queue_bytes_max`.
+    /// Maximum unacknowledged bytes per follower of a shard; one message always fits. A larger window keeps a
+    /// high-latency link busy, but the windows of all shards share `send_queue_bytes_max`.
     "raft.inflight_bytes_max": [core.shard.raft.inflight_bytes_max], Bytes, KIB..=256 * MIB, Live;
-    /// Bytes of a shard's writes that wait for their commit. Further ones are refused as busy. More absorb longer
-    /// bursts, but wait longer.
+    /// Maximum bytes of uncommitted writes per shard; further writes are rejected as busy. A higher limit absorbs
+    /// longer bursts, but increases queueing delay.
     "raft.uncommitted_bytes_max": [core.shard.raft.uncommitted_bytes_max], Bytes, KIB..=GIB, Live;
-    /// Rounds of reads that a shard's follower may wait for at its leader. More suit a long network path, but take more
-    /// memory.
+    /// Maximum read rounds that a shard's follower may have pending at its leader. A higher limit suits high-latency
+    /// links, but uses more memory.
     "raft.peer_reads_max": [core.shard.raft.peer_reads_max], Count, 1..=65_536, Live;
-    /// Campaigns that a core has under way at once. More elect many shards' leaders sooner, but can flood slow peers.
+    /// Maximum concurrent election campaigns per core. A higher limit elects the leaders of many shards sooner, but can
+    /// flood slow peers.
     "raft.campaigns_max": [core.shard.campaigns_per_turn_max], Count, 1..=4096, Live;
 
-    /// Requests that a core takes from its mailbox in one turn. More make larger batches, but longer turns.
+    /// Maximum requests that a core takes from its mailbox in one turn (an iteration of its event loop). A higher limit
+    /// forms larger batches, but lengthens turns.
     "turn.requests_max": [core.turn_requests_max], Count, 1..=65_536, Live;
-    /// While a core has more than 64 writes under way, new ones wait until they are as many, but no longer than this.
-    /// A longer wait makes larger batches. With 0 no write waits.
+    /// While a core has more than 64 writes in flight, new writes are held back until they match that number, but no
+    /// longer than this. A longer wait forms larger batches; 0 disables it.
     "turn.write_wait_max": [core.write_wait_ns_max], Time, 0..=100 * MS, Live;
-    /// Replicas that a core steps in one turn. More share one write to the log, but delay heartbeats.
+    /// Maximum replicas that a core steps in one turn. A higher limit lets more of them share one WAL write, but delays
+    /// heartbeats.
     "turn.replicas_max": [core.limits.turn_replicas_max], Count, 16..=65_536, Live;
-    /// A turn ends when it has applied this many bytes. More catch up faster, but delay heartbeats and answers.
+    /// A turn ends once it has applied this many bytes. A higher limit speeds up catching up, but delays heartbeats and
+    /// responses.
     "turn.apply_bytes_max": [core.shard.turn_apply_bytes_max], Bytes, KIB..=64 * MIB, Live;
-    /// Bytes that one shard applies in one turn; one entry always fits. More favour a busy shard over the others.
+    /// Maximum bytes that one shard applies in one turn; one entry always fits. A higher limit favors a busy shard over
+    /// the others.
     "turn.shard_apply_bytes_max": [core.shard.raft.apply_bytes_max], Bytes, KIB..=64 * MIB, Live;
-    /// Bytes that one shard proposes in one turn; one write always fits. More favour a busy shard over the others.
+    /// Maximum bytes that one shard proposes in one turn; one write always fits. A higher limit favors a busy shard
+    /// over the others.
     "turn.shard_propose_bytes_max": [core.shard.turn_bytes_max], Bytes, KIB..=64 * MIB, Live;
 
     /// A client session expires on a shard no sooner than this after its last exactly-once write there. Keep it above
     /// the clients' timeouts. A shorter time frees memory sooner.
     "sessions.expire_after": [core.sessions.expire_after_ns], Time, 1000 * MS..=ANY, Live;
-    /// Memory for one shard's session table, which holds the results of exactly-once writes. At three quarters of it,
-    /// new ones are refused as busy. The value on the shard's leader applies. Each flush of the shard writes the whole
-    /// table.
+    /// Memory for one shard's session table, which holds the results of exactly-once writes. When it is three quarters
+    /// full, new exactly-once writes are rejected as busy. The value on the shard's leader applies. Each flush of the
+    /// shard writes the whole table.
     "sessions.shard_bytes_max": [core.sessions.shard_bytes_max], Bytes, 64 * KIB..=32 * MIB, Live;
-    /// Memory for the session tables of all shards of a core. When it is used up, the shards that the core leads refuse
-    /// exactly-once writes as busy, except those that free older results.
+    /// Memory for the session tables of all shards of a core. When it is exhausted, the shards that the core leads
+    /// reject exactly-once writes as busy, except those that free older results.
     "sessions.core_bytes_max": [core.sessions.core_bytes_max], Bytes, 64 * KIB..=ANY, Live;
 
     /// Memory for the recent changes of all watched shards of this node. Beyond it the oldest changes are evicted, and
     /// a consumer that still needs them gets a gap.
     "watch.buffer_bytes": [core.watch.buffer_bytes], Bytes, 64 * KIB..=ANY, Live;
-    /// A shard goes on recording for this long after the last request of a watch, so that its consumer can come back.
+    /// A shard keeps recording changes for this long after a watch's last request, so that the consumer can resume.
     "watch.keep_for": [core.watch.keep_for_ns], Time, 1000 * MS..=ANY, Live;
 
-    /// Bytes of a snapshot that a follower pulls at a time: a multiple of 4096. More catch up faster, but delay other
-    /// messages.
+    /// Bytes of a snapshot that a follower fetches at a time; a multiple of 4096. Larger chunks speed up catching up,
+    /// but delay other messages.
     "dump.chunk_bytes": [core.shard.dump_chunk_bytes], Bytes, 4 * KIB..=4 * MIB, AtStart;
-    /// Shards that a core flushes or snapshots at once. More free memory sooner, but compete with the log for the disk.
+    /// Maximum flushes and snapshots that a core has in progress. A core has one thread for flushes, so they queue
+    /// rather than run in parallel. A higher limit keeps that thread busy and frees memory sooner, but competes with
+    /// the WAL for the disk.
     "dump.saves_max": [core.shard.dumps_in_flight], Count, 1..=64, Live;
 
-    /// Size of a log's first segment: a multiple of 4096. Each later one is twice as long, up to `segment_bytes_max`. A
-    /// smaller one is ready sooner, but is full sooner. A log to which little was ever written has segments of at most
-    /// 768 KiB.
+    /// Size of a WAL's first segment; a multiple of 4096. Each later segment is twice as large, up to
+    /// `segment_bytes_max`. A smaller segment is ready sooner, but also fills sooner. A WAL that has seen few writes
+    /// uses segments of at most 768 KiB.
     "wal.segment_bytes_min": [config.wal.segment_bytes_min], Bytes, 64 * KIB..=ANY, LiveUpTo(1024 * MIB);
-    /// Largest size of a segment: a multiple of 4096. Larger ones are made less often, but are freed later.
+    /// Maximum size of a segment; a multiple of 4096. Larger segments are created less often, but are freed later.
     "wal.segment_bytes_max": [config.wal.segment_bytes_max], Bytes, 64 * KIB..=ANY, LiveUpTo(1024 * MIB);
-    /// Synced writes under way at once. More shorten the wait on a disk that works in parallel. Fewer make larger
-    /// batches, which cost less processor time.
+    /// Maximum synced writes in flight. A higher limit reduces latency on a disk that handles writes in parallel. A
+    /// lower one forms larger batches, which use less CPU.
     "wal.frames_in_flight": [config.wal.frames_in_flight], Count, 1..=FRAMES_MAX, Live;
-    /// A synced write below 64 KiB waits for the one before it, but only until that one has taken this long. A longer
-    /// gap makes larger batches. A shorter one makes use of a fast disk that works in parallel.
+    /// A synced write below 64 KiB waits for the previous write, but only until that write has taken this long. A
+    /// longer gap forms larger batches. A shorter one makes use of a fast disk that handles writes in parallel.
     "wal.frame_gap": [core.frame_gap_ns], Time, 0..=10 * MS, Live;
-    /// Largest size of one synced write. Larger ones need fewer syncs, but each takes longer.
+    /// Maximum size of one synced write. Larger writes need fewer syncs, but each takes longer.
     "wal.frame_bytes_max": [config.wal.frame_bytes_max], Bytes, 16 * KIB..=4 * MIB, Live;
-    /// Segments kept ready. More absorb longer bursts, but take more of the disk.
+    /// Number of preallocated segments. More spares absorb longer bursts, but use more disk space.
     "wal.spares": [config.wal.spares], Count, 0..=ANY, LiveUpTo(16);
-    /// Size of a node's log in use: at least four times `segment_bytes_max`. Beyond it, shards that keep old segments
-    /// from being freed are flushed. At four times this size, writes are refused as busy. The cores share it equally,
-    /// but each may use at least four segments. A restart reads the whole log.
+    /// Target size of a node's live WAL; at least four times `segment_bytes_max`. Above it, shards that retain old
+    /// segments are flushed. At four times this size, writes are rejected as busy. Each core has an equal share of at
+    /// least four segments, and borrows what the others aren't using. A restart reads the whole WAL.
     /// "auto" = a quarter more than the write buffer, and at least 512 MiB.
     "wal.bytes_max": [config.wal.bytes_max], Bytes, 0..=ANY, Live;
-    /// Bytes that may wait for the log before requests are refused as busy. More absorb longer bursts, but wait longer.
+    /// Maximum bytes queued for the WAL before requests are rejected as busy. A higher limit absorbs longer bursts, but
+    /// increases queueing delay.
     "wal.queued_bytes_max": [config.wal.queued_bytes_max], Bytes, 0..=ANY, Live;
-    /// A core stops leading if a write to its log takes longer than this while other nodes commit: at least
-    /// `heartbeat_interval`. "auto" = `election_timeout_max`. A shorter time leaves a dead disk sooner, but moves
-    /// leaders for mere stalls.
+    /// A core gives up leadership if a WAL write takes longer than this while other nodes commit; at least
+    /// `heartbeat_interval`. "auto" = `election_timeout_max`. A shorter time fails over from a dead disk sooner, but
+    /// also moves leaders during brief stalls.
     "wal.stuck_after": [config.wal.stuck_after], Time, 0..=ANY, Live;
-    /// An idle log is sealed after this time. Until then, damage to its last writes looks like a torn write. A shorter
-    /// time costs more synced writes.
+    /// An idle WAL is sealed after this time. Until then, corruption of its last writes looks like a torn write. A
+    /// shorter time costs more synced writes.
     "wal.seal_after": [core.seal_after_ns], Time, MS..=1000 * MS, Live;
 
-    /// Where the shards' state is kept. "memory": in memory, saved whole from time to time. "lsm": in tables on disk.
-    /// The store's other settings are for "lsm", and for all shards together.
+    /// Where the shards' state is kept. "memory": in memory, with periodic full snapshots. "lsm": in SSTables on disk.
+    /// The other store settings apply to "lsm", and to all shards together.
     "store.kind": [config.store], Text, 0..=ANY, Never;
-    /// Memory for memtables. At half of it, the shards with the largest ones are flushed. From five eighths on writers
-    /// are slowed, and when it is used up they are refused as busy. Give it 256 KiB for each shard that is written, or
-    /// flushes make tiny tables.
+    /// Memory for memtables. When it is half full, the shards with the largest memtables are flushed. Writes are
+    /// throttled from five eighths, and rejected as busy when it is full. Allow 256 KiB for each shard that receives
+    /// writes, or flushes will produce tiny SSTables.
     /// "auto" = a quarter of `memory_bytes`. Beyond 256 MiB it is at most 8 GiB per TiB of the disk, and 16 GiB.
     "store.write_buffer_bytes": [lsm().write_buffer_bytes], Bytes, MIB..=ANY, AtStart;
-    /// Memory for the block cache. Filters and indexes take up to three quarters of it. With more, fewer reads need the
-    /// disk.
+    /// Memory for the block cache. Filters and indexes use up to three quarters of it. With a larger cache, fewer reads
+    /// go to disk.
     /// "auto" = seven sixteenths of `memory_bytes`.
     "store.cache_bytes": [lsm().cache_bytes], Bytes, MIB..=ANY, AtStart;
-    /// Table files that are kept open. With more, fewer reads have to open one.
+    /// Maximum SSTable files kept open. With a higher limit, fewer reads have to open a file.
     /// "auto" = half of what the process may open beyond 8,192 files, from 256 to 65,536.
     "store.open_files_max": [lsm().open_files_max], Count, 16..=ANY, AtStart;
-    /// Bytes that flushes and compaction together may write per second. Flushes go beyond it while memory is short,
-    /// and so do merges that are behind. More keep up with more writes, but compete with the log for the disk.
+    /// Combined write rate limit for flushes and compactions. Flushes exceed it while memory is short, and so do
+    /// compactions that have fallen behind. A higher rate sustains more writes, but competes with the WAL for the disk.
     "store.background_bytes_per_second": [lsm().background_bytes_per_second], Bytes, MIB..=ANY, Live;
-    /// Bytes that a flush or a compaction hands to the disk at a time. More write tables faster, but the log's writes
-    /// wait behind them.
+    /// Bytes that a flush or compaction submits to the disk at a time. Larger steps write SSTables faster, but WAL
+    /// writes queue behind them.
     "store.step_bytes": [compaction.step_bytes], Bytes, 64 * KIB..=16 * MIB, Live;
-    /// So many runs of tables of like size are merged into one. With more, rows are rewritten less often, but reads
-    /// look into more tables.
+    /// Number of similarly sized runs of SSTables that are compacted into one (size-tiered compaction). With a higher
+    /// number, rows are rewritten less often, but reads check more tables.
     "store.compact_after_tables": [compaction.after_tables], Count, 2..=16, Live;
-    /// How new tables are compressed: `lz4` or `none`. Blocks that don't shrink are stored as they are. An
-    /// upgraded cluster compresses nothing until `floe upgrade finish`.
+    /// Compression of new SSTables: `lz4` or `none`. Blocks that don't shrink are stored uncompressed. An upgraded
+    /// cluster compresses nothing until `floe upgrade finish`.
     "store.compression": [compaction.compression], Text, 0..=ANY, Live;
-    /// Size of a table before compression. Larger ones make fewer files, but compaction needs more free space.
+    /// Size of an SSTable before compression. Larger tables mean fewer files, but compaction needs more free space.
     "store.table_bytes": [compaction.table_bytes], Bytes, MIB..=64 * MIB, Live;
-    /// Shards that are compacted at once, each by a thread. More keep up with more writes, but take more processors.
-    /// "auto" = one for two processors, from 2 to 32.
+    /// Number of compaction threads, each working on one shard. More threads sustain more writes, but use more CPU.
+    /// "auto" = one for every two CPUs, from 2 to 32.
     "store.compactors": [compaction.threads], Count, 1..=64, AtStart;
 }

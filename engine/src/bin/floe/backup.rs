@@ -19,32 +19,32 @@ struct Common {
     cluster: Cluster,
     /// The backup's directory.
     dir: PathBuf,
-    /// Only the keys that begin with this. \t, \n, \r, \\ and \xNN stand for bytes.
+    /// Include only keys with this prefix. The escapes \t, \n, \r, \\ and \xNN are supported.
     #[arg(long)]
     prefix: Option<OsString>,
-    /// Give up when a node or a shard is away for this many seconds.
+    /// Give up when a node or shard has been unavailable for this many seconds.
     #[arg(long, default_value_t = 3600, value_name = "SECONDS")]
     patience: u64,
 }
 
-/// Writes one state of the running cluster into a new directory.
+/// Writes a consistent backup of the running cluster to a new directory.
 ///
-/// The backup has every write that was acknowledged before the moment that it names, and all or nothing of each
-/// transaction. After a break, the same command goes on with the same moment. If it can't, it begins anew.
+/// The backup contains every write acknowledged before the time that it reports, and each transaction completely or not
+/// at all. After an interruption, the same command resumes the same snapshot, or starts over if it cannot.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe backup --endpoints 127.0.0.1:7401 monday")]
 pub struct BackupArgs {
     #[command(flatten)]
     common: Common,
-    /// Read all files back at the end, against their checksums.
+    /// Read all files back at the end and verify their checksums.
     #[arg(long)]
     verify: bool,
 }
 
-/// Writes a backup into a cluster that has no rows in its range.
+/// Restores a backup into a cluster that has no rows in the backup's range.
 ///
-/// It checks all files first. The cluster may have any number of nodes. Keep programs away until it ends.
-/// `floe delete` empties a range.
+/// All files are verified first. The cluster may have any number of nodes. Keep applications away until the restore has
+/// finished. Use `floe delete` to empty a range.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe restore --verify monday\n  floe restore --endpoints 127.0.0.1:7401 monday"
@@ -52,10 +52,10 @@ pub struct BackupArgs {
 pub struct RestoreArgs {
     #[command(flatten)]
     common: Common,
-    /// Only check the files. That needs no cluster.
+    /// Only verify the files. This does not need a cluster.
     #[arg(long, conflicts_with = "resume")]
     verify: bool,
-    /// Go on after a break. The cluster may then have rows, if all of them are the backup's.
+    /// Resume an interrupted restore. The cluster may already have rows, provided that all came from this backup.
     #[arg(long)]
     resume: bool,
     /// Don't set the backup's TTLs. The cluster's own rules still apply to the restored rows.
@@ -65,7 +65,7 @@ pub struct RestoreArgs {
 
 #[derive(Subcommand)]
 pub enum EnableCommand {
-    /// Allows transactions, snapshots and backups. Nodes of older releases are refused from then on, for good.
+    /// Enables transactions, snapshots and backups. Nodes of older releases are permanently rejected afterwards.
     #[command(after_help = "Example:\n  floe enable transactions --endpoints 127.0.0.1:7401")]
     Transactions(Cluster),
 }

@@ -12,10 +12,10 @@ use std::os::unix::ffi::OsStringExt;
 /// How keys and values are written.
 #[derive(Args, Clone, Copy, Default)]
 pub struct Form {
-    /// Take and print keys and values as they are: a backslash stands for itself, and nothing is printed as an escape.
+    /// Read and print keys and values verbatim, without interpreting or producing backslash escapes.
     #[arg(long)]
     pub raw: bool,
-    /// Take and print keys and values as hexadecimal digits, two per byte.
+    /// Read and print keys and values as hexadecimal digits, two per byte.
     #[arg(long, conflicts_with = "raw")]
     pub hex: bool,
 }

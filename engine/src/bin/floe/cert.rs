@@ -15,10 +15,10 @@ pub const CA_DAYS: u16 = 3650;
 /// The host names in a node's certificate, for HTTPS, unless `--host` overrides them.
 pub const HOSTS: [&str; 2] = ["localhost", "127.0.0.1"];
 
-/// Makes a CA, and certificates for nodes and clients.
+/// Creates a CA, and certificates for nodes and clients.
 ///
-/// A node needs ca.crt and its own two files. So does a client. Whoever has ca.key can make any certificate: keep it
-/// away from both.
+/// Each node and client needs ca.crt and its own certificate and key. Anyone who has ca.key can issue any certificate,
+/// so keep it off the machines of nodes and clients.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe cert ca\n  floe cert node 1 2 3\n  floe cert client app --role write:orders/,read:prices/\n  floe cert node 1 --renew\n  floe cert revoke certs/client-app.crt"
@@ -33,46 +33,46 @@ pub struct CertArgs {
 
 #[derive(Subcommand)]
 enum CertCommand {
-    /// Makes a CA: DIR/ca.crt and DIR/ca.key. Give each cluster its own.
+    /// Creates a CA: DIR/ca.crt and DIR/ca.key. Use a separate CA for each cluster.
     Ca {
-        /// How long the CA lasts.
+        /// How many days the CA is valid.
         #[arg(long, default_value_t = CA_DAYS, value_parser = value_parser!(u16).range(1..))]
         days: u16,
     },
-    /// Makes certificates for nodes: DIR/node-N.crt and DIR/node-N.key.
+    /// Creates node certificates: DIR/node-N.crt and DIR/node-N.key.
     Node {
-        /// The nodes' numbers. A node that joins gets the number after the highest one that the cluster has had.
+        /// The node ids. A joining node gets the id after the highest one that the cluster has ever used.
         #[arg(required = true, value_parser = value_parser!(u64).range(1..), value_name = "NODE")]
         nodes: Vec<u64>,
-        /// Host names and IP addresses under which /metrics is scraped over TLS. Peers and clients need none.
+        /// Host names and IP addresses at which /metrics is scraped over TLS. Peers and clients do not need these.
         #[arg(long, value_delimiter = ',', default_values = HOSTS, value_name = "HOST,...")]
         host: Vec<String>,
         #[command(flatten)]
         terms: Terms,
     },
-    /// Makes a certificate for a client: DIR/client-NAME.crt and DIR/client-NAME.key.
+    /// Creates a client certificate: DIR/client-NAME.crt and DIR/client-NAME.key.
     Client {
         /// The client's name, as it appears in errors and logs.
         name: String,
-        /// What the client may do: read, write or admin, alone or as read:PREFIX. Write a comma or any other byte of a
-        /// prefix as \xNN [default: admin; with --renew, the role that the client has]
+        /// The client's role: read, write or admin, optionally limited to a prefix, as in read:PREFIX. Escape a comma
+        /// or any other byte of a prefix as \xNN [default: admin; with --renew, the client's current role]
         #[arg(long, value_name = "ROLE,...")]
         role: Vec<String>,
         #[command(flatten)]
         terms: Terms,
     },
-    /// Lists certificates as revoked in DIR/ca.crt. That takes effect wherever the new ca.crt replaces the old one.
+    /// Marks certificates as revoked in DIR/ca.crt. This takes effect wherever the new ca.crt replaces the old one.
     Revoke {
-        /// The certificates' files.
+        /// The certificate files.
         #[arg(required_unless_present = "serial")]
         files: Vec<PathBuf>,
-        /// The serial number of a certificate whose file is gone, in hexadecimal. May be given several times.
+        /// The hexadecimal serial number of a certificate whose file is lost. May be repeated.
         #[arg(long, value_parser = serial)]
         serial: Vec<Serial>,
     },
     /// Shows the holder and expiry of each certificate, and the revocation lists in each file.
     Show {
-        /// The certificates' files.
+        /// The certificate files.
         #[arg(required = true)]
         files: Vec<PathBuf>,
     },
@@ -80,10 +80,10 @@ enum CertCommand {
 
 #[derive(Args)]
 struct Terms {
-    /// How long the certificate lasts; no longer than the CA.
+    /// How many days the certificate is valid. It cannot outlast the CA.
     #[arg(long, default_value_t = DAYS, value_parser = value_parser!(u16).range(1..))]
     days: u16,
-    /// Replace files that exist. The old certificate stays valid, and is kept in DIR/replaced.
+    /// Replace existing files. The old certificate stays valid, and is kept in DIR/replaced.
     #[arg(long)]
     renew: bool,
 }

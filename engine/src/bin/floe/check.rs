@@ -7,10 +7,10 @@ use clap::Args;
 use floe::{CheckOptions, CheckReport, FindingKind, ShardId};
 use serde_json::{Value, json};
 
-/// Compares the rows of each shard's replicas at one log index, while the cluster serves.
+/// Compares the rows of each shard's replicas at the same log index, while the cluster stays online.
 ///
-/// A replica that differs from a majority is replaced. Without a majority nothing is removed. Each node reads all its
-/// rows.
+/// A replica that differs from a majority is replaced. If no majority agrees, nothing is removed. Each node reads all
+/// of its rows.
 ///
 /// Exit status 1 if a replica differs, or couldn't be compared.
 #[derive(Args)]
@@ -20,12 +20,12 @@ use serde_json::{Value, json};
 pub struct CheckArgs {
     #[command(flatten)]
     cluster: Cluster,
-    /// Only these shards; 0 is the meta shard.
+    /// Check only these shards; 0 is the meta shard.
     shards: Vec<u64>,
-    /// Replace no replica.
+    /// Report differences without replacing any replica.
     #[arg(long)]
     no_repair: bool,
-    /// Each node reads so many MiB of rows per second at most.
+    /// Limit each node to reading this many MiB of rows per second.
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// Print one JSON object.

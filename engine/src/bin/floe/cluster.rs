@@ -30,7 +30,7 @@ pub struct Cluster {
     /// Give up on a request after this many seconds.
     #[arg(long, default_value_t = 10.0, value_parser = seconds, value_name = "SECONDS")]
     pub timeout: f64,
-    /// For TLS: the file with the CA that the nodes have their certificates from.
+    /// For TLS: the file with the CA that issued the nodes' certificates.
     #[arg(long, env = "FLOE_CA", hide_env_values = true, value_name = "FILE")]
     ca: Option<OsString>,
     /// For TLS: the file with this client's certificate.
@@ -132,7 +132,7 @@ fn read_failed(error: ReadError) -> String {
 // The help text of `put` quotes these limits.
 const _: () = assert!(KEY_BYTES_MAX == 16 << 10 && VALUE_BYTES_MAX == 8 << 20, "change the help, too");
 
-/// Writes a value. Returns when a majority of the replicas has it on disk.
+/// Writes a value. Returns once a majority of the replicas has it on disk.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe put --endpoints 127.0.0.1:7401 greeting hello")]
 pub struct PutArgs {
@@ -162,9 +162,9 @@ pub fn put(args: PutArgs) -> Result<(), Failure> {
     Ok(args.cluster.client()?.put_blocking(key, value).map(drop).map_err(write_failed)?)
 }
 
-/// Prints a value, with a line end after it. Exit status 1 if there is no such key, 2 if the read failed.
+/// Prints a value, followed by a newline. Exit status 1 if the key does not exist, 2 if the read failed.
 ///
-/// On a terminal, bytes that aren't plain text are printed as escapes. A pipe or a file gets the value as it is.
+/// On a terminal, bytes that aren't plain text are escaped. A pipe or file receives the value unchanged.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe get --endpoints 127.0.0.1:7401 greeting\n  floe get --endpoints 127.0.0.1:7401 --raw photo > photo.jpg   # without a line end"
@@ -199,9 +199,9 @@ pub fn get(args: GetArgs) -> Result<(), Failure> {
     crate::show(&out)
 }
 
-/// Removes a key, or a range of keys. A key that doesn't exist is no error.
+/// Removes a key or a range of keys. It is not an error if the key does not exist.
 ///
-/// A range is removed shard by shard, so that isn't atomic. After a failure, run the command again.
+/// A range is removed one shard at a time, so this is not atomic. After a failure, run the command again.
 #[derive(Args)]
 #[command(
     group(clap::ArgGroup::new("keys").required(true).multiple(true)),
@@ -215,13 +215,13 @@ pub struct DeleteArgs {
     /// The key.
     #[arg(group = "keys", conflicts_with_all = ["prefix", "start", "end", "all"], allow_negative_numbers = true)]
     key: Option<OsString>,
-    /// Remove all keys that begin with this.
+    /// Remove all keys with this prefix.
     #[arg(long, group = "keys", conflicts_with_all = ["start", "end"], allow_negative_numbers = true)]
     prefix: Option<OsString>,
     /// Start of the range: the first key to remove.
     #[arg(long, group = "keys", allow_negative_numbers = true)]
     start: Option<OsString>,
-    /// End of the range: this key and later ones stay.
+    /// End of the range (exclusive): this key and later ones are kept.
     #[arg(long, group = "keys", allow_negative_numbers = true)]
     end: Option<OsString>,
     /// Remove every key of the cluster.
@@ -248,10 +248,10 @@ pub struct AddArgs {
     cluster: Cluster,
     #[command(flatten)]
     form: Form,
-    /// The key. Its value is a whole number in decimal.
+    /// The key. Its value must be a decimal integer.
     #[arg(allow_negative_numbers = true)]
     key: OsString,
-    /// What to add.
+    /// The amount to add.
     #[arg(allow_negative_numbers = true, default_value_t = 1)]
     amount: i64,
 }
@@ -262,10 +262,10 @@ pub fn add(args: AddArgs) -> Result<(), Failure> {
     crate::show(format!("{sum}\n").as_bytes())
 }
 
-/// Prints keys and values in order of the keys: one row per line, with a tab between key and value.
+/// Prints rows in key order, one per line, with a tab between key and value.
 ///
-/// Tabs, line ends, backslashes, control characters and bytes that aren't text are printed as \t, \n, \r, \\ and \xNN.
-/// The rows of one shard are from one consistent view; each shard has a view of its own.
+/// Tabs, newlines, backslashes, control characters and non-text bytes are printed as \t, \n, \r, \\ and \xNN. Each
+/// shard is read from its own consistent view, so the output is not consistent across shards.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe scan --endpoints 127.0.0.1:7401 --prefix user/ --limit 10")]
 pub struct ScanArgs {
@@ -276,7 +276,7 @@ pub struct ScanArgs {
     /// Print each row as a JSON object, as `floe export` does.
     #[arg(long, conflicts_with = "raw")]
     json: bool,
-    /// Print only keys that begin with this.
+    /// Print only keys with this prefix.
     #[arg(long, conflicts_with_all = ["start", "end"], allow_negative_numbers = true)]
     prefix: Option<OsString>,
     /// Start of the range: the first key to print.

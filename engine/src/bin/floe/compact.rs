@@ -7,10 +7,10 @@ use crate::cluster::Cluster;
 use crate::key_range::{EmptyBound, RangeArgs};
 use crate::spinner::Spinner;
 
-/// Merges the tables of all shards, or of those with keys of a range, on all their nodes.
+/// Compacts the SSTables of all shards, or of the shards that overlap a key range, on all of their nodes.
 ///
-/// That frees the space of deleted and overwritten rows, compresses old tables, and makes scans faster. The cluster
-/// serves meanwhile, and `store.background_bytes_per_second` sets the pace.
+/// This frees the space of deleted and overwritten rows, compresses old tables, and speeds up scans. The cluster stays
+/// online, and `store.background_bytes_per_second` limits the rate.
 ///
 /// Exit status 1 if a replica wasn't compacted.
 #[derive(Args)]

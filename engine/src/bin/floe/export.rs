@@ -23,11 +23,11 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 type Page = Result<Vec<Row>, ReadError>;
 
-/// Exports rows in order of their keys, one per line. `floe import FILE` reads the file back.
+/// Exports rows in key order, one per line. `floe import FILE` reads the file back.
 ///
-/// The rows of one shard are from one consistent view; each shard has a view of its own. If reading a shard
-/// takes more than 30 s, or the node that holds the view stops, the rest is from a newer view, and a message
-/// says so. So the export of a cluster that takes writes is not one state of that cluster. `floe backup` makes one.
+/// Each shard is read from its own consistent view. If reading a shard takes more than 30 s, or the node that holds the
+/// view stops, the rest comes from a newer view, and a message reports this. An export of a cluster that is taking
+/// writes is therefore not a consistent snapshot; use `floe backup` for that.
 ///
 /// The rows go to NAME.floe-part, which is renamed to NAME when the export is complete. An older file NAME stays until
 /// then. If the export fails or is interrupted (Ctrl-C, SIGTERM), it prints the command that resumes it.
@@ -41,16 +41,15 @@ pub struct ExportArgs {
     /// Write to this file [default: standard output]. The file is compressed if its name ends in .gz or .zst.
     #[arg(long)]
     output: Option<PathBuf>,
-    /// Format of the rows [default: by the output's extension, or ndjson]. tsv: key and value, with \t, \n, \r,
-    /// \\, \xNN for what would break lines. csv: the columns of a spreadsheet, text only. ndjson: {"key": ...,
-    /// "value": ...}.
+    /// Output format [default: from the output's extension, or ndjson]. tsv: key and value, with the escapes \t, \n,
+    /// \r, \\ and \xNN. csv: spreadsheet columns, text only. ndjson: {"key": ..., "value": ...}.
     #[arg(long)]
     format: Option<Format>,
-    /// Write the values alone, as they are. This gives back the lines that `floe import` has read without --value.
+    /// Write only the values, verbatim. This reproduces the lines that `floe import` read without --value.
     #[arg(long, conflicts_with = "format")]
     values: bool,
-    /// Start of the range: the first key to export. \t, \n, \r, \\ and \xNN stand for bytes, as `floe scan` prints
-    /// them.
+    /// Start of the range: the first key to export. Accepts the escapes \t, \n, \r, \\ and \xNN, as printed by `floe
+    /// scan`.
     #[arg(long)]
     start: Option<OsString>,
     /// End of the range: this key and later ones are not exported.
@@ -63,8 +62,8 @@ pub struct ExportArgs {
     /// Give up when rows can't be read for this many seconds.
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
     patience: u64,
-    /// Read each shard from any replica that answers, however far behind it is. This needs no leader and no majority,
-    /// so it saves what surviving nodes have. Acknowledged writes may be missing.
+    /// Read each shard from any reachable replica, however far behind it is. This needs neither a leader nor a
+    /// majority, so it can rescue data from surviving nodes. Acknowledged writes may be missing.
     #[arg(long)]
     stale: bool,
 }

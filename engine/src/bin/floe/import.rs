@@ -45,16 +45,16 @@ const KEY_SEPARATOR: &str = "/";
 
 /// Imports a file of rows.
 ///
-/// A file from `floe export` needs no options. For other files, name the column with the key (1 byte to 16 KiB). The
-/// value (up to 8 MiB) is another column, or the whole row as it is in the file. The first line of the output says how
-/// the file was read. The file may be TSV, CSV or JSON (an object or an array per line, or an array of them), and may
-/// be compressed with gzip or zstd.
+/// A file from `floe export` needs no options. For other files, name the key column (1 byte to 16 KiB). The value (up
+/// to 8 MiB) is either another column or the whole row as it appears in the file. The first line of output describes
+/// how the file was interpreted. The file may be TSV, CSV or JSON (an object or an array per line, or an array of
+/// them), and may be compressed with gzip or zstd.
 ///
 /// If the import is interrupted, run the same command again. It resumes after the last row up to which all rows were
 /// acknowledged. That position is kept in FILE.floe-import, which is removed at the end. If the file has changed before
 /// that position, or the cluster doesn't hold that row, the import starts over, and says so.
 ///
-/// Rows that can't be imported are skipped and listed with their line numbers at the end; the exit status is 1 then.
+/// Rows that can't be imported are skipped and listed with their line numbers at the end, and the exit status is 1.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe import --endpoints 127.0.0.1:7401 rows.ndjson.zst             # what `floe export` wrote\n  floe import --endpoints 127.0.0.1:7401 --key id --value name places.csv\n  floe import --endpoints 127.0.0.1:7401 --key 2 places.tsv\n  jq -c .events[] all.json | floe import --endpoints 127.0.0.1:7401 --key id -",
@@ -66,20 +66,20 @@ pub struct ImportArgs {
     cluster: Cluster,
     /// The file; `-` reads standard input.
     file: PathBuf,
-    /// Which column (by its name in the header, or from 1) or field is the key. For a key of several columns, put
-    /// commas between them, or repeat the option. Of rows with equal keys the last one stays, and the import says so.
+    /// The key column (a header name, or a number starting at 1) or JSON field. For a composite key, separate the
+    /// columns with commas or repeat the option. If keys repeat, the last row wins, and the import reports this.
     #[arg(long, value_name = "COLUMN")]
     key: Vec<String>,
-    /// What stands between the columns of a key; it may have escapes, as \x00.
+    /// The separator between the columns of a composite key. It may contain escapes, such as \x00.
     #[arg(long, value_name = "TEXT", default_value = KEY_SEPARATOR, requires = "key")]
     key_separator: String,
-    /// Which column or field is the value [default: the whole row].
+    /// The value column or field [default: the whole row].
     #[arg(long, value_name = "COLUMN", requires = "key")]
     value: Option<String>,
-    /// The file's format [default: by its extension, then by its contents].
+    /// The file's format [default: detected from its extension, then from its contents].
     #[arg(long)]
     format: Option<Format>,
-    /// Encoding of a text that isn't UTF-8 and has no byte-order mark, as windows-1252 or utf-16le.
+    /// Encoding of a file that isn't UTF-8 and has no byte-order mark, such as windows-1252 or utf-16le.
     #[arg(long, value_parser = encoding)]
     encoding: Option<&'static Encoding>,
     /// TSV: columns use the escapes \t, \n, \r, \\ and \xNN, as `floe export` writes them [default: if every
@@ -90,10 +90,10 @@ pub struct ImportArgs {
     /// header].
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     header: Option<bool>,
-    /// MiB of rows that may be unacknowledged at a time. They are held in memory, some of them twice.
+    /// Maximum MiB of unacknowledged rows. They are held in memory, some of them twice.
     #[arg(long, default_value_t = 16, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=32))]
     window: u32,
-    /// Seconds after which a row that can't be written ends the import.
+    /// Give up when a row can't be written for this many seconds.
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
     patience: u64,
     /// Start from the first row, even if an earlier import can be resumed.

@@ -25,7 +25,7 @@ pub enum EmptyBound {
 pub struct RangeArgs {
     #[command(flatten)]
     pub form: Form,
-    /// The range of the keys that begin with this.
+    /// Select the keys with this prefix.
     #[arg(long, conflicts_with_all = ["start", "end"], allow_negative_numbers = true)]
     pub prefix: Option<OsString>,
     /// The first key of the range.

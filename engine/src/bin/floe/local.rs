@@ -18,44 +18,43 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-/// Runs a cluster on this machine, each node a process of its own, until Ctrl-C.
+/// Runs a cluster on this machine, with one process per node, until Ctrl-C.
 ///
-/// Node N keeps its data in DIR/node-N and its settings in DIR/node-N.toml. Files that exist are used as they are. So a
-/// cluster that is started again in the same directory still has its data.
+/// Node N keeps its data in DIR/node-N and its settings in DIR/node-N.toml. Existing files are reused, so a cluster
+/// that is restarted in the same directory keeps its data.
 ///
-/// A node that ends isn't restarted. Kill one, see what happens, and start it again with the command that is printed.
+/// A node that exits is not restarted. You can kill one, watch the failover, and restart it with the printed command.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe local --nodes 3 --dir /tmp/ice\n  floe local --dir /tmp/ice --add       # in another terminal\n  floe local --dir /tmp/ice --drain 1"
 )]
 pub struct LocalArgs {
-    /// How many nodes found the cluster: 1 to 7.
+    /// Number of nodes that bootstrap the cluster: 1 to 7.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=7))]
     nodes: u16,
     /// Directory for the data; created if it is missing.
     #[arg(long)]
     dir: PathBuf,
-    /// Port of node 1 on 127.0.0.1; the other nodes have the ports after it. At most 32000, because the system hands
-    /// out higher ports by itself.
+    /// Port of node 1 on 127.0.0.1; the other nodes use the following ports. At most 32000, because the system assigns
+    /// higher ports automatically.
     #[arg(long, default_value_t = 7401, value_parser = clap::value_parser!(u16).range(1..=32_000))]
     port: u16,
-    /// Shards into which a new cluster splits its keys, evenly by their first bytes.
+    /// Initial number of shards in a new cluster. The key space is split evenly by leading bytes.
     #[arg(long, default_value_t = 12)]
     shards: u32,
     /// Threads per node that own shards.
     #[arg(long, default_value_t = 1)]
     cores: u16,
-    /// Where a new cluster keeps its state: `lsm` in tables on disk, `memory` in memory with a snapshot from time to
-    /// time.
+    /// Where a new cluster keeps its state: `lsm` in SSTables on disk, or `memory` in memory with periodic snapshots.
     #[arg(long, value_enum, default_value_t = StoreKind::Lsm)]
     store: StoreKind,
     /// Require mutual TLS. DIR/certs gets a CA, and certificates for the nodes and one client.
     #[arg(long)]
     tls: bool,
-    /// Run one more node, which joins the cluster that runs in DIR. From its next start on the cluster runs it, too.
+    /// Run an additional node that joins the cluster running in DIR. Later starts of the cluster include this node.
     #[arg(long, conflicts_with = "drain")]
     add: bool,
-    /// Drain a node of the cluster that runs in DIR. The node isn't started again.
+    /// Drain a node of the cluster running in DIR. Later starts of the cluster omit this node.
     #[arg(long, value_name = "NODE")]
     drain: Option<u64>,
 }

@@ -70,16 +70,16 @@ impl From<&str> for Failure {
 
 /// Runs and operates nodes of Floe, a multi-Raft sharded storage engine.
 ///
-/// To try it: `floe local --dir /tmp/ice` starts three nodes on this machine and says how to talk to them.
+/// To try it, run `floe local --dir /tmp/ice`, which starts three nodes on this machine and shows how to connect.
 ///
-/// Commands that talk to a cluster need `--endpoints`, or the environment variable FLOE_ENDPOINTS. With TLS they
-/// also need `--ca`, `--cert` and `--key`, or FLOE_CA, FLOE_CERT and FLOE_KEY. `floe cert` makes these files.
+/// Commands that talk to a cluster need `--endpoints`, or the environment variable FLOE_ENDPOINTS. With TLS they also
+/// need `--ca`, `--cert` and `--key`, or FLOE_CA, FLOE_CERT and FLOE_KEY. `floe cert` creates these files.
 ///
-/// To run a real cluster: `floe node --new` on the first machine, and `floe node --join` on each further one.
-/// `floe config` prints all settings with their meaning.
+/// To run a real cluster, use `floe node --new` on the first machine and `floe node --join` on each of the others.
+/// `floe config` prints all settings with their descriptions.
 ///
-/// Exit status: 0 = done; 1 = the answer is no (there is no such key, a node is down, a line can't be imported); 2 =
-/// the command failed.
+/// Exit status: 0 = success; 1 = a negative result (the key does not exist, a node is down, a line can't be imported);
+/// 2 = the command failed.
 #[derive(Parser)]
 #[command(version, about, long_about, max_term_width = 110)]
 struct Cli {
@@ -106,10 +106,10 @@ enum Command {
     Export(export::ExportArgs),
     Backup(backup::BackupArgs),
     Restore(backup::RestoreArgs),
-    /// Ends an upgrade.
+    /// Finalizes an upgrade.
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
-    /// Ends an upgrade to release 0.3. `floe upgrade finish` includes that.
+    /// Finalizes an upgrade to release 0.3. `floe upgrade finish` includes this step.
     #[command(subcommand)]
     Enable(backup::EnableCommand),
     Split(ranges::SplitArgs),
@@ -125,15 +125,15 @@ enum Command {
     Recover(recover::RecoverArgs),
     Salvage(salvage::SalvageArgs),
     Cert(cert::CertArgs),
-    /// Prints the default settings with their meaning, as a file for `floe node --config`.
+    /// Prints the default settings with their descriptions, as a file for `floe node --config`.
     Config,
     /// Shows and changes the settings of running nodes.
     #[command(subcommand)]
     Tune(tune::TuneCommand),
-    /// Inspects the write-ahead log of a stopped node. Changes nothing.
+    /// Inspects the write-ahead log of a stopped node without modifying it.
     #[command(subcommand)]
     Wal(wal::WalCommand),
-    /// Prints a script that lets a shell complete this command: `floe completions bash > /etc/bash_completion.d/floe`.
+    /// Prints a shell completion script: `floe completions bash > /etc/bash_completion.d/floe`.
     Completions {
         /// The shell.
         shell: clap_complete::Shell,

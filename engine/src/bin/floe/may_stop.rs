@@ -11,12 +11,12 @@ use quorums::{ASK_LIMIT, Quorums};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-/// Says whether nodes may stop now: each of their shards must keep a majority without them.
+/// Checks whether nodes can be stopped safely: each of their shards must keep a majority without them.
 ///
-/// A voter counts if its node answers, and its replica has caught up and has no fault. The meta shard must keep its
-/// majority, too. The command changes and reserves nothing, so ask for the next node only when this one is back.
+/// A voter counts if its node responds and its replica is caught up and healthy. The meta shard must also keep its
+/// majority. The command neither changes nor reserves anything, so check the next node only after this one is back.
 ///
-/// Exit status 0 = they may stop; 1 = they may not, and the command says why; 2 = the cluster couldn't be asked.
+/// Exit status 0 = they may stop; 1 = they may not, and the reason is printed; 2 = the cluster could not be queried.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe may-stop 3 --wait 600 && systemctl restart floe\n  floe may-stop 5 6   # a whole zone"
@@ -24,10 +24,10 @@ use std::time::{Duration, Instant};
 pub struct MayStopArgs {
     #[command(flatten)]
     cluster: Cluster,
-    /// The nodes that are to stop together [default: the node at the only endpoint]
+    /// The nodes to stop together [default: the node at the only endpoint]
     #[arg(value_name = "NODE")]
     nodes: Vec<u64>,
-    /// While the answer is no, ask again for up to so many seconds.
+    /// Keep checking for up to this many seconds until the nodes may stop.
     #[arg(long, default_value_t = 0, value_name = "SECONDS")]
     wait: u64,
 }

@@ -34,16 +34,16 @@ const TELL_AFTER: Duration = Duration::from_secs(3);
 /// always in flight.
 const CAUGHT_UP_WITHIN: u64 = 1024;
 
-/// Takes a node out of all shards. The other nodes then accept it with an empty directory.
+/// Removes a node from all shards, so that the other nodes will accept it with an empty directory.
 ///
-/// Use it for a node whose disk is lost, and whose number is to come back. For a node that is to leave there is
-/// `floe drain`.
+/// Use this for a node that has lost its disk and will return with the same id. To remove a node permanently, use `floe
+/// drain`.
 ///
-/// All other nodes must run, except those that were evicted before. Each shard needs a majority of its replicas to
-/// agree; a node that is down doesn't count towards it. The meta shard isn't needed.
+/// All other nodes must be running, except those evicted earlier. Each shard needs a majority of its replicas to agree,
+/// and a node that is down does not count towards it. The meta shard is not needed.
 ///
-/// If the evicted node runs, its data is destroyed. Afterwards each shard lacks a replica until `floe admit` gives it
-/// another one.
+/// If the evicted node is running, its data is destroyed. Afterwards each of its shards is one replica short until
+/// `floe admit` adds another.
 #[derive(Args)]
 #[command(
     after_help = "Example, when the disk of node 3 is lost:\n  floe evict --endpoints 127.0.0.1:7401 3\n  floe node --config node.toml   # on its machine, with an empty `dir`\n  floe admit --endpoints 127.0.0.1:7401 3"
@@ -53,9 +53,9 @@ pub struct EvictArgs {
     members: MembersArgs,
 }
 
-/// Gives a node a replica of each shard that has fewer replicas than it should.
+/// Gives a node a replica of each under-replicated shard.
 ///
-/// Each new replica begins as a learner, gets its data from the shard's leader, and votes once it has caught up.
+/// Each new replica starts as a learner, receives its data from the shard's leader, and votes once it has caught up.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe admit --endpoints 127.0.0.1:7401 3")]
 pub struct AdmitArgs {
@@ -67,7 +67,7 @@ pub struct AdmitArgs {
 struct MembersArgs {
     #[command(flatten)]
     cluster: Cluster,
-    /// The node's number, as `floe status` shows it.
+    /// The node's id, as shown by `floe status`.
     #[arg(value_parser = number)]
     node: u64,
     /// Give up after this many seconds without progress.

@@ -19,19 +19,18 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 /// How often the command checks whether there is a new notice for the operator.
 const NOTICE_EVERY: Duration = Duration::from_millis(500);
 
-/// Runs one node until SIGTERM or Ctrl-C, or until it can't go on.
+/// Runs one node until SIGTERM, Ctrl-C or a fatal error.
 ///
-/// Once the node serves, it says on standard output what it recovered. It logs to standard error; RUST_LOG chooses
-/// what, for example `RUST_LOG=debug`. What an output doesn't take is dropped, and the node goes on.
+/// Once the node is serving, it prints what it recovered to standard output. It logs to standard error, filtered by
+/// RUST_LOG (for example `RUST_LOG=debug`). If an output is blocked, messages are dropped and the node keeps running.
 ///
-/// Without a configuration file, a new node takes a core for each processor that it may use, and keeps that number at
-/// later starts. `--set cores=auto` counts again.
+/// Without a configuration file, a new node runs one core per available CPU, and keeps that number on later starts.
+/// `--set cores=auto` counts the CPUs again.
 ///
-/// SIGTERM and SIGINT stop the node cleanly: it finishes what is under way, for up to three seconds, and seals the log.
-/// `kill -9` at any moment loses nothing that was acknowledged; the next start only has to read a little more. SIGHUP
-/// is ignored.
+/// SIGTERM and SIGINT stop the node cleanly: it finishes work in progress, for up to three seconds, and seals the WAL.
+/// `kill -9` never loses an acknowledged write; the next start only has to read a little more. SIGHUP is ignored.
 ///
-/// If the log's disk fails, the node ends with exit status 2 and says why, so that a supervisor can start it again.
+/// If the WAL's disk fails, the node prints the reason and exits with status 2, so that a supervisor can restart it.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe node --new --dir data --listen 10.0.0.1:7401 --set shards=48\n  floe node --join 10.0.0.1:7401 --dir data --listen 10.0.0.2:7401\n  floe config > node.toml   # then set node, dir and members\n  floe node --config node.toml"
@@ -40,28 +39,28 @@ pub struct NodeArgs {
     /// The node's configuration file; `floe config` prints one with the defaults. Options override the file.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Found a cluster alone. Once others have joined, start this node with --join, too.
+    /// Bootstrap a new single-node cluster. Once other nodes have joined, start this node with --join as well.
     #[arg(long, conflicts_with = "join")]
     new: bool,
-    /// Join the cluster that has nodes at these addresses. Later starts don't need them to answer.
+    /// Join the cluster that has nodes at these addresses. They do not need to be reachable on later starts.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,...")]
     join: Vec<String>,
     /// The data directory [default: floe-data]
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Where to listen [default: 127.0.0.1:7401]
+    /// The address to listen on [default: 127.0.0.1:7401]
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// Change a setting, such as `shards=48` or `labels=zone=a`. May be given several times.
+    /// Override a setting, such as `shards=48` or `labels=zone=a`. May be repeated.
     #[arg(long, value_name = "NAME=VALUE")]
     set: Vec<String>,
     /// Serve `/metrics` (for Prometheus), `/health`, `/ready` and `/may-stop` over HTTP on this address.
     #[arg(long, value_name = "HOST:PORT")]
     metrics: Option<String>,
-    /// Serve these pages over TLS, with the node's certificate. Their clients need no certificate.
+    /// Serve these endpoints over TLS, with the node's certificate. No client certificate is required.
     #[arg(long, requires = "metrics")]
     metrics_tls: bool,
-    /// For TLS: the file with the CA that peers and clients have their certificates from; the setting `tls.ca`.
+    /// For TLS: the file with the CA that issued the certificates of peers and clients; the setting `tls.ca`.
     #[arg(long, value_name = "FILE")]
     ca: Option<String>,
     /// For TLS: the file with this node's certificate; the setting `tls.cert`.

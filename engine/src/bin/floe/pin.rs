@@ -12,7 +12,7 @@ use floe::{Client, ClusterNode, ClusterStatus, NodeState, RangePin};
 use serde_json::json;
 use std::ffi::OsString;
 
-/// Sets rules for a range of keys, and lists all pins. Both ends of the range become boundaries of shards.
+/// Sets rules for a key range, and lists all pins. Both ends of the range become shard boundaries.
 ///
 /// A new pin replaces an existing pin of the same range, with a warning if that drops any of its rules. With
 /// --keep-rules, the rules that you don't name stay in force.
@@ -26,31 +26,31 @@ pub struct PinArgs {
     cluster: Cluster,
     #[command(flatten)]
     form: Form,
-    /// What the range's keys begin with; with --end, its first key.
+    /// The key prefix of the range; with --end, its first key.
     #[arg(allow_negative_numbers = true)]
     start: Option<OsString>,
-    /// The first key after the range; "" = it has no end.
+    /// The first key after the range; "" = no upper bound.
     #[arg(long, requires = "range", allow_negative_numbers = true)]
     end: Option<OsString>,
     /// Pin every key of the cluster; with --end, every key below that one.
     #[arg(long)]
     all: bool,
-    /// No shard splits within the range.
+    /// Never split a shard within the range.
     #[arg(long, requires = "range")]
     no_split: bool,
-    /// Voters of each shard: 1 to 7.
+    /// Number of voters per shard: 1 to 7.
     #[arg(long, requires = "range")]
     replication: Option<u32>,
-    /// Only nodes with all these labels get replicas. May be given several times.
+    /// Place replicas only on nodes that have all of these labels. May be repeated.
     #[arg(long, requires = "range", value_delimiter = ',', value_name = "NAME=VALUE,...")]
     label: Vec<String>,
-    /// Voters on nodes with this label lead, as long as one of them can.
+    /// Prefer leaders on nodes with this label, as long as one of their voters is able to lead.
     #[arg(long, requires = "range", value_name = "NAME=VALUE")]
     leader: Option<String>,
     /// Add these rules to the range's existing pin instead of replacing it.
     #[arg(long, requires = "range")]
     keep_rules: bool,
-    /// Remove the pin that begins at this key. Its boundaries stay.
+    /// Remove the pin that begins at this key. Its boundaries are kept.
     #[arg(
         long,
         requires = "range",

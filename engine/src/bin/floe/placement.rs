@@ -19,56 +19,57 @@ use std::time::{Duration, Instant};
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const TELL_EVERY: Duration = Duration::from_secs(2);
 
-/// Moves a shard's replica to another node, and waits until that is done.
+/// Moves a shard's replica to another node, and waits for the move to finish.
 ///
-/// The new replica catches up and becomes a voter before the old one is removed. The move goes on after Ctrl-C.
+/// The new replica catches up and becomes a voter before the old one is removed. The move continues after Ctrl-C.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe move --endpoints 127.0.0.1:7401 7 --from 1 --to 4")]
 pub struct MoveArgs {
     #[command(flatten)]
     cluster: Cluster,
-    /// The shard, as `floe status --shards` shows it.
+    /// The shard's id, as shown by `floe status --shards`.
     shard: u64,
     /// The node that has the replica.
     #[arg(long, value_parser = number, value_name = "NODE")]
     from: u64,
-    /// The node that is to have it.
+    /// The node that will receive the replica.
     #[arg(long, value_parser = number, value_name = "NODE")]
     to: u64,
 }
 
-/// Moves all replicas away from a node, and waits until the node may be switched off for good.
+/// Moves all replicas off a node, and waits until the node can be shut down permanently.
 ///
-/// The node may be dead. If no other node can take a replica, the command says so and waits. The drain goes on after
-/// Ctrl-C; run the command again to watch it.
+/// The node may be dead. If no other node can take a replica, the command reports this and waits. The drain continues
+/// after Ctrl-C; run the command again to follow its progress.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe drain --endpoints 127.0.0.1:7401 3")]
 pub struct DrainArgs {
     #[command(flatten)]
     cluster: Cluster,
-    /// The node's number, as `floe status` shows it.
+    /// The node's id, as shown by `floe status`.
     #[arg(value_parser = number)]
     node: u64,
-    /// End a drain that isn't done: the node may have replicas again.
+    /// Cancel an unfinished drain, so that the node can hold replicas again.
     #[arg(long)]
     cancel: bool,
 }
 
-/// Cancels a shard's move or split, and drops the boundaries that were asked for within it.
+/// Cancels a shard's move or split, and drops any boundaries requested within it.
 ///
-/// The shard's leader then undoes what was begun; `floe explain` shows how far that is. It is too late for a move whose
-/// new replica votes, and for a split that is in the shard's log. The cluster orders a new move or split if the shard
-/// still needs one. End a `floe split` that still waits first, or it asks again.
+/// The shard's leader then rolls back the operation, and `floe explain` shows the progress. A move can no longer be
+/// cancelled once its new replica votes, nor a split once it is in the shard's Raft log. The cluster schedules a new
+/// move or split if the shard still needs one. First stop any `floe split` that is still waiting, or it will repeat its
+/// request.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe cancel --endpoints 127.0.0.1:7401 7")]
 pub struct CancelArgs {
     #[command(flatten)]
     cluster: Cluster,
-    /// The shard, as `floe status` names it.
+    /// The shard's id, as shown by `floe status`.
     shard: u64,
 }
 
-/// Says where a shard is, why, and what happens to it next.
+/// Explains where a shard is placed, why, and what will happen to it next.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe explain --endpoints 127.0.0.1:7401 7")]
 pub struct ExplainArgs {
@@ -96,13 +97,13 @@ pub struct BalanceArgs {
     /// Voters that each shard should have: 1 to 7.
     #[arg(long)]
     replication: Option<u32>,
-    /// A node's replicas are replaced once it has been silent for this long.
+    /// Replace a node's replicas once it has been unresponsive for this long.
     #[arg(long, value_name = "SECONDS")]
     dead_after: Option<u64>,
-    /// Concurrent moves that a node sends, and that it receives: 1 to 64 each.
+    /// Maximum concurrent moves per node, outgoing and incoming: 1 to 64 each.
     #[arg(long)]
     moves_per_node: Option<u32>,
-    /// The average rate at which a node sends data for moves, and receives it.
+    /// The average rate at which a node sends, and receives, data for moves.
     #[arg(long, value_name = "MIB_PER_SECOND")]
     move_rate: Option<u32>,
     /// A shard splits at this size, or at an eighth of it in the memory store; 0 = never.
@@ -111,10 +112,10 @@ pub struct BalanceArgs {
     /// A shard splits at this load, if some key divides it evenly; 0 = never.
     #[arg(long, value_name = "REQUESTS_PER_SECOND")]
     split_load: Option<u32>,
-    /// Small idle neighbours merge after this long; 0 = never. Boundaries that were made by hand stay.
+    /// Merge small, idle adjacent shards after this long; 0 = never. Manually created boundaries are kept.
     #[arg(long, value_name = "SECONDS", conflicts_with = "dry_run")]
     merge_after: Option<u32>,
-    /// Only show the first moves that `--mode full` would begin now.
+    /// Only show the first moves that `--mode full` would start now.
     #[arg(long, conflicts_with_all = ["mode", "replication", "dead_after", "moves_per_node", "move_rate", "split_size", "split_load"])]
     dry_run: bool,
     /// Print JSON.
@@ -124,11 +125,11 @@ pub struct BalanceArgs {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Mode {
-    /// Nothing.
+    /// Move no replicas automatically.
     Off,
-    /// Replace the replicas of dead nodes, add those that shards lack, and spread voters over zones.
+    /// Replace the replicas of dead nodes, add missing replicas, and spread voters across zones.
     RepairOnly,
-    /// Also even out the nodes' loads.
+    /// Also balance the load across nodes.
     Full,
 }
 

@@ -15,10 +15,10 @@ use std::time::Duration;
 /// How long the command waits for a request before it reports progress and retries.
 const ASK_FOR: Duration = Duration::from_secs(3);
 
-/// Makes each key the first key of a shard, and waits until that is done. Without a key, lists the shards' ranges.
+/// Splits shards so that each key starts a shard, and waits for completion. Without keys, lists the shards' ranges.
 ///
-/// Reads and writes go on meanwhile, and the splits go on after Ctrl-C. No plain batch can span a boundary, and
-/// only `floe merge` removes these. `floe balance` says when shards split by themselves.
+/// Reads and writes continue during a split, and splits continue after Ctrl-C. A plain batch cannot span a boundary,
+/// and only `floe merge` removes boundaries created this way. `floe balance` shows when shards split automatically.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe split --endpoints 127.0.0.1:7401 orders/ users/")]
 pub struct SplitArgs {
@@ -34,10 +34,10 @@ pub struct SplitArgs {
     keys: Vec<OsString>,
 }
 
-/// Removes the boundary at each key, and waits until that is done.
+/// Removes the shard boundary at each key, and waits for completion.
 ///
-/// The shard that begins at the key becomes a part of the one before it. It may have 8 MiB at most. Its callers wait
-/// for a moment. `floe balance` says when shards merge by themselves.
+/// The shard that starts at the key is merged into the preceding shard. It may hold at most 8 MiB, and its requests
+/// pause briefly. `floe balance` shows when shards merge automatically.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe merge --endpoints 127.0.0.1:7401 orders/")]
 pub struct MergeArgs {

@@ -15,10 +15,11 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 /// Recovery is suggested only after an absence this long, which is longer than a restart takes.
 const LONG_AWAY: Duration = Duration::from_secs(30);
 
-/// Brings shards back whose majority is lost for good. Without --accept-loss it only shows the plan.
+/// Recovers shards that have permanently lost their majority. Without --accept-loss it only shows the plan.
 ///
-/// Each such shard goes on from the survivor with the newest log. Writes that only the lost nodes had are gone, even
-/// acknowledged ones. If the nodes can still be started, do that instead. After a break, run the command again.
+/// Each such shard continues from the surviving replica with the newest log. Writes that only the lost nodes had are
+/// lost, even if they were acknowledged, so restart those nodes instead if you can. After an interruption, run the
+/// command again.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe recover --endpoints 127.0.0.1:7401 --lost 2,3")]
 pub struct RecoverArgs {
@@ -26,13 +27,13 @@ pub struct RecoverArgs {
     cluster: Cluster,
     #[command(flatten)]
     form: Form,
-    /// The nodes that are lost. All others must run.
+    /// The lost nodes. All other nodes must be running.
     #[arg(long, required = true, value_delimiter = ',', value_name = "NODE,...")]
     lost: Vec<u64>,
-    /// Carry the plan out. This also confirms that the lost nodes stay off.
+    /// Execute the plan. This also confirms that the lost nodes will stay off.
     #[arg(long)]
     accept_loss: bool,
-    /// The first key of a range that nobody has, and that is to begin anew without rows. May be given several times.
+    /// The first key of a range that no surviving replica holds and that should be recreated empty. May be repeated.
     #[arg(long, allow_negative_numbers = true, value_name = "KEY")]
     found_empty: Vec<std::ffi::OsString>,
 }

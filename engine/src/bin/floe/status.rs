@@ -30,14 +30,14 @@ const ASK_LIMIT: Duration = Duration::from_secs(3);
 /// Moves the terminal's cursor to the top left corner and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// Shows the nodes, which of them leads which shard, what moves, and when certificates expire.
+/// Shows the nodes, shard leaders, moves in progress, and certificate expiry dates.
 ///
-/// Each node reports its own state. `lag` is how many entries a replica is behind the highest commit index that any of
-/// the shard's replicas knows.
+/// Each node reports its own state. `lag` is the number of entries by which a replica trails the highest commit index
+/// known to any replica of the shard.
 ///
-/// Exit status 1 if a node doesn't answer, if a shard has no leader that answers, if a node knows no leader for shards
-/// that have one, or if a replica is faulty: it applies nothing although entries are committed, say, or its disk is
-/// full. Also if a move, a split, a drain or an eviction has made no progress for 30 seconds.
+/// Exit status 1 if a node is unreachable, a shard has no reachable leader, a node knows no leader for shards that have
+/// one, or a replica is faulty (for example, it is not applying committed entries, or its disk is full). The status is
+/// also 1 if a move, split, drain or eviction has made no progress for 30 seconds.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe status --endpoints 127.0.0.1:7401 --watch\n  floe status --endpoints 127.0.0.1:7401 --json | jq '.shards[] | select(.leader == 0)'"
@@ -48,10 +48,10 @@ pub struct StatusArgs {
     /// Print one JSON object.
     #[arg(long)]
     json: bool,
-    /// Ask and print again every second, until Ctrl-C.
+    /// Refresh the output every second, until Ctrl-C.
     #[arg(long)]
     watch: bool,
-    /// Print every shard, not only those with a lag or a fault.
+    /// Print every shard, not only those that are lagging or faulty.
     #[arg(long)]
     shards: bool,
 }

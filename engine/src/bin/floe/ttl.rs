@@ -11,11 +11,11 @@ use serde_json::json;
 use std::ffi::OsString;
 use std::time::Duration;
 
-/// Has the rows of a range deleted some time after their last write. Lists all such rules.
+/// Sets a time to live (TTL) for the rows of a range, counted from their last write. Lists all TTL rules.
 ///
-/// No row goes early. It may stay for a tenth of the time and a few seconds longer.
+/// A row never expires early, but it may outlive its TTL by a tenth plus a few seconds.
 ///
-/// A new or shorter rule deletes nothing immediately. Rows that are there already count from now.
+/// A new or shorter rule deletes nothing immediately. For existing rows, the TTL starts now.
 #[derive(Args)]
 #[command(group = ArgGroup::new("range").args(["prefix", "all"]))]
 #[command(group = ArgGroup::new("change").args(["duration", "remove"]).requires("range"))]
@@ -27,19 +27,19 @@ pub struct TtlArgs {
     cluster: Cluster,
     #[command(flatten)]
     form: Form,
-    /// What the range's keys begin with; with --end, its first key.
+    /// The key prefix of the range; with --end, its first key.
     #[arg(allow_negative_numbers = true, requires = "change")]
     prefix: Option<OsString>,
     /// A number and a unit: s, m, h or d.
     #[arg(value_parser = duration)]
     duration: Option<Duration>,
-    /// The first key after the range; "" = it has no end.
+    /// The first key after the range; "" = no upper bound.
     #[arg(long, requires = "range", allow_negative_numbers = true, value_name = "KEY")]
     end: Option<OsString>,
     /// Set or remove the rule for every key of the cluster; with --end, for every key below that one.
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     all: Option<Option<Duration>>,
-    /// Set a new or shorter rule although the range has rows.
+    /// Set a new or shorter rule even though the range already has rows.
     #[arg(long, requires = "range", conflicts_with = "remove")]
     accept_loss: bool,
     /// Remove the rule of this range.

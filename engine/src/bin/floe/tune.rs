@@ -20,10 +20,10 @@ const WARN_LIMIT: Duration = Duration::from_secs(1);
 pub enum TuneCommand {
     /// Shows each setting: its value, its default, where the value comes from, and when it may change.
     ///
-    /// Nodes that agree share a line. Exit status 1 if a node doesn't report its settings.
+    /// Nodes with the same value share a line. Exit status 1 if a node doesn't report its settings.
     #[command(after_help = "Examples:\n  floe tune show\n  floe tune show wal. election --node 2 --json")]
     Show {
-        /// Show only settings whose names contain one of these texts.
+        /// Show only settings whose names contain one of these strings.
         names: Vec<String>,
         #[command(flatten)]
         nodes: Nodes,
@@ -31,14 +31,14 @@ pub enum TuneCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Changes settings until the nodes restart. To keep a change, put it into the nodes' files, too.
+    /// Changes settings until the nodes restart. To keep a change, also add it to the nodes' configuration files.
     ///
-    /// All nodes are asked first. If one would refuse or doesn't answer, nothing is changed.
+    /// All nodes are checked first. If any would reject the change or does not respond, nothing is changed.
     #[command(
         after_help = "Examples:\n  floe tune set wal.frames_in_flight=8 --node 2\n  floe tune set election_timeout_min=1s election_timeout_max=2s"
     )]
     Set {
-        /// Names and values as `floe config` prints them, with the section before a dot.
+        /// Names and values as printed by `floe config`. Write a setting in a section as SECTION.NAME.
         #[arg(required = true, value_parser = change, value_name = "NAME=VALUE")]
         changes: Vec<(String, String)>,
         #[command(flatten)]

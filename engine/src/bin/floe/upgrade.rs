@@ -6,10 +6,10 @@ use clap::Subcommand;
 
 #[derive(Subcommand)]
 pub enum UpgradeCommand {
-    /// Lets the cluster write the formats of the release that all its nodes run.
+    /// Allows the cluster to write the formats of the release that all of its nodes run.
     ///
-    /// Until then a node can go back to its former release. Afterwards older nodes are refused, for good. All nodes
-    /// must be up. `floe status` shows the cluster's version, and each node's release.
+    /// Until then, a node can be rolled back to its previous release. Afterwards, older nodes are permanently rejected.
+    /// All nodes must be up. `floe status` shows the cluster version and each node's release.
     #[command(after_help = "Example:\n  floe upgrade finish --endpoints 127.0.0.1:7401")]
     Finish(Cluster),
 }

@@ -9,22 +9,22 @@ use std::process::ExitCode;
 
 #[derive(Subcommand)]
 pub enum WalCommand {
-    /// Checks every byte of the log that a start would rely on.
+    /// Verifies every byte of the WAL that startup would rely on.
     ///
-    /// Reads all segments, replays the log as a start would, and reports each fault with its file, its offset, and the
-    /// affected shards. A crash may tear off the end of the log. That part was never acknowledged, and its loss is no
-    /// damage.
+    /// Reads all segments, replays the WAL as startup would, and reports each fault with its file, offset and affected
+    /// shards. A crash may leave a torn write at the end of the WAL. That write was never acknowledged, so it does not
+    /// count as corruption.
     ///
-    /// Exit status: 0 = nothing acknowledged is lost; 1 = the log is damaged; 2 = the log can't be read. A damaged copy
-    /// of a segment's header is reported, too, but the status stays 0: the next start repairs it.
+    /// Exit status: 0 = no acknowledged write is lost; 1 = the WAL is corrupt; 2 = the WAL can't be read. A corrupt
+    /// copy of a segment header is also reported, but the status stays 0 because the next start repairs it.
     ///
-    /// A node with a damaged log doesn't start. Restore the file from the same disk, or leave the node down and give
-    /// its replicas to other nodes of the cluster: the data is copied from the replicas that are left.
+    /// A node with a corrupt WAL does not start. Restore the file from the same disk, or leave the node down and move
+    /// its replicas to other nodes, which copy the data from the remaining replicas.
     Verify(Target),
-    /// Shows what the log holds: segments, records, and the state of each shard. Also checks the log.
+    /// Shows the WAL's segments and records, and the state of each shard. Also verifies the WAL.
     ///
-    /// A shard's log goes from the entry after `flushed` to `last`. Earlier entries are in the shard's snapshot, the
-    /// file of the generation that is shown. The exit status means the same as for `verify`.
+    /// A shard's Raft log runs from the entry after `flushed` to `last`. Earlier entries are in the shard's snapshot,
+    /// which is the file of the generation shown. The exit status is the same as for `verify`.
     Inspect(Target),
 }
 

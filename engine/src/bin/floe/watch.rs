@@ -18,10 +18,10 @@ const GRACE: Duration = Duration::from_secs(3);
 
 /// Prints the rows of a range, and then every change, as one JSON object per line.
 ///
-/// The events are `rows`, `changes`, `gap`, `caught_up` and `cursor`. Bytes that aren't text go into `key_hex`,
-/// `value_hex`, `start_hex` or `end_hex`. A `cursor` line also ends the output after Ctrl-C, SIGTERM or --once. Save
-/// its text together with your state, and go on with --resume. If the output is still blocked 3 s after a signal, the
-/// command exits with status 2 and without that line.
+/// The events are `rows`, `changes`, `gap`, `caught_up` and `cursor`. Non-text bytes are printed in `key_hex`,
+/// `value_hex`, `start_hex` or `end_hex`. The output also ends with a `cursor` line after Ctrl-C, SIGTERM or --once.
+/// Save its text together with your state, and continue with --resume. If the output is still blocked 3 s after a
+/// signal, the command exits with status 2 without printing that line.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe watch --endpoints 127.0.0.1:7401 --prefix orders/")]
 pub struct WatchArgs {
@@ -29,16 +29,16 @@ pub struct WatchArgs {
     cluster: Cluster,
     #[command(flatten)]
     range: RangeArgs,
-    /// Go on from the cursor in this file. The command never writes it.
+    /// Resume from the cursor in this file. The command never writes to the file.
     #[arg(long, value_name = "FILE")]
     resume: Option<PathBuf>,
-    /// Print no rows.
+    /// Print only changes, not rows.
     #[arg(long)]
     changes_only: bool,
-    /// End at `caught_up`.
+    /// Exit at `caught_up`.
     #[arg(long)]
     once: bool,
-    /// Fail when a shard has been silent for this long.
+    /// Fail when a shard has been unresponsive for this long.
     #[arg(long, default_value = "60", value_parser = seconds, value_name = "SECONDS")]
     patience: f64,
 }
