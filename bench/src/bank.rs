@@ -31,28 +31,28 @@ use std::time::{Duration, Instant};
 /// The options of `bank`.
 #[derive(Args, Clone, Debug, Serialize)]
 pub struct BankOptions {
-    /// Accounts, rounded up to branches of ten. Money stays within its branch, which spans five shards
+    /// Number of accounts, rounded up to branches of ten. Money stays within its branch, which spans five shards
     #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1..=100_000_000))]
     accounts: u32,
-    /// Callers, one transfer at a time each
+    /// Number of concurrent callers; each runs one transfer at a time
     #[arg(long, default_value_t = 1024, value_parser = value_parser!(u16).range(1..))]
     concurrency: u16,
-    /// Shards
+    /// Number of shards
     #[arg(long, default_value_t = 48, value_parser = value_parser!(u16).range(5..=30_000))]
     shards: u16,
-    /// How much the first accounts are preferred: 0 = not at all, 0.99 = nearly as by Zipf's law
+    /// Skew toward the first accounts: 0 = uniform, 0.99 = nearly Zipfian
     #[arg(long, default_value = "0", value_parser = skew)]
     skew: f64,
-    /// The share of transfers that cross shards
+    /// Percentage of transfers that cross shards
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u8).range(..=100), value_name = "PERCENT")]
     cross: u8,
-    /// What the callers do
+    /// Operation that the callers run
     #[arg(long, value_enum, default_value_t = Work::Transfer)]
     work: Work,
-    /// Length of the run
+    /// Duration of the run
     #[arg(long, default_value = "10", value_parser = positive)]
     seconds: f64,
-    /// Time between two audits of each kind; 0 = only one, at the end
+    /// Interval between audits of each kind; 0 = audit only once, at the end
     #[arg(long, default_value = "1", value_parser = not_negative, value_name = "SECONDS")]
     audit_every: f64,
     #[command(flatten)]
@@ -67,7 +67,7 @@ fn skew(text: &str) -> Result<f64, String> {
     text.parse()
         .ok()
         .filter(|skew| (0.0..1.0).contains(skew))
-        .ok_or_else(|| "must be at least 0, and below 1".into())
+        .ok_or_else(|| "must be at least 0 and less than 1".into())
 }
 
 #[derive(Serialize)]
@@ -136,8 +136,9 @@ fn measure<'a>(
         snapshot_edges: 0.into(),
     };
     let client = &site.clients[0];
-    let failed =
-        |error: floe::Error| BenchError::Command { said: format!("the bank can't open or close: {error}") };
+    let failed = |error: floe::Error| BenchError::Command {
+        said: format!("cannot set up or check the accounts: {error}"),
+    };
     accounts.open(client).map_err(failed)?;
 
     let until = Instant::now() + Duration::from_secs_f64(options.seconds);
@@ -247,7 +248,7 @@ fn print(Report { load, by_transaction, by_snapshot, .. }: &Report<'_>) {
     println!("latency {}\ncommit  {}", times(&load.latency_us), times(&load.commit_us));
     println!("latency while a snapshot is taken: {}", times(&load.paused_us));
     for (error, count) in load.errors.iter() {
-        println!("{count} have failed: {error}");
+        println!("{count} failed: {error}");
     }
     for (kind, Audits { right, wrong, failed, latency_us }) in
         [("transaction", by_transaction), ("snapshot", by_snapshot)]

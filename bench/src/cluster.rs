@@ -107,7 +107,7 @@ fn plan(options: &ClusterOptions) -> String {
     let whole =
         shards.len() as f64 * (measured + START_SECONDS + f64::from(options.setup.keys) / KEYS_PER_SECOND);
     format!(
-        "{} for {} s each, on {} nodes with {} shards, and reads every value back: about {whole:.0} s in all",
+        "{} for {} s each, on {} nodes with {} shards, then every value is verified: about {whole:.0} s in total",
         phases.join(", "),
         options.seconds,
         if options.setup.running.are_named() {
@@ -211,12 +211,12 @@ fn job(workload: Workload, chosen: Option<Distribution>) -> Job {
 fn describe(sample: &Sample) -> String {
     let Sample { seconds, ops, rss_bytes, wal_bytes } = sample;
     let ops = whole(*ops as f64);
-    format!("{seconds:.0} s, {ops} ops: {} MiB of memory, {} MiB of logs", rss_bytes >> 20, wal_bytes >> 20)
+    format!("{seconds:.0} s, {ops} ops: {} MiB of memory, {} MiB of WAL", rss_bytes >> 20, wal_bytes >> 20)
 }
 
 fn say_verdict(soak: &Soak) {
     eprintln!(
-        "{:>14}  second half against first: memory {:+.1} %, logs {:+.1} %; up to {:+.0} % and {} MiB are bounded: {}",
+        "{:>14}  second half vs. first: memory {:+.1} %, WAL {:+.1} %; growth within {:+.0} % and {} MiB: {}",
         "soak",
         soak.rss_growth * 100.0,
         soak.wal_growth * 100.0,

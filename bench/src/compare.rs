@@ -17,13 +17,13 @@ use std::collections::BTreeSet;
 /// The options of `compare`.
 #[derive(Args, Clone, Debug)]
 pub struct CompareOptions {
-    /// The JSON file of a run before the change, or those of several runs with commas between them
+    /// JSON report of a run before the change, or a comma-separated list of reports
     #[arg(value_name = "A.json")]
     before: String,
-    /// The same after the change
+    /// JSON report of a run after the change, or a comma-separated list of reports
     #[arg(value_name = "B.json")]
     after: String,
-    /// The noise that is assumed with fewer than four runs in all; p99 and p99.9 get three times as much
+    /// Noise level to assume with fewer than four runs in total; tripled for p99 and p99.9
     #[arg(long, default_value = "15", value_name = "PERCENT", value_parser = not_negative)]
     noise: f64,
 }
@@ -103,7 +103,7 @@ fn compare(before: &[Run], after: &[Run], assumed: f64) -> Result<String, BenchE
     let mut seen = BTreeSet::new();
     for (name, _) in all().flat_map(|run| &run.phases).filter(|(name, _)| seen.insert(name)) {
         let Some(phases) = all().map(|run| run.phase(name)).collect::<Option<Vec<_>>>() else {
-            notes.insert(format!("Phase {name} is left out: not every run has it.\n"));
+            notes.insert(format!("Phase {name} is skipped because some runs do not have it.\n"));
             continue;
         };
         notes.extend(differences(&phases));
@@ -114,10 +114,10 @@ fn compare(before: &[Run], after: &[Run], assumed: f64) -> Result<String, BenchE
     }
     text.extend(notes);
     text += if all().count() >= RUNS_MIN {
-        "The noise is measured from the runs. By chance alone, about one figure in twenty lies beyond it.\n"
+        "The noise is measured from the runs. By chance alone, about one result in twenty exceeds it.\n"
     } else {
-        "So few runs can't show how runs vary, so the noise is assumed (--noise). To measure it, make three runs\n\
-         of each side in turns: floe-bench compare a1.json,a2.json,a3.json b1.json,b2.json,b3.json\n"
+        "There are too few runs to measure variance, so the noise is assumed (--noise). To measure it, alternate\n\
+         three runs of each side: floe-bench compare a1.json,a2.json,a3.json b1.json,b2.json,b3.json\n"
     };
     Ok(text)
 }
@@ -192,7 +192,7 @@ mod tests {
         let before = run(json!([{ "workload": "put", "shards": 1 }, { "workload": "put", "shards": 1 }]));
         let text =
             compare(&before, &run(json!([{ "workload": "put", "shards": 2, "lost": 1 }])), 0.1).unwrap();
-        for part in ["differ in shards: 1 and 2", "put (2) is left out", "lost, in all runs"] {
+        for part in ["differ in shards: 1 and 2", "put (2) is skipped", "lost, in all runs"] {
             assert!(text.contains(part), "{text}");
         }
         assert!(compare(&before, &run(json!([{ "workload": "get" }])), 0.1).is_err());

@@ -28,19 +28,19 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// The options of `counters`.
 #[derive(Args, Clone, Debug)]
 pub struct CounterOptions {
-    /// Threads that add, one addition at a time each
+    /// Number of threads; each runs one addition at a time
     #[arg(long, default_value_t = 64, value_parser = value_parser!(u16).range(1..=1024))]
     workers: u16,
-    /// Counters, all in one shard
+    /// Number of counters, all in one shard
     #[arg(long, default_value_t = 4, value_parser = value_parser!(u16).range(1..))]
     counters: u16,
-    /// Nodes that are killed, in turn
+    /// Number of times to kill a node, in round-robin order
     #[arg(long, default_value_t = 9)]
     kills: u16,
     /// Time before each kill, and after the last one
     #[arg(long, default_value = "2", value_parser = not_negative, value_name = "SECONDS")]
     kill_every: f64,
-    /// The command `floe` [default: the one beside this program]
+    /// Path to the `floe` binary [default: next to this executable]
     #[arg(long, value_name = "PATH")]
     floe: Option<PathBuf>,
     #[command(flatten)]
@@ -108,7 +108,7 @@ fn add(client: &Client, counter: u16, amount: i64) -> Result<Addition, WriteErro
 }
 
 fn failed(error: WriteError) -> BenchError {
-    BenchError::Command { said: format!("an addition has failed: {error}") }
+    BenchError::Command { said: format!("an addition failed: {error}") }
 }
 
 fn add_under_kills(

@@ -40,28 +40,28 @@ const KILL: &str = "kill, repair";
 /// The options of `elastic`.
 #[derive(Args, Clone, Debug)]
 pub struct ElasticOptions {
-    /// Megabytes that the first node holds, in values of 1,000 bytes
+    /// Megabytes to load into the first node, as 1,000-byte values
     #[arg(long, default_value_t = 2000, value_parser = value_parser!(u32).range(1..=1_000_000))]
     megabytes: u32,
-    /// Shards
+    /// Number of shards
     #[arg(long, default_value_t = 48, value_parser = value_parser!(u32).range(1..=65_536))]
     shards: u32,
-    /// Operations per second, nine reads to one write
+    /// Operations per second, with nine reads per write
     #[arg(long, default_value_t = 2000, value_parser = value_parser!(u32).range(1..))]
     rate: u32,
-    /// Seconds of load without a change, after the cluster has grown
+    /// Seconds of steady-state load after the cluster has grown
     #[arg(long, default_value = "15", value_parser = not_negative, value_name = "SECONDS")]
     quiet: f64,
-    /// What a node may send and receive for moves [default: the cluster's]
+    /// Limit on the rate at which a node sends and receives data for moves [default: the cluster's setting]
     #[arg(long, value_name = "MIB_PER_SECOND")]
     move_rate: Option<u32>,
-    /// Megabytes of the shard that moves beside a raw copy
+    /// Size in megabytes of the shard whose move is compared with a raw copy
     #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..=1_000_000))]
     move_megabytes: u32,
-    /// The command `floe` [default: the one beside this program]
+    /// Path to the `floe` binary [default: next to this executable]
     #[arg(long, value_name = "PATH")]
     floe: Option<PathBuf>,
-    /// Write a page with throughput and p99 over time to this file
+    /// Write an HTML report with throughput and p99 over time to this file
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
     #[command(flatten)]
@@ -191,7 +191,9 @@ fn await_rest(client: &Client, name: &str, up: usize) -> Result<ClusterStatus, B
             moves = cluster.moves;
             moved_at = Instant::now();
         } else if moved_at.elapsed() > PATIENCE {
-            return Err(BenchError::Command { said: format!("{name}: nothing moves: {cluster:?}") });
+            return Err(BenchError::Command {
+                said: format!("{name}: rebalancing is not making progress: {cluster:?}"),
+            });
         }
     }
 }

@@ -16,26 +16,26 @@ pub const EXIT_NOT_INSTALLED: u8 = 3;
 pub enum BenchError {
     #[error("{path}: {source}")]
     File { path: PathBuf, source: std::io::Error },
-    #[error("no {count} free ports on the loopback interface: {source}")]
+    #[error("cannot find {count} free ports on the loopback interface: {source}")]
     Ports { count: usize, source: std::io::Error },
-    #[error("the loopback round trip couldn't be measured: {0}")]
+    #[error("cannot measure the loopback round-trip time: {0}")]
     Loopback(std::io::Error),
-    #[error("node {node} doesn't start: {source}")]
+    #[error("node {node} failed to start: {source}")]
     Open { node: u64, source: floe::OpenError },
     #[error(
-        "{missing} of {shards} shards have no leader, and none has got one for {seconds} s; \
-         see the log with RUST_LOG=floe=debug"
+        "{missing} of {shards} shards have no leader, and none has elected one in {seconds} s; \
+         run with RUST_LOG=floe=debug for details"
     )]
     NoLeaders { seconds: u64, missing: usize, shards: usize },
-    #[error("--keys {keys} is less than --concurrency {concurrency}: every caller writes keys of its own")]
+    #[error("--keys {keys} is less than --concurrency {concurrency}: each caller needs its own keys")]
     TooFewKeys { keys: u32, concurrency: u32 },
-    #[error("--soak={every} takes fewer than {least} samples in --seconds {seconds}: too few to show growth")]
+    #[error("--soak={every} takes fewer than {least} samples in --seconds {seconds}; increase --seconds")]
     TooFewSamples { every: f64, seconds: f64, least: usize },
-    #[error("only cluster and ycsb take several numbers of --shards")]
+    #[error("only cluster and ycsb accept multiple values for --shards")]
     NoSweep,
-    #[error("the table library failed: {0}")]
+    #[error("lsm-tree failed: {0}")]
     Tables(#[from] lsm_tree::Error),
-    #[error("there is no command floe at {path}: cargo build --release -p floe, or --floe PATH")]
+    #[error("no floe binary at {path}; run `cargo build --release -p floe`, or pass --floe PATH")]
     NoCommand { path: PathBuf },
     #[error("{said}")]
     Command { said: String },
@@ -43,42 +43,42 @@ pub enum BenchError {
     NotInstalled { program: String },
     #[error("{0}")]
     Figures(String),
-    #[error("node {node} has ended: {said}")]
+    #[error("node {node} exited: {said}")]
     Node { node: usize, said: String },
     #[error(
-        "the import was over after {kills} kills, of {nodes} nodes: more --rows, or a shorter --kill-every"
+        "the import finished after only {kills} kills for {nodes} nodes; increase --rows or reduce --kill-every"
     )]
     TooFewKills { kills: usize, nodes: usize },
     #[error("remote client {number} can't connect: {source}")]
     Connect { number: u16, source: floe::ConnectError },
     #[error(
-        "the clients and nodes need at least {needed} open files, but this process may have {limit}: \
+        "the clients and nodes need at least {needed} open files, but this process is limited to {limit}; \
          raise the hard limit (ulimit -Hn), or use fewer --clients or --nodes"
     )]
     TooFewFiles { needed: u64, limit: u64 },
-    #[error("no operation was done in {seconds:.2} s: measure for more --seconds")]
+    #[error("no operation completed in {seconds:.2} s; increase --seconds")]
     NothingDone { seconds: f64 },
-    #[error("{path} is no JSON report of cluster, ycsb or overload: {reason}")]
+    #[error("{path} is not a JSON report from cluster, ycsb or overload: {reason}")]
     NoReport { path: String, reason: String },
     #[error("--endpoints: {0}")]
     Visit(String),
-    #[error("{0} needs nodes in this process: leave --endpoints out")]
+    #[error("{0} requires in-process nodes and cannot be used with --endpoints")]
     NeedsOwnNodes(&'static str),
     #[error(
-        "the runs' phases `{0}` didn't run at the same time: give all runs one phase, and the same --start-at"
+        "phase `{0}` did not run at the same time in all runs; give every run a single phase and the same --start-at"
     )]
     NotTogether(String),
     #[error("the runs have no phase in common")]
     NothingInCommon,
-    #[error("the nodes' settings are refused: {0}")]
+    #[error("invalid node settings: {0}")]
     Settings(#[from] floe::ConfigError),
-    #[error("the cluster: {0}")]
+    #[error("cluster operation failed: {0}")]
     Cluster(#[from] floe::ClusterError),
-    #[error("the tables can't be filled or read: {0}")]
+    #[error("cannot load or read the tables: {0}")]
     Records(#[from] floe::Error),
-    #[error("the reopened cluster has other shards than before")]
+    #[error("the reopened cluster has different shards than before")]
     ShardsChanged,
-    #[error("{missing} of {keys} keys couldn't be written before the reading phase: {reason}")]
+    #[error("{missing} of {keys} keys could not be loaded before the read phase: {reason}")]
     Load { missing: u64, keys: u64, reason: String },
 }
 

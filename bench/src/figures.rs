@@ -46,31 +46,31 @@ const POLL: Duration = Duration::from_millis(200);
 /// The options of `figures`.
 #[derive(Args, Clone, Debug)]
 pub struct FiguresOptions {
-    /// Write figures.json and figures.html into this directory, and leave the source tree alone
+    /// Write figures.json and figures.html to this directory, without modifying the source tree
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Run only these jobs; the runs of other jobs at the same commit are kept
+    /// Run only these jobs; results of other jobs at the same commit are kept
     #[arg(long, value_name = "JOBS", value_delimiter = ',', value_parser = job_name())]
     only: Vec<String>,
-    /// Leave these jobs out; their figures read "not measured"
+    /// Skip these jobs; their results are shown as "not measured"
     #[arg(long, value_name = "JOBS", value_delimiter = ',', value_parser = job_name(), hide_possible_values = true)]
     skip: Vec<String>,
-    /// Keep the runs that are done, and make only the missing ones
+    /// Keep completed runs, and run only the missing ones
     #[arg(long)]
     resume: bool,
-    /// Runs of each job
+    /// Number of runs per job
     #[arg(long, default_value_t = RUNS_MIN, value_parser = value_parser!(u8).range(1..))]
     runs: u8,
-    /// Use tiny sizes, to see that everything runs
+    /// Use tiny sizes, as a smoke test
     #[arg(long, requires = "out")]
     quick: bool,
-    /// Measure nothing, and write the documents' tables anew from bench/results
+    /// Regenerate the tables in the documentation from bench/results, without measuring
     #[arg(long, exclusive = true)]
     rewrite: bool,
-    /// The command `floe` [default: the one beside this program]
+    /// Path to the `floe` binary [default: next to this executable]
     #[arg(long, value_name = "PATH")]
     floe: Option<PathBuf>,
-    /// Directory for the data [default: a new one in ./target, or in . if there is none]
+    /// Data directory [default: a new directory in ./target, or in . if that does not exist]
     #[arg(long)]
     dir: Option<PathBuf>,
 }
@@ -121,7 +121,7 @@ pub fn run(options: &FiguresOptions) -> Result<bool, BenchError> {
     if !failed.is_empty() {
         let failed = failed.join(",");
         return Err(BenchError::Figures(format!(
-            "{failed} failed: go on with --resume, and perhaps --skip {failed}"
+            "{failed} failed: continue with --resume, optionally with --skip {failed}"
         )));
     }
     if options.out.is_none() {
@@ -133,15 +133,18 @@ pub fn run(options: &FiguresOptions) -> Result<bool, BenchError> {
 /// Checks up front that the results can be published, so that a long run isn't wasted.
 fn check_publishable(origin: &Origin, runs: u8) -> Result<(), BenchError> {
     let obstacles = [
-        (origin.is_trial, "this is no release build"),
-        (!Path::new(RESULTS).is_dir(), "this isn't the root of Floe's source"),
-        (origin.commit == "unknown" || origin.commit.ends_with("-dirty"), "the source isn't committed"),
-        (origin.machine.disk.is_memory(), "the data would be in memory"),
+        (origin.is_trial, "this is not a release build"),
+        (!Path::new(RESULTS).is_dir(), "the current directory is not the root of Floe's source tree"),
+        (
+            origin.commit == "unknown" || origin.commit.ends_with("-dirty"),
+            "the source tree has uncommitted changes",
+        ),
+        (origin.machine.disk.is_memory(), "the data directory is on an in-memory file system"),
         (runs < RUNS_MIN, "--runs is too low"),
     ];
     match obstacles.iter().find(|(holds, _)| *holds) {
         Some((_, why)) => {
-            Err(BenchError::Figures(format!("the figures can't be published, since {why}: use --out DIR")))
+            Err(BenchError::Figures(format!("the results can't be published because {why}; use --out DIR")))
         }
         None => documents::rewritten(Path::new(""), &Results::default()).map(drop),
     }
@@ -159,7 +162,7 @@ fn starting_point(
         if options.resume {
             let file = file.display();
             return Err(BenchError::Figures(format!(
-                "{file} is of another commit, build or machine: drop --resume"
+                "{file} is from another commit, build or machine; run without --resume"
             )));
         }
         results = Results::default();
@@ -294,7 +297,7 @@ fn publish(results: &Results) -> Result<(), BenchError> {
         Vec::from_iter(JOBS.iter().filter(|job| results.lacks(job, RUNS_MIN.into())).map(|job| job.name));
     if !lacking.is_empty() {
         println!(
-            "The documents stay as they are until these jobs have run (--resume): {}",
+            "The documentation will not be updated until these jobs have run (use --resume): {}",
             lacking.join(", ")
         );
         return Ok(());
@@ -310,7 +313,7 @@ fn rewrite_documents() -> Result<(), BenchError> {
     let results = Results::read(&Path::new(RESULTS).join(JSON))?;
     for (path, text) in documents::rewritten(Path::new(""), &results)? {
         fs::write(&path, text).map_err(BenchError::file(&path))?;
-        println!("{} shows the figures of {RESULTS}.", path.display());
+        println!("{} now shows the results in {RESULTS}.", path.display());
     }
     Ok(())
 }

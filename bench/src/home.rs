@@ -39,7 +39,7 @@ impl Home {
         }
         // A failure to remove the directory doesn't fail the run.
         if let Err(error) = self.0.close() {
-            eprintln!("floe-bench: the data stays behind: {error}");
+            eprintln!("floe-bench: cannot remove the data directory: {error}");
         }
     }
 }

@@ -36,13 +36,13 @@ const EVEN: usize = 1;
 /// The options of `idle`.
 #[derive(Args, Clone, Debug)]
 pub struct IdleOptions {
-    /// Numbers of shards to measure, in ascending order; memory per replica is the growth since the first number
+    /// Shard counts to measure, in ascending order; memory per replica is the growth relative to the first count
     #[arg(long, value_delimiter = ',', default_value = "1,1000", value_parser = shard_count())]
     shards: Vec<u32>,
-    /// Seconds measured for each number of shards
+    /// Seconds to measure for each shard count
     #[arg(long, default_value = "10", value_parser = positive)]
     seconds: f64,
-    /// Watch all keys meanwhile. Each shard is asked once in 10 s
+    /// Watch all keys during the run, which polls each shard every 10 s
     #[arg(long)]
     watch: bool,
     #[command(flatten)]
@@ -174,9 +174,9 @@ fn per_replica(first: &Figures, one: &Figures) -> Option<f64> {
 fn line(one: &Figures) -> String {
     let memory = one
         .rss_bytes_per_replica
-        .map_or_else(String::new, |bytes| format!(", {} B per replica on top of the first", whole(bytes)));
+        .map_or_else(String::new, |bytes| format!(", {} B per additional replica", whole(bytes)));
     format!(
-        "{:>6} shards: {:.2} % of a processor, {:.0} frames/s of {:.0} B, {:.0} turns/s, {} elections, {} MiB{memory}",
+        "{:>6} shards: {:.2} % of a CPU, {:.0} frames/s of {:.0} B, {:.0} turns/s, {} elections, {} MiB{memory}",
         one.shards,
         one.cpu_percent,
         one.frames_per_second,

@@ -35,28 +35,29 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The options of `import`.
 #[derive(Args, Clone, Debug)]
 pub struct ImportOptions {
-    /// Number of rows; they have 109 bytes on average
+    /// Number of rows, which average 109 bytes
     #[arg(long, default_value_t = 700_000, value_parser = value_parser!(u32).range(1..=1 << 28))]
     rows: u32,
-    /// Bytes that each row has in addition
+    /// Extra bytes to add to each row
     #[arg(long, default_value_t = 0)]
     padding: u16,
-    /// Give the shards equal parts of the rows, by `boundaries`. Evenly by their first bytes, a third have all rows
+    /// Set `boundaries` so that the shards get equal shares of the rows. By default, the key space is split evenly by
+    /// leading bytes, and a third of the shards hold all the rows
     #[arg(long)]
     fit_shards: bool,
-    /// Seed of the rows; another seed makes other rows
+    /// Random seed for generating the rows
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Shards that the key space is split into
+    /// Number of shards to split the key space into
     #[arg(long, default_value_t = 48, value_parser = value_parser!(u32).range(1..=60_000))]
     shards: u32,
     /// State machine of the shards
     #[arg(long, value_enum, default_value_t = Store::Lsm)]
     store: Store,
-    /// Seconds between the restart of one node and the kill of the next; 0 kills none during the import
+    /// Seconds between restarting one node and killing the next; 0 = no kills during the import
     #[arg(long, default_value = "1", value_name = "SECONDS", value_parser = not_negative)]
     kill_every: f64,
-    /// Path of the command `floe` [default: the one beside this program]
+    /// Path to the `floe` binary [default: next to this executable]
     #[arg(long)]
     floe: Option<PathBuf>,
     #[command(flatten)]
@@ -234,14 +235,14 @@ fn print(report: &Report) {
         whole(report.import_rows_per_second)
     );
     println!(
-        "all killed, recovered in {:.1} s, exported in {:.1} s; {:.1} CPU seconds in all",
+        "all killed, recovered in {:.1} s, exported in {:.1} s; {:.1} CPU seconds in total",
         report.recovery_seconds, report.export_seconds, report.cpu_seconds
     );
     println!(
-        "at the most {:.0} MB of memory and {:.0} MB of log on one node",
+        "peak usage per node: {:.0} MB of memory and {:.0} MB of WAL",
         report.node_memory_peak_bytes as f64 / 1e6,
         report.node_log_peak_bytes as f64 / 1e6
     );
-    println!("{} shards at first; at the end the nodes led {:?}", report.shards, report.leads);
+    println!("{} shards initially; leaders per node at the end: {:?}", report.shards, report.leads);
     println!("{} rows right, {} lost, {} wrong", found.right, found.lost, found.wrong);
 }

@@ -24,10 +24,10 @@ const UNDER_WAY: usize = 64;
 /// The options of `inserts`.
 #[derive(Args, Clone, Debug)]
 pub struct InsertOptions {
-    /// Rows of 128 bytes in each round; four times as many are written before the first one
+    /// Number of 128-byte rows per round; four times as many are loaded before the first round
     #[arg(long, default_value_t = 20_000, value_parser = value_parser!(u32).range(1..))]
     rows: u32,
-    /// The command `floe` [default: the one beside this program]
+    /// Path to the `floe` binary [default: next to this executable]
     #[arg(long, value_name = "PATH")]
     floe: Option<PathBuf>,
     #[command(flatten)]
@@ -69,7 +69,7 @@ pub fn run(options: &InsertOptions) -> Result<bool, BenchError> {
 
     // These keys already exist, so none of the conditional inserts may succeed.
     wrong += insert(&client, 0..rows.div_ceil(10), true)?;
-    println!("{wrong} conditions were judged wrongly");
+    println!("{wrong} conditions were evaluated incorrectly");
 
     drop(nodes);
     write_json(
@@ -95,7 +95,7 @@ fn insert(client: &Client, rows: Range<u64>, if_absent: bool) -> Result<u64, Ben
     while let Some(call) = under_way.pop_front() {
         let outcome = call
             .wait()
-            .map_err(|error| BenchError::Command { said: format!("an insert has failed: {error}") })?;
+            .map_err(|error| BenchError::Command { said: format!("an insert failed: {error}") })?;
         written += u64::from(matches!(outcome, WriteOutcome::Written { .. }));
         under_way.extend(calls.next());
     }

@@ -32,10 +32,11 @@ pub type CpuTime<'a> = &'a (dyn Fn() -> Duration + Sync);
 /// The options for kills.
 #[derive(Args, Clone, Debug, Default, Serialize)]
 pub struct Kills {
-    /// Run the nodes as processes, and kill so many of them in turn. CPU time then lacks the nodes'
+    /// Run the nodes as processes, and kill one this many times, in round-robin order. The reported CPU time then
+    /// excludes the nodes
     #[arg(long, default_value_t = 0, conflicts_with = "endpoints")]
     kills: u16,
-    /// The command `floe`, for --kills [default: the one beside this program]
+    /// Path to the `floe` binary, for --kills [default: next to this executable]
     #[arg(long, value_name = "PATH")]
     #[serde(skip)]
     floe: Option<PathBuf>,

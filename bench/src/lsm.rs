@@ -46,16 +46,16 @@ const ARITHMETIC_STEPS: u32 = 800;
 /// The options of `lsm`.
 #[derive(Args, Clone, Debug)]
 pub struct LsmOptions {
-    /// Number of keys; all exist from the start
+    /// Number of keys, all loaded before the run
     #[arg(long, default_value_t = 200_000, value_parser = value_parser!(u32).range(1..=1 << 24))]
     keys: u32,
-    /// Bytes of a value; keys have 16 bytes
+    /// Value size in bytes; keys are 16 bytes
     #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(0..=1 << 16))]
     payload: u32,
-    /// Rows of one flush
+    /// Rows per flush
     #[arg(long, default_value_t = 20_000, value_parser = value_parser!(u32).range(1..=1 << 24))]
     flush_rows: u32,
-    /// Seconds for each of the two parts
+    /// Seconds to run each of the two parts
     #[arg(long, default_value = "10", value_parser = positive)]
     seconds: f64,
     #[command(flatten)]
@@ -186,11 +186,11 @@ fn print(report: &Report) {
     line("one compaction", &report.compact_us);
     line("the store's apply", &report.apply_us);
     println!(
-        "{} ingestions of {} rows, {} runs on level 0 at the most",
+        "{} ingestions of {} rows, {} runs on level 0 at peak",
         report.ingestions, report.flush_rows, report.level0_runs_max
     );
     println!(
-        "{} puts applied ({:.0} per CPU second), {} flushes meanwhile, {} put off",
+        "{} puts applied ({:.0} per CPU second), {} flushes meanwhile, {} deferred",
         report.applied, report.applied_per_cpu_second, report.flushes, report.put_off
     );
 }

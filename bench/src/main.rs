@@ -69,32 +69,31 @@ const EXAMPLES: &str = "\
 Examples:
   floe-bench                                    three nodes, 48 shards, put, get and 9:1 mixed
   floe-bench cluster --payload 1024 --shards 8  bigger values, fewer shards
-  floe-bench cluster --shards 48,1000,10000     a sweep: what more shards cost, as a table and a plot
+  floe-bench cluster --shards 48,1000,10000     sweep over shard counts, with a table and a plot
   floe-bench cluster --concurrency 1            latency of one caller at a time
   floe-bench cluster --mode open --rate 50000   latency at a given load, without coordinated omission
   floe-bench cluster --route any                two of three requests are forwarded to the leader
   floe-bench cluster --remote --clients 100     callers use clients that connect over TCP
   floe-bench cluster --endpoints 10.0.0.1:7401  your running cluster, over your network
   floe-bench tables                             more data than the caches hold, also read from a cold disk
-  floe-bench store --html store.html            ten million rows on one node, beside RocksDB
+  floe-bench store --html store.html            ten million rows on one node, compared with RocksDB
   floe-bench overload                           what ten times the peak load does to the cluster
-  floe-bench ycsb --html ycsb.html              YCSB's workloads A to F, and a page with plots
+  floe-bench ycsb --html ycsb.html              YCSB's workloads A to F, with plots in an HTML report
   floe-bench tpcc --html tpcc.html              TPC-C's transactions with 1, 10 and 64 terminals
   floe-bench compare old.json new.json          what changed between two runs
-  floe-bench cluster --set wal.spares=4         the nodes run with another setting
+  floe-bench cluster --set wal.spares=4         override a setting on all nodes
   floe-bench tune --goal latency                good settings for this machine, as floe-tuned.toml
-  floe-bench figures --out figures              all figures of the documents, for this machine
+  floe-bench figures --out figures              reproduce the documented results on this machine
   floe-bench raft                               the consensus core alone, in memory
-  floe-bench idle                               what 1,000 idle shards cost: processor, frames, memory
-  floe-bench lsm                                reads of one hot shard's tables while it flushes
-  floe-bench import                             rows into processes that are killed meanwhile, and out again
-  floe-bench cluster --soak --phases put --seconds 600  memory and log space over ten minutes of puts
-  floe-bench cluster --json run.json            the figures as JSON, with machine, commit and command
+  floe-bench idle                               what 1,000 idle shards cost: CPU, frames, memory
+  floe-bench import                             import rows while nodes are killed, then export them
+  floe-bench cluster --soak --phases put --seconds 600  memory and WAL size over ten minutes of puts
+  floe-bench cluster --json run.json            results as JSON, with machine, commit and command
 
-Logs of the nodes: RUST_LOG=floe=debug floe-bench ...
-Exit status: 0 all values were there, 1 something was lost, wrong or not bounded, 2 the benchmark couldn't run.";
+Node logs: RUST_LOG=floe=debug floe-bench ...
+Exit status: 0 all checks passed, 1 lost or wrong data or unbounded growth, 2 the benchmark could not run.";
 
-/// Benchmarks of Floe. Without a subcommand: `cluster` with its defaults.
+/// Benchmarks for Floe. Without a subcommand, runs `cluster` with its defaults.
 #[derive(Parser)]
 #[command(name = "floe-bench", version, after_help = EXAMPLES)]
 struct Cli {
@@ -105,63 +104,64 @@ struct Cli {
 /// The benchmarks.
 #[derive(Subcommand)]
 enum Benchmark {
-    /// A whole cluster in this process: real logs with syncs, real TCP on loopback, verified data
+    /// Run a whole cluster in this process, with synced WALs, TCP over loopback and data verification
     #[command(after_help = EXAMPLES)]
     Cluster(Box<cluster::ClusterOptions>),
-    /// `cluster` with YCSB's workloads A to F as its phases, and values of 1,000 bytes
+    /// Run `cluster` with YCSB workloads A to F and 1,000-byte values
     #[command(mut_arg("phases", |phases| phases.default_value("a,b,c,f,d,e").visible_alias("workloads")))]
     #[command(mut_arg("payload", |payload| payload.default_value("1000")))]
     Ycsb(Box<cluster::ClusterOptions>),
-    /// `cluster` with more data than the nodes' caches hold: gets from the page cache and from the disk, and a mix
+    /// Run `cluster` with more data than the nodes' caches hold: gets from the page cache, gets from disk, and a mix
     #[command(mut_arg("phases", |phases| phases.default_value("get,cold-get,mixed")))]
     #[command(mut_arg("keys", |keys| keys.default_value("3000000")))]
     #[command(mut_arg("concurrency", |callers| callers.default_value("256")))]
-    #[command(mut_arg("client_threads", |threads| threads.default_value("1").help("Threads that drive the callers")))]
+    #[command(mut_arg("client_threads", |threads| threads.default_value("1").help("Threads that run the callers")))]
     Tables(Box<cluster::ClusterOptions>),
-    /// Finds the peak of puts, then offers 90 % of it and ten times as much, without waiting for answers
+    /// Find the peak put throughput, then offer 90 % of it and ten times as much in an open loop
     Overload(Box<overload::OverloadOptions>),
-    /// Sweeps batching and timeouts for one workload, and writes the best settings as a file for `floe node`
+    /// Sweep batching and timeout settings for one workload, and write the best to a config file for `floe node`
     Tune(Box<tune::TuneOptions>),
-    /// Says what changed beyond the noise between runs of `cluster`, `ycsb` or `overload`
+    /// Compare runs of `cluster`, `ycsb` or `overload`, and report the changes that exceed the noise
     Compare(compare::CompareOptions),
-    /// Merges the reports of load machines that have measured one running cluster together
+    /// Merge the reports of several load generators that measured one running cluster at the same time
     Sum(sum::SumOptions),
-    /// The consensus core alone: three replicas in memory, entries per CPU-second
+    /// Measure the Raft core alone, in entries per CPU second, with three replicas in memory
     Raft(raft::RaftOptions),
-    /// One node as a storage engine, on db_bench's workloads, and RocksDB beside it if db_bench is installed
+    /// Run db_bench's workloads on a single node, and on RocksDB too if db_bench is installed
     Store(store::StoreOptions),
-    /// lsm-tree, which was below the durable store up to 0.3.0: how long reads wait while one hot shard flushes
+    /// Measure read stalls while one hot shard flushes in lsm-tree, which the durable store used up to 0.3.0
+    #[command(hide = true)]
     Lsm(lsm::LsmOptions),
-    /// Three processes that are killed one after another while rows are imported; needs the command `floe`
+    /// Import rows while three node processes are killed one after another; requires the `floe` binary
     Import(import::ImportOptions),
-    /// A cluster of processes grows, shrinks and is repaired under load; needs the command `floe`
+    /// Grow, shrink and repair a cluster of processes under load; requires the `floe` binary
     Elastic(elastic::ElasticOptions),
-    /// How long callers wait while their shard splits
+    /// Measure how long callers wait while their shard splits
     Split(split::SplitOptions),
-    /// The shards of a dropped table merge under load; needs the command `floe`
+    /// Merge the shards of a dropped table under load; requires the `floe` binary
     Merge(merge::MergeOptions),
-    /// Counters that are added to exactly once while nodes are killed
+    /// Increment counters exactly once while nodes are killed
     Counters(counters::CounterOptions),
-    /// Transfers between accounts by transactions, with auditors, and with nodes killed meanwhile
+    /// Run transactions that transfer money between accounts, with concurrent audits and optional node kills
     Bank(bank::BankOptions),
-    /// TPC-C's transactions and consistency conditions, by the number of terminals; it gives no tpmC
+    /// Run TPC-C's transactions and consistency checks for several terminal counts; does not report tpmC
     Tpcc(tpcc::TpccOptions),
-    /// Inserts of new keys into one shard, with and without `if_absent`
+    /// Insert new keys into one shard, with and without `if_absent`
     Inserts(inserts::InsertOptions),
-    /// What watches cost, how soon their events come, and how fast rows expire
+    /// Measure the cost of watches, their event latency, and the rate at which rows expire
     Watch(watch::WatchOptions),
-    /// Shards in which nothing happens: processor time, frames and memory of three nodes in this process
+    /// Measure the CPU time, network frames and memory of idle shards on three in-process nodes
     Idle(idle::IdleOptions),
-    /// The least processor time that the put job needs: a bare program that replicates, syncs and applies
+    /// Measure a lower bound on the CPU cost of puts, with a minimal program that replicates, syncs and applies
     PutFloor(put_floor::PutFloorOptions),
-    /// Redis, RocksDB, etcd, PostgreSQL or fio on work like Floe's; exits with 3 if the program isn't installed
+    /// Run a comparable workload on Redis, RocksDB, etcd, PostgreSQL or fio; exits with 3 if it is not installed
     Peer(peer::PeerOptions),
-    /// Measures all figures of the documents, with medians and ranges; writes their tables and a page with plots
+    /// Measure all results in the documentation, with medians and ranges, and write its tables and an HTML report
     Figures(figures::FiguresOptions),
-    /// Internal: cleans up after a run with --endpoints that didn't reach its end
+    /// Internal: clean up after an interrupted run with --endpoints
     #[command(hide = true)]
     Janitor,
-    /// Internal: waits for that cleanup
+    /// Internal: wait for that cleanup
     #[command(hide = true)]
     AwaitJanitor,
 }
@@ -210,7 +210,8 @@ fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => {
             eprintln!(
-                "floe-bench: FAILED: data was lost or wrong, a phase got nothing done, or memory or log space isn't bounded; see above"
+                "floe-bench: FAILED: data was lost or wrong, a phase completed no operations, \
+                 or memory or WAL size kept growing; see above"
             );
             ExitCode::from(EXIT_UNSOUND)
         }

@@ -33,13 +33,13 @@ const CALM: Duration = Duration::from_secs(5);
 /// The options of `merge`.
 #[derive(Args, Clone, Debug)]
 pub struct MergeOptions {
-    /// About how many shards the table grows to
+    /// Approximate number of shards that the table grows to
     #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(2..=100_000))]
     shards: u32,
-    /// Operations per second, nine reads to one write
+    /// Operations per second, with nine reads per write
     #[arg(long, default_value_t = 2000, value_parser = value_parser!(u32).range(1..))]
     rate: u32,
-    /// The command `floe` [default: the one beside this program]
+    /// Path to the `floe` binary [default: next to this executable]
     #[arg(long, value_name = "PATH")]
     floe: Option<PathBuf>,
     #[command(flatten)]
@@ -89,10 +89,7 @@ pub fn run(options: &MergeOptions) -> Result<bool, BenchError> {
         "{shards_before} shards merge down to {shards_after} in {seconds:.1} s; latency p99 {}",
         micros(p99_us)
     );
-    println!(
-        "{failures} of {} requests have failed; {lost} values lost, {wrong} wrong",
-        tally.ops() + failures
-    );
+    println!("{failures} of {} requests failed; {lost} values lost, {wrong} wrong", tally.ops() + failures);
 
     let head = Head::new("merge", home.path());
     write_json(

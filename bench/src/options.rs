@@ -7,10 +7,10 @@ use std::path::PathBuf;
 /// Where figures and data go.
 #[derive(Args, Clone, Debug)]
 pub struct Output {
-    /// Write the figures to this file
+    /// Write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
-    /// Directory for the data [default: a new one in ./target, or in . if there is none]
+    /// Data directory [default: a new directory in ./target, or in . if that does not exist]
     #[arg(long)]
     pub dir: Option<PathBuf>,
 }
@@ -34,33 +34,34 @@ pub fn new_file(text: &str) -> Result<PathBuf, String> {
 pub fn not_negative(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(number) if (0.0..=NUMBER_MAX).contains(&number) => Ok(number),
-        _ => Err("must be a number from 0".into()),
+        _ => Err("must be a non-negative number".into()),
     }
 }
 
 pub fn positive(text: &str) -> Result<f64, String> {
-    not_negative(text).ok().filter(|number| *number > 0.0).ok_or_else(|| "must be a number above 0".into())
+    not_negative(text).ok().filter(|number| *number > 0.0).ok_or_else(|| "must be a positive number".into())
 }
 
 /// The way to a cluster that runs already.
 #[derive(Args, Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Endpoints {
-    /// Measure the running cluster that has a node at one of these addresses. Only keys below a new prefix are written
+    /// Benchmark a running cluster, reached at any of these addresses. Only keys under a new prefix are written
     #[arg(long, group = "over_tcp", value_delimiter = ',', value_name = "HOST:PORT,...")]
     pub endpoints: Vec<String>,
-    /// How that prefix begins; a random number follows [default: floe-bench/, or ~floe-bench/ if many rows follow that]
+    /// Start of the key prefix, to which a random number is appended [default: floe-bench/, or ~floe-bench/ if many
+    /// rows sort after that]
     #[arg(long, requires = "endpoints")]
     pub prefix: Option<String>,
     /// Run even if the benchmark's shard boundaries can't be removed afterwards
     #[arg(long, requires = "endpoints")]
     pub leave_boundaries: bool,
-    /// For --endpoints with TLS: the file with the cluster's CA
+    /// CA certificate file of the cluster, for --endpoints with TLS
     #[arg(long, env = "FLOE_CA", hide_env_values = true, value_name = "FILE")]
     pub ca: Option<String>,
-    /// The file with a client's certificate
+    /// Client certificate file
     #[arg(long, env = "FLOE_CERT", hide_env_values = true, value_name = "FILE")]
     pub cert: Option<String>,
-    /// The file with its private key
+    /// Private key file for the client certificate
     #[arg(long, env = "FLOE_KEY", hide_env_values = true, value_name = "FILE")]
     pub key: Option<String>,
 }

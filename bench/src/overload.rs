@@ -28,16 +28,16 @@ const OFFERED_ENOUGH: f64 = 0.95;
 /// The options of `overload`.
 #[derive(Args, Clone, Debug)]
 pub struct OverloadOptions {
-    /// Numbers of callers that are tried in the search for the peak, each for a third of --seconds
+    /// Caller counts to try when searching for the peak, each for a third of --seconds
     #[arg(long, value_delimiter = ',', default_value = "256,1024,4096,16384", value_parser = value_parser!(u32).range(1..=1 << 20))]
     concurrency: Vec<u32>,
-    /// The overload, as a multiple of the peak
+    /// Offered load during overload, as a multiple of the peak
     #[arg(long, default_value = "10", value_parser = positive)]
     times: f64,
-    /// Seconds measured in each step: at the peak, at 90 % of it, and in overload
+    /// Seconds to measure in each step: at the peak, at 90 % of it, and in overload
     #[arg(long, default_value = "10", value_parser = positive)]
     seconds: f64,
-    /// Seconds at the start of each step that count for neither rates nor latencies
+    /// Warm-up seconds at the start of each step, excluded from rates and latencies
     #[arg(long, default_value = "1", value_parser = not_negative)]
     warmup: f64,
     #[command(flatten)]
@@ -227,10 +227,10 @@ impl Report {
         let flood = over.flood.unwrap_or_default();
         let memory = self.phases.iter().map(|step| step.rss_bytes_max).max().unwrap_or(0);
         let mut text = format!(
-            "The peak was reached with {} callers. The overload really offered {:.1} times the peak.\n\
+            "The peak was reached with {} callers. The actual offered load was {:.1} times the peak.\n\
              Goodput in overload was {} of the peak.\n\
              p99 in overload was {:.2} times p99 at 90 %.\n\
-             Peak memory was {} MiB; the settings of all nodes add up to {} MiB.\n",
+             Peak memory was {} MiB; the budgets of all nodes add up to {} MiB.\n",
             self.peak_concurrency,
             flood.offered_per_second / peak.ops_per_second,
             percent(over.ops_per_second / peak.ops_per_second),
@@ -239,7 +239,7 @@ impl Report {
             self.memory_settings_bytes >> 20,
         );
         if flood.offered_per_second < OFFERED_ENOUGH * flood.wanted_per_second {
-            text += "The callers couldn't make all requests. More --client-threads help if processors are free.\n";
+            text += "The callers could not send all requests. Increase --client-threads if CPUs are idle.\n";
         }
         text
     }

@@ -27,10 +27,10 @@ const FIO_BYTES_PER_KEY: u64 = 3 * 144;
 /// The options of `peer`.
 #[derive(Args, Clone, Debug)]
 pub struct PeerOptions {
-    /// The peer
+    /// System to measure
     #[arg(value_enum)]
     peer: Peer,
-    /// Seconds measured in each phase; for Redis, that many times 400,000 requests
+    /// Seconds to measure in each phase; Redis runs 400,000 requests for each of these seconds instead
     #[arg(long, default_value = "5", value_parser = positive)]
     seconds: f64,
     /// Number of keys; fio's file is as large as three replicas of them
@@ -42,16 +42,16 @@ pub struct PeerOptions {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Peer {
-    /// One redis-server that syncs every write, under redis-benchmark with 1,024 pipelined requests
+    /// One redis-server that syncs every write, driven by redis-benchmark with 1,024 pipelined requests
     Redis,
-    /// RocksDB's db_bench: random reads by one thread, from tables in the page cache
+    /// RocksDB's db_bench: single-threaded random reads from SSTables in the page cache
     Rocksdb,
-    /// Three members of etcd, with 1,024 calls under way on one connection to the leader
+    /// A three-member etcd cluster, with 1,024 requests in flight on one connection to the leader
     Etcd,
-    /// Direct random reads of 4 KiB, 256 under way
+    /// Random 4 KiB reads with direct I/O, at queue depth 256
     Fio,
-    /// pgbench's serializable transaction on one PostgreSQL server, and the same on three nodes of Floe; --keys are
-    /// accounts, with a branch for each 100,000
+    /// pgbench's serializable transaction on one PostgreSQL server, and the same on three Floe nodes; --keys is the
+    /// number of accounts, with one branch per 100,000
     Postgres,
 }
 

@@ -38,7 +38,7 @@ pub fn run_to_end(dir: &Path, line: &str) -> Result<(String, Duration), BenchErr
 }
 
 pub fn unexpected(program: &str, said: &str) -> BenchError {
-    BenchError::Command { said: format!("{program} printed no figures that are understood: {said}") }
+    BenchError::Command { said: format!("cannot parse the output of {program}: {said}") }
 }
 
 /// Extracts the operation count and the duration from a `db_bench` result line, such as "readrandom : 3.078
@@ -51,7 +51,7 @@ pub fn db_bench_result(said: &str, benchmark: &str) -> Result<(f64, f64), BenchE
 
 fn failed(what: &str, log: &str) -> BenchError {
     let last = log.trim_end().lines().next_back().unwrap_or_default();
-    BenchError::Command { said: format!("{what} has failed: {last}") }
+    BenchError::Command { said: format!("{what} failed: {last}") }
 }
 
 /// A server process, which is killed when this is dropped.

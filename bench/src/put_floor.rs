@@ -50,7 +50,7 @@ const FRAME_BYTES: usize = (FRAME_HEAD + SHARDS * RUN_HEAD + BATCH * ROW).next_m
 /// The options of `put-floor`.
 #[derive(Args, Clone, Debug)]
 pub struct PutFloorOptions {
-    /// Seconds measured
+    /// Seconds to measure
     #[arg(long, default_value = "5", value_parser = positive)]
     seconds: f64,
     #[command(flatten)]

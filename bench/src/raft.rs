@@ -24,19 +24,19 @@ const BATCHES: u64 = 500;
 /// The options of `raft`.
 #[derive(Args, Clone, Debug)]
 pub struct RaftOptions {
-    /// Entries proposed at a time
+    /// Entries per proposed batch
     #[arg(long, default_value_t = 64, value_parser = value_parser!(u32).range(1..=4096))]
     batch: u32,
-    /// Bytes of an entry
+    /// Entry size in bytes
     #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(0..=1 << 12))]
     payload: u32,
-    /// Seconds of processor time for each run
+    /// CPU seconds per run
     #[arg(long, default_value = "2", value_parser = positive)]
     seconds: f64,
     /// Number of runs
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=100))]
     runs: u32,
-    /// Write the figures to this file
+    /// Write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }

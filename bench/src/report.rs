@@ -57,7 +57,7 @@ impl Head {
         eprintln!("{:>14}  {} on {} ({})", "data", dir.display(), disk.device, disk.file_system);
         if disk.is_memory() {
             eprintln!(
-                "{:>14}  {} keeps files in memory: syncs cost nothing here",
+                "{:>14}  {} is an in-memory file system, so syncs cost nothing",
                 "WARNING", disk.file_system
             );
         }

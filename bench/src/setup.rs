@@ -15,29 +15,29 @@ const CLIENTS_SPARE: usize = 64;
 /// The cluster, its data, and the way in which callers reach it.
 #[derive(Parser, Clone, Debug)]
 pub struct Setup {
-    /// Nodes of the cluster
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=15))]
     #[arg(conflicts_with = "endpoints")]
     pub nodes: u8,
-    /// Replicas of each shard, at most one per node
+    /// Replicas per shard, at most one per node
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
     #[arg(conflicts_with = "endpoints")]
     pub replicas: u8,
-    /// Cores (threads with their own log) per node
+    /// Cores per node; each is a thread with its own WAL
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     #[arg(conflicts_with = "endpoints")]
     pub cores: u16,
-    /// Shards that the key space is split into. `cluster` and `ycsb` take several numbers, with commas between them,
-    /// and measure a new cluster for each
+    /// Number of shards to split the key space into. `cluster` and `ycsb` accept a comma-separated list, and measure a
+    /// new cluster for each value
     #[arg(long, default_value = "48", value_delimiter = ',', action = ArgAction::Set, value_parser = shard_count())]
     pub shards: Vec<u32>,
-    /// Bytes of a value; keys have 16 bytes
+    /// Value size in bytes; keys are 16 bytes
     #[arg(long, default_value_t = 128, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(16..=1 << 20))]
     pub payload: u32,
     /// Number of keys
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..))]
     pub keys: u32,
-    /// Driver that does the nodes' input and output
+    /// I/O driver of the nodes
     #[arg(long, value_enum, default_value_t = Driver::Auto)]
     #[arg(conflicts_with = "endpoints")]
     pub driver: Driver,
@@ -45,45 +45,45 @@ pub struct Setup {
     #[arg(long, value_enum, default_value_t = Store::Lsm)]
     #[arg(conflicts_with = "endpoints")]
     pub store: Store,
-    /// Where a request enters: leader = the node that leads the key's shard, any = round robin
+    /// Node that receives each request: leader = the leader of the key's shard, any = round robin
     #[arg(long, value_enum, default_value_t = Route::Leader)]
     #[arg(conflicts_with = "endpoints")]
     pub route: Route,
-    /// Call through `Client::connect` over loopback TCP; the processor time of both sides is counted
+    /// Use `Client::connect` over loopback TCP; CPU time includes both the clients and the nodes
     #[arg(long, group = "over_tcp", conflicts_with = "route")]
     pub remote: bool,
-    /// Remote clients, each with connections of its own; a caller uses them in turn
+    /// Number of remote clients, each with its own connections; callers use them in round-robin order
     #[arg(long, default_value_t = 1, requires = "over_tcp", value_parser = clap::value_parser!(u16).range(1..=4000))]
     pub clients: u16,
-    /// Connect nodes and remote clients by mutual TLS, with a CA that is made for the run
+    /// Use mutual TLS between nodes and for remote clients, with a CA generated for this run
     #[arg(long)]
     #[arg(conflicts_with = "endpoints")]
     pub tls: bool,
-    /// Threads that drive the callers [default: a quarter of the processors, at least 1]
+    /// Threads that run the callers [default: a quarter of the CPUs, at least 1]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub client_threads: Option<u16>,
-    /// Seconds after which a caller gives up on an operation
+    /// Timeout for each operation, in seconds
     #[arg(long, default_value = "10", value_parser = positive)]
     pub timeout: f64,
-    /// Microseconds for which an idle core looks for work before it sleeps
+    /// Microseconds that an idle core spins before it sleeps
     #[arg(long, default_value_t = 0, value_name = "MICROSECONDS")]
     #[arg(conflicts_with = "endpoints")]
     pub spin: u64,
-    /// Bind each core's thread to a processor
+    /// Pin each core's thread to a CPU
     #[arg(long)]
     #[arg(conflicts_with = "endpoints")]
     pub pin_cores: bool,
-    /// Change a setting of all nodes; `floe config` lists the names. May be repeated
+    /// Override a setting on all nodes; `floe config` lists the names. May be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = setting)]
     pub set: Vec<(String, String)>,
     #[command(flatten)]
     pub output: Output,
     #[command(flatten)]
     pub running: Endpoints,
-    /// Write the figures and their plots to this file, as one self-contained page
+    /// Write the results and plots to this file, as a self-contained HTML report
     #[arg(long, value_name = "FILE", value_parser = new_file)]
     pub html: Option<PathBuf>,
-    /// Keep the data; it is always kept if something was lost or wrong
+    /// Keep the data after the run; it is always kept if a value was lost or wrong
     #[arg(long)]
     pub keep: bool,
 }
@@ -96,9 +96,11 @@ impl Default for Setup {
 
 /// Parses `NAME=VALUE`. It rejects the settings that the benchmark chooses itself or has dedicated options for.
 fn setting(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE, such as wal.frames_in_flight=2")?;
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, such as wal.frames_in_flight=2")?;
     match name {
-        "cluster" | "node" | "listen" => Err(format!("the benchmark chooses `{name}` itself")),
+        "cluster" | "node" | "listen" => {
+            Err(format!("`{name}` is set by the benchmark and cannot be overridden"))
+        }
         "dir" | "driver" | "cores" | "shards" | "timeout" => Err(format!("use --{name}")),
         "tls.ca" | "tls.cert" | "tls.key" => Err("use --tls".into()),
         "replication" => Err("use --replicas".into()),
@@ -180,11 +182,11 @@ pub enum Route {
 /// The driver that does the nodes' input and output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Driver {
-    /// The ring, or epoll where io_uring can't be used.
+    /// `ring`, or `epoll` if io_uring is unavailable.
     Auto,
     /// A bare io_uring per core.
     Ring,
-    /// An epoll set per core, and threads that write the log.
+    /// An epoll set per core, plus threads that write the WAL.
     Epoll,
     /// A glommio executor per core.
     Glommio,
@@ -196,7 +198,7 @@ pub enum Driver {
 pub enum Store {
     /// In memory, with snapshots.
     Memory,
-    /// In tables on disk.
+    /// In SSTables on disk.
     Lsm,
 }
 

@@ -31,16 +31,16 @@ const PAUSE: Duration = Duration::from_millis(3);
 /// The options of `split`.
 #[derive(Args, Clone, Debug)]
 pub struct SplitOptions {
-    /// Splits; each halves one of the largest shards
+    /// Number of splits; each halves one of the largest shards
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u16).range(1..=10_000))]
     splits: u16,
-    /// Megabytes in the first shard, in values of 1,000 bytes
+    /// Megabytes to load into the first shard, as 1,000-byte values
     #[arg(long, default_value_t = 200, value_parser = value_parser!(u32).range(1..=1_000_000))]
     megabytes: u32,
-    /// Operations per second beside the probes, nine reads to one write
+    /// Background operations per second in addition to the probes, with nine reads per write
     #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..))]
     rate: u32,
-    /// The command `floe` [default: the one beside this program]
+    /// Path to the `floe` binary [default: next to this executable]
     #[arg(long, value_name = "PATH")]
     floe: Option<PathBuf>,
     #[command(flatten)]
@@ -171,7 +171,7 @@ fn probed<T>(client: &Client, boundary: u16, act: impl FnOnce() -> T) -> Result<
         let mut all = Longest::default();
         is_over.store(true, Ordering::Relaxed);
         for (longest, probe) in all.iter_mut().zip(probes) {
-            let failed = |why: String| BenchError::Command { said: format!("a probe has failed: {why}") };
+            let failed = |why: String| BenchError::Command { said: format!("a probe failed: {why}") };
             *longest = probe.join().expect("probes don't panic").map_err(failed)?;
         }
         Ok((result, all))

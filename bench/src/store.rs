@@ -28,41 +28,41 @@ use crate::report::{Head, plot, write_json};
 /// The options of `store`.
 #[derive(Args, Clone, Debug)]
 pub struct StoreOptions {
-    /// Rows, with keys of 16 bytes
+    /// Number of rows; keys are 16 bytes
     #[arg(long, default_value_t = 10_000_000, value_parser = value_parser!(u64).range(1..1 << 40))]
     rows: u64,
-    /// Bytes of a value; it compresses to about half
+    /// Value size in bytes; values compress to about half
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(..=1 << 20))]
     payload: u32,
-    /// The phases, in this order
+    /// Phases to run, in order
     #[arg(
         long,
         value_delimiter = ',',
         default_value = "fill,get,get-absent,scan-10,scan-100,scan-all,overwrite"
     )]
     phases: Vec<Phase>,
-    /// Seconds of each phase that reads
+    /// Seconds to run each read phase
     #[arg(long, default_value = "5", value_parser = positive)]
     seconds: f64,
-    /// Seconds of `overwrite` [default: until it has put as many rows as there are]
+    /// Seconds to run `overwrite` [default: until it has written --rows rows]
     #[arg(long, value_parser = positive)]
     overwrite_seconds: Option<f64>,
-    /// Puts under way, and rows per sync in RocksDB [default: 1024, or as many as make an eighth of the write buffer]
+    /// Puts in flight, and rows per sync in RocksDB [default: 1024, or as many as fill an eighth of the write buffer]
     #[arg(long, value_parser = value_parser!(u32).range(1..=16_384))]
     concurrency: Option<u32>,
-    /// Shards at the start; they split as they grow
+    /// Initial number of shards; they split as they grow
     #[arg(long, default_value_t = 1, value_parser = crate::options::shard_count())]
     shards: u32,
-    /// A setting of the node; may be repeated
+    /// Override a node setting; may be repeated
     #[arg(long, value_name = "NAME=VALUE")]
     set: Vec<String>,
-    /// Leave RocksDB out
+    /// Skip RocksDB
     #[arg(long)]
     alone: bool,
-    /// Keep the data in this directory, and go on with what a run with the same rows has left there
+    /// Keep the data in this directory, and reuse the data of an earlier run with the same rows
     #[arg(long, value_name = "DIR", conflicts_with = "dir")]
     data: Option<PathBuf>,
-    /// Write a page with the throughput over time
+    /// Write an HTML report with throughput over time to this file
     #[arg(long, value_name = "FILE", value_parser = new_file)]
     html: Option<PathBuf>,
     #[command(flatten)]
@@ -71,25 +71,25 @@ pub struct StoreOptions {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Phase {
-    /// Puts each row once, in a random order
+    /// Put each row once, in random order
     Fill,
-    /// Puts each row once, in the order of the keys
+    /// Put each row once, in key order
     FillAscending,
-    /// Puts rows that are drawn at random
+    /// Put randomly chosen rows
     Overwrite,
-    /// Gets rows that are drawn at random
+    /// Get randomly chosen rows
     Get,
-    /// Gets keys that lie between the rows
+    /// Get absent keys that fall between the rows
     GetAbsent,
-    /// Scans ten rows from a random one
+    /// Scan 10 rows, starting at a random row
     #[value(name = "scan-10")]
     Scan10,
-    /// Scans a hundred rows from a random one
+    /// Scan 100 rows, starting at a random row
     #[value(name = "scan-100")]
     Scan100,
-    /// Scans all rows once; each counts
+    /// Scan all rows once; each row counts as an operation
     ScanAll,
-    /// Deletes the upper half of the rows as one range, and waits until the tables have shrunk; only in Floe
+    /// Delete the upper half of the rows as one range, and wait until the SSTables have shrunk (Floe only)
     DeleteHalf,
 }
 
@@ -118,7 +118,7 @@ struct Report {
 pub fn run(options: &StoreOptions) -> Result<bool, BenchError> {
     if options.data.is_none() && !matches!(options.phases[0], Phase::Fill | Phase::FillAscending) {
         return Err(BenchError::Command {
-            said: "--phases must begin with a fill, unless --data has the rows".into(),
+            said: "--phases must begin with a fill, unless --data already contains the rows".into(),
         });
     }
 

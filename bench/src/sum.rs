@@ -16,10 +16,10 @@ const TOGETHER_MIN: f64 = 0.8;
 /// The options of `sum`.
 #[derive(Args, Clone, Debug)]
 pub struct SumOptions {
-    /// The JSON files of `cluster --endpoints` or `ycsb --endpoints`
+    /// JSON reports from `cluster --endpoints` or `ycsb --endpoints`
     #[arg(required = true, value_name = "RUN.json")]
     reports: Vec<String>,
-    /// Write the sums to this file, which `compare` can read
+    /// Write the merged report to this file, which `compare` can read
     #[arg(long, value_name = "FILE", value_parser = new_file)]
     json: Option<PathBuf>,
 }
@@ -57,7 +57,9 @@ pub fn run(options: &SumOptions) -> Result<bool, BenchError> {
     let read = |path: &String| {
         let text = std::fs::read(path).map_err(BenchError::file(path))?;
         serde_json::from_slice(&text).map_err(|why| {
-            BenchError::Figures(format!("{path} is no report of cluster or ycsb with --endpoints: {why}"))
+            BenchError::Figures(format!(
+                "{path} is not a report from cluster or ycsb with --endpoints: {why}"
+            ))
         })
     };
     let reports = options.reports.iter().map(read).collect::<Result<Vec<Report<Phase>>, _>>()?;

@@ -29,28 +29,29 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::time::Instant;
 
-const CAVEAT: &str = "This gives no tpmC: terminals neither think nor type, and text columns are filler.";
+const CAVEAT: &str =
+    "This is not a tpmC result: there are no keying or think times, and text columns are filler.";
 
 /// The options of `tpcc`.
 #[derive(Args, Clone, Debug, Serialize)]
 pub struct TpccOptions {
-    /// Warehouses. Each has about 80 MB of rows
+    /// Number of warehouses; each has about 80 MB of rows
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..))]
     warehouses: u16,
-    /// Numbers of terminals, with one run for each
+    /// Terminal counts to measure, with one run for each
     #[arg(long, default_value = "1,10,64", value_delimiter = ',', action = ArgAction::Set)]
     #[arg(value_parser = value_parser!(u16).range(1..))]
     terminals: Vec<u16>,
-    /// Items, customers and orders, as a share of the specification's
+    /// Number of items, customers and orders, as a percentage of what TPC-C specifies
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u8).range(1..=100), value_name = "PERCENT")]
     scale: u8,
-    /// Length of each run
+    /// Duration of each run
     #[arg(long, default_value = "10", value_parser = positive)]
     seconds: f64,
     #[command(flatten)]
     #[serde(flatten)]
     kills: Kills,
-    /// Write a page with plots over the number of terminals
+    /// Write an HTML report with plots by terminal count to this file
     #[arg(long, value_name = "FILE", value_parser = new_file)]
     #[serde(skip)]
     html: Option<PathBuf>,
@@ -221,7 +222,7 @@ fn text(Report { runs, broken_conditions, .. }: &Report<'_>) -> String {
     }
     for (run, (kind, tally)) in runs.iter().flat_map(|run| run.kinds.iter().map(move |it| (run, it))) {
         for (error, count) in &tally.errors {
-            text += &format!("{count} of {kind:?} have failed with {} terminals: {error}\n", run.terminals);
+            text += &format!("{count} of {kind:?} failed with {} terminals: {error}\n", run.terminals);
         }
     }
     match broken_conditions.is_empty() {

@@ -35,16 +35,16 @@ const WARMUP_PART: f64 = 0.2;
 /// The options of `tune`.
 #[derive(Args, Clone, Debug)]
 pub struct TuneOptions {
-    /// What the settings are to be good for
+    /// Metric to optimize
     #[arg(long, value_enum, default_value_t = Goal::Balanced)]
     goal: Goal,
-    /// Seconds for all trials together; longer trials show smaller gains
+    /// Total seconds for all trials; longer trials can detect smaller gains
     #[arg(long, default_value = "180", value_parser = positive)]
     seconds: f64,
-    /// Callers; each has one operation under way at a time
+    /// Number of concurrent callers; each has one operation in flight at a time
     #[arg(long, visible_alias = "callers", default_value_t = 1024, value_parser = value_parser!(u32).range(1..=1 << 20))]
     concurrency: u32,
-    /// The share of reads among the operations
+    /// Percentage of operations that are reads
     #[arg(long, default_value_t = 0, value_name = "PERCENT", value_parser = value_parser!(u32).range(0..=100))]
     reads: u32,
     /// Write the settings to this file
@@ -80,7 +80,7 @@ pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
     let mut candidates = knobs::candidates(&defaults, &setup.set);
     // Don't change timeouts on an existing cluster, because that could cause elections.
     candidates.retain(|(name, _)| !setup.running.are_named() || !timeouts::NAMES.contains(name));
-    eprintln!("{:>14}  up to {} changes of settings in {} s", "measures", candidates.len(), options.seconds);
+    eprintln!("{:>14}  up to {} setting changes in {} s", "measures", candidates.len(), options.seconds);
 
     let before = testbed.host.nodes().counters();
     testbed.load()?;
@@ -111,7 +111,7 @@ pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
 
     write_json(&report, setup.output.json.as_deref())?;
     let mut page = Page::default();
-    let caption = "p99 against throughput. Crosses are the defaults; the line is the front.";
+    let caption = "p99 against throughput. Crosses are the defaults; the line is the Pareto front.";
     page.add("Trials", &[(caption, findings::plot_as_svg(&report.found))]);
     page.write(&report.head, &text, setup.html.as_deref())?;
     Ok(is_sound)

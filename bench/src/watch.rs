@@ -29,16 +29,16 @@ const PATIENCE: Duration = Duration::from_secs(600);
 /// The options of `watch`.
 #[derive(Args, Clone, Debug)]
 pub struct WatchOptions {
-    /// Length of each phase of puts
+    /// Duration of each put phase
     #[arg(long, default_value = "10", value_parser = positive)]
     seconds: f64,
-    /// Shards
+    /// Number of shards
     #[arg(long, default_value_t = 48, value_parser = shard_count())]
     shards: u32,
-    /// Rows, with values of 128 bytes
+    /// Number of rows, with 128-byte values
     #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1..))]
     keys: u32,
-    /// Callers that put, and then watchers of one key
+    /// Number of concurrent writers, and later of watchers on a single key
     #[arg(long, default_value_t = 1024, value_parser = value_parser!(u32).range(1..))]
     concurrency: u32,
     #[command(flatten)]
@@ -126,11 +126,15 @@ pub fn run(options: &WatchOptions) -> Result<bool, BenchError> {
 
     let [scanned, loaded] = report.rows_per_second.map(whole);
     let delay = report.delay_us;
-    println!("puts per CPU second: {} unwatched", whole(unwatched));
-    println!("  {:.2} of that beside a consumer that has stopped", stopped / unwatched);
-    println!("  {:.2} beside one that takes all, with {gaps} gaps", consumed / unwatched);
-    println!("first rows per second: {loaded}, and {scanned} of a scan");
-    println!("from a put's answer to its event: p50 {}, p99 {}", micros(delay.p50), micros(delay.p99));
+    println!("puts per CPU second: {} without a watch", whole(unwatched));
+    println!("  {:.2} of that with a stalled consumer", stopped / unwatched);
+    println!("  {:.2} of that with a consumer that reads every event ({gaps} gaps)", consumed / unwatched);
+    println!("initial load: {loaded} rows per second, against {scanned} for a scan");
+    println!(
+        "delay from a put's response to its event: p50 {}, p99 {}",
+        micros(delay.p50),
+        micros(delay.p99)
+    );
     println!("{concurrency} watchers of one key: {} of CPU time per event", micros(report.event_cpu_us));
     println!("expired rows per CPU second: {}", whole(report.expired_per_cpu_second));
     println!("{missing} values, rows or events are missing");
@@ -270,7 +274,7 @@ fn expire(client: &Client) -> Result<Duration, BenchError> {
     client.admin().set_ttl_blocking(.., Some(Duration::from_secs(1)))?;
     while client.scan_range(..).limit(1).into_iter().next().is_some() {
         if began.elapsed() > PATIENCE {
-            return Err(BenchError::Command { said: format!("rows haven't expired after {PATIENCE:?}") });
+            return Err(BenchError::Command { said: format!("rows did not expire within {PATIENCE:?}") });
         }
         std::thread::sleep(Duration::from_millis(500));
     }

@@ -190,7 +190,7 @@ fn a_run_is_compared_with_a_report_of_the_first_release() {
         assert!(text.contains(part), "{text}");
     }
     let (status, text) = compare("Cargo.toml");
-    assert!(status == Some(2) && text.contains("Cargo.toml is no JSON report"), "{text}");
+    assert!(status == Some(2) && text.contains("Cargo.toml is not a JSON report"), "{text}");
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn a_node_starts_with_the_file_that_tune_writes() {
     let toml = dir.path().join("tuned.toml");
     let line = "tune --seconds 2 --goal latency --callers 8 --reads 50 --set turn.requests_max=77 --toml";
     let (report, text) = report_of("tune", line, &[toml.to_str().unwrap()]);
-    assert!(text.contains("digits = the front") && text.contains("Recommended: "), "{text}");
+    assert!(text.contains("digits = Pareto front") && text.contains("Recommended: "), "{text}");
     assert_eq!(report["sweep"][1]["changes"][0][0], "wal.frames_in_flight");
     let settings = std::fs::read_to_string(&toml).unwrap();
     assert!(settings.contains("requests_max = 77\n") && settings.contains("listen = \"auto\""), "{settings}");
@@ -222,7 +222,7 @@ fn a_setting_reaches_the_nodes_or_is_refused_with_a_reason() {
     assert!(report["phases"][0]["errors_by_kind"]["busy"].as_u64() > Some(0), "{text}");
     assert_eq!(report["settings"]["requests_max"], "8");
     for (setting, reason) in
-        [("spares=1", "wal.spares"), ("shards=2", "use --shards"), ("leases", "write NAME=VALUE")]
+        [("spares=1", "wal.spares"), ("shards=2", "use --shards"), ("leases", "expected NAME=VALUE")]
     {
         let (ok, text) = run(&["cluster", "--set", setting]);
         assert!(!ok && text.contains(reason), "{text}");
@@ -287,7 +287,7 @@ fn a_soak_samples_memory_and_logs_and_says_whether_they_are_bounded() {
     let (ok, text) = run(&short);
     assert!(!ok && text.contains("--soak=10"), "{text}");
     let (_, text) = run(&[&["cluster", "--seconds", "1", "--soak=0.1", "--json", path][..], &load].concat());
-    assert!(text.contains("second half against first"), "{text}");
+    assert!(text.contains("second half vs. first"), "{text}");
     let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap();
     let soak = &report["phases"][0]["soak"];
     assert!(soak["bounded"].is_boolean(), "{soak}");

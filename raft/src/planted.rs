@@ -47,191 +47,191 @@ macro_rules! bugs {
 }
 
 bugs! {
-    /// One known way to break the store.
+    /// A known bug that tests can plant to prove that the checkers detect it.
     pub enum Planted:
 
     // --- consensus
-    /// A vote is neither handed out to be persisted nor waited for: after a crash the same replica
-    /// votes twice in one term (breaks Election Safety, paper §5.2).
+    /// A vote is sent without being persisted, so after a crash the replica can vote twice in one term (breaks Election
+    /// Safety, paper §5.2).
     VoteNotPersisted,
     /// Entries of older terms are committed by counting replicas (breaks Leader Completeness, paper
     /// §5.4.2, Figure 8).
     OldTermCommitCounted,
-    /// A vote goes to any log, however old (breaks Leader Completeness, paper §5.4.1).
+    /// A replica votes for a candidate whose log is out of date (breaks Leader Completeness, paper §5.4.1).
     VoteForStaleLog,
-    /// A vote goes to every candidate of a term (breaks Election Safety, paper §5.2).
+    /// A replica votes for every candidate in a term (breaks Election Safety, paper §5.2).
     VoteGivenTwice,
-    /// A read is answered without the round that proves leadership: a leader that was replaced
-    /// meanwhile serves old values (breaks linearizability, thesis §6.4).
+    /// A read is served without the heartbeat round that confirms leadership, so a deposed leader returns stale values
+    /// (breaks linearizability, thesis §6.4).
     ReadWithoutRound,
-    /// A second membership change is taken while the first is uncommitted: majorities of the first and
-    /// the last configuration need not intersect (breaks Election Safety, thesis §4.1).
+    /// A second membership change is accepted while the first is uncommitted, so majorities of the first and last
+    /// configurations may not intersect (breaks Election Safety, thesis §4.1).
     SecondChangeUncommitted,
-    /// A membership stays in force although its entry was cut from the log (paper §6).
+    /// A membership stays in effect after its entry is truncated from the log (paper §6).
     MembershipNotRolledBack,
-    /// A joint configuration decides by one majority of all voters of both halves together (paper §6).
+    /// A joint configuration uses one majority of the union of its halves, instead of a majority of each (paper §6).
     JointAsUnion,
-    /// A candidate also asks, and counts, voters that the membership in force has removed (paper §6).
+    /// A candidate requests and counts votes from voters that the current membership has removed (paper §6).
     RemovedVoteCounted,
     /// A new leader serves reads before an entry of its own term is committed (paper §8).
     ReadBeforeOwnCommit,
-    /// A follower keeps entries that contradict the leader's (breaks Log Matching, paper §5.3).
+    /// A follower keeps entries that conflict with the leader's (breaks Log Matching, paper §5.3).
     ConflictKept,
-    /// A follower acknowledges whatever it holds, also what the leader never sent (paper §5.3).
+    /// A follower acknowledges its whole log, including entries that the leader never sent (paper §5.3).
     AckOfUnknown,
-    /// A follower commits beyond the last entry that it knows to be the leader's (paper §5.3).
+    /// A follower commits past the last entry that is known to match the leader's log (paper §5.3).
     CommitBeyondMatch,
-    /// A write in flight still vouches for entries that a cut log has replaced.
+    /// A write that was in flight when the log was truncated marks the replacement entries as durable.
     OlderWriteVouches,
-    /// A leader takes a membership change before it has committed an entry of its own term (thesis §4.1, as amended).
+    /// A leader accepts a membership change before it commits an entry of its own term (thesis §4.1, as amended).
     ChangeBeforeOwnCommit,
-    /// A replica answers what was meant for the one that its node had before, and in its name.
+    /// A replica responds to messages meant for an earlier replica on the same node, under that replica's identity.
     HeardForPredecessor,
     // --- leases
-    /// A lease goes on after TimeoutNow has left (lease rule 3): the successor is elected while voters'
-    /// promises run.
+    /// A lease stays valid after TimeoutNow is sent (lease rule 3), although the successor can be elected before the
+    /// voters' promises expire.
     LeaseOutlivesTransfer,
-    /// A restarted voter doesn't know that it has promised anything (lease rule 4).
+    /// A restarted voter forgets its promise (lease rule 4).
     PromiseForgotten,
-    /// A voter votes and campaigns while its promise runs (lease rule 2).
+    /// A voter votes and campaigns before its promise expires (lease rule 2).
     PromiseBroken,
-    /// A lease is as long as the promises that it rests on (lease rule 1): a leader with a slow clock reads
-    /// after a voter with a fast one is free.
+    /// A lease lasts as long as the promises behind it, with no margin for clock drift (lease rule 1). A leader with a
+    /// slow clock then serves reads after the promise of a voter with a fast clock has expired.
     LeaseWithoutDrift,
-    /// A promise that only the log stream of an older core count knows of is forgotten (lease rule 4).
+    /// A promise that is recorded only in a WAL stream from an earlier core count is forgotten (lease rule 4).
     OldStreamPromiseForgotten,
-    /// A lease begins before the leader's first own entry is applied (lease rule 7).
+    /// A lease starts before the first entry of the leader's term is applied (lease rule 7).
     LeaseBeforeNoop,
-    /// However late a replica gets a turn, little time has passed for it (lease rule 5): the ticks that it has missed
-    /// then end its promises at once.
+    /// A replica's clock advances by only a small step per turn, however late the turn is (lease rule 5). The missed
+    /// ticks then expire its promises all at once.
     TimeInSteps,
-    /// What readers may go by is extended although its term is over: whoever took a state under the older term passes
-    /// by the lease of the newer one.
+    /// The lease published to readers is extended after its term ends, so a read of state from the old term is
+    /// validated by the new term's lease.
     GrantOutlivesTerm,
     // --- freshness
-    /// A leader echoes stamps without proof that it leads (rule 1 of `freshness.rs`).
+    /// A leader echoes stamps without confirming its leadership (rule 1 of `freshness.rs`).
     StampOfDeposedLeader,
-    /// A leader echoes stamps before its first own entry is committed (rule 2).
+    /// A leader echoes stamps before the first entry of its term is committed (rule 2).
     StampBeforeOwnCommit,
-    /// A heartbeat to a lagging follower echoes a stamp beside a lower commit index (rule 3).
+    /// A heartbeat to a lagging follower echoes a stamp with a commit index lower than the leader's (rule 3).
     StampBesideLess,
-    /// A stamp of an earlier incarnation counts (rule 4).
+    /// A stamp from an earlier incarnation is accepted (rule 4).
     StampOfFormerLife [hunted: false],
-    /// A stamp counts before the index beside it is applied (rule 5).
+    /// A stamp takes effect before the index that came with it is applied (rule 5).
     FreshBeforeApplied,
     // --- shards
-    /// A write is answered when it is in the leader's log.
+    /// A write is acknowledged as soon as it is in the leader's log, before it commits.
     AnswerBeforeCommit,
-    /// A proposal counts as done when anything is applied at its index.
+    /// A proposal is reported as successful when any entry is applied at its index.
     AnswerByIndex,
-    /// A write whose outcome isn't known is sent again.
+    /// A write with an unknown outcome is sent again.
     DoubleForward,
-    /// Another request gets the number of one that is still under way elsewhere.
+    /// A request number is reused while the earlier request is still in flight elsewhere.
     RequestNumberReused,
-    /// A shard takes commands for keys outside of its range.
+    /// A shard accepts commands for keys outside its range.
     RangeNotChecked,
-    /// Of a command's effects only the first one comes to be.
+    /// Only the first of a command's effects is applied.
     FirstEffectOnly,
-    /// The deletion of a range deletes nothing.
+    /// A range delete has no effect.
     RangeDeleteIgnored,
-    /// A scan passes over the row whose key its shard's range begins with.
+    /// A scan skips the row at the start key of its shard's range.
     BoundaryRowSkipped,
-    /// Quiet followers trust a core that has started anew, and has forgotten what it led.
+    /// Quiescent followers keep trusting a core that has restarted and no longer leads their shards.
     LeaderRestartIgnored,
-    /// A later page of a scan is read from the state of now, not from the one that its first page was read from.
+    /// Later pages of a scan read the current state instead of the view that the first page used.
     PageOfCurrentState,
-    /// What was read for one condition of a command pushes out what was read for another: it waits for ever.
+    /// The row fetched for one condition of a command evicts the row fetched for another, so the command waits forever.
     FetchedPushedOut,
-    /// What was read for a command's conditions answers later ones, too.
+    /// Rows fetched for one command's conditions are reused for later commands.
     FetchedOutlivesCommand,
-    /// A snapshot lacks the last row.
+    /// A snapshot omits the last row.
     DumpLosesRow,
-    /// A snapshot says that it is older than it is: what it holds is applied again.
+    /// A snapshot records too low an index, so entries that it already contains are applied again.
     DumpMarkTooOld,
-    /// The log is cut before the snapshot's name is durable.
+    /// The log is truncated before the snapshot's directory entry is durable.
     DumpNameNotSynced,
-    /// A transferred snapshot counts before its record is durable.
+    /// A received snapshot is treated as installed before its record is durable.
     InstallBeforeRecord,
-    /// Nobody checks a snapshot's checksums.
+    /// A snapshot's checksums are not verified.
     DumpNotChecked,
-    /// Snapshots that nothing names stay for ever.
+    /// Unreferenced snapshots are never deleted.
     StrayDumpsKept,
-    /// What a machine's files hold is applied again, if they are ahead of the snapshot that names them.
+    /// When a state machine's files are ahead of the snapshot that references them, their entries are applied again.
     FilesAheadReplayed,
-    /// Files of the state that a transferred one replaces go before the record of that is durable.
+    /// The files that a received snapshot replaces are deleted before the record of the installation is durable.
     FormerFilesGone,
-    /// Files of a replica that was removed go before its tombstone is durable.
+    /// A removed replica's files are deleted before its tombstone is durable.
     FilesGoneBeforeTombstone,
     // --- the write-ahead log
-    /// Frames count as durable when they are issued.
+    /// Frames are treated as durable as soon as their writes are issued.
     AckBeforeDurable,
-    /// With several frames in flight, the highest that is done counts for all before it.
+    /// With several frames in flight, the completion of one marks all earlier frames as durable.
     OutOfOrderDurable,
-    /// More frames are in flight than their headers say.
+    /// More frames are in flight than their headers declare.
     FrameBeyondLimit,
-    /// A failed write counts as done.
+    /// A failed write is treated as successful.
     FailedWriteIgnored,
-    /// Every bad frame is taken for a torn tail.
+    /// Every corrupt frame is treated as a torn tail.
     TornTailIgnored,
-    /// What a start finds at its log's end counts as durable, though it may be in the device's cache alone.
+    /// Recovery treats the WAL's tail as durable, although it may only be in the device's write cache.
     TailNotSettled,
-    /// Nothing ties a frame to its segment: those of a recycled file's former life count.
+    /// Frames are not bound to their segment, so stale frames in a recycled file are replayed.
     StaleFramesReplayed,
-    /// Recovery takes the term of a hard state, and not its vote.
+    /// Recovery restores the term of a hard state but not its vote.
     HardStateIgnored,
-    /// Segments are freed although shards need them.
+    /// Segments are freed while shards still need them.
     FreedTooEarly,
-    /// A segment is used before its name is durable.
+    /// A segment is used before its directory entry is durable.
     SegmentNameNotSynced,
-    /// Streams of an older core count go when the first core has settled.
+    /// WAL streams from an earlier core count are deleted once the first core has settled, instead of all cores.
     SettledEarly,
-    /// Of two older streams with a shard, the first is taken, and not the one to which the shard has moved.
+    /// If two older streams contain a shard, recovery uses the first instead of the one that the shard moved to.
     HomeEpochIgnored,
-    /// A replica that one stream knows to be destroyed comes back from an older one.
+    /// A replica with a tombstone in one stream is resurrected from an older stream.
     TombstoneIgnored,
-    /// An empty directory founds its shards at once, also beside shards that others have founded.
+    /// A node with an empty directory bootstraps its shards immediately, even if other nodes already have.
     FoundedBeside,
     // --- nodes
-    /// A node that runs on an older copy of its directory is taken back.
+    /// A node that runs on a stale copy of its data directory is allowed to rejoin.
     OlderCopyTaken,
-    /// A move gives its learner the vote as soon as that is heard.
+    /// A move promotes its learner as soon as it responds, before it has caught up.
     LearnerVotesUnfed,
-    /// A move is begun under any membership epoch.
+    /// A move starts without checking the membership epoch.
     MoveWithoutEpoch,
-    /// Later voters of the first shard found a meta shard, too.
+    /// Voters that were added to the first shard later also bootstrap a meta shard.
     MetaBornTwice,
-    /// A founder of the meta shard makes its replica anew after that was destroyed.
+    /// A founder of the meta shard recreates its replica after the replica was destroyed.
     MetaTombstoneIgnored,
-    /// A data directory that asks to join once more gets another number.
+    /// A data directory that repeats its join request is assigned a second node ID.
     JoinedTwice,
-    /// A replica names a snapshot from after a split before the new shard has committed anything.
+    /// A replica records a post-split snapshot before the new shard has committed anything.
     DumpBeforeSplitEnds,
-    /// A follower gets a snapshot from after a split before the new shard has committed anything.
+    /// A follower is sent a post-split snapshot before the new shard has committed anything.
     DumpSkipsSplit,
-    /// A split that is replayed brings back a replica that was destroyed.
+    /// Replaying a split resurrects a destroyed replica.
     HalfIgnoresTombstone,
-    /// A split that is replayed takes the place of a living replica.
+    /// Replaying a split replaces a live replica.
     HalfReplacesReplica,
     /// A shard that splits keeps its range epoch.
     SplitKeepsEpoch,
-    /// The range epoch of a read is compared when it comes in, and not when it is answered.
+    /// A read's range epoch is checked when the read arrives instead of when it is served.
     EpochCheckedOnEntry,
-    /// Followers are told a commit that their leader has not applied, and the lease goes on.
+    /// A leader sends followers a commit index that it has not applied, while it keeps serving lease reads.
     CommitToldEarly,
-    /// The log of a shard that was split off begins as that of a founded one.
+    /// The log of a split's child starts like that of a bootstrapped shard, so its versions restart.
     VersionsBeginAnew,
-    /// A shard that was split off doesn't get the results of exactly-once writes.
+    /// A split's child does not inherit the results of exactly-once writes.
     ResultsNotInherited,
-    /// Snapshots lack the results of exactly-once writes.
+    /// Snapshots omit the results of exactly-once writes.
     ResultsNotDumped,
-    /// The horizon doesn't rise when a client session's results are dropped.
+    /// The horizon does not advance when a client session's results are dropped.
     HorizonStays,
-    /// An exactly-once write with the wrong range epoch is noted as if it had a result.
+    /// An exactly-once write that is rejected for its range epoch is recorded as if it had a result.
     RefusalNoted,
-    /// A write's second copy is refused, and that is taken for the outcome of both.
+    /// The rejection of a retried write is reported as final, although the first attempt may have been applied.
     DoubtForgotten,
-    /// After a split, parent and child both take a memtable for flushed when one of them has written it. A test of the
-    /// store plants this one.
+    /// After a split, parent and child both treat a memtable as flushed once either has flushed it. Only a store test
+    /// plants this bug.
     HalvesShareFlush [hunted: false],
 }
 
@@ -248,205 +248,206 @@ bugs! {
     #[non_exhaustive]
     pub enum Bug:
 
-    /// One of the released list.
+    /// A bug from the released list, [`Planted`].
     Released(Planted) [hunted: false],
     // --- splits and moves
-    /// A repeated addition gets its version, but not its sum.
+    /// A retried addition returns its original version, but not its sum.
     SumNotRepeated,
     /// A replica that applies a second split forgets that the first one's child is unfinished.
     FirstChildForgotten,
-    /// A missed voter is created on a node that has lost a data directory, where it may have voted.
+    /// A missing voter is created on a node that has lost a data directory, where it may already have voted.
     LostVoterCreated,
-    /// A move's learner stays for ever if another change of members came in between.
+    /// A move's learner is never removed if another membership change intervenes.
     LearnerLeftBehind,
     // --- identity
-    /// Whoever answers at an address is taken for the node that was meant.
+    /// Any node that responds at an address is assumed to be the intended node.
     IdentityByAddress,
-    /// Nobody checks the origin in a hello.
+    /// The origin in a hello message is not checked.
     OriginNotChecked,
-    /// A node takes a newer registry of any cluster.
+    /// A node accepts a newer registry from any cluster.
     ForeignRegistryTaken,
     // --- support: the tests `support.rs` of this crate and of the shard layer plant these, too
-    /// A tied replica votes in the same epoch, so the leader that was replaced reads again when its support resumes.
+    /// A tied replica votes without starting a new support epoch, so the deposed leader serves reads again when its
+    /// support resumes.
     VoteKeepsEpoch,
-    /// A tied replica becomes a candidate in the same epoch.
+    /// A tied replica becomes a candidate without starting a new support epoch.
     StandKeepsEpoch,
-    /// A pre-vote ends a tie, so the replica later votes while its leader counts on it.
+    /// A pre-vote ends a tie, so the replica later votes while its leader still relies on it.
     PreVoteUnties,
     /// A higher term ends a tie.
     TermUnties,
     /// A learner isn't tied, although its leader may have promoted it.
     LearnerUntied,
-    /// An answer from before an epoch confirms a follower in it.
+    /// A response from before a support epoch confirms a follower in that epoch.
     OldAnswerCounts,
-    /// A new epoch extends the support of the one before.
+    /// A new epoch extends the previous epoch's support.
     SupportReused,
-    /// A follower is confirmed with the support of the core that its shard has now, not of the one that answered.
+    /// A follower is confirmed using the support of its shard's current core, instead of the core that responded.
     SupportByRoute [hunted: false],
-    /// Support counts from when the answer came in.
+    /// Support is timed from when the response arrived, instead of when the request was sent.
     SupportFromReceipt,
-    /// A restart begins no new epoch.
+    /// A restart does not start a new support epoch.
     EpochOfFormerBoot,
-    /// Followers are released before readers have lost the lease.
+    /// Followers are released before the lease is withdrawn from readers.
     ReleaseBeforePublish [hunted: false],
     /// A late release ends the tie of a later term.
     ReleaseOfAnyTerm,
-    /// A replica applies, and so snapshots, what its own log doesn't hold durably.
+    /// A replica applies, and therefore snapshots, entries that are not yet durable in its own log.
     FlushAheadOfLog,
-    /// A release that is lost isn't repeated.
+    /// A lost release is not resent.
     ReleaseOnce,
     /// A removed replica isn't released.
     RemovedNotReleased,
     /// A late append ties a replica that was released.
     TieAfterRelease,
-    /// A core asks for the support of a core that it doesn't hear.
+    /// A core requests support from a core that it cannot hear.
     AsksWhenDeaf,
-    /// A bound replica doesn't call its leader when it is asked for a pre-vote.
+    /// A tied replica does not notify its leader when it receives a pre-vote request.
     NoCall,
     /// A link keeps its slow heartbeats when its cores begin to share a group.
     SharedLinkStaysSlow,
-    /// No pass plans elections when a support lapses.
+    /// Replicas are not scanned to schedule elections when support expires.
     NoLapsePass,
-    /// No pass lists leaders when a peer returns or has a new epoch.
+    /// Leaders are not scanned when a peer returns or starts a new epoch.
     NoSettlePass,
     // --- transactions
-    /// A plain write is tested against locks only where it is proposed.
+    /// A plain write is checked against locks only when it is proposed, not when it is applied.
     LocksTestedOnEntry,
-    /// A prepared part locks only what it writes.
+    /// A prepared part locks only the keys that it writes, not those that it read.
     ReadsNotLocked,
-    /// A `Prepare` whose outcome is unknown counts as a yes.
+    /// A `Prepare` with an unknown outcome is treated as successful.
     DoubtTakenForYes,
     /// A coordinator aborts the parts although the `Commit` may have succeeded.
     AbortAfterDoubt,
-    /// A `Commit` succeeds although `CheckStatus` has overtaken it.
+    /// A `Commit` succeeds even after `CheckStatus` has overtaken it.
     WatermarkIgnored,
-    /// A commit record is forgotten although a part may be unresolved.
+    /// A commit record is deleted while a part may still be unresolved.
     RecordForgottenEarly,
-    /// A batch in doubt is sent again without a probe.
+    /// A batch with an unknown outcome is resent without a probe.
     SentAgainWithoutProbe,
-    /// A published view shows keys that are locked.
+    /// A published view exposes locked keys.
     ViewIgnoresLocks,
-    /// A follower reads keys that are locked.
+    /// A follower serves reads of locked keys.
     FollowerIgnoresLocks,
-    /// A write lock drops no optimistic lock.
+    /// A write lock does not invalidate optimistic locks.
     WriteLockKeepsReaders,
-    /// Writes that come while a job reads a page drop no optimistic lock.
+    /// Writes that arrive while a job reads a page do not invalidate optimistic locks.
     WritesDuringPageMissed,
     /// A leader validates without confirming its term.
     ValidatedByOldLeader [hunted: false],
     /// A read doesn't validate the earlier locks in its own shard.
     OwnShardNotValidated,
-    /// A range condition misses rows that were deleted.
+    /// A range condition does not detect deleted rows.
     RangeNotCounted,
     /// A split child begins with an empty lock table.
     LocksNotInherited,
-    /// A pause holds no writer back.
+    /// A pause does not block writers.
     WritesPassPause,
-    /// A pause takes its view while a write lock lies in its ranges.
+    /// A pause takes its view while a write lock is held in its ranges.
     PauseIgnoresLocks,
-    /// The conditions of a commit with a ticket aren't judged.
+    /// The conditions of a commit that has a ticket are not evaluated.
     ClaimTrusted,
-    /// A call draws a new ticket for each attempt.
+    /// A call takes a new ticket for each attempt, and so loses its place in the queue.
     NewTicketEachAttempt,
-    /// A request waits for claims with higher tickets, too.
+    /// A request also waits for claims with higher tickets.
     WaitsForYounger,
     /// Plain writes ignore claims.
     PutsPassClaims,
-    /// The claims of a dead client stay.
+    /// A dead client's claims never expire.
     ClaimsNeverLapse,
     /// The age of an absent key or of a range ignores deletes.
     AgeIgnoresDeletes,
-    /// The rows of a part count as old as its lock.
+    /// The age of a part's rows is measured from when the part was prepared, instead of when they were written.
     AgeFromPrepare,
-    /// The rows of an installed snapshot count as old as the state that they replace.
+    /// The rows of an installed snapshot inherit the age of the state that they replace.
     AgeOutlastsSnapshot,
-    /// An age is counted back from the request instead of the answer.
+    /// An age is subtracted from the time of the request instead of the time of the response.
     AgeFromSend,
-    /// A page counts as true until its answer has come.
+    /// A page is considered valid until its response arrived, instead of until its request was sent.
     TrueUntilAnswer,
-    /// Ages allow for no drift of clocks.
+    /// Ages include no margin for clock drift.
     NoDriftMargin,
-    /// A round of validation counts for reads that were answered after it began.
+    /// A validation round also covers reads that completed after it started.
     RoundCoversLateReads,
-    /// A caller gets a snapshot whose pauses began before its call.
+    /// A caller joins a snapshot whose pauses started before its call.
     JoinsRunningSnapshot,
-    /// What a snapshot keeps in memory counts against no budget.
+    /// The memory that a snapshot retains is not charged to any budget.
     ViewNotCharged [hunted: false],
-    /// A leader vouches for reads without a look at the entries in flight.
+    /// A leader validates reads without checking the entries in flight.
     VouchIgnoresTail,
-    /// A leader vouches for reads that any optimistic lock covers.
+    /// A leader validates reads that are covered by any optimistic lock.
     VouchAnyLock,
-    /// A leader sends a table that has rotted.
+    /// A leader sends a corrupt SSTable.
     RotSent [hunted: false],
-    /// A follower takes a table for whole without its checksum.
+    /// A follower accepts an SSTable without verifying its checksum.
     TableNotChecked [hunted: false],
-    /// A follower pulls tables for which its disk has no room.
+    /// A follower fetches SSTables without checking for free disk space.
     RoomNotChecked [hunted: false],
-    /// A received tree doesn't keep to its shard's range.
+    /// A received LSM tree is not clipped to its shard's range.
     ForeignRowsReceived [hunted: false],
-    /// A start keeps the staged tables of replicas that are gone.
+    /// Startup keeps the staged SSTables of replicas that no longer exist.
     StagedTablesKept [hunted: false],
-    /// A frozen shard goes back to work once it has sent its state.
+    /// A frozen shard resumes serving once it has sent its state.
     FrozenShardThaws,
-    /// A frozen shard is read under its new range epoch.
+    /// A frozen shard serves reads under its new range epoch.
     FrozenShardRead,
-    /// A shard freezes with prepared parts or commit records.
+    /// A shard freezes while it still has prepared parts or commit records.
     FreezeIgnoresLocks,
-    /// A merge keeps the rows that a split has left in the left shard's tables.
+    /// A merge keeps the stale rows that an earlier split left in the left shard's SSTables.
     OldRowsNotDeleted [hunted: false],
-    /// A merged shard goes on with its own versions.
+    /// A merged shard continues with its own versions, instead of raising them above the right shard's.
     VersionsNotRaised,
     /// A merge drops the right shard's sessions and watermarks.
     SessionsNotAbsorbed [hunted: false],
-    /// A frozen shard is taken in once more, after a split has made its boundary again.
+    /// A frozen shard is absorbed a second time, after a split has recreated its boundary.
     AbsorbedTwice [hunted: false],
-    /// A merged descriptor is shown when its entry is proposed.
+    /// A merged descriptor is published when its entry is proposed, instead of when it is applied.
     ShownBeforeApplied,
-    /// Survivors go on taking connections of lost nodes.
+    /// Survivors keep accepting connections from lost nodes.
     LostNodesNotBarred,
-    /// A recovery goes on with the versions that its survivor has.
+    /// A recovery continues from the survivor's versions, and so reuses those of lost writes.
     VersionsReused,
-    /// A node carries out a plan before all survivors have stored it.
+    /// A node executes a recovery plan before all survivors have stored it.
     PlanNotAwaited,
-    /// A lost node that comes back serves on, although it is told that it is out.
+    /// A lost node that returns keeps serving after it is told that it was removed.
     LostNodeServesOn,
-    /// A recovery takes the survivor with the longest log instead of the newest.
+    /// A recovery picks the survivor with the longest log instead of the most up-to-date one.
     LongestLogChosen,
-    /// A late `CheckStatus` lowers the watermark that bars commits.
+    /// A late `CheckStatus` lowers the watermark that blocks commits.
     WatermarkLowered,
-    /// A survivor that lags behind a split keeps its whole range.
+    /// A survivor that has not yet applied a split keeps its whole range.
     ParentKeepsRange [hunted: false],
-    /// What a transaction's step writes isn't recorded.
+    /// The writes of a transaction step are not recorded for watches.
     ResolveNotRecorded,
-    /// A buffer's floor stays when its oldest entries go.
+    /// A change buffer's floor does not advance when its oldest entries are evicted.
     EvictionKeepsFloor,
-    /// Followers record no plain writes.
+    /// Followers do not record plain writes for watches.
     OnlyLeaderRecords,
     /// A watch's page gets the version of writes that are still in flight.
     PageVersionTakenLate,
-    /// A parked poll stays when its shard's range changes.
+    /// A parked poll keeps waiting after its shard's range changes.
     PollOutlivesSplit,
-    /// A watch always loads the lowest keys that it lacks.
+    /// A watch always loads its lowest missing keys first.
     PagesFromLowestKey [hunted: false],
-    /// A watch is told all of a range delete.
+    /// A range delete is not clipped to the watched range.
     RangeDeleteNotClipped,
-    /// A mark gets the time of the tick before its version came in.
+    /// An expiry mark is stamped with the time of the tick before its version was reached.
     MarkStampedEarly,
-    /// When buffers are full, the largest one loses its changes, however new they are.
+    /// When the change buffers are full, the largest one is evicted, however recent its changes are.
     LargestBufferEvicted,
     /// A poll that arrives with an old version and finds no change is not told the current version.
     IdlePollNotTold,
-    /// Marks fall due by a clock that isn't committed.
+    /// Expiry marks become due based on an uncommitted clock value.
     DueBeforeTick [hunted: false],
-    /// A sweep deletes rows that were written since it has read them.
+    /// A sweep deletes rows that were rewritten after it read them.
     DeleteUnconditional,
-    /// A mark goes although its sweep has failed.
+    /// An expiry mark is dropped even though its sweep failed.
     MarkDroppedEarly [hunted: false],
-    /// A poll brings all pieces what the oldest one lacks.
+    /// A poll returns changes for all pieces starting from the oldest piece's version.
     PiecesShareVersion,
-    /// Absorbed keys get the floor of their new shard.
+    /// Keys absorbed by a merge get the floor of their new shard.
     MergeKeepsFloor,
-    /// A sweep goes on to its shard's end.
+    /// A sweep continues past its mark's range to the end of the shard.
     MarkKeptByShard,
     /// A recovery computes its versions only from the surviving replicas, and so misses the jumps of lost ranges.
     JumpFromSurvivorsOnly,

@@ -20,14 +20,15 @@ const OPENING: i64 = 1000;
 
 type Key = [u8; 6];
 
-/// What callers do with two accounts. All but the first write notes beside them, to compare with.
+/// The operation that callers run on two accounts. All but `transfer` are baselines that write to separate keys next to
+/// the accounts.
 #[derive(Clone, Copy, Debug, Serialize, ValueEnum)]
 pub(super) enum Work {
-    /// A transaction of two gets and two puts
+    /// A transaction with two gets and two puts
     Transfer,
-    /// A batch of two conditions and two puts, by `write_across`
+    /// A batch with two conditions and two puts, sent with `write_across`
     Across,
-    /// The same batch by `write`; needs --cross 0
+    /// The same batch, sent with `write`; requires --cross 0
     Batch,
     /// One put
     Put,

@@ -10,32 +10,32 @@ use std::fmt;
 /// The options of `cluster`.
 #[derive(Parser, Clone, Debug)]
 pub struct ClusterOptions {
-    /// Callers; each has one operation under way at a time
+    /// Number of concurrent callers; each has one operation in flight at a time
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     pub concurrency: u32,
-    /// closed: a caller begins its next operation when the last one is done; open: operations begin at --rate
+    /// closed: a caller starts its next operation when the previous one completes; open: operations start at --rate
     #[arg(long, value_enum, default_value_t = Mode::Closed)]
     pub mode: Mode,
-    /// Operations per second with --mode open; latency counts from the moment each was due
+    /// Operations per second with --mode open; latency is measured from each operation's scheduled start
     #[arg(long, required_if_eq("mode", "open"), value_parser = positive)]
     pub rate: Option<f64>,
-    /// Seconds measured in each phase
+    /// Seconds to measure in each phase
     #[arg(long, default_value = "10", value_parser = positive)]
     pub seconds: f64,
-    /// Seconds at the start of each phase that are verified but not measured
+    /// Warm-up seconds at the start of each phase, which are verified but not measured
     #[arg(long, default_value = "1", value_parser = not_negative)]
     pub warmup: f64,
-    /// Phases in order: put, get, cold-get, mixed (nine reads to one write), or YCSB's workloads (a means ycsb-a)
+    /// Phases to run, in order: put, get, cold-get, mixed (nine reads per write), or YCSB workloads (a means ycsb-a)
     #[arg(long, value_enum, value_delimiter = ',', default_value = "put,get,mixed")]
     pub phases: Vec<Workload>,
-    /// How YCSB's workloads choose keys [default: latest in D, zipfian in the others]
+    /// Key distribution for YCSB workloads [default: latest in D, zipfian in the others]
     #[arg(long, value_enum)]
     pub distribution: Option<Distribution>,
-    /// Sample memory and log space at this interval (10 seconds without a number), and fail if one of them still grows
-    /// in the second half of a phase
+    /// Sample memory and WAL size at this interval (10 seconds if no value is given), and fail if either is still
+    /// growing in the second half of a phase
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "10", value_parser = positive)]
     pub soak: Option<f64>,
-    /// Begin the first phase at this time, in seconds since 1970, together with other load machines: see `sum`
+    /// Start the first phase at this Unix time (in seconds), to synchronize several load generators; see `sum`
     #[arg(long, requires = "endpoints", value_name = "TIME")]
     pub start_at: Option<u64>,
     #[command(flatten)]
@@ -50,9 +50,9 @@ pub enum Workload {
     Put,
     /// Linearizable reads only.
     Get,
-    /// The same, while the nodes' files are kept out of the page cache.
+    /// Linearizable reads, with the nodes' files kept out of the page cache.
     ColdGet,
-    /// Nine reads to one write.
+    /// Nine reads per write.
     Mixed,
     /// YCSB A: 50 % reads, 50 % updates.
     #[value(aliases = ["a", "A", "workloada"])]
@@ -78,9 +78,9 @@ pub enum Workload {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// When the caller's previous operation is done.
+    /// Closed loop: when the caller's previous operation completes.
     Closed,
-    /// At fixed times, evenly spaced.
+    /// Open loop: at fixed, evenly spaced times.
     Open,
 }
 

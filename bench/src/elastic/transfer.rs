@@ -49,7 +49,7 @@ impl fmt::Display for Transfer {
         writeln!(f, "at {percent:.0} % of the speed of a raw copy ({copy_seconds:.1} s)")?;
         write!(
             f,
-            "the sender takes {extra_megabytes:.1} MB more; cut by {cuts} kills, {travelled_megabytes:.0} MB travel"
+            "the sender uses {extra_megabytes:.1} MB extra; with {cuts} kills, {travelled_megabytes:.0} MB are sent"
         )
     }
 }
@@ -79,7 +79,7 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
         copies.push(raw_copy(dir, megabytes).map_err(BenchError::file(dir))?);
     }
     Progress::new("one shard", 1).finish(&format!(
-        "moves took {moves:.1?} s and {extras:.0?} MB of room; raw copies took {copies:.1?} s"
+        "moves took {moves:.1?} s and {extras:.0?} MB of extra disk space; raw copies took {copies:.1?} s"
     ));
     let [move_seconds, copy_seconds] = [moves, copies].map(|mut seconds| {
         seconds.sort_by(f64::total_cmp);
@@ -123,7 +123,7 @@ fn move_shard(
         match client.explain(ShardId(1)).wait()? {
             shard if shard.voters == [to] => return Ok(began.elapsed().as_secs_f64()),
             shard if shard.moving.is_none() => {
-                return Err(BenchError::Command { said: format!("the shard hasn't moved: {shard:?}") });
+                return Err(BenchError::Command { said: format!("the shard did not move: {shard:?}") });
             }
             _ => thread::sleep(LOOK_EVERY),
         }

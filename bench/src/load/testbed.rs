@@ -198,15 +198,17 @@ impl<'a> Testbed<'a> {
 pub fn open_members(places: &Places, options: &Setup, label: &str) -> Result<(Members, f64), BenchError> {
     let start = Instant::now();
     let progress = Progress::new(label, u64::from(options.shards()));
-    let shown =
-        |led: usize, shards: usize| progress.at(led as u64, || format!("{led} of {shards} shards led"));
+    let shown = |led: usize, shards: usize| {
+        progress.at(led as u64, || format!("{led} of {shards} shards have a leader"))
+    };
     let members = Members::open(places, options, shown)?;
     let seconds = start.elapsed().as_secs_f64();
     let nodes = options.nodes;
     let shards = options.shards();
     let driver = members.driver();
-    progress
-        .finish(&format!("{nodes} nodes on {driver}, {shards} shards, every one led after {seconds:.2} s"));
+    progress.finish(&format!(
+        "{nodes} nodes on {driver}, {shards} shards, all leaders elected after {seconds:.2} s"
+    ));
     Ok((members, seconds))
 }
 

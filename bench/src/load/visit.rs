@@ -212,8 +212,8 @@ impl Visit {
                 .connector
                 .ask_figures(address, ASK_LIMIT)
                 .map_err(|why| format!("node {node}: {why}"))?;
-            let told =
-                told.ok_or_else(|| format!("node {node} tells no figures: upgrade it to release 0.4"))?;
+            let told = told
+                .ok_or_else(|| format!("node {node} does not report metrics; upgrade it to release 0.4"))?;
             self.figures.lock().insert((*node, told.boot_epoch), told);
             Ok(())
         };
@@ -226,7 +226,7 @@ impl Visit {
 
 impl Nodes for Visit {
     fn counters(&self) -> Counters {
-        self.ask_figures().unwrap_or_else(|why| warn(format!("the nodes' figures are incomplete: {why}")));
+        self.ask_figures().unwrap_or_else(|why| warn(format!("the nodes' metrics are incomplete: {why}")));
         let mut sum = Counters::none();
         let mut resident = BTreeMap::new();
         for ((node, _), figures) in &*self.figures.lock() {

@@ -32,7 +32,7 @@ const SCAN_ROWS_MAX: u32 = 100;
 pub enum Distribution {
     /// A few keys are popular; they are spread over the key space.
     Zipfian,
-    /// The keys that were inserted last are popular.
+    /// The most recently inserted keys are popular.
     Latest,
     /// All keys are equally popular.
     Uniform,

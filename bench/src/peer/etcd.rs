@@ -39,7 +39,7 @@ pub fn measure(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchEr
     let leader = await_log(&mut members, "became leader")?;
     await_log(&mut members[leader..=leader], "ready to serve client requests")?;
 
-    let failed = |error| BenchError::Command { said: format!("a call to etcd has failed: {error}") };
+    let failed = |error| BenchError::Command { said: format!("a request to etcd failed: {error}") };
     let mut connection = Connection::open(ports[leader]).map_err(failed)?;
     let cpu_time = || usage::cpu_time() + members.iter().map(Server::cpu_time).sum::<Duration>();
     let mut phase = |workload, method, answer_bytes_min, request: &mut dyn FnMut() -> Vec<u8>| {
@@ -52,7 +52,9 @@ pub fn measure(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchEr
             }
             let (called, bytes) = connection.next_answer().map_err(failed)?;
             if bytes < answer_bytes_min {
-                return Err(failed(io::Error::other(format!("a {workload} got an answer of {bytes} bytes"))));
+                return Err(failed(io::Error::other(format!(
+                    "a {workload} got an unexpected response of {bytes} bytes"
+                ))));
             }
             record(&mut latencies, called);
         }

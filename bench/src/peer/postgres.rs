@@ -98,7 +98,7 @@ fn floe(clients: &[Client], seconds: f64, branches: u32) -> Result<Vec<Rate>, Be
             while began.elapsed().as_secs_f64() < seconds && failure.get().is_none() {
                 let serial = serial.replace(serial.get() + 1);
                 if let Err(error) = client.transact(|tx| book(tx, serial, branches)).await {
-                    _ = failure.set(format!("a transaction has failed: {error}"));
+                    _ = failure.set(format!("a transaction failed: {error}"));
                 }
             }
         };

@@ -53,8 +53,9 @@ impl<'a> Node<'a> {
             .set("timeout", "60s")
             .set("store.open_files_max", "auto");
         for change in &options.set {
-            let (name, value) =
-                change.split_once('=').ok_or_else(|| failed(format!("--set {change}: write NAME=VALUE")))?;
+            let (name, value) = change
+                .split_once('=')
+                .ok_or_else(|| failed(format!("--set {change}: expected NAME=VALUE")))?;
             builder = builder.set(name, value);
         }
         let engine = builder.open().map_err(|source| BenchError::Open { node: 1, source })?;
@@ -164,7 +165,7 @@ impl<'a> Node<'a> {
             if std::mem::replace(&mut before, bytes) != bytes || backlog > 0 {
                 changed = begun.elapsed();
             }
-            progress.at(1000, || format!("{} MB wait for compaction", backlog / 1_000_000));
+            progress.at(1000, || format!("{} MB awaiting compaction", backlog / 1_000_000));
         }
         changed
     }

@@ -21,7 +21,7 @@ impl<'a> RocksDb<'a> {
     pub fn find(dir: &'a Path, options: &'a StoreOptions, floe: &Node) -> Result<Option<Self>, BenchError> {
         let version = match run_to_end(dir, "db_bench --version") {
             Err(BenchError::NotInstalled { .. }) => {
-                eprintln!("{:>14}  is left out: db_bench isn't installed (Debian: rocksdb-tools)", "RocksDB");
+                eprintln!("{:>14}  is skipped: db_bench is not installed (Debian: rocksdb-tools)", "RocksDB");
                 return Ok(None);
             }
             ran => ran?.0.trim().into(),

@@ -57,7 +57,8 @@ pub fn plot_as_text(found: &Found) -> String {
     let mut labels = [const { String::new() }; ROWS];
     labels[0] = micros(times.end);
     labels[ROWS - 1] = micros(times.start);
-    let mut text = String::from("p99 (logarithmic) against throughput: x = defaults, digits = the front\n");
+    let mut text =
+        String::from("p99 (logarithmic) against throughput: x = defaults, digits = Pareto front\n");
     for (label, line) in labels.iter().zip(grid) {
         text += &format!("{label:>10} |{}\n", String::from_iter(line).trim_end());
     }
@@ -99,7 +100,7 @@ fn knobs(found: &Found) -> String {
         text += &format!("{:<34}{rate:>10}{p99:>10}  {verdict}\n", describe(changes));
     }
     if !untried.is_empty() {
-        text += &format!("There was no time for {} more changes: give more --seconds.\n", untried.len());
+        text += &format!("Ran out of time with {} changes untested; increase --seconds.\n", untried.len());
     }
     text
 }
@@ -116,12 +117,12 @@ fn duel(found: &Found) -> String {
         [&[], &challenger[..]].map(|side| with(duel, side).map(|figures| figures.troubles).sum::<u64>());
     let noise = 100.0 * gain.noise.expect("a duel has enough trials");
     [
-        format!("The best of the sweep was {}\n", describe(challenger)),
+        format!("The best candidate in the sweep was {}\n", describe(challenger)),
         table_row("measured again, in turns", ["defaults", "the best", "change"]),
         table_row("ops/s", [whole(rate.before), whole(rate.after), rate.percent()]),
         table_row("p99", [micros(p99.before), micros(p99.after), p99.percent()]),
         table_row("elections and unknown", troubles),
-        format!("The gain for the goal is {}, and the noise is {noise:.1} %.\n", gain.percent()),
+        format!("The gain in the goal metric is {}, and the noise is {noise:.1} %.\n", gain.percent()),
     ]
     .concat()
 }

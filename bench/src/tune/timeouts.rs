@@ -27,7 +27,7 @@ impl Timeouts {
     pub fn text(&self) -> String {
         let Self { round_trip_ms, sync_p999_ms, election_timeout_min_ms: min } = self;
         format!(
-            "Nodes are up to {round_trip_ms:.1} ms apart, and a sync's p99.9 is {sync_p999_ms:.1} ms. That suits:\n\
+            "Round trips take up to {round_trip_ms:.1} ms; sync p99.9 is {sync_p999_ms:.1} ms. Suggested timeouts:\n\
              floe tune set election_timeout_max={}ms election_timeout_min={min}ms heartbeat_interval={}ms\n",
             2 * min,
             min / 5

@@ -30,22 +30,22 @@ const NODES: u64 = 3;
 /// Kill an embedded three-node cluster with SIGKILL and check that nothing acknowledged is lost.
 #[derive(Parser)]
 struct Args {
-    /// How often to kill it.
+    /// Number of times to kill the cluster.
     #[arg(long, default_value_t = 100)]
     rounds: u32,
-    /// Where the data goes; made anew, and removed at the end if all is well.
+    /// Data directory. It is recreated at the start, and removed at the end if all checks pass.
     #[arg(long, default_value = "target/kill9")]
     dir: PathBuf,
-    /// Writers, each with a key of its own.
+    /// Number of writers, each with its own key.
     #[arg(long, default_value_t = 48)]
     writers: u32,
-    /// Run as the child: the ports of the members.
+    /// Run as the child process, with these member ports.
     #[arg(long, hide = true, value_delimiter = ',')]
     child: Vec<u16>,
     /// Cores per node in the child.
     #[arg(long, hide = true, default_value_t = 1)]
     cores: u16,
-    /// Where the shards' state lies
+    /// State machine of the shards.
     #[arg(long, value_enum, default_value_t = StoreKind::Lsm)]
     store: StoreKind,
 }

@@ -51,7 +51,7 @@ impl Footprint {
             _ = writeln!(stderr, "{:>14}  {warning}", "WARNING");
         }
         if self.keeps_rows || removed.is_err() {
-            let advice = "removes them, and `floe merge` the boundaries between them";
+            let advice = "removes them, and `floe merge` removes the boundaries between them";
             _ = writeln!(stderr, "{:>14}  `floe delete --prefix {}` {advice}", "rows kept", self.prefix);
         }
     }
@@ -63,7 +63,7 @@ impl Footprint {
             let changes = Vec::from_iter(former.iter().map(|(name, value)| (name.as_str(), value.as_str())));
             if let Err(why) = connector.ask_to_tune(address, &changes, ASK_LIMIT) {
                 warnings.push(format!(
-                    "can't restore {former:?} on the node at {address} until it restarts: {why}"
+                    "cannot restore {former:?} on the node at {address}; restart it to undo the change: {why}"
                 ));
             }
         }
@@ -94,7 +94,7 @@ impl Footprint {
         // A merge would finalize the cluster's upgrade, which is the operator's decision.
         if status.version < ClusterVersion::V0_4 {
             let count = boundaries.len();
-            warnings.push(format!("{count} boundaries stay, because merges need `floe upgrade finish`"));
+            warnings.push(format!("{count} boundaries remain, because merges require `floe upgrade finish`"));
             return Ok(());
         }
         Ok(merge_all(client, boundaries, warnings)?)
@@ -111,7 +111,7 @@ fn delete_rows(client: &Client, range: &KeyRange) -> Result<(), Box<dyn Error>> 
             return Ok(());
         }
     }
-    Err("rows keep arriving below the prefix".into())
+    Err("rows are still being written under the prefix".into())
 }
 
 /// Removes the boundaries in rounds. A shard can only take part in one merge at a time, so each round removes every
@@ -138,7 +138,7 @@ fn merge_all(
             boundaries.remove(key);
             match result {
                 Err(ClusterError::Refused(why)) => {
-                    warnings.push(format!("the boundary \"{}\" stays: {why}", escape(key)));
+                    warnings.push(format!("the boundary \"{}\" could not be removed: {why}", escape(key)));
                 }
                 result => result?,
             }

@@ -70,7 +70,7 @@ impl Janitor {
         let line = serde_json::to_string(&orders).map_err(failed)? + "\n";
         let mut pipe = self.process.stdin.as_ref().expect("it is piped");
         pipe.write_all(line.as_bytes())
-            .map_err(|error| failed(format!("the cleanup process is gone: {error}")))
+            .map_err(|error| failed(format!("the cleanup process has exited: {error}")))
     }
 }
 
@@ -111,7 +111,7 @@ pub fn await_end() -> Result<bool, BenchError> {
     std::thread::spawn(|| {
         writeln!(
             io::stderr(),
-            "{:>14}  cleaning up; after another Ctrl-C that continues in the background",
+            "{:>14}  cleaning up; press Ctrl-C again to let it finish in the background",
             "stopped"
         )
     });

@@ -59,7 +59,9 @@ pub(super) fn choose_prefix(
 
     let prefix = suitable.unwrap_or(&candidates[0]);
     if client.scan_prefix(prefix).limit(1).into_iter().next().transpose().map_err(failed)?.is_some() {
-        return Err(failed(format!("the prefix {prefix} has rows already: run again")));
+        return Err(failed(format!(
+            "the prefix {prefix} already contains rows; run again to get a new random prefix"
+        )));
     }
     Ok(prefix.clone())
 }

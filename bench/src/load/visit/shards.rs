@@ -66,7 +66,7 @@ pub(super) fn prepare(client: &Client, shards: u32, nodes: usize) -> Result<(), 
 
     progress.finish(&format!("{shards} shards"));
     if leads.len() < nodes.min(shards as usize - 1) {
-        warn(format!("only {} of {nodes} nodes lead these shards: see `floe balance`", leads.len()));
+        warn(format!("only {} of {nodes} nodes lead these shards; see `floe balance`", leads.len()));
     }
     Ok(())
 }

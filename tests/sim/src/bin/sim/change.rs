@@ -4,28 +4,28 @@ use clap::Args;
 use floe_sim::plan::{Bug, FaultKind, Plan};
 use std::collections::BTreeSet;
 
-/// Changes to what the seed drew; see `--help`.
+/// Overrides for the plan that the seed generates; see `--help`.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Change {
-    /// Client operations per run, instead of what the plan says.
+    /// Override the number of client operations per run.
     #[arg(long)]
     pub ops: Option<u64>,
-    /// Clients, instead of what the plan says.
+    /// Override the number of clients.
     #[arg(long)]
     pub clients: Option<u32>,
-    /// Keys, instead of what the plan says.
+    /// Override the number of keys.
     #[arg(long)]
     pub keys: Option<u32>,
-    /// Shards, instead of what the plan says.
+    /// Override the number of shards.
     #[arg(long)]
     pub shards: Option<u32>,
-    /// Nodes, instead of what the plan says.
+    /// Override the number of nodes.
     #[arg(long)]
     pub nodes: Option<usize>,
-    /// Only these of the faults that are drawn strike, by their number from 0: `3,7..9`; `none` for none.
+    /// Inject only these of the generated faults, numbered from 0: for example `3,7..9`, or `none`.
     #[arg(long, value_parser = parse_faults)]
     pub only_faults: Option<FaultNumbers>,
-    /// Let nodes join and leave, as every eleventh seed does by itself.
+    /// Let nodes join and leave, as every eleventh seed does by default.
     #[arg(long)]
     pub elastic: bool,
     /// Let shards split, and make writes exactly-once.
@@ -34,19 +34,19 @@ pub struct Change {
     /// Run transactions and snapshots across shards that split and move.
     #[arg(long)]
     pub transactions: bool,
-    /// Also merge shards, and in the end lose a majority and recover it.
+    /// Also merge shards, and finally lose a majority and recover from that.
     #[arg(long)]
     pub merges: bool,
     /// Run all features together: watches, expiry, corruption, an upgrade, restores and repeated recoveries.
     #[arg(long)]
     pub combined: bool,
-    /// Draw the faults that strain support between cores, as every eleventh seed does by itself.
+    /// Inject faults that stress support (store liveness) between cores, as every eleventh seed does by default.
     #[arg(long)]
     pub support: bool,
-    /// With each fault, also spoil a replica, which must then be repaired.
+    /// With each fault, also corrupt a replica, which must then be repaired.
     #[arg(long)]
     pub spoil: bool,
-    /// Plant this bug (feature `planted`).
+    /// Plant this bug (requires the feature `planted`).
     #[arg(long, value_parser = parse_bug)]
     pub bug: Option<Bug>,
 }

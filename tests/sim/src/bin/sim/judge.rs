@@ -34,12 +34,12 @@ With --model map:   {:process 0 :type :invoke :f :append :key "x" :value "a"}, a
 
 Exit status: 0 linearizable, 1 not linearizable, 2 unknown within the time, or bad input."#;
 
-/// What a store claims to be.
+/// The model to check a history against.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum Claim {
-    /// A register, or one for each `:key`: `:read`, `:write 3`, `:cas [3 4]`; nil at first.
+    /// A register, or one per `:key`, initially nil: `:read`, `:write 3`, `:cas [3 4]`.
     Register,
-    /// A map of texts: `:get`, `:put`, `:append`, with `:key` and `:value` or with `:value ["key" "value"]`.
+    /// A map of strings: `:get`, `:put`, `:append`, with `:key` and `:value` or with `:value ["key" "value"]`.
     Map,
 }
 

@@ -28,100 +28,101 @@ use std::time::Instant;
 #[derive(Parser, Clone, Debug)]
 #[command(version, args_conflicts_with_subcommands = true, after_help = HELP)]
 struct Options {
-    /// What to do instead of simulating.
+    /// A subcommand to run instead of a simulation.
     #[command(subcommand)]
     command: Option<Command>,
     /// Run this seed and print its report and the hash of its trace.
     #[arg(long, conflicts_with_all = ["seeds", "planted"])]
     seed: Option<u64>,
-    /// Run these seeds: `A..B`, without B.
+    /// Run the seeds `A..B`, excluding B.
     #[arg(long, value_parser = parse_range)]
     seeds: Option<(u64, u64)>,
-    /// Shrink the failing run of this seed: fewer faults, operations, clients, as long as the same check fails.
+    /// Shrink this seed's failing run by removing faults, operations and clients while the same check still fails.
     #[arg(long, conflicts_with_all = ["seed", "seeds", "planted"])]
     minimise: Option<u64>,
-    /// About how many runs that may take.
+    /// Approximate limit on the number of runs for --minimise.
     #[arg(long, default_value_t = 600)]
     minimise_runs: usize,
-    /// Print a line for everything that happens (with --seed).
+    /// Print a line for every event (with --seed).
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Threads, or processes with --twice.
+    /// Number of threads, or of processes with --twice.
     #[arg(long, default_value_t = 2)]
     jobs: usize,
     /// Write a summary of all runs to this file (with --seeds).
     #[arg(long)]
     json: Option<PathBuf>,
-    /// Print only the hash of each seed's trace, a line each (with --seeds).
+    /// Print only the hash of each seed's trace, one per line (with --seeds).
     #[arg(long)]
     hashes: bool,
     /// Run every seed in two processes and compare the hashes (with --seeds).
     #[arg(long, conflicts_with_all = ["seed", "hashes", "json"])]
     twice: bool,
-    /// Fail if a kind of fault met some role (leader, follower, candidate, learner) less often, though it can. By
-    /// default once for a batch of 200 seeds or more. Up to as many later seeds with such faults are run first.
+    /// Fail if a kind of fault hit a role that it can hit (leader, follower, candidate, learner) fewer than this many
+    /// times. The default is 1 for a batch of 200 seeds or more. Before failing, up to as many later seeds with the
+    /// missing faults are run.
     #[arg(long)]
     coverage: Option<u64>,
-    /// Plant each known bug and see after how many seeds it is found (feature `planted`).
+    /// Plant each known bug and report how many seeds it takes to find it (requires the feature `planted`).
     #[arg(long)]
     planted: bool,
-    /// Give up on a planted bug after so many seeds.
+    /// Give up on a planted bug after this many seeds.
     #[arg(long, default_value_t = 500)]
     planted_seeds: u64,
-    /// The table of an earlier hunt: each bug is first tried with the seed that found it there.
+    /// Output of an earlier --planted run; each bug is first tried with the seed that found it then.
     #[arg(long, value_name = "FILE")]
     planted_before: Option<std::path::PathBuf>,
     #[command(flatten)]
     change: Change,
 }
 
-/// What else than simulating this can do.
+/// The subcommands, which run no simulation.
 #[derive(clap::Subcommand, Clone, Debug)]
 enum Command {
-    /// Judge a recorded history of a register or a map: is it linearizable?
+    /// Check whether a recorded history of a register or a map is linearizable.
     #[command(after_help = judge::CHECK_HISTORY_HELP)]
     CheckHistory {
-        /// One operation per line, EDN as Jepsen prints it or JSON, or a vector of them.
+        /// The history: one operation per line, in Jepsen's EDN or in JSON, or a vector of operations.
         file: PathBuf,
-        /// What the store claims to be.
+        /// The model to check the history against.
         #[arg(long, value_enum, default_value_t = judge::Claim::Register)]
         model: judge::Claim,
-        /// Give up after so many seconds.
+        /// Give up after this many seconds.
         #[arg(long, default_value_t = 60)]
         seconds: u64,
     },
-    /// Check the checker: random histories of up to 10,000 operations and 50 clients, every second one spoilt.
+    /// Test the checker on random histories of up to 10,000 operations and 50 clients, half of them corrupted.
     CheckRandom {
-        /// How many.
+        /// Number of histories.
         #[arg(long, default_value_t = 1_000)]
         histories: u64,
-        /// Begin with the history of this seed.
+        /// Seed of the first history.
         #[arg(long, default_value_t = 0)]
         first: u64,
-        /// Give up on one after so many seconds.
+        /// Give up on a history after this many seconds.
         #[arg(long, default_value_t = 60)]
         seconds: u64,
-        /// Threads.
+        /// Number of threads.
         #[arg(long, default_value_t = 2)]
         jobs: usize,
     },
 }
 
 const HELP: &str = "\
-A seed stands for a whole run: cluster, load and faults are drawn from it, and nothing else decides what
-happens. So a seed that fails, fails again, at the commit that is printed with it.
+A seed determines a whole run: the cluster, the workload and the faults are all generated from it.
+A failing seed therefore fails again at the commit that is printed with it.
 
-From a failure to its cause:
+To debug a failure:
   sim --seeds 0..1000 --json summary.json   find a seed that fails
   sim --minimise 77                         shrink it; prints how to replay the smaller run
   sim --seed 77 --ops 60 --only-faults 3,9 --trace
-                                            see everything that happens in it, in order
+                                            print every event of that run, in order
 
-Is a seed really one run?
-  sim --seeds 0..1000 --twice               each in two processes; compares the hashes of the traces
+To check determinism:
+  sim --seeds 0..1000 --twice               run each seed in two processes and compare the trace hashes
 
 The summary: {seeds, passed, failed: [[seed, reason], ...], simulated_seconds, cpu_seconds,
-faults: {kind: how often}, coverage: {kind: {role: how often}}, ...}
+faults: {kind: count}, coverage: {kind: {role: count}}, ...}
 
 Exit status: 0 all passed (with --planted: all found; with --minimise: shrunk), else 1.";
 
